@@ -1,15 +1,29 @@
-"""Turn: exclusive access to the committed state of one file."""
+"""CommitLock: exclusive access to the committed state of one file, and whom a failure under it concerns."""
 
+import errno
 from collections.abc import Callable
 
 import trio
 
-from shoalfs.transport.base.errors import PosixError, ShoalError
+from shoalfs.transport.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError
+
+_NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+
+
+class Fault(PosixError):
+    """An unexpected exception ended a commit or the like."""
+
+
+def concerns_one_file(error: ShoalError) -> bool:
+    """Whether the error concerns only this file (no free space, or a fault): others can be committed."""
+    if isinstance(error, PosixError):
+        return isinstance(error, Fault) or error.errno in _NO_ROOM
+    return isinstance(error, BadMessage | DamagedRecord)
 
 
 class CommitLock:
-    """``async with Turn(...)`` holds ``lock``. Each commit takes it, so this is a class, and switches tasks only if
-    another task holds the lock.
+    """``async with CommitLock(...)`` holds ``lock``. Each commit takes it, so this is a class, and switches tasks
+    only if another task holds the lock.
 
     ``check`` is called before and after waiting, and raises PosixError if the file is lost. ``failed`` gets a
     ShoalError that ends the block. ``broken`` gets any other exception, and returns the error to raise instead.

@@ -35,7 +35,7 @@ from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced
 from shoalfs.fs.data import compaction_policy
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.extent_fetcher import ExtentFetcher
-from shoalfs.fs.data.pending_writes import Backlog, Held, Unit, give_up_refused, syncs_needed
+from shoalfs.fs.data.pending_writes import Backlog, Held, Unit, commits_of, give_up_refused, patches_of, syncs_needed
 from shoalfs.mds.messages import (
     CommitExtents,
     CommitInline,
@@ -51,7 +51,6 @@ from shoalfs.transport.base.buffers import Buffer
 from shoalfs.transport.base.errors import ChunkNotReserved, LayoutConflict, PosixError, ShoalError, StaleReceipt
 from shoalfs.transport.base.limits import (
     CREATE_EXTENTS_MAX,
-    EXTENTS_PER_COMMIT_MAX,
     FILE_SIZE_BYTES_MAX,
     MERGED_BYTES_MAX,
 )
@@ -84,6 +83,7 @@ class Committer:
         self.undurable: dict[ChunkId, tuple[TargetId, ...]] = {}
         # Chunks of other files were linked since the last sync; their writers may not have synced them.
         self.cloned = False
+        self.may_have_landed = False  # the last append has sent a commit that the metadata service did not refuse
         self._metadata = metadata
         self._uploader = uploader
         self._contents = contents
@@ -181,8 +181,9 @@ class Committer:
         self._backlog.drop(whole.units)  # bytes taken since then are newer, and stay
 
     async def append(self, data: Buffer, *, durable: bool) -> int:
-        """Append ``data`` to the file in a commit of its own, and return its offset. Raises ShoalError. After
-        PeerUnreachable, DeadlineExceeded or a cancellation it may have been appended."""
+        """Append ``data`` to the file in a commit of its own, and return its offset. Raises ShoalError. Failed or
+        cancelled: see :attr:`may_have_landed`."""
+        self.may_have_landed = False
         size = self._contents.inode.chunk_bytes
         view = memoryview(data).cast("B")
         units = [Unit([(start, view[start : start + size])]) for start in range(0, len(view), size)]
@@ -266,16 +267,27 @@ class Committer:
 
     async def _commit_inline(self) -> None:
         units = self._backlog.units
-        patches = tuple(_patches(self._backlog.read(0, FILE_SIZE_BYTES_MAX)))
+        patches = tuple(patches_of(self._backlog.read(0, FILE_SIZE_BYTES_MAX)))
         request = CommitInline(self._contents.inode.ino, patches)
         reply = await self._metadata.mutate(Op.COMMIT_INLINE, request, Committed)
         self._contents.committed_inline(reply, patches)
         self._backlog.drop(units)
 
+    @contextmanager
+    def _landing(self) -> Iterator[None]:
+        """Encloses the commit of an append."""
+        self.may_have_landed = True
+        try:
+            yield
+        except (PosixError, LayoutConflict, StaleReceipt, ChunkNotReserved):
+            self.may_have_landed = False
+            raise
+
     async def _append_inline(self, view: memoryview) -> int:
         patches = (Patch(0, bytes(view)),)
         request = CommitInline(self._contents.inode.ino, patches, append=True)
-        reply = await self._metadata.mutate(Op.COMMIT_INLINE, request, Committed)
+        with self._landing():
+            reply = await self._metadata.mutate(Op.COMMIT_INLINE, request, Committed)
         self._contents.committed_inline(reply, (Patch(reply.offset_bytes, patches[0].data),))
         return reply.offset_bytes
 
@@ -286,7 +298,7 @@ class Committer:
         if refusal is not None:
             # Bytes written before are still committed, so that the file is short and not empty.
             units, durable = tuple(takewhile(lambda unit: unit.stored is not None, units)), False
-        batches = list(_batches(units))
+        batches = list(commits_of(units))
         for index, batch in enumerate(batches):
             linked = [*fill, *batch] if index == 0 else batch
             extents = [extent for unit in linked for extent in unit.extents()]
@@ -339,7 +351,8 @@ class Committer:
             inline_version=version,
             durable=durable,
         )
-        landed = await self._link(request)
+        with self._landing():
+            landed = await self._link(request)
         self._remember(linked, durable=durable)
         return base if promote else landed
 
@@ -473,33 +486,3 @@ def _extents(units: Iterable[Unit]) -> tuple[Extent, ...]:
 
 def _receipts(units: Iterable[Unit]) -> tuple[Receipt, ...]:
     return tuple(receipt for unit in units if unit.stored for receipt in unit.stored.receipts)
-
-
-def _patches(pieces: Iterable[tuple[int, memoryview]]) -> Iterator[Patch]:
-    """Join adjacent bytes."""
-    start, data = 0, bytearray()
-    for offset, view in pieces:
-        if data and start + len(data) != offset:
-            yield Patch(start, bytes(data))
-            data.clear()
-        if not data:
-            start = offset
-        data += view
-    if data:
-        yield Patch(start, bytes(data))
-
-
-def _batches(units: Iterable[Unit]) -> Iterator[list[Unit]]:
-    """Group stored units, in order, into commits of at most EXTENTS_PER_COMMIT_MAX extents, one of them left for the
-    inline bytes."""
-    batch: list[Unit] = []
-    count = 1
-    for unit in units:
-        extents = len(unit.extents())
-        if batch and count + extents > EXTENTS_PER_COMMIT_MAX:
-            yield batch
-            batch, count = [], 1
-        batch.append(unit)
-        count += extents
-    if batch:
-        yield batch

@@ -7,7 +7,7 @@ that it has is of one version of the file; `fs/data/committed_state.py` ensures 
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple, TypeAlias
 
-from shoalfs.fs.data.range_map import RangeMap
+from shoalfs.fs.base.range_map import RangeMap
 from shoalfs.mds.messages import Extent
 from shoalfs.transport.base.limits import FILE_SIZE_BYTES_MAX
 

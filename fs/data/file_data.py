@@ -1,7 +1,7 @@
 """FileData: the bytes of one open file on this mount, shared by all its handles.
 
-A reader gets, from the top: dirty bytes, bytes taken for a chunk and not committed (later over earlier ones), the
-committed extents or inline bytes, zeros. Nothing beyond the size.
+A reader gets, from the top: dirty bytes, bytes taken for a chunk and not committed (later over earlier ones),
+appended bytes, the committed extents or inline bytes, zeros. Nothing beyond the size.
 
 The main rule: written bytes leave memory only when the commit that links them has succeeded, or when it is certain that
 none can (`lose`). Each file has at most one commit or change of size at a time, under ``_lock``; reads and writes
@@ -18,7 +18,6 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
 
 import msgspec
 import trio
@@ -28,7 +27,8 @@ from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
-from shoalfs.fs.data.commit_lock import CommitLock
+from shoalfs.fs.data.appends import APPENDED_BYTES_MAX
+from shoalfs.fs.data.commit_lock import CommitLock, Fault, concerns_one_file
 from shoalfs.fs.data.committed_reads import CommittedReads
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.committer import Committer, WholeFile
@@ -37,40 +37,16 @@ from shoalfs.fs.data.dirty_throttle import DirtyThrottle, Share
 from shoalfs.fs.data.extent_fetcher import GONE, ExtentFetcher
 from shoalfs.fs.data.file_view import FileView
 from shoalfs.fs.data.pending_writes import Backlog, Held, Unit
-from shoalfs.fs.data.read_merge import gaps_in, join
+from shoalfs.fs.data.read_merge import join
 from shoalfs.fs.data.readahead import Readahead
-from shoalfs.mds.messages import (
-    NOW,
-    Allocate,
-    Cloned,
-    CloneRange,
-    Committed,
-    Entry,
-    Inode,
-    Op,
-    SetAttr,
-)
+from shoalfs.mds.messages import NOW, Allocate, Cloned, CloneRange, Committed, Entry, Inode, Op, SetAttr
 from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import BadMessage, DamagedRecord, PosixError, SessionGone, ShoalError
+from shoalfs.transport.base.errors import PosixError, SessionGone, ShoalError
 from shoalfs.transport.base.limits import FILE_SIZE_BYTES_MAX
-
-UNDURABLE_CHUNKS_MAX: Final = 65_536  # of one file; beyond, write-back syncs what it stores, to keep fsync short
 
 log = logging.getLogger("shoal.fs.file")
 
 _LATE_NS = 100_000_000  # bytes written longer ago keep their own time, not that of the commit
-_NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
-
-
-class _Fault(PosixError):
-    """An unexpected exception ended a commit or the like."""
-
-
-def _is_its_own(error: ShoalError) -> bool:
-    """Whether the error concerns only this file (no free space, or a fault): others can be committed."""
-    if isinstance(error, PosixError):
-        return isinstance(error, _Fault) or error.errno in _NO_ROOM
-    return isinstance(error, BadMessage | DamagedRecord)
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +90,8 @@ class FileData(FileView):
         self.committed = CommittedReads(services.metadata, services.reader, services.counters, contents, self._fetcher)
         self._readahead = Readahead()
         self._lock = trio.Lock()
-        self._share = Share(services.budget)  # Invariant: the cost of _dirty and _backlog when a method here returns
+        self._appends_waiting = 0  # calls of :meth:`append` in progress
+        self._share = Share(services.budget)  # Invariant: it has ``_cost_bytes`` when a method here returns
         self._lost: ShoalError | None = None  # once set, all calls fail with EIO or ESTALE, until the file is closed
         self._refused: ShoalError | None = None  # Invariant: None if nothing is dirty
         self._refusal_told = False  # a close has returned the error, so the bytes may be dropped
@@ -147,16 +124,6 @@ class FileData(FileView):
         if ahead is not None and ahead[0] < self._contents.inode.size_bytes and not self._contents.is_inline:
             self._services.prefetch(self, *ahead)
 
-    def _in_memory(self, start: int, end: int) -> tuple[list[tuple[int, Buffer]], list[tuple[int, int]]]:
-        """The parts of [start, end) in memory, and the gaps."""
-        pieces: list[tuple[int, Buffer]] = [*self._dirty.read(start, end)]
-        gaps: list[tuple[int, int]] = []
-        for gap in gaps_in(pieces, start, end):
-            taken = list(self._backlog.read(*gap))
-            pieces += taken
-            gaps += gaps_in(taken, *gap)
-        return pieces, gaps
-
     # --- writing --------------------------------------------------------------------------------------------
 
     async def write(self, offset_bytes: int, data: Buffer) -> int:
@@ -183,14 +150,6 @@ class FileData(FileView):
         except Exception as error:
             raise self.break_off(error) from error
 
-    def attributes_set(self, inode: Inode, *, mtime: bool) -> Inode:
-        """A program has set attributes (``mtime``: that one, too) of a file that the metadata service does not know
-        yet. Returns the current ones."""
-        self._contents.learn(inode)
-        if mtime:
-            self._written_ns = 0  # the program's time counts
-        return self.inode
-
     def shown(self) -> Inode:
         """:attr:`inode`, for a program. The modification time that it gets stays the same after the commit."""
         now = self.inode
@@ -208,6 +167,30 @@ class FileData(FileView):
         bounds its memory, so this waits for none."""
         self._put(0, data, written_ns)
 
+    def append_in_memory(self, data: Buffer) -> bool:
+        """Accept ``data`` for the end of the file, whose write lease the caller holds. False: use :meth:`append`."""
+        appends = self._appends
+        if self._dirty or self._backlog or self._lost or self._refused or not self._services.budget.has_room:
+            return False
+        if self._appends_waiting or (self._lock.locked() and not appends.is_committing):
+            return False  # the end may be about to move
+        if len(appends) + len(data) > APPENDED_BYTES_MAX or self.size_bytes + len(data) > FILE_SIZE_BYTES_MAX:
+            return False
+        appends.add(data)
+        self._written_ns = time.time_ns()
+        self._recharge()
+        self._services.wrote(self)
+        return True
+
+    async def _commit_appends(self, *, durable: bool) -> None:
+        """Begins every commit. Appends that come meanwhile may stay, unless other writes have come after them."""
+        await self._appends.commit(self._lose_appends, durable=durable)
+        if self._dirty or self._backlog:
+            await self._appends.commit(self._lose_appends, durable=durable)
+
+    def _lose_appends(self) -> None:
+        self.lose(PosixError(errno.EIO, "appended bytes may or may not be in the file: their commit got no reply"))
+
     async def append(self, data: Buffer, *, durable: bool = False) -> int:
         """Append ``data`` to the file in one commit, even if other mounts append too. Returns its offset. Bytes written
         here before are committed first. After PeerUnreachable or DeadlineExceeded the data may have been appended."""
@@ -215,8 +198,10 @@ class FileData(FileView):
             raise PosixError(errno.EFBIG)
         await self._services.budget.wait_room()
         self._services.budget.charge(len(data))
+        self._appends_waiting += 1
         try:
             async with self._committing():
+                await self._commit_appends(durable=False)
                 self._take(self._dirty.take_all)
                 await self._committer.commit(durable=False)
             async with self._changing():
@@ -225,6 +210,7 @@ class FileData(FileView):
                 self._look_at_pieces()
                 return landed
         finally:
+            self._appends_waiting -= 1
             self._services.budget.charge(-len(data))
 
     async def flush(self, *, durable: bool) -> None:
@@ -237,6 +223,7 @@ class FileData(FileView):
             return
         async with self._committing():
             self._keep_date()
+            await self._commit_appends(durable=durable or self._syncs_long)
             self._take(self._dirty.take_all)
             await self._committer.commit(durable=durable or self._syncs_long)
             self._look_at_pieces()
@@ -245,7 +232,7 @@ class FileData(FileView):
         """All content of a file that the metadata service does not know, for the request that creates it. The same task
         must call :meth:`end_whole`; until then no other task commits anything of the file. None: it has to be
         flushed."""
-        if self._lost is not None:
+        if self._lost is not None or self._appends:
             return None
         try:
             self._lock.acquire_nowait()
@@ -300,6 +287,7 @@ class FileData(FileView):
     async def commit_backlog(self) -> None:
         """Commit what is already taken for chunks, but not the window that is still being filled."""
         async with self._committing():
+            await self._commit_appends(durable=self._syncs_long)
             await self._committer.commit(durable=self._syncs_long)
             self._look_at_pieces()
 
@@ -341,6 +329,8 @@ class FileData(FileView):
         if request.size_bytes is not None and request.size_bytes > FILE_SIZE_BYTES_MAX:
             raise PosixError(errno.EFBIG)
         async with self._changing():
+            while self._appends and (request.size_bytes or 0) > self._contents.inode.size_bytes:
+                await self._commit_appends(durable=False)  # they would land behind the new end
             entry = await self._services.metadata.mutate(Op.SETATTR, request, Entry)
             if request.size_bytes is None:
                 self._contents.learn(entry.inode)
@@ -351,6 +341,7 @@ class FileData(FileView):
 
     def _cut(self, size_bytes: int) -> None:
         try:
+            self._appends.clear()
             self._dirty.truncate(size_bytes)
             self._backlog.truncate(size_bytes)
         except Exception as error:
@@ -394,9 +385,13 @@ class FileData(FileView):
 
     def discard(self) -> None:
         """Drop uncommitted bytes that no program can read again, as when the file is unlinked and closed."""
+        self._committer.forget_undurable()
+        self._drop_uncommitted()
+
+    def _drop_uncommitted(self) -> None:
+        self._appends.clear()
         self._dirty.truncate(0)
         self._backlog.drop(self._backlog.units)
-        self._committer.forget_undurable()
         self._recharge()
 
     def refusal_told(self) -> None:
@@ -414,16 +409,14 @@ class FileData(FileView):
         if self._refused is None or not self._refusal_told:
             return
         log.warning("inode %d: truncated, the rest could not be written: %s", self.ino, self._refused)
-        self._dirty.truncate(0)
-        self._backlog.drop(self._backlog.units)
         self._contents.mixed = True  # the kernel has pages that were never committed
-        self._recharge()
+        self._drop_uncommitted()
 
     def _fault(self, error: Exception) -> PosixError:
         """An unexpected exception ended a commit or a similar operation; written bytes are kept. Returns the error to
         raise."""
         self._contents.forget()
-        return _Fault(errno_of("a commit", f"inode {self.ino}", error), "a fault of shoalfs: see the mount's log")
+        return Fault(errno_of("a commit", f"inode {self.ino}", error), "a fault of shoalfs: see the mount's log")
 
     def break_off(self, error: Exception) -> PosixError:
         """An exception interrupted the tracking of written bytes. Returns the error that all calls on this file raise
@@ -431,6 +424,7 @@ class FileData(FileView):
         self._lost = lost = self._fault(error)
         self._dirty = DirtyRanges(self._contents.inode.chunk_bytes)
         self._backlog.clear()
+        self._appends.clear()
         self._committer.forget_undurable()
         self._contents.forget()
         self._recharge()
@@ -451,18 +445,9 @@ class FileData(FileView):
         self.discard()
         self._contents.forget()
 
-    def forget(self) -> None:
-        """Invalidate what is cached of the committed bytes."""
-        self._contents.forget()
-
     def closed(self) -> None:
         """All writers of lost bytes have closed the file: the next open gets the committed content."""
         self._lost = None
-
-    @property
-    def _syncs_long(self) -> bool:
-        """Whether so many committed chunks are not synced that an fsync would take long: store durably from now on."""
-        return len(self._committer.undurable) >= UNDURABLE_CHUNKS_MAX
 
     def _take(self, taken: Callable[[], list[Unit]]) -> list[Unit]:
         """Move dirty bytes to the backlog. Raises PosixError(EIO)."""
@@ -477,7 +462,7 @@ class FileData(FileView):
 
     def _recharge(self) -> None:
         """Report to the budget what this file holds now."""
-        cost = self._dirty.cost_bytes + self._backlog.cost_bytes
+        cost = self._cost_bytes
         if not cost:
             self._refused, self._refusal_told = None, False
             if self._share.cost_bytes:
@@ -510,7 +495,7 @@ class FileData(FileView):
             self.lose(error)
 
     def _note_failure(self, error: ShoalError) -> None:
-        if _is_its_own(error):
+        if concerns_one_file(error):
             self._refused = error
         self._services.counters["write_backs_failed"] += 1
         log.warning("inode %d: write-back failed: %s: %s", self.ino, type(error).__name__, error)

@@ -6,15 +6,18 @@ from typing import Final
 import msgspec
 
 from shoalfs.fs.chunks.chunk_writer import Unsynced
+from shoalfs.fs.data.appends import Appends
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.committer import Committer
 from shoalfs.fs.data.dirty_ranges import DirtyRanges
 from shoalfs.fs.data.pending_writes import Backlog
+from shoalfs.fs.data.read_merge import gaps_in
 from shoalfs.mds.messages import Extent, Inode
 from shoalfs.transport.base.buffers import Buffer
 from shoalfs.transport.base.ids import ChunkId, InodeId
 
 YOUNG_BYTES_MAX: Final = 1 << 20
+UNDURABLE_CHUNKS_MAX: Final = 65_536  # of one file; beyond, write-back syncs what it stores, to keep fsync short
 
 
 class FileView:
@@ -25,6 +28,7 @@ class FileView:
         self._dirty = dirty
         self._backlog = backlog
         self._committer = committer
+        self._appends = Appends(contents, committer)
         self._written_ns = 0  # time of the last write here, by this machine's clock; 0: as in :attr:`committed_inode`
 
     @property
@@ -48,7 +52,7 @@ class FileView:
             mtime_ns = max(inode.mtime_ns if inode.mtime_ns <= inode.ctime_ns else 0, self._written_ns)
             ctime_ns = max(inode.ctime_ns, self._written_ns)
         size_bytes = self.size_bytes
-        used_bytes = min(size_bytes, inode.used_bytes + self._dirty.cost_bytes + self._backlog.cost_bytes)
+        used_bytes = min(size_bytes, inode.used_bytes + self._cost_bytes)
         return msgspec.structs.replace(
             inode, size_bytes=size_bytes, used_bytes=used_bytes, mtime_ns=mtime_ns, ctime_ns=ctime_ns
         )
@@ -75,12 +79,18 @@ class FileView:
 
     @property
     def size_bytes(self) -> int:
-        return max(self._contents.inode.size_bytes, self._dirty.end_bytes, self._backlog.end_bytes)
+        committed_bytes = self._contents.inode.size_bytes
+        return max(committed_bytes, self._dirty.end_bytes, self._backlog.end_bytes, self._appends.end_bytes)
+
+    @property
+    def _cost_bytes(self) -> int:
+        """The memory that uncommitted bytes use."""
+        return self._dirty.cost_bytes + self._backlog.cost_bytes + self._appends.cost_bytes
 
     @property
     def is_dirty(self) -> bool:
         """Whether there are uncommitted bytes here."""
-        return bool(self._dirty) or bool(self._backlog)
+        return bool(self._dirty or self._backlog or self._appends)
 
     @property
     def has_backlog(self) -> bool:
@@ -149,3 +159,33 @@ class FileView:
         """Take over the whole content of the file at ``inode.data_version``."""
         if self._contents.learn(inode, inline) and not self._contents.is_inline:
             self._contents.learn_page(inode, extents, 0, None)
+
+    def attributes_set(self, inode: Inode, *, mtime: bool) -> Inode:
+        """A program has set attributes (``mtime``: that one, too) of a file that the metadata service does not know
+        yet. Returns the current ones."""
+        self._contents.learn(inode)
+        if mtime:
+            self._written_ns = 0  # the program's time counts
+        return self.inode
+
+    def forget(self) -> None:
+        """Invalidate what is cached of the committed bytes."""
+        self._contents.forget()
+
+    @property
+    def _syncs_long(self) -> bool:
+        """Whether so many committed chunks are not synced that an fsync would take long: store durably from now on."""
+        return len(self._committer.undurable) >= UNDURABLE_CHUNKS_MAX
+
+    def _in_memory(self, start: int, end: int) -> tuple[list[tuple[int, Buffer]], list[tuple[int, int]]]:
+        """The uncommitted parts of [start, end), later writes over earlier ones, and the gaps."""
+        pieces: list[tuple[int, Buffer]] = []
+        gaps = [(start, end)]
+        for layer in (self._dirty, self._backlog, self._appends):
+            if layer:
+                above, gaps = gaps, []
+                for gap in above:
+                    found: list[tuple[int, Buffer]] = [*layer.read(*gap)]
+                    pieces += found
+                    gaps += gaps_in(found, *gap)
+        return pieces, gaps

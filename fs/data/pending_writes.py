@@ -11,11 +11,11 @@ The main rule: units are committed in the order in which they were taken, so tha
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from shoalfs.fs.data.range_map import RangeMap
-from shoalfs.mds.messages import Extent, Receipt
+from shoalfs.fs.base.range_map import RangeMap
+from shoalfs.mds.messages import Extent, Patch, Receipt
 from shoalfs.transport.base.buffers import Buffer
 from shoalfs.transport.base.ids import TargetId
-from shoalfs.transport.base.limits import DIRTY_RUN_COST_BYTES, FILE_SIZE_BYTES_MAX
+from shoalfs.transport.base.limits import DIRTY_RUN_COST_BYTES, EXTENTS_PER_COMMIT_MAX, FILE_SIZE_BYTES_MAX
 
 if TYPE_CHECKING:
     from shoalfs.fs.base.interfaces import Stored
@@ -161,3 +161,33 @@ class Backlog:
         for piece in self._visible.pieces(start, end):
             part = piece.value[1]
             yield piece.start, part.data[piece.start - part.offset_bytes : piece.end - part.offset_bytes]
+
+
+def patches_of(pieces: Iterable[tuple[int, memoryview]]) -> Iterator[Patch]:
+    """Join adjacent bytes."""
+    start, data = 0, bytearray()
+    for offset, view in pieces:
+        if data and start + len(data) != offset:
+            yield Patch(start, bytes(data))
+            data.clear()
+        if not data:
+            start = offset
+        data += view
+    if data:
+        yield Patch(start, bytes(data))
+
+
+def commits_of(units: Iterable[Unit]) -> Iterator[list[Unit]]:
+    """Group stored units, in order, into commits of at most EXTENTS_PER_COMMIT_MAX extents, one of them left for the
+    inline bytes."""
+    batch: list[Unit] = []
+    count = 1
+    for unit in units:
+        extents = len(unit.extents())
+        if batch and count + extents > EXTENTS_PER_COMMIT_MAX:
+            yield batch
+            batch, count = [], 1
+        batch.append(unit)
+        count += extents
+    if batch:
+        yield batch

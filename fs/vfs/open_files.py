@@ -330,7 +330,7 @@ class OpenFiles:
             await self._drop_set_id(handle.file.committed_inode)
         self._metadata.creates.written(handle.file.ino)
         if handle.append:
-            landed = await handle.file.append(data, durable=handle.sync)
+            landed = await self._append(handle, data)
             if landed != offset_bytes or self._handles.holders(handle.file.ino) > 1:
                 self._kernel.forget_pages(handle.file.ino)
             return len(data)
@@ -340,6 +340,22 @@ class OpenFiles:
         if not self._metadata.write_leases.keeps(handle.file.ino):
             await self._commit_write(handle)  # the lease was recalled while this waited for memory
         return count
+
+    async def _append(self, handle: FileHandle, data: Buffer) -> int:
+        """Returns where ``data`` lands. It stays in memory if no other client can see or move the end of the file."""
+        file, leases, ino = handle.file, self._metadata.write_leases, handle.file.ino
+        if data and not handle.sync:
+            if not leases.keeps(ino):
+                await leases.ask_for(ino)
+            if leases.keeps(ino) and self._metadata.known(ino) is None:
+                await self._metadata.getattr(ino)
+            if leases.keeps(ino) and (known := self._metadata.known(ino)) is not None:
+                if known.version > file.committed_inode.version:
+                    file.refresh(known)
+                if file.append_in_memory(data):
+                    self._metadata.creates.written(ino)
+                    return file.size_bytes - len(data)
+        return await file.append(data, durable=handle.sync)
 
     async def _put(self, file: FileData, offset_bytes: int, data: Buffer) -> int:
         count = await file.write(offset_bytes, data)

@@ -53,6 +53,9 @@ class LogCall:
     is_append: bool
     value: bytes
     ended: float = math.inf
+    session: int = 0
+    committed: float = math.inf
+    excused: str = ""
 
 
 @dataclass
@@ -112,7 +115,10 @@ def check_log(calls: Sequence[LogCall], record_bytes: int) -> int:
     """Each read sees whole records, each once; all whose append had returned before it began, none whose append began
     after it ended; and of two reads, one of which ended before the other began, the later one sees what the earlier one
     saw, and then more. So records are never lost, doubled, torn or moved. Returns the number of records that the
-    longest read saw. Raises Broken."""
+    longest read saw. Raises Broken.
+
+    The exceptions are those of registers: an excused record need not be seen before it is committed, and its own mount
+    may see it at another place meanwhile."""
     appends = {call.value: call for call in calls if call.is_append}
     reads = sorted((call for call in calls if not call.is_append and call.ended < math.inf), key=lambda c: c.ended)
     for read in reads:
@@ -123,14 +129,25 @@ def check_log(calls: Sequence[LogCall], record_bytes: int) -> int:
         if unknown:
             raise Broken(f"nobody had appended {unknown}, read at {read.ended:.4f}")
         seen = set(records)
-        missing = [call.value for call in appends.values() if call.ended < read.began and call.value not in seen]
+        due = (call for call in appends.values() if _due(call) < read.began)
+        missing = [call.value for call in due if call.value not in seen and not _sees_late_records(read, appends)]
         if missing:
             raise Broken(f"mount {read.mount}, read from {read.began:.4f}: {missing} had been appended: {records}")
+    reads = [read for read in reads if not _sees_late_records(read, appends)]
     for number, read in enumerate(reads):
         before = max((r for r in reads[:number] if r.ended < read.began), key=lambda r: len(r.value), default=None)
         if before is not None and not read.value.startswith(before.value):
             raise Broken(f"the log at {read.began:.4f} does not continue what was read at {before.ended:.4f}")
     return max((len(read.value) // record_bytes for read in reads), default=0)
+
+
+def _due(append: LogCall) -> float:
+    return max(append.ended, append.committed) if append.excused else append.ended
+
+
+def _sees_late_records(read: LogCall, appends: dict[bytes, LogCall]) -> bool:
+    late = (call for call in appends.values() if call.excused and call.committed > read.began)
+    return any(call.mount == read.mount and call.value in read.value for call in late)
 
 
 def _line(call: FileCall) -> str:

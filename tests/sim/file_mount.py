@@ -1,6 +1,7 @@
 """A mount of file_world.py: all of the real one from :class:`~shoalfs.fs.vfs.vfs.Vfs` down to its session, below a
 kernel that is not, with programs that read and write and note what they saw."""
 
+import math
 import os
 import random
 from contextlib import suppress
@@ -19,6 +20,7 @@ from shoalfs.mds.client.session import MdsClient
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.transport.base.errors import SessionGone, ShoalError
 from shoalfs.transport.base.ids import InodeId
+from sim.broken import Broken
 from sim.file_histories import LogCall
 from sim.file_kernel import FileKernel
 from sim.hindered import Hindered
@@ -240,15 +242,23 @@ class Program(Running):
         self.world.check_committed(self.mount, name, began)
 
     async def _append(self) -> None:
-        world = self.world
-        call = LogCall(self.mount.number, trio.current_time(), True, world.new_value(self.mount))
-        world.histories.log.append(call)
-        number = await self.mount.open(world.files[LOG], os.O_WRONLY | os.O_APPEND)
+        """A few records through one handle, with time between them for others to come."""
+        world, mount = self.world, self.mount
+        calls: list[LogCall] = []
+        number = await mount.open(world.files[LOG], os.O_WRONLY | os.O_APPEND)
         try:
-            await self.mount.append(world.files[LOG], number, call.value)
-            call.ended = trio.current_time()
+            for _ in range(self.chance.randint(1, 3)):
+                call = LogCall(mount.number, trio.current_time(), True, world.new_value(mount))
+                calls.append(call)
+                world.histories.log.append(call)
+                call.session = mount.session.session
+                await mount.append(world.files[LOG], number, call.value)
+                call.ended, call.session = trio.current_time(), mount.session.session
+                await trio.sleep(self.chance.choice((0.0, 0.1)))
         finally:
-            await self.mount.close(number)
+            await mount.close(number)
+        if lost := [call for call in calls if call.committed == math.inf]:
+            raise Broken(f"the log was closed without an error, and lacks {lost}")
 
     async def _read_log(self) -> None:
         call = LogCall(self.mount.number, trio.current_time(), False, b"")

@@ -11,6 +11,7 @@ the moment when it happens:
 
 * what a write that belongs to an ended session wrote is never committed;
 * no value that was written over comes back;
+* the committed log only grows, by each record once;
 * what was written before a close or fsync that succeeded is committed.
 """
 
@@ -63,6 +64,7 @@ class FileWorld:
         self.calm_s = calm_s  # between two faults, on the average, of each of two who make them
         self.is_quiet = False  # programs do nothing any more
         self._written = 0
+        self._log = b""
         self._write_of: dict[tuple[Register, bytes], FileCall] = {}
         self._now_at: dict[Register, bytes] = {}
         self._sessions: set[SessionId] = set()
@@ -100,6 +102,9 @@ class FileWorld:
             open_ = call.session == session and call.committed == math.inf and not call.excused
             if open_ and ino in (None, self.files[call.register[0]]):
                 call.excused = why
+        for append in self.histories.log:
+            if append.session == session and append.committed == math.inf and ino in (None, self.files[LOG]):
+                append.excused = why
 
     def check_committed(self, mount: FileMount, name: str, began: float) -> None:
         """A close or fsync that began then has succeeded."""
@@ -124,11 +129,24 @@ class FileWorld:
             for session in self._sessions - sessions:
                 self.excuse("session ended", session)
                 self._ended_at[session] = now
-            contents = {name: self._content(txn, ino) for name, ino in self.files.items() if name in PLACES}
+            contents = {name: self._content(txn, ino) for name, ino in self.files.items()}
+        self._note_log(contents.pop(LOG, b""), now)
         for name, content in contents.items():
             for offset in PLACES[name]:
                 self._note((name, offset), content[offset : offset + VALUE_BYTES], now)
         self._sessions = sessions
+
+    def _note_log(self, content: bytes, now: float) -> None:
+        if not content.startswith(self._log):
+            raise Broken(f"committed records of the log were replaced at {now:.4f}: {self._log!r} by {content!r}")
+        for at in range(len(self._log), len(content), VALUE_BYTES):
+            record = content[at : at + VALUE_BYTES]
+            call = next((call for call in self.histories.log if call.is_append and call.value == record), None)
+            if call is None or call.committed < math.inf:
+                raise Broken(f"the log got {record!r} at {now:.4f}, which nobody appended, or which it had")
+            call.committed = now
+            self.counts["appended late"] += call.ended < now
+        self._log = content
 
     def _note(self, register: Register, value: bytes, now: float) -> None:
         if self._now_at.get(register, FIRST) == value:

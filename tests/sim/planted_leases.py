@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import trio
 
+from shoalfs.fs.data.appends import Appends
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.lease_table import Asking
 from shoalfs.fs.meta.metadata_cache import MetadataCache
@@ -239,3 +240,25 @@ def an_append_goes_where_this_mount_believes_the_end_to_be(patch: Patch) -> None
         return len(data)
 
     patch.setattr(OpenFiles, "write", write)
+
+
+@mistake()
+def appends_are_kept_without_the_lease(patch: Patch) -> None:
+    real = OpenFiles._append
+
+    async def append(self: Any, handle: Any, data: Any) -> int:
+        end_bytes = handle.file.size_bytes
+        return end_bytes if handle.file.append_in_memory(data) else await real(self, handle, data)
+
+    patch.setattr(OpenFiles, "_append", append)
+
+
+@mistake()
+def appends_during_a_commit_count_as_committed(patch: Patch) -> None:
+    real = Appends.commit
+
+    async def commit(self: Any, in_doubt: Any, *, durable: bool) -> None:
+        await real(self, in_doubt, durable=durable)
+        self.clear()
+
+    patch.setattr(Appends, "commit", commit)

@@ -42,7 +42,8 @@ def test_bytes_are_registers_whatever_breaks(seed: int):
 
 def test_without_faults_nothing_fails_and_nothing_is_excused():
     world = simulate_files(1, SECONDS, ())
-    told = {"reads", "writes", "kernel", "commits checked", "checked", "records", "late", "unsure"}
+    told = {"reads", "writes", "kernel", "commits checked", "checked", "records", "late", "unsure", "appended late"}
+    assert world.counts["appended late"] > 10, "few appends were kept in memory"
     assert set(world.counts) <= told, world.counts
 
 

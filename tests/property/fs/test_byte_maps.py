@@ -8,11 +8,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shoalfs.fs.base.interfaces import Stored
+from shoalfs.fs.base.range_map import RangeMap
 from shoalfs.fs.chunks.block_cache import BlockCache, Run
 from shoalfs.fs.data.dirty_ranges import DirtyRanges
 from shoalfs.fs.data.extent_map import ExtentMap, Hole
 from shoalfs.fs.data.pending_writes import Backlog, Unit
-from shoalfs.fs.data.range_map import RangeMap
 from shoalfs.fs.data.readahead import Readahead
 from shoalfs.mds.messages import Extent
 from shoalfs.transport.base.ids import ChunkId

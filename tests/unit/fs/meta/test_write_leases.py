@@ -295,3 +295,16 @@ async def test_new_leader_knows_of_write_backs_to_the_old_one(cluster):
         assert sizes == [4]
         assert len(commits) == 1, "it goes on, and is not repeated as another one"
         await one.close(number)
+
+
+@pytest.mark.parametrize("size", [0, 100_000], ids=["inline", "chunks"])
+async def test_who_appends_alone_commits_when_somebody_looks(cluster, size):
+    async with cluster.client() as one, cluster.client() as two:
+        await leased(one, two)
+        await two.write_file(b"f", b"x" * size)
+        log, _ = await one.open(b"f", os.O_WRONLY | os.O_APPEND)
+        sent = counted(one)
+        for _ in range(100):
+            await one.vfs.files.write(log, 0, b"line")
+        assert await two.read_file(b"f") == b"x" * size + b"line" * 100
+        assert sent.count(m.Op.COMMIT_INLINE) + sent.count(m.Op.COMMIT_EXTENTS) == 1

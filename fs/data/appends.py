@@ -1,0 +1,80 @@
+"""Appends: bytes that programs appended to one file under its write lease, until they are committed.
+
+They have no fixed offset: they follow whatever is committed, and the metadata service finds the end. A mount can lose
+the lease before its commit succeeds (docs/leases.md), and bytes with an offset would then replace what others have
+appended since. The price: a commit whose reply never comes cannot be repeated, or its records might be there twice.
+"""
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from shoalfs.fs.data.committed_state import CommittedState
+from shoalfs.fs.data.committer import Committer
+from shoalfs.transport.base.buffers import Buffer
+from shoalfs.transport.base.limits import DIRTY_RUN_COST_BYTES, MIB
+
+APPENDED_BYTES_MAX: Final = 4 * MIB  # of one file; one commit links them all, so that no record is torn
+
+
+class Appends:
+    """Invariant: these bytes are older than all other uncommitted bytes of the file, and are committed first."""
+
+    __slots__ = ("_committer", "_contents", "_data", "_sent_at_bytes")
+
+    def __init__(self, contents: CommittedState, committer: Committer) -> None:
+        self._contents = contents
+        self._committer = committer
+        self._data = bytearray()
+        # Their offset during a commit: another reply may show the new size before that of the commit comes.
+        self._sent_at_bytes: int | None = None
+
+    def __len__(self) -> int:
+        return len(self._data)
+
+    @property
+    def is_committing(self) -> bool:
+        return self._sent_at_bytes is not None
+
+    @property
+    def cost_bytes(self) -> int:
+        return len(self._data) + DIRTY_RUN_COST_BYTES if self._data else 0
+
+    @property
+    def _offset_bytes(self) -> int:
+        return self._contents.inode.size_bytes if self._sent_at_bytes is None else self._sent_at_bytes
+
+    @property
+    def end_bytes(self) -> int:
+        """The end of the last byte; 0 if there is none."""
+        return self._offset_bytes + len(self._data) if self._data else 0
+
+    def add(self, data: Buffer) -> None:
+        self._data += data
+
+    def clear(self) -> None:
+        self._data = bytearray()  # a commit in progress keeps the old one
+
+    def read(self, start: int, end: int) -> Iterator[tuple[int, Buffer]]:
+        """The part of [start, end) that is here, if any, as (file offset, bytes)."""
+        offset = self._offset_bytes
+        low, high = max(start, offset), min(end, self.end_bytes)
+        if low < high:
+            yield low, self._data[low - offset : high - offset]
+
+    async def commit(self, in_doubt: Callable[[], None], *, durable: bool) -> None:
+        """Commit what is here now; more may be added meanwhile. The caller holds the file's lock. Failed or cancelled:
+        the bytes stay, and ``in_doubt`` is called if they may have landed all the same."""
+        data, count = self._data, len(self._data)
+        if not count:
+            return
+        self._sent_at_bytes = expected = self._offset_bytes
+        try:
+            if await self._committer.append(bytes(data), durable=durable) != expected:
+                self._contents.mixed = True
+        except BaseException:
+            if self._committer.may_have_landed:
+                in_doubt()
+            raise
+        finally:
+            self._sent_at_bytes = None
+        del data[:count]
