@@ -1,6 +1,8 @@
 """The workloads, each a function of a :class:`Tree` on one filesystem. What is read is verified."""
 
 import hashlib
+import logging
+import mmap
 import os
 import random
 import subprocess
@@ -8,6 +10,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -67,6 +70,20 @@ def ingest(tree: Tree, size_kib: int, procs: int) -> Measured:
     split = [paths[start : start + per] for start in range(0, len(paths), per)]
     interleaved = [path for row in zip(*split, strict=False) for path in row]
     return in_processes(write, interleaved, procs)
+
+
+def ingest_tree(tree: Tree, per_directory: int, procs: int) -> Measured:
+    """Files of 4 KiB into directories that are made on the way."""
+    content = tree.content(4 * KIB)
+
+    def fill(number: int) -> None:
+        directory = tree.root / f"tree-{per_directory}-{procs}-{number}"
+        directory.mkdir()
+        for file in range(per_directory):
+            (directory / f"f{file}").write_bytes(content)
+
+    done = in_processes(fill, range(max(procs, tree.sizes.files // per_directory)), procs)
+    return Measured(done.amount * per_directory, done.seconds, done.cpu_s)
 
 
 def _ingested(tree: Tree, size_kib: int) -> list[Path]:
@@ -209,6 +226,31 @@ def copy_in(tree: Tree, tool: str) -> Measured:
     return Measured(count, watch.seconds, watch.cpu_s)
 
 
+# --- logs ------------------------------------------------------------------------------------------------------------
+
+
+def log_lines(tree: Tree) -> Measured:
+    logger, path = logging.Logger("train"), tree.root / "train.log"
+    handler = logging.FileHandler(path)
+    logger.addHandler(handler)
+    with Stopwatch() as watch:
+        for step in range(tree.sizes.files):
+            logger.info("step %d: loss 0.25, learning rate 0.001", step)
+        handler.close()
+    assert path.read_text().count("\n") == tree.sizes.files
+    return Measured(tree.sizes.files, watch.seconds, watch.cpu_s)
+
+
+def append_synced(tree: Tree) -> Measured:
+    count, content, path = tree.sizes.files // 4, tree.content(4 * KIB), tree.root / "journal"
+    with Stopwatch() as watch, open(path, "ab", buffering=0) as file:
+        for _ in range(count):
+            file.write(content)
+            os.fsync(file.fileno())
+    assert path.read_bytes() == content * count
+    return Measured(count, watch.seconds, watch.cpu_s)
+
+
 # --- large files -----------------------------------------------------------------------------------------------------
 
 
@@ -254,6 +296,20 @@ def read_random(tree: Tree) -> Measured:
 
     files: dict[int, int] = {}
     return in_processes(read, offsets, tree.sizes.procs)
+
+
+def map_model(tree: Tree) -> Measured:
+    """The large file is mapped, cold, and its pieces of 4 MiB are touched in random order, as tensors are loaded."""
+    pieces = tree.chance.sample(range(tree.sizes.large_mib // 4), tree.sizes.large_mib // 4)
+    tree.place.make_cold()
+    with (
+        Stopwatch() as watch,
+        open(tree.root / "large", "rb") as file,
+        mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as model,
+    ):
+        for piece in pieces:
+            assert model[piece * 4 * MIB + 8 : (piece + 1) * 4 * MIB : 4096] == tree.block[8::4096] * 4
+    return Measured(4 * len(pieces), watch.seconds, watch.cpu_s)
 
 
 def checkpoint(tree: Tree) -> Measured:
@@ -312,6 +368,14 @@ def ladder(procs: int) -> list[Workload]:
     ]
     return [
         *small,
+        *(
+            Workload(
+                f"tree, {per} in a directory, {n} proc", "files/s", partial(ingest_tree, per_directory=per, procs=n)
+            )
+            for per, n in sorted({(5, 1), (50, 1), (50, procs)})
+        ),
+        Workload("append a log line", "lines/s", log_lines),
+        Workload("append 4 KiB, fsync", "syncs/s", append_synced),
         *(Workload(f"copy by {tool}", "files/s", lambda tree, tool=tool: copy_in(tree, tool)) for tool in COPIERS),  # type: ignore[misc]
         Workload("stat, cold", "files/s", stat_storm),
         Workload("stat, again", "files/s", stat_again),
@@ -327,6 +391,7 @@ def ladder(procs: int) -> list[Workload]:
         Workload("mkdir", "dirs/s", make_directories),
         Workload("write large, fsync", "MiB/s", write_large),
         Workload("read large, cold", "MiB/s", read_large),
+        Workload("map large, cold", "MiB/s", map_model),
         Workload("read 4 KiB at random", "reads/s", read_random),
         Workload("checkpoint", "MiB/s", checkpoint),
         Workload("data loader", "accel/core", data_loader),
