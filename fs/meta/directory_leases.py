@@ -3,10 +3,13 @@
 The mount requests the lease after several creates within a second, and from then on creates files there locally
 (`fs/meta/pending_creates.py`). It releases the lease when no file was created for a while, or when not all names of the
 directory are known any more. The leader recalls it when another client accesses the directory.
+
+Most directories of a tree are too small to pay for that start. So a mount that is busy creating files requests the
+lease of a directory that it has made itself before the first file there.
 """
 
 import logging
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
@@ -26,6 +29,7 @@ log = logging.getLogger("shoal.fs.own_directories")
 
 _MADE: Final = 8  # files created within _WITHIN_S before the lease is requested
 _WITHIN_S: Final = 1.0
+_NEW_MAX: Final = 65_536  # directories remembered as made here: rsync makes many before it fills them
 _AGAIN_S: Final = 1.0  # pause after the lease was refused, or the directory was too large
 _IDLE_S: Final = 2.0
 _LOOK_S: Final = 0.25
@@ -40,14 +44,16 @@ class _Candidate:
 
 
 class DirectoryLeases:
-    """``on_own`` is called for each directory under a write lease of this mount, repeatedly while it has the lease.
-    :meth:`run` must be running. Bounds: DIRECTORIES_WRITTEN_MAX leases, and as many candidates."""
+    """``on_own`` is called for each directory under a write lease of this mount, repeatedly while it has the lease,
+    with whether the lease is new. :meth:`run` must be running.
+
+    Bounds: DIRECTORIES_WRITTEN_MAX leases, and as many candidates."""
 
     def __init__(
         self,
         metadata: MetadataCache,
         releases: ReleaseQueue,
-        on_own: Callable[[InodeId], None] = lambda directory: None,
+        on_own: Callable[[InodeId, bool], None] = lambda directory, is_new: None,
     ) -> None:
         self._on_own = on_own
         self._metadata = metadata
@@ -56,11 +62,33 @@ class DirectoryLeases:
         # The time of the last create in each leased directory, the longest ago first.
         self._own: OrderedDict[InodeId, float] = OrderedDict()
         self._wanted: dict[InodeId, None] = {}
+        self._is_idle = True  # :meth:`run` waits without a timeout
+        self._asking: set[InodeId] = set()  # one task at a time requests a lease, and no other releases it meanwhile
+        self._new: OrderedDict[InodeId, None] = OrderedDict()
+        self._last_creates: deque[float] = deque(maxlen=_MADE)  # their times, in any directory
         self._work = trio.Event()
+
+    def made_directory(self, directory: InodeId) -> None:
+        """This mount has made the directory."""
+        self._new[directory] = None
+        if len(self._new) > _NEW_MAX:
+            self._new.popitem(last=False)
+
+    async def before_create(self, directory: InodeId) -> None:
+        """A file is about to be created in the directory: get its lease first, if a tree is being filled."""
+        if directory not in self._new or len(self._own) + len(self._asking) >= DIRECTORIES_WRITTEN_MAX:
+            return
+        if len(self._last_creates) == _MADE and trio.current_time() - self._last_creates[0] <= _WITHIN_S:
+            try:
+                await self._ask(directory)
+            finally:
+                if self._is_idle:
+                    self._work.set()
 
     def made(self, directory: InodeId) -> None:
         """A file was created in the directory."""
         now = trio.current_time()
+        self._last_creates.append(now)
         if directory in self._own:
             self._own[directory] = now
             self._own.move_to_end(directory)
@@ -81,15 +109,19 @@ class DirectoryLeases:
     async def run(self) -> None:
         """Request leases, commit old files and release unused leases, until cancelled."""
         while True:
+            self._is_idle = True
             await self._work.wait()
-            self._work = trio.Event()
+            self._is_idle, self._work = False, trio.Event()
             while self._wanted:
                 directory = next(iter(self._wanted))
                 del self._wanted[directory]
                 await self._ask(directory)
+                if len(self._own) > DIRECTORIES_WRITTEN_MAX and (oldest := next(iter(self._own))) not in self._asking:
+                    await self._give_back(oldest)
             await self._tell_old()
             for directory, used in list(self._own.items()):
-                await self._look_at(directory, used)
+                if directory not in self._asking:
+                    await self._look_at(directory, used)
             if self._own or len(self._metadata.new_files):
                 with trio.move_on_after(_LOOK_S):
                     await self._work.wait()  # set when another lease is wanted
@@ -97,8 +129,10 @@ class DirectoryLeases:
 
     async def _ask(self, directory: InodeId) -> None:
         metadata = self._metadata
-        if directory in self._own:
+        if directory in self._own or directory in self._asking:
             return
+        self._new.pop(directory, None)
+        self._asking.add(directory)
         try:
             if not metadata.cache.is_complete(directory) and await self._entries(directory) > _LISTED_MAX:
                 self._not_soon(directory)
@@ -112,14 +146,14 @@ class DirectoryLeases:
                 return
             self._own[directory] = trio.current_time()
             metadata.cache.filled.add(directory)
-            if len(self._own) > DIRECTORIES_WRITTEN_MAX:
-                await self._give_back(next(iter(self._own)))
             if not metadata.cache.is_complete(directory):
                 async for _ in metadata.list_all(m.ROOT_CREDENTIALS, directory, _LISTED_MAX):
                     pass
-            self._on_own(directory)
+            self._on_own(directory, True)
         except ShoalError as error:
             log.debug("directory %d is not leased for writing: %s", directory, error)
+        finally:
+            self._asking.remove(directory)
 
     async def _entries(self, directory: InodeId) -> int:
         """The number of entries in the directory. Raises ShoalError."""
@@ -144,7 +178,7 @@ class DirectoryLeases:
         elif trio.current_time() - used > _IDLE_S or not metadata.cache.is_complete(directory):
             await self._give_back(directory)
         else:
-            self._on_own(directory)
+            self._on_own(directory, False)
 
     async def _give_back(self, directory: InodeId) -> None:
         """Stop creating files locally in the directory, commit its pending files, and release the lease. If a commit

@@ -75,6 +75,7 @@ class LocalCreates:
     async def make(self, request: m.Create) -> m.Inode | None:
         """Create a file locally, if no other client can observe the difference. None: the leader has to create it.
         Raises ShoalError."""
+        await self._directories.before_create(request.parent)
         if not self._may_make(request):
             return None
         ino = await self.session.inode_number()

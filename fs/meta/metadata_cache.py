@@ -345,6 +345,8 @@ class MetadataCache:
         answer = await self._mutate(op, request, reply)
         if isinstance(request, m.Create) and isinstance(answer, m.Created) and answer.created:
             self._directories.made(request.parent)
+        elif isinstance(request, m.Mkdir) and isinstance(answer, m.Entry):
+            self._directories.made_directory(answer.inode.ino)
         return answer
 
     async def _mutate(self, op: m.Op, request: Message, reply: type[M]) -> M:

@@ -37,6 +37,12 @@ class Directories(Protocol):
     def made(self, directory: InodeId, /) -> None:
         """A file was created in the directory, by the leader or locally."""
 
+    def made_directory(self, directory: InodeId, /) -> None:
+        """This mount has made the directory."""
+
+    async def before_create(self, directory: InodeId, /) -> None:
+        """A file is about to be created in the directory."""
+
 
 class NativeCreates(Protocol):
     """Files that the native extension has created (`fs/vfs/native_creates.py`)."""
@@ -79,6 +85,10 @@ class Absent:
     def add(self, ino: InodeId, /) -> None: ...
 
     def made(self, directory: InodeId, /) -> None: ...
+
+    def made_directory(self, directory: InodeId, /) -> None: ...
+
+    async def before_create(self, directory: InodeId, /) -> None: ...
 
     def take(self, directory: InodeId, /) -> None: ...
 

@@ -38,6 +38,7 @@ _TICK_S: Final = CLOSE_MS / 1000
 _OPEN_NS: Final = NEW_FILE_MS * 1_000_000 // 2  # a file of this age is taken over even if it is open
 _NUMBERS: Final = 1_024  # inode numbers that are given at a time
 _NUMBERS_LEFT: Final = 256  # if fewer are left, more are given
+_GRANTS_MAX: Final = 64  # as in `fs/native/granted.c`
 _OWNER_MAKES: Final = stat.S_IWUSR | stat.S_IXUSR
 _ENTRIES_MAX: Final = 262_144  # of a directory, when the native extension begins to create files in it
 _NO_USER: Final = 0xFFFF_FFFF  # (uid_t) -1, which means "no change" to chown(2): no user has it
@@ -78,16 +79,21 @@ class NativeCreates:
 
     # --- where -------------------------------------------------------------------------------------------------------
 
-    def grant(self, directory: InodeId) -> None:
+    def grant(self, directory: InodeId, is_new: bool) -> None:
         """Let the native extension create files in the directory, under the conditions of :meth:`LocalCreates.make`,
         except for the name. Only root and the directory's owner may create them, so that the leader, which gets the
-        files later, need not know the groups of the creator."""
+        files later, need not know the groups of the creator. If there is no room, a directory whose lease ``is_new``
+        takes the place of the one that was granted first."""
         node = self._handles.node_of(directory)
         if node in self._granted or self._files.closing.is_failing:
             return
         inode = self._creates.may_make_in(directory)
         if inode is None or inode.size_bytes > _ENTRIES_MAX or not can_be_made(inode, 0, self._session.map):
             return
+        if len(self._granted) == _GRANTS_MAX:
+            if not is_new:
+                return
+            self.revoke(next(iter(self._granted.values())).ino)
         names = self._creates.names_in(directory)
         owner = inode.uid if inode.mode & _OWNER_MAKES == _OWNER_MAKES else _NO_USER
         if names is not None and self._native.make_in(node, names, owner):

@@ -10,6 +10,8 @@ import trio
 
 from harness.clients import administer
 from harness.vfs_world import world
+from shoalfs.fs.meta import directory_leases
+from shoalfs.fs.vfs import native_creates
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.transport.base.errors import PeerUnreachable, PosixError
@@ -453,3 +455,29 @@ async def test_a_directory_that_was_called_back_is_not_open_any_more(cluster):
         await opens_are(cluster, one, 0)
         await one.write_file(b"f", b"data", directory)
         assert await two.read_file(b"f", directory) == b"data"
+
+
+async def test_new_directories_of_a_tree_are_leased_from_their_first_file(cluster, monkeypatch):
+    monkeypatch.setattr(directory_leases, "_WITHIN_S", 600)
+    monkeypatch.setattr(native_creates, "_GRANTS_MAX", 2)
+    async with alone(cluster) as (one, top), cluster.client() as two:
+        made = [(await one.vfs.mkdir(ROOT, top, b"sub%d" % number, 0o755)).ino for number in range(4)]
+        await two.write_file(b"theirs", b"first", made[0])
+        for directory in made:
+            ino, _ = await one.make(b"f", directory)
+            assert ino in one.metadata.new_files
+            assert directory in one.compiled.granted
+            assert len(one.compiled.granted) <= 2
+        with pytest.raises(PosixError) as raised:
+            await one.make(b"theirs", made[0], os.O_RDWR | os.O_EXCL)
+        assert raised.value.errno == errno.EEXIST
+        assert [await listed(two, directory) for directory in made] == [[b"theirs", b"f"], *[[b"f"]] * 3]
+
+
+async def test_a_few_files_in_a_new_directory_are_made_by_the_leader(cluster):
+    """As those of a checkpoint, to which other machines add theirs."""
+    async with cluster.client() as one:
+        await leased(one)
+        directory = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o755)).ino
+        await one.make(b"f", directory)
+        assert not one.metadata.write_leases.keeps(directory)
