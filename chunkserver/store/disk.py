@@ -216,6 +216,8 @@ class RealDisk:
         return done
 
     def preadv_nowait(self, fd: int, buffers: Sequence[Buffer], offset: int) -> bool:
+        if not hasattr(os, "RWF_NOWAIT"):
+            return False  # a Python that was built for an old C library, as conda's are
         try:
             count = os.preadv(fd, buffers, offset, os.RWF_NOWAIT)
         except OSError as error:

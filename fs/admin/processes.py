@@ -5,6 +5,7 @@ time (proc(5), field 22) and the boot in which it started. The main rule: open a
 then send a signal, through the pidfd. So no signal reaches another process.
 """
 
+import ctypes
 import os
 import select
 import signal
@@ -23,6 +24,10 @@ from shoalfs.transport.process.daemon import READY, READY_FD, WAITING
 
 _LINE_BYTES_MAX: Final = 8192  # of the messages of a starting process
 _KILL_PATIENCE_S: Final = 10.0
+# Pythons that were built with old headers, as conda's are, have no functions for these system calls. The numbers are
+# the same on all architectures but Alpha and MIPS.
+_PIDFD_SEND_SIGNAL: Final = 424
+_PIDFD_OPEN: Final = 434
 
 
 class Identity(msgspec.Struct, frozen=True):
@@ -66,14 +71,14 @@ def stop(process: Identity, patience_s: float) -> bool:
     Returns when it has ended. Raises ShoalError if not even SIGKILL ends it (it hangs in the kernel).
     """
     try:
-        fd = os.pidfd_open(process.pid)
+        fd = _syscall(_PIDFD_OPEN, process.pid, 0)
     except ProcessLookupError:
         return False
     try:
         if not is_running(process):
             return False
         for number, seconds in ((signal.SIGTERM, patience_s), (signal.SIGKILL, _KILL_PATIENCE_S)):
-            signal.pidfd_send_signal(fd, number)
+            _syscall(_PIDFD_SEND_SIGNAL, fd, number, 0, 0)
             if _readable(fd, seconds):
                 return True
     except ProcessLookupError:
@@ -86,7 +91,7 @@ def stop(process: Identity, patience_s: float) -> bool:
 def wait_end(process: Identity, timeout_s: float) -> bool:
     """Whether ``process`` has ended within ``timeout_s``."""
     try:
-        fd = os.pidfd_open(process.pid)
+        fd = _syscall(_PIDFD_OPEN, process.pid, 0)
     except ProcessLookupError:
         return True
     try:
@@ -165,6 +170,14 @@ class Starting:
                 break
             said += received
         return said
+
+
+def _syscall(*arguments: int) -> int:
+    """As syscall(2). Raises OSError."""
+    result: int = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, arguments))
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
 
 
 def _readable(fd: int, timeout_s: float) -> bool:

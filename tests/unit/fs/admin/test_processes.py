@@ -85,3 +85,12 @@ def test_a_process_that_ends_without_a_word(tmp_path):
     starting = processes.Starting("mds-1", ["--version"], log)
     with pytest.raises(ShoalError, match=rf"mds-1: ended with status 0 before it was ready: read {log}"):
         starting.wait_ready(30)
+
+
+def test_a_python_without_pidfd_functions_ends_processes(child, monkeypatch):
+    monkeypatch.delattr(os, "pidfd_open", raising=False)
+    monkeypatch.delattr(signal, "pidfd_send_signal", raising=False)
+    itself = processes.identity(child.pid)
+    assert not processes.wait_end(itself, 0)
+    assert processes.stop(itself, 10)
+    assert child.wait() == -signal.SIGTERM
