@@ -147,13 +147,21 @@ class DirectoryLeases:
             self._own[directory] = trio.current_time()
             metadata.cache.filled.add(directory)
             if not metadata.cache.is_complete(directory):
-                async for _ in metadata.list_all(m.ROOT_CREDENTIALS, directory, _LISTED_MAX):
-                    pass
+                await self._list(directory)
             self._on_own(directory, True)
         except ShoalError as error:
             log.debug("directory %d is not leased for writing: %s", directory, error)
         finally:
             self._asking.remove(directory)
+
+    async def _list(self, directory: InodeId) -> None:
+        """Learn all names. Those that this mount changed during the listing are looked up: the directory's size is the
+        number of known names. Raises ShoalError."""
+        cache = self._metadata.cache
+        async for _ in self._metadata.list_all(m.ROOT_CREDENTIALS, directory, _LISTED_MAX):
+            pass
+        for name in sorted((cache.names_in(directory) or ()) - cache.names(directory).keys()):
+            await self._metadata.lookup(m.ROOT_CREDENTIALS, directory, name)
 
     async def _entries(self, directory: InodeId) -> int:
         """The number of entries in the directory. Raises ShoalError."""

@@ -35,6 +35,8 @@ async def alone(cluster):
         await leased(one)
         directory = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o755)).ino
         await one.own(directory)
+        while one.metadata._directories._asking:
+            await trio.sleep(0.01)
         yield one, directory
 
 
@@ -170,6 +172,24 @@ async def test_directory_read_during_a_commit_counts_each_file_once(cluster):
         await one.vfs.files.closing.settle()
         seen.append(await one.vfs.attributes.getattr(directory))
         assert [each.size_bytes for each in seen] == [before.size_bytes + 1] * 3
+
+
+async def test_a_create_that_overtakes_the_first_listing_is_counted(cluster):
+    async with cluster.client() as one:
+        await leased(one)
+        directory = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o755)).ino
+        read = one.session.read
+
+        async def overtaken(method, request):
+            reply = await read(method, request)
+            if method is m.READDIR:
+                one.session.read = read
+                await one.write_file(b"meanwhile", b"", directory)
+            return reply
+
+        one.session.read = overtaken
+        await one.metadata._directories._ask(directory)
+        assert one.metadata.cache.count_in(directory) == 1
 
 
 @pytest.mark.parametrize("ask", ["getattr", "lookup"])
