@@ -9,7 +9,8 @@ import typer
 
 from shoalfs.transport.base.errors import UserError
 from shoalfs.transport.process import daemon
-from shoalfs.transport.process.config import Config, load
+from shoalfs.transport.process.config import Config
+from shoalfs.transport.process.settings import Settings
 
 if TYPE_CHECKING:
     from shoalfs.chunkserver.server import ServerOptions
@@ -41,7 +42,8 @@ def run(
     mds: Annotated[list[str] | None, typer.Option(metavar="ADDRESS", help="A metadata node; may be repeated.")] = None,
 ) -> None:
     """Run a chunkserver in the foreground, until SIGTERM."""
-    chosen = load(
+    settings = Settings(
+        "chunkserver",
         config,
         {
             "chunkserver.name": name,
@@ -53,9 +55,11 @@ def run(
     from shoalfs.chunkserver import server
     from shoalfs.transport.carriers.addresses import Carriers
 
+    chosen = settings.config
     daemon.run(
         partial(server.run, server_options(chosen, config), Carriers.standard(chosen.tls.paths, chosen.net.transport)),
         context.obj,
+        settings,
     )
 
 

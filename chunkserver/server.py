@@ -10,11 +10,13 @@ target/target_manager.py. A disk that is not mounted is served when it is: see t
 
 import logging
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, Never
 
 import outcome
 import trio
 
+from shoalfs.chunkserver import metrics
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.messages import ADD_TARGET
 from shoalfs.chunkserver.forwarder import Addresses, Forwarder
@@ -33,6 +35,7 @@ from shoalfs.transport.base.errors import PeerUnreachable, TargetDown, UserError
 from shoalfs.transport.base.limits import DISK_CALL_MS_MAX, TARGETS_PER_SERVER_MAX
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tcp import is_everywhere
+from shoalfs.transport.metrics.registry import REGISTRY
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.wire.session import Hello
@@ -92,7 +95,9 @@ async def run(
             heart = HeartbeatLoop(leader, options.node, options.rack, options.advertise or address, keeper, peers)
             nursery.start_soon(heart.run)
             _log.info("%s serves %d targets on %s", options.node, len(keeper.targets.living), address)
-            task_status.started(address)
+            with REGISTRY.reading(partial(metrics.of_targets, keeper.targets)):
+                task_status.started(address)
+                await trio.sleep_forever()
     raise AssertionError("a server ends by being cancelled")
 
 

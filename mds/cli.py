@@ -9,6 +9,7 @@ import typer
 from shoalfs.transport.base.errors import UserError
 from shoalfs.transport.process import daemon
 from shoalfs.transport.process.config import Address, Config, load
+from shoalfs.transport.process.settings import Settings
 
 if TYPE_CHECKING:
     import trio
@@ -46,17 +47,17 @@ def run(
 
     An empty data directory makes a new group. To take the place of a node that lost its disk, use `shoal mds join`.
     """
-    chosen = load(
+    settings = Settings(
+        "mds",
         config,
         {"mds.node": node, "mds.listen": listen, "mds.data_dir": data_dir, "mds.replicas": replicas},
     )
     from shoalfs.mds import server
     from shoalfs.transport.carriers.addresses import Carriers
 
-    daemon.run(
-        partial(server.run, server_options(chosen), Carriers.standard(chosen.tls.paths, chosen.net.transport)),
-        context.obj,
-    )
+    chosen = settings.config
+    carriers = Carriers.standard(chosen.tls.paths, chosen.net.transport)
+    daemon.run(partial(server.run, server_options(chosen, settings), carriers), context.obj, settings)
 
 
 @app.command()
@@ -75,17 +76,18 @@ def join(
 ) -> None:
     """Join an existing metadata group, and run the node. It gets a new number, copies all metadata, and votes once it
     has caught up. With a directory that has joined before, the same as `run`."""
-    chosen = load(config, {"mds.listen": listen, "mds.data_dir": data_dir})
+    settings = Settings("mds", config, {"mds.listen": listen, "mds.data_dir": data_dir})
+    chosen = settings.config
     known = chosen.mount.mds or tuple(chosen.mds.peers.values())
     asked = [str(_address("--mds", text)) for text in mds] if mds else [str(address) for address in known]
     if not asked:
         raise UserError("--mds: none: name a node of the group that this one is to join")
-    options = server_options(chosen)
+    options = server_options(chosen, settings)
     address = str(_address("--advertise", advertise)) if advertise else options.listen
     from shoalfs.transport.carriers.addresses import Carriers
 
     carriers = Carriers.standard(chosen.tls.paths, chosen.net.transport)
-    daemon.run(partial(_join_and_run, asked, address, options, carriers), context.obj)
+    daemon.run(partial(_join_and_run, asked, address, options, carriers), context.obj, settings)
 
 
 @app.command()
@@ -183,7 +185,7 @@ def _address(flag: str, text: str) -> Address:
         raise UserError(f"{flag}: {error}") from error
 
 
-def server_options(config: Config) -> "MdsOptions":
+def server_options(config: Config, settings: Settings | None = None) -> "MdsOptions":
     """The node's options as its server takes them."""
     from shoalfs.mds.backup.periodic import BackupOptions
     from shoalfs.mds.server import MdsOptions
@@ -208,4 +210,5 @@ def server_options(config: Config) -> "MdsOptions":
         scrub_bytes_per_s=int(table.scrub_bytes_per_s),
         store_bytes_max=int(table.store_bytes_max),
         backup=BackupOptions(table.backup_dir, table.backup_interval_ms, table.backup_keep),
+        settings=settings,
     )

@@ -10,7 +10,7 @@ import os
 import secrets
 import time
 from collections.abc import Mapping
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 import trio
 
-from shoalfs.mds import checkpoints, full_disk
+from shoalfs.mds import checkpoints, full_disk, metrics
 from shoalfs.mds.backup import periodic
 from shoalfs.mds.backup.dump_server import DumpServer
 from shoalfs.mds.backup.periodic import BackupOptions
@@ -66,6 +66,9 @@ from shoalfs.transport.base.limits import (
     TARGET_OUT_MS_DEFAULT,
 )
 from shoalfs.transport.carriers.addresses import Carriers
+from shoalfs.transport.metrics.registry import REGISTRY
+from shoalfs.transport.process.config import Config
+from shoalfs.transport.process.settings import Settings
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.rpc.service import Service
@@ -89,7 +92,7 @@ class MdsOptions:
     ``target_out_ms``: how long a target may be down before it is replaced. ``repair_bytes_per_s``: read from or written
     to one target for copies. ``scrub_bytes_per_s``: read of one target, to verify all of it once in
     ``scrub_period_ms``. ``read_lease``: the clocks of the group can be trusted (see RaftTimes). ``store_bytes_max``:
-    see `mds/store/capacity.py`.
+    see `mds/store/capacity.py`. ``settings``: their values replace those here that a reload can change.
     """
 
     data_dir: str
@@ -110,6 +113,7 @@ class MdsOptions:
     scrub_bytes_per_s: int = SCRUB_BYTES_PER_S_DEFAULT
     store_bytes_max: int = STORE_BYTES_MAX_DEFAULT
     backup: BackupOptions | None = None
+    settings: Settings | None = None
 
 
 async def run(
@@ -277,7 +281,7 @@ async def _live(
     node = _node(Path(options.data_dir), options)
     hello = Hello(PROTOCOL_VERSION, cluster_id, MDS, peer_name(node))
     service = Service()
-    async with open_network(carriers, hello) as network:
+    async with open_network(carriers, hello) as network, AsyncExitStack() as stack:
         # One damaged record must not stop the only node. In a group, the machine stops the node, so that no node
         # differs.
         map_rows = MapCache(store)
@@ -301,7 +305,11 @@ async def _live(
         service.add(PEER_BEFORE, raft.handle_older)
         service.add(OPEN_SNAPSHOT, snapshots.handle_open)
         service.add(READ_SNAPSHOT, snapshots.handle_read)
-        duties = BackgroundJobs(_rounds(store, state, raft, options), raft, batcher, state)
+        plan = _rounds(store, state, raft, options)
+        duties = BackgroundJobs(plan, raft, batcher, state)
+        stack.enter_context(REGISTRY.reading(partial(metrics.of_node, raft, store, batcher, metadata)))
+        if options.settings is not None:
+            stack.enter_context(options.settings.followed_by(partial(_take_reloaded, state, plan)))
         async with trio.open_nursery() as nursery:
             await nursery.start(raft.run)
             nursery.start_soon(metadata.run)
@@ -318,6 +326,13 @@ async def _live(
             directory = Path(options.data_dir)
             await fetch.run(raft.snapshot_source, lambda: machine.applied_index, network, node, directory, cluster_id)
             nursery.cancel_scope.cancel()
+
+
+def _take_reloaded(state: LeaderState, plan: BackgroundPlan, config: Config) -> None:
+    state.repairs.bytes_per_s = int(config.mds.repair_bytes_per_s)
+    state.scrub_bytes_per_s = int(config.mds.scrub_bytes_per_s)
+    state.scrub_period_ms = config.mds.scrub_period_ms
+    plan.out_ms = config.mds.target_out_ms
 
 
 def _leader_state(options: MdsOptions) -> LeaderState:

@@ -18,8 +18,11 @@ import outcome
 import trio
 
 from shoalfs.chunkserver.store.disk import Disk, Space
+from shoalfs.chunkserver.store.faults import Meaning, meaning
 from shoalfs.transport.base.buffers import Buffer
 from shoalfs.transport.base.errors import TargetDown
+from shoalfs.transport.metrics.registry import REGISTRY
+from shoalfs.transport.metrics.timings import Timing, Timings
 
 _T = TypeVar("_T")
 _LOOKS_PER_LIMIT: Final = 16
@@ -43,6 +46,9 @@ class Call:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         watch = self._watch
+        if REGISTRY.is_timing:
+            failed = isinstance(error, OSError) and meaning(error) is Meaning.BROKEN
+            watch.timings[self._name].add(watch.clock_s() - watch.under_way[self._thread][1], failed)
         if self._outer is None:
             del watch.under_way[self._thread]
         else:
@@ -57,6 +63,7 @@ class Watch:
         self.limit_s: Final = limit_ms / 1000
         self.clock_s: Final = clock_s
         self.under_way: dict[int, tuple[str, float]] = {}
+        self.timings = Timings(Timing)  # of the calls that have returned, while the process times them
 
     @property
     def look_s(self) -> float:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from shoalfs.fs.admin.state_dir import ClusterRecord, StateDir
 from shoalfs.transport.base.errors import UserError
-from shoalfs.transport.process.config import Address
+from shoalfs.transport.process.config import Address, HostPort
 
 MDS_CHOICES = (1, 3)
 NODES_MAX = 16  # chunkservers on one machine; more would only share the same disks
@@ -39,7 +39,24 @@ def servers(state: StateDir, cluster: ClusterRecord) -> list[Daemon]:
 
 def mount_tables(state: StateDir, cluster: ClusterRecord) -> dict[str, dict[str, object]]:
     """The configuration of the mount."""
-    return {"cluster": {"id": cluster.cluster_id}, "mount": {"mds": list(peers(state, cluster).values())}}
+    table = {"mds": list(peers(state, cluster).values()), **_metrics(cluster, cluster.mds + cluster.nodes)}
+    return {"cluster": {"id": cluster.cluster_id}, "mount": table}
+
+
+def _metrics(cluster: ClusterRecord, earlier: int) -> dict[str, object]:
+    """The key of the process that has ``earlier`` ones before it: each takes the next port. Raises UserError."""
+    if not cluster.metrics:
+        return {}
+    try:
+        first = HostPort.parse(cluster.metrics).port
+    except ValueError as error:
+        raise UserError(f"--metrics: {error}") from error
+    highest = 65_535 - cluster.mds - cluster.nodes
+    if not 1 <= first <= highest:
+        raise UserError(
+            f"--metrics {cluster.metrics}: expected a port from 1 to {highest}: each process takes the next"
+        )
+    return {"metrics": f"{cluster.metrics.rpartition(':')[0]}:{first + earlier}"}
 
 
 def check(cluster: ClusterRecord) -> None:
@@ -73,6 +90,7 @@ def _mds(state: StateDir, cluster: ClusterRecord, node: int) -> Daemon:
         "peers": peers(state, cluster),
         "data_dir": state.at("data", name),
         "replicas": cluster.replicas,
+        **_metrics(cluster, node - 1),
     }
     return Daemon(name, "mds", address, {"cluster": {"id": cluster.cluster_id}, "mds": table})
 
@@ -85,5 +103,6 @@ def _chunkserver(state: StateDir, cluster: ClusterRecord, node: int) -> Daemon:
         "listen": address,
         "targets": [{"path": state.at("data", name), "size": cluster.target_bytes}],
         "mds": list(peers(state, cluster).values()),
+        **_metrics(cluster, cluster.mds + node - 1),
     }
     return Daemon(name, "chunkserver", address, {"cluster": {"id": cluster.cluster_id}, "chunkserver": table})

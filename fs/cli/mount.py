@@ -17,7 +17,8 @@ from shoalfs.fs.cli.down import FLUSH_S
 from shoalfs.fs.fuse import mountinfo
 from shoalfs.transport.base.errors import ShoalError, UserError
 from shoalfs.transport.process import daemon
-from shoalfs.transport.process.config import Config, MountTable, TlsTable, load
+from shoalfs.transport.process.config import Config, MountTable, TlsTable
+from shoalfs.transport.process.settings import Settings
 
 if TYPE_CHECKING:
     from shoalfs.fs.fuse.mount import MountOptions
@@ -107,16 +108,17 @@ def mount(
     overrides = parse_options(options)
     if source is not None:
         overrides["mount.mds"] = source.split(",")
-    chosen = load(config, overrides)
-    if not chosen.mount.mds:
+    settings = Settings("mount", config, overrides)
+    if not settings.config.mount.mds:
         reach = locate(None, config, state)
-        chosen = load(config, {**overrides, "mount.mds": list(reach.mds), "cluster.id": reach.cluster_id.hex() or None})
+        overrides |= {"mount.mds": list(reach.mds), "cluster.id": reach.cluster_id.hex() or None}
+        settings = Settings("mount", config, overrides)
     mountpoint.make_ready(point, create=mkdir)
     if background:
         tell_what_is_lost()
-        _in_background(",".join(chosen.mount.mds), point, options, config, state, wait_s)
+        _in_background(",".join(settings.config.mount.mds), point, options, config, state, wait_s)
     else:
-        _serve(chosen, point, StateDir(state), context.obj, wait_s)
+        _serve(settings, point, StateDir(state), context.obj, wait_s)
 
 
 def tell_what_is_lost() -> None:
@@ -239,13 +241,14 @@ def mount_options(config: Config, point: str, session_file_path: str = "", wait_
     )
 
 
-def _serve(config: Config, point: str, state: StateDir, readiness: daemon.Readiness, wait_s: float) -> None:
+def _serve(settings: Settings, point: str, state: StateDir, readiness: daemon.Readiness, wait_s: float) -> None:
     from shoalfs.fs.fuse import mount as mounting
     from shoalfs.transport.carriers.addresses import Carriers
 
+    config = settings.config
     carriers = Carriers.standard(config.tls.paths, config.net.transport)
     options = mount_options(config, point, state.session_file(point), wait_s)
-    daemon.run(partial(mounting.run, options, carriers, readiness.waiting), readiness)
+    daemon.run(partial(mounting.run, options, carriers, readiness.waiting), readiness, settings)
 
 
 def _in_background(source: str, point: str, options: str, config: str | None, state: str | None, wait_s: float) -> None:

@@ -50,6 +50,10 @@ def up(
     with_tiers: Annotated[
         bool, typer.Option("--tiers", help="Also carry out the policies of `shoal tier policy`.")
     ] = False,
+    metrics: Annotated[
+        str | None,
+        typer.Option(metavar="HOST:PORT", help="Serve metrics: each process on the next port from this one; '': none."),
+    ] = None,
     background: Annotated[
         bool, typer.Option("-d", "--daemon", help="Run in the background: return once it is mounted.")
     ] = False,
@@ -57,6 +61,7 @@ def up(
     """Start a cluster on this machine and mount it. If it exists already, start the processes that do not run."""
     directory = StateDir(state)
     cluster = settle(directory.cluster, mds, nodes, replicas, directory.path)
+    cluster = _with_metrics(directory, cluster, metrics)
     daemons = local_cluster.servers(directory, cluster)  # before anything is created: paths may be too long
     point = mountpoint.absolute(mnt)
     directory.create()
@@ -78,6 +83,15 @@ def up(
     _report(directory, point)
     if not background:
         _stay(directory, point)
+
+
+def _with_metrics(directory: StateDir, cluster: ClusterRecord, metrics: str | None) -> ClusterRecord:
+    """None: as before. Raises UserError if processes run with another address."""
+    if metrics is None or metrics == cluster.metrics:
+        return cluster
+    if any(processes.is_running(record.process) for record in directory.records()):
+        raise UserError(f"--metrics {metrics}: the cluster runs with {cluster.metrics or 'none'}: shoal down first")
+    return msgspec.structs.replace(cluster, metrics=metrics)
 
 
 @contextmanager

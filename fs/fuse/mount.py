@@ -15,6 +15,7 @@ import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 import trio
@@ -22,7 +23,7 @@ import trio
 from shoalfs.fs.base.interfaces import Chunks
 from shoalfs.fs.chunks.replication import Replication
 from shoalfs.fs.data.file_table import FileTable
-from shoalfs.fs.fuse import mountinfo, request_loop
+from shoalfs.fs.fuse import metrics, mountinfo, request_loop
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.handlers import Operations
@@ -43,6 +44,7 @@ from shoalfs.fs.vfs.parts import Parts
 from shoalfs.transport.base.errors import ShoalError, UserError
 from shoalfs.transport.base.limits import DIRTY_BYTES_DEFAULT, READ_CACHE_BYTES_DEFAULT, SCAN_CHUNK_BYTES_MAX
 from shoalfs.transport.carriers.addresses import Carriers
+from shoalfs.transport.metrics.registry import REGISTRY
 
 log = logging.getLogger("shoal.fs.mount")
 
@@ -148,7 +150,8 @@ async def run(
                 on_start_failure=_teller(tell, options.start_ms),
                 previous=previous,
             ) as connection:
-                await _serve(options, handles, connection, kernel, end, task_status)
+                with REGISTRY.reading(partial(metrics.of_mount, connection, options.dirty_bytes)):
+                    await _serve(options, handles, connection, kernel, end, task_status)
 
 
 def _teller(tell: Callable[[str], None], start_ms: int) -> Callable[[ShoalError], None]:
@@ -267,7 +270,7 @@ async def _answer_kernel(
         shared = None if options.no_lock else locks
         ranges = FileRanges(handles, vfs.statfs, vfs.attributes.getattr)
         last = parts.end_native_creates
-        ops = NativeOps(
+        ops = (metrics.TimedNativeOps if REGISTRY.is_timing else NativeOps)(
             loader.shim, vfs, shared, ranges, credentials, pages, timeouts, root, known, last=last, always=always
         )
         taken = ops.running()
@@ -331,6 +334,8 @@ async def _serve_kernel(
 
 def _begin(options: MountOptions, operations: Operations) -> str:
     """Mount the filesystem. Returns its device (major:minor). Raises UserError."""
+    if REGISTRY.is_timing:
+        metrics.time_handlers(operations)
     try:
         pyfuse3.init(operations, options.mountpoint, fuse_options(options))
     except RuntimeError as error:

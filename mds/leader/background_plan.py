@@ -85,7 +85,7 @@ class BackgroundPlan:
         self._state = state
         self._clock = clock
         self._grace_ms = grace_ms
-        self._out_ms = out_ms
+        self.out_ms = out_ms
         self._closed_before: frozenset[InodeId] = frozenset()  # orphans that no session had open in the last pass
         self._planner = map_planner.Planner()
         self._rebalance_at_ms = 0
@@ -130,7 +130,7 @@ class BackgroundPlan:
                 repairs=self._state.repairs,
                 answers=lambda target: self._state.targets.answers(target, now_ms),
                 now_ns=self._clock.now_ns(),
-                out_ms=self._out_ms,
+                out_ms=self.out_ms,
                 led_ms=self._state.targets.led_ms(now_ms),
                 rebalance=now_ms >= self._rebalance_at_ms and not map_store.load_upkeep(txn).rebalance_paused,
             )

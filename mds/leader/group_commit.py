@@ -105,6 +105,11 @@ class GroupCommit:
         self.entries = 0
         self.commands = 0
 
+    @property
+    def queued(self) -> int:
+        """How many commands wait for an entry."""
+        return len(self._queue)
+
     async def submit(self, session: SessionId, commands: Sequence[Command]) -> tuple[int, list[Outcome]]:
         """Have the commands committed and applied, in order.
 

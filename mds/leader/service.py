@@ -414,6 +414,13 @@ class MdsService:
                 usage[target] = (seen.capacity_bytes, seen.used_bytes)
         return reads.statfs(txn, targets.values(), usage)
 
+    def status_if_leading(self) -> m.MdsStatus | None:
+        """The answer to STATUS without waiting, so also of a leader that is about to learn that it was replaced."""
+        if not self._state.term or self._state.term != self._log.term_as_leader():
+            return None
+        with self._store.read() as txn:
+            return self._status(txn, m.GetStatus())
+
     def _status(self, txn: ReadTxn, _: m.GetStatus) -> m.MdsStatus:
         now_ms = self._now_ms()
         index = self._state.map_index(txn)

@@ -42,6 +42,7 @@ from shoalfs.transport.base.ids import NodeId
 from shoalfs.transport.base.limits import NODE_MAX, PEER_QUEUE_MAX, PROPOSALS_QUEUED_MAX
 from shoalfs.transport.base.method import Method, Nothing
 from shoalfs.transport.base.printable import printable
+from shoalfs.transport.metrics.timings import Timing
 from shoalfs.transport.rpc.service import Call
 
 LOG_SYNC_MS_MAX: Final = 10_000  # a disk whose sync takes longer has failed: the node ends, and another can lead
@@ -130,6 +131,7 @@ class RaftNode:
         self._unsent = trio.Event()
         self._reports = Reports(self._guard, journal, self._group_clock, clock())
         self.counters: Counter[str] = Counter()
+        self.syncs = Timing()  # of the log
 
     # --- ReplicatedLog --------------------------------------------------------------------------------------
     @property
@@ -356,11 +358,12 @@ class RaftNode:
                 await self._unsynced.wait()
                 continue
             # Shielded: the journal must not be closed while the thread uses it, unless the disk hangs.
-            self._sync_ticks = 0
+            self._sync_ticks, began = 0, self._clock()
             with trio.CancelScope(shield=True) as self._syncing:
                 await trio.to_thread.run_sync(self._journal.write, batch, limiter=disk, abandon_on_cancel=True)
             if self._syncing.cancelled_caught:
                 raise self._journal.abandon_write()
+            self.syncs.add(self._clock() - began)
             self._journal.batch_written(batch)
             self._guard.synced(self._clock())
             self._settle()

@@ -112,7 +112,7 @@ class ReReplication:
     """``bytes_per_s``: how much may be read from or written to one target for copies."""
 
     def __init__(self, bytes_per_s: int) -> None:
-        self._bytes_per_s = bytes_per_s
+        self.bytes_per_s = bytes_per_s
         self._views: dict[TargetId, _View] = {}
         self._recent: deque[tuple[int, int]] = deque()  # (time, bytes) of copies in the last _SPEED_WINDOW_MS
         self.group_bytes: dict[PgId, int] = {}  # of the chunks in use, as of the last sweep of a member
@@ -285,8 +285,8 @@ class ReReplication:
 
     def _room(self, view: _View, now_ms: int) -> float:
         """Update and return how many bytes may be copied to or from a target now."""
-        gained = (now_ms - view.room_ms) * self._bytes_per_s / 1000
-        view.room_bytes = min(view.room_bytes + gained, float(self._bytes_per_s))
+        gained = (now_ms - view.room_ms) * self.bytes_per_s / 1000
+        view.room_bytes = min(view.room_bytes + gained, float(self.bytes_per_s))
         view.room_ms = now_ms
         return view.room_bytes
 

@@ -22,10 +22,10 @@ from shoalfs.transport.base import errors
 from shoalfs.transport.base.printable import printable
 from shoalfs.transport.process import umask
 from shoalfs.transport.process.daemon import Readiness, set_up_logging
+from shoalfs.transport.process.log_format import FORMAT_ENV, LEVEL_ENV, write_failure
 from shoalfs.version import __version__
 
 _DEBUG: Final = "SHOAL_DEBUG"
-_LOG_LEVEL: Final = "SHOAL_LOG_LEVEL"
 _LEVELS: Final = ("debug", "info", "warning", "error")
 _SERVERS: Final = ("mds", "chunkserver", "mount", "s3")  # what they log is of interest without being asked for
 _INTERRUPTED: Final = 130  # 128 + SIGINT, as shells have it
@@ -66,8 +66,9 @@ def root(
         bool, typer.Option("--debug", envvar=_DEBUG, help="Log everything, and show tracebacks of errors.")
     ] = False,
     log_level: Annotated[
-        str | None, typer.Option(envvar=_LOG_LEVEL, help="Log level: debug, info, warning or error.")
+        str | None, typer.Option(envvar=LEVEL_ENV, help="Log level: debug, info, warning or error.")
     ] = None,
+    log_format: Annotated[str | None, typer.Option(envvar=FORMAT_ENV, help="Log format: text or json.")] = None,
     version: Annotated[
         bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version.")
     ] = False,
@@ -75,12 +76,16 @@ def root(
     """A POSIX parallel filesystem for machine-learning clusters. Start with: shoal up MNT"""
     if log_level is not None and log_level not in _LEVELS:
         raise typer.BadParameter(f"expected one of {', '.join(_LEVELS)}", param_hint="--log-level")
-    # The environment hands both on to the processes that a command starts.
+    if log_format not in (None, "text", "json"):
+        raise typer.BadParameter("expected text or json", param_hint="--log-format")
+    # The environment hands them on to the processes that a command starts.
     if debug:
         os.environ[_DEBUG] = "1"
         log_level = "debug"
     if log_level is not None:
-        os.environ[_LOG_LEVEL] = log_level
+        os.environ[LEVEL_ENV] = log_level
+    if log_format is not None:
+        os.environ[FORMAT_ENV] = log_format
     umask.keep_private()
     context.call_on_close(umask.restore)
     set_up_logging(log_level or ("info" if context.invoked_subcommand in _SERVERS else "warning"))
@@ -116,7 +121,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if len(told) < len(answers) or _DEBUG in os.environ:
             raise
         for line in dict.fromkeys(line for _, line in told):
-            print(line, file=sys.stderr)
+            write_failure(line)
         readiness.failed(told[0][1])
         return told[0][0]
     if returned == _INTERRUPTED:
@@ -131,6 +136,8 @@ def mount_shoal() -> int:
 
 def _answer(error: BaseException) -> tuple[int, str] | None:
     """Exit code and line for an error that was to be expected; None for a fault of ours."""
+    if isinstance(error, KeyboardInterrupt):  # trio raises it in a group
+        return _INTERRUPTED, "shoal: interrupted"
     if isinstance(error, errors.UserError):
         return error.exit_code, f"shoal: {error}"
     if isinstance(error, errors.StorageFailed):

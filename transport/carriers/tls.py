@@ -7,6 +7,7 @@ and they are decrypted into the caller's buffer.
 
 import logging
 import os
+import re
 import ssl
 import stat
 from collections.abc import Sequence
@@ -98,11 +99,7 @@ def own_certificate_ends(paths: TlsPaths) -> datetime:
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     ours = dialler.wrap_bio(back, there)
     theirs = acceptor.wrap_bio(there, back, server_side=True)
-    with open(paths.cert) as file:
-        pem = file.read()
-    ends = ends_at(
-        ssl.PEM_cert_to_DER_cert(pem[pem.index(ssl.PEM_HEADER) : pem.index(ssl.PEM_FOOTER)] + ssl.PEM_FOOTER)
-    )
+    ends = certificates_end(paths.cert)[0]
     for side in (ours, theirs, ours, theirs):
         try:
             side.do_handshake()
@@ -116,6 +113,18 @@ def own_certificate_ends(paths: TlsPaths) -> datetime:
                 f"authority of {paths.ca}"
             ) from error
     return ends
+
+
+def certificates_end(path: str) -> list[datetime]:
+    """When each certificate in a PEM file expires. Raises UserError if it has none that can be read."""
+    try:
+        with open(path, errors="replace") as file:
+            found = re.findall(f"{ssl.PEM_HEADER}.*?{ssl.PEM_FOOTER}", file.read(), re.DOTALL)
+        if not found:
+            raise ValueError("it has none in PEM")
+        return [ends_at(ssl.PEM_cert_to_DER_cert(pem)) for pem in found]
+    except (OSError, ValueError, IndexError, StopIteration) as error:  # the last two: one that is cut short
+        raise UserError(f"cannot read the certificates in {path}: {error}") from error
 
 
 def everybody_reads(path: str) -> bool:

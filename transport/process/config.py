@@ -97,6 +97,26 @@ class Address(str):
         return cls(text)
 
 
+class HostPort(str):
+    """Where HTTP is served: "127.0.0.1:9740" or "[::1]:9740". Empty: nowhere."""
+
+    @classmethod
+    def parse(cls, value: object) -> "HostPort":
+        """Raises ValueError, which says what is expected, unless ``value`` is one."""
+        match = _TCP.fullmatch(f"tcp:{value}") if isinstance(value, str) else None
+        if value != "" and (match is None or int(match[2]) > 65_535):
+            raise ValueError(f'expected "host:port" such as "127.0.0.1:9740", got {value!r}')
+        return cls(value)
+
+    @property
+    def host(self) -> str:
+        return self.rpartition(":")[0].strip("[]")
+
+    @property
+    def port(self) -> int:
+        return int(self.rpartition(":")[2])
+
+
 class _Table(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Base of the tables in the file."""
 
@@ -163,6 +183,8 @@ class MdsTable(_Table, frozen=True, kw_only=True):
     """Time between two dumps."""
     backup_keep: Annotated[int, Meta(ge=1, le=10_000)] = BACKUPS_KEPT_DEFAULT
     """How many dumps are kept; the oldest is removed."""
+    metrics: HostPort = HostPort("")
+    """Where it serves its metrics to anybody who asks: `"127.0.0.1:9740"` (docs/monitoring.md). Empty: nowhere."""
 
     def __post_init__(self) -> None:
         if self.min_ack > self.replicas:
@@ -222,6 +244,8 @@ class ChunkserverTable(_Table, frozen=True, kw_only=True):
     disk_call_ms_max: Annotated[int, Meta(ge=1_000)] = DISK_CALL_MS_MAX
     """A disk that does not answer one call for this long has failed. Raise it for network disks that pause while they
     fail over."""
+    metrics: HostPort = HostPort("")
+    """Where it serves its metrics to anybody who asks: `"127.0.0.1:9741"` (docs/monitoring.md). Empty: nowhere."""
 
 
 class MountTable(_Table, frozen=True, kw_only=True):
@@ -259,6 +283,8 @@ class MountTable(_Table, frozen=True, kw_only=True):
     (docs/posix.md). As an option: `nolock`."""
     subdir: str = ""
     """A directory of the cluster that becomes the root of the mount. Empty: all of it."""
+    metrics: HostPort = HostPort("")
+    """Where it serves its metrics to anybody who asks: `"127.0.0.1:9742"` (docs/monitoring.md). Empty: nowhere."""
 
 
 class TlsTable(_Table, frozen=True, kw_only=True):
@@ -291,6 +317,15 @@ class NetTable(_Table, frozen=True, kw_only=True):
     (docs/rdma.md)."""
 
 
+class LogTable(_Table, frozen=True, kw_only=True):
+    """The log of metadata nodes, chunkservers and mounts. `--log-level` and `--log-format` win over it."""
+
+    level: Literal["debug", "info", "warning", "error"] = "info"
+    """The least important messages that are written."""
+    format: Literal["text", "json"] = "text"
+    """`json`: one object in each line (docs/services.md)."""
+
+
 class Config(_Table, frozen=True, kw_only=True):
     """The whole file."""
 
@@ -300,13 +335,20 @@ class Config(_Table, frozen=True, kw_only=True):
     mount: MountTable = MountTable()
     tls: TlsTable = TlsTable()
     net: NetTable = NetTable()
+    log: LogTable = LogTable()
 
 
 TAKEN_ONCE: Final = frozenset({"mds.peers", "mds.replicas", "mds.min_ack", "mds.chunk_bytes", "mds.inline_bytes"})
-"""Keys that count when a cluster is made; later values are ignored. All others count from the next start."""
+"""Keys that count when a cluster is made; later values are ignored."""
 
 TAKEN_AGAIN: Final = frozenset({"tls.ca", "tls.cert", "tls.key"})
 """Keys whose files are read again for each new connection, if they have changed."""
+
+RELOADED: Final = frozenset(
+    {"log.level", "log.format"}
+    | {"mds.repair_bytes_per_s", "mds.scrub_bytes_per_s", "mds.scrub_period_ms", "mds.target_out_ms"}
+)
+"""Keys that count from the next SIGHUP. All others count from the next start."""
 
 
 def load(path: str | None, overrides: Mapping[str, object] | None = None) -> Config:
@@ -315,11 +357,11 @@ def load(path: str | None, overrides: Mapping[str, object] | None = None) -> Con
     An override is named by its path in the file, ``"mount.dirty_bytes"``; None: the flag was not given. Raises
     UserError for a missing or malformed file and for every wrong key, type or value.
     """
-    tables = _read(path) if path is not None else {}
+    tables = read_tables(path) if path is not None else {}
     for dotted, value in (overrides or {}).items():
-        if value is not None:
-            table, key = dotted.split(".")
-            tables.setdefault(table, {})[key] = value
+        table, key = dotted.split(".")
+        if value is not None and isinstance(tables.setdefault(table, {}), dict):  # parse names what is no table
+            tables[table][key] = value
     return parse(tables, origin=path or "command line")
 
 
@@ -334,17 +376,24 @@ def parse(tables: Mapping[str, Any], origin: str) -> Config:
         raise UserError(f"configuration: {origin}: {_explain(str(error))}") from error
 
 
+def by_key(config: Config) -> dict[str, Any]:
+    """All values by their paths, such as "mds.listen", in the order of the reference."""
+    asdict = msgspec.structs.asdict
+    return {f"{name}.{key}": value for name, table in asdict(config).items() for key, value in asdict(table).items()}
+
+
 def render(tables: Mapping[str, Mapping[str, object]]) -> str:
     """TOML text of ``tables``. Values: text, whole numbers, truth values, lists and dicts of these."""
     lines: list[str] = []
     for name, table in tables.items():
         lines.append(f"[{name}]")
-        lines += [f"{key} = {_render_value(value)}" for key, value in table.items()]
+        lines += [f"{key} = {render_value(value)}" for key, value in table.items()]
         lines.append("")
     return "\n".join(lines)
 
 
-def _read(path: str) -> dict[str, Any]:
+def read_tables(path: str) -> dict[str, Any]:
+    """What stands in the file, unchecked. Raises UserError."""
     try:
         with open(path, "rb") as file:
             data = file.read(_FILE_BYTES_MAX + 1)
@@ -355,14 +404,14 @@ def _read(path: str) -> dict[str, Any]:
         raise UserError(f"configuration: {path}: no such file: create it, or leave --config out") from None
     except OSError as error:
         raise UserError(f"configuration: {path}: {error.strerror}: make it a readable file") from error
-    except tomllib.TOMLDecodeError as error:
+    except (tomllib.TOMLDecodeError, RecursionError) as error:
         raise UserError(f"configuration: {path}: not valid TOML: {error}") from error
     except ValueError as error:
         raise UserError(f"configuration: {path}: {error}") from error
 
 
 def _decode_custom(kind: type, value: object) -> object:
-    assert issubclass(kind, (ByteSize, Address)), kind
+    assert issubclass(kind, (ByteSize, Address, HostPort)), kind
     return kind.parse(value)
 
 
@@ -417,15 +466,16 @@ def _explain(text: str) -> str:
     return f"{path}: {what[:1].lower()}{what[1:]}"
 
 
-def _render_value(value: object) -> str:
+def render_value(value: object) -> str:
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, int):
         return str(int(value))
     if isinstance(value, str):
-        return json.dumps(value)  # a JSON string is a TOML basic string
+        # A JSON string is a TOML basic string, except for the pairs of surrogates with which JSON escapes an emoji.
+        return '"' + "".join(char if char > "\uffff" else json.dumps(char)[1:-1] for char in value) + '"'
     if isinstance(value, Mapping):
-        inner = ", ".join(f"{json.dumps(str(key))} = {_render_value(item)}" for key, item in value.items())
+        inner = ", ".join(f"{json.dumps(str(key))} = {render_value(item)}" for key, item in value.items())
         return f"{{ {inner} }}"
     assert isinstance(value, (list, tuple)), value
-    return f"[{', '.join(_render_value(item) for item in value)}]"
+    return f"[{', '.join(render_value(item) for item in value)}]"

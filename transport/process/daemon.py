@@ -2,11 +2,12 @@
 
 A process that starts another one (``shoal up``, ``shoal mount -d``) gives it the writing end of a pipe, whose number is
 in the environment. The child writes once that it serves, or one line that says why it does not. Before that it may
-write what it waits for. If it ends without a message, the pipe closes, which is an answer too.
+write what it waits for. If it ends without a message, the pipe closes, which is an answer too. systemd is told the
+same in its own way.
 
 SIGTERM and SIGINT cancel the server's task, which finishes its work while it unwinds. A second signal ends the process
-at once. SIGHUP reopens the log, for logrotate(8). If the log is a terminal, SIGHUP means that it was closed, and ends
-the process.
+at once. SIGHUP reopens the log, for logrotate(8), and reloads the configuration. If the log is a terminal, SIGHUP means
+that it was closed, and ends the process.
 """
 
 import faulthandler
@@ -16,11 +17,15 @@ import os
 import resource
 import signal
 import sys
+import time
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Final
 
-from shoalfs.transport.base.printable import printable
+from shoalfs.transport.process import log_format
 from shoalfs.transport.process.log_file import LogFile
+from shoalfs.transport.process.service_manager import ServiceManager
+from shoalfs.transport.process.settings import Settings
 
 if TYPE_CHECKING:  # trio is loaded when a server starts: `shoal --help` does not need it
     import trio
@@ -28,6 +33,7 @@ if TYPE_CHECKING:  # trio is loaded when a server starts: `shoal --help` does no
 log = logging.getLogger("shoal.transport.daemon")
 
 _YOUNG_OBJECTS: Final = 10_000  # new objects between two collections; a failed request leaves some hundred
+_PINGS_PER_WATCHDOG: Final = 4
 READY_FD: Final = "SHOAL_READY_FD"
 READY: Final = b"ready\n"
 WAITING: Final = b"waiting: "
@@ -36,21 +42,24 @@ WAITING: Final = b"waiting: "
 class Readiness:
     """Tells the process that started this one how the start goes, and in the end whether it succeeded."""
 
-    def __init__(self, fd: int | None = None) -> None:
+    def __init__(self, fd: int | None = None, manager: ServiceManager | None = None) -> None:
+        self.manager = manager or ServiceManager()
+        self.is_ready = False
         self._fd = fd  # None: no process waits, or it has the result already
 
     @classmethod
     def from_environment(cls) -> "Readiness":
         """Take the pipe from the environment, so that child processes do not get it."""
-        text = os.environ.pop(READY_FD, "")
+        text, manager = os.environ.pop(READY_FD, ""), ServiceManager.from_environment()
         if not text.isdecimal():
-            return cls()
+            return cls(None, manager)
         os.set_inheritable(int(text), False)
-        return cls(int(text))
+        return cls(int(text), manager)
 
     def waiting(self, what: str) -> None:
         """Report that the start waits for something outside of this process."""
         log.warning("%s", what)
+        self.manager.notify(STATUS=what)
         self._say(WAITING + _one_line(what))
 
     def ready(self) -> None:
@@ -58,10 +67,13 @@ class Readiness:
         filesystem is mounted on demand, the kernel lets only systemd's process group mount it (autofs_oz_mode)."""
         if self._fd is not None and os.getpgrp() != os.getpid():
             os.setsid()
+        self.is_ready = True
+        self.manager.notify(READY=1, STATUS="serving")
         self._say(READY)
         self._close()
 
     def failed(self, line: str) -> None:
+        self.manager.notify(STATUS=line)
         self._say(_one_line(line))
         self._close()
 
@@ -84,20 +96,10 @@ def _one_line(text: str) -> bytes:
     return text.replace("\n", " ").encode(errors="replace") + b"\n"
 
 
-class _Lines(logging.Formatter):
-    """Writes each message as one line, also if names of users or other machines in it have line breaks."""
-
-    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - of logging.Formatter
-        record.message = printable(record.message)
-        return super().formatMessage(record)
-
-
 def set_up_logging(level: str) -> None:
     """Log to stderr, which is a file if the process was started in the background. SIGUSR1 writes the stacks of all
     threads, and of all tasks of the event loop."""
-    to_stderr = logging.StreamHandler(sys.stderr)
-    to_stderr.setFormatter(_Lines("%(asctime)s %(levelname)s %(name)s: %(message)s"))
-    logging.basicConfig(level=level.upper(), handlers=[to_stderr])
+    log_format.begin(level)
     faulthandler.enable()
     signal.signal(signal.SIGUSR1, _write_tasks)
     faulthandler.register(signal.SIGUSR1, all_threads=True, chain=True)
@@ -123,16 +125,20 @@ def _write_tasks(_number: int, _frame: object) -> None:
     sys.stderr.flush()
 
 
-def run(serve: Callable[..., Awaitable[Any]], readiness: Readiness) -> None:
+def run(serve: Callable[..., Awaitable[Any]], readiness: Readiness, settings: Settings | None = None) -> None:
     """Run ``serve(task_status=...)`` until it returns or a signal ends it.
 
-    When ``serve`` has started, ``readiness`` reports that. Raises what ``serve`` raises.
+    When ``serve`` has started, ``readiness`` reports that. ``settings`` None: the process has no metrics, and nothing
+    to reload. Raises what ``serve`` raises, and UserError if the metrics cannot be served.
     """
     import trio
 
     _take_descriptors()
     _collect_seldom()
-    trio.run(_supervise, serve, readiness)
+    with ExitStack() as stack:
+        if settings is not None:
+            stack.enter_context(settings.followed_by(lambda new: log_format.choose(new.log.level, new.log.format)))
+        trio.run(_supervise, serve, readiness, settings)
 
 
 def _take_descriptors() -> None:
@@ -154,7 +160,7 @@ def _collect_seldom() -> None:
     gc.set_threshold(_YOUNG_OBJECTS, 20, 20)
 
 
-async def _supervise(serve: Callable[..., Awaitable[Any]], readiness: Readiness) -> None:
+async def _supervise(serve: Callable[..., Awaitable[Any]], readiness: Readiness, settings: Settings | None) -> None:
     import trio
 
     async with trio.open_nursery() as nursery:
@@ -163,27 +169,53 @@ async def _supervise(serve: Callable[..., Awaitable[Any]], readiness: Readiness)
             await serve(task_status=task_status)
             nursery.cancel_scope.cancel()
 
-        await nursery.start(_heed_signals, nursery.cancel_scope)
+        await nursery.start(_heed_signals, nursery.cancel_scope, readiness, settings)
+        if settings is not None and settings.metrics:
+            from shoalfs.transport.process import metrics
+
+            await nursery.start(metrics.serve, settings)  # first, so that a port in use leaves nothing behind
         await nursery.start(served)
         readiness.ready()
+        # From the event loop, so that the messages stop when it hangs.
+        while readiness.manager.watchdog_s:
+            readiness.manager.notify(WATCHDOG=1)
+            await trio.sleep(readiness.manager.watchdog_s / _PINGS_PER_WATCHDOG)
 
 
-async def _heed_signals(scope: "trio.CancelScope", *, task_status: "trio.TaskStatus[None]") -> None:
+async def _heed_signals(
+    scope: "trio.CancelScope", readiness: Readiness, settings: Settings | None, *, task_status: "trio.TaskStatus[None]"
+) -> None:
     import trio
 
-    heeded = [signal.SIGTERM, signal.SIGINT]
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # nohup(1)
-        heeded.append(signal.SIGHUP)
+    heeded = [signal.SIGTERM, signal.SIGINT, signal.SIGHUP]
     log_file, is_terminal = LogFile(), sys.stderr.isatty()
+    if not is_terminal:
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # in force again below the block: it must not cut a shutdown short
+    elif signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        heeded.remove(signal.SIGHUP)
     with trio.open_signal_receiver(*heeded) as signals:
         task_status.started()
         async for number in signals:
             if number == signal.SIGHUP and not is_terminal:
-                _reopen(log_file)
+                _reload(log_file, readiness, settings)
                 continue
             log.info("%s: shutting down", signal.Signals(number).name)
+            readiness.manager.notify(STOPPING=1, STATUS="shutting down")
             scope.cancel()
             return
+
+
+def _reload(log_file: LogFile, readiness: Readiness, settings: Settings | None) -> None:
+    # READY ends a reload, and would end the start, too.
+    manager = readiness.manager if readiness.is_ready else ServiceManager()
+    manager.notify(RELOADING=1, MONOTONIC_USEC=time.monotonic_ns() // 1000)
+    _reopen(log_file)
+    status = "serving"
+    if settings is not None:
+        settings.reload()
+        if settings.refusal:
+            status = f"serving, not reloaded: {settings.refusal}"
+    manager.notify(READY=1, STATUS=status)
 
 
 def _reopen(log_file: LogFile) -> None:

@@ -7,6 +7,7 @@ Nothing that a peer sends disturbs another connection: a bad frame ends only its
 handler that raises anything but a ShoalError has a bug: the exception leaves :meth:`Connection.run`.
 """
 
+import itertools
 import logging
 from functools import partial
 from math import inf
@@ -19,7 +20,9 @@ from shoalfs.transport.base.buffers import Buffer, Payload
 from shoalfs.transport.base.certificate import SERVER_ROLES
 from shoalfs.transport.base.errors import (
     DeadlineExceeded,
+    NotLeader,
     PeerUnreachable,
+    PosixError,
     ProtocolViolation,
     ShoalError,
     VersionMismatch,
@@ -33,6 +36,8 @@ from shoalfs.transport.base.limits import (
 )
 from shoalfs.transport.base.method import A, AnyMethod, Method, Q
 from shoalfs.transport.carriers.local_peer import Stranger
+from shoalfs.transport.metrics.registry import REGISTRY
+from shoalfs.transport.metrics.timings import Timing
 from shoalfs.transport.rpc.outbox import Outbox
 from shoalfs.transport.rpc.payload_budget import PayloadBudget
 from shoalfs.transport.rpc.refusals import Refusals
@@ -47,6 +52,7 @@ NOTIFIES_QUEUED_MAX: Final = 1_024  # notifications of a connection that wait fo
 
 log = logging.getLogger("shoal.transport.rpc")
 _NAME_CHARS_MAX: Final = 100  # of a peer's name, where it is shown
+_numbers: Final = itertools.count(1)
 _CARRY_REQUESTS: Final = frozenset({Kind.REQUEST, Kind.NOTIFY})
 
 
@@ -55,6 +61,11 @@ class Reply(NamedTuple, Generic[A]):
 
     body: A
     payload: memoryview
+
+
+def _is_failure(outcome: object) -> bool:
+    """An errno is an answer, and so is the address of the leader."""
+    return isinstance(outcome, ShoalError) and not isinstance(outcome, (PosixError, NotLeader))
 
 
 class Connection:
@@ -72,6 +83,8 @@ class Connection:
         self._ended: str | None = None  # why it ended; set once
         self.heard_at = trio.current_time()  # when the peer last sent anything
         self.proved = ""  # the identity of the peer, see LinkInfo; known after `greet`
+        self.number = next(_numbers)
+        self.served = Timing()  # the requests of this peer, while the process times them
         self._refusals = Refusals()
         self._fault: ShoalError | None = None  # why sending failed; this ends the connection
         # Calls:
@@ -111,6 +124,11 @@ class Connection:
         )
 
     @property
+    def in_flight(self) -> int:
+        """How many requests, in both directions, are not answered yet."""
+        return self._session.in_flight
+
+    @property
     def backlogged(self) -> bool:
         """Whether more than SEND_QUEUED_BYTES_MAX is queued for this peer."""
         return self._outbox.backlogged
@@ -139,6 +157,12 @@ class Connection:
             await self._wait_credit(deadline)
         request_id = self._ask(method, request, payload, deadline)
         answer = await self._waiters.answer_to(request_id, deadline)
+        if REGISTRY.is_timing:
+            took_s = trio.current_time() - (deadline - timeout_ms / 1000)
+            failed, received_bytes = (
+                (True, 0) if answer is None else (_is_failure(answer.outcome), answer.payload.nbytes)
+            )
+            REGISTRY.called[method.name].add(took_s, failed, received_bytes, size_of(buffers_of(payload)))
         if answer is None:
             raise DeadlineExceeded(f"{method} to {self._link.name}: no answer within {timeout_ms} ms")
         if isinstance(answer.outcome, ShoalError):
@@ -370,12 +394,24 @@ class Connection:
         if not isinstance(result, ShoalError):
             body, payload = result if isinstance(result, tuple) else (result, b"")
             buffers = buffers_of(payload)
+            sent_bytes = size_of(buffers)
             try:
-                return [self._session.reply(asked.request_id, asked.method, body, size_of(buffers)), *buffers]
+                head = self._session.reply(asked.request_id, asked.method, body, sent_bytes)
             except ShoalError as error:
                 result = error
+            else:
+                if REGISTRY.is_timing:
+                    self._count(asked, False, sent_bytes)
+                return [head, *buffers]
+        if REGISTRY.is_timing:
+            self._count(asked, _is_failure(result), 0)
         self._refusals.note(result, self)
         return [self._session.error(asked.request_id, result)]
+
+    def _count(self, asked: Asked, failed: bool, sent_bytes: int) -> None:
+        took_s, received_bytes = trio.current_time() - asked.arrived, asked.payload.nbytes
+        REGISTRY.served[asked.method.name].add(took_s, failed, received_bytes, sent_bytes)
+        self.served.add(took_s, failed, received_bytes, sent_bytes)
 
     async def _answer(self, asked: Asked) -> list[Buffer]:
         """Carry out a request; returns the frame of its answer."""

@@ -2,6 +2,7 @@
 
 import logging
 from collections import Counter
+from contextlib import closing
 from typing import Final, Never
 
 import trio
@@ -9,6 +10,7 @@ import trio
 from shoalfs.transport.base.errors import PeerUnreachable, ProtocolViolation, ShoalError
 from shoalfs.transport.base.limits import CONNECTIONS_MAX, PAYLOAD_IN_FLIGHT_BYTES_MAX
 from shoalfs.transport.carriers.addresses import Carriers
+from shoalfs.transport.metrics.registry import REGISTRY
 from shoalfs.transport.rpc.connection import Connection, Reply
 from shoalfs.transport.rpc.payload_budget import PayloadBudget
 from shoalfs.transport.rpc.service import Service
@@ -39,7 +41,7 @@ async def serve(
     listener = await carriers.listen(address)
     room = PayloadBudget(PAYLOAD_IN_FLIGHT_BYTES_MAX)
     counters = service.counters
-    try:
+    with closing(listener), REGISTRY.reading(service.metrics):
         async with trio.open_nursery() as nursery:
             task_status.started(listener.address)
             while True:
@@ -51,8 +53,6 @@ async def serve(
                 counters["connections"] += 1
                 connection = Connection(link, hello, service, room, dialler=False)
                 nursery.start_soon(_serve_connection, connection, link.name, service)
-    finally:
-        listener.close()
 
 
 async def _accept(listener: Listener, counters: Counter[str]) -> Link:

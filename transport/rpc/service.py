@@ -6,7 +6,7 @@ This saves a task, which costs more than a small answer does. A prompt may decli
 """
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Any
@@ -15,7 +15,9 @@ from shoalfs.transport.base.buffers import Payload
 from shoalfs.transport.base.errors import ShoalError
 from shoalfs.transport.base.limits import LINKS_TOLD_MAX
 from shoalfs.transport.base.method import A, AnyMethod, Method, Q
-from shoalfs.transport.wire.link_status import LINKS, GetLinks, Links
+from shoalfs.transport.metrics.families import Family, counter, gauge
+from shoalfs.transport.rpc import activity
+from shoalfs.transport.wire.link_status import ACTIVITY, LINKS, Activity, GetActivity, GetLinks, Links
 from shoalfs.transport.wire.session import Hello
 
 if TYPE_CHECKING:
@@ -44,8 +46,8 @@ method's handler has to do it. A ShoalError that it raises is the answer."""
 
 
 class Service:
-    """The methods that this side answers; LINKS is always one. ``counters`` are for operators: connections, requests,
-    frames_bad and others. ``accepted`` are the open connections that peers have dialled."""
+    """The methods that this side answers; LINKS and ACTIVITY always. ``counters`` are for operators: connections,
+    requests, frames_bad and others. ``accepted`` are the open connections that peers have dialled."""
 
     def __init__(self) -> None:
         self.counters: Counter[str] = Counter()
@@ -54,6 +56,7 @@ class Service:
         self._prompts: dict[int, Prompt[Any, Any]] = {}
         self._methods: dict[int, AnyMethod] = {}
         self.add(LINKS, self._links)
+        self.add(ACTIVITY, self._activity)
 
     @property
     def methods(self) -> Mapping[int, AnyMethod]:
@@ -82,6 +85,15 @@ class Service:
     def handler(self, method: AnyMethod) -> Handler[Any, Any]:
         return self._handlers[method.number]
 
+    def metrics(self) -> Iterator[Family]:
+        yield gauge("rpc_connections", "Open connections that peers have dialled.", len(self.accepted))
+        waiting = sum(connection.in_flight for connection in self.accepted)
+        yield gauge("rpc_requests_in_flight", "Requests on these connections without an answer yet.", waiting)
+        yield counter("rpc_events", "Connections and requests: accepted, refused, malformed.", self.counters, "event")
+
     async def _links(self, call: Call, request: GetLinks, payload: memoryview) -> Links:
         told = tuple(connection.status for connection in islice(self.accepted, LINKS_TOLD_MAX))
         return Links(told, len(self.accepted) - len(told))
+
+    async def _activity(self, call: Call, request: GetActivity, payload: memoryview) -> Activity:
+        return activity.report(self.accepted - {call.connection})

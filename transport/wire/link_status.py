@@ -1,7 +1,7 @@
 """What a server reports about the connections that it accepted. Pure: data only.
 
 For each one it reports the peer, the carrier, and why that is not verbs. The accepting side knows both reasons: its
-own, and the dialler's from the hello.
+own, and the dialler's from the hello. For `shoal top` it reports what each has asked for.
 """
 
 from typing import Final
@@ -34,4 +34,32 @@ class Links(Message, frozen=True):
     left_out: int = 0
 
 
+class GetActivity(Message, frozen=True):
+    """Request the sums of what a server has done. One without metrics begins to count at the first such request."""
+
+
+class Traffic(Message, frozen=True):
+    """Sums of answered requests. Bytes are those of payloads, as the server sees them."""
+
+    requests: int = 0
+    errors: int = 0
+    total_s: float = 0.0
+    received_bytes: int = 0
+    sent_bytes: int = 0
+
+
+class Activity(Message, frozen=True):
+    """``run`` differs after a restart. ``clock_s``: monotonic, the server's own. ``total`` includes connections that
+    have ended. ``peers``: name and traffic of the open ones, by numbers that a run never reuses."""
+
+    run: bytes
+    clock_s: float
+    cpu_s: float
+    memory_bytes: int
+    in_flight: int
+    total: Traffic
+    peers: dict[int, tuple[str, Traffic]]
+
+
+ACTIVITY: Final = Method(21, "net.activity", GetActivity, Activity, roles=frozenset({"admin"}))
 LINKS: Final = Method(20, "net.links", GetLinks, Links, roles=frozenset({"admin"}))

@@ -102,6 +102,7 @@ class Asked(msgspec.Struct, frozen=True):
     request: Any
     payload: memoryview
     deadline: float  # on the clock of `now`; a notification has none (inf)
+    arrived: float  # on the same clock
 
 
 class Answered(msgspec.Struct, frozen=True):
@@ -314,7 +315,7 @@ class Session:
         except ShoalError as error:
             return Rejected(self.error(header.request_id, error) if header.request_id else b"", error)
         deadline = now + min(header.deadline_ms, REQUEST_TIMEOUT_MS_MAX) / 1000 if header.request_id else inf
-        return Asked(header.request_id, method, request, frame.payload, deadline)
+        return Asked(header.request_id, method, request, frame.payload, deadline, now)
 
     def _receive_reply(self, frame: Frame, now: float) -> Event:
         request_id = frame.header.request_id

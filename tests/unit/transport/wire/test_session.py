@@ -164,7 +164,7 @@ def test_a_request_and_its_reply():
     one, two = pair()
     request_id, data = one.request(ECHO, Number(5), 0, 1500)
     asked = receive(two, data, now=100.0)
-    assert asked == Asked(request_id, ECHO, Number(5), memoryview(b""), 101.5)
+    assert asked == Asked(request_id, ECHO, Number(5), memoryview(b""), 101.5, 100.0)
     assert (one.in_flight, two.in_flight) == (1, 1)
     answered = receive(one, two.reply(request_id, ECHO, Number(6), 0))
     assert answered == Answered(request_id, Number(6), memoryview(b""))

@@ -1,0 +1,90 @@
+"""The metrics of a metadata node. The leader also has those of the cluster, from what `shoal status` gets."""
+
+from collections.abc import Iterator
+
+from shoalfs.mds.leader.group_commit import GroupCommit
+from shoalfs.mds.leader.service import MdsService
+from shoalfs.mds.messages import MdsStatus, RepairStatus, StoreRoom, TargetState
+from shoalfs.mds.messages.membership import GroupStatus
+from shoalfs.mds.raft.node import RaftNode
+from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.transport.metrics.families import Family, counter, gauge, histogram
+
+
+def of_node(raft: RaftNode, store: LmdbStore, batcher: GroupCommit, service: MdsService) -> Iterator[Family]:
+    yield from _of_group(raft.group_status())
+    yield histogram("raft_sync_seconds", "Duration of writing and syncing the log.", raft.syncs)
+    yield gauge("mds_queued_commands", "Mutations that wait for a log entry.", batcher.queued)
+    yield counter("mds_commands", "Mutations that this node has put into the log.", batcher.commands)
+    yield from _of_store(store.room())
+    status = service.status_if_leading()
+    if status is None:
+        return
+    voters = raft.group_status().members.voters
+    yield gauge("raft_voters_missing", "Voting nodes that do not answer the leader.", len(voters - raft.alive()))
+    yield from _of_cluster(status)
+    yield from _of_targets(status)
+    yield from _of_repair(status.repair)
+
+
+def _of_group(group: GroupStatus) -> Iterator[Family]:
+    yield gauge("raft_is_leader", "1 if this node leads.", group.leader == group.node)
+    yield gauge("raft_term", "Raft term; it rises with each election.", group.term)
+    yield gauge("raft_voters", "Voting nodes of the group.", len(group.members.voters))
+    stages = {
+        "appended": group.last_index,
+        "durable": group.durable_index,
+        "committed": group.commit_index,
+        "applied": group.applied_index,
+    }
+    yield gauge("raft_index", "The last log entry that has reached a stage on this node.", stages, "stage")
+    lags = {follower.node: group.last_index - follower.match_index for follower in group.followers}
+    yield gauge("raft_lag_entries", "Entries of the leader that a follower lacks.", lags, "follower")
+
+
+def _of_store(room: StoreRoom) -> Iterator[Family]:
+    yield gauge("mds_store_used_bytes", "Size of the metadata.", room.used_bytes)
+    yield gauge("mds_store_limit_bytes", "The value of mds.store_bytes_max.", room.bytes_max)
+    yield gauge("mds_disk_free_bytes", "Free space on the disk of the metadata.", room.disk_free_bytes)
+    yield gauge("mds_store_full", "1 if the metadata or their disk are too full for anything new.", room.is_full)
+
+
+def _of_cluster(status: MdsStatus) -> Iterator[Family]:
+    yield gauge("inodes", "Files, directories and other inodes.", status.inodes)
+    yield gauge("sessions", "Mounts and other clients.", len(status.sessions))
+    yield gauge("leases", "Leases that clients hold.", sum(session.leases for session in status.sessions))
+    yield counter("recalls", "Messages of this leader that recalled leases.", status.counters["recalls_sent"])
+    yield gauge("garbage_chunks", "Chunks that wait to be deleted.", status.garbage_chunks)
+    yield gauge("deletion_held", "1 if the deletion of chunks is suspended.", bool(status.upkeep.deletions_held))
+    crowded = {entry.pool for entry in status.nearly_full}
+    pools = {pool.name: pool.id in crowded for pool in status.map.pools}
+    yield gauge("pool_nearly_full", "1 if each group of the pool has a nearly full target.", pools, "pool")
+
+
+def _of_targets(status: MdsStatus) -> Iterator[Family]:
+    """Targets that are out hold nothing that counts, so they have a state only."""
+    labels = ("target", "node")
+    states = {(target.id, target.node, target.state.name.lower()): 1 for target in status.map.targets}
+    yield gauge("target_state", "1, with the present state of the target.", states, *labels, "state")
+    keys = {target.id: (target.id, target.node) for target in status.map.targets if target.state is not TargetState.OUT}
+    usages = [(keys[usage.target], usage) for usage in status.usage if usage.target in keys]
+    scrubs = [(keys[scrub.target], scrub.report) for scrub in status.scrubs if scrub.target in keys]
+    for name, text, values in (
+        ("target_capacity_bytes", "Size of the target.", {key: usage.capacity_bytes for key, usage in usages}),
+        ("target_used_bytes", "Used space of the target.", {key: usage.used_bytes for key, usage in usages}),
+        ("scrub_verified_bytes", "Verified in the present or last pass.", {key: one.bytes for key, one in scrubs}),
+        ("scrub_damaged_chunks", "Found in the present or last pass.", {key: one.damaged for key, one in scrubs}),
+    ):
+        yield gauge(name, text, values, *labels)
+    ended = {key: scrub.finished_ns / 1e9 for key, scrub in scrubs if scrub.finished_ns}
+    yield gauge("scrub_finished_timestamp_seconds", "End of the last complete pass.", ended, *labels)
+    yield gauge("scrub_period_seconds", "The value of mds.scrub_period_ms.", status.scrub_period_ms / 1000)
+
+
+def _of_repair(repair: RepairStatus) -> Iterator[Family]:
+    missing = repair.missing_chunks - repair.moving_chunks
+    yield gauge("repair_missing_chunks", "Copies that are to be made for full redundancy.", missing)
+    yield gauge("repair_moving_chunks", "Copies that are to be made because data moves.", repair.moving_chunks)
+    yield gauge("repair_remaining_bytes", "Size of all copies that are to be made.", repair.missing_bytes)
+    yield gauge("repair_lost_chunks", "Chunks without a good copy within reach.", repair.lost_chunks)
+    yield counter("repair_copied_bytes", "Copied on the orders of this leader.", repair.copied_bytes)

@@ -1,0 +1,1 @@
+"""What a process measures, and the endpoint from which Prometheus reads it."""

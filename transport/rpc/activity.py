@@ -1,0 +1,44 @@
+"""What a server tells `shoal top`: sums, of which the command takes differences."""
+
+import os
+import time
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Final
+
+from shoalfs.transport.metrics.registry import REGISTRY
+from shoalfs.transport.metrics.timings import Timing
+from shoalfs.transport.wire.link_status import ACTIVITY, Activity, Traffic
+
+if TYPE_CHECKING:
+    from shoalfs.transport.rpc.connection import Connection
+
+_RUN: Final = os.urandom(8)  # a process id is the same after each start in a container
+_NAME_CHARS_MAX: Final = 100  # so that CONNECTIONS_MAX peers fit one frame
+
+
+def report(connections: Collection["Connection"]) -> Activity:
+    """From now on the process times its requests."""
+    REGISTRY.is_timing = True
+    return Activity(
+        run=_RUN,
+        clock_s=time.monotonic(),
+        cpu_s=time.process_time(),
+        memory_bytes=_resident_bytes(),
+        in_flight=sum(connection.in_flight for connection in connections),
+        total=_traffic([timing for method, timing in REGISTRY.served.items() if method != ACTIVITY.name]),
+        peers={one.number: (one.peer.name[:_NAME_CHARS_MAX], _traffic([one.served])) for one in connections},
+    )
+
+
+def _traffic(timings: list[Timing]) -> Traffic:
+    rows = [(sum(one.counts), one.errors, one.total_s, one.received_bytes, one.sent_bytes) for one in timings]
+    return Traffic(*map(sum, zip(*rows, strict=True)))
+
+
+def _resident_bytes() -> int:
+    """0 without /proc, or without a free descriptor."""
+    try:
+        with open("/proc/self/statm", "rb") as file:
+            return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    except OSError:
+        return 0
