@@ -24,6 +24,7 @@ from shoalfs.fs.admin.host_checks import Line, Mark
 from shoalfs.fs.admin.readable import duration, size
 from shoalfs.fs.cli import doctor, fsck, gc, info, pool, raft, repair, s3, scrub, session, status, targets, trash
 from shoalfs.fs.cli.help import SECTIONS
+from shoalfs.fs.operate import config_check, origins, rates
 from shoalfs.fs.s3.keys import AccessKey
 from shoalfs.fs.tiers import cli as tier
 from shoalfs.fs.tiers import policy_cli
@@ -32,7 +33,7 @@ from shoalfs.mds.messages import ClusterMap, Extent, Inode, MdsStatus, Trashed
 from shoalfs.mds.messages.membership import GroupStatus
 from shoalfs.transport.base.ids import ChunkId, InodeId, PgId, TargetId, chunk_id
 from shoalfs.transport.process import config
-from shoalfs.transport.wire.link_status import Links
+from shoalfs.transport.wire.link_status import Activity, Links
 
 DOCS: Final = Path(__file__).resolve().parent
 _WIDTH: Final = 118
@@ -75,7 +76,8 @@ an example for several machines.
 
 One TOML file can serve all machines: each process reads the tables that it needs. An option of a command wins over the
 file, the file over the default. `--config FILE` or the variable `SHOAL_CONFIG` names the file. Unknown keys and wrong
-values are refused.
+values are refused. `shoal config check FILE` finds mistakes without starting anything; `shoal config show --origin`
+prints every value, and where it comes from.
 
 - A size is a number of bytes, or text: `"64KiB"`, `"4MiB"`, `"1GiB"`.
 - An address is `"tcp:host:port"` or `"unix:/path"`, with a path of at most {config.UNIX_PATH_BYTES_MAX} bytes.
@@ -100,7 +102,7 @@ directories that are made in it from then on.
 | variable | meaning |
 |---|---|
 | `SHOAL_CONFIG`, `SHOAL_STATE` | as `--config` and `--state` |
-| `SHOAL_LOG_LEVEL`, `SHOAL_DEBUG` | as `--log-level` and `--debug` |
+| `SHOAL_LOG_LEVEL`, `SHOAL_LOG_FORMAT`, `SHOAL_DEBUG` | as `--log-level`, `--log-format` and `--debug` |
 | `SHOAL_WITHOUT_NATIVE` | 1: the mount does without its native extension |
 | `NO_COLOR` | tables without colours |
 """
@@ -237,6 +239,14 @@ def _status() -> object:
     return status.as_json(_of(MdsStatus), {1: True}, status.Health("healthy", ("text",)), links, ("text",))
 
 
+def _top() -> object:
+    server, now = rates.Server("name", "address", "mds"), _of(Activity)
+    before = msgspec.structs.replace(now, clock_s=0.0, total=type(now.total)(), peers={})
+    session = msgspec.structs.replace(_of(MdsStatus).sessions[0], client="name")
+    other = server._replace(role="chunkserver")
+    return rates.between(*(rates.Sample({server: one, other: one}, (session,)) for one in (before, now)))
+
+
 def _info() -> object:
     inode = msgspec.structs.replace(_of(Inode), mode=0o100644, ino=InodeId(1))
     return info.as_json("path", info.Held(inode, (_of(Extent),), _of(ClusterMap)))
@@ -245,6 +255,9 @@ def _info() -> object:
 JSON: Final[Mapping[str, Callable[[], object]]] = {
     "shoal status": _status,
     "shoal info": _info,
+    "shoal top": _top,
+    "shoal config show": lambda: origins.describe(None, {}),
+    "shoal config check": lambda: config_check.as_json(["text"]),
     "shoal doctor": lambda: [doctor.as_json(Line(Mark.OK, "topic", "text", "next"))],
     "shoal session list": lambda: session.as_rows(_of(MdsStatus)),
     "shoal raft status": lambda: raft.describe({1: _of(GroupStatus)}),
@@ -313,9 +326,11 @@ def configuration() -> str:
     meanings = dict(_meanings())
     once = ", ".join(f"`{key}`" for key in sorted(config.TAKEN_ONCE))
     again = ", ".join(f"`{key}`" for key in sorted(config.TAKEN_AGAIN))
+    reloaded = ", ".join(f"`{key}`" for key in sorted(config.RELOADED))
     parts = [
         _CONFIGURATION_HEAD,
         "| when the process is started again | all but these: |\n",
+        f"| after SIGHUP ([reloading](services.md#reloading)) | {reloaded} |\n",
         f"| at once, if the file that the key names has changed | {again} |\n",
         f"| never: they are taken when the cluster is made | {once} |\n\n",
     ]
@@ -358,7 +373,7 @@ def _type(field: Any) -> str:
     match kind:
         case msgspec.inspect.CustomType():
             per = " per second" if field.name.endswith("_per_s") else ""
-            return {config.ByteSize: "size", config.Address: "address"}[kind.cls] + per
+            return {config.ByteSize: "size", config.Address: "address", config.HostPort: "`HOST:PORT`"}[kind.cls] + per
         case msgspec.inspect.VarTupleType():
             return "tables" if isinstance(kind.item_type, msgspec.inspect.StructType) else "list of addresses"
         case msgspec.inspect.DictType():

@@ -27,6 +27,7 @@ from shoalfs.fs.cli import (
     trash,
     up,
 )
+from shoalfs.fs.operate import cli as operate
 from shoalfs.fs.tiers import cli as tier
 
 
@@ -36,6 +37,9 @@ def register(app: typer.Typer) -> None:
     app.command("down")(down.down)
     app.command("status")(status.status)
     app.command("doctor")(doctor.doctor)
+    app.command("top")(operate.top)
+    app.add_typer(operate.config_app, name="config")
+    app.add_typer(operate.debug_app, name="debug")
     app.command("info")(info.info)
     fsck.app.command("repair")(repair.repair)
     app.add_typer(fsck.app, name="fsck")

@@ -10,11 +10,11 @@ from typer.core import TyperGroup
 
 SECTIONS: Final = {
     "Use": ("up", "down", "mount", "umount", "install-mount-helper"),
-    "Look": ("status", "info", "doctor", "session", "raft"),
+    "Look": ("status", "top", "info", "doctor", "session", "raft", "debug"),
     "Check and keep": ("fsck", "scrub", "trash", "dump", "load"),
     "Storage": ("target", "node", "pool", "rebalance", "gc"),
     "Hot and cold": ("tier", "warmup", "pin", "unpin"),
-    "Run servers": ("mds", "chunkserver", "s3"),
+    "Run servers": ("mds", "chunkserver", "s3", "config"),
 }
 _TYPE: Final = re.compile(r" <([^>]*)>$")
 _CONTEXT: Final[Any] = typer.Context.__base__  # the context class of every command, which Typer does not export

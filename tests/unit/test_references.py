@@ -40,6 +40,6 @@ def test_keys_of_json_are_shown_for_each_command_that_prints_it(references):
 
 def test_keys_that_are_taken_at_other_times_exist():
     tables = {field.name: field.type for field in msgspec.structs.fields(config.Config)}
-    for path in config.TAKEN_ONCE | config.TAKEN_AGAIN:
+    for path in config.TAKEN_ONCE | config.TAKEN_AGAIN | config.RELOADED:
         table, key = path.split(".")
         assert key in {field.name for field in msgspec.structs.fields(tables[table])}, path

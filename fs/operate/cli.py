@@ -1,0 +1,105 @@
+"""`shoal config`, `shoal top` and `shoal debug`. Each imports its work when it is called."""
+
+import os
+import time
+from functools import partial
+from typing import Annotated
+
+import typer
+
+from shoalfs.fs.admin.connection import ConfigOption, MdsOption, StateOption, call, locate
+from shoalfs.fs.admin.output import Format, OutputOption, print_json, print_line, say
+from shoalfs.fs.admin.readable import size
+
+config_app = typer.Typer(help="Show and check the configuration.", rich_markup_mode=None)
+debug_app = typer.Typer(help="Collect what a report of a fault needs.", rich_markup_mode=None)
+
+
+@config_app.command()
+def show(
+    origin: Annotated[bool, typer.Option("--origin", help="Say where each value comes from.")] = False,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Print the configuration that a process would start with, defaults included, as TOML. In JSON, `value` has the
+    type of its key."""
+    from shoalfs.fs.operate import origins
+
+    rows = origins.describe(config, os.environ)
+    if output is Format.JSON:
+        print_json(rows)
+        return
+    for line in origins.as_toml(rows, with_origin=origin):
+        print_line(line)
+
+
+@config_app.command()
+def check(
+    file: Annotated[str, typer.Argument(metavar="FILE", help="The configuration, of this machine or another.")],
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Check a file's keys and values, and whether they fit together. Exit code 1 if it has mistakes. `shoal doctor`
+    checks the certificates and peers that it names."""
+    from shoalfs.fs.operate import config_check
+
+    found = config_check.mistakes(file)
+    if output is Format.JSON:
+        print_json(config_check.as_json(found))
+    else:
+        for line in found or [f"{file}: no mistakes"]:
+            print_line(line)
+    if found:
+        raise typer.Exit(1)
+
+
+@config_app.command()
+def template(
+    name: Annotated[str | None, typer.Argument(metavar="NAME", help="Without it the names are listed.")] = None,
+) -> None:
+    """Print a systemd unit for this installation, the alert rules for Prometheus, or the dashboard for Grafana."""
+    from shoalfs.fs.operate import shipped
+
+    for line in shipped.names() if name is None else shipped.text(name).splitlines():
+        print_line(line)
+
+
+def top(
+    interval_s: Annotated[
+        float, typer.Option("--interval", metavar="S", min=0.1, max=3_600, help="Seconds between two views.")
+    ] = 2.0,
+    count: Annotated[
+        int | None,
+        typer.Option("-n", "--count", min=1, help="End after N views; default: Ctrl-C, and 1 for JSON or into a pipe."),
+    ] = None,
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Show the load of each server and mount, live."""
+    from shoalfs.fs.operate import top as viewing
+
+    if not interval_s > 0:  # nan passes every bound
+        raise typer.BadParameter("expected a number", param_hint="--interval")
+    call(locate(mds, config, state), partial(viewing.run, interval_s, count, output))
+
+
+@debug_app.command()
+def bundle(
+    file: Annotated[
+        str | None, typer.Argument(metavar="FILE", help="A new file; default: shoal-debug-DATE-TIME.tar.gz.")
+    ] = None,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Pack the state of the cluster and this machine's versions, configuration, metrics and logs, without keys and
+    credentials. It also works while the cluster is down."""
+    from shoalfs.fs.operate import bundle as bundling
+
+    path = file or time.strftime("shoal-debug-%Y%m%d-%H%M%S.tar.gz")
+    missing = bundling.write(path, bundling.parts(mds or [], config, state))
+    if missing:
+        say(f"not collected, missing.txt in it says why: {', '.join(missing)}")
+    say(f"{size(os.path.getsize(path))}; it has names of hosts and may have names of files: read it before you send it")
+    print_line(path)

@@ -1,0 +1,134 @@
+# Alert rules for Prometheus. Give each cluster one job, with a name that begins with "shoal".
+# The section "Alerts" of docs/troubleshooting.md says what to do about each.
+groups:
+  - name: shoalfs
+    rules:
+      - alert: ShoalProcessDown
+        expr: up{job=~"shoal.*"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not answer Prometheus"
+      - alert: ShoalNoLeader
+        expr: max by (job) (shoal_raft_is_leader) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No metadata node leads"
+      - alert: ShoalMetadataNodeMissing
+        expr: shoal_raft_voters_missing > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} metadata nodes do not answer the leader"
+      - alert: ShoalFollowerBehind
+        expr: shoal_raft_lag_entries > 10000
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Metadata node {{ $labels.follower }} lacks {{ $value }} entries"
+      - alert: ShoalFrequentElections
+        expr: max by (job) (changes(shoal_raft_term[15m])) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: "The metadata nodes elect again and again"
+      - alert: ShoalMetadataNearlyFull
+        expr: shoal_mds_store_used_bytes / shoal_mds_store_limit_bytes > 0.8 or shoal_mds_disk_free_bytes < 2 * 2^30
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The metadata of {{ $labels.instance }} will soon lack space"
+      - alert: ShoalMetadataFull
+        expr: shoal_mds_store_full == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The metadata of {{ $labels.instance }} are full"
+      - alert: ShoalTargetDown
+        expr: shoal_target_state{state="down"} == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Target {{ $labels.target }} on {{ $labels.node }} is down"
+      - alert: ShoalTargetNearlyFull
+        expr: shoal_target_used_bytes / shoal_target_capacity_bytes > 0.85
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Target {{ $labels.target }} on {{ $labels.node }} is {{ $value | humanizePercentage }} full"
+      - alert: ShoalPoolNearlyFull
+        expr: shoal_pool_nearly_full == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Pool {{ $labels.pool }} is nearly full"
+      - alert: ShoalChunksLost
+        expr: shoal_repair_lost_chunks > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} chunks have no good copy within reach"
+      - alert: ShoalRepairStalled
+        expr: shoal_repair_missing_chunks > 0 and rate(shoal_repair_copied_bytes_total[10m]) == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} copies are missing, and none is being made"
+      - alert: ShoalDeletionHeld
+        expr: shoal_deletion_held == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The deletion of chunks is suspended"
+      - alert: ShoalScrubOverdue
+        expr: time() - shoal_scrub_finished_timestamp_seconds > on (job, instance) group_left () 2 * shoal_scrub_period_seconds
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "Target {{ $labels.target }} on {{ $labels.node }} was not verified for two periods"
+      - alert: ShoalDiskFailed
+        expr: shoal_disk_failed == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.path }} on {{ $labels.instance }} is out of service"
+      - alert: ShoalDiskDamagesData
+        expr: increase(shoal_disk_events_total{event="chunks_corrupt"}[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.path }} on {{ $labels.instance }} has returned damaged chunks"
+      - alert: ShoalDiskSlow
+        expr: rate(shoal_disk_call_seconds_sum[5m]) / rate(shoal_disk_call_seconds_count[5m]) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A {{ $labels.call }} of {{ $labels.path }} on {{ $labels.instance }} takes {{ $value | humanizeDuration }}"
+      - alert: ShoalMountCutOff
+        expr: shoal_mount_lease_seconds == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The mount {{ $labels.instance }} reaches no leader"
+      - alert: ShoalMountErrors
+        expr: sum by (job, instance) (increase(shoal_mount_request_errors_total[10m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Programs get errors from the mount {{ $labels.instance }}"
+      - alert: ShoalCertificateEnding
+        expr: shoal_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "tls.{{ $labels.file }} of {{ $labels.instance }} ends within 30 days"
+      - alert: ShoalCertificateUnusable
+        expr: shoal_certificate_usable == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The TLS files of {{ $labels.instance }} cannot be used"
+      - alert: ShoalReloadFailed
+        expr: shoal_config_reload_failed == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has refused its changed configuration"
