@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from shoalfs.mds.client.availability import unreadable_groups
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.service import MdsService
 from shoalfs.mds.messages import MdsStatus, RepairStatus, StoreRoom, TargetState
@@ -12,7 +13,8 @@ from shoalfs.transport.metrics.families import Family, counter, gauge, histogram
 
 
 def of_node(raft: RaftNode, store: LmdbStore, batcher: GroupCommit, service: MdsService) -> Iterator[Family]:
-    yield from _of_group(raft.group_status())
+    group = raft.group_status()
+    yield from _of_group(group)
     yield histogram("raft_sync_seconds", "Duration of writing and syncing the log.", raft.syncs)
     yield gauge("mds_queued_commands", "Mutations that wait for a log entry.", batcher.queued)
     yield counter("mds_commands", "Mutations that this node has put into the log.", batcher.commands)
@@ -20,7 +22,7 @@ def of_node(raft: RaftNode, store: LmdbStore, batcher: GroupCommit, service: Mds
     status = service.status_if_leading()
     if status is None:
         return
-    voters = raft.group_status().members.voters
+    voters = group.members.voters
     yield gauge("raft_voters_missing", "Voting nodes that do not answer the leader.", len(voters - raft.alive()))
     yield from _of_cluster(status)
     yield from _of_targets(status)
@@ -56,6 +58,8 @@ def _of_cluster(status: MdsStatus) -> Iterator[Family]:
     yield counter("recalls", "Messages of this leader that recalled leases.", status.counters["recalls_sent"])
     yield gauge("garbage_chunks", "Chunks that wait to be deleted.", status.garbage_chunks)
     yield gauge("deletion_held", "1 if the deletion of chunks is suspended.", bool(status.upkeep.deletions_held))
+    unreadable = len(unreadable_groups(status.map))
+    yield gauge("groups_unreadable", "Placement groups with too few targets that are up.", unreadable)
     crowded = {entry.pool for entry in status.nearly_full}
     pools = {pool.name: pool.id in crowded for pool in status.map.pools}
     yield gauge("pool_nearly_full", "1 if each group of the pool has a nearly full target.", pools, "pool")

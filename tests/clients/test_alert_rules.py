@@ -19,6 +19,7 @@ CASES = {  # series -> its values when all is well, and when not; "A+B" begins a
     "TargetDown": {'shoal_target_state state="down"': ("_", 1), 'shoal_target_state state="up"': (1, "_")},
     "TargetNearlyFull": {"shoal_target_used_bytes": (84, 86), "shoal_target_capacity_bytes": (100, 100)},
     "PoolNearlyFull": {"shoal_pool_nearly_full": (0, 1)},
+    "DataUnreachable": {"shoal_groups_unreadable": (0, 1)},
     "ChunksLost": {"shoal_repair_lost_chunks": (0, 1)},
     "RepairStalled": {"shoal_repair_missing_chunks": (5, 5), "shoal_repair_copied_bytes_total": ("0+9", 9)},
     "DeletionHeld": {"shoal_deletion_held": (0, 1)},
@@ -53,7 +54,9 @@ def case(alert, fires):
 def test_each_alert_fires_for_its_fault_only(tmp_path):
     (tmp_path / "alerts.yml").write_text(RULES)
     tests = [case(alert, fires) for alert in CASES for fires in (False, True)]
-    (tmp_path / "cases.yml").write_text(json.dumps({"rule_files": ["alerts.yml"], "tests": tests}))
+    (tmp_path / "cases.yml").write_text(
+        json.dumps({"rule_files": ["alerts.yml"], "evaluation_interval": "5m", "tests": tests})
+    )
     subprocess.run(["promtool", "check", "rules", "alerts.yml"], cwd=tmp_path, check=True)
     subprocess.run(["promtool", "test", "rules", "cases.yml"], cwd=tmp_path, check=True)
 

@@ -128,6 +128,8 @@ def test_prometheus_follows_a_cluster_through_failures(tmp_path):
         cluster.kill("mds-1", "chunkserver-1")
         wait_until(lambda: alerts() >= {"ProcessDown", "MetadataNodeMissing", "TargetDown"}, "alerts", 60)
         check_bundle(cluster, tmp_path / "bundle.tar.gz")
+        cluster.kill("chunkserver-2")
+        wait_until(lambda: "DataUnreachable" in alerts(), "no copy is left", 60)
         cluster.kill("mds-2")
         wait_until(lambda: "NoLeader" in alerts(), "the last node does not lead")
 

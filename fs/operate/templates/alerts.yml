@@ -62,6 +62,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Pool {{ $labels.pool }} is nearly full"
+      - alert: ShoalDataUnreachable
+        expr: shoal_groups_unreadable > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} placement groups have too few targets that are up"
       - alert: ShoalChunksLost
         expr: shoal_repair_lost_chunks > 0
         for: 2m
