@@ -23,6 +23,16 @@ class Registry:
         self.served = Timings(Timing)
         self.called = Timings(Timing)
         self._sources: list[Source] = []
+        self._readers: set[object] = set()
+
+    def time_for(self, reader: object) -> None:
+        """Time requests until each reader is released."""
+        self._readers.add(reader)
+        self.is_timing = True
+
+    def release(self, reader: object) -> None:
+        self._readers.discard(reader)
+        self.is_timing = bool(self._readers)
 
     @contextmanager
     def reading(self, source: Source) -> Iterator[None]:

@@ -18,7 +18,7 @@ from shoalfs.version import __version__
 
 async def serve(settings: Settings, *, task_status: trio.TaskStatus[int]) -> None:
     """Serve until cancelled. Raises UserError if it cannot listen."""
-    REGISTRY.is_timing = True
+    REGISTRY.time_for(settings)  # for as long as the process lives
     with REGISTRY.reading(partial(of_process, settings)):
         await endpoint.serve(REGISTRY, settings.metrics.host, settings.metrics.port, task_status=task_status)
 

@@ -16,9 +16,10 @@ _RUN: Final = os.urandom(8)  # a process id is the same after each start in a co
 _NAME_CHARS_MAX: Final = 100  # so that CONNECTIONS_MAX peers fit one frame
 
 
-def report(connections: Collection["Connection"]) -> Activity:
-    """From now on the process times its requests."""
-    REGISTRY.is_timing = True
+def report(asking: "Connection", accepted: Collection["Connection"]) -> Activity:
+    """The process times its requests from now on, until the connection ``asking`` ends."""
+    REGISTRY.time_for(asking)
+    connections = [connection for connection in accepted if connection is not asking]
     return Activity(
         run=_RUN,
         clock_s=time.monotonic(),

@@ -263,6 +263,7 @@ class Connection:
                         # Close now, and not only when the tasks in the nursery have ended.
                         self.close(str(self._fault) if self._fault else "cancelled")
         finally:
+            REGISTRY.release(self)
             self._room.give_back(self._reserved_bytes)
             self._link.close()
 

@@ -96,4 +96,4 @@ class Service:
         return Links(told, len(self.accepted) - len(told))
 
     async def _activity(self, call: Call, request: GetActivity, payload: memoryview) -> Activity:
-        return activity.report(self.accepted - {call.connection})
+        return activity.report(call.connection, self.accepted)

@@ -35,7 +35,8 @@ class Links(Message, frozen=True):
 
 
 class GetActivity(Message, frozen=True):
-    """Request the sums of what a server has done. One without metrics begins to count at the first such request."""
+    """Request the sums of what a server has done. One without metrics counts only while a connection that has
+    asked is open."""
 
 
 class Traffic(Message, frozen=True):

@@ -1,4 +1,4 @@
-"""What is counted when disks and certificates go wrong, and that nothing is loaded without an endpoint."""
+"""What is counted when disks and certificates go wrong, and that nothing is loaded or timed unless somebody asks."""
 
 import datetime
 import errno
@@ -7,11 +7,19 @@ import sys
 from pathlib import Path
 
 import pytest
+import trio
 
 from shoalfs.chunkserver.store.io_watchdog import Watch
+from shoalfs.transport.carriers.addresses import Carriers
+from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.metrics.registry import REGISTRY
 from shoalfs.transport.process.metrics import of_process
 from shoalfs.transport.process.settings import Settings
+from shoalfs.transport.rpc.client_pool import open_network
+from shoalfs.transport.rpc.server import serve
+from shoalfs.transport.rpc.service import Service
+from shoalfs.transport.wire.link_status import ACTIVITY, LINKS, GetActivity, GetLinks
+from shoalfs.transport.wire.session import Hello
 from unit.transport.base.test_certificate import Authority
 
 
@@ -46,3 +54,18 @@ def test_servers_and_mount_do_not_import_the_library():
     subprocess.run(
         [sys.executable, "-c", f"import sys, {modules}; sys.exit('prometheus_client' in sys.modules)"], check=True
     )
+
+
+async def test_requests_are_timed_only_while_top_is_connected(nursery):
+    carriers, service = Carriers(MemoryFabric()), Service()
+    address = await nursery.start(serve, carriers, "memory:server", service, Hello(role="mds"))
+    async with open_network(carriers, Hello(role="admin", name="busy")) as busy:
+        for views in (1, 2):
+            await busy.call(address, LINKS, GetLinks())  # not counted
+            async with open_network(carriers, Hello(role="admin")) as top:
+                await top.call(address, ACTIVITY, GetActivity())
+                await busy.call(address, LINKS, GetLinks())
+                peers = (await top.call(address, ACTIVITY, GetActivity())).body.peers
+            assert [(name, traffic.requests) for name, traffic in peers.values()] == [("busy", views)]
+            while len(service.accepted) > 1:
+                await trio.sleep(0.01)
