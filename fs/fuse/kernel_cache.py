@@ -100,10 +100,14 @@ class KernelCache:
         self._node_of: Callable[[InodeId], int] = int
 
     def attach(self, fd: int, node_of: Callable[[InodeId], int]) -> None:
-        """The filesystem is mounted: ``fd`` is its /dev/fuse, ``node_of`` returns the kernel's number of an inode.
-        Finds out whether the kernel can invalidate names."""
+        """The filesystem is mounted: ``fd`` is its /dev/fuse, ``node_of`` returns the kernel's number of an
+        inode."""
         self._fd = fd
         self._node_of = node_of
+
+    def allow_names(self) -> None:
+        """Let the kernel cache names, if it can invalidate them. Call this after INIT was answered: until then newer
+        kernels refuse every notification, with the error that older ones have for one that they do not know."""
         try:
             self._notify(_INC_EPOCH)
         except OSError as error:
@@ -127,7 +131,12 @@ class KernelCache:
     def forget_names(self) -> None:
         """Make the kernel look up every name again before its next use. Takes no lock."""
         if self.keeps_names and self._fd >= 0:
-            self._notify(_INC_EPOCH)
+            try:
+                self._notify(_INC_EPOCH)
+            except OSError as error:
+                if error.errno != errno.EINVAL:
+                    raise
+                log.debug("no names to invalidate: the kernel has ended the connection")
 
     def forget_pages(self, ino: InodeId) -> None:
         """Make the kernel request attributes and pages of ``ino`` again, soon."""

@@ -247,8 +247,7 @@ async def _answer_kernel(
     root = await find_root(vfs, options.subdir)
     credentials = CredentialsCache(pyfuse3.get_sup_groups, trio.current_time)
     always = os.O_SYNC if options.sync else 0
-    entry_timeout_s, attr_timeout_s = options.entry_timeout_ms / 1000, options.attr_timeout_ms / 1000
-    timeouts = Timeouts(entry_timeout_s, attr_timeout_s)
+    timeouts = Timeouts(options.entry_timeout_ms / 1000, options.attr_timeout_ms / 1000)
     pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts, known)
     operations = Operations(
         vfs,
@@ -280,11 +279,8 @@ async def _answer_kernel(
         descriptor = _fuse_descriptor()
         request_loop.install(descriptor, loader.shim)
         kernel.attach(descriptor, root.node)
-        kernel.keeps_names &= options.entry_timeout_ms > 0  # invalidating names would detach mounts inside
         handles.node_of = root.node
-        if loader.shim is not None:
-            loader.shim.keep_names(entry_timeout_s if kernel.keeps_names else 0.0, attr_timeout_s)
-        await _serve_kernel(options, ours, taken, operations.begun, end, task_status)
+        await _serve_kernel(options, kernel, ours, taken, operations.begun, end, task_status)
     finally:
         with trio.CancelScope(shield=True):
             await kernel.detach()
@@ -295,6 +291,7 @@ async def _answer_kernel(
 
 async def _serve_kernel(
     options: MountOptions,
+    kernel: KernelCache,
     ours: str,
     taken: AbstractAsyncContextManager[None],
     begun: trio.Event,
@@ -325,6 +322,7 @@ async def _serve_kernel(
         nursery.start_soon(serve)
         nursery.start_soon(unmount)
         await begun.wait()
+        _allow_caching(options, kernel)
         _set_read_ahead(mountpoint)
         _tell_what_is_missing(mountpoint)
         if options.no_symfollow:
@@ -390,6 +388,14 @@ def _tell_what_is_missing(mountpoint: str) -> None:
         log.warning("%s: no native extension: %s: %s", mountpoint, loader.what_is_lost(), loader.how_to_get_it())
     elif loader.shim.granted() is None:
         log.warning("%s: pyfuse3 calls another libfuse than the native extension: %s", mountpoint, loader.LOST)
+
+
+def _allow_caching(options: MountOptions, kernel: KernelCache) -> None:
+    if options.entry_timeout_ms:  # otherwise names are never invalidated, which would detach mounts inside
+        kernel.allow_names()
+    if loader.shim is not None:
+        entry_timeout_ms = options.entry_timeout_ms if kernel.keeps_names else 0
+        loader.shim.keep_names(entry_timeout_ms / 1000, options.attr_timeout_ms / 1000)
 
 
 def _set_read_ahead(mountpoint: str) -> None:

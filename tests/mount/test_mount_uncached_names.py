@@ -16,6 +16,7 @@ import pytest
 
 from harness.cluster import Cluster, wait_until
 
+LINUX = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 UNCACHED = "entry_timeout_ms=0"
 
 
@@ -41,6 +42,16 @@ def seen(path: Path) -> tuple[object, ...] | None:
         return None
     size = found.st_size if stat.S_ISREG(found.st_mode) else len(os.listdir(path))
     return found.st_ino, oct(found.st_mode), found.st_nlink, size, found.st_mtime_ns if size else 0
+
+
+@pytest.mark.skipif(LINUX < (6, 16), reason="NOT TESTED: this kernel cannot invalidate names")
+def test_a_kernel_that_can_cache_names_does(cluster: Cluster, mnt: Path):
+    (mnt / "f").touch()
+    there = cluster.mount("cached") / mnt.name / "f"
+    for _ in range(500):
+        there.stat()
+    cluster.umount("cached")
+    assert looked_up_natively(cluster, "cached") < 100
 
 
 def test_repeated_lookups_are_native(cluster: Cluster, mnt: Path):

@@ -1,6 +1,7 @@
 """What is told to the kernel waits for pages; what answers the kernel does not wait for that."""
 
 import os
+import select
 import struct
 
 import pytest
@@ -53,6 +54,7 @@ async def test_pages_that_are_locked_keep_nothing_else_waiting(full_pipe, nurser
     reading, writing = full_pipe
     kernel = KernelCache()
     kernel.attach(writing, int)
+    kernel.allow_names()
     os.read(reading, MIB)
     fill(writing)
     nursery.start_soon(kernel.run)
@@ -73,6 +75,7 @@ async def test_no_thread_is_sent_after_a_page_that_a_read_holds(full_pipe, nurse
     reading, writing = full_pipe
     kernel = KernelCache()
     kernel.attach(writing, int)
+    kernel.allow_names()
     os.read(reading, MIB)
     os.set_blocking(reading, False)
     nursery.start_soon(kernel.run)
@@ -95,6 +98,7 @@ async def test_nothing_is_told_to_a_kernel_that_has_gone(full_pipe, nursery):
     reading, writing = full_pipe
     kernel = KernelCache()
     kernel.attach(writing, int)
+    kernel.allow_names()
     nursery.start_soon(kernel.run)
     os.read(reading, MIB)
     await kernel.detach()
@@ -118,3 +122,14 @@ async def test_attributes_are_not_repeated_while_pages_are_invalidated():
         kernel.forget_pages(7)
     assert kernel.is_forgetting(7)
     assert withdrawn == [7]
+
+
+def test_a_recall_of_names_after_the_unmount_is_no_fault(full_pipe):
+    _, writing = full_pipe
+    kernel = KernelCache()
+    kernel.attach(writing, int)
+    kernel.allow_names()
+    assert kernel.keeps_names
+    with select.epoll() as refusing:  # every write to it is EINVAL, as to a connection that has ended
+        os.dup2(refusing.fileno(), writing)
+    kernel.forget_names()
