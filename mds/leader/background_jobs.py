@@ -39,12 +39,20 @@ class BackgroundJobs:
         """One pass every ROUND_MS while this node leads, until cancelled."""
         while True:
             await trio.sleep(ROUND_MS / 1000)
-            # The leader's memory is rebuilt with the first request that it answers (a renewal or a heartbeat).
-            if self._log.may_serve_reads() and self._state.term == self._log.term_as_leader():
-                try:
+            try:
+                if await self._leads():
                     await self.one_round()
-                except ShoalError as error:
-                    log.warning("background work of the leader was interrupted, the next pass repeats it: %s", error)
+            except ShoalError as error:
+                log.warning("background work of the leader was interrupted, the next pass repeats it: %s", error)
+
+    async def _leads(self) -> bool:
+        """Whether the group confirms this leadership, and the leader's memory is of it: that is rebuilt with the first
+        request that it answers. Raises NotLeader."""
+        if not self._log.may_serve_reads():
+            if not self._log.term_as_leader():
+                return False
+            await self._log.read_barrier()  # each time, in a group without read leases
+        return 0 < self._state.term == self._log.term_as_leader()
 
     async def one_round(self) -> None:
         """Do what is due now. Raises what proposing raises; the next pass decides again."""
