@@ -10,7 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
@@ -33,6 +33,8 @@ from shoalfs.transport.base.method import Message
 log = logging.getLogger("shoal.fs.making")
 
 M = TypeVar("M", bound=Message)
+
+_SETS_RIGHTS: Final = (m.SetAttr, m.SetXattr, m.RemoveXattr)
 
 
 class Mutate(Protocol):
@@ -85,6 +87,7 @@ class LocalCreates:
         assert directory is not None
         self._native.take(request.parent)  # keeps the order in which files were created
         self._native.changed(request.parent)
+        self._native.may_exist(request.parent, request.name)
         return self._make(directory, request, ino, time.time_ns())
 
     def set_attributes(self, request: m.SetAttr, inode: m.Inode) -> m.Inode | None:
@@ -140,6 +143,7 @@ class LocalCreates:
         self._cache.moved_name(asking, *new, InodeId(ino))
         self._cache.answered(asking)
         self._native.changed(request.parent)
+        self._native.may_exist(*new)
         self._directories.made(request.parent)
         return True
 
@@ -216,9 +220,14 @@ class LocalCreates:
         """While the block carries out the requests, it is unknown here where their names lead."""
         names = [name for request in requests for name in names_of(request)]
         self._changing.update(names)
+        for name in names:
+            self._native.may_exist(*name)
         try:
             yield
         finally:
+            for request in requests:
+                if isinstance(request, _SETS_RIGHTS):
+                    self._native.revoke(request.ino)  # a directory may have been granted with its old ones meanwhile
             for name in names:
                 self._changing[name] -= 1
                 if not self._changing[name]:

@@ -50,6 +50,9 @@ class NativeCreates(Protocol):
     def take(self, directory: InodeId, /) -> None:
         """Take over what it has created in the directory."""
 
+    def may_exist(self, directory: InodeId, name: bytes, /) -> None:
+        """It must no longer take this name for free."""
+
     def revoke(self, directory: InodeId | None, /) -> None:
         """As :meth:`take`, and it creates nothing more there; None: anywhere."""
 
@@ -91,6 +94,8 @@ class Absent:
     async def before_create(self, directory: InodeId, /) -> None: ...
 
     def take(self, directory: InodeId, /) -> None: ...
+
+    def may_exist(self, directory: InodeId, name: bytes, /) -> None: ...
 
     def revoke(self, directory: InodeId | None, /) -> None: ...
 

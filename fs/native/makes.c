@@ -391,6 +391,24 @@ static PyObject *make_in(PyObject *self, PyObject *args)
     Py_RETURN_FALSE;
 }
 
+static const char may_exist_doc[] = "may_exist(node, name)\n\nFrom now on the name may be in this directory, if it is granted.";
+
+static PyObject *may_exist(PyObject *self, PyObject *args)
+{
+    unsigned long long node;
+    const char *bytes;
+    Py_ssize_t length;
+    struct grant *grant;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "Ky#", &node, &bytes, &length))
+        return NULL;
+    grant = granted_find(node);
+    if (grant && !granted_name(grant, bytes, (size_t)length))
+        granted_note(grant, bytes, (size_t)length); /* without room the grant is over */
+    Py_RETURN_NONE;
+}
+
 static const char make_no_more_doc[] = "make_no_more(node)\n\nThe end of that. What was made there is to be taken.";
 
 static PyObject *make_no_more(PyObject *self, PyObject *args)
@@ -565,6 +583,7 @@ static PyObject *made(PyObject *self, PyObject *args)
 PyMethodDef makes_methods[] = {
     {"on_made", on_made, METH_VARARGS, on_made_doc},
     {"make_in", make_in, METH_VARARGS, make_in_doc},
+    {"may_exist", may_exist, METH_VARARGS, may_exist_doc},
     {"make_no_more", make_no_more, METH_VARARGS, make_no_more_doc},
     {"describe", describe_granted, METH_VARARGS, describe_doc},
     {"give_numbers", give_numbers, METH_VARARGS, give_numbers_doc},

@@ -100,6 +100,12 @@ class NativeCreates:
             self._granted[node] = inode
             self._work.set()
 
+    def may_exist(self, directory: InodeId, name: bytes) -> None:
+        """Python is about to make this name. The native extension notes names in the requests that it passes on, but
+        the directory may have been granted since."""
+        if self._granted:
+            self._native.may_exist(self._handles.node_of(directory), name)
+
     def revoke(self, directory: InodeId | None) -> None:
         """Stop the native extension from creating files in the directory (None: anywhere), and take over those that it
         has created there."""

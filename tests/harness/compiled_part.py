@@ -219,6 +219,10 @@ class CompiledPart:
         self.granted[node] = Grant(set(names), uid)
         return True
 
+    def may_exist(self, node: int, name: bytes, /) -> None:
+        if node in self.granted:
+            self.granted[node].names.add(name)
+
     def make_no_more(self, node: int, /) -> None:
         self.granted.pop(node, None)
 

@@ -147,3 +147,13 @@ def test_replaced_name_never_goes_back(two: list[Path]):
     assert one.returncode == 0
     assert (there / "current").stat().st_size == rounds
     assert looks == 10 * rounds
+
+
+def test_every_file_of_a_tree_is_found_as_soon_as_it_is_made(two: list[Path]):
+    """The lease of each directory comes in the middle of its first create."""
+    paths = [two[0] / f"d{number // 3}" / f"f{number}" for number in range(240)]
+    for path in paths:
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(path.name)
+        assert path.exists()
+    assert all((two[1] / path.relative_to(two[0])).read_text() == path.name for path in paths)

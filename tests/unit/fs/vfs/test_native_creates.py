@@ -284,3 +284,25 @@ async def test_nothing_is_made_where_closes_are_durable(tmp_path):
         await trio.sleep(0.5)
         assert not one.compiled.granted
         assert one.compiled.create(directory, b"f", flags=os.O_RDWR) is None
+
+
+@pytest.mark.parametrize("how", ["create", "mkdir", "link", "rename", "rename pending"])
+async def test_a_name_requested_before_the_grant_is_not_denied(cluster, how):
+    """The native extension has passed the request on while it did not note names of this directory yet."""
+    async with alone(cluster) as (one, directory):
+        ino = await one.write_file(b"outside", b"")
+        await one.make(b"pending", directory)
+        await {
+            "create": lambda: one.make(b"new", directory),
+            "mkdir": lambda: one.vfs.mkdir(ROOT, directory, b"new", 0o755),
+            "link": lambda: one.vfs.link(ROOT, ino, directory, b"new"),
+            "rename": lambda: one.vfs.rename(ROOT, ROOT_INODE, b"outside", directory, b"new", 0),
+            "rename pending": lambda: one.vfs.rename(ROOT, directory, b"pending", directory, b"new", 0),
+        }[how]()
+        assert not one.compiled.denies(directory, b"new")
+
+
+async def test_a_mode_requested_before_the_grant_ends_it(cluster):
+    async with alone(cluster) as (one, directory):
+        await one.vfs.attributes.setattr(m.SetAttr(ROOT, directory, mode=0o2755))
+        assert directory not in one.compiled.granted
