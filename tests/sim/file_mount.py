@@ -5,11 +5,13 @@ import math
 import os
 import random
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import trio
 
 from harness.compiled_part import CompiledPart, Programs
+from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
@@ -214,9 +216,25 @@ class Program(Running):
         elif draw < 0.30 and self._opened:
             name = self.chance.choice(sorted(self._opened))
             await self._committed_after(name, self.mount.close(self._opened.pop(name)))
+        elif draw < 0.40 and (names := sorted(self._opened.keys() & PLACES)):
+            await self._reopen(self.chance.choice(names))
         else:
             name = self.chance.choice(sorted(PLACES))
             await self._use(name, self.chance.choice(PLACES[name]), is_write=self.chance.random() < 0.4)
+
+    async def _reopen(self, name: str) -> None:
+        """One thread closes the file while another opens it, and writes at once and a little later."""
+        old = self._opened.pop(name)
+
+        async def close() -> None:
+            await trio.sleep(0.0005)
+            await self._committed_after(name, self.mount.close(old))
+
+        for result in await settle_all([close, partial(self._use, name, 0, is_write=True)]):
+            if isinstance(result, ShoalError):
+                raise result
+        await trio.sleep(0.06)
+        await self._use(name, 0, is_write=True)
 
     async def _handle(self, name: str, flags: int = os.O_RDWR) -> int:
         if name not in self._opened:
