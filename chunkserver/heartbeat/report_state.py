@@ -69,6 +69,8 @@ class Condition(NamedTuple):
     inventory: tuple[ChunkId, ...] = ()
     hashes: bytes = b""
     scrub: ScrubReport = ScrubReport()
+    reads: int = 0
+    writes: int = 0
 
 
 @dataclass(eq=False)
@@ -161,6 +163,8 @@ class ReportState:
             not_copied=tuple(islice(member.failures.values(), _FAILURES_REPORTED_MAX // self._sharers)),
             damaged=tuple(islice(member.damaged, DAMAGED_REPORTED_MAX // self._sharers)),
             scrub=condition.scrub,
+            reads=condition.reads,
+            writes=condition.writes,
         )
 
     def answered(self, sent: Heartbeat, reply: HeartbeatReply) -> None:

@@ -52,6 +52,7 @@ class UsageReports:
         else:
             if target.epoch != epoch:
                 part, inventory = None, []  # collected before the target registered again
+            counters = target.counters
             self._said[uuid] = Condition(
                 usage.capacity_bytes,
                 usage.used_bytes,
@@ -60,6 +61,8 @@ class UsageReports:
                 part,
                 tuple(chunk for chunk, _ in inventory),
                 b"".join(row.chunk_hash for _, row in inventory),
+                reads=counters["gets"],
+                writes=counters["puts"],
             )
         finally:
             self._under_way.pop(uuid).set()

@@ -46,6 +46,10 @@ MediaOption = Annotated[
         "--media", metavar="CLASS", help='Use targets of this class only: nvme, ssd, hdd or object; "any": all disks.'
     ),
 ]
+CostOption = Annotated[
+    str | None,
+    typer.Option("--cost", metavar="LABEL", help="What a TiB of files costs here in a month, such as '23 USD'."),
+]
 _XATTR: Final = "trusted.shoal.pool"
 _REOPEN_S: Final = 5.0
 _COLUMNS: Final = {
@@ -56,6 +60,9 @@ _COLUMNS: Final = {
     "media": "class",
     "used_bytes": "used",
     "capacity_bytes": "capacity",
+    "cost": "cost",
+    "reads_per_s": "reads/s",
+    "writes_per_s": "writes/s",
     "groups": "groups",
     "state": "state",
 }
@@ -78,6 +85,7 @@ def create(
     ] = None,
     min_ack: MinAckOption = None,
     media: MediaOption = None,
+    cost: CostOption = None,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
@@ -89,7 +97,7 @@ def create(
         raise UserError("pool create: give either --replicas N or --erasure K+M")
     data, width = (1, replicas) if replicas is not None else fragments(erasure or "")
     assert width is not None
-    request = CreatePool(name, width, data, min_ack or 0, "" if media in (None, "any") else media or "")
+    request = CreatePool(name, width, data, min_ack or 0, "" if media in (None, "any") else media or "", cost or "")
     call(locate(mds, config, state), lambda operator: mutate(operator, Op.CREATE_POOL, request))
     is_cold = request.media == OBJECT_STORE
     use = f"shoal tier move PATH {name}" if is_cold else f"shoal pool use {name} DIRECTORY"
@@ -103,6 +111,7 @@ def change(
     min_ack: MinAckOption = None,
     rename: Annotated[str | None, typer.Option(metavar="NEW", help="Its new name.")] = None,
     media: MediaOption = None,
+    cost: CostOption = None,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
@@ -110,9 +119,9 @@ def change(
     """Change a pool. Copies are added or removed in the background."""
     from shoalfs.mds.messages import Op, SetPool
 
-    if replicas is None and min_ack is None and rename is None and media is None:
-        raise UserError("pool set: give --replicas N, --min-ack N, --media CLASS or --rename NEW")
-    request = SetPool(name, rename, min_ack, replicas, media="" if media == "any" else media)
+    if replicas is None and min_ack is None and rename is None and media is None and cost is None:
+        raise UserError("pool set: give --replicas N, --min-ack N, --media CLASS, --cost LABEL or --rename NEW")
+    request = SetPool(name, rename, min_ack, replicas, media="" if media == "any" else media, cost=cost)
     call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_POOL, request))
     say(f"pool {name} was changed" + (": `shoal status` shows how far its copies are" if replicas is not None else ""))
 
@@ -164,8 +173,7 @@ def fragments(text: str) -> tuple[int, int]:
 
 
 def describe(found: "MdsStatus") -> list[dict[str, Any]]:
-    """One row for each pool. ``used_bytes`` and ``capacity_bytes``: of all targets that it may use, other pools'
-    included."""
+    """One row for each pool. Space and load are those of all targets that it may use, other pools' included."""
     usage = {entry.target: entry for entry in found.usage}
 
     def total(pool: "Pool", field: str) -> int:
@@ -183,6 +191,9 @@ def describe(found: "MdsStatus") -> list[dict[str, Any]]:
             "media": pool.media,
             "used_bytes": total(pool, "used_bytes"),
             "capacity_bytes": total(pool, "capacity_bytes"),
+            "cost": pool.cost,
+            "reads_per_s": total(pool, "reads_per_s"),
+            "writes_per_s": total(pool, "writes_per_s"),
             "state": "being removed" if pool.closing_epoch else "open",
             "groups": sum(group.pool == pool.id for group in found.map.groups),
         }

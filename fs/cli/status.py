@@ -13,6 +13,7 @@ from shoalfs.fs.admin.connection import ConfigOption, MdsOption, Operator, State
 from shoalfs.fs.admin.diagnosis import full_pools, full_targets, is_missed, is_out, notes, stuck_groups, targets_away
 from shoalfs.fs.admin.output import Format, OutputOption, console, print_json, print_line, print_rows
 from shoalfs.fs.admin.readable import size
+from shoalfs.fs.cli.pool import describe as describe_pools
 from shoalfs.fs.cli.session import as_rows
 from shoalfs.transport.base.limits import STORE_FULL_PERCENT
 
@@ -163,10 +164,7 @@ def as_json(
         "members": [
             {"node": node, "address": address, "up": members.get(node, False)} for node, address in found.raft.members
         ],
-        "pools": [
-            {"id": p.id, "name": p.name, "replicas": p.replicas, "min_ack": p.min_ack, "redundancy": p.redundancy}
-            for p in found.map.pools
-        ],
+        "pools": [row | {"replicas": row["data"] + row["parity"]} for row in describe_pools(found)],
         "targets": [_target(target, usage.get(target.id)) for target in found.map.targets],
         "groups": len(found.map.groups),
         "sessions": as_rows(found),
@@ -190,7 +188,18 @@ def as_json(
 
 
 _MEMBERS: Final = {"node": "mds", "state": "state", "address": "address"}
-_POOLS: Final = {"id": "pool", "name": "name", "redundancy": "redundancy", "min_ack": "min ack"}
+_POOLS: Final = {
+    "id": "pool",
+    "name": "name",
+    "redundancy": "redundancy",
+    "min_ack": "min ack",
+    "media": "class",
+    "used_bytes": "used",
+    "capacity_bytes": "capacity",
+    "cost": "cost",
+    "reads_per_s": "reads/s",
+    "writes_per_s": "writes/s",
+}
 _TARGETS: Final = {
     "id": "target",
     "node": "node",

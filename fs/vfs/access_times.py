@@ -9,6 +9,9 @@ second the native extension is asked which files it has opened.
 
 **Cached inodes** may have an access time that is weeks old, because the leader does not recall them for a new one. So
 every hour the mount invalidates inodes that, as far as it knows, were not read for a day.
+
+**Counts.** Policies bring a cold file back after some reads. So where there are several pools, the mount tells every
+second which files with chunks were opened. That is a hint, which the leader only passes on.
 """
 
 import logging
@@ -61,6 +64,8 @@ class AccessTimes:
         self._now_ns = now_ns
         # In the order of the reads. The mount shows these times at once.
         self._unsent: dict[InodeId, m.ReadFile] = {}
+        self._uncounted: set[InodeId] = set()
+        self._counts = notes
 
     def opened(self, inode: m.Inode, flags: int, *, keeps_pages: bool) -> None:
         """A program has opened the file. ``keeps_pages``: the kernel may read without a request. Then it does not
@@ -70,6 +75,8 @@ class AccessTimes:
 
     def read(self, inode: m.Inode) -> bool:
         """The file is read. Returns whether that was recorded."""
+        if inode.extents and self._counts and len(self._uncounted) < m.INODES_LISTED_MAX:
+            self._uncounted.add(inode.ino)
         now_ns = self._now_ns()
         if not self._notes or now_ns - inode.atime_ns <= DAY_NS or len(self._unsent) >= _UNSENT_MAX:
             return False
@@ -101,6 +108,7 @@ class AccessTimes:
         """Send recorded reads, and invalidate old inodes, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._ask_often)
+            nursery.start_soon(self._count_often)
             nursery.start_soon(self._send_often)
             nursery.start_soon(self._look_often)
 
@@ -116,6 +124,23 @@ class AccessTimes:
             if inode is not None and self.read(inode):
                 self._kernel.forget_attributes(inode.ino)
 
+    async def _count_often(self) -> None:
+        while True:
+            await trio.sleep(ASK_S)
+            await self._send_counts()
+
+    async def _send_counts(self) -> None:
+        inos, self._uncounted = tuple(self._uncounted), set()
+        if not inos or len(self._metadata.map.pools) == 1:
+            return
+        try:
+            await self._metadata.read(m.COUNT_READS, m.CountReads(self._metadata.session, inos))
+        except UnknownMethod:
+            log.info("reads are not counted: the metadata service is of an older release")
+            self._counts = False
+        except ShoalError as error:
+            log.debug("reads of %d files are not counted: %s", len(inos), error)
+
     async def _send_often(self) -> None:
         while True:
             await trio.sleep(SEND_S)
@@ -124,6 +149,8 @@ class AccessTimes:
     async def send_all(self) -> None:
         """Send all recorded reads to the leader. If that fails, they are sent later."""
         self.opened_natively()
+        with trio.move_on_after(ASK_S):  # a mount that ends does not wait long for a hint
+            await self._send_counts()
         try:
             while self._unsent:
                 reads = tuple(islice(self._unsent.values(), READS_NOTED_MAX))

@@ -8,6 +8,7 @@ from shoalfs.transport.base.errors import PosixError
 from shoalfs.transport.base.limits import FRAGMENTS_MAX, REPLICAS_MAX
 
 _NAME_CHARACTERS_MAX = 64
+_COST_CHARACTERS_MAX = 32
 
 
 def usual_min_ack(replicas: int, data: int) -> int:
@@ -28,6 +29,8 @@ def flaw(pool: Pool) -> str | None:
         return f"a pool has at most {REPLICAS_MAX} replicas"
     if pool.media and pool.media not in MEDIA:
         return f"{pool.media}: expected one of {', '.join(MEDIA)}"
+    if len(pool.cost) > _COST_CHARACTERS_MAX or not pool.cost.isprintable():
+        return f"a cost label is at most {_COST_CHARACTERS_MAX} printable characters, such as '23 USD'"
     if not pool.data <= pool.min_ack <= pool.replicas:
         return f"min_ack is {pool.data} to {pool.replicas} for {pool.redundancy}, not {pool.min_ack}"
     return None

@@ -102,9 +102,9 @@ class Heartbeats:
     # --- for operators -----------------------------------------------------------------------------------------------
 
     def usage(self, index: MapIndex) -> tuple[m.TargetUsage, ...]:
-        now_ms = self._now_ms()
+        now_ms, rates = self._now_ms(), self._state.targets.rates
         return tuple(
-            m.TargetUsage(t, u.capacity_bytes, u.used_bytes, u.chunks, now_ms - u.seen_ms, u.failed)
+            m.TargetUsage(t, u.capacity_bytes, u.used_bytes, u.chunks, now_ms - u.seen_ms, u.failed, *rates(t, now_ms))
             for t in index.targets
             if (u := self._state.targets.usage(t)) is not None
         )

@@ -21,3 +21,4 @@ from shoalfs.mds.messages.operations import *
 from shoalfs.mds.messages.reads import *
 from shoalfs.mds.messages.records import *
 from shoalfs.mds.messages.sessions import *
+from shoalfs.mds.messages.tiers import *

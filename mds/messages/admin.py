@@ -30,6 +30,8 @@ class TargetUsage(Message, frozen=True):
     chunks: int
     seen_ms_ago: int
     failed: str = ""  # why it is out of service, as its chunkserver reported last
+    reads_per_s: int = 0  # of chunks or parts of them, in about the last second
+    writes_per_s: int = 0
 
 
 class SessionInfo(Message, frozen=True):

@@ -81,6 +81,7 @@ class CreatePool(Message, frozen=True):
     data: int = 1
     min_ack: int = 0
     media: str = ""  # see Pool
+    cost: str = ""
 
 
 class SetPool(Message, frozen=True):
@@ -92,6 +93,7 @@ class SetPool(Message, frozen=True):
     replicas: int | None = None
     closing: bool | None = None
     media: str | None = None
+    cost: str | None = None
 
 
 class RemovePool(Message, frozen=True):

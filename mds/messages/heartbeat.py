@@ -50,6 +50,8 @@ class TargetReport(Message, frozen=True):
     not_copied: tuple[CopyFailed, ...] = ()
     damaged: tuple[ChunkId, ...] = ()
     scrub: ScrubReport = ScrubReport()
+    reads: int = 0  # of chunks or parts of them, since its server opened the target
+    writes: int = 0
 
 
 class Heartbeat(Message, frozen=True):

@@ -77,6 +77,7 @@ from shoalfs.mds.messages.sessions import (
     WriteLeased,
     WrittenBack,
 )
+from shoalfs.mds.messages.tiers import Changes, CountReads, FeedCursor, InodeList
 from shoalfs.transport.base.limits import PAYLOAD_BYTES_MAX
 from shoalfs.transport.base.method import Method, Nothing
 
@@ -115,6 +116,10 @@ FETCH_FILES: Final = Method(140, "mds.fetch_files", FetchFiles, FetchedMany, 0, 
 LEASE_WRITE: Final = Method(123, "mds.lease_write", LeaseWrite, WriteLeased, roles=CLIENTS)
 NOTE_READS: Final = Method(150, "mds.note_reads", NoteReads, Nothing, roles=CLIENTS)
 WRITE_BACK: Final = Method(124, "client.write_back", WriteBack, WrittenBack, roles=frozenset({MDS}))
+READ_CHANGES: Final = Method(170, "mds.read_changes", FeedCursor, Changes, roles=CLIENTS)
+COUNT_READS: Final = Method(171, "mds.count_reads", CountReads, Nothing, roles=CLIENTS)
+FIND_WRITTEN: Final = Method(172, "mds.find_written", InodeList, InodeList, roles=CLIENTS)
+LIST_WRITTEN: Final = Method(173, "client.list_written", InodeList, InodeList, roles=frozenset({MDS}))
 HEARTBEAT: Final = Method(120, "mds.heartbeat", Heartbeat, HeartbeatReply, roles=frozenset({CHUNKSERVER}))
 REPORT_REPLICAS: Final = Method(122, "mds.report_replicas", ReportReplicas, Nothing, roles=CLIENTS)
 STATUS: Final = Method(130, "mds.status", GetStatus, MdsStatus, roles=OPERATORS)

@@ -203,6 +203,7 @@ class XattrFlags(enum.IntFlag):
     ANY = 0
     CREATE = 1
     REPLACE = 2
+    KEEP_CTIME = 1 << 16  # not of Linux, and for layout attributes only: programs are to see no change
 
 
 class SetXattr(Message, frozen=True):

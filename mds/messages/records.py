@@ -244,7 +244,8 @@ class Pool(Message, frozen=True):
     ``data`` 1: each target has the whole chunk. More: each has one fragment (docs/erasure.md). A commit needs
     ``min_ack`` receipts per chunk; data <= min_ack <= replicas. ``data`` never changes, and ``replicas`` only where
     ``data`` is 1. ``closing_epoch``: since this epoch of the map no directory can choose the pool, because it is to be
-    removed; 0: they can. ``media``: the class of targets that it uses; empty: all but object stores.
+    removed; 0: they can. ``media``: the class of targets that it uses; empty: all but object stores. ``cost``: a
+    label for people, of what a TiB of files costs there in a month.
     """
 
     id: PoolId
@@ -254,6 +255,7 @@ class Pool(Message, frozen=True):
     data: int = 1
     closing_epoch: int = 0
     media: str = ""
+    cost: str = ""
 
     def uses(self, target: Target) -> bool:
         """Whether the target may hold chunks of this pool."""

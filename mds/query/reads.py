@@ -27,7 +27,7 @@ from shoalfs.mds.query.stored_replies import (
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.transport.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId, TargetId
+from shoalfs.transport.base.ids import ROOT_INODE, InodeId, TargetId, chunk_pg
 from shoalfs.transport.base.limits import (
     FETCH_BATCH_MAX,
     FILE_SIZE_BYTES_MAX,
@@ -44,6 +44,7 @@ INODES_MAX = 1 << 48  # of one shard
 _ITEM_BYTES = 32  # of an encoded inode in a list, besides its name
 _EXTENT_BYTES = 80
 _EXTENTS_MAX = LISTING_BYTES_MAX // _EXTENT_BYTES
+_WHERE: Final = b"system.shoal.where"  # for all users to read; not listed, so that no program copies it
 
 
 # --- names --------------------------------------------------------------------------------------------------
@@ -262,6 +263,8 @@ def _inline_bytes(txn: ReadTxn, inode: m.Inode) -> bytes:
 
 def getxattr(txn: ReadTxn, request: m.GetXattr) -> m.XattrValue:
     """Raises ESTALE, ENODATA, EACCES, EOPNOTSUPP, ERANGE."""
+    if request.name == _WHERE:
+        return m.XattrValue(_where(txn, inodes.load(txn, request.ino)).encode())
     xattr.check_name(request.name)
     inode = inodes.load(txn, request.ino)
     if request.name in inode.access_lists:
@@ -273,6 +276,18 @@ def getxattr(txn: ReadTxn, request: m.GetXattr) -> m.XattrValue:
     if value is None:
         raise PosixError(errno.ENODATA)
     return m.XattrValue(value)
+
+
+def _where(txn: ReadTxn, inode: m.Inode) -> str:
+    """The pools that have bytes of a file, with commas between them, or "metadata". The last one is "?" if the file has
+    more extents than one request may read. Raises ENODATA unless it is a regular file."""
+    if not inode.is_file:
+        raise PosixError(errno.ENODATA)
+    found = list(islice(extents.visible(txn, inode, 0, FILE_SIZE_BYTES_MAX), _EXTENTS_MAX + 1))
+    groups = {chunk_pg(extent.chunk) for extent in found}
+    pools = {records.GROUP.require(txn, keys.group(group)).pool for group in groups}
+    names = sorted(pool.name for pool in map_store.load_pools(txn) if pool.id in pools)
+    return ",".join([*names, "?"] if len(found) > _EXTENTS_MAX else names) or "metadata"
 
 
 def getxattr_many(txn: ReadTxn, request: m.GetXattrMany) -> m.XattrValues:

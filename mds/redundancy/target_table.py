@@ -12,9 +12,30 @@ from itertools import islice
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import ScrubReport, Target, TargetReport, TargetState
 from shoalfs.transport.base.ids import ChunkId, TargetId, chunk_pg
-from shoalfs.transport.base.limits import ORDERS_PER_HEARTBEAT_MAX, TARGET_DOWN_MS
+from shoalfs.transport.base.limits import HEARTBEAT_MS, ORDERS_PER_HEARTBEAT_MAX, TARGET_DOWN_MS
 
 GARBAGE_WINDOW_MAX = 10_000  # chunks whose deletion is ordered and not yet confirmed by all their targets
+_RATE_MAX = 1 << 32  # whatever targets report, sums of their rates fit a message
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """A target's counts of requests at ``at_ms``, and their rates in the time before."""
+
+    at_ms: int
+    reads: int
+    writes: int
+    reads_per_s: int = 0
+    writes_per_s: int = 0
+
+    def after(self, report: TargetReport, now_ms: int) -> "Load":
+        """Heartbeats that follow each other quickly are taken together. Counts begin anew when a server starts."""
+        passed_ms = now_ms - self.at_ms
+        if passed_ms < HEARTBEAT_MS // 2:
+            return self
+        counts = report.reads - self.reads, report.writes - self.writes
+        rates = (min(max(0, round(count * 1000 / passed_ms)), _RATE_MAX) for count in counts)
+        return Load(now_ms, report.reads, report.writes, *rates)
 
 
 @dataclass(slots=True)
@@ -25,6 +46,7 @@ class Usage:
     seen_ms: int
     failed: str
     scrub: ScrubReport
+    load: Load
 
 
 class TargetTable:
@@ -42,8 +64,10 @@ class TargetTable:
         return now_ms - self._since_ms
 
     def report(self, report: TargetReport, now_ms: int) -> None:
+        before = self._usage.get(report.target)
+        load = Load(now_ms, report.reads, report.writes) if before is None else before.load.after(report, now_ms)
         self._usage[report.target] = Usage(
-            report.capacity_bytes, report.used_bytes, report.chunks, now_ms, report.failed, report.scrub
+            report.capacity_bytes, report.used_bytes, report.chunks, now_ms, report.failed, report.scrub, load
         )
 
     def usage(self, target: TargetId) -> Usage | None:
@@ -53,6 +77,17 @@ class TargetTable:
         """Whether the target has sent a heartbeat recently, and is in service."""
         usage = self._usage.get(target)
         return usage is not None and not usage.failed and now_ms - usage.seen_ms <= TARGET_DOWN_MS
+
+    def rates(self, target: TargetId, now_ms: int) -> tuple[int, int]:
+        """Reads and writes per second; none of a target that does not answer."""
+        if not self.answers(target, now_ms):
+            return 0, 0
+        load = self._usage[target].load
+        return load.reads_per_s, load.writes_per_s
+
+    def reads_per_s(self, now_ms: int) -> int:
+        """Of all targets together."""
+        return sum(self.rates(target, now_ms)[0] for target in self._usage)
 
     def lost(self, targets: Iterable[Target], now_ms: int) -> list[TargetId]:
         """Targets that count as up, but send no heartbeats or report a failure."""

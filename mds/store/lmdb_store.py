@@ -41,6 +41,7 @@ from shoalfs.mds.store import capacity, keys, lmdb_meta, long_values, records, s
 from shoalfs.mds.store.row_checksum import SEAL_BYTES, seal, unseal
 from shoalfs.mds.store.store_files import DATA_FILE, SavedMeta, SyncFailed
 from shoalfs.mds.store.txn import ReadTxn, Txn
+from shoalfs.mds.store.watched_txn import WatchedTxn
 from shoalfs.transport.base.errors import StorageFailed
 from shoalfs.transport.base.limits import STORE_BYTES_MAX_DEFAULT, XATTR_VALUE_BYTES_MAX
 from shoalfs.transport.process import system
@@ -158,6 +159,7 @@ class LmdbStore:
         self._checkpoint_file_bytes = 0  # when the last checkpoint began
         self._writing = False
         self._sync_failure = ""  # why no further checkpoint is made
+        self.on_write: Callable[[bytes], None] | None = None  # is called with each key that is put or deleted
 
     @classmethod
     def open(cls, path: str, *, boot_id: str | None = None, bytes_max: int = STORE_BYTES_MAX_DEFAULT) -> "LmdbStore":
@@ -213,7 +215,7 @@ class LmdbStore:
         self._writing = True
         try:
             with self._env.begin(write=True) as txn:
-                yield LmdbTxn(txn)
+                yield LmdbTxn(txn) if self.on_write is None else WatchedTxn(LmdbTxn(txn), self.on_write)
         except lmdb.Error as error:
             # LMDB reports a short write, which is how a full disk shows, as an I/O error. So say how much is free.
             raise StorageFailed(f"{_failed('write to', error)}: {self._free()}") from error

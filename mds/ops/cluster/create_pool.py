@@ -25,6 +25,7 @@ def create_pool(txn: Txn, context: Context, request: CreatePool) -> PoolChanged:
         min_ack=request.min_ack or pools.usual_min_ack(request.replicas, request.data),
         data=request.data,
         media=request.media,
+        cost=request.cost,
     )
     pools.check(map_.pools, pool)
     if len(map_.pools) >= POOLS_MAX:

@@ -47,6 +47,7 @@ def set_pool(txn: Txn, context: Context, request: SetPool) -> PoolChanged:
         min_ack=min(pool.min_ack, replicas) if request.min_ack is None else request.min_ack,
         closing_epoch=_closing_epoch(pool, request.closing, epoch + 1),
         media=pool.media if request.media is None else request.media,
+        cost=pool.cost if request.cost is None else request.cost,
     )
     if changed == pool:
         return PoolChanged(pool, epoch)

@@ -17,7 +17,8 @@ XATTR_TOTAL_BYTES_MAX: Final = 64 * KIB + 255  # of one inode, names included: o
 
 
 def setxattr(txn: Txn, context: Context, request: SetXattr) -> Entry:
-    if request.flags & ~int(XattrFlags.CREATE | XattrFlags.REPLACE):
+    own_flags = XattrFlags.KEEP_CTIME if layout.is_layout(request.name) else XattrFlags.ANY
+    if request.flags & ~int(XattrFlags.CREATE | XattrFlags.REPLACE | own_flags):
         raise PosixError(errno.EINVAL)
     xattr.check_name(request.name)
     if len(request.value) > XATTR_VALUE_BYTES_MAX:
@@ -29,7 +30,8 @@ def setxattr(txn: Txn, context: Context, request: SetXattr) -> Entry:
     xattr.check_write(request.who, inode, request.name)
     if layout.is_layout(request.name):
         fields = layout.change(inode, request.name, request.value, map_store.load_pools(txn))
-        return Entry(inodes.store_if_changed(txn, inode, context.now_ns, **fields))
+        ctime_ns = inode.ctime_ns if request.flags & XattrFlags.KEEP_CTIME else context.now_ns
+        return Entry(inodes.store_if_changed(txn, inode, ctime_ns, **fields))
     key = keys.xattr(inode.ino, request.name)
     before = txn.get(key)
     if before is not None and request.flags & XattrFlags.CREATE:

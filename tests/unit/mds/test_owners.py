@@ -37,6 +37,7 @@ OF_SESSION = {
     m.GET_LOCK: lambda session: m.GetLock(session, 1, LOCK),
     m.CANCEL_LOCK: lambda session: m.CancelLock(session, 1),
     m.TELL_LOCKS: lambda session: m.TellLocks(session, 1, ()),
+    m.COUNT_READS: lambda session: m.CountReads(session, ()),
     m.NOTE_READS: lambda session: m.NoteReads(session, ()),
 }
 

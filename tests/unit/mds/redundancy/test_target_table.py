@@ -79,3 +79,12 @@ def test_the_window_is_bounded():
     before = window.room()
     window.add([chunk_id(PgId(1), n) for n in range(1, 6)], map_of(target(ONE), target(TWO)))
     assert window.room() == before - 5
+
+
+def test_load_is_the_rate_between_heartbeats_and_none_after_a_restart_or_silence():
+    table, rates = TargetTable(), []
+    for now_ms, reads in ((0, 500), (2_000, 700), (2_000, 710), (3_000, 4), (4_000, 14)):
+        table.report(TargetReport(ONE, 1, 100, 10, 3, reads=reads, writes=reads // 2), now_ms)
+        rates.append(table.rates(ONE, now_ms))
+    assert rates == [(0, 0), (100, 50), (100, 50), (0, 0), (10, 5)]
+    assert (table.reads_per_s(4_000), table.reads_per_s(4_001 + TARGET_DOWN_MS)) == (10, 0)
