@@ -74,6 +74,11 @@ def print_line(line: str = "") -> None:
     _echo(printable(line))
 
 
+def print_name(name: str) -> None:
+    """Print a file's name for programs: its exact bytes, and a NUL."""
+    _echo(os.fsencode(name) + b"\0", nl=False)
+
+
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], title: str | None = None) -> None:
     """Print a table. Columns in which every row has a number or size are right-aligned."""
     from rich.table import Table

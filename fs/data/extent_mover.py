@@ -12,7 +12,8 @@ The steps for a batch of extents, and what remains if this client dies before th
 What a program writes meanwhile stays where the program put it. Bytes in the metadata do not move.
 """
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+import errno
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -24,16 +25,52 @@ from shoalfs.fs.base.interfaces import Metadata, Stored
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.mds.messages import GET_EXTENTS, Committed, Extent, ExtentMap, GetExtents, Inode, MergeExtents, Op, Storage
-from shoalfs.transport.base.errors import ChunkNotReserved, LayoutConflict, ShoalError, StaleReceipt, TargetDown
+from shoalfs.transport.base.errors import (
+    ChunkNotReserved,
+    DeadlineExceeded,
+    LayoutConflict,
+    NotLeader,
+    Overloaded,
+    PeerUnreachable,
+    PosixError,
+    SessionGone,
+    ShoalError,
+    StaleReceipt,
+    TargetDown,
+)
 from shoalfs.transport.base.ids import ChunkId, InodeId, PgId, PoolId, chunk_pg
 from shoalfs.transport.base.limits import CHUNK_BYTES_MAX, FILE_SIZE_BYTES_MAX, MERGED_EXTENTS_MAX, MIB
 
 BATCH_BYTES: Final = 64 * MIB  # synced together: an object store makes one object of them
 
+OUTAGES: Final = (
+    TargetDown,
+    PeerUnreachable,
+    DeadlineExceeded,
+    Overloaded,
+    NotLeader,
+    SessionGone,
+    StaleReceipt,
+    ChunkNotReserved,
+)
+"""Errors that say nothing about a file: servers were away, and a later attempt may succeed."""
+
+_RUNS_AT_A_TIME: Final = 32
 _PAGE_EXTENTS: Final = 1_000
 _FILES_ASKED: Final = 64  # whose extents are requested at one time
 _PASSES_MAX: Final = 6  # over a file that programs are writing; the pauses double
 _PAUSE_S: Final = 0.5
+
+
+class Control:
+    """How fast a move goes, and what it leaves alone; as it stands, no limit and nothing. Methods raise ShoalError."""
+
+    async def pace(self, size_bytes: int) -> None:
+        """Return when a chunk of this size may be copied."""
+
+    async def spared(self, inos: Collection[InodeId]) -> Collection[InodeId]:
+        """Those of the files that must not move now. Asked before a batch is copied, and before it is linked."""
+        return ()
 
 
 class Run(NamedTuple):
@@ -102,38 +139,38 @@ class ExtentMover:
         """How many bytes of the file's chunks are in other pools. Raises ShoalError."""
         return sum(size_bytes for there, size_bytes in (await self.places(inode)).items() if there not in (0, pool))
 
-    async def move(
-        self, inodes: Sequence[Inode], pool: PoolId, pace: Callable[[int], Awaitable[None]]
-    ) -> list[int | ShoalError]:
+    async def move(self, inodes: Sequence[Inode], pool: PoolId, control: Control) -> list[int | ShoalError]:
         """Move all chunks of these files to ``pool``, those of small files together. Returns for each how many bytes
-        were moved, or why that failed: LayoutConflict if programs write faster than this can move. ``pace`` is awaited
-        with the number of bytes before each batch is read.
+        were moved, or why that failed: LayoutConflict if programs write faster than this can move, ETXTBSY if
+        ``control`` spares it.
 
         Raises TargetDown if there is no such pool. Cancelled or failed: some of the bytes have moved.
         """
         stays = self._stays(pool)
         outcomes: dict[InodeId, int | ShoalError] = dict.fromkeys((inode.ino for inode in inodes), 0)
         left = [msgspec.structs.replace(inode, pool=pool) for inode in inodes if _has_chunks(inode)]
+        refused: dict[InodeId, ShoalError] = {}
         for attempt in range(_PASSES_MAX):
-            refused = await self._pass(left, stays, pace, outcomes)
+            refused = await self._pass(left, stays, control, outcomes)
             left = [inode for inode in left if inode.ino in refused and isinstance(outcomes[inode.ino], int)]
             if not left:
                 break
             await trio.sleep(_PAUSE_S * 2**attempt)
             await self._metadata.refresh_map()
         busy = LayoutConflict("programs are writing to the file all the time: its last bytes were not moved")
-        outcomes |= dict.fromkeys((inode.ino for inode in left), busy)
+        for inode in left:
+            outcomes[inode.ino] = busy if isinstance(refused[inode.ino], LayoutConflict) else refused[inode.ino]
         return [outcomes[inode.ino] for inode in inodes]
 
     async def _pass(
         self,
         inodes: Sequence[Inode],
         stays: Callable[[ChunkId], bool],
-        pace: Callable[[int], Awaitable[None]],
+        control: Control,
         outcomes: dict[InodeId, int | ShoalError],
-    ) -> set[InodeId]:
-        """Go through all extents once. Returns the files of which some have changed meanwhile."""
-        refused: set[InodeId] = set()
+    ) -> dict[InodeId, ShoalError]:
+        """Go through all extents once. Returns the files for which a replacement was refused, and why."""
+        refused: dict[InodeId, ShoalError] = {}
         waiting: list[Run] = []
         asked = [(inode, 0) for inode in inodes]
         while asked or waiting:
@@ -149,11 +186,11 @@ class ExtentMover:
             ready = batches(waiting)
             waiting = ready.pop() if asked and ready else []
             for batch in ready:
-                await pace(sum(run.length_bytes for run in batch))
-                for run, outcome in zip(batch, await self._move_batch(batch), strict=True):
+                wanted = [run for run in batch if not _is_given_up(outcomes[run.inode.ino])]
+                for run, outcome in zip(wanted, await self._move_batch(wanted, control), strict=True):
                     before = outcomes[run.inode.ino]
                     if isinstance(outcome, LayoutConflict | StaleReceipt | ChunkNotReserved):
-                        refused.add(run.inode.ino)
+                        refused[run.inode.ino] = outcome
                     elif isinstance(outcome, ShoalError):
                         outcomes[run.inode.ino] = outcome
                     elif isinstance(before, int):
@@ -172,23 +209,44 @@ class ExtentMover:
         request = GetExtents(inode.ino, offset_bytes, FILE_SIZE_BYTES_MAX - offset_bytes, _PAGE_EXTENTS)
         return (await self._metadata.read(GET_EXTENTS, request)).body
 
-    async def _move_batch(self, batch: Sequence[Run]) -> list[int | ShoalError]:
+    async def _move_batch(self, batch: Sequence[Run], control: Control) -> list[int | ShoalError]:
         """Returns for each run its length, or why it is still where it was."""
-        stored = await settle_all([partial(self._store, run) for run in batch])
+        if not batch:
+            return []
+        inos = {run.inode.ino for run in batch}
+        stored = await self._store_all(batch, control, await control.spared(inos))
         need = await self._writer.min_ack(batch[0].inode.pool)
         held = {one.chunk: one.holders for one in stored if isinstance(one, Stored)}
         receipts = await self._writer.sync(held, dict.fromkeys(held, need))
+        spared = await control.spared(inos)
 
         async def replace(run: Run, one: Stored | ShoalError) -> int:
             if isinstance(one, ShoalError):
                 raise one
+            _check_not_spared(run, spared)
             return await self._replace(run, one._replace(receipts=receipts[one.chunk]))
 
         return await settle_all([partial(replace, run, one) for run, one in zip(batch, stored, strict=True)])
 
-    async def _store(self, run: Run) -> Stored:
-        payload = [view for piece in run.pieces for view in await self._reader.read(piece)]
-        return await self._writer.store(run.inode, run.pieces[0].offset_bytes, payload, durable=False)
+    async def _store_all(
+        self, batch: Sequence[Run], control: Control, spared: Collection[InodeId]
+    ) -> list[Stored | ShoalError]:
+        """Once the pool has refused a chunk, which takes long, the runs that have not begun fail with that error."""
+        refusals: list[ShoalError] = []
+
+        async def store(run: Run) -> Stored:
+            _check_not_spared(run, spared)
+            if refusals:
+                raise refusals[0]
+            await control.pace(run.length_bytes)
+            payload = [view for piece in run.pieces for view in await self._reader.read(piece)]
+            try:
+                return await self._writer.store(run.inode, run.pieces[0].offset_bytes, payload, durable=False)
+            except ShoalError as error:
+                refusals.append(error)
+                raise
+
+        return await settle_all([partial(store, run) for run in batch], _RUNS_AT_A_TIME)
 
     async def _replace(self, run: Run, stored: Stored) -> int:
         length = run.length_bytes
@@ -203,3 +261,15 @@ class ExtentMover:
 
 def _has_chunks(inode: Inode) -> bool:
     return inode.is_file and inode.storage is Storage.EXTENTS
+
+
+def _check_not_spared(run: Run, spared: Collection[InodeId]) -> None:
+    if run.inode.ino in spared:
+        raise PosixError(errno.ETXTBSY, "the file is in use, or pinned")
+
+
+def _is_given_up(outcome: int | ShoalError) -> bool:
+    """Whether the rest of the file would fare no better. After a damaged chunk, the others still move."""
+    if isinstance(outcome, int):
+        return False
+    return isinstance(outcome, OUTAGES) or outcome.errno in (errno.ETXTBSY, errno.ENOSPC, errno.ESTALE)

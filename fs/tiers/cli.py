@@ -1,22 +1,23 @@
 """`shoal tier`, `shoal warmup`, `shoal pin`: where the bytes of files are, and where they belong."""
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from shoalfs.fs.admin.connection import ConfigOption, StateOption
-from shoalfs.fs.admin.output import Format, OutputOption, print_line, print_rows, progress
+from shoalfs.fs.admin.output import Format, OutputOption, print_line, print_name, print_rows, say
 from shoalfs.fs.admin.readable import size
 from shoalfs.fs.tiers import policy_cli
-from shoalfs.fs.tiers.words import RateOption, size_of, tell, with_cluster
+from shoalfs.fs.tiers.policy import seconds
+from shoalfs.fs.tiers.words import RateOption, WaitOption, size_of, tell, with_cluster
 from shoalfs.transport.base.errors import UserError
 
 if TYPE_CHECKING:
     from shoalfs.fs.tiers.cluster import Opened
-    from shoalfs.fs.tiers.movement import Done
+    from shoalfs.fs.tiers.movement import Done, Movement
     from shoalfs.fs.tiers.records import Pin
 
 app = typer.Typer(help="Where files' data is: moving it between pools.", rich_markup_mode=None)
@@ -42,6 +43,7 @@ def move(
     recursive: Annotated[bool, typer.Option("--recursive", "-r", help="All files below a directory.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only say how much would move.")] = False,
     rate: RateOption = "0",
+    wait: WaitOption = "10m",
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
@@ -49,8 +51,37 @@ def move(
     the pool is an object store. Can be interrupted at any time; the same command goes on."""
     if os.path.isdir(path) and not recursive:
         raise UserError(f"tier move: {path} is a directory: say --recursive for all files below it")
-    done = with_cluster([path], config, state, partial(_move, pool=pool, dry=dry_run, bytes_per_s=size_of(rate)))
-    tell(done, "would move" if dry_run else "moved")
+    work = partial(_move, pool=pool, bytes_per_s=size_of(rate), patience_s=seconds(wait))
+    if dry_run:
+        tell(with_cluster([path], config, state, partial(_count, pool=pool))[0], "would move")
+    else:
+        tell(with_cluster([path], config, state, work), "moved")
+
+
+@app.command("pause")
+def pause(path: policy_cli.PathArgument = None, config: ConfigOption = None, state: StateOption = None) -> None:
+    """Have all policies and `tier move` commands of the cluster wait. `shoal warmup` goes on."""
+    with_cluster(policy_cli.named(path), config, state, partial(_pause, is_paused=True))
+    say("moves are paused until `shoal tier resume`")
+
+
+@app.command("resume")
+def resume(path: policy_cli.PathArgument = None, config: ConfigOption = None, state: StateOption = None) -> None:
+    """Let moves go on after `shoal tier pause`."""
+    with_cluster(policy_cli.named(path), config, state, partial(_pause, is_paused=False))
+    say("moves go on")
+
+
+@app.command("find")
+def find(
+    path: PathArgument,
+    pool: Annotated[str | None, typer.Option(metavar="NAME", help="The files with data in this pool instead.")] = None,
+    null: Annotated[bool, typer.Option("--print0", "-0", help="Exact names, each ended by NUL: for xargs -0.")] = False,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Print the paths of cold files, as find(1) would: those that `shoal warmup` would bring back."""
+    with_cluster([path], config, state, partial(_find, named=path, pool=pool, show=print_name if null else print_line))
 
 
 @app.command("where")
@@ -72,16 +103,26 @@ def warmup(
         bool, typer.Option("--check", help="Only say how much is not there yet; exit code 1 then.")
     ] = False,
     rate: RateOption = "0",
+    wait: WaitOption = "10m",
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Bring data back from cold pools, before a job needs it: each file to the pool in which it began."""
+    """Bring data back from cold pools, before a job needs it: each file to its own pool, or to its directory's if
+    that is faster. Counts as a read of the files."""
     named = [*(paths or ()), *_lines(listed)]
     if not named:
         raise UserError("warmup: name a PATH, or a list of them with --from")
-    done = with_cluster(named, config, state, partial(_move, pool=None, dry=check, bytes_per_s=size_of(rate)))
-    tell(done, "is cold:" if check else "brought back")
-    if check and done.files:
+    work = partial(_move, pool=None, bytes_per_s=size_of(rate), patience_s=seconds(wait))
+    if not check:
+        tell(with_cluster(named, config, state, work), "brought back")
+        return
+    cold, all_bytes = with_cluster(named, config, state, partial(_count, pool=None))
+    tell(cold, "is cold:")
+    warm_bytes = max(0, all_bytes - cold.size_bytes)
+    print_line(
+        f"is warm: {size(warm_bytes)} of {size(all_bytes)} ({100 * warm_bytes // all_bytes if all_bytes else 100} %)"
+    )
+    if cold.files:
         raise typer.Exit(1)
 
 
@@ -103,39 +144,63 @@ def unpin(
     with_cluster(paths, config, state, partial(_pin, is_kept=False))
 
 
-async def _move(cluster: "Opened", pool: str | None, *, dry: bool, bytes_per_s: int) -> "Done":
+def _movement(cluster: "Opened", pool: str | None) -> "Movement":
     from shoalfs.fs.api.tiers import Tiers
-    from shoalfs.fs.tiers.movement import Movement, files_below
-    from shoalfs.fs.tiers.rate_limit import RateLimit
-    from shoalfs.mds.messages import OBJECT_STORE
+    from shoalfs.fs.tiers.movement import Movement
 
     client = cluster.client
-    chosen = None if pool is None else Tiers(client.shared, client.user).pool(pool)
-    with progress() as bars:
-        task = bars.add_task("looking", total=None)
+    return Movement(client, cluster.paths, None if pool is None else Tiers(client.shared, client.user).pool(pool))
 
-        def told(done: "Done") -> None:
-            bars.update(task, description=f"{done.files} of {done.seen} files, {size(done.size_bytes)}")
 
-        movement = Movement(client, RateLimit(bytes_per_s), dry=dry, told=told)
-        for path in cluster.paths:
-            async for files in files_below(client, path):
-                if chosen is not None and chosen.media != OBJECT_STORE and not dry:
-                    for inside, _ in files:
-                        await client.set_xattr(inside, "trusted.shoal.pool", chosen.name.encode())
-                await movement.move(files, chosen)
-    return movement.done
+async def _count(cluster: "Opened", pool: str | None) -> "tuple[Done, int]":
+    """What would move, and the bytes of all files."""
+    from shoalfs.fs.tiers.movement import Done
+
+    movement, done = _movement(cluster, pool), Done()
+    async for path, outcome in movement.elsewhere():
+        done.note(path, outcome)
+    return done, movement.all_bytes
+
+
+async def _move(cluster: "Opened", pool: str | None, *, bytes_per_s: int, patience_s: int) -> "Done":
+    from shoalfs.fs.tiers.progress import ShownThrottle
+    from shoalfs.fs.tiers.records import Records
+
+    movement = _movement(cluster, pool)
+    with ShownThrottle(bytes_per_s, None if pool is None else Records(cluster.client)) as throttle:
+        async for _, outcome in movement.elsewhere():
+            throttle.expect(outcome if isinstance(outcome, int) else 0)
+        return await movement.move(throttle, patience_s, throttle.waiting)
+
+
+async def _pause(cluster: "Opened", *, is_paused: bool) -> None:
+    from shoalfs.fs.tiers.records import Records
+
+    await Records(cluster.client).pause(is_paused=is_paused)
+
+
+async def _find(cluster: "Opened", named: str, pool: str | None, show: Callable[[str], None]) -> None:
+    from shoalfs.fs.api.tiers import Tiers
+    from shoalfs.fs.tiers.movement import files_below, places, warm_pool
+
+    client, top = cluster.client, cluster.paths[0]
+    if pool not in (None, "metadata"):
+        Tiers(client.shared, client.user).pool(pool or "")  # it has to exist
+    async for path, inode, directory in files_below(client, top):
+        found = set(await places(client, inode))
+        warm = warm_pool(client.shared.metadata.map.pools, inode, directory)
+        if found - {"metadata", warm.name} if pool is None else pool in found:
+            show(named if path == top else os.path.join(named, os.fsdecode(path[len(top) :].lstrip(b"/"))))
 
 
 async def _where(cluster: "Opened") -> list[dict[str, Any]]:
     from shoalfs.fs.tiers.movement import files_below, places
 
     found: dict[str, tuple[int, int]] = {}
-    async for files in files_below(cluster.client, cluster.paths[0]):
-        for _, entry in files:
-            for pool, size_bytes in (await places(cluster.client, entry)).items():
-                files_before, bytes_before = found.get(pool, (0, 0))
-                found[pool] = files_before + 1, bytes_before + size_bytes
+    async for _, inode, _ in files_below(cluster.client, cluster.paths[0]):
+        for pool, size_bytes in (await places(cluster.client, inode)).items():
+            files_before, bytes_before = found.get(pool, (0, 0))
+            found[pool] = files_before + 1, bytes_before + size_bytes
     return as_rows(found)
 
 
@@ -155,7 +220,7 @@ async def _pin(cluster: "Opened", *, is_kept: bool) -> None:
 
     records = Records(cluster.client)
     for path in cluster.paths:
-        record = Pin((await cluster.client.stat(path)).ino, os.fsdecode(path))
+        record = Pin((await cluster.client.stat(path)).ino, path.decode(errors="replace"))
         if is_kept:
             await records.put(record)
         elif record.ino in {pin.ino for pin in await records.pins()}:

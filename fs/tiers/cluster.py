@@ -4,6 +4,7 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import cache
 from typing import TypeVar
 
 import trio
@@ -50,7 +51,17 @@ def locate(paths: Sequence[str], config: str | None, state: str | None) -> Locat
     for path in paths:
         if not os.path.lexists(path):
             raise UserError(f"{path}: there is no such file or directory")
-    found = [find_cluster(path, "", config, state) for path in paths or (None,)]
+    of_directory = cache(lambda path: find_cluster(path, "", config, state))  # a list may have a million files
+
+    def find(path: str) -> tuple[Cluster, str]:
+        real = os.path.realpath(path)
+        above, name = os.path.split(real)
+        if not os.path.isfile(real) or os.stat(real).st_dev != os.stat(above).st_dev:
+            return find_cluster(path, "", config, state)
+        cluster, inside = of_directory(above)
+        return cluster, f"{inside.rstrip('/')}/{name}"
+
+    found = [find(path) for path in paths] or [find_cluster(None, "", config, state)]
     if len({cluster.nodes for cluster, _ in found}) > 1:
         raise UserError("these paths are in mounts of several clusters: name those of one cluster at a time")
     cluster = found[0][0]

@@ -1,109 +1,184 @@
-"""Moves many files, many at a time, and counts what was done."""
+"""Moves the files that a user names, many at a time, and counts what was done."""
 
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+import errno
+import os
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Final
 
-from shoalfs.fs.api.client import AsyncClient
-from shoalfs.fs.api.errors import os_errors
-from shoalfs.fs.api.status import Entry
-from shoalfs.fs.api.tiers import Tiers
-from shoalfs.fs.tiers.rate_limit import RateLimit
-from shoalfs.mds.messages import Pool
-from shoalfs.transport.base.ids import InodeId
+import trio
 
-_FILES: Final = 256  # that move together
-_BYTES: Final = 256 << 20
+from shoalfs.fs.api.client import AsyncClient
+from shoalfs.fs.api.errors import as_os_error, os_errors
+from shoalfs.fs.api.tiers import OutageError, Tiers
+from shoalfs.fs.data.extent_mover import Control
+from shoalfs.mds.client import permission
+from shoalfs.mds.messages import OBJECT_STORE, Inode, Pool, ReadDir
+from shoalfs.transport.base.errors import ShoalError
+from shoalfs.transport.base.ids import InodeId
+from shoalfs.transport.base.limits import READDIR_ENTRIES_MAX
+
+GROUP_FILES: Final = 256  # that move together
+GROUP_BYTES: Final = 256 << 20
+
+_ERRORS_KEPT: Final = 10
+_RETRY_S: Final = 2.0
+_FASTEST_FIRST: Final = ("nvme", "ssd", "", "hdd", OBJECT_STORE)
 
 
 @dataclass
 class Done:
-    """``errors``: the first ones, by path. ``failed``: how many files were not moved."""
+    """``errors``: the first ones, by path. ``failed``: how many files were not moved; ``spared``: how many were left
+    alone because they are in use."""
 
     files: int = 0  # of which some bytes moved, or would
     size_bytes: int = 0
     seen: int = 0
     failed: int = 0
+    spared: int = 0
     errors: dict[bytes, OSError] = field(default_factory=dict)
 
     def note(self, path: bytes, outcome: int | OSError) -> None:
         self.seen += 1
-        if isinstance(outcome, OSError):
-            self.failed += 1
-            if len(self.errors) < 10:
-                self.errors[path] = outcome
-        elif outcome:
-            self.files += 1
+        if isinstance(outcome, int):
+            self.files += bool(outcome)
             self.size_bytes += outcome
+        elif outcome.errno == errno.ETXTBSY:
+            self.spared += 1
+        elif outcome.errno != errno.ESTALE:  # a file that was removed needs no move
+            self.failed += 1
+            if len(self.errors) < _ERRORS_KEPT:
+                self.errors[path] = outcome
 
 
 class Movement:
-    """``dry``: only count. ``told`` is called after each group of files."""
+    """Moves all files at and below ``paths`` to ``pool``; None: each to where it is warm (:func:`warm_pool`). Methods
+    raise OSError."""
 
-    def __init__(
-        self,
-        client: AsyncClient,
-        rate: RateLimit,
-        *,
-        dry: bool = False,
-        told: Callable[[Done], None] = lambda done: None,
-    ) -> None:
-        self.done = Done()
+    def __init__(self, client: AsyncClient, paths: Sequence[bytes], pool: Pool | None) -> None:
+        self._client = client
+        self._paths = paths
+        self._pool = pool
         self._tiers = Tiers(client.shared, client.user)
-        self._rate = rate
-        self._dry = dry
-        self._told = told
+        self.all_bytes = 0  # of the files that the last walk has found, wherever they are
 
-    async def move(self, files: Iterable[tuple[bytes, Entry]], pool: Pool | None) -> None:
-        """Move files to ``pool``; None: each to its own, in which it was made."""
-        group: dict[int, bytes] = {}
-        size_bytes = 0
-        for path, entry in files:
-            group[entry.status.ino] = path
-            size_bytes += entry.status.size_bytes
-            if len(group) >= _FILES or size_bytes >= _BYTES:
-                await self._move(group, pool)
-                group, size_bytes = {}, 0
-        if group:
-            await self._move(group, pool)
+    async def elsewhere(self) -> AsyncIterator[tuple[bytes, int | OSError]]:
+        """Each file, and how many of its bytes would move."""
+        async for pool, group in self._groups():
+            paths: dict[int, bytes] = {inode.ino: path for path, inode in group}
+            for ino, outcome in (await self._tiers.bytes_elsewhere(paths, pool)).items():
+                yield paths[ino], outcome
 
-    async def _move(self, files: Mapping[int, bytes], pool: Pool | None) -> None:
-        if self._dry:
-            outcomes = await self._tiers.bytes_elsewhere(files, pool)
-        else:
-            outcomes = await self._tiers.move(files, pool, self._rate.take)
-        for ino, path in files.items():
-            self.done.note(path, outcomes[ino])
-        self._told(self.done)
+    async def move(self, control: Control, patience_s: float, waiting: Callable[[OSError], None]) -> Done:
+        """While servers are away this tries again, and calls ``waiting``; it ends if that lasts ``patience_s``."""
+        done = Done()
+
+        async def move_group(pool: Pool, left: dict[InodeId, tuple[bytes, Inode]]) -> bool:
+            give_up_at = None
+            while True:
+                outcomes = await self._attempt(left, pool, control)
+                give_up_at = give_up_at or trio.current_time() + patience_s
+                away = [outcome for outcome in outcomes.values() if isinstance(outcome, OutageError)]
+                is_last = not away or trio.current_time() >= give_up_at
+                for ino, outcome in outcomes.items():
+                    if is_last or not isinstance(outcome, OutageError):
+                        done.note(left.pop(InodeId(ino))[0], outcome)
+                if is_last:
+                    return not away
+                waiting(away[0])
+                await trio.sleep(_RETRY_S)
+
+        async with aclosing(self._groups()) as groups:
+            async for pool, group in groups:
+                if self._pool is None:
+                    await self._note_use([inode for _, inode in group])
+                if not await move_group(pool, {inode.ino: (path, inode) for path, inode in group}):
+                    break
+        return done
+
+    async def _attempt(
+        self, files: Mapping[InodeId, tuple[bytes, Inode]], pool: Pool, control: Control
+    ) -> dict[int, int | OSError]:
+        refused: dict[int, OSError] = {}
+        if pool.media != OBJECT_STORE:
+            refused = await self._tiers.assign(
+                {ino: path for ino, (path, inode) in files.items() if inode.pool != pool.id}, pool
+            )
+        allowed: dict[int, bytes] = {ino: path for ino, (path, _) in files.items() if ino not in refused}
+        return await self._tiers.move(allowed, pool, control) | refused
+
+    async def _note_use(self, inodes: Sequence[Inode]) -> None:
+        """Warming a file up counts as reading it: otherwise a policy would take it away before the job begins."""
+        access_times = self._client.shared.vfs.attributes.access_times
+        if access_times is not None:
+            for inode in inodes:
+                if inode.extents:
+                    access_times.read(inode)
+            await access_times.send_all()
+
+    async def _groups(self) -> AsyncGenerator[tuple[Pool, list[tuple[bytes, Inode]]], None]:
+        """Files that move together, also of several directories, and where to."""
+        groups: dict[Pool, list[tuple[bytes, Inode]]] = {}
+        self.all_bytes = count = size_bytes = 0
+        for top in self._paths:
+            async with aclosing(files_below(self._client, top)) as files:
+                async for path, inode, directory in files:
+                    pool = self._pool or warm_pool(self._client.shared.metadata.map.pools, inode, directory)
+                    groups.setdefault(pool, []).append((path, inode))
+                    self.all_bytes += inode.used_bytes
+                    count, size_bytes = count + 1, size_bytes + inode.used_bytes
+                    if count >= GROUP_FILES or size_bytes >= GROUP_BYTES:
+                        for group in groups.items():
+                            yield group
+                        groups, count, size_bytes = {}, 0, 0
+        for group in groups.items():
+            yield group
 
 
-async def places(client: AsyncClient, entry: Entry) -> dict[str, int]:
-    """How many bytes of a file are in which pool; "metadata" for those of a small one."""
-    with os_errors():
-        inode = await client.shared.vfs.attributes.getattr(InodeId(entry.status.ino))
-        by_pool = await client.shared.files.mover().places(inode)
+def warm_pool(pools: Sequence[Pool], file: Inode, directory: Inode) -> Pool:
+    """The file's own pool, or its directory's if that is of a faster class."""
+    both = [pool for inode in (file, directory) for pool in pools if pool.id == inode.pool]
+    return min(both, key=lambda pool: _FASTEST_FIRST.index(pool.media), default=pools[0])
+
+
+async def places(client: AsyncClient, inode: Inode) -> dict[str, int]:
+    """How many bytes of a file are in which pool; "metadata" for those of a small one. None of a removed one."""
+    try:
+        by_pool = await client.shared.files.mover().places(await client.shared.vfs.attributes.getattr(inode.ino))
+    except ShoalError as error:
+        if error.errno != errno.ESTALE:
+            raise as_os_error(error) from error
+        return {}
     names = {pool.id: pool.name for pool in client.shared.metadata.map.pools}
     return {names.get(pool, "metadata"): size_bytes for pool, size_bytes in by_pool.items()}
 
 
-async def files_below(
-    client: AsyncClient, path: bytes, *, skip: Callable[[int], bool] = lambda ino: False
-) -> "AsyncIterator[list[tuple[bytes, Entry]]]":
-    """All regular files below a directory, or the file itself, directory by directory. ``skip``: whether this file or
-    directory is left out, with all in it."""
-    status = await client.stat(path)
-    if skip(status.ino):
-        return
-    if not status.is_dir:
-        if status.is_file:
-            yield [(path, Entry(path.rsplit(b"/", 1)[-1], status))]
-        return
-    left = [path.rstrip(b"/")]
+async def files_below(client: AsyncClient, path: bytes) -> AsyncGenerator[tuple[bytes, Inode, Inode], None]:
+    """All regular files below a directory, or the file itself: path, inode, and the inode of its directory. What is
+    removed meanwhile is left out."""
+    walker = client.shared.walker
+    with os_errors(path):
+        top = await walker.inode(client.user, path)
+        if top.is_file:
+            yield path, top, await walker.inode(client.user, os.path.dirname(path))
+    left = [(path, top, 0)] if top.is_dir else []
     while left:
-        directory = left.pop()
+        above, directory, cookie = left.pop()
         try:
-            entries = [entry for entry in await client.scandir(directory or b"/") if not skip(entry.status.ino)]
-        except FileNotFoundError:
-            continue  # it was removed meanwhile
-        left += [directory + b"/" + entry.raw_name for entry in entries if entry.status.is_dir]
-        yield [(directory + b"/" + entry.raw_name, entry) for entry in entries if entry.status.is_file]
+            with os_errors(above):
+                permission.check(client.user, directory, permission.EXECUTE)
+                page = await client.shared.metadata.readdir(
+                    ReadDir(client.user, directory.ino, cookie, READDIR_ENTRIES_MAX)
+                )
+        except OSError as error:
+            if error.errno != errno.ESTALE:
+                raise
+            continue
+        if not page.eof:
+            left.append((above, directory, page.entries[-1].cookie))
+        for entry in page.entries:
+            if entry.inode.is_dir:
+                left.append((os.path.join(above, entry.name), entry.inode, 0))
+            elif entry.inode.is_file:
+                yield os.path.join(above, entry.name), entry.inode, directory

@@ -7,11 +7,9 @@ from typing import Final, Literal
 
 import msgspec
 
-from shoalfs.fs.api.status import Entry, FileStatus
 from shoalfs.transport.base.errors import UserError
 
 _UNIT_S: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
-_NS: Final = 1_000_000_000
 
 Use = Literal["any", "read", "write"]
 
@@ -21,7 +19,8 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     ``use``: what counts as a use. ``match``: a pattern of fnmatch for the file's name. ``keep_free_percent``: nothing
     moves while so much of the pool where the files begin is free; then those that were not used for longest move first.
-    ``promote``: files that are used again move back. ``path``: where the directory was when the policy was set.
+    ``promote``: files that are used again move back, after ``promote_reads`` reads. ``path``: where the directory was
+    when the policy was set.
     """
 
     ino: int
@@ -33,24 +32,21 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     match: str = ""
     keep_free_percent: int = 0
     promote: bool = False
+    promote_reads: int = 1
 
-    def wants(self, entry: Entry) -> bool:
-        """Whether the policy is about this file at all. What is kept in the metadata never moves, but only the mover
-        knows that."""
-        status = entry.status
-        return (
-            status.is_file
-            and status.size_bytes >= max(1, self.size_bytes_min)
-            and (not self.match or fnmatch.fnmatchcase(entry.name, self.match))
-        )
+    def wants(self, name: bytes, size_bytes: int) -> bool:
+        """Whether the policy is about this file at all."""
+        is_named = not self.match or fnmatch.fnmatchcase(os.fsdecode(name), self.match)
+        return is_named and size_bytes >= max(1, self.size_bytes_min)
 
-    def is_unused(self, status: FileStatus, now_ns: int) -> bool:
-        return now_ns - last_use_ns(status, self.use) >= self.after_s * _NS
+    def last_use_s(self, read_s: float, written_s: float) -> float:
+        if self.use == "any":
+            return max(read_s, written_s)
+        return read_s if self.use == "read" else written_s
 
-
-def last_use_ns(status: FileStatus, use: Use) -> int:
-    """Reads are known to the day."""
-    return {"read": status.atime_ns, "write": status.mtime_ns}.get(use, max(status.atime_ns, status.mtime_ns))
+    def brings_back(self, reads: int, unused_s: float) -> bool:
+        """Whether a cold file is to come back. Its times tell of one use, even if no read was counted."""
+        return self.promote and max(reads, unused_s < self.after_s) >= self.promote_reads
 
 
 def seconds(text: str) -> int:
@@ -69,9 +65,11 @@ def percent(text: str) -> int:
     return int(found[1])
 
 
-def is_inside(path: bytes, directory: bytes) -> bool:
-    return path == directory or path.startswith(directory.rstrip(b"/") + b"/") or directory == b"/"
-
-
-def shown(path: bytes) -> str:
-    return os.fsdecode(path)
+def promotion_reads(text: str) -> int:
+    """After how many reads a file comes back, by a text such as "after 3 reads"; 0: never. Raises UserError."""
+    if text in ("never", "on-read"):
+        return int(text == "on-read")
+    found = re.fullmatch(r"(?:after[ -])?([1-9][0-9]{0,5})(?:[ -]reads?)?", text)
+    if found is None:
+        raise UserError(f"--promote {text}: expected never, on-read, or a number as in 'after 3 reads'")
+    return int(found[1])

@@ -1,13 +1,15 @@
 """`shoal tier policy` and `shoal tier run`: rules by which data moves on its own."""
 
 import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
 from shoalfs.fs.admin.connection import ConfigOption, StateOption
-from shoalfs.fs.admin.output import Format, OutputOption, print_rows, say
+from shoalfs.fs.admin.output import Format, OutputOption, print_line, print_rows, say
 from shoalfs.fs.admin.readable import duration
 from shoalfs.fs.tiers.words import RateOption, size_of, tell, with_cluster
 from shoalfs.transport.base.errors import UserError
@@ -16,6 +18,8 @@ if TYPE_CHECKING:
     from shoalfs.fs.tiers.cluster import Located, Opened
     from shoalfs.fs.tiers.movement import Done
     from shoalfs.fs.tiers.policy import Policy
+    from shoalfs.fs.tiers.runner import Runner
+    from shoalfs.fs.tiers.throttle import Rates
 
 app = typer.Typer(help="Rules by which data moves on its own.", rich_markup_mode=None)
 
@@ -30,7 +34,7 @@ _POLICY_COLUMNS: Final = {
     "size_bytes_min": "from",
     "match": "match",
     "keep_free_percent": "keep free",
-    "promote": "back when used",
+    "promote_reads": "back after reads",
 }
 
 
@@ -54,18 +58,19 @@ def set_policy(
     keep_free: Annotated[
         str, typer.Option(metavar="PERCENT", help="Move only while less of the pool is free, such as 20%.")
     ] = "0",
-    promote: Annotated[str, typer.Option(help="on-read: files that are used again come back; never.")] = "never",
+    promote: Annotated[
+        str, typer.Option(metavar="WHEN", help="When cold files come back: never, on-read, or 'after N reads'.")
+    ] = "never",
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
     """Move files of a directory to another pool when they are not used any more. Replaces its earlier policy. The
     nearest directory with a policy decides. `shoal tier run` carries policies out."""
-    from shoalfs.fs.tiers.policy import Policy, percent, seconds
+    from shoalfs.fs.tiers.policy import Policy, percent, promotion_reads, seconds
 
     if unread and unwritten:
         raise UserError("tier policy set: --unread and --unwritten: give one of them, or none for both")
-    if promote not in ("never", "on-read"):
-        raise UserError(f"--promote {promote}: expected never or on-read")
+    reads = promotion_reads(promote)
     use = "read" if unread else "write" if unwritten else "any"
     wanted = Policy(
         ino=0,
@@ -76,7 +81,8 @@ def set_policy(
         size_bytes_min=size_of(min_size),
         match=match,
         keep_free_percent=percent(keep_free),
-        promote=promote == "on-read",
+        promote=bool(reads),
+        promote_reads=reads or 1,
     )
     with_cluster([directory], config, state, partial(_set_policy, policy=wanted))
     say(f"files in {directory} that are not used for {after} go to pool {to}: `shoal tier run` moves them")
@@ -90,7 +96,7 @@ def list_policies(
     state: StateOption = None,
 ) -> None:
     """List the policies of all directories."""
-    rows = [describe(policy) for policy in with_cluster(_named(path), config, state, _policies)]
+    rows = [describe(policy) for policy in with_cluster(named(path), config, state, _policies)]
     print_rows(output, rows, _POLICY_COLUMNS)
 
 
@@ -107,11 +113,12 @@ def remove_policy(
 @app.command("test")
 def try_policy(
     directory: Annotated[str, typer.Argument(metavar="DIR", help="A directory with a policy.")],
+    lists: Annotated[bool, typer.Option("--list", help="Also print the files, from the cluster's root.")] = False,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Say what the policy of a directory would move now."""
-    tell(with_cluster([directory], config, state, _test_policy), "would move")
+    """Say what the policy of a directory would move now, and what that data costs before and after."""
+    with_cluster([directory], config, state, partial(_test_policy, lists=lists))
 
 
 def run(
@@ -120,20 +127,25 @@ def run(
     every: Annotated[str, typer.Option(metavar="TIME", help="How often to look for unused files.")] = "1h",
     once: Annotated[bool, typer.Option("--once", help="Carry out all policies once, and end.")] = False,
     rate: RateOption = "64MiB",
+    busy_rate: Annotated[
+        str | None, typer.Option(metavar="SIZE", help="The same while programs read; default: an eighth of --rate.")
+    ] = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
     """Carry out the policies, in the foreground, until SIGTERM. One such process is enough for a cluster."""
     from shoalfs.fs.tiers.policy import seconds
+    from shoalfs.fs.tiers.throttle import Rates
     from shoalfs.transport.process import daemon
 
     every_s, bytes_per_s = seconds(every), size_of(rate)
+    rates = Rates(bytes_per_s, -(-bytes_per_s // 8) if busy_rate is None else size_of(busy_rate))
     if once:
-        tell(with_cluster(_named(path), config, state, partial(_run_once, bytes_per_s=bytes_per_s)), "moved")
+        tell(with_cluster(named(path), config, state, partial(_run_once, rates=rates)), "moved")
     else:
         from shoalfs.fs.tiers.cluster import locate
 
-        daemon.run(partial(_serve, locate(_named(path), config, state), every_s, bytes_per_s), context.obj)
+        daemon.run(partial(_serve, locate(named(path), config, state), every_s, rates), context.obj)
 
 
 async def _policies(cluster: "Opened") -> "list[Policy]":
@@ -153,7 +165,7 @@ async def _set_policy(cluster: "Opened", policy: "Policy") -> None:
     if not status.is_dir:
         raise UserError("tier policy set: a policy is for a directory: for a single file there is `shoal tier move`")
     await Records(cluster.client).put(
-        msgspec.structs.replace(policy, ino=status.ino, path=os.fsdecode(cluster.paths[0]))
+        msgspec.structs.replace(policy, ino=status.ino, path=cluster.paths[0].decode(errors="replace"))
     )
 
 
@@ -171,29 +183,46 @@ async def _policy_of(cluster: "Opened") -> "Policy":
     raise UserError(f"{os.fsdecode(cluster.paths[0])}: has no policy: see `shoal tier policy list`")
 
 
-async def _test_policy(cluster: "Opened") -> "Done":
-    from shoalfs.fs.tiers.rate_limit import RateLimit
+@asynccontextmanager
+async def _runner(cluster: "Opened", rates: "Rates") -> AsyncIterator["Runner"]:
+    from shoalfs.fs.tiers.index_file import open_index, usual_path
     from shoalfs.fs.tiers.runner import Runner
+
+    async with open_index(usual_path(os.environ, cluster.client.shared.metadata.map.cluster_id)) as index:
+        yield Runner(cluster.client, index, rates)
+
+
+async def _test_policy(cluster: "Opened", *, lists: bool) -> None:
+    from shoalfs.fs.tiers.costs import cost_line
+    from shoalfs.fs.tiers.throttle import Rates
 
     policy = await _policy_of(cluster)
-    return await Runner(cluster.client, RateLimit(0)).carry_out(policy, await cluster.status(), dry=True)
+    async with _runner(cluster, Rates()) as runner:
+        show = (lambda path: print_line(os.fsdecode(path))) if lists else None
+        plan = await runner.plan(policy, await cluster.status(), show)
+    tell(plan.out, "would move")
+    if plan.out.files:
+        print_line(f"now:   {cost_line(plan.home, plan.out.size_bytes)}")
+        print_line(f"then:  {cost_line(plan.pool, plan.out.size_bytes)}")
+    if plan.back.files or plan.back.failed:
+        tell(plan.back, "would bring back")
 
 
-async def _run_once(cluster: "Opened", bytes_per_s: int) -> "Done":
-    from shoalfs.fs.tiers.rate_limit import RateLimit
-    from shoalfs.fs.tiers.runner import Runner
+async def _run_once(cluster: "Opened", rates: "Rates") -> "Done":
+    from shoalfs.fs.tiers.records import Records
 
-    return await Runner(cluster.client, RateLimit(bytes_per_s)).run_once(await cluster.status())
+    if await Records(cluster.client).is_paused():
+        raise UserError("tier run: moves are paused: `shoal tier resume` ends that")
+    async with _runner(cluster, rates) as runner:
+        return await runner.run_once(await cluster.status())
 
 
-async def _serve(located: "Located", every_s: int, bytes_per_s: int, *, task_status: Any) -> None:
+async def _serve(located: "Located", every_s: int, rates: "Rates", *, task_status: Any) -> None:
     from shoalfs.fs.tiers.cluster import opened
-    from shoalfs.fs.tiers.rate_limit import RateLimit
-    from shoalfs.fs.tiers.runner import Runner, run_forever
 
-    async with opened(located) as cluster:
+    async with opened(located) as cluster, _runner(cluster, rates) as runner:
         task_status.started()
-        await run_forever(Runner(cluster.client, RateLimit(bytes_per_s)), cluster.status, every_s)
+        await runner.run_forever(cluster.status, every_s)
 
 
 def describe(policy: "Policy") -> dict[str, Any]:
@@ -208,8 +237,9 @@ def describe(policy: "Policy") -> dict[str, Any]:
         "match": policy.match,
         "keep_free_percent": policy.keep_free_percent or None,
         "promote": policy.promote,
+        "promote_reads": policy.promote_reads if policy.promote else None,
     }
 
 
-def _named(path: str | None) -> list[str]:
+def named(path: str | None) -> list[str]:
     return [] if path is None else [path]

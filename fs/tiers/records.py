@@ -1,5 +1,5 @@
-"""Policies and pins, as extended attributes of the cluster's root directory: in every backup, and seen by everybody at
-once. They name directories and files by inode number, so that these can be renamed."""
+"""Policies, pins and the pause, as extended attributes of the cluster's root directory: in every backup, and seen by
+everybody at once. They name directories and files by inode number, so that these can be renamed."""
 
 import errno
 from typing import Final, TypeVar
@@ -7,10 +7,15 @@ from typing import Final, TypeVar
 import msgspec
 
 from shoalfs.fs.api.client import AsyncClient
+from shoalfs.fs.api.errors import as_os_error
 from shoalfs.fs.tiers.policy import Policy
+from shoalfs.mds.messages import GETATTR, GetAttr
+from shoalfs.transport.base.errors import DamagedRecord, ShoalError
+from shoalfs.transport.base.ids import InodeId
 
 _POLICY: Final = "trusted.tier.policy."
 _PIN: Final = "trusted.tier.pin."
+_PAUSED: Final = "trusted.tier.paused"
 
 
 class Pin(msgspec.Struct, frozen=True):
@@ -37,11 +42,40 @@ class Records:
 
     async def put(self, record: Policy | Pin) -> None:
         prefix = _POLICY if isinstance(record, Policy) else _PIN
-        await self._client.set_xattr("/", f"{prefix}{record.ino}", msgspec.json.encode(record))
+        try:
+            await self._client.set_xattr("/", f"{prefix}{record.ino}", msgspec.json.encode(record))
+        except OSError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+            why = "no room for more policies and pins: unpin files, and pin their directories instead"
+            raise OSError(errno.ENOSPC, why, record.path) from error
 
     async def drop(self, record: Policy | Pin) -> None:
         prefix = _POLICY if isinstance(record, Policy) else _PIN
         await self._client.remove_xattr("/", f"{prefix}{record.ino}")
+
+    async def drop_removed(self) -> list[Policy | Pin]:
+        """Drop the records of what exists no longer, not even in the trash: no path names them. Returns them."""
+        dropped = []
+        records: list[Policy | Pin] = [*await self.policies(), *await self.pins()]
+        for record in records:
+            try:
+                await self._client.shared.metadata.read(GETATTR, GetAttr(InodeId(record.ino)))
+            except ShoalError as error:
+                if error.errno == errno.ESTALE:
+                    await self.drop(record)
+                    dropped.append(record)
+                elif not isinstance(error, DamagedRecord):
+                    raise as_os_error(error, record.path) from error
+        return dropped
+
+    async def is_paused(self) -> bool:
+        return _PAUSED in await self._client.list_xattrs("/")
+
+    async def pause(self, *, is_paused: bool) -> None:
+        await self._client.set_xattr("/", _PAUSED, b"")
+        if not is_paused:
+            await self._client.remove_xattr("/", _PAUSED)
 
     async def _all(self, prefix: str, kind: type[RecordT]) -> list[RecordT]:
         found = []

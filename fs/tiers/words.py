@@ -20,6 +20,9 @@ T = TypeVar("T")
 RateOption = Annotated[
     str, typer.Option("--rate", metavar="SIZE", help="Bytes per second at most, such as 100MiB; 0: no limit.")
 ]
+WaitOption = Annotated[
+    str, typer.Option("--wait", metavar="TIME", help="How long to go on trying while servers or a store are away.")
+]
 
 
 def with_cluster(
@@ -34,6 +37,8 @@ def with_cluster(
 def tell(done: "Done", verb: str) -> None:
     """Say what was done. Raises UserError if files were left out."""
     print_line(f"{verb} {size(done.size_bytes)} of {done.files} files; {done.seen} were looked at")
+    if done.spared:
+        print_line(f"{done.spared} files are left alone for now: they are in use")
     for path, error in done.errors.items():
         say(f"{os.fsdecode(path)}: {error.strerror or error}")
     if done.failed:

@@ -2,11 +2,12 @@
 
 import json
 import os
+import subprocess
 import time
 
 import pytest
 
-from harness.cluster import shoal
+from harness.cluster import shoal, wait_until
 from harness.parts import one_line
 
 DAY_S = 86_400
@@ -51,7 +52,7 @@ def test_a_file_moves_and_comes_back(cluster, mnt, cold):
         assert file.read() == BYTES
     assert (mnt / "f").read_bytes() == BYTES
     after = (mnt / "f").stat()
-    assert (after.st_mtime_ns, after.st_size) == (before.st_mtime_ns, before.st_size)
+    assert (after.st_mtime_ns, after.st_ctime_ns, after) == (before.st_mtime_ns, before.st_ctime_ns, before)
     assert "moved 0 B" in cluster.run("tier", "move", mnt, cold, "-r")
     cluster.run("tier", "move", mnt / "f", "default")
     assert places(cluster, mnt / "f") == {"default": len(BYTES)}
@@ -107,6 +108,71 @@ def test_nothing_moves_while_enough_is_free(cluster, mnt, cold):
     cluster.run("tier", "policy", "remove", mnt)
 
 
+def where(path):
+    return os.getxattr(path, "system.shoal.where").decode()
+
+
+def test_everybody_can_find_out_where_a_file_is(cluster, mnt, cold):
+    for name in ("cold\none", "warm"):
+        (mnt / name).write_bytes(BYTES)
+    (mnt / "small").write_bytes(b"x")
+    cluster.run("tier", "move", mnt / "cold\none", cold)
+    assert [where(mnt / name) for name in ("cold\none", "warm", "small")] == ["cold", "default", "metadata"]
+    assert os.listxattr(mnt / "warm") == []
+    if os.geteuid() == 0:
+        mnt.chmod(0o755)
+        command = ["getfattr", "--only-values", "-n", "system.shoal.where", "warm"]
+        assert subprocess.check_output(command, cwd=mnt, user=4321) == b"default"
+    assert cluster.run("tier", "find", mnt, "-0") == f"{mnt}/cold\none\0"
+    assert cluster.run("tier", "find", mnt, "--pool", "default") == f"{mnt}/warm\n"
+    assert "is warm: 293 KiB of 586 KiB (50 %)" in shoal("warmup", mnt, "--check").stdout
+    cluster.run("warmup", mnt)
+    assert where(mnt / "cold\none") == "default"
+
+
+def test_a_policy_spares_a_writer_obeys_the_pause_and_counts_reads(cluster, mnt, cold):
+    file = mnt / "f"
+    file.write_bytes(BYTES)
+    unused(file, 40)
+    cluster.run("tier", "policy", "set", mnt, "--to", cold, "--after", "30d", "--promote", "after 3 reads")
+    with open(file, "ab"):
+        assert "1 files are left alone" in cluster.run("tier", "run", "--once", mnt)
+    cluster.run("tier", "pause", mnt)
+    assert "moves are paused" in shoal("tier", "run", "--once", mnt).stderr
+    cluster.run("tier", "resume", mnt)
+    assert where(file) == "default"
+    cluster.run("tier", "run", "--once", mnt)
+    reads = []
+
+    def is_back():
+        reads.append(file.read_bytes() == BYTES)
+        cluster.run("tier", "run", "--once", mnt)
+        return where(file) == "default"
+
+    wait_until(is_back, "the file has come back")
+    assert reads.count(True) == len(reads) >= 3
+    cluster.run("tier", "policy", "remove", mnt)
+
+
+def test_cost_and_load_are_shown(cluster, mnt, cold):
+    state = ("--state", cluster.state)
+    cluster.run("pool", "set", cold, "--cost", "4000000 EUR", *state)
+    assert "4000000 EUR" in cluster.run("pool", "list", *state)
+    assert "4000000 EUR" in shoal("status", *state).stdout
+
+    def has_load():
+        (mnt / "f").write_bytes(BYTES)
+        return json.loads(shoal("status", "-o", "json", *state).stdout)["pools"][0]["writes_per_s"] > 0
+
+    wait_until(has_load, "writes are seen")
+    unused(mnt / "f", 40)
+    cluster.run("tier", "policy", "set", mnt, "--to", cold, "--after", "30d")
+    said = cluster.run("tier", "policy", "test", mnt, "--list")
+    assert said.startswith(f"/{mnt.name}/f\n")
+    assert "in pool cold, 1.09 EUR a month" in said
+    cluster.run("tier", "policy", "remove", mnt)
+
+
 def test_mistakes_are_one_clear_line(cluster, mnt, cold, tmp_path):
     (mnt / "f").write_bytes(b"")
     for command, said in (
@@ -119,6 +185,9 @@ def test_mistakes_are_one_clear_line(cluster, mnt, cold, tmp_path):
         (("tier", "policy", "set", mnt, "--to", cold, "--after", "soon"), "as in 30d"),
         (("tier", "policy", "remove", mnt), "has no policy"),
         (("unpin", mnt / "f"), "was not pinned"),
+        (("tier", "policy", "set", mnt, "--to", cold, "--after", "1d", "--promote", "0"), "'after 3 reads'"),
+        (("tier", "find", mnt, "--pool", "none"), "there is no pool none"),
+        (("pool", "set", cold, "--cost", "x" * 33, "--state", cluster.state), "a cost label is at most"),
         (("warmup",), "name a PATH"),
     ):
         done = shoal(*command)
