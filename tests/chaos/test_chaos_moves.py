@@ -1,4 +1,4 @@
-"""Files move between two pools and back under a program that writes them, while the servers of both are killed."""
+"""Files move between two pools and back under a program that writes them, while daemons are killed."""
 
 import threading
 from collections.abc import Iterator
@@ -51,7 +51,9 @@ def test_files_that_move_under_a_writer_lose_nothing(cluster: DataCluster):
         nemesis = DataNemesis(cluster, load, 2)
         nemesis.strike(nemesis.kill_server)
         nemesis.strike(nemesis.power_of_one)
-        wait_until(lambda: mover.moves >= 4, "four moves have moved something", 60.0)
+        nemesis.strike(nemesis.kill_metadata)
+        moves = mover.moves
+        wait_until(lambda: mover.moves >= moves + 2, "two more moves have moved something", 60.0)
         mover.stop()
         report = load.finish()
     finally:

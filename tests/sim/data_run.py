@@ -63,21 +63,25 @@ class History:
 
     def run(self, steps: int = STEPS) -> DataWorld:
         """Raises Broken."""
-        world, chance = self.world, self.chance
         for number in range(steps):
-            world.now_ms += chance.choice((50, 300, 1_000, 3_000))
-            self.beats()
-            for _ in range(chance.choice((0, 1, 3))):
-                self.note(world.duties())
-            for _ in range(chance.choice((1, 3, 6))):
-                self.client()
-            self.fault()
-            world.check()
+            self.step()
             if number % 10 == 9:
-                world.read_all()
+                self.world.read_all()
             if number % 50 == 49:
                 self.rest()
-        return world
+        return self.world
+
+    def step(self) -> None:
+        """Some time passes, in which everybody does something. Raises Broken."""
+        world, chance = self.world, self.chance
+        world.now_ms += chance.choice((50, 300, 1_000, 3_000))
+        self.beats()
+        for _ in range(chance.choice((0, 1, 3))):
+            self.note(world.duties())
+        for _ in range(chance.choice((1, 3, 6))):
+            self.client()
+        self.fault()
+        world.check()
 
     def note(self, said: list[str]) -> None:
         """Count why groups moved."""

@@ -10,8 +10,9 @@ Two ways to use it: :meth:`DataWorld.step` lets a second pass as on a healthy cl
 order by random histories (`data_run.py`) and by the exploration of all orders (`data_states.py`).
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
+from types import MappingProxyType
 
 import msgspec
 
@@ -51,6 +52,8 @@ OUT_MS = 20_000
 class DataWorld:
     """``replicas`` copies of every chunk, each acknowledged by at least ``min_ack``; or as many fragments, ``data`` of
     which give the chunk."""
+
+    copied: Mapping[ChunkId, bytes] = MappingProxyType({})  # chunks that a mover has made of others, and their bytes
 
     def __init__(
         self, servers: int, replicas: int = 2, min_ack: int = 1, data: int = 1, capacity: int = CAPACITY
@@ -369,7 +372,7 @@ class DataWorld:
         groups = {group.id: group for group in map_.groups}
         for extent in self.extents():
             group = groups[chunk_pg(extent.chunk)]
-            each = pieces_of(payload_of(extent.chunk), self.pool).each
+            each = pieces_of(self.bytes_of(extent.chunk), self.pool).each
             for holder in group.holders:
                 wanted = each[group.place(holder)]
                 try:
@@ -392,6 +395,9 @@ class DataWorld:
         return right
 
     # --- files, at once ----------------------------------------------------------------------------------------------
+
+    def bytes_of(self, chunk: ChunkId) -> bytes:
+        return self.copied.get(chunk) or payload_of(chunk)
 
     def extent(self, offset: int, chunk: ChunkId) -> m.Extent:
         pieces = pieces_of(payload_of(chunk), self.pool)

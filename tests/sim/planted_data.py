@@ -13,10 +13,13 @@ import msgspec
 from shoalfs.chunkserver.client import chunk_client
 from shoalfs.chunkserver.heartbeat import replicator
 from shoalfs.chunkserver.heartbeat.report_state import ReportState
+from shoalfs.fs.chunks.chunk_writer import ChunkWriter
+from shoalfs.fs.data.extent_mover import ExtentMover
 from shoalfs.mds.leader import background_plan, heartbeats
 from shoalfs.mds.messages import ChunkClass, TargetState
+from shoalfs.mds.model import extents
 from shoalfs.mds.ops.cluster import change_group, register_target, set_target_state
-from shoalfs.mds.ops.data import add_garbage, commit_extents
+from shoalfs.mds.ops.data import add_garbage, commit_extents, merge_extents
 from shoalfs.mds.ops.namespace import apply_repair, create
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.query import scans, trash
@@ -413,6 +416,105 @@ def who_was_leaving_before_is_forgotten(stack: ExitStack) -> None:
 
     assert change_group.change_group is OPERATIONS[m_op("CHANGE_GROUP")].function
     _operation(stack, m_op("CHANGE_GROUP"), make)
+
+
+# --- moves between pools ----------------------------------------------------------------------------------------------
+
+_MOVES = ("moves, safe copies", "moves, copies")
+
+
+@bug(*_MOVES)
+def a_move_replaces_what_was_written_meanwhile(stack: ExitStack) -> None:
+    stack.enter_context(patch.object(merge_extents, "_places", lambda found, whole: []))
+
+
+@bug(*_MOVES)
+def a_move_compares_only_its_first_extent(stack: ExitStack) -> None:
+    replaced(stack, merge_extents, "_places", lambda places: lambda found, whole: places(found, whole)[:1])
+
+
+@bug(*_MOVES)
+def a_move_takes_receipts_unseen(stack: ExitStack) -> None:
+    stack.enter_context(patch.object(merge_extents, "check_replacement", lambda *arguments: None))
+
+
+@bug(*_MOVES)
+def a_move_does_not_sync(stack: ExitStack) -> None:
+    """It takes the receipts of its PUTs for durable ones."""
+    receipts = {}
+
+    def make(store: Any) -> Any:
+        async def noting(*arguments: Any, **options: Any) -> Any:
+            stored = await store(*arguments, **options)
+            receipts[stored.chunk] = tuple(msgspec.structs.replace(r, durable=True) for r in stored.receipts)
+            return stored
+
+        return noting
+
+    async def sync(self: Any, held: Any, need: Any) -> Any:
+        return receipts
+
+    replaced(stack, ChunkWriter, "store", make)
+    stack.enter_context(patch.object(ChunkWriter, "sync", sync))
+
+
+@bug(*_MOVES)
+def a_move_joins_extents_in_the_wrong_order(stack: ExitStack) -> None:
+    def make(store: Any) -> Any:
+        return lambda self, inode, offset, payload, **options: store(self, inode, offset, payload[::-1], **options)
+
+    replaced(stack, ChunkWriter, "store", make)
+
+
+def _with_moved_garbage(stack: ExitStack, instead: Callable[[Any, Any, Any], None]) -> None:
+    """``instead`` gets the real function, the transaction, and the chunks that a move has replaced."""
+
+    def make(add: Any) -> Any:
+        def add_garbage(txn: Any, chunks: Any, now_ns: int, **kinds: bool) -> None:
+            if kinds.get("merged"):
+                instead(add, txn, chunks)
+            else:
+                add(txn, chunks, now_ns, **kinds)
+
+        return add_garbage
+
+    replaced(stack, extents, "add_garbage", make)
+
+
+@bug(*_MOVES)
+def a_move_frees_old_chunks_at_once(stack: ExitStack) -> None:
+    _with_moved_garbage(stack, lambda add, txn, chunks: add(txn, chunks, 0, merged=True))
+
+
+@bug(*_MOVES)
+def a_move_does_not_free_old_chunks(stack: ExitStack) -> None:
+    _with_moved_garbage(stack, lambda add, txn, chunks: None)
+
+
+@bug(*_MOVES)
+def a_move_counts_as_a_write(stack: ExitStack) -> None:
+    def make(merge: Any) -> Any:
+        def as_write(txn: Any, context: Any, request: Any) -> Any:
+            reply = merge(txn, context, request)
+            written = msgspec.structs.replace(reply.inode, mtime_ns=context.now_ns)
+            records.INODE.store(txn, keys.inode(request.ino), written)
+            return reply
+
+        return as_write
+
+    _operation(stack, m_op("MERGE_EXTENTS"), make)
+
+
+@bug(*_MOVES)
+def a_move_that_was_refused_counts_as_done(stack: ExitStack) -> None:
+    def make(once: Any) -> Any:
+        async def forgetful(*arguments: Any) -> Any:
+            await once(*arguments)
+            return {}
+
+        return forgetful
+
+    replaced(stack, ExtentMover, "_pass", make)
 
 
 def m_op(name: str) -> Any:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from shoalfs.mds import messages as m
-from sim import data_run
+from sim import data_moves, data_run
 from sim.broken import Broken
 from sim.data_spaces import PARTS, explore_part
 from sim.data_world import DataWorld
@@ -36,6 +36,7 @@ def many_leaving(seed: int) -> None:
 WORLDS: dict[str, Callable[[int], Any]] = {
     **{pool: partial(data_run.history, pool=pool) for pool in data_run.POOLS},
     **{part: lambda seed, part=part: explore_part(part) for part in PARTS},
+    **{f"moves, {pool}": partial(data_moves.history, pool=pool) for pool in data_run.POOLS},
     "many leaving": many_leaving,
 }
 
