@@ -72,6 +72,12 @@ class Control:
         """Those of the files that must not move now. Asked before a batch is copied, and before it is linked."""
         return ()
 
+    def worked(self, took_s: float) -> None:
+        """Copying a chunk, or syncing a batch, has kept servers busy for so long."""
+
+    def linked(self, size_bytes: int) -> None:
+        """A batch has ended, and so many of its bytes have moved."""
+
 
 class Run(NamedTuple):
     """Adjacent extents of a file that become one chunk."""
@@ -217,7 +223,9 @@ class ExtentMover:
         stored = await self._store_all(batch, control, await control.spared(inos))
         need = await self._writer.min_ack(batch[0].inode.pool)
         held = {one.chunk: one.holders for one in stored if isinstance(one, Stored)}
+        began = trio.current_time()
         receipts = await self._writer.sync(held, dict.fromkeys(held, need))
+        control.worked(trio.current_time() - began)
         spared = await control.spared(inos)
 
         async def replace(run: Run, one: Stored | ShoalError) -> int:
@@ -226,7 +234,9 @@ class ExtentMover:
             _check_not_spared(run, spared)
             return await self._replace(run, one._replace(receipts=receipts[one.chunk]))
 
-        return await settle_all([partial(replace, run, one) for run, one in zip(batch, stored, strict=True)])
+        outcomes = await settle_all([partial(replace, run, one) for run, one in zip(batch, stored, strict=True)])
+        control.linked(sum(outcome for outcome in outcomes if isinstance(outcome, int)))
+        return outcomes
 
     async def _store_all(
         self, batch: Sequence[Run], control: Control, spared: Collection[InodeId]
@@ -239,12 +249,15 @@ class ExtentMover:
             if refusals:
                 raise refusals[0]
             await control.pace(run.length_bytes)
+            began = trio.current_time()
             payload = [view for piece in run.pieces for view in await self._reader.read(piece)]
             try:
-                return await self._writer.store(run.inode, run.pieces[0].offset_bytes, payload, durable=False)
+                stored = await self._writer.store(run.inode, run.pieces[0].offset_bytes, payload, durable=False)
             except ShoalError as error:
                 refusals.append(error)
                 raise
+            control.worked(trio.current_time() - began)
+            return stored
 
         return await settle_all([partial(store, run) for run in batch], _RUNS_AT_A_TIME)
 

@@ -170,7 +170,9 @@ async def _move(cluster: "Opened", pool: str | None, *, bytes_per_s: int, patien
     with ShownThrottle(bytes_per_s, None if pool is None else Records(cluster.client)) as throttle:
         async for _, outcome in movement.elsewhere():
             throttle.expect(outcome if isinstance(outcome, int) else 0)
-        return await movement.move(throttle, patience_s, throttle.waiting)
+        done = await movement.move(throttle, patience_s, throttle.waiting)
+    done.size_bytes = throttle.moved_bytes  # with the parts of files that moved before a failure
+    return done
 
 
 async def _pause(cluster: "Opened", *, is_paused: bool) -> None:

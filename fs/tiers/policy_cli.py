@@ -128,7 +128,8 @@ def run(
     once: Annotated[bool, typer.Option("--once", help="Carry out all policies once, and end.")] = False,
     rate: RateOption = "64MiB",
     busy_rate: Annotated[
-        str | None, typer.Option(metavar="SIZE", help="The same while programs read; default: an eighth of --rate.")
+        str | None,
+        typer.Option(metavar="SIZE", help="The same while programs read; default: an eighth of --rate, or less."),
     ] = None,
     config: ConfigOption = None,
     state: StateOption = None,
@@ -139,7 +140,7 @@ def run(
     from shoalfs.transport.process import daemon
 
     every_s, bytes_per_s = seconds(every), size_of(rate)
-    rates = Rates(bytes_per_s, -(-bytes_per_s // 8) if busy_rate is None else size_of(busy_rate))
+    rates = Rates.giving_way(bytes_per_s) if busy_rate is None else Rates(bytes_per_s, size_of(busy_rate))
     if once:
         tell(with_cluster(named(path), config, state, partial(_run_once, rates=rates)), "moved")
     else:

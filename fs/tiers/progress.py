@@ -23,6 +23,7 @@ class ShownThrottle(Throttle):
         self._bars.columns = self._bars.columns[:2]  # the description has the numbers
         self._task = self._bars.add_task("looking", total=None)
         self._total_bytes = self._passed_bytes = self._files = 0
+        self.moved_bytes = 0
         self._samples: deque[tuple[float, int]] = deque(maxlen=_SAMPLES)
         self._line_at = trio.current_time() + _LINE_S
         self._said = ""
@@ -42,6 +43,13 @@ class ShownThrottle(Throttle):
         self._total_bytes += size_bytes
         self._show(f"looking: {size(self._total_bytes)} to move in {self._files} files")
 
+    def linked(self, size_bytes: int) -> None:
+        """What was copied in vain does not count."""
+        self.moved_bytes += size_bytes
+        if self._passed_bytes != self.moved_bytes:
+            self._passed_bytes = self.moved_bytes
+            self._samples.clear()
+
     def waiting(self, error: OSError) -> None:
         """The move waits for the end of an outage."""
         self._say(f"waiting to try again: {error.strerror}")
@@ -51,7 +59,7 @@ class ShownThrottle(Throttle):
         if not self._samples or now - self._samples[-1][0] >= 1:
             self._samples.append((now, self._passed_bytes))
         since, before_bytes = self._samples[0]
-        done_bytes = min(self._passed_bytes, self._total_bytes)  # what is tried again passes twice
+        done_bytes = min(self._passed_bytes, self._total_bytes)  # files may have grown
         line = f"{size(done_bytes)} of {size(self._total_bytes)}"
         if len(self._samples) > 1:
             bytes_per_s = (self._passed_bytes - before_bytes) / (now - since)

@@ -31,6 +31,7 @@ log = logging.getLogger("shoal.fs.tiers")
 FOLLOW_S: Final = 2.0  # between looks at the change feed, and for files that are to come back
 RETRY_S: Final = 30.0  # after files could not be moved, or were in use
 
+_REST_S_MAX: Final = 30.0
 _CHUNK_COST_BYTES: Final = 512 * KIB  # while programs read, a chunk counts as at least so much: requests cost, too
 
 
@@ -56,6 +57,19 @@ class _Move(Throttle):
         self._metadata = client.shared.metadata
         self._follower = follower
         self._busy_bytes_per_s = rates.busy_bytes_per_s
+        self._busy_percent = rates.busy_percent
+        self._rests_until = -math.inf
+
+    @property
+    def _gives_way(self) -> bool:
+        """What comes back is for the programs that read."""
+        return self.pool is not None and self._follower.is_busy
+
+    def worked(self, took_s: float) -> None:
+        if self._busy_percent and self._gives_way:
+            now, rest_s = trio.current_time(), took_s * (100 / self._busy_percent - 1)
+            self._rests_until = min(max(self._rests_until, now) + rest_s, now + _REST_S_MAX)
+            self._free_at = max(self._free_at, self._rests_until)
 
     async def spared(self, inos: Collection[InodeId]) -> Collection[InodeId]:
         """Files that are open for writing, and those that were pinned, used or renamed since they were chosen."""
@@ -87,9 +101,8 @@ class _Move(Throttle):
         return await super()._is_paused()
 
     def _admit(self, size_bytes: int) -> float:
-        """What comes back is for the programs that read, and does not give way to them."""
         self._follower.reading(size_bytes)
-        if self.pool is None or not self._follower.is_busy:
+        if not self._gives_way:
             return super()._admit(size_bytes)
         return max(size_bytes, _CHUNK_COST_BYTES) / self._busy_bytes_per_s if self._busy_bytes_per_s else 0.0
 

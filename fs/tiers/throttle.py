@@ -19,10 +19,17 @@ _CATCH_UP_S: Final = 0.05  # sleeps end late; without this, small chunks would s
 
 
 class Rates(NamedTuple):
-    """For policies: while no program reads, and while some do. 0: no limit."""
+    """For policies: while no program reads, and while some do; then they also work for only ``busy_percent`` of the
+    time, which holds on slow or loaded servers, too. 0: no limit."""
 
     idle_bytes_per_s: int = 0
     busy_bytes_per_s: int = 0
+    busy_percent: int = 0
+
+    @classmethod
+    def giving_way(cls, bytes_per_s: int) -> "Rates":
+        """So that programs lose less than a tenth of their reads. No limit stays none."""
+        return cls(bytes_per_s, -(-bytes_per_s // 8), 7) if bytes_per_s else cls()
 
 
 class Throttle(Control):

@@ -10,7 +10,7 @@ from harness.data_cluster import DataCluster, data_cluster
 from harness.data_nemesis import DataLoad, DataNemesis
 from harness.hosts import require_hosts
 
-pytestmark = pytest.mark.timeout(200)
+pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.fixture
@@ -51,7 +51,8 @@ def test_files_that_move_under_a_writer_lose_nothing(cluster: DataCluster):
         nemesis = DataNemesis(cluster, load, 2)
         nemesis.strike(nemesis.kill_server)
         nemesis.strike(nemesis.power_of_one)
-        nemesis.strike(nemesis.kill_metadata)
+        nemesis.kill_metadata()
+        wait_until(lambda: "healthy" in cluster.command("status", check=False), "the cluster is back", 90.0)
         moves = mover.moves
         wait_until(lambda: mover.moves >= moves + 2, "two more moves have moved something", 60.0)
         mover.stop()

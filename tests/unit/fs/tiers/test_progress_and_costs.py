@@ -20,6 +20,15 @@ async def test_chunks_pass_at_the_rate_and_a_log_tells_the_time_left(autojump_cl
     assert capsys.readouterr().err == "12.0 MiB of 100 MiB, 1.0 MiB/s, 87 s left\n"
 
 
+async def test_what_was_copied_in_vain_is_no_progress(autojump_clock, capsys):
+    with ShownThrottle(MIB, None) as throttle:
+        throttle.expect(100 * MIB)
+        await throttle.pace(16 * MIB)
+        throttle.linked(4 * MIB)
+        await throttle.pace(MIB)
+    assert capsys.readouterr().err == "4.0 MiB of 100 MiB\n"
+
+
 @pytest.mark.parametrize(
     ("label", "said"),
     [

@@ -317,11 +317,14 @@ async def test_without_promotion_reads_bring_nothing_back_but_slow_policies_down
     policy = await policies.set()
     await policies.run()
     pool = client.shared.metadata.map.pools[1]
-    move = runner_module._Move(policies.client, policies.runner.follower, Rates(8 << 20, 1 << 20), policy, pool)
+    move = runner_module._Move(policies.client, policies.runner.follower, Rates.giving_way(8 << 20), policy, pool)
     assert move._admit(1 << 20) == 1 / 8
     await read_and_tell(client, "/d/f")
     await policies.runner.follower.catch_up()
     assert move._admit(1 << 20) == 1
+    began = trio.current_time()
+    move.worked(1.0)
+    assert move._free_at > began + 10, "it works for less than a tenth of the time"
     assert (await policies.run()).seen == 0
 
 
