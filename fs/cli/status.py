@@ -98,17 +98,9 @@ async def _probe(operator: Operator, node: int, address: str, up: dict[int, bool
 def assess(found: "MdsStatus", members: Mapping[int, bool]) -> Health:
     """What is wrong, worst first. A group is broken if its chunks cannot be read: none of its targets is up, or too few
     are in an erasure-coded pool."""
-    from shoalfs.mds.messages import TargetState
+    from shoalfs.mds.client.availability import unreadable_groups
 
-    serving = (TargetState.UP, TargetState.DRAINING, TargetState.SYNCING)
-    reading = {t.id for t in found.map.targets if t.state in serving}
-    needed = {pool.id: pool.data for pool in found.map.pools}
-    broken = [
-        group.id
-        for group in found.map.groups
-        if len({group.place(t) if needed[group.pool] > 1 else 0 for t in reading.intersection(group.holders)})
-        < needed[group.pool]
-    ]
+    broken = unreadable_groups(found.map)
     reasons: list[str] = []
     if broken:
         reasons.append(

@@ -166,6 +166,9 @@ class OpenHandles:
         fetched again."""
         return ino in self._held
 
+    def open_for_writing(self) -> set[InodeId]:
+        return {handle.file.ino for handle in self._files.values() if handle.write}
+
     def add_file(self, handle: FileHandle) -> int:
         number = self._number()
         self._put(number, handle)

@@ -7,6 +7,7 @@ closed, then the connections.
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.fs.base.interfaces import Chunks, Kernel
@@ -14,11 +15,11 @@ from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.mds.client.session import MdsClient, PreviousSession, open_session
-from shoalfs.mds.messages import CLIENT, INVALIDATE, WRITE_BACK
+from shoalfs.mds.messages import CLIENT, INVALIDATE, LIST_WRITTEN, WRITE_BACK, InodeList
 from shoalfs.transport.base.errors import SessionGone, ShoalError
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
-from shoalfs.transport.rpc.service import Service
+from shoalfs.transport.rpc.service import Call, Service
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
 
 
@@ -61,6 +62,7 @@ async def connect(
     service = Service()
     service.add(INVALIDATE, metadata.handle_invalidate)
     service.add(WRITE_BACK, metadata.write_leases.handle_write_back)
+    service.add(LIST_WRITTEN, partial(_list_written, handles))
     tables: list[FileTable] = []  # that of this client, once its session is open
 
     def session_lost() -> None:
@@ -91,3 +93,8 @@ async def connect(
         files = make_files(metadata, ChunkClient(network))
         tables.append(files)
         yield Connection(metadata, files, session)
+
+
+async def _list_written(handles: OpenHandles, call: Call, request: InodeList, payload: memoryview) -> InodeList:
+    """Tell the leader which of these files are open for writing here."""
+    return InodeList(tuple(handles.open_for_writing().intersection(request.inos)))

@@ -20,6 +20,7 @@ from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.heartbeats import Heartbeats
 from shoalfs.mds.leader.senders import authorised
 from shoalfs.mds.leader.state import LeaderState
+from shoalfs.mds.leader.tier_service import TierService
 from shoalfs.mds.leases.coherence import Admission, Coherence
 from shoalfs.mds.locks.service import LockService
 from shoalfs.mds.model import inode as inodes
@@ -107,6 +108,7 @@ class MdsService:
             service.add(method, self._reader(function), self._prompt_reader(function))
         service.add(m.MUTATE, self._mutate, self._prompt_mutate)
         LockService(self._state.locks, self._lead, self._hear, self._now_ms, self._find).install(service)
+        TierService(self._store, self._state, self._lead, self._hear, self._now_ms).install(service)
         service.add(m.LEASE_WRITE, self._lease_write)
         service.add(m.NOTE_READS, self._note_reads)
         service.add(m.EVICT, self._evict)

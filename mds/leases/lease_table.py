@@ -186,6 +186,10 @@ class LeaseTable:
             self._writers[ino] = session
         return True
 
+    def holders(self, ino: InodeId) -> Iterable[SessionId]:
+        """The sessions that may cache the inode."""
+        return self._inode_holders.get(ino, ())
+
     def writer(self, ino: InodeId) -> SessionId | None:
         return self._writers.get(ino)
 

@@ -65,6 +65,10 @@ class Recalls:
         """Note that a request of the session came over this connection: recalls go back over it."""
         self._links[session] = connection
 
+    def link(self, session: SessionId) -> Connection | None:
+        """The connection over which the session was last heard."""
+        return self._links.get(session)
+
     def ended(self, session: SessionId) -> None:
         self._links.pop(session, None)
 

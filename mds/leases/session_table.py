@@ -130,6 +130,10 @@ class SessionTable:
         live = self._live.get(session)
         return live is not None and (ino in live.opens or not live.reported)
 
+    def opens_among(self, inos: set[InodeId]) -> dict[SessionId, set[InodeId]]:
+        """The sessions that are known to have some of these inodes open, and which."""
+        return {session: found for session, live in self._live.items() if (found := live.opens & inos)}
+
     def expired(self, now_ms: int) -> list[SessionId]:
         """Sessions that were not renewed within their TTL."""
         return [sid for sid, live in self._live.items() if now_ms - live.renewed_ms > self.ttl_ms]
