@@ -4,6 +4,7 @@ It is a client as a mount is, with the same permissions and leases: everybody se
 returned. `fs/api/many.py` has the calls that POSIX lacks, for many files at once.
 """
 
+import dataclasses
 import errno
 import os
 import stat
@@ -16,7 +17,7 @@ import msgspec
 from shoalfs.fs.api import many
 from shoalfs.fs.api.errors import os_errors
 from shoalfs.fs.api.file import AsyncFile
-from shoalfs.fs.api.paths import Path, Place
+from shoalfs.fs.api.paths import Path, Place, Walker
 from shoalfs.fs.api.prefetch import prefetch
 from shoalfs.fs.api.shared import Shared
 from shoalfs.fs.api.status import Entry, FileStatus
@@ -49,6 +50,11 @@ class AsyncClient:
     def as_user(self, uid: int, gid: int, groups: Iterable[int] = ()) -> "AsyncClient":
         """The same client with the rights of another user."""
         return AsyncClient(self.shared, m.Credentials(uid, gid, tuple(groups)), self.umask)
+
+    def confined(self) -> "AsyncClient":
+        """The same client, whose paths stay beneath their first component: see :class:`Walker`."""
+        walker = Walker(self._vfs, self.shared.walker.root, confines=True)
+        return AsyncClient(dataclasses.replace(self.shared, walker=walker), self.user, self.umask)
 
     # --- looking -----------------------------------------------------------------------------------------------------
 

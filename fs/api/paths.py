@@ -43,10 +43,13 @@ def split(path: Path) -> list[bytes]:
 
 
 class Walker:
-    """``root``: the directory in which every path begins."""
+    """``root``: the directory in which every path begins. ``confines``: a path stays beneath the directory that its
+    first component names, as with RESOLVE_BENEATH of openat2(2): a ``..`` that leaves it, and any absolute symlink in
+    it, is EACCES."""
 
-    def __init__(self, vfs: Vfs, root: InodeId) -> None:
+    def __init__(self, vfs: Vfs, root: InodeId, *, confines: bool = False) -> None:
         self._vfs = vfs
+        self._confines = confines
         self.root = root
 
     async def find(self, who: Credentials, path: Path, *, follow: bool = True) -> Place:
@@ -56,7 +59,11 @@ class Walker:
         above = [await self._vfs.attributes.getattr(self.root)]  # the directories from the root to the present one
         place = Place(above[0], b"", above[0])
         links = 0
+        after_first = len(left) - 1
+        floor = 0  # so many directories of ``above`` cannot be left
         while left:
+            if self._confines and not floor and len(left) == after_first:
+                floor = len(above)
             name = left.popleft()
             directory = above[-1]
             if not directory.is_dir:
@@ -65,6 +72,8 @@ class Walker:
             if name == b".":
                 continue
             if name == b"..":
+                if len(above) == floor:
+                    raise PosixError(errno.EACCES)
                 if len(above) > 1:
                     above.pop()
                 place = Place(above[-1], b"", above[-1])
@@ -78,6 +87,8 @@ class Walker:
                     raise PosixError(errno.ELOOP)
                 target = await self._vfs.readlink(inode.ino)
                 if target.startswith(b"/"):
+                    if floor:
+                        raise PosixError(errno.EACCES)
                     del above[1:]
                 left.extendleft(reversed(split(target)))
                 place = Place(above[-1], b"", above[-1])

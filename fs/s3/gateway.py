@@ -37,6 +37,7 @@ class Gateway:
     ) -> None:
         """``master`` is the master key of the access keys; ``domains`` have buckets as their subdomains."""
         self._files = files
+        self._confined = files.confined()  # for callers with one bucket: no symlink leads them out of it
         self._master = master
         self._routes = Routes(operations)
         self._domains = [domain.lower() for domain in domains]
@@ -56,7 +57,7 @@ class Gateway:
         if request.method == "PUT" and key and not request.has_length and "x-amz-copy-source" not in headers:
             raise S3Error(Code.MissingContentLength)  # by HTTP it would have an empty body
         log.debug("%s: %s %s/%s by %s", request_id, operation.name, bucket, key, caller.user)
-        files = self._files.as_user(caller.uid, caller.gid, caller.groups)
+        files = (self._confined if caller.bucket else self._files).as_user(caller.uid, caller.gid, caller.groups)
         received = RequestBody(body, _about_body(headers, operation), payload, chain)
         try:
             return await operation.run(

@@ -92,6 +92,49 @@ async def test_a_key_for_one_bucket_reaches_no_other(server):
     assert [bucket["Name"] for bucket in (await client.list_buckets())["Buckets"]] == ["data"]
 
 
+@pytest.mark.parametrize("outside", ["/other", "../other", "sub/../../other", "sub/up/../other"])
+async def test_no_symlink_leads_a_key_for_one_bucket_out_of_it(server, outside):
+    await server.files.write("/other/a", b"1")
+    await server.files.mkdir("/data/sub")
+    await server.files.symlink("..", "/data/sub/up")
+    await server.files.symlink(outside, "/data/out")
+    await server.files.symlink(f"{outside}/a", "/data/file")
+    free = await server.client(await server.keys.create("0"))
+    assert (await free.get_object(Bucket="data", Key="file"))["Body"].read() == b"1"
+    assert (await free.list_objects_v2(Bucket="data", Prefix="out/"))["KeyCount"] == 1
+    client = await server.client(await server.keys.create("0", "data"))
+    upload = (await client.create_multipart_upload(Bucket="data", Key="b"))["UploadId"]
+    for call in (
+        client.get_object(Bucket="data", Key="file"),
+        client.get_object(Bucket="data", Key="out/a"),
+        client.get_object(Bucket="data", Key="out/none"),
+        client.list_objects_v2(Bucket="data", Prefix="out/"),
+        client.put_object(Bucket="data", Key="out/new/b", Body=b"2"),
+        client.put_object_tagging(Bucket="data", Key="file", Tagging={"TagSet": [{"Key": "k", "Value": "v"}]}),
+        client.delete_object(Bucket="data", Key="out/a"),
+        client.copy_object(Bucket="data", Key="b", CopySource="data/file"),
+        client.upload_part_copy(Bucket="data", Key="b", UploadId=upload, PartNumber=1, CopySource="data/out/a"),
+    ):
+        assert await refusal(call) == "AccessDenied"
+    assert (await client.list_objects_v2(Bucket="data"))["KeyCount"] == 0
+    assert [entry.name for entry in await server.files.scandir("/other")] == ["a"]
+    await keys.allow_anonymous(server.files, "data", allow=True)
+    assert (await fetch(f"http://127.0.0.1:{server.port}/data/file"))[0] == 403
+
+
+async def test_a_key_for_one_bucket_follows_symlinks_to_it_and_within_it(server):
+    await server.files.makedirs("/other/models/snapshots")
+    await server.files.write("/other/a", b"outside")
+    await server.files.symlink("/other/models/", "/models")
+    await server.files.symlink("../blob", "/models/snapshots/weights")
+    await server.files.symlink("../a", "/models/out")
+    client = await server.client(await server.keys.create("0", "models"))
+    for content in (b"new", b"replaced"):
+        await client.put_object(Bucket="models", Key="blob", Body=content)
+        assert (await client.get_object(Bucket="models", Key="snapshots/weights"))["Body"].read() == content
+    assert await refusal(client.get_object(Bucket="models", Key="out")) == "AccessDenied"
+
+
 async def test_keys_begin_and_end_at_once_on_all_gateways(cluster, server):
     async with gateway(cluster) as second:
         key = await server.keys.create("0")
