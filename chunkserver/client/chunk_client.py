@@ -48,13 +48,14 @@ from shoalfs.transport.base.errors import (
 )
 from shoalfs.transport.base.fragments import Fragment
 from shoalfs.transport.base.ids import ChunkId, InodeId
-from shoalfs.transport.base.limits import BLOCK_BYTES, KIB, REQUEST_TIMEOUT_MS_DEFAULT
+from shoalfs.transport.base.limits import BLOCK_BYTES, CHUNK_BYTES_DEFAULT, REQUEST_TIMEOUT_MS_DEFAULT
 from shoalfs.transport.base.method import A, Method, Q
 from shoalfs.transport.rpc.client_pool import Network
 from shoalfs.transport.rpc.server import Reply
 from shoalfs.transport.wire.link import buffers_of
 
-HASH_INLINE_BYTES_MAX: Final = 256 * KIB  # hashed in the event loop (about 20 us); more is hashed in a thread
+# Hashed in the event loop, in about 0.2 ms. A thread waits for the interpreter lock after each block, which costs more.
+HASH_INLINE_BYTES_MAX: Final = CHUNK_BYTES_DEFAULT
 
 
 async def hash_chunk(payload: Payload) -> bytes:
@@ -167,8 +168,7 @@ class ChunkClient:
         body, payload = await self._call(target.address, GET_MANY, request)
         if len(body.chunks) != len(wanted):
             raise ProtocolViolation(f"{target.address} answered for {len(body.chunks)} chunks of {len(wanted)}")
-        cut = partial(_cut, target, wanted, body.chunks, payload)
-        return cut() if len(payload) <= HASH_INLINE_BYTES_MAX else await trio.to_thread.run_sync(cut)
+        return _cut(target, wanted, body.chunks, payload)
 
     async def fetch(self, source: CopySource, order: CopyOrder, *, timeout_ms: int) -> Fetched:
         """Fetch the whole chunk that ``order`` names from one of its sources. Raises ChunkMissing, and ChunkCorrupt if

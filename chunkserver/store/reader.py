@@ -8,6 +8,8 @@ known about the chunk, and the error is TargetDown.
 import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from shoalfs.chunkserver.store import faults, record, segment_scan
@@ -124,12 +126,34 @@ class Reader:
             else:
                 bytes_max -= row.chunk_bytes
                 rows.append((row, at))
-        for row, at in sorted(rows):
+        rows.sort()
+        spans = [(row, _Span(chunks[at], row, 0, row.chunk_bytes)) for row, at in rows]
+        self._fill(spans)
+        for (row, span), (_, at) in zip(spans, rows, strict=True):
+            header, reason = self._judge(chunks[at], row, span)
             try:
-                found[at] = self._read(chunks[at], row, 0, row.chunk_bytes)
+                if header is None or reason:
+                    found[at] = self._read(chunks[at], row, 0, row.chunk_bytes)
+                else:
+                    found[at] = self._blocks(row, span, header)
             except ShoalError as error:
                 found[at] = error
         return [found[at] for at in range(len(chunks))]
+
+    def _fill(self, spans: Sequence[tuple[Row, _Span]]) -> None:
+        """Read these records, with the disk working on many at once: Linux begins to fetch what a read that must not
+        wait does not find. A span that cannot be read fails verification, and reading it by itself says why."""
+        if len(spans) > 1:
+            spans = self._read_each(spans, self._disk.preadv_nowait)
+        self._read_each(spans, self._read_all)
+
+    def _read_each(self, spans: Sequence[tuple[Row, _Span]], read: _Read) -> list[tuple[Row, _Span]]:
+        """Returns those for which ``read`` would have to wait."""
+        left: list[tuple[Row, _Span]] = []
+        for segment, those in groupby(spans, lambda one: one[0].segment):
+            with suppress(OSError, EOFError), self._segments.use(segment) as fd:
+                left += [(row, span) for row, span in those if not span.read(fd, row.position_bytes, read)]
+        return left
 
     def fragment(self, row: Row) -> Fragment | None:
         """What is stored beside the chunk at ``row``. Raises OSError, ChunkCorrupt."""

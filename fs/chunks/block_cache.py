@@ -48,8 +48,8 @@ class BlockCache:
         self._runs.move_to_end((chunk, run.first))
         return run.block(block)
 
-    def span(self, chunk: PieceId, start: int, end: int) -> memoryview | None:
-        """The bytes [start, end), if one run contains them."""
+    def span(self, chunk: PieceId, start: int, end: int, *, keep: bool = False) -> memoryview | None:
+        """The bytes [start, end), if one run contains them. ``keep``: they will be needed again."""
         run = self._by_block.get((chunk, start // BLOCK_BYTES))
         if run is None:
             return None
@@ -57,7 +57,7 @@ class BlockCache:
         if end - base > len(run.data):
             return None
         # A run that was read whole at once is in the kernel's page cache from then on: it is evicted first.
-        self._runs.move_to_end((chunk, run.first), last=start > base or end - base < len(run.data))
+        self._runs.move_to_end((chunk, run.first), last=keep or start > base or end - base < len(run.data))
         return run.data[start - base : end - base]
 
     def whole(self, chunk: PieceId, length_bytes: int) -> bytes | None:

@@ -1,6 +1,6 @@
 """ChunkReader: reads ranges of chunks, from the cache or from any replica.
 
-It fetches whole blocks, at most FETCH_BYTES_MAX per request. A block is never fetched twice at the same time: a second
+It fetches whole blocks, at most GET_BYTES_MAX per request. A block is never fetched twice at the same time: a second
 reader waits for the first request. A request tries all replicas before it fails. Readahead works the same way but sends
 separate requests, so a damaged block that no program asked for fails no read.
 
@@ -8,7 +8,7 @@ In erasure-coded pools each fragment is read like a chunk, from the one target t
 read is rebuilt from the others at once (`fs/chunks/degraded_read.py`), without a request if its target failed recently.
 """
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import takewhile
@@ -31,17 +31,19 @@ from shoalfs.transport.base.fragments import cut
 from shoalfs.transport.base.ids import ChunkId, TargetId
 from shoalfs.transport.base.limits import (
     BLOCK_BYTES,
-    FETCH_BYTES_MAX,
+    CHUNK_BYTES_DEFAULT,
     GET_MANY_BYTES_MAX,
     GET_MANY_CHUNK_BYTES_MAX,
     GET_MANY_CHUNKS_MAX,
 )
 
+GET_BYTES_MAX: Final = CHUNK_BYTES_DEFAULT  # a request costs as much as moving a MiB; a mount reads less at a time
 GETS_IN_FLIGHT_MAX: Final = 32
+_BATCHES_IN_FLIGHT: Final = 3  # to one target: its disk reads one while it sends another, and a third is verified here
 
 _Block: TypeAlias = tuple[PieceId, int]
 
-_FETCH_BLOCKS = FETCH_BYTES_MAX // BLOCK_BYTES
+_FETCH_BLOCKS = GET_BYTES_MAX // BLOCK_BYTES
 
 
 class _Flight:
@@ -87,10 +89,13 @@ class ChunkReader:
         """Fetch small chunks into the cache, many with each request, and call ``came`` for each. This is a hint. It
         skips large chunks, fragments, chunks that are cached, and chunks that the first target does not return."""
         of_target: dict[TargetId, dict[ChunkId, Piece]] = {}
+        placement = self._current()
+        session, avoid = self._metadata.session, self._failed.now(placement.target)
         for extent in extents:
-            if not extent.fragments and extent.chunk_bytes <= GET_MANY_CHUNK_BYTES_MAX:
+            is_small = not extent.fragments and extent.chunk_bytes <= GET_MANY_CHUNK_BYTES_MAX
+            if is_small and self.cache.get(extent.chunk, 0) is None:  # if it is there, it is now the last to be evicted
                 piece = Piece(extent.chunk, None, extent.chunk_bytes, extent.chunk_hash)
-                for target in () if self._is_coming(piece) else self._holders(piece)[:1]:
+                for target in placement.replicas(piece.chunk, session, avoid)[:1]:
                     of_target.setdefault(target.id, {})[piece.chunk] = piece  # several files may share a chunk
         await settle_all(
             [partial(self._fetch_from, target, [*pieces.values()], came) for target, pieces in of_target.items()]
@@ -99,27 +104,35 @@ class ChunkReader:
     async def _fetch_from(
         self, target: TargetId, pieces: list[Piece], came: Callable[[ChunkId, memoryview], None]
     ) -> None:
-        """Fetch whole chunks from one target, one request after the other; all count as being fetched at once. Raises
-        the error of a request. Readers that wait for a chunk that was not returned try again."""
-        flights = {piece: _Flight() for piece in pieces if not self._is_coming(piece)}
-        for piece, flight in flights.items():
-            self._flights.update(dict.fromkeys(piece.blocks, flight))
-        try:
-            for batch in _batches(list(flights)):
-                found = await self._get_many(target, batch)
-                for piece, data in zip(batch, found, strict=True):
-                    if not isinstance(data, ShoalError):
-                        flights[piece].run = Run(piece.id, 0, data)
-                        self.cache.put(Run(piece.id, 0, data))
-                        came(piece.chunk, data)
-                    self._land(flights.pop(piece), piece.blocks)
-        finally:
-            for piece, flight in flights.items():
-                self._land(flight, piece.blocks)
+        """Fetch whole chunks from one target, a few requests at a time; all count as being fetched at once. After the
+        error of a request no further one is sent. Readers that wait for a chunk that was not returned try again."""
+        flights: dict[ChunkId, tuple[_Flight, list[_Block]]] = {}
+        for piece in pieces:
+            keys = piece.blocks
+            if not any(key in self._flights or key in self.cache for key in keys):
+                flight = _Flight()
+                flights[piece.chunk] = flight, keys
+                self._flights.update(dict.fromkeys(keys, flight))
+        batches = deque(_batches(piece for piece in pieces if piece.chunk in flights))
 
-    def _is_coming(self, piece: Piece) -> bool:
-        """Whether some of the piece is cached or being fetched."""
-        return any(key in self.cache or key in self._flights for key in piece.blocks)
+        async def work() -> None:
+            try:
+                while batches:
+                    batch = batches.popleft()
+                    for piece, data in zip(batch, await self._get_many(target, batch), strict=True):
+                        if not isinstance(data, ShoalError):
+                            run = flights[piece.chunk][0].run = Run(piece.chunk, 0, data)
+                            self.cache.put(run)
+                            came(piece.chunk, data)
+                        self._land(*flights.pop(piece.chunk))
+            finally:
+                batches.clear()
+
+        try:
+            await all_of([work] * min(len(batches), _BATCHES_IN_FLIGHT))
+        finally:
+            for flight, keys in flights.values():
+                self._land(flight, keys)
 
     def _land(self, flight: _Flight, keys: Iterable[_Block]) -> None:
         for key in keys:
@@ -161,7 +174,7 @@ class ChunkReader:
 
     async def _read(self, piece: Piece, start: int, end: int) -> list[memoryview]:
         """The bytes [start, end) of a piece."""
-        view = self.cache.span(piece.id, start, end)
+        view = self.cache.span(piece.id, start, end, keep=piece.place is None)  # see :meth:`cached` for the last use
         if view is not None:
             return [view]
         blocks = range(start // BLOCK_BYTES, -(-end // BLOCK_BYTES))
@@ -174,6 +187,9 @@ class ChunkReader:
             missing = [block for block in missing if block not in views]
             runs = await all_of([partial(self._fetch, piece, blocks) for blocks in self._split(piece, missing)])
             for run in runs:
+                if run is not None and blocks[0] in run.blocks and blocks[-1] in run.blocks:
+                    base = run.first * BLOCK_BYTES
+                    return [run.data[start - base : end - base]]  # in one piece, so that nobody has to join it
                 if run is not None:
                     views.update((block, run.block(block)) for block in run.blocks if block in blocks)
         pieces = [views[block] for block in blocks]
