@@ -18,7 +18,7 @@ from shoalfs.fs.api import many
 from shoalfs.fs.api.errors import os_errors
 from shoalfs.fs.api.file import AsyncFile
 from shoalfs.fs.api.paths import Path, Place, Walker
-from shoalfs.fs.api.prefetch import prefetch
+from shoalfs.fs.api.read_many import hand_over, held, prefetch, read_many
 from shoalfs.fs.api.shared import Shared
 from shoalfs.fs.api.status import Entry, FileStatus
 from shoalfs.mds import messages as m
@@ -198,6 +198,7 @@ class AsyncClient:
         if not inode.is_file:
             raise PosixError(errno.ENXIO, "only regular files can be opened without a mount")
         permission.check(self.user, inode, wanted)
+        hand_over(self.shared, inode)
         number, caching = await self._vfs.files.open(self.user, inode.ino, flags)
         self._vfs.attributes.opened(inode.ino, flags, keeps_pages=caching.keep)
         return AsyncFile(self.shared, self.user, inode.ino, number, path)
@@ -236,20 +237,27 @@ class AsyncClient:
 
     async def stat_many(self, paths: Sequence[Path], *, follow_symlinks: bool = True) -> list[FileStatus | OSError]:
         """The status of each, or its error, in their order."""
-        return await many.stat_many(self.shared, self.user, paths, follow=follow_symlinks)
+        with os_errors():
+            return await many.stat_many(self.shared, self.user, paths, follow=follow_symlinks)
 
     async def get_xattr_many(self, found: Sequence[FileStatus], name: str) -> list[bytes | OSError | None]:
         """This extended attribute of each file, in their order: None where there is none."""
-        return await many.get_xattr_many(self.shared, self.user, found, os.fsencode(name))
+        with os_errors():
+            return await many.get_xattr_many(self.shared, self.user, found, os.fsencode(name))
 
     async def read_many(self, paths: Sequence[Path]) -> list[bytes | OSError]:
         """All bytes of each file, or its error, in their order: with one request for many files to each server."""
-        return await many.read_many(self, self.shared, paths)
+        with os_errors():
+            return await read_many(self, paths)
+
+    def held(self, status: FileStatus) -> bytes | None:
+        """All bytes of a small file, if they are in memory, are those of this status, and the user may read them."""
+        return held(self, status)
 
     async def prefetch(self, paths: Sequence[Path]) -> int:
         """Bring files that will be read soon into the cache. Returns their size together. Missing ones are left out."""
         with os_errors():
-            return await prefetch(self, self.shared, paths)
+            return await prefetch(self, paths)
 
     async def read_ranges(self, ranges: Sequence[tuple[Path, int | None, int | None]]) -> list[bytes | OSError]:
         """As :meth:`read` for each path, start and end, many at a time. Returns the bytes or the error for each."""

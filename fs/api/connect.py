@@ -17,7 +17,8 @@ from shoalfs.transport.base.errors import PosixError, ShoalError, UserError
 
 Target: TypeAlias = str | os.PathLike[str] | Sequence[str] | None
 """Which cluster: a path in a mount, whose cluster it is, and then the directory is the root of the client's paths; the
-address of a metadata node, or several; None: the one that ``config`` names, or that `shoal up` started here."""
+address of a metadata node, or several; a name, for the file NAME.toml in ~/.config/shoalfs or /etc/shoalfs;
+None: the one that ``config`` names, or that `shoal up` started here."""
 
 
 @asynccontextmanager
@@ -29,15 +30,17 @@ async def connect_async(
     state: str | None = None,
     budget: Budget | None = None,
     label: str = "python",
+    syncs_early: bool = False,
 ) -> AsyncIterator[AsyncClient]:
     """A client for trio, with the rights of this process's user. ``root``: the directory that is the root of all
     paths. ``config``: a configuration file, which has the certificates of a cluster with TLS. ``state``: the directory
-    of a cluster that `shoal up` started. ``label``: what `shoal session list` calls it. Raises ConnectionError if there
-    is no such cluster, or it does not respond."""
+    of a cluster that `shoal up` started. ``label``: what `shoal session list` calls it. ``syncs_early``: faster for a
+    program that syncs all that it writes. Raises ConnectionError if there is no such cluster, or it is silent."""
     cluster, root = find_cluster(target, root, config, state)
     places = directory_of(cluster.nodes)
+    sharing = share(cluster, root, budget or Budget(), places=places, label=label, syncs_early=syncs_early)
     try:
-        async with ungrouped(share(cluster, root, budget or Budget(), places=places, label=label)) as shared:
+        async with ungrouped(sharing) as shared:
             yield AsyncClient(shared, own_user())
     except PosixError as error:
         raise as_os_error(error, root) from error
@@ -52,11 +55,16 @@ def find_cluster(target: Target, root: str, config: str | None, state: str | Non
         nodes = list(target)
     elif target is not None and os.fspath(target).startswith(("tcp:", "unix:")):
         nodes = [os.fspath(target)]
+    elif isinstance(target, str) and config is None and (named := _config_named(target)) is not None:
+        config = named
     elif target is not None:
         path = os.path.realpath(target)
         mount = mountinfo.mount_of(path, mountinfo.mounts())
         if mount is None or not mount.is_shoal:
-            raise ConnectionError(f"{os.fspath(target)}: not in a shoalfs mount: name a path in one, or an address")
+            raise ConnectionError(
+                f"{os.fspath(target)}: not in a shoalfs mount: name a path in one, or an address, "
+                "or a cluster that has a file NAME.toml in ~/.config/shoalfs or /etc/shoalfs"
+            )
         root = f"{mountinfo.path_inside(path, mount)}/{root}"
     try:
         config = config or (None if nodes or mount or state else os.environ.get("SHOAL_CONFIG"))
@@ -64,6 +72,14 @@ def find_cluster(target: Target, root: str, config: str | None, state: str | Non
         return Cluster(reach.mds, reach.cluster_id, reach.carriers()), root
     except UserError as error:
         raise ConnectionError(str(error)) from error
+
+
+def _config_named(name: str) -> str | None:
+    """The configuration file of the cluster with this name, if there is one. A path that exists is no name."""
+    if "/" in name or os.path.exists(name):
+        return None
+    own = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
+    return next(filter(os.path.isfile, (f"{above}/shoalfs/{name}.toml" for above in (own, "/etc"))), None)
 
 
 def own_user() -> Credentials:

@@ -3,7 +3,7 @@
 import errno
 import os
 import stat
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import count
 from types import TracebackType
@@ -16,12 +16,17 @@ from shoalfs.fs.api.errors import os_errors
 from shoalfs.fs.api.paths import Path
 from shoalfs.fs.api.shared import Shared
 from shoalfs.fs.api.status import FileStatus
+from shoalfs.fs.base.request_errors import errno_of
+from shoalfs.fs.chunks.chunk_reader import GET_BYTES_MAX
+from shoalfs.fs.data.file_data import FileData
+from shoalfs.fs.data.read_merge import join
 from shoalfs.mds.messages import LOCK_END, Credentials, Lock, LockKind, SetAttr
 from shoalfs.transport.base.buffers import Buffer
 from shoalfs.transport.base.errors import PosixError
 from shoalfs.transport.base.ids import InodeId
 from shoalfs.transport.base.limits import MIB
 
+_AHEAD_BYTES: Final = 2 * GET_BYTES_MAX  # of one stream
 _COPY_BYTES: Final = 8 * MIB
 _UNLOCK_S: Final = 10.0  # then the lock ends with the session
 _WRITE_BYTES: Final = 4 * MIB  # of one write: longer ones would take the memory for written bytes at once
@@ -53,13 +58,36 @@ class AsyncFile:
         with os_errors(self.path):
             return await self._shared.vfs.files.read(self._number, offset_bytes, size_bytes)
 
+    async def stream(self, start: int, end: int) -> AsyncGenerator[Buffer, None]:
+        """The bytes [start, end) in pieces of at most 4 MiB; fewer if the file ends before. Faster than
+        :meth:`read_at`, which has to guess what follows: whole chunks are fetched ahead into the cache, and none beyond
+        ``end``."""
+        asked = _piece_end(start, end)
+        while start < end:
+            await self.read_at(start, 0)  # checks the handle, and learns what others have changed
+            file = self._shared.files.find(self._ino)
+            assert file is not None, "open files are kept"
+            stop = _piece_end(start, min(end, file.size_bytes))
+            if stop <= start:
+                return
+            while asked < min(end, stop + _AHEAD_BYTES):
+                first, asked = asked, _piece_end(asked, end)
+                self._shared.background.start_soon(_fetch_ahead, file, first, asked)
+            if file.is_dirty:
+                piece = await self.read_at(start, stop - start)
+            else:
+                with os_errors(self.path):
+                    piece = join(start, stop, await file.committed.read(start, stop))
+            yield piece
+            start += len(piece)
+
     async def write_at(self, offset_bytes: int, data: Buffer) -> None:
         """Write all of ``data``, at the end of the file if it was opened with O_APPEND."""
         self._check_open()
         view = memoryview(data).cast("B")
         with os_errors(self.path):
             for start in range(0, len(view), _WRITE_BYTES):
-                part = bytes(view[start : start + _WRITE_BYTES])  # the caller may change its buffer afterwards
+                part = as_bytes(view[start : start + _WRITE_BYTES])  # the caller may change its buffer afterwards
                 await self._shared.vfs.files.write(self._number, offset_bytes + start, part)
 
     async def truncate(self, size_bytes: int) -> None:
@@ -158,3 +186,20 @@ class AsyncFile:
     def _check_open(self) -> None:
         if not self._is_open:
             raise ValueError("the file is closed")
+
+
+def as_bytes(view: memoryview) -> bytes:
+    """Without a copy if the view is all of a bytes object."""
+    return view.obj if isinstance(view.obj, bytes) and len(view.obj) == len(view) else bytes(view)
+
+
+def _piece_end(start: int, end: int) -> int:
+    """Pieces of a stream end where chunks usually do."""
+    return min(end, start - start % GET_BYTES_MAX + GET_BYTES_MAX)
+
+
+async def _fetch_ahead(file: FileData, start: int, end: int) -> None:
+    try:
+        await file.committed.prefetch(start, end)
+    except Exception as error:
+        errno_of("readahead", f"inode {file.ino}", error)  # logs the fault, which must not end the client

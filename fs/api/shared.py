@@ -12,7 +12,9 @@ import trio
 from shoalfs.fs.api.left_sessions import end_left, own_file
 from shoalfs.fs.api.no_kernel import NoKernel
 from shoalfs.fs.api.paths import Walker
+from shoalfs.fs.api.small_files import SmallFiles
 from shoalfs.fs.base.interfaces import Chunks
+from shoalfs.fs.chunks.durable_chunks import DurableChunks
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
@@ -33,7 +35,7 @@ _COMMIT_AT_END_S: Final = 60.0
 @dataclass(frozen=True, slots=True)
 class Budget:
     """The memory of a client. ``dirty_bytes``: of written bytes that are not committed; writers wait beyond it.
-    ``cache_bytes``: of bytes that were read."""
+    ``cache_bytes``: of chunks that were read, and as much of files that lie in the metadata."""
 
     dirty_bytes: int = DIRTY_BYTES_DEFAULT
     cache_bytes: int = READ_CACHE_BYTES_DEFAULT
@@ -41,7 +43,8 @@ class Budget:
 
 @dataclass(frozen=True, slots=True)
 class Shared:
-    """``files`` keeps the bytes of files, ``ranges`` copies them without reading."""
+    """``files`` keeps the bytes of files, ``ranges`` copies them without reading. ``background`` lasts as long as the
+    client, for tasks that raise nothing."""
 
     vfs: Vfs
     metadata: MetadataCache
@@ -49,6 +52,8 @@ class Shared:
     ranges: FileRanges
     walker: Walker
     locks: Locks
+    small: SmallFiles
+    background: trio.Nursery
 
 
 @asynccontextmanager
@@ -60,17 +65,19 @@ async def share(
     start_ms: int = START_MS,
     places: str = "",
     label: str = "python",
+    syncs_early: bool = False,
 ) -> AsyncIterator[Shared]:
     """Connect. ``root``: the directory of the cluster that is the root of all paths; symlinks are followed. ``places``:
     see `fs/api/left_sessions.py`; empty: if this process is killed, others wait until its session expires. ``label``
-    ends the name that operators see. At the end everything that was written is committed. Raises ShoalError."""
+    ends the name that operators see. ``syncs_early``: see :class:`DurableChunks`. At the end everything that was
+    written is committed. Raises ShoalError."""
     name = f"{socket.gethostname()}:{os.getpid()}"
     handles, kernel = OpenHandles(), NoKernel()
 
     def make_files(metadata: MetadataCache, chunks: Chunks) -> FileTable:
         return FileTable(
             metadata,
-            chunks,
+            DurableChunks(chunks) if syncs_early else chunks,
             dirty_bytes=budget.dirty_bytes,
             cache_bytes=budget.cache_bytes,
             is_open=handles.is_held,
@@ -88,14 +95,16 @@ async def share(
             if places:
                 nursery.start_soon(end_left, places, connection.session)
             try:
-                yield await _shared(connection, parts.vfs, handles, root)
+                yield await _shared(connection, parts.vfs, handles, root, budget, nursery)
             finally:
                 with trio.move_on_after(_COMMIT_AT_END_S, shield=True):
                     await parts.end()
             nursery.cancel_scope.cancel()
 
 
-async def _shared(connection: Connection, vfs: Vfs, handles: OpenHandles, root: str) -> Shared:
+async def _shared(
+    connection: Connection, vfs: Vfs, handles: OpenHandles, root: str, budget: Budget, background: trio.Nursery
+) -> Shared:
     with trio.move_on_after(_LEASES_S):  # nothing is kept in memory before the first renewal of the session
         while not connection.metadata.left_s():  # noqa: ASYNC110 - nothing tells of it
             await trio.sleep(0.001)
@@ -103,4 +112,7 @@ async def _shared(connection: Connection, vfs: Vfs, handles: OpenHandles, root: 
     if root.strip("/"):
         walker = Walker(vfs, (await walker.inode(ROOT_CREDENTIALS, root)).ino)
     ranges = FileRanges(handles, vfs.statfs, vfs.attributes.getattr)
-    return Shared(vfs, connection.metadata, connection.files, ranges, walker, connection.session.locks)
+    small = SmallFiles(budget.cache_bytes)
+    return Shared(
+        vfs, connection.metadata, connection.files, ranges, walker, connection.session.locks, small, background
+    )

@@ -158,6 +158,17 @@ def test_a_closed_client_says_so_and_a_copy_connects_anew(mnt):
     assert not [thread for thread in threading.enumerate() if thread.name == "shoalfs"]
 
 
+def test_a_cluster_is_found_by_its_name(cluster, mnt, tmp_path, monkeypatch):
+    (tmp_path / "shoalfs").mkdir()
+    (tmp_path / "shoalfs" / "lab.toml").symlink_to(cluster.state / "conf" / "mount.toml")
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    (mnt / "f").write_bytes(b"1")
+    with shoalfs.connect("lab") as client:
+        assert client.read(mnt.relative_to(cluster.point) / "f") == b"1"
+    with pytest.raises(ConnectionError, match=r"no-such-lab: .* NAME\.toml"):
+        shoalfs.connect("no-such-lab")
+
+
 def test_no_cluster_is_one_clear_error(cluster, tmp_path):
     with pytest.raises(ConnectionError, match="not in a shoalfs mount"):
         shoalfs.connect(tmp_path)

@@ -329,6 +329,14 @@ async def test_names_and_attributes_of_many_files(cluster, client):
         assert await other.get_xattr_many(found, "user.n") == wanted
 
 
+@pytest.mark.parametrize("syncs_early", [False, True])
+async def test_a_client_that_syncs_early_leaves_nothing_for_the_sync(cluster, syncs_early):
+    async with connected(cluster, syncs_early=syncs_early) as client:
+        await client.write("/f", LARGE)
+        assert client.shared.files.find((await client.stat("/f")).ino).needs_fsync is not syncs_early
+        assert await client.read("/f") == LARGE
+
+
 async def test_access_is_checked_with_the_rights_of_the_user(client):
     await client.write("/f", b"", mode=0o640)
     assert (await client.check_access("/f", os.R_OK | os.W_OK)).size_bytes == 0

@@ -266,6 +266,15 @@ async def test_chunk_missing_in_a_bulk_fetch_is_read_elsewhere(autojump_clock) -
             assert bytes(await file.read(0, len(data))) == data
 
 
+async def test_a_cached_chunk_that_is_fetched_again_is_evicted_last(autojump_clock) -> None:
+    world = World()
+    mount = world.mount(cache_bytes=250_000)
+    first, second, third = chunks_of(world, await small_files(world, mount, 3, 100_000))
+    for extent in (first, second, first, third):
+        await mount.fetch_many([extent])
+    assert [mount.cached(extent) is not None for extent in (first, second, third)] == [True, False, True]
+
+
 async def test_chunks_that_are_large_are_not_fetched_with_others(autojump_clock) -> None:
     world = World()
     mount = world.mount()
