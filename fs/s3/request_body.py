@@ -7,12 +7,13 @@ a few pieces behind. Its end comes only when all digests are there and right.
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from hashlib import md5, sha256
 from typing import Final
 
 import trio
 
+from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.s3 import checksums, signatures
 from shoalfs.fs.s3.chunked_body import ChunkedDecoder, ChunkStart, Event, Trailer
 from shoalfs.fs.s3.errors import Code, S3Error
@@ -22,7 +23,7 @@ from shoalfs.fs.s3.signatures import ChunkSignatures
 from shoalfs.transport.base.limits import KIB
 
 _ASIDE_BYTES: Final = 64 * KIB  # so much at a time is hashed in threads; smaller bodies are hashed at once
-_BEHIND: Final = 8  # pieces that may wait for that
+_BEHIND: Final = 4  # pieces that may wait for that
 
 _IN_CHUNKS: Final = (
     signatures.SIGNED_CHUNKS,
@@ -48,6 +49,17 @@ class Digests:
         algorithm = self._trailing or (self._sent.algorithm if self._sent else checksums.DEFAULT)
         self._algorithm = algorithm
         self._whole = checksums.ALGORITHMS[algorithm].new()
+
+    @property
+    def updates(self) -> list[Callable[[list[Event]], None]]:
+        """What has to get all events, each worth a thread. A CRC takes a twentieth of the time of MD5."""
+        if self._sha256 is None and self._chain is None and self._algorithm.startswith("CRC"):
+            return [self.update]
+        return [self.update_md5, self.update_others]
+
+    def update(self, events: list[Event]) -> None:
+        self.update_md5(events)
+        self.update_others(events)
 
     def update_md5(self, events: list[Event]) -> None:
         for event in events:
@@ -218,8 +230,7 @@ class RequestBody:
         """Hash what has come, aside if it is much."""
         events, self._unhashed, self._unhashed_bytes = self._unhashed, [], 0
         if self._aside is None and is_last:
-            digests.update_md5(events)
-            digests.update_others(events)
+            digests.update(events)
             return
         if self._aside is None:
             self._aside = _Aside(digests, self._incoming.nursery)
@@ -284,9 +295,7 @@ class _Aside:
                     with suppress(trio.WouldBlock, trio.EndOfChannel):
                         while True:  # one change of threads for all that wait
                             events = [*events, *self._receive.receive_nowait()]
-                    async with trio.open_nursery() as nursery:
-                        nursery.start_soon(self._update, self._digests.update_md5, events)
-                        nursery.start_soon(self._update, self._digests.update_others, events)
+                    await all_of([partial(self._update, update, events) for update in self._digests.updates])
                     if self._error is not None:
                         break
         finally:

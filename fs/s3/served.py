@@ -21,7 +21,9 @@ class Served:
 
     def connect(self) -> AbstractAsyncContextManager[AsyncClient]:
         """A client whose root is the served directory. Raises OSError."""
-        return connect_async(self.target, root=self.root, config=self.config, state=self.state, label="s3")
+        return connect_async(
+            self.target, root=self.root, config=self.config, state=self.state, label="s3", syncs_early=True
+        )
 
 
 def find(directory: str, mds: Sequence[str] | None, config: str | None, state: str | None) -> Served:

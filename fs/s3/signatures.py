@@ -222,8 +222,13 @@ def canonical_request(claimed: Claim, request: Signable) -> bytes:
 
 
 def _canonical_query(query: Iterable[tuple[str, str]]) -> str:
-    pairs = [(quote(name, safe="~"), quote(value, safe="~")) for name, value in query if name != "X-Amz-Signature"]
+    pairs = [(_quoted(name), _quoted(value)) for name, value in query if name != "X-Amz-Signature"]
     return "&".join([f"{name}={value}" for name, value in sorted(pairs)])
+
+
+@lru_cache(maxsize=64)  # most parameters are the same in all requests of a client
+def _quoted(text: str) -> str:
+    return quote(text, safe="~")
 
 
 def _trimmed(value: str) -> str:

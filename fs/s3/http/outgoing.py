@@ -10,13 +10,15 @@ from typing import Final
 
 import trio
 
-from shoalfs.fs.s3.http.incoming import PIECE_BYTES
 from shoalfs.fs.s3.http.places import Place
 from shoalfs.fs.s3.limits import Limits
 from shoalfs.fs.s3.messages import Piece, Response
 from shoalfs.transport.base.limits import KIB
 
 _JOINED_BYTES_MAX: Final = 64 * KIB  # up to here one copy is cheaper than another call of the kernel
+_SLOW_BYTES: Final = 256 * KIB  # a client has the time of silence to take so much
+_FAST_BYTES: Final = 2048 * KIB  # sent at a time to one that took the last piece within _FAST_S
+_FAST_S: Final = 0.05
 _CONTROLS: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")  # a line feed would begin another header
 _REASONS: Final = {status.value: status.phrase for status in HTTPStatus}
 _WITHOUT_BODY: Final = (204, 304)
@@ -102,12 +104,16 @@ class Output:
 
     async def _send(self, data: Piece) -> None:
         view = memoryview(data)
-        for at in range(0, len(view), PIECE_BYTES):
-            self._place.extend(self._limits.silence_s)
+        piece_bytes = _SLOW_BYTES
+        while view:
+            self._place.extend(self._limits.silence_s * (piece_bytes // _SLOW_BYTES))
+            began = trio.current_time()
             try:
-                await self._stream.send_all(view[at : at + PIECE_BYTES])
+                await self._stream.send_all(view[:piece_bytes])
             except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
                 raise AnswerBroken("the client is gone") from error
+            view = view[piece_bytes:]
+            piece_bytes = _FAST_BYTES if trio.current_time() - began < _FAST_S else _SLOW_BYTES
         self._place.deadline = math.inf
 
 

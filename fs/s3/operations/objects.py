@@ -106,9 +106,10 @@ class Objects:
                 self._keep(status, came[status.ino])
         return [Found(status, self._known(status) or came.get(status.ino, EMPTY)) for status in statuses]
 
-    def has_record(self, status: FileStatus) -> bool:
-        """Whether the record of this file is here, or known to be empty."""
-        return self._known(status) is not None
+    def held(self, status: FileStatus) -> Found | None:
+        """The object, if its record is here or known to be empty."""
+        kept = self._known(status)
+        return None if kept is None else Found(status, kept)
 
     def _known(self, status: FileStatus) -> Record | None:
         if not status.xattr_bytes:

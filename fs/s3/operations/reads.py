@@ -1,24 +1,21 @@
 """GetObject, HeadObject and GetObjectAttributes."""
 
 import os
-from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Final
 
 import trio
 
 from shoalfs.fs.api.client import AsyncClient
-from shoalfs.fs.api.file import AsyncFile
 from shoalfs.fs.s3 import xml
 from shoalfs.fs.s3.errors import Code, S3Error
-from shoalfs.fs.s3.messages import XML, Piece, Request, Response
+from shoalfs.fs.s3.messages import XML, Request, Response
 from shoalfs.fs.s3.operations import conditions, headers, names
 from shoalfs.fs.s3.operations.objects import NOWHERE, Objects
 from shoalfs.fs.s3.operations.record import Found
-from shoalfs.transport.base.errors import ShoalError
 from shoalfs.transport.base.limits import GET_MANY_CHUNK_BYTES_MAX, MIB
 
-_PIECE_BYTES: Final = MIB  # read at a time
+_WHOLE_BYTES: Final = MIB  # more is sent in pieces
 _SMALL_BYTES: Final = GET_MANY_CHUNK_BYTES_MAX  # up to here a file is fetched without opening it
 _PART_MAX: Final = 10_000
 _PARTS_LISTED_MAX: Final = 1000
@@ -52,14 +49,14 @@ class Reads:
             raise await self._objects.missing(files, request.bucket, request.key) from None
         try:
             status, answer, (start, end) = _answer(request, await self._objects.of_file(file))
-            if end - start <= _PIECE_BYTES:
+            if end - start <= _WHOLE_BYTES:
                 data = await file.read_at(start, end - start)
                 await file.aclose()
                 return Response(status, answer, data, end - start)
         except BaseException:
             await file.aclose()
             raise
-        return Response(status, answer, _pieces(file, start, end), end - start, file.aclose)
+        return Response(status, answer, file.stream(start, end), end - start, file.aclose)
 
     async def _get_small(self, request: Request, files: AsyncClient, path: bytes) -> Response | None:
         """A small object without opening it: its bytes and its record are fetched at the same time, or are here. None:
@@ -67,28 +64,25 @@ class Reads:
         status = await files.check_access(path, os.R_OK)
         if not status.is_file or status.size_bytes > _SMALL_BYTES:
             return None
-        contents: list[bytes | OSError] = []
+        found, data = self._objects.held(status), files.held(status)
+        if found is None or data is None:
+            contents: list[bytes | OSError] = []
 
-        async def read() -> None:
-            with suppress(ShoalError):  # opening the file says more
-                contents.extend(await files.read_many([path]))
+            async def read() -> None:
+                with suppress(OSError):  # opening the file says more
+                    contents.extend(await files.read_many([path]))
 
-        if self._objects.has_record(status):
-            await read()
-        else:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(read)
-                await self._objects.of_many(files, [status])
-        (found,) = await self._objects.of_many(files, [status])
-        now = await files.stat(path)
-        if (
-            not contents
-            or isinstance(contents[0], OSError)
-            or (now.ino, now.data_version) != (status.ino, status.data_version)
-        ):
-            return None
+                with suppress(OSError):
+                    (found,) = await self._objects.of_many(files, [status])
+            now = await files.stat(path)
+            is_same = (now.ino, now.data_version) == (status.ino, status.data_version)
+            if found is None or not contents or isinstance(contents[0], OSError) or not is_same:
+                return None
+            data = contents[0]
         code, answer, (start, end) = _answer(request, found)
-        return Response(code, answer, contents[0][start:end], end - start)
+        return Response(code, answer, data[start:end], end - start)
 
     async def attributes(self, request: Request, files: AsyncClient) -> Response:
         check_version(request)
@@ -174,13 +168,3 @@ def _part(request: Request, found: Found, part: str) -> tuple[int, int]:
     if chosen is None:
         raise S3Error(Code.InvalidPartNumber, details={"PartNumberRequested": part})
     return chosen
-
-
-async def _pieces(file: AsyncFile, start: int, end: int) -> AsyncIterator[Piece]:
-    """The bytes of a range. They end early if others have shortened the file."""
-    while start < end:
-        data = await file.read_at(start, min(_PIECE_BYTES, end - start))
-        if not data:
-            return
-        yield data
-        start += len(data)
