@@ -5,22 +5,27 @@ from collections.abc import Sequence
 from functools import cache
 
 from shoalfs.fs.api.connect import Target
+from shoalfs.fs.api.shared import Budget
 from shoalfs.fs.api.sync_client import Client, connect
 
 
 def shared_client(
-    target: Target = None, *, root: str = "", config: str | None = None, state: str | None = None
+    target: Target = None, *, root: str = "", config: str | None = None, state: str | None = None, ahead_bytes: int = 0
 ) -> Client:
     """The client of this process for these arguments, which are those of :func:`shoalfs.connect`. All filesystems and
-    datasets with the same arguments use one session and one cache."""
+    datasets with the same arguments use one session and one cache. ``ahead_bytes`` fit twice into the cache, so that
+    what is fetched ahead is still there when it is read."""
+    budget = Budget(cache_bytes=max(Budget().cache_bytes, 2 * ahead_bytes))
     if isinstance(target, Sequence) and not isinstance(target, str):
-        return _connected(tuple(target), root, config, state)
-    return _connected(None if target is None else os.fspath(target), root, config, state)
+        return _connected(tuple(target), root, config, state, budget)
+    return _connected(None if target is None else os.fspath(target), root, config, state, budget)
 
 
 @cache
-def _connected(target: str | tuple[str, ...] | None, root: str, config: str | None, state: str | None) -> Client:
-    return connect(target, root=root, config=config, state=state)
+def _connected(
+    target: str | tuple[str, ...] | None, root: str, config: str | None, state: str | None, budget: Budget
+) -> Client:
+    return connect(target, root=root, config=config, state=state, budget=budget)
 
 
 def missing(package: str, install: str) -> ImportError:

@@ -37,7 +37,7 @@ def file_dataset(
     ``ranks`` gets as many files as the others. ``read_together``: files that are read with one call. ``target``,
     ``root``, ``config`` and ``state`` are those of :func:`shoalfs.connect`. Errors of files have their path.
     """
-    client = shared_client(target, root=root, config=config, state=state)
+    client = shared_client(target, root=root, config=config, state=state, ahead_bytes=ahead_bytes)
     share = Share(len(paths), read_together, rank, ranks)
     epochs = count(epoch)
 

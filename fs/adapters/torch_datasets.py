@@ -3,6 +3,7 @@
 import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any, Final
 
 from shoalfs.fs.adapters.clients import missing, shared_client
@@ -69,7 +70,7 @@ class FileDataset(_ReadingAhead):
         super().__init__(ahead_bytes)
         self.paths = paths
         self.load = load
-        self._place: dict[str, Any] = {"target": target, "root": root, "config": config, "state": state}
+        self._client = partial(shared_client, target, root=root, config=config, state=state, ahead_bytes=ahead_bytes)
 
     def __len__(self) -> int:
         return len(self.paths)
@@ -80,7 +81,7 @@ class FileDataset(_ReadingAhead):
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
         paths = [self.paths[index] for index in indices]
         self._reading(indices)
-        found = shared_client(**self._place).read_many(paths)
+        found = self._client().read_many(paths)
         self._go_on(indices)
         return [self._item(path, data) for path, data in zip(paths, found, strict=True)]
 
@@ -96,7 +97,7 @@ class FileDataset(_ReadingAhead):
             raise
 
     def _fetch(self, indices: Sequence[int]) -> int:
-        return shared_client(**self._place).prefetch([self.paths[index] for index in indices])
+        return self._client().prefetch([self.paths[index] for index in indices])
 
 
 class MountedDataset(_ReadingAhead):
@@ -133,10 +134,9 @@ class MountedDataset(_ReadingAhead):
 def _read_through(path: str | os.PathLike[str]) -> int:
     """Read a file into the kernel's cache. Returns its size, or 0 if that fails: the dataset will get the error."""
     size_bytes = 0
-    buffer = bytearray(MIB)
     try:
         with open(path, "rb", buffering=0) as file:
-            while count := file.readinto(buffer):
+            while count := len(file.read(MIB)):
                 size_bytes += count
     except OSError:
         return 0

@@ -20,6 +20,10 @@ def test_all_files_come_in_another_order_each_epoch(cluster, here, there):
         assert len(epoch) == len(data)
         assert dict(epoch) == data
     assert epochs[0] != epochs[1]
+    ranks = [file_dataset(list(data), rank=rank, ranks=2, epoch=1, state=str(cluster.state)) for rank in range(2)]
+    for rank, part in enumerate(ranks):
+        contents = part.map(lambda path, content: content).batch(64).prefetch(2).unbatch()
+        assert list(contents.as_numpy_iterator()) == [content for _, content in epochs[1][rank::2]]
     with pytest.raises(Exception, match=f"{here}/none"):
         list(file_dataset([f"{here}/none"], state=str(cluster.state)))
 

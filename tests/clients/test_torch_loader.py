@@ -12,6 +12,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from harness.cluster import wait_until
+from shoalfs.fs.api.sync_client import Client
 from shoalfs.torch import EpochLoader, FileDataset, MountedDataset
 
 FILES = 300
@@ -98,6 +99,26 @@ def test_what_is_written_after_it_was_fetched_is_read(dataset, there):
         (there / str(number)).write_bytes(b"%d:new" % number)
     for batch in batches:
         assert all(item.endswith(b":new") for item in batch)
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_each_batch_but_a_workers_first_is_there_before_it_is_read(dataset, monkeypatch, workers):
+    """In one of two ranks, and after a restart in mid-epoch."""
+    fetched, prefetch = set(), Client.prefetch
+
+    def noting(client, paths):
+        size_bytes = prefetch(client, paths)
+        fetched.update(paths)
+        return size_bytes
+
+    monkeypatch.setattr(Client, "prefetch", noting)
+    dataset.load = lambda path, content: path in fetched
+    start = "fork" if workers else None
+    loader = EpochLoader(
+        dataset, BATCH, rank=1, ranks=2, num_workers=workers, multiprocessing_context=start, collate_fn=all
+    )
+    loader.load_state_dict(loader.state_dict() | {"batch": 3})
+    assert list(loader) == [number >= max(1, workers) for number in range(len(loader) - 3)]
 
 
 @pytest.mark.parametrize("workers", [0, 2])
