@@ -143,9 +143,8 @@ class Reader:
     def _fill(self, spans: Sequence[tuple[Row, _Span]]) -> None:
         """Read these records, with the disk working on many at once: Linux begins to fetch what a read that must not
         wait does not find. A span that cannot be read fails verification, and reading it by itself says why."""
-        if len(spans) > 1:
-            spans = self._read_each(spans, self._disk.preadv_nowait)
-        self._read_each(spans, self._read_all)
+        self._read_each(spans[:1], self._read_all)  # a disk that hangs does so here, in a call that is watched
+        self._read_each(self._read_each(spans[1:], self._disk.preadv_nowait), self._read_all)
 
     def _read_each(self, spans: Sequence[tuple[Row, _Span]], read: _Read) -> list[tuple[Row, _Span]]:
         """Returns those for which ``read`` would have to wait."""

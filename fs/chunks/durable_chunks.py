@@ -21,7 +21,8 @@ class DurableChunks:
         self._chunks = chunks
 
     async def put(self, target: Target, **request: Any) -> Receipt:
-        return await self._chunks.put(target, **request | {"durable": True})
+        request["durable"] = True
+        return await self._chunks.put(target, **request)
 
     async def put_chain(self, target: Target, request: PutChain, payload: Payload) -> Sequence[ChainLink]:
         return await self._chunks.put_chain(target, msgspec.structs.replace(request, durable=True), payload)

@@ -160,6 +160,21 @@ def test_an_unreadable_sector_condemns_the_chunk_not_the_target(rig):
     assert rig.get(1) == b"abc"
 
 
+@pytest.mark.parametrize("failures", [0, 1, 2])
+def test_chunks_read_together_are_all_asked_for_before_they_are_waited_for(rig, monkeypatch, failures):
+    stored = {ChunkId(number): content(number, 5000) for number in range(1, 5)}
+    for chunk, data in stored.items():
+        rig.put(chunk, data)
+    calls, preadv = [], rig.disk.preadv
+    monkeypatch.setattr(rig.disk, "preadv_nowait", lambda *_: bool(calls.append("ask")))
+    monkeypatch.setattr(rig.disk, "preadv", lambda *arguments: calls.append("wait") or preadv(*arguments))
+    if failures:
+        rig.disk.fail("preadv", errno.EIO, count=failures)
+    found = rig.store.reader.get_many(list(stored), 1 << 20, 1 << 20)
+    assert [one.data for one in found] == list(stored.values())
+    assert calls == ["wait", *["ask"] * 3, *["wait"] * (3 + failures)]
+
+
 def test_put_of_a_damaged_chunk_repairs_it_and_keeps_the_record(rig):
     data = content(1, 10_000)
     rig.put(1, data)
