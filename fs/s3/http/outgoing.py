@@ -16,8 +16,9 @@ from shoalfs.fs.s3.messages import Piece, Response
 from shoalfs.transport.base.limits import KIB
 
 _JOINED_BYTES_MAX: Final = 64 * KIB  # up to here one copy is cheaper than another call of the kernel
-_SLOW_BYTES: Final = 256 * KIB  # a client has the time of silence to take so much
-_FAST_BYTES: Final = 2048 * KIB  # sent at a time to one that took the last piece within _FAST_S
+_SLOW_BYTES: Final = 256 * KIB  # sent at a time: a client has the time of silence for each piece
+_FAST_BYTES: Final = 2048 * KIB  # the same for one that took _PROVEN_BYTES, each piece within _FAST_S
+_PROVEN_BYTES: Final = 8192 * KIB  # more than the buffers of a connection take by themselves
 _FAST_S: Final = 0.05
 _CONTROLS: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")  # a line feed would begin another header
 _REASONS: Final = {status.value: status.phrase for status in HTTPStatus}
@@ -65,6 +66,7 @@ class Output:
         self._stream = stream
         self._limits = limits
         self._place = place
+        self._fast_bytes = 0  # taken since the last slow piece
 
     async def answer(self, response: Response, added: Mapping[str, str], *, is_head: bool) -> None:
         """Send ``response``, or only its headers. Without a length its body is in chunks if ``added`` says so, and
@@ -104,16 +106,16 @@ class Output:
 
     async def _send(self, data: Piece) -> None:
         view = memoryview(data)
-        piece_bytes = _SLOW_BYTES
         while view:
-            self._place.extend(self._limits.silence_s * (piece_bytes // _SLOW_BYTES))
+            piece = view[: _FAST_BYTES if self._fast_bytes >= _PROVEN_BYTES else _SLOW_BYTES]
+            self._place.extend(self._limits.silence_s)
             began = trio.current_time()
             try:
-                await self._stream.send_all(view[:piece_bytes])
+                await self._stream.send_all(piece)
             except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
                 raise AnswerBroken("the client is gone") from error
-            view = view[piece_bytes:]
-            piece_bytes = _FAST_BYTES if trio.current_time() - began < _FAST_S else _SLOW_BYTES
+            view = view[len(piece) :]
+            self._fast_bytes = self._fast_bytes + len(piece) if trio.current_time() - began < _FAST_S else 0
         self._place.deadline = math.inf
 
 
