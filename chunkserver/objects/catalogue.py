@@ -70,6 +70,7 @@ class Catalogue:
         objects = self.objects()
         self.stored_bytes = sum(row.watermark_bytes for row in objects.values())
         self.count = len(objects)
+        self.has_left_out = False  # whether catch_up saw objects that it could not enter
 
     def _state(self) -> str:
         try:
@@ -94,7 +95,8 @@ class Catalogue:
     def catch_up(self, *, is_ours: bool) -> int:
         """Compare with the bucket. Returns the highest number in it. ``is_ours``: nobody else has changed it since this
         machine did, so what is missing there was not deleted on purpose. Raises StoreAway."""
-        there = self.in_bucket("heads")
+        listed, data = self.in_bucket("heads"), self.in_bucket("data")
+        there = listed.keys() & data.keys()  # heads may have arrived late, when their data was removed as an orphan
         known = self.objects()
         missing = there - known.keys()
         if not is_ours:
@@ -108,12 +110,18 @@ class Catalogue:
                     self.add(number, found.values())
         if new:
             _log.info("%s: %d objects were not in the index", self._bucket.url, len(new))
-        return max([*there, *known, *self.in_bucket("data")], default=0)
+        self.has_left_out = not data.keys() <= self.objects().keys()
+        return max([*listed, *known, *data], default=0)
 
-    def in_bucket(self, kind: str) -> set[int]:
-        """The numbers of the objects below ``data`` or ``heads``. Raises StoreAway."""
+    def in_bucket(self, kind: str) -> dict[int, int]:
+        """The lengths of the objects below ``data`` or ``heads``, by number. Raises StoreAway."""
         pages = self._threads.map(self._bucket.listed, self._bucket.folders(kind))
-        return {number for page in pages for one in page if (number := heads.number_in(one.name)) is not None}
+        return {
+            number: one.size_bytes
+            for page in pages
+            for one in page
+            if (number := heads.number_in(one.name)) is not None
+        }
 
     def _found(self, number: int) -> Mapping[int, Head] | None:
         try:
@@ -217,7 +225,8 @@ class Catalogue:
 
     def forget(self, numbers: Iterable[int]) -> None:
         """Drop objects, with all chunks that are in them."""
-        gone = {number: row for number, row in self.objects().items() if number in set(numbers)}
+        known = self.objects()
+        gone = {number: known[number] for number in numbers if number in known}
         after = ChunkId(0)
         while any(row.live_records for row in gone.values()) and (rows := self.index.after(after, _ROWS_AT_ONCE)):
             after = rows[-1][0]

@@ -19,12 +19,13 @@ _ENDPOINT: Final = re.compile(r"https?://[^/@\s]+(/[^@\s?#]*)?")
 @dataclass(frozen=True)
 class ObjectLocation:
     """``endpoint``: of a store that is not its provider's own. ``credentials_file``: see credentials.py; it is on this
-    machine."""
+    machine. ``compression``: "zstd" or empty, for the objects that this server makes."""
 
     url: str
     endpoint: str = ""
     region: str = ""
     credentials_file: str = ""
+    compression: str = ""
 
     def __post_init__(self) -> None:
         """Raises UserError."""
@@ -36,6 +37,10 @@ class ObjectLocation:
         if self.endpoint and not _ENDPOINT.fullmatch(self.endpoint):
             raise UserError(
                 f"{_without_secrets(self.endpoint)}: expected an endpoint like https://HOST:PORT, without user or query"
+            )
+        if self.compression not in ("", "zstd"):
+            raise UserError(
+                f"{self.url}: compression {self.compression[:20]!r} is not known: use zstd, or leave it out"
             )
         if self.scheme == "file" and (self.endpoint or self.region or self.credentials_file):
             raise UserError(f"{self.url}: a local directory has no endpoint, region or credentials")

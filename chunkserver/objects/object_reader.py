@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import Final
 
-from shoalfs.chunkserver.objects import heads
+from shoalfs.chunkserver.objects import frames, heads
 from shoalfs.chunkserver.objects.bucket import Bucket, NoSuchObject, StoreAway
 from shoalfs.chunkserver.objects.catalogue import Catalogue
 from shoalfs.chunkserver.objects.heads import Head
@@ -109,13 +109,13 @@ class ObjectReader:
             for (_, row, _, _), head, (start, stop) in zip(parts, known, spans, strict=True)
         ]
         name = heads.data_name(parts[0][1].segment)
-        answers = self._bucket.read_ranges(name, ranges)
+        answers = self._fetch(name, known[0].borders, ranges)
         found: list[Blocks | ShoalError] = []
         for part, head, span, place, data in zip(parts, known, spans, ranges, answers, strict=True):
             reason = _judge(head, span, data)
             if reason:
                 self._counters["object_reads_repeated"] += 1
-                (data,) = self._bucket.read_ranges(name, [place])
+                (data,) = self._fetch(name, head.borders, [place])
                 reason = _judge(head, span, data)
             if reason:
                 found.append(self._damaged(part[0], part[1], reason))
@@ -124,6 +124,13 @@ class ObjectReader:
             header = head.header
             found.append(Blocks(span[0], header.chunk_bytes, head.hashes, data, header.ino, header.offset_bytes))
         return found
+
+    def _fetch(self, name: str, borders: Sequence[int], ranges: Sequence[tuple[int, int]]) -> list[memoryview]:
+        """Ranges of the plain object, not verified."""
+        if not borders:
+            return self._bucket.read_ranges(name, ranges)
+        stored = self._bucket.read_ranges(name, [frames.stored_range(borders, *one) for one in ranges])
+        return [frames.plain_range(data, *one) for data, one in zip(stored, ranges, strict=True)]
 
     def _damaged(self, chunk: ChunkId, row: Row, reason: str) -> ChunkCorrupt:
         self._counters["chunks_corrupt"] += 1
@@ -142,6 +149,6 @@ def _blocks(chunk: ChunkId, row: Row, offset_bytes: int, length_bytes: int) -> t
 
 def _judge(head: Head, span: tuple[int, int], data: memoryview) -> str:
     if len(data) != span[1] - span[0]:
-        return "the object ends inside the chunk"
+        return "its frames cannot be decompressed" if head.borders else "the object ends inside the chunk"
     block = damaged_block(data, head.hashes, span[0] // BLOCK_BYTES)
     return "" if block is None else f"block {block} does not match its hash"

@@ -13,20 +13,22 @@ import contextlib
 import logging
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
+from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed
 from shoalfs.chunkserver.objects.bucket import StoreAway
 from shoalfs.chunkserver.objects.catalogue import Catalogue
 from shoalfs.chunkserver.objects.cleaning import Cleaner
-from shoalfs.chunkserver.objects.heads import OBJECT_BYTES_MAX
+from shoalfs.chunkserver.objects.heads import OBJECT_BYTES_MAX, Head
 from shoalfs.chunkserver.objects.object_reader import ObjectReader
+from shoalfs.chunkserver.objects.orphans import Orphans
 from shoalfs.chunkserver.objects.ownership import BEAT_S, Ownership
 from shoalfs.chunkserver.objects.uploads import Staged, Uploaded, Uploader, grouped
 from shoalfs.chunkserver.objects.watched_bucket import WatchedBucket
 from shoalfs.chunkserver.store.chunk_store import ChunkStore
-from shoalfs.chunkserver.store.index import Row
+from shoalfs.chunkserver.store.index import Row, SegmentRow
 from shoalfs.chunkserver.store.storage import Usage
 from shoalfs.chunkserver.store.target_dir import ScrubFile
 from shoalfs.mds.messages import OBJECT_STORE
@@ -66,6 +68,7 @@ class ObjectStore:
         *,
         cluster_id: bytes,
         size_limit_bytes: int | None,
+        compresses: bool,
         clock_s: Callable[[], float],
     ) -> None:
         self._bucket = bucket
@@ -75,20 +78,16 @@ class ObjectStore:
         self._ownership = ownership
         self._threads = threads
         self._capacity_bytes = size_limit_bytes or CAPACITY_BYTES_DEFAULT
-        self._uploader = Uploader(bucket, ownership, staging.reader, cluster_id)
+        self._uploader = Uploader(bucket, ownership, staging.reader, cluster_id, compresses=compresses)
         self._in_memory = threading.Semaphore(UPLOADS_AT_ONCE)
         self._uploading = threading.Lock()  # held while staged chunks are uploaded
         self._changing = threading.Lock()  # held while a chunk goes from one place to another, or is deleted
         self._upload_at = self._clock_s() + STAGED_S
         self.reader: Final = ObjectReader(staging.reader, catalogue, bucket, staging.counters)
-        self._cleaner = Cleaner(
-            bucket,
-            catalogue,
-            ownership,
-            stage=self._stage_again,
-            is_under_way=self._uploader.under_way.__contains__,
-            clock_s=clock_s,
-        )
+        unfinished = self._uploader.unfinished
+        orphans = Orphans(bucket, catalogue, self, unfinished=unfinished, cluster_id=cluster_id, clock_s=clock_s)
+        self._cleaner = Cleaner(bucket, catalogue, ownership, orphans, stage=self._stage_again, clock_s=clock_s)
+        self._logged = ""  # the last reason of a failure that is in the log
         self._ended = threading.Event()
         self._beats = threading.Thread(target=self._beat, name="object-owner", daemon=True)
         self._beats.start()
@@ -107,7 +106,7 @@ class ObjectStore:
 
     @property
     def failed(self) -> str:
-        return self._staging.failed or self.withdrawn or self._bucket.away
+        return self._staging.failed or self.withdrawn or self._bucket.away or self._ownership.vanished
 
     @property
     def given_up(self) -> str:
@@ -127,8 +126,18 @@ class ObjectStore:
 
     def _beat(self) -> None:
         while not self._ended.wait(BEAT_S) and not self.withdrawn:
-            with contextlib.suppress(StoreAway):  # the bucket remembers why
-                self._ownership.beat()
+            self.beat()
+
+    def beat(self) -> None:
+        """Show that the owner lives. This is also how a store that was away is seen to be back."""
+        try:
+            self._ownership.beat()
+        except StoreAway:  # the bucket remembers why
+            with contextlib.suppress(StoreAway):
+                self._ownership.probe()
+        if self.failed != self._logged:
+            self._logged = self.failed
+            _log.warning("%s", self.failed or f"{self._bucket.url} answers again")
 
     # --- PUT ----------------------------------------------------------------------------------------------------------
 
@@ -262,6 +271,34 @@ class ObjectStore:
         """One step of the cleaning, here and in the bucket."""
         freed = self._staging.reclaim_space()
         return (not self.failed and self._cleaner.step()) or freed
+
+    def survey(self, *, clears: bool) -> BucketSurveyed:
+        """As :meth:`Cleaner.survey`."""
+        if reason := self.failed:
+            raise TargetDown(reason)
+        return self._cleaner.survey(clears=clears)
+
+    def settled_objects(self) -> dict[int, SegmentRow]:
+        """As ``Owner`` of orphans.py."""
+        self._ownership.check()  # else the objects of the next owner would look like orphans
+        with self._uploading:
+            return self._catalogue.objects()
+
+    def rescue(self, records: Iterator[tuple[Head, memoryview]]) -> None:
+        """As ``Owner`` of orphans.py."""
+        try:
+            for (header, _, fragment, _), data in records:
+                with contextlib.suppress(ChunkConflict):  # it was replaced since
+                    self.put(
+                        chunk=header.chunk,
+                        ino=header.ino,
+                        offset_bytes=header.offset_bytes,
+                        data=[data],
+                        expected_hash=header.chunk_hash,
+                        fragment=fragment,
+                    )
+        finally:
+            self._upload()
 
     def _stage_again(self, number: int) -> None:
         """Stage the live chunks of an object. Raises NoSuchObject, StoreAway, ChunkCorrupt."""

@@ -5,9 +5,11 @@ double and vary, as the stores' documentation wants. What still fails is told as
 obstore are never shown, because they quote answers of the store, which may name keys.
 
 Every request is made at once and whole, so there are no multipart uploads that could be left behind. S3 verifies what
-it gets, because the hash of the data is signed.
+it gets, because the hash of the data is signed. Its ETag is the MD5 of what it has stored, unless the bucket is
+encrypted with KMS; where it has been that once, a new object with another ETag is read back and compared.
 """
 
+import hashlib
 import os
 import re
 import threading
@@ -31,6 +33,7 @@ READ_S: Final = 20.0  # a read that fails is repeated for this long
 WRITE_S: Final = 60.0
 _BEAT_S: Final = 8.0  # for small objects that are written again and again: the next one is as good
 _JOINED_BYTES: Final = 256 * KIB  # ranges closer than this are one request: the gap costs less than a round trip
+_TRIED_BYTES_MAX: Final = 64 * KIB  # small objects, such as that of each term, show what the ETags of a store are
 _LISTED_AT_ONCE: Final = 1_000
 _T = TypeVar("_T")
 _STATUS: Final = re.compile(r"status code: (\d+)")
@@ -46,6 +49,7 @@ _ADVICE: Final = {
     **dict.fromkeys(("SlowDown", "ServerBusy", "TooManyRequests", "ServiceUnavailable"), _SLOW),
     **dict.fromkeys(("NoSuchBucket", "ContainerNotFound"), "there is no such bucket: make it, or correct the URL"),
     "AccessDenied": "not permitted: the credentials need to read, write, list and delete below the prefix",
+    **dict.fromkeys(("InvalidObjectState", "BlobArchived"), "the object was archived: restore it, and end that rule"),
     "QuotaExceeded": "the store has no room for this account: raise its quota",
 }
 _NEW_CREDENTIALS: Final = frozenset({_EXPIRED, _WRONG})
@@ -77,6 +81,7 @@ class ObstoreBucket:
         self._stores: dict[str, ObjectStore] = {}
         self._lock = threading.Lock()
         self._no_keys = ""  # why there were none when they were looked for last
+        self._etags_are_md5 = False
         self.counters: Counter[str] = Counter()
 
     @property
@@ -85,8 +90,24 @@ class ObstoreBucket:
 
     def create(self, name: str, data: Buffer) -> None:
         self._count("put", sent=len(data))
-        self._call("write", lambda store: self._api.put(store, name, data, mode="create", use_multipart=False))
+        said = self._call("write", lambda store: self._api.put(store, name, data, mode="create", use_multipart=False))
         self._sync(name)
+        if self._is_suspect(said["e_tag"], data) and not self._has(name, data):
+            raise StoreAway(f"{self.url}: it has stored other bytes than it was sent as {name}: they are sent again")
+
+    def _is_suspect(self, etag: str | None, data: Buffer) -> bool:
+        """Whether the ETag should be the MD5 of the data, and is not."""
+        if not self._etags_are_md5 and len(data) > _TRIED_BYTES_MAX:
+            return False
+        is_md5 = (etag or "").strip('"') == hashlib.md5(data, usedforsecurity=False).hexdigest()
+        self._etags_are_md5 |= is_md5
+        return self._etags_are_md5 and not is_md5
+
+    def _has(self, name: str, data: Buffer) -> bool:
+        try:
+            return bytes(self._read_range(name, 0, len(data) + 1)) == data
+        except NoSuchObject:
+            return False
 
     def replace(self, name: str, data: bytes) -> None:
         self._count("put", sent=len(data))
@@ -164,11 +185,11 @@ class ObstoreBucket:
         status, code = (found[1] if (found := one.search(text)) else "" for one in (_STATUS, _CODE))
         if isinstance(error, FileNotFoundError) and code not in _OF_BUCKET:
             raise NoSuchObject from None
-        if isinstance(error, exceptions.AlreadyExistsError) and status != "409":
-            raise ObjectExists from None
+        if isinstance(error, exceptions.AlreadyExistsError) and (status != "409" or code == "BlobAlreadyExists"):
+            raise ObjectExists from None  # Azure says it with 409, which from S3 means: try again
         if status == "416" or "range was invalid" in text:
             raise _EndsBefore from None
-        advice = _ADVICE.get(code) or {"401": _WRONG, "403": _ADVICE["AccessDenied"]}.get(status, "")
+        advice = _ADVICE.get(code) or {"401": _WRONG, "429": _SLOW, "403": _ADVICE["AccessDenied"]}.get(status, "")
         if advice in _NEW_CREDENTIALS:
             with self._lock:
                 self._stores.clear()  # the next request looks for them again
@@ -210,7 +231,12 @@ class ObstoreBucket:
         """One for each kind of request, because their limits differ."""
         with self._lock:
             if kind not in self._stores:
-                self._stores[kind] = self._open(self._limits_s[kind])
+                try:
+                    self._stores[kind] = self._open(self._limits_s[kind])
+                except OSError as error:
+                    raise StoreAway(f"{self.url}: {error.strerror}") from None
+                except (self._api.exceptions.BaseError, ValueError):  # its text may quote the credentials
+                    raise StoreAway(f"{self.url}: credentials or endpoint are malformed: correct them") from None
             return self._stores[kind]
 
     def _open(self, limit_s: float) -> "ObjectStore":

@@ -1,6 +1,6 @@
 """Opens a target in an object store: whose it is, whether another server has it, and what it has.
 
-``target.json`` in the bucket is as in the directory of a disk, and is made once. So the target is the same one
+``target.json`` in the bucket is as in the directory of a disk, and keeps its uuid. So the target is the same one
 whichever server has it, and its directory on a machine may be lost.
 """
 
@@ -11,11 +11,12 @@ from typing import Final
 
 import msgspec
 
-from shoalfs.chunkserver.objects.bucket import Bucket, NoSuchObject, ObjectExists
+from shoalfs.chunkserver.objects import frames
+from shoalfs.chunkserver.objects.bucket import Bucket, NoSuchObject, ObjectExists, StoreAway
 from shoalfs.chunkserver.objects.catalogue import Catalogue
 from shoalfs.chunkserver.objects.cleaning import remove
 from shoalfs.chunkserver.objects.object_store import ObjectStore
-from shoalfs.chunkserver.objects.ownership import Ownership, since_boot_s
+from shoalfs.chunkserver.objects.ownership import VANISHED, Ownership, since_boot_s
 from shoalfs.chunkserver.objects.watched_bucket import WatchedBucket
 from shoalfs.chunkserver.store.chunk_store import ChunkStore
 from shoalfs.chunkserver.store.disk import Disk
@@ -24,13 +25,17 @@ from shoalfs.chunkserver.store.target_dir import FORMAT, MAGIC, TargetFile
 from shoalfs.transport.base.errors import UserError
 
 _TARGET: Final = "target.json"
+_FORMAT_COMPRESSED: Final = 2  # a program that knows only FORMAT would remove compressed objects as leftovers
 _REQUESTS_AT_ONCE: Final = 32  # while the bucket is listed, and heads are read
 
 
 class ObjectTarget:
     """A target of this server that is in a bucket. Outlives the attempts to open it."""
 
-    def __init__(self, bucket: Bucket, node: str, clock_s: Callable[[], float] = since_boot_s) -> None:
+    def __init__(
+        self, bucket: Bucket, node: str, clock_s: Callable[[], float] = since_boot_s, *, compresses: bool = False
+    ) -> None:
+        self._compresses = compresses
         self.uuid = b""  # known after the first attempt
         self._clock_s = clock_s
         self._bucket = WatchedBucket(bucket, clock_s)
@@ -53,7 +58,10 @@ class ObjectTarget:
     ) -> ObjectStore:
         """As ``ChunkStore(...)``, whose directory ``path`` is. Raises StoredElsewhere while another server has the
         target, StoreAway, UserError, TargetDown, OSError, IndexDamaged."""
-        uuid = self.uuid = self._uuid(cluster_id, fresh_uuid)
+        target = self._target(cluster_id, fresh_uuid, may_be_new=not _holder(path))
+        uuid = self.uuid = bytes.fromhex(target.uuid)
+        if self._compresses or target.format == _FORMAT_COMPRESSED:
+            frames.library()
         self.check_free(path)
         staging = ChunkStore(
             disk, path, cluster_id=cluster_id, fresh_uuid=uuid, clock_ns=clock_ns, watch=watch
@@ -63,6 +71,9 @@ class ObjectTarget:
             if staging.uuid != uuid:
                 raise UserError(f"{path} belongs to another target than {self._bucket.url}: use an empty directory")
             is_ours = self._ownership.take(_make_holder(path))
+            if self._compresses and target.format == FORMAT:
+                raised = msgspec.structs.replace(target, format=_FORMAT_COMPRESSED)
+                self._bucket.replace(_TARGET, msgspec.json.encode(raised))
             catalogue = Catalogue(
                 self._bucket,
                 f"{path}/objects",
@@ -86,6 +97,7 @@ class ObjectTarget:
             threads,
             cluster_id=cluster_id,
             size_limit_bytes=size_limit_bytes,
+            compresses=self._compresses,
             clock_s=self._clock_s,
         )
 
@@ -96,21 +108,25 @@ class ObjectTarget:
             catalogue.forget(numbers)
             self._bucket.delete([name])
 
-    def _uuid(self, cluster_id: bytes, fresh: bytes) -> bytes:
-        """The target's uuid. A bucket that is new becomes a target. Raises UserError if it cannot be one."""
+    def _target(self, cluster_id: bytes, fresh: bytes, *, may_be_new: bool) -> TargetFile:
+        """A bucket that is new becomes a target. Raises UserError if it cannot be one, StoreAway."""
         try:
             said = self._bucket.read(_TARGET)
         except NoSuchObject:
+            if not may_be_new:
+                raise StoreAway(f"{self._bucket.url}: {VANISHED}; a new target needs an empty DIR") from None
             said = self._make_target(msgspec.json.encode(TargetFile(MAGIC, FORMAT, cluster_id.hex(), fresh.hex())))
         try:
             target = msgspec.json.decode(said, type=TargetFile)
         except msgspec.DecodeError:
             raise UserError(f"{self._bucket.url}/{_TARGET} is no target's: use another prefix") from None
-        if target.format != FORMAT:
-            raise UserError(f"{self._bucket.url} has format {target.format}, this program reads {FORMAT}: upgrade it")
+        if target.format not in (FORMAT, _FORMAT_COMPRESSED):
+            raise UserError(
+                f"{self._bucket.url} has format {target.format}, which this program cannot read: upgrade it"
+            )
         if target.cluster_id != cluster_id.hex():
             raise UserError(f"{self._bucket.url} belongs to cluster {target.cluster_id}: use another prefix")
-        return bytes.fromhex(target.uuid)
+        return target
 
     def _make_target(self, said: bytes) -> bytes:
         if found := self._bucket.listed(""):

@@ -35,6 +35,7 @@ from shoalfs.chunkserver.objects.bucket import Bucket, NoSuchObject, ObjectExist
 
 BEAT_S: Final = 10.0
 SILENT_S: Final = 35.0  # three beats, and time for one that is repeated
+VANISHED: Final = "the object store has lost this target's objects: mount its directory, or restore the bucket"
 _SURE_S: Final = 25.0  # less than SILENT_S, and more than two beats
 _RESERVED: Final = 4096  # numbers at a time
 _FOLDER: Final = "owner"
@@ -81,6 +82,7 @@ class Ownership:
         self._served = 0  # the last one that got as far as serving the target
         self._seen: tuple[int, bytes, float] | None = None  # term, beat, and since when it is the same
         self.lost = ""  # why the target is not ours any more
+        self.vanished = ""  # set while the store denies this term: it is emptied, or a directory that is not mounted
 
     # --- before -------------------------------------------------------------------------------------------------------
 
@@ -226,7 +228,14 @@ class Ownership:
             _log.warning("%s", self.lost)
         if self.lost:
             raise StoredElsewhere(self.lost)
+        self.probe()
         self._checked_s = began
+
+    def probe(self) -> None:
+        """Read this term's object. Raises StoreAway, also if it is missing: nothing that is stored now would last."""
+        self.vanished = "" if self._exists(self._term) else f"{self._bucket.url}: {VANISHED}"
+        if self.vanished:
+            raise StoreAway(self.vanished)
 
     @property
     def is_sure(self) -> bool:

@@ -2,7 +2,7 @@
 
 In durable order:
 
-1. The data object is made. A crash: it has no heads, so it counts as nothing, and is removed later.
+1. The data object is made. A crash: it has no heads, so it is an orphan (orphans.py).
 2. The object with its heads is made. From here on everybody who reads the bucket finds the chunks.
 3. The server is seen to be still the owner. Else somebody may have read the bucket before 2: nothing is said.
 4. The index leads to the new records, and the staged ones are deleted. Now there may be receipts.
@@ -11,9 +11,9 @@ In durable order:
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from shoalfs.chunkserver.objects import heads
+from shoalfs.chunkserver.objects import frames, heads
 from shoalfs.chunkserver.objects.bucket import Bucket, ObjectExists, StoreAway
-from shoalfs.chunkserver.objects.heads import OBJECT_BYTES_MAX, Head
+from shoalfs.chunkserver.objects.heads import OBJECT_BYTES_MAX, RECORDS_MAX, Head
 from shoalfs.chunkserver.objects.ownership import Ownership
 from shoalfs.chunkserver.store import record
 from shoalfs.chunkserver.store.index import Row
@@ -38,7 +38,7 @@ def grouped(staged: Iterable[Staged]) -> Iterator[list[Staged]]:
     group: list[Staged] = []
     room = OBJECT_BYTES_MAX
     for chunk, row in staged:
-        if group and row.chunk_bytes > room:
+        if group and (row.chunk_bytes > room or len(group) == RECORDS_MAX):
             yield group
             group, room = [], OBJECT_BYTES_MAX
         group.append((chunk, row))
@@ -50,28 +50,32 @@ def grouped(staged: Iterable[Staged]) -> Iterator[list[Staged]]:
 class Uploader:
     """Thread-safe: several objects may be uploaded at a time."""
 
-    def __init__(self, bucket: Bucket, ownership: Ownership, staged: Reader, cluster_id: bytes) -> None:
+    def __init__(
+        self, bucket: Bucket, ownership: Ownership, staged: Reader, cluster_id: bytes, *, compresses: bool
+    ) -> None:
         self._bucket = bucket
         self._ownership = ownership
         self._staged = staged
         self._cluster_id = cluster_id
-        self.under_way: set[int] = set()  # numbers of objects whose heads may still come
+        self._compresses = compresses
+        self.unfinished: set[int] = set()  # numbers of uploads that failed: the store may have something of them
 
     def upload(self, group: Sequence[Staged]) -> Uploaded:
         """Steps 1 and 2. Raises StoreAway, and ChunkMissing or ChunkCorrupt if a staged chunk is not there any more."""
         for _ in range(_TRIES):
             number = self._ownership.new_number()
-            self.under_way.add(number)
+            plain, found, begun = self._pack(number, group)
+            data, borders = frames.compress(plain) if self._compresses else (plain, ())
+            encoded = heads.encode(begun, borders)
             try:
-                data, found, begun = self._pack(number, group)
                 self._bucket.create(heads.data_name(number), data)
-                encoded = heads.encode(begun)
                 self._make_heads(number, encoded)
-                return Uploaded(number, group, found, encoded)
             except ObjectExists:  # a request that was repeated may have met its own result: the next number is free
                 continue
-            finally:
-                self.under_way.discard(number)
+            except StoreAway:
+                self.unfinished.add(number)
+                raise
+            return Uploaded(number, group, found, encoded)
         raise StoreAway(f"{self._bucket.url}: says of new objects that they exist")
 
     def _make_heads(self, number: int, encoded: bytes) -> None:

@@ -19,19 +19,20 @@ class ObjectTargets:
 
     def __init__(self, node: str) -> None:
         self._node = node
-        self._known: dict[str, ObjectTarget] = {}  # by the path of their directory
+        self._known: dict[str, tuple[ObjectLocation, ObjectTarget]] = {}  # by the path of their directory
         self._asking = trio.CapacityLimiter(8)
 
     def at(self, path: str, location: ObjectLocation) -> ObjectTarget:
         """Raises UserError if obstore is not installed, OSError if the directory cannot be made."""
         os.makedirs(path, mode=0o700, exist_ok=True)
-        if path not in self._known:
-            self._known[path] = ObjectTarget(ObstoreBucket(location), self._node)
-        return self._known[path]
+        if path not in self._known or self._known[path][0] != location:  # an operator has corrected it
+            target = ObjectTarget(ObstoreBucket(location), self._node, compresses=bool(location.compression))
+            self._known[path] = location, target
+        return self._known[path][1]
 
     def uuid(self, path: str) -> bytes:
         """Of a target that was tried to open."""
-        return self._known[path].uuid
+        return self._known[path][1].uuid
 
     async def is_free(self, path: str, location: ObjectLocation) -> str:
         """Why the target cannot be opened now; empty if it may be. The store may take long to answer."""

@@ -32,6 +32,8 @@ from typing import Final, Never, TypeVar
 
 import trio
 
+from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed
+from shoalfs.chunkserver.objects.object_store import ObjectStore
 from shoalfs.chunkserver.store.index import IndexDamaged, Row
 from shoalfs.chunkserver.store.io_watchdog import Watch, in_time
 from shoalfs.chunkserver.store.reader import Blocks
@@ -288,6 +290,12 @@ class Target:
     async def verify(self, chunk: ChunkId, *, deep: bool) -> Row:
         """The chunk's row of the index. ``deep``: after comparing every byte. Raises ChunkMissing, ChunkCorrupt."""
         return await self._in_thread(partial(self._store.verify, chunk, deep=deep))
+
+    async def survey_bucket(self, *, clears: bool) -> BucketSurveyed:
+        """As :meth:`ObjectStore.survey`; nothing for a disk."""
+        if not isinstance(self._store, ObjectStore):
+            return BucketSurveyed()
+        return await self._in_thread(partial(self._store.survey, clears=clears))
 
     async def read_scrub(self) -> ScrubFile:
         return await self._in_thread(self._store.read_scrub)

@@ -17,6 +17,7 @@ class World:
     def __init__(self, root: Path) -> None:
         self.bucket = MemoryBucket()
         self.now_s = 1000.0
+        self.compresses = False  # for servers that are new
         self._root = root
         self._targets: dict[str, ObjectTarget] = {}
         self._open: list[ObjectStore] = []
@@ -24,7 +25,8 @@ class World:
 
     def target(self, node: str) -> ObjectTarget:
         """What stays of a server's target between two attempts to open it."""
-        return self._targets.setdefault(node, ObjectTarget(self.bucket, node, lambda: self.now_s))
+        new = ObjectTarget(self.bucket, node, lambda: self.now_s, compresses=self.compresses)
+        return self._targets.setdefault(node, new)
 
     def open(self, node: str = "one", **options) -> ObjectStore:
         """Raises what opening raises."""

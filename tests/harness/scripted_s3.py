@@ -104,6 +104,8 @@ class _Handler(BaseHTTPRequestHandler):
             if taken and not self.world.ignores_conditions:
                 self._answer(412, _error("PreconditionFailed"))
                 return
+            if fault is not None and fault.flip:
+                body = body[:-1] + bytes([body[-1] ^ 1])
             self.world.objects[name] = body
         self._answer(200, b"", {"ETag": f'"{fault.etag if fault and fault.etag else md5(body).hexdigest()}"'})
 

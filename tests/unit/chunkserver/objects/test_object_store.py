@@ -5,7 +5,7 @@ import json
 import pytest
 
 from harness.object_targets import chunks, content, get, put
-from shoalfs.chunkserver.objects import cleaning, kept_headers
+from shoalfs.chunkserver.objects import heads, kept_headers, uploads
 from shoalfs.chunkserver.objects.bucket import StoreAway
 from shoalfs.chunkserver.store import header_export
 from shoalfs.chunkserver.store.disk import RealDisk
@@ -131,6 +131,9 @@ def test_unreachable_store_gives_no_receipt_but_is_not_failed(world):
     with pytest.raises(TargetDown, match="does not answer"):
         put(store, 3, content(3, 70_000), durable=False)
     world.bucket.back()
+    with pytest.raises(StoreAway, match="SlowDown"):
+        get(store, 1)  # at once, without a request
+    store.beat()
     assert get(store, 1) == content(1, 70_000)
     assert not store.failed
     store.sync(0)
@@ -155,19 +158,28 @@ def test_upload_with_a_lost_answer_is_repeated_with_a_new_number(world):
     assert len(world.bucket.names("heads")) == 1
 
 
-def test_leftovers_are_removed_after_a_grace_and_nothing_else(world):
+def test_a_store_that_takes_no_writes_is_down_and_still_read(world):
     store = world.open()
     put(store, 1, content(1, 70_000))
-    used = world.bucket.names("data") + world.bucket.names("heads")
-    world.bucket.objects["data/00000/00000077"] = b"of an upload that was not finished"
-    world.now_s += 120
-    while store.reclaim_space():
-        pass
-    assert "data/00000/00000077" in world.bucket.objects, "it may be an upload that goes on"
-    world.now_s += cleaning.LEFTOVER_S
-    while store.reclaim_space():
-        pass
-    assert world.bucket.names("data") + world.bucket.names("heads") == used
+
+    def full(call: str, name: str) -> None:
+        if call in ("create", "replace"):
+            raise StoreAway("it answers 403 QuotaExceeded")
+
+    world.bucket.away()
+    store.beat()
+    world.now_s += 20
+    world.bucket.before = full
+    store.beat()
+    assert get(store, 1) == content(1, 70_000)
+    assert "QuotaExceeded" in store.failed
+
+
+def test_tiny_chunks_do_not_make_a_huge_object(world):
+    store = world.open()
+    put(store, 1, b"x", durable=False)
+    groups = uploads.grouped(store.rows_of([ChunkId(1)]) * (heads.RECORDS_MAX + 1))
+    assert list(map(len, groups)) == [heads.RECORDS_MAX, 1]
 
 
 def test_an_object_without_live_chunks_is_removed(world):

@@ -91,6 +91,7 @@ def test_a_connection_that_breaks_is_repeated(server, bucket):
         (403, "InvalidAccessKeyId", "not accepted: check key"),
         (403, "SignatureDoesNotMatch", "not accepted: check key"),
         (403, "AccessDenied", "not permitted: the credentials need to read"),
+        (403, "InvalidObjectState", "archived: restore it"),
         (404, "NoSuchBucket", "no such bucket: make it"),
         (301, "PermanentRedirect", "set the bucket's region"),
         (409, "OperationAborted", "answers 409 OperationAborted"),
@@ -127,10 +128,34 @@ def test_slow_or_absent_store_is_waited_for_within_the_limit(server):
         gone.read("a")
 
 
-def test_a_wrong_etag_changes_nothing(server, bucket):
-    server.faults = [Fault("PUT", 200, etag="lie")]
+def test_after_a_wrong_etag_the_object_is_read_back(server, bucket):
     bucket.create("a", b"1")
-    assert bucket.read("a") == b"1"
+    server.faults = [Fault("PUT", 200, etag="lie")]
+    bucket.create("b", bytearray(100_000))
+    assert server.requests("GET") == 1
+    server.faults = [Fault("PUT", 200, flip=True)]
+    with pytest.raises(StoreAway, match="has stored other bytes"):
+        bucket.create("c", bytearray(100_000))
+
+
+def test_nothing_is_read_back_where_etags_are_never_md5(server, bucket):
+    server.faults = [Fault("PUT", 200, etag="0" * 32)] * 2
+    bucket.create("a", b"1")
+    bucket.create("b", bytes(100_000))
+    assert server.requests("GET") == 0
+
+
+def test_azure_says_with_409_that_an_object_exists(server):
+    keys = {"AZURE_STORAGE_ACCOUNT_NAME": "account", "AZURE_STORAGE_ACCOUNT_KEY": "a2V5"}
+    server.faults = [Fault("PUT", 409, "BlobAlreadyExists")]
+    with pytest.raises(ObjectExists):
+        ObstoreBucket(ObjectLocation("az://bucket", server.endpoint), keys).create("a", b"1")
+
+
+def test_a_malformed_key_is_told_without_it(server):
+    keys = {"AZURE_STORAGE_ACCOUNT_NAME": "account", "AZURE_STORAGE_ACCOUNT_KEY": f"{SECRET}!"}
+    with pytest.raises(StoreAway, match=r"^az://bucket: credentials or endpoint are malformed: correct them$"):
+        ObstoreBucket(ObjectLocation("az://bucket", server.endpoint), keys).read("a")
 
 
 def test_renewed_credentials_are_used_at_once(server, tmp_path):

@@ -1,0 +1,58 @@
+"""Compression of data objects, such that any range can be read without the rest. Pure: bytes in, values out.
+
+Each FRAME_BYTES of the plain object become one zstd frame, and the frames stand one after the other: ``zstd -d`` gives
+the plain object. Positions in the index and in headers are always those of the plain object. Where the frames begin is
+stored with the heads (heads.py).
+
+No decompression yields more bytes than its caller allows, whatever a frame says of itself.
+"""
+
+from collections.abc import Sequence
+from types import ModuleType
+from typing import Final
+
+from shoalfs.chunkserver.objects.bucket import StoreAway
+from shoalfs.transport.base.buffers import Buffer
+from shoalfs.transport.base.limits import KIB
+
+FRAME_BYTES: Final = 256 * KIB
+MAGIC: Final = b"\x28\xb5\x2f\xfd"  # of every zstd frame
+_LEVEL: Final = 3
+_SAVED_PERCENT_MIN: Final = 10  # less is not worth the processor time of every later read
+
+
+def library() -> ModuleType:
+    """Raises StoreAway if it is not installed: no object is damaged by that."""
+    try:
+        import zstandard
+    except ImportError:
+        raise StoreAway("compressed objects need the package zstandard: pip install 'shoalfs[objects]'") from None
+    return zstandard
+
+
+def compress(plain: Buffer) -> tuple[Buffer, Sequence[int]]:
+    """What to store, and its borders: where each frame begins, and where the last one ends. ``plain`` and no borders if
+    compression does not pay."""
+    compressor, view = library().ZstdCompressor(level=_LEVEL), memoryview(plain)
+    packed, borders = bytearray(), [0]
+    for start in range(0, len(view), FRAME_BYTES):
+        packed += compressor.compress(view[start : start + FRAME_BYTES])
+        borders.append(len(packed))
+    return (packed, borders) if 100 * len(packed) <= (100 - _SAVED_PERCENT_MIN) * len(plain) else (plain, ())
+
+
+def stored_range(borders: Sequence[int], start: int, length: int) -> tuple[int, int]:
+    """(offset, length) of the frames that have this range of the plain object."""
+    begin, end = borders[start // FRAME_BYTES], borders[-(-(start + length) // FRAME_BYTES)]
+    return begin, end - begin
+
+
+def plain_range(stored: Buffer, start: int, length: int) -> memoryview:
+    """That range, from the bytes of its :func:`stored_range`. Shorter, or wrong, if they are damaged."""
+    skipped = start % FRAME_BYTES
+    decompressor = library().ZstdDecompressor(max_window_size=FRAME_BYTES)
+    try:
+        with decompressor.stream_reader(stored, read_across_frames=True) as reader:
+            return memoryview(reader.read(skipped + length))[skipped:]
+    except library().ZstdError:
+        return memoryview(b"")
