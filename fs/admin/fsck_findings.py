@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
+from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed
 from shoalfs.chunkserver.client.messages import ListedChunk, VerifiedChunk
 from shoalfs.mds import messages as mds
 from shoalfs.transport.base.errors import ChunkMissing
@@ -32,6 +33,7 @@ class Kind(enum.StrEnum):
     WRONG_REPLICA = "wrong-replica"
     UNREACHABLE_TARGET = "unreachable-target"
     UNKNOWN_CHUNK = "unknown-chunk"
+    ORPHAN_OBJECT = "orphan-object"
 
 
 _REMEDY: Final[dict[str, str]] = {
@@ -43,6 +45,7 @@ _REMEDY: Final[dict[str, str]] = {
     Kind.WRONG_REPLICA: "wait: a good copy takes its place, see `shoal status`; and report this",
     Kind.UNREACHABLE_TARGET: "start its chunkserver and check again",
     Kind.UNKNOWN_CHUNK: "nothing is lost: it only takes space; report this",
+    Kind.ORPHAN_OBJECT: "`shoal gc now` clears it away; delete a damaged one by hand if no chunk is lost",
 }
 _REMEDY_OF_METADATA: Final = "see what `shoal fsck repair` would do, and report this"
 
@@ -265,6 +268,20 @@ def unknown_chunks(
         )
         findings.append(Finding(Kind.UNKNOWN_CHUNK, text, chunk=chunk.chunk, target=target))
     return findings, young
+
+
+def orphan_objects(target: TargetId, bucket: BucketSurveyed, grace_ms: int) -> list[Finding]:
+    """Objects that the target's index does not know. A young one is no fault: an upload was broken off."""
+    return [
+        Finding(
+            Kind.ORPHAN_OBJECT,
+            f"{bucket.url}/{orphan.name} of {orphan.size_bytes} bytes is in no index"
+            + (f", and damaged ({orphan.damage})" if orphan.damage else ""),
+            target=target,
+        )
+        for orphan in bucket.orphans
+        if orphan.damage or orphan.known_s * 1000 >= grace_ms
+    ]
 
 
 def with_paths(findings: Iterable[Finding], paths: Mapping[InodeId, str]) -> list[Finding]:

@@ -18,6 +18,7 @@ import typer
 
 from shoalfs.fs.admin.connection import ConfigOption, MdsOption, Operator, StateOption, call, locate
 from shoalfs.fs.admin.output import Format, OutputOption, print_json, print_line, progress
+from shoalfs.fs.admin.readable import size
 from shoalfs.transport.base.errors import PosixError, ShoalError, UserError
 from shoalfs.transport.base.limits import (
     CHUNK_LIST_MAX,
@@ -29,6 +30,7 @@ from shoalfs.transport.base.limits import (
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 
+    from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed
     from shoalfs.chunkserver.client.messages import VerifiedChunk
     from shoalfs.fs.admin.fsck_findings import Finding, Replica
     from shoalfs.mds.messages import ClusterMap, NamespaceChecked, Target
@@ -56,6 +58,7 @@ class Report:
     young_unknown_chunks: int = 0
     findings: "list[Finding]" = field(default_factory=list)
     findings_left_out: int = 0
+    buckets: "list[BucketSurveyed]" = field(default_factory=list)
 
     def add(self, findings: "Sequence[Finding]") -> None:
         room = FINDINGS_MAX - len(self.findings)
@@ -72,6 +75,10 @@ class Report:
             "young_unknown_chunks": self.young_unknown_chunks,
             "findings": [found.as_json() for found in self.findings],
             "findings_left_out": self.findings_left_out,
+            "buckets": [
+                {"url": one.url, "objects": one.objects, "stored_bytes": one.stored_bytes, "orphans": len(one.orphans)}
+                for one in self.buckets
+            ],
         }
 
 
@@ -103,6 +110,8 @@ def fsck(
     else:
         for found in report.findings:
             print_line(found.line())
+        for one in report.buckets:
+            print_line(f"{one.url}: {one.objects} objects, {size(one.stored_bytes)}, {len(one.orphans)} orphans")
         print_line(_summary(report))
     if report.findings:
         raise typer.Exit(1)
@@ -147,6 +156,7 @@ async def _check(operator: Operator, *, deep: bool, grace_ms: int) -> Report:
         stored = shown.add_task("targets", total=len(map_.targets))
         for target in map_.targets:
             await _check_target(operator, targets, target, report, grace_ms)
+            await _check_bucket(targets, target, report, grace_ms)
             shown.advance(stored)
     wanted = {found.ino for found in report.findings if found.ino}
     if wanted:
@@ -309,6 +319,19 @@ async def _check_target(operator: Operator, targets: _Targets, target: "Target",
         report.young_unknown_chunks += young
         report.chunks_listed += len(page.chunks)
         after, eof = page.chunks[-1].chunk, page.eof
+
+
+async def _check_bucket(targets: _Targets, target: "Target", report: Report, grace_ms: int) -> None:
+    """Report the objects in the bucket of a target that its index does not know."""
+    from shoalfs.chunkserver.client.bucket_messages import SURVEY_BUCKET, SurveyBucket
+    from shoalfs.fs.admin.fsck_findings import orphan_objects
+    from shoalfs.mds.messages import OBJECT_STORE, TargetState
+
+    if target.media == OBJECT_STORE and target.state is not TargetState.OUT:
+        bucket = await targets.ask(target.id, SURVEY_BUCKET, SurveyBucket(target.id))
+        if bucket is not None and bucket.url:
+            report.buckets.append(bucket)
+            report.add(orphan_objects(target.id, bucket, grace_ms))
 
 
 async def _classify(operator: Operator, chunks: "Sequence[ChunkId]") -> list[int]:

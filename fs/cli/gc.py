@@ -1,17 +1,18 @@
 """`shoal gc`: controls the deletion of chunks that no file uses, and the limit for deleting many at once."""
 
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from shoalfs.fs.admin.connection import ConfigOption, MdsOption, StateOption, call, locate
+from shoalfs.fs.admin.connection import ConfigOption, MdsOption, Operator, StateOption, call, locate
 from shoalfs.fs.admin.operator_calls import ask_status, mutate
 from shoalfs.fs.admin.output import Format, OutputOption, print_json, print_line, say
-from shoalfs.transport.base.errors import UserError
-from shoalfs.transport.base.limits import BRAKE_PERCENT_DEFAULT
+from shoalfs.transport.base.errors import ShoalError, UserError
+from shoalfs.transport.base.limits import BRAKE_PERCENT_DEFAULT, REQUEST_TIMEOUT_MS_MAX
 
 if TYPE_CHECKING:
-    from shoalfs.mds.messages import MdsStatus
+    from shoalfs.mds.messages import MdsStatus, Target
 
 app = typer.Typer(help="Deleting chunks that no file uses.", rich_markup_mode=None)
 
@@ -67,8 +68,8 @@ def release(mds: MdsOption = None, config: ConfigOption = None, state: StateOpti
 
 @app.command()
 def now(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
-    """Delete chunks that no file uses now, without the grace period. Removed files in the trash stay."""
-    from shoalfs.mds.messages import NOW, Op, Upkeep
+    """Delete chunks that no file uses, without the grace period, and orphans in object stores. The trash stays."""
+    from shoalfs.mds.messages import NOW, OBJECT_STORE, Op, TargetState, Upkeep
 
     reach = locate(mds, config, state)
     found = call(reach, ask_status)
@@ -76,6 +77,22 @@ def now(mds: MdsOption = None, config: ConfigOption = None, state: StateOption =
         raise UserError(f"deletion is held: {found.upkeep.held_reason}: if these may go: shoal gc release")
     call(reach, lambda operator: mutate(operator, Op.SET_UPKEEP, Upkeep(deletions_due_ns=NOW)))
     say(f"{found.garbage_chunks} chunks are deleted now")
+    for target in found.map.targets:
+        if target.media == OBJECT_STORE and target.state is not TargetState.OUT:
+            say(f"target {target.id}: {call(reach, partial(_clear_bucket, target))}")
+
+
+async def _clear_bucket(target: "Target", operator: Operator) -> str:
+    """Returns what came of it. A store that is away is no error: its server clears it by itself later."""
+    from shoalfs.chunkserver.client.bucket_messages import SURVEY_BUCKET, SurveyBucket
+
+    request = SurveyBucket(target.id, clears=True)
+    try:
+        reply = await operator.network.call(target.address, SURVEY_BUCKET, request, timeout_ms=REQUEST_TIMEOUT_MS_MAX)
+    except ShoalError as error:
+        return f"orphan objects are removed later: {error}"
+    left = f", {len(reply.body.orphans)} stay: see `shoal fsck`" if reply.body.orphans else ""
+    return f"{reply.body.removed} orphan objects were removed{left}"
 
 
 @app.command()

@@ -18,12 +18,12 @@ from shoalfs.fs.admin.diagnosis import stuck_groups
 from shoalfs.fs.admin.operator_calls import ask_status, mutate
 from shoalfs.fs.admin.output import Format, OutputOption, print_json, print_rows, say
 from shoalfs.fs.admin.readable import size
-from shoalfs.transport.base.errors import Overloaded, PeerUnreachable, PosixError, TargetDown, TargetRemoved, UserError
+from shoalfs.fs.admin.state_dir import StateDir
+from shoalfs.transport.base.errors import PeerUnreachable, UserError
 from shoalfs.transport.base.limits import CHUNK_BYTES_MAX, TARGET_ID_MAX
 from shoalfs.transport.process.config import ByteSize
 
 if TYPE_CHECKING:
-    from shoalfs.chunkserver.client.messages import AddTarget, TargetAdded
     from shoalfs.mds.messages import MdsStatus, Target
 
 TARGET_SIZE_BYTES_MAX: Final = 1 << 60  # the largest size that an operator may set: 1 EiB; the wire has 64 bits for it
@@ -36,9 +36,6 @@ TargetArgument = Annotated[
     int,
     typer.Argument(metavar="TARGET", min=1, max=TARGET_ID_MAX, help="Number of the target, from `shoal target list`."),
 ]
-_ADD_MS: Final = 120_000  # a disk that belonged to another chunkserver has to be recovered first
-_PRESENT: Final = frozenset({"UP", "SYNCING", "DRAINING"})  # its server was up recently
-
 NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="Name of the chunkserver, from `shoal node list`.")]
 
 
@@ -73,7 +70,10 @@ def list_targets(
 
 @target_app.command("add")
 def add_target(
-    node: NodeArgument,
+    node: Annotated[
+        str | None,
+        typer.Argument(metavar="NODE", help="From `shoal node list`. With --object, default: all that are up."),
+    ] = None,
     directory: Annotated[
         str | None,
         typer.Argument(metavar="DIR", help="An empty directory on that machine, best on a disk of its own."),
@@ -99,55 +99,32 @@ def add_target(
         str,
         typer.Option(metavar="FILE", help="With the credentials, on that machine; default: those of its environment."),
     ] = "",
+    compression: Annotated[str, typer.Option(metavar="zstd", help="Compress objects, where that pays.")] = "",
+    pool: Annotated[str, typer.Option(metavar="NAME", help="A pool of the class object; made if it is missing.")] = "",
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
     """Add a directory, or an object store, to a running chunkserver. It keeps it after a restart."""
     from shoalfs.chunkserver.client.messages import AddTarget
+    from shoalfs.fs.admin.new_targets import add
 
     if not directory and not url:
-        raise UserError("name a DIR, or an object store with --object")
+        raise UserError("name a NODE and a DIR, or an object store with --object")
     for path in filter(None, (directory, credentials_file)):
         if not os.path.isabs(path):
-            raise UserError(f"{path}: expected an absolute path, as it is on the machine of {node}")
+            raise UserError(
+                f"{path}: expected an absolute path, as it is on the machine of {node or 'the chunkserver'}"
+            )
     size_bytes = None if limit is None else _bytes(limit)
     if url:
-        request = AddTarget("", size_bytes, url, directory or "", endpoint, region, credentials_file)
-    elif endpoint or region or credentials_file:
-        raise UserError("--endpoint, --region and --credentials-file are for --object")
+        request = AddTarget("", size_bytes, url, directory or "", endpoint, region, credentials_file, compression)
+    elif endpoint or region or credentials_file or compression or pool:
+        raise UserError("--endpoint, --region, --credentials-file, --compression and --pool are for --object")
     else:
         request = AddTarget(directory or "", size_bytes)
-    added = call(locate(mds, config, state), partial(_add, node, request))
-    given = added.target
-    if added.stands_by:
-        say(f"{node} stands by: {added.stands_by}")
-    elif not given:
-        say(f"{url or directory} of {node} is added once the metadata service answers: see `shoal target list`")
-    elif url:
-        say(f"{url} of {node} is target {given}: pools of the class `object` use it")
-    else:
-        say(f"{directory} of {node} is target {given}: data is moved to it if others are fuller")
-
-
-async def _add(node: str, request: "AddTarget", operator: Operator) -> "TargetAdded":
-    """Raises UserError with the reason if the directory cannot be a target."""
-    from shoalfs.chunkserver.client.messages import ADD_TARGET
-
-    address = await _address(operator, node)
-    try:
-        reply = await operator.network.call(address, ADD_TARGET, request, timeout_ms=_ADD_MS)
-    except PeerUnreachable as error:
-        raise UserError(f"node {node}: its chunkserver does not answer: start it first ({error})") from error
-    except (PosixError, TargetDown, TargetRemoved, Overloaded) as error:
-        raise UserError(f"node {node}: {error}") from error
-    return reply.body
-
-
-async def _address(operator: Operator, node: str) -> str:
-    """Raises UserError if the cluster has no such chunkserver."""
-    chosen = _chosen((await ask_status(operator)).map.targets, lambda t: t.node == node, f"node {node}")
-    return max(chosen, key=lambda target: (target.state.name in _PRESENT, target.id)).address
+    local = None if mds or config else StateDir(state)
+    call(locate(mds, config, state), partial(add, request, node, pool, local))
 
 
 def _bytes(text: str) -> int:
@@ -242,9 +219,11 @@ def as_rows(counted: Mapping[str, int]) -> list[dict[str, Any]]:
 
 async def _counters(node: str, operator: Operator) -> dict[str, int]:
     from shoalfs.chunkserver.client.chunk_client import ChunkClient
+    from shoalfs.fs.admin.new_targets import address_of
 
+    address = address_of((await ask_status(operator)).map, node)
     try:
-        return (await ChunkClient(operator.network).status(await _address(operator, node))).counters
+        return (await ChunkClient(operator.network).status(address)).counters
     except PeerUnreachable as error:
         raise UserError(f"node {node}: its chunkserver does not answer: start it first ({error})") from error
 

@@ -3,7 +3,6 @@
 import json
 import os
 import shutil
-import time
 from pathlib import Path
 
 from harness.cluster import Cluster, shoal, wait_until
@@ -33,10 +32,11 @@ def store_cold(cluster: Cluster, files: dict[Path, bytes]) -> None:
     cluster.run("tier", "move", "-r", cluster.point, "cold", "--state", cluster.state)
 
 
-def as_others_see(cluster: Cluster, files: dict[Path, bytes], name: str) -> dict[Path, bytes]:
+def as_others_see(cluster: Cluster, files: dict[Path, bytes], name: str, meanwhile=lambda: None) -> dict[Path, bytes]:
     """The files through a new mount, which has nothing in memory."""
     point = cluster.mount(name)
     try:
+        meanwhile()
         return {path: (point / path.name).read_bytes() for path in files}
     finally:
         cluster.umount(name)
@@ -59,19 +59,15 @@ def test_cold_files_are_packed_read_checked_and_deleted(cluster: Cluster):
     wait_until(lambda: cold(cluster)["chunks"] == 0, "the chunks of removed files are deleted", 60)
 
 
-def test_another_server_takes_over_within_a_minute_of_a_kill(cluster: Cluster):
+def test_reads_go_on_when_another_server_takes_over(cluster: Cluster):
     add(cluster, "chunkserver-1")
     assert "stands by" in add(cluster, "chunkserver-2")
     files = {cluster.point / f"file-{number}": os.urandom(3 * MIB) for number in range(6)}
     store_cold(cluster, files)
     before = cold(cluster)
     assert (before["node"], before["state"]) == ("chunkserver-1", "up")
-    cluster.kill("chunkserver-1")
-    began = time.monotonic()
-    wait_until(lambda: cold(cluster)["node"] == "chunkserver-2", "the other server has the target", 60)
-    assert cold(cluster)["id"] == before["id"]
-    print(f"taken over after {time.monotonic() - began:.0f} s")
-    assert as_others_see(cluster, files, "other") == files
+    assert as_others_see(cluster, files, "other", meanwhile=lambda: cluster.kill("chunkserver-1")) == files
+    assert (cold(cluster)["node"], cold(cluster)["id"]) == ("chunkserver-2", before["id"])
     cluster.up()
     wait_until(lambda: cold(cluster)["state"] == "up", "everything is there", 30)
     assert cold(cluster)["node"] == "chunkserver-2"
@@ -97,3 +93,45 @@ def test_without_its_index_a_target_is_read_anew_and_deletes_again(cluster: Clus
         return cold(cluster)["chunks"] == len(kept)
 
     wait_until(is_deleted, "the metadata service has them deleted again", 60)
+
+
+def test_one_command_makes_a_compressed_tier_whose_orphans_are_found(cluster: Cluster):
+    state, bucket = ("--state", cluster.state), cluster.root / "bucket"
+    command = ("target", "add", "--object", f"file://{bucket}", *state)
+    assert "default is on disks" in shoal(*command, "--pool", "default").stderr
+    assert "use zstd" in shoal(*command, "--compression", "zip").stderr
+    assert "chunkserver-2 stands by" in shoal(*command, "--pool", "cold", "--compression", "zstd").stderr
+    files = {cluster.point / "text": os.urandom(3 * MIB).hex().encode()}
+    (cluster.point / "text").write_bytes(*files.values())
+    cluster.run("tier", "move", *files, "cold", *state)
+    (bucket / "heads/00000/00000777").write_bytes(b"of an object that was removed")
+    (found,) = json.loads(cluster.run("fsck", "--deep", "--json", *state))["buckets"]
+    assert (found["objects"], found["orphans"]) == (1, 1)
+    assert 3 * MIB < found["stored_bytes"] < 4 * MIB
+    assert "orphan-object: target 3: file://" in shoal("fsck", "--grace", 0, *state).stdout
+    cluster.run("gc", "now", *state)
+    assert not (bucket / "heads/00000/00000777").exists()
+    assert as_others_see(cluster, files, "other") == files
+
+
+def test_a_bucket_is_copied_repaired_and_drained_like_a_disk(cluster: Cluster):
+    state, second = ("--state", cluster.state), cluster.root / "second"
+
+    def listed(column: str) -> list[int]:
+        targets = json.loads(cluster.run("target", "list", "-o", "json", *state))
+        return [target[column] for target in targets if target["media"] == "object"]
+
+    add(cluster, "chunkserver-1")
+    files = {cluster.point / f"file-{number}": os.urandom(MIB) for number in range(4)}
+    store_cold(cluster, files)
+    cluster.run("target", "add", "chunkserver-2", "--object", f"file://{second}", *state)
+    cluster.run("pool", "set", "cold", "--replicas", 2, *state)
+    wait_until(lambda: listed("chunks") == [4, 4] and not cluster.findings(), "both have all", 60)
+    wait_until(lambda: any(second.glob("heads/*/*")), "the copies are in objects", 60)
+    min(second.glob("data/*/*")).unlink()
+    assert "damaged-replica" in shoal("fsck", "repair", "--deep", "--apply", *state).stdout
+    wait_until(lambda: shoal("fsck", "--deep", *state).returncode == 0, "the lost object is made good", 60)
+    cluster.run("pool", "set", "cold", "--replicas", 1, *state)
+    cluster.run("target", "drain", 3, *state)
+    wait_until(lambda: shoal("target", "remove", 3, *state).returncode == 0, "the first is drained", 60)
+    assert as_others_see(cluster, files, "other") == files

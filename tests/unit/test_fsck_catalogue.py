@@ -299,4 +299,5 @@ def test_every_kind_of_finding_is_in_the_catalogue():
     seldom = {"more-findings"}
     assert listed | seldom >= WAYS.keys(), WAYS.keys() - listed
     not_injected = {Kind.MISSING_REPLICA, Kind.WRONG_REPLICA}  # the leader makes them good before anybody looks
+    not_injected.add(Kind.ORPHAN_OBJECT)  # needs a bucket: tests/chaos/test_chaos_objects.py
     assert listed >= {str(kind) for kind in Kind} - not_injected
