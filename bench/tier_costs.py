@@ -57,7 +57,9 @@ class Store:
             return
         if not url.startswith("s3:") or not {"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"} <= os.environ.keys():
             sys.exit("bench: --object: expected file:///DIR, or s3:// with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
-        self.client = from_url(url, config={"endpoint": endpoint} if endpoint else {}, client_options={"allow_http": True})
+        self.client = from_url(
+            url, config={"endpoint": endpoint} if endpoint else {}, client_options={"allow_http": True}
+        )
         where = f"provider=Other,endpoint='{endpoint}'" if endpoint else "provider=AWS"
         self._remote = f":s3,{where}:{url.removeprefix('s3://')}"
 
@@ -155,7 +157,9 @@ def _reads(cluster: Cluster, store: Store, large: list[Path], begun: list[Path],
     mib = large[0].stat().st_size // MIB
     cluster.mount_anew()
     turns = [{"ranged GET": store.get_first, "open and read": partial(read_first, path)} for path in begun]
-    turns += [{"obstore": store.get, "rclone cat": store.rclone_cat, "mount": partial(read_all, path)} for path in large]
+    turns += [
+        {"obstore": store.get, "rclone cat": store.rclone_cat, "mount": partial(read_all, path)} for path in large
+    ]
     times_s: dict[str, list[float]] = defaultdict(list)
     for turn in turns:
         for name, work in turn.items():

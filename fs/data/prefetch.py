@@ -1,31 +1,39 @@
 """Prefetcher: fetches readahead ranges in the background, a bounded number at a time.
 
 Readahead is a hint, and is dropped when the queue is full: a reader that is faster than the network gains nothing from
-more requests.
+more requests. Ranges in an object store have a queue and workers of their own: they may take long.
 """
 
 from collections import Counter
-from typing import Final, NoReturn
+from typing import Final, NoReturn, TypeAlias
 
 import trio
 
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.file_data import FileData
-from shoalfs.transport.base.limits import FETCH_BYTES_MAX
+from shoalfs.transport.base.limits import COLD_FETCH_BYTES_MAX, FETCH_BYTES_MAX
 
 PREFETCHES_QUEUED_MAX: Final = 64  # further readahead is skipped, because it is only a hint
 PREFETCHES_IN_FLIGHT_MAX: Final = 8
+COLD_PREFETCHES_IN_FLIGHT_MAX: Final = 16
+
+_Range: TypeAlias = tuple[FileData, int, int]
 
 
 class Prefetcher:
     def __init__(self, counters: Counter[str]) -> None:
         self._counters = counters
-        self._send, self._receive = trio.open_memory_channel[tuple[FileData, int, int]](PREFETCHES_QUEUED_MAX)
+        self._send, self._receive = trio.open_memory_channel[_Range](PREFETCHES_QUEUED_MAX)
+        self._send_cold, self._receive_cold = trio.open_memory_channel[_Range](PREFETCHES_QUEUED_MAX)
 
-    def ask(self, file: FileData, start: int, end: int) -> None:
+    def ask(self, file: FileData, start: int, end: int, is_cold: bool = False) -> None:
         """Queue a fetch of [start, end) into the cache, or drop it if the queue is full. It is split, so that the first
         bytes arrive first, and several parts are fetched at a time."""
         try:
+            if is_cold:  # cut where chunks end, because a request is for one chunk
+                for at in range(start - start % COLD_FETCH_BYTES_MAX, end, COLD_FETCH_BYTES_MAX):
+                    self._send_cold.send_nowait((file, max(start, at), min(end, at + COLD_FETCH_BYTES_MAX)))
+                return
             for at in range(start, end, FETCH_BYTES_MAX):
                 self._send.send_nowait((file, at, min(end, at + FETCH_BYTES_MAX)))
         except trio.WouldBlock:
@@ -35,11 +43,13 @@ class Prefetcher:
         """Fetch queued ranges until cancelled."""
         async with trio.open_nursery() as nursery:
             for _ in range(PREFETCHES_IN_FLIGHT_MAX):
-                nursery.start_soon(self._work)
+                nursery.start_soon(self._work, self._receive)
+            for _ in range(COLD_PREFETCHES_IN_FLIGHT_MAX):
+                nursery.start_soon(self._work, self._receive_cold)
         raise AssertionError("the workers never end")
 
-    async def _work(self) -> None:
-        async for file, start, end in self._receive:
+    async def _work(self, queue: "trio.MemoryReceiveChannel[_Range]") -> None:
+        async for file, start, end in queue:
             try:
                 await file.committed.prefetch(start, end)
             except Exception as error:

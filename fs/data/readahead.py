@@ -4,14 +4,24 @@ For a sequential reader the window doubles with each step, up to READAHEAD_BYTES
 The kernel sends several reads at a time, and they may arrive in another order. So a read that begins a little before or
 after the expected offset still continues its stream. A file can have a few streams, for several handles or workers that
 read different parts of it.
+
+In an object store a request is slow and a byte costs money. So there the window is a multiple of what the stream has
+read: nothing for a look at a file's header, and all after a few MiB. It ends where a chunk does.
 """
 
 from dataclasses import dataclass
 from typing import Final
 
-from shoalfs.transport.base.limits import FUSE_IO_BYTES_MAX, READAHEAD_BYTES_MAX, READAHEAD_BYTES_MIN
+from shoalfs.transport.base.limits import (
+    BLOCK_BYTES,
+    COLD_FETCH_BYTES_MAX,
+    FUSE_IO_BYTES_MAX,
+    READAHEAD_BYTES_MAX,
+    READAHEAD_BYTES_MIN,
+)
 
 STREAMS_MAX: Final = 8
+_COLD_GROWTH: Final = 16  # bytes of window for each byte read
 
 
 @dataclass(slots=True)
@@ -25,21 +35,26 @@ class Readahead:
     def __init__(self) -> None:
         self._streams: list[_Stream] = []  # least recently used first
 
-    def advance(self, offset_bytes: int, size_bytes: int) -> tuple[int, int] | None:
+    def advance(self, offset_bytes: int, size_bytes: int, cold_bytes: int = 0) -> tuple[int, int] | None:
         """Record a read. Returns the range (start, end) to fetch ahead now, if any; it may lie beyond the end of the
-        file."""
+        file. ``cold_bytes``: the largest window, if the read is from an object store."""
         end = offset_bytes + size_bytes
         stream = self._find(offset_bytes)
         if stream is None:
             # A read at the start of a file counts as a scan; elsewhere a second read has to follow.
             window = READAHEAD_BYTES_MIN if offset_bytes == 0 else 0
             self._streams = [*self._streams[-(STREAMS_MAX - 1) :], _Stream(end, end, window)]
+            if cold_bytes:
+                is_scan = offset_bytes == 0 and size_bytes > BLOCK_BYTES
+                return self._ask_cold(self._streams[-1], size_bytes, cold_bytes) if is_scan else None
             return self._ask(self._streams[-1])
         self._streams.remove(stream)
         self._streams.append(stream)
         if end <= stream.next:
             return None
         stream.next = end
+        if cold_bytes:
+            return self._ask_cold(stream, size_bytes, cold_bytes)
         stream.window = min(max(2 * stream.window, READAHEAD_BYTES_MIN), READAHEAD_BYTES_MAX)
         return self._ask(stream)
 
@@ -47,6 +62,17 @@ class Readahead:
         start, end = max(stream.next, stream.asked), stream.next + stream.window
         # Half a window at a time: few large requests instead of a small one per read.
         if 2 * (end - start) < stream.window or end == start:
+            return None
+        stream.asked = end
+        return start, end
+
+    def _ask_cold(self, stream: _Stream, read_bytes: int, window_bytes_max: int) -> tuple[int, int] | None:
+        stream.window = min(stream.window + _COLD_GROWTH * read_bytes, window_bytes_max)
+        if stream.window < COLD_FETCH_BYTES_MAX:
+            return self._ask(stream)
+        start = max(stream.next, stream.asked)
+        end = (stream.next + stream.window) // COLD_FETCH_BYTES_MAX * COLD_FETCH_BYTES_MAX
+        if end <= start:
             return None
         stream.asked = end
         return start, end

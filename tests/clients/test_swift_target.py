@@ -3,8 +3,10 @@
 import errno
 import json
 import os
+import subprocess
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -37,9 +39,9 @@ def tiered(swift: Swift) -> Iterator[Cluster]:
         cluster.run("pool", "create", "cold", "--replicas", 1, "--media", "object", "--state", cluster.state)
         yield cluster
         cluster.fsck()
-        logs = "".join(path.read_text(errors="replace") for path in (cluster.state / "log").iterdir())
-        assert SECRET not in logs
         cluster.down()
+        holding = subprocess.run(["grep", "-rlF", SECRET, cluster.state], capture_output=True, check=False)
+        assert not holding.stdout, "the secret is in no log, no metadata and no configuration"
 
 
 def target(cluster: Cluster) -> dict:
@@ -61,27 +63,32 @@ def test_files_move_to_s3_and_are_read_from_there(tiered: Cluster):
     tiered.run("fsck", "--deep", "--state", tiered.state)
 
 
+@pytest.mark.timeout(240)
 def test_without_s3_only_cold_reads_fail_and_within_the_limit(tiered: Cluster, swift: Swift):
-    cold, hot = os.urandom(3 * MIB), os.urandom(3 * MIB)
-    (tiered.point / "cold").write_bytes(cold)
-    tiered.run("tier", "move", tiered.point / "cold", "cold", "--state", tiered.state)
+    cold, hot = os.urandom(600_000), os.urandom(3 * MIB)
+    names = [f"cold/{number}" for number in range(100)]
+    (tiered.point / "cold").mkdir()
+    for name in [*names, "cold/log"]:
+        (tiered.point / name).write_bytes(cold)
+    tiered.run("tier", "move", "-r", tiered.point / "cold", "cold", "--state", tiered.state)
     (tiered.point / "hot").write_bytes(hot)
     point = tiered.mount("reader")
     swift.stop()
-    began = time.monotonic()
-    with pytest.raises(OSError) as failed:  # noqa: PT011 - the errno is compared below
-        (point / "cold").read_bytes()
-    assert failed.value.errno == errno.EIO
-    assert time.monotonic() - began < 60
-    wait_until(lambda: "does not answer" in target(tiered)["failed"], "the reason is shown", 60)
-    assert "cannot be reached" in target(tiered)["failed"]
-    began = time.monotonic()
-    assert (point / "hot").read_bytes() == hot
-    (point / "new").write_bytes(hot)
-    assert time.monotonic() - began < 5, "hot files do not wait for the cold ones"
+    with ThreadPoolExecutor(len(names)) as threads:
+        readers = [threads.submit((point / name).read_bytes) for name in names]
+        wait_until(lambda: "cannot be reached" in target(tiered)["failed"], "the reason is shown", 60)
+        assert (point / "hot").read_bytes() == hot
+        (point / "new").write_bytes(hot)
+        with open(point / "cold/log", "ab", buffering=0) as file:
+            file.write(b"more")
+            os.fsync(file.fileno())
+        assert not any(reader.done() for reader in readers), "none of this has waited for the cold reads"
+        assert "cannot be reached" in shoal("status", "--state", tiered.state).stdout
+        assert {reader.exception(90).errno for reader in readers} == {errno.EIO}
+    assert "cannot be reached" in (tiered.state / "log/reader.log").read_text()
     swift.start()
     wait_until(lambda: target(tiered)["state"] == "up", "the target is back by itself", 60)
-    assert (point / "cold").read_bytes() == cold
+    assert (point / "cold/log").read_bytes() == cold + b"more"
     tiered.umount("reader")
 
 
@@ -115,3 +122,9 @@ def test_wrong_credentials_are_told_with_what_to_do(tiered: Cluster, swift: Swif
     assert done.returncode == 2
     assert "SignatureDoesNotMatch: the credentials are not accepted: check key, secret and region" in done.stderr
     assert SECRET not in done.stderr
+    again = shoal(
+        *("target", "add", "chunkserver-2", tiered.root / "other", "--state", tiered.state),
+        *("--object", f"s3://{BUCKET}/shoal", "--endpoint", swift.endpoint),
+        *("--credentials-file", tiered.root / "credentials"),
+    )
+    assert "stands by" in again.stderr, "the corrected command does not meet the mistake of the first"

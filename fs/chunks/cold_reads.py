@@ -1,0 +1,91 @@
+"""ColdReads: what is different about reading chunks that are in an object store.
+
+A request takes tens of milliseconds and costs money, so requests are large and readahead reaches far. They have slots
+of their own, so that a store which hangs holds up no read from a disk. And a target that is down is waited for, because
+no other has the chunk, and another chunkserver may be taking it over.
+"""
+
+import math
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple
+
+import trio
+
+from shoalfs.transport.base.errors import ChunkCorrupt, ChunkMissing, ShoalError, TargetDown
+from shoalfs.transport.base.ids import ChunkId, InodeId, TargetId
+from shoalfs.transport.base.limits import MIB, READAHEAD_BYTES_MIN
+
+COLD_GETS_IN_FLIGHT_MAX: Final = 32
+COLD_READAHEAD_BYTES_MAX: Final = 64 * MIB
+COLD_PATIENCE_S: Final = 60.0  # longer than a chunkserver needs to take over a bucket
+_PAUSE_S: Final = 1.0
+_REPEATED_S: Final = 1.0  # the mount and the kernel both repeat a failed read at once; they get the same error
+_READING_S: Final = 2.0  # a file counts as being read for so long
+_FILES_MAX: Final = 64
+
+
+class _Outage(NamedTuple):
+    first_s: float
+    last_s: float
+
+
+class ColdReads:
+    def __init__(self, cache_bytes: int) -> None:
+        self.slots = trio.CapacityLimiter(COLD_GETS_IN_FLIGHT_MAX)
+        self._cache_bytes = cache_bytes
+        self._reading: dict[InodeId, float] = {}  # when each file was read last, the oldest first
+        self._outages: dict[TargetId, _Outage] = {}
+        self._given_up: dict[ChunkId, tuple[float, str]] = {}  # until when, and why
+
+    def window_bytes(self, ino: InodeId, *, is_last: bool) -> int:
+        """Note a read of this file. Returns how far to read ahead in it. All files share half of the cache, or they
+        would evict each other's bytes before these are read. ``is_last``: the read reaches the file's end."""
+        now, reading = trio.current_time(), self._reading
+        reading.pop(ino, None)
+        reading[ino] = now
+        while len(reading) > _FILES_MAX or now - next(iter(reading.values())) > _READING_S:
+            del reading[next(iter(reading))]
+        share_bytes = self._cache_bytes // 2 // len(reading)
+        if is_last:
+            del reading[ino]
+        return max(READAHEAD_BYTES_MIN, min(COLD_READAHEAD_BYTES_MAX, share_bytes))
+
+    async def get(
+        self,
+        chunk: ChunkId,
+        target: TargetId,
+        attempt: Callable[[], Awaitable[tuple[memoryview | None, dict[TargetId, ShoalError]]]],
+        refresh_map: Callable[[], Awaitable[object]],
+    ) -> memoryview:
+        """Repeat ``attempt`` until it gives the bytes, at most for COLD_PATIENCE_S. If ``target`` has been failing for
+        so long, there is one attempt. Raises ChunkMissing, ChunkCorrupt, and TargetDown with the last reason."""
+        until_s, reason = self._given_up.get(chunk, (-math.inf, ""))
+        if trio.current_time() < until_s:
+            raise TargetDown(reason)
+        reason = f"target {target} gives no answer within {COLD_PATIENCE_S:g} s"
+        with trio.move_on_after(COLD_PATIENCE_S):
+            while True:
+                began_s = trio.current_time()
+                data, failures = await attempt()
+                if data is not None:
+                    self._outages.pop(target, None)
+                    return data
+                passing = [one for one in failures.values() if not isinstance(one, ChunkMissing | ChunkCorrupt)]
+                if not passing:
+                    raise next(iter(failures.values()), ChunkMissing(f"no target may hold chunk {chunk:#x}"))
+                reason = str(passing[0])
+                if self._failing_s(target, began_s) >= COLD_PATIENCE_S:
+                    break
+                await trio.sleep(_PAUSE_S)
+                await refresh_map()
+        now = trio.current_time()
+        self._given_up = {other: told for other, told in self._given_up.items() if told[0] > now}
+        self._given_up[chunk] = (now + _REPEATED_S, reason)
+        raise TargetDown(reason)
+
+    def _failing_s(self, target: TargetId, began_s: float) -> float:
+        """Note a failed attempt. Returns how long the target has been failing; after a long pause that is not known."""
+        now, known = trio.current_time(), self._outages.get(target)
+        first_s = began_s if known is None or began_s - known.last_s > COLD_PATIENCE_S else known.first_s
+        self._outages[target] = _Outage(first_s, now)
+        return now - first_s

@@ -1,0 +1,116 @@
+"""Reads from an object store: large, side by side, within a limit of time, and in nobody's way."""
+
+import errno
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from shoalfs.fs.chunks.cold_reads import COLD_PATIENCE_S
+from shoalfs.mds.messages import OBJECT_STORE, TargetState
+from shoalfs.transport.base.errors import ChunkCorrupt, PeerUnreachable, PosixError, TargetDown
+from shoalfs.transport.base.limits import BLOCK_BYTES, MIB
+from unit.fs.chunks.test_chunk_reader import stored
+from unit.fs.world import CHUNK, World
+
+
+def change_first_target(world: World, **fields) -> None:
+    map_ = world.service.map
+    targets = (replace(map_.targets[0], **fields), *map_.targets[1:])
+    world.service.map = replace(map_, epoch=map_.epoch + 1, targets=targets)
+
+
+def cold_world(targets: int = 1) -> World:
+    world = World(targets=targets, replicas=1, min_ack=1)
+    change_first_target(world, media=OBJECT_STORE)
+    return world
+
+
+async def scan(file, data: bytes) -> None:
+    for at in range(0, len(data), MIB):
+        assert bytes(await file.read(at, MIB)) == data[at : at + MIB]
+
+
+async def test_a_scan_fetches_whole_chunks_side_by_side(autojump_clock):
+    world = cold_world()
+    async with world.running() as mount:
+        await scan(*await stored(world, mount, 64 * MIB, chunk_bytes=4 * MIB))
+    assert sum(get[3] for get in world.servers.gets) == 64 * MIB
+    assert len(world.servers.gets) <= 16 + 4, "a request for each chunk; the first may come in parts"
+    assert world.servers.getting_max > 8
+
+
+async def test_a_look_at_the_header_is_one_small_request(autojump_clock):
+    world = cold_world()
+    async with world.running() as mount:
+        file, _ = await stored(world, mount, 4 * MIB)
+        await file.read(0, 16_384)
+        await trio.sleep(1)
+    assert [get[3] for get in world.servers.gets] == [BLOCK_BYTES]
+
+
+async def test_many_scans_do_not_evict_what_the_others_have_read_ahead(autojump_clock):
+    world = cold_world()
+    async with world.running(cache_bytes=48 * MIB) as mount:
+        files = [await stored(world, mount, 32 * MIB, chunk_bytes=4 * MIB) for _ in range(4)]
+        for at in range(0, 32 * MIB, MIB):
+            for file, _ in files:
+                await file.read(at, MIB)
+                await trio.sleep(0.01)
+    assert sum(get[3] for get in world.servers.gets) <= 1.2 * 4 * 32 * MIB
+
+
+async def test_a_read_waits_for_the_server_that_takes_over(autojump_clock):
+    world = cold_world()
+    file, data = await stored(world, world.mount(), MIB)
+    change_first_target(world, state=TargetState.DOWN)
+    back = trio.current_time() + 45
+    world.servers.on_get = lambda *_: PeerUnreachable("killed") if trio.current_time() < back else None
+    await scan(file, data)
+
+
+async def test_reads_fail_after_the_limit_then_at_once_and_recover(autojump_clock, caplog):
+    world = cold_world()
+    file, data = await stored(world, world.mount(), 3 * MIB)
+    world.servers.on_get = lambda *_: TargetDown("it answers 503 SlowDown")
+    began = trio.current_time()
+    for at in range(3):
+        with pytest.raises(PosixError) as failed:
+            await file.read(at * MIB, 1)
+        assert failed.value.errno == errno.EIO
+        assert trio.current_time() - began == pytest.approx(COLD_PATIENCE_S, abs=1)
+    assert "503 SlowDown" in caplog.text
+    world.servers.on_get = lambda *_: None
+    await trio.sleep(2)
+    await scan(file, data)
+
+
+async def test_damage_is_not_waited_for(autojump_clock):
+    world = cold_world()
+    file, _ = await stored(world, world.mount(), MIB)
+    world.servers.on_get = lambda *_: ChunkCorrupt("the store has no such object")
+    with trio.fail_after(1), pytest.raises(PosixError, match="no such object"):
+        await file.read(0, 1)
+
+
+async def test_a_store_that_hangs_holds_up_no_read_from_a_disk(autojump_clock):
+    world = cold_world(targets=2)
+    file, _ = await stored(world, world.mount(), 200 * CHUNK, chunk_bytes=CHUNK)
+    get, ended = world.servers.get, []
+
+    async def hang(target, **wanted):
+        return await (trio.sleep_forever() if target.media == OBJECT_STORE else get(target, **wanted))
+
+    async def read(at: int) -> None:
+        try:
+            await file.read(at * CHUNK, 1)
+        except PosixError:
+            ended.append(("failed", round(trio.current_time() - began)))
+        else:
+            ended.append(("read", round(trio.current_time() - began)))
+
+    world.servers.get, began = hang, trio.current_time()
+    async with trio.open_nursery() as nursery:
+        for at in range(200):
+            nursery.start_soon(read, at)
+    assert ended == [("read", 0)] * 100 + [("failed", COLD_PATIENCE_S)] * 100
