@@ -21,7 +21,6 @@ import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -88,10 +87,23 @@ class Cluster:
             sys.exit(f"bench: shoal {' '.join(words)}: {done.stderr.strip()}")
         return done.stdout
 
-    def sent_bytes(self) -> int:
-        """To the object store, so far."""
-        rows = json.loads(self.shoal("node", "counters", "chunkserver-1", "-o", "json"))
-        return sum(row["count"] for row in rows if row["counter"] == "object_sent_bytes")
+    def cold_bytes(self) -> int:
+        targets = json.loads(self.shoal("target", "list", "-o", "json"))
+        return sum(target["used_bytes"] for target in targets if target["media"] == "object")
+
+    @contextlib.contextmanager
+    def policies(self, rate: str | None) -> Iterator[None]:
+        """They are moving data within the block."""
+        command = [*PROGRAM, "tier", "run", "--state", self.state, *(("--rate", rate) if rate else ())]
+        before, until = self.cold_bytes(), time.monotonic() + 60
+        with subprocess.Popen(command) as process:
+            try:
+                while self.cold_bytes() == before:
+                    if process.poll() is not None or time.monotonic() > until:
+                        sys.exit("bench: the policy moves nothing")
+                yield
+            finally:
+                process.terminate()
 
     @contextlib.contextmanager
     def running(self, store: Store) -> Iterator[None]:
@@ -182,10 +194,10 @@ def moves(cluster: Cluster, files: int) -> Iterator[Row]:
             yield Row(f"files of {name} moved {way}", count / seconds(partial(cluster.move, name, pool)), "files/s")
 
 
-def reads_per_s(paths: list[Path], is_over: Callable[[], bool]) -> float:
+def reads_per_s(paths: list[Path], duration_s: float) -> float:
     """Of 100 KiB at random places, past the kernel's cache."""
     size_bytes, count, began = paths[0].stat().st_size, 0, time.perf_counter()
-    while not is_over():
+    while time.perf_counter() - began < duration_s:
         fd = os.open(random.choice(paths), os.O_RDONLY | os.O_DIRECT)
         assert os.pread(fd, SMALL_BYTES, random.randrange(size_bytes // SMALL_BYTES) * SMALL_BYTES)
         os.close(fd)
@@ -194,26 +206,24 @@ def reads_per_s(paths: list[Path], is_over: Callable[[], bool]) -> float:
 
 
 def beside_policy(cluster: Cluster, rate: str | None) -> Iterator[Row]:
-    hot, old = cluster.fill("hot", HOT_MIB // 64, 64 * MIB), cluster.fill("old", 64, MEDIUM_BYTES)
+    hot, old = cluster.fill("hot", HOT_MIB // 64, 64 * MIB), cluster.fill("old", 128, MEDIUM_BYTES)
     cluster.shoal("tier", "policy", "set", old[0].parent, "--to", "cold", "--after", "1s")
     cluster.mount_anew()
     for path in hot:
         read_all(path)  # into the chunkserver's page cache, or later reads would be faster than the first
 
-    def alone() -> float:
-        until = time.perf_counter() + 4
-        return reads_per_s(hot, lambda: time.perf_counter() >= until)
-
-    sent_bytes, before, began = cluster.sent_bytes(), alone(), time.perf_counter()
-    with ThreadPoolExecutor(1) as thread:
-        policy = thread.submit(cluster.shoal, "tier", "run", "--once", *(("--rate", rate) if rate else ()))
-        together = reads_per_s(hot, policy.done)
-        policy.result()
-    took_s, after = time.perf_counter() - began, alone()
+    before = reads_per_s(hot, 5)
+    with cluster.policies(rate):
+        reads_per_s(hot, 5)  # the policy notices the reader
+        began, moved_bytes = time.perf_counter(), cluster.cold_bytes()
+        together = reads_per_s(hot, 20)
+        took_s, moved_bytes = time.perf_counter() - began, cluster.cold_bytes() - moved_bytes
+    reads_per_s(hot, 2)  # its last upload ends
+    after = reads_per_s(hot, 5)
     yield Row("hot reads before the policy", before, "reads/s")
     yield Row("hot reads while it runs", together, "reads/s")
     yield Row("hot reads after it", after, "reads/s")
-    yield Row("the policy moved", (cluster.sent_bytes() - sent_bytes) / MIB / took_s, "MiB/s")
+    yield Row("the policy moved", moved_bytes / MIB / took_s, "MiB/s")
     yield Row("hot reads lose (target: 10 or less)", 100 * (1 - 2 * together / (before + after)), "%")
 
 

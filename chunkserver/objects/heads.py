@@ -127,7 +127,7 @@ def _head(data: memoryview, number: int, position: int, cluster_id: bytes) -> He
 
 def records_in(stored: memoryview, *, number: int, cluster_id: bytes) -> Iterator[tuple[Head, memoryview]]:
     """The verified chunks of a whole data object, without its heads. Raises ChunkCorrupt where it is damaged."""
-    is_compressed = stored[: len(frames.MAGIC)] == frames.MAGIC
+    is_compressed = bytes(stored[: len(frames.MAGIC)]) == frames.MAGIC
     plain = frames.plain_range(stored, 0, WHOLE_BYTES_MAX + 1) if is_compressed else stored
     position = 0
     while not position or position < len(plain):

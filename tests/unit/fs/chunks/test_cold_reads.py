@@ -99,7 +99,9 @@ async def test_a_store_that_hangs_holds_up_no_read_from_a_disk(autojump_clock):
     get, ended = world.servers.get, []
 
     async def hang(target, **wanted):
-        return await (trio.sleep_forever() if target.media == OBJECT_STORE else get(target, **wanted))
+        if target.media == OBJECT_STORE:
+            await trio.sleep_forever()
+        return await get(target, **wanted)
 
     async def read(at: int) -> None:
         try:
