@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import tomllib
 from pathlib import Path
 
 from harness.cluster import Cluster, shoal, wait_until
@@ -114,7 +115,7 @@ def test_one_command_makes_a_compressed_tier_whose_orphans_are_found(cluster: Cl
     assert as_others_see(cluster, files, "other") == files
 
 
-def test_a_bucket_is_copied_repaired_and_drained_like_a_disk(cluster: Cluster):
+def test_a_bucket_is_copied_scrubbed_and_drained_like_a_disk(cluster: Cluster):
     state, second = ("--state", cluster.state), cluster.root / "second"
 
     def listed(column: str) -> list[int]:
@@ -129,9 +130,22 @@ def test_a_bucket_is_copied_repaired_and_drained_like_a_disk(cluster: Cluster):
     wait_until(lambda: listed("chunks") == [4, 4] and not cluster.findings(), "both have all", 60)
     wait_until(lambda: any(second.glob("heads/*/*")), "the copies are in objects", 60)
     min(second.glob("data/*/*")).unlink()
-    assert "damaged-replica" in shoal("fsck", "repair", "--deep", "--apply", *state).stdout
+    assert "damaged-replica" in shoal("fsck", "--deep", *state).stdout
+    cluster.run("scrub", "start", *state)
     wait_until(lambda: shoal("fsck", "--deep", *state).returncode == 0, "the lost object is made good", 60)
     cluster.run("pool", "set", "cold", "--replicas", 1, *state)
     cluster.run("target", "drain", 3, *state)
     wait_until(lambda: shoal("target", "remove", 3, *state).returncode == 0, "the first is drained", 60)
     assert as_others_see(cluster, files, "other") == files
+
+
+def test_cold_files_are_there_after_a_dump_is_restored(cluster: Cluster):
+    add(cluster, "chunkserver-1")
+    files, config = {cluster.point / "file": os.urandom(MIB)}, cluster.state / "conf/mds-1.toml"
+    store_cold(cluster, files)
+    cluster.run("dump", cluster.root / "dump", "--state", cluster.state)
+    cluster.down()
+    shutil.rmtree(tomllib.loads(config.read_text())["mds"]["data_dir"])
+    cluster.run("load", cluster.root / "dump", "--config", config)
+    cluster.up()
+    assert {path: path.read_bytes() for path in files} == files
