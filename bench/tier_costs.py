@@ -253,7 +253,7 @@ def main() -> None:
     parser.add_argument("--endpoint", metavar="URL", default="", help="of a store that is not its provider's own")
     parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS)
     parser.add_argument("--mib", type=int, default=100, help="size of the large files")
-    parser.add_argument("--files", type=int, default=2_000, help="how many of 100 KiB move; a fiftieth of 10 MiB")
+    parser.add_argument("--files", type=int, default=1_000, help="how many of 100 KiB move; a fiftieth of 10 MiB")
     parser.add_argument("--delay-ms", type=int, default=30)
     parser.add_argument("--rate", help="of the policy, as for `shoal tier run`")
     parser.add_argument("--json", type=Path, metavar="FILE")
