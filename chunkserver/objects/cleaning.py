@@ -24,10 +24,11 @@ from shoalfs.chunkserver.objects.heads import OBJECT_BYTES_MAX
 from shoalfs.chunkserver.objects.orphans import Orphans
 from shoalfs.chunkserver.objects.ownership import Ownership
 from shoalfs.chunkserver.store.index import SegmentRow
-from shoalfs.transport.base.errors import ChunkCorrupt
+from shoalfs.transport.base.errors import ChunkCorrupt, ShoalError
 
 LOOK_S: Final = 6 * 3600.0  # between looks at all names, which cost a request for each 1,000
 _FIRST_LOOK_S: Final = 120.0
+_AGAIN_S: Final = 600.0  # after a look that failed
 _CHOOSE_S: Final = 60.0  # between searches for objects to merge
 _SMALL_BYTES: Final = OBJECT_BYTES_MAX // 8
 _log: Final = logging.getLogger("shoal.chunkserver.cleaning")
@@ -79,11 +80,15 @@ class Cleaner:
             self._chosen = self._chosen or worth_merging({number: objects[number] for number in kept})
             return True
         if now >= self._look_at:
-            self._look_at = now + _CHOOSE_S  # if it fails
+            self._look_at = now + _AGAIN_S  # if it fails
             self._to_clear, self._look_at = self._orphans.look(), now + LOOK_S
             return True
         if self._to_clear:
-            self._clear(self._to_clear.pop())
+            try:
+                self._clear(self._to_clear.pop())
+            except ShoalError:
+                self._look_at = min(self._look_at, now + _AGAIN_S)  # files may wait for its chunks
+                raise
             return True
         if self._chosen:
             self._merge(self._chosen.pop(0))

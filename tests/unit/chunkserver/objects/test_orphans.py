@@ -131,3 +131,18 @@ def test_an_unmounted_directory_gives_no_receipt_and_loses_nothing(world):
     world.bucket.objects = mounted
     store = world.open()
     assert get(store, 1) == get(store, 2) == DATA
+
+
+def test_a_rescue_that_fails_is_tried_again_soon(world):
+    def fail(call: str, name: str) -> None:
+        if call == "read_ranges":
+            raise StoreAway("no answer")
+
+    del world.bucket.objects[stored_and_ended(world)[1]]
+    store, world.bucket.before = world.open("two"), fail
+    with pytest.raises(StoreAway):
+        clean(world, store, 0)
+    world.bucket.back()
+    store.beat()
+    clean(world, store, 600)
+    assert get(store, 1) == DATA
