@@ -54,8 +54,10 @@ def run(
     )
     from shoalfs.chunkserver import server
     from shoalfs.transport.carriers.addresses import Carriers
+    from shoalfs.transport.process.heap import reuse_large_buffers
 
     chosen = settings.config
+    reuse_large_buffers()
     daemon.run(
         partial(server.run, server_options(chosen, config), Carriers.standard(chosen.tls.paths, chosen.net.transport)),
         context.obj,
@@ -105,7 +107,9 @@ def server_options(config: Config, path: str | None = None) -> "ServerOptions":
             TargetOptions(
                 target.path,
                 None if target.size is None else int(target.size),
-                ObjectLocation(target.object, target.endpoint, target.region, target.credentials_file)
+                ObjectLocation(
+                    target.object, target.endpoint, target.region, target.credentials_file, target.compression
+                )
                 if target.object
                 else None,
             )

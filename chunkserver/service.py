@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 import trio
 
+from shoalfs.chunkserver.client.bucket_messages import SURVEY_BUCKET, BucketSurveyed, SurveyBucket
 from shoalfs.chunkserver.client.chain import failed
 from shoalfs.chunkserver.client.messages import (
     GET,
@@ -72,6 +73,7 @@ class ChunkService:
         self.rpc.add(LIST, self._list)
         self.rpc.add(VERIFY, self._verify)
         self.rpc.add(SERVER_STATUS, self._status)
+        self.rpc.add(SURVEY_BUCKET, self._survey_bucket)
 
     def _target(self, number: TargetId) -> Target:
         for target in self._targets.living.values():
@@ -165,6 +167,9 @@ class ChunkService:
         target = self._target(request.target)
         verify = partial(_verify_one, target, deep=request.deep)
         return ChunksVerified(tuple([await verify(chunk) for chunk in request.chunks]))
+
+    async def _survey_bucket(self, call: Call, request: SurveyBucket, payload: memoryview) -> BucketSurveyed:
+        return await self._target(request.target).survey_bucket(clears=request.clears)
 
     async def _status(self, call: Call, request: GetServerStatus, payload: memoryview) -> ServerStatus:
         targets, left_out = tuple(self._targets.living.values()), dict(self._targets.dead)

@@ -35,7 +35,7 @@ from shoalfs.chunkserver.client.messages import (
     VerifyChunks,
     Wanted,
 )
-from shoalfs.mds.messages import CopyOrder, CopySource, Receipt, Target
+from shoalfs.mds.messages import OBJECT_STORE, CopyOrder, CopySource, Receipt, Target
 from shoalfs.transport.base.buffers import Payload
 from shoalfs.transport.base.checksum import block_hashes, chunk_hash, damaged_block, hashes_fit
 from shoalfs.transport.base.errors import (
@@ -48,7 +48,12 @@ from shoalfs.transport.base.errors import (
 )
 from shoalfs.transport.base.fragments import Fragment
 from shoalfs.transport.base.ids import ChunkId, InodeId
-from shoalfs.transport.base.limits import BLOCK_BYTES, CHUNK_BYTES_DEFAULT, REQUEST_TIMEOUT_MS_DEFAULT
+from shoalfs.transport.base.limits import (
+    BLOCK_BYTES,
+    CHUNK_BYTES_DEFAULT,
+    COLD_GET_TIMEOUT_MS,
+    REQUEST_TIMEOUT_MS_DEFAULT,
+)
 from shoalfs.transport.base.method import A, Method, Q
 from shoalfs.transport.rpc.client_pool import Network
 from shoalfs.transport.rpc.server import Reply
@@ -146,6 +151,8 @@ class ChunkClient:
         Raises ChunkMissing, and ChunkCorrupt if wrong bytes came. Keep the view no longer than needed: it holds the
         blocks around the range in memory.
         """
+        if target.media == OBJECT_STORE:
+            timeout_ms = max(timeout_ms, COLD_GET_TIMEOUT_MS)
         request = GetChunk(target.id, chunk, offset_bytes, length_bytes)
         body, payload = await self._call(target.address, GET, request, timeout_ms=timeout_ms)
         start = offset_bytes // BLOCK_BYTES * BLOCK_BYTES

@@ -195,6 +195,7 @@ class AddTarget(Message, frozen=True):
     endpoint: str = ""
     region: str = ""
     credentials_file: str = ""
+    compression: str = ""
 
 
 class TargetAdded(Message, frozen=True):

@@ -138,6 +138,14 @@ class Target:
         return self._watch.longest_s * 1000 >= DISK_STALL_MS
 
     @property
+    def watch(self) -> Watch:
+        return self._watch
+
+    @property
+    def queued_bytes(self) -> int:
+        return self._held_bytes
+
+    @property
     def counters(self) -> Counter[str]:
         return self._store.counters
 

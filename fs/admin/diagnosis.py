@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 _DISK_SCARCE_BYTES: Final = 2 * DISK_RESERVE_BYTES
 _STORE_SCARCE_PERCENT: Final = STORE_FULL_PERCENT - 10
 # Parts of servers' errors about targets that they cannot open. Such errors already say what to do.
-_REMEDIES: Final = ("mount its disk", "is its disk mounted", "replace the disk")
+_REMEDIES: Final = ("mount its disk", "is its disk mounted", "replace the disk", "the object store")
 
 
 def targets_away(found: "MdsStatus") -> list[str]:

@@ -22,10 +22,11 @@ from shoalfs.fs.base.gather import all_of, settle_all
 from shoalfs.fs.base.interfaces import Chunks, Metadata
 from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
 from shoalfs.fs.chunks.block_cache import BlockCache, PieceId, Run
+from shoalfs.fs.chunks.cold_reads import ColdReads
 from shoalfs.fs.chunks.degraded_read import DegradedReads, Piece, fragment
 from shoalfs.fs.chunks.failed_targets import FailedTargets
 from shoalfs.fs.chunks.placement import Placement
-from shoalfs.mds.messages import Extent, Target
+from shoalfs.mds.messages import OBJECT_STORE, Extent, Target
 from shoalfs.transport.base.errors import ChunkCorrupt, ChunkMissing, ShoalError, TargetDown, from_wire, wire_code
 from shoalfs.transport.base.fragments import cut
 from shoalfs.transport.base.ids import ChunkId, TargetId
@@ -60,6 +61,7 @@ class ChunkReader:
         self, metadata: Metadata, chunks: Chunks, bad: BadReplicaReports, counters: Counter[str], *, cache_bytes: int
     ) -> None:
         self.cache = BlockCache(cache_bytes)
+        self.cold = ColdReads(cache_bytes)
         self._bad = bad
         self._metadata = metadata
         self._chunks = chunks
@@ -144,7 +146,7 @@ class ChunkReader:
         found = self._current().target(target)
         if found is None:
             raise TargetDown(f"target {target} is no longer in the cluster map")
-        async with self._slots:
+        async with self._slots_of(found):
             wanted = [Wanted(piece.chunk, piece.piece_bytes, piece.piece_hash) for piece in pieces]
             chunks = await self._chunks.get_many(found, wanted)
         for piece, data in zip(pieces, chunks, strict=True):
@@ -236,6 +238,10 @@ class ChunkReader:
     async def _get(self, piece: Piece, blocks: range) -> memoryview:
         """Fetch blocks from the first replica that has them intact. If none has, but a target that counts as up did not
         respond, ask again: it may be restarting."""
+        cold = self._current().cold_target(piece.chunk)
+        if cold is not None and piece.place is None:
+            attempt = partial(self._try_replicas, piece, blocks)
+            return await self.cold.get(piece.chunk, cold, attempt, self._metadata.refresh_map)
         pauses = Backoff()
         while True:
             data, failures = await self._try_replicas(piece, blocks)
@@ -280,7 +286,7 @@ class ChunkReader:
 
     async def _ask(self, target: Target, piece: Piece, offset: int, length: int) -> memoryview:
         """Fetch a range of a piece from one target. Raises its error, which is recorded."""
-        async with self._slots:
+        async with self._slots_of(target):
             try:
                 data = await self._chunks.get(
                     target,
@@ -301,6 +307,18 @@ class ChunkReader:
         self._bad.note(target.id, piece.chunk, error)
         if not isinstance(error, ChunkMissing | ChunkCorrupt):
             self._failed.add(target)
+
+    @property
+    def has_cold(self) -> bool:
+        """Whether any chunk may be in an object store."""
+        return self._current().has_cold
+
+    def is_cold(self, chunk: ChunkId) -> bool:
+        """Whether the chunk is in an object store."""
+        return self._current().cold_target(chunk) is not None
+
+    def _slots_of(self, target: Target) -> trio.CapacityLimiter:
+        return self.cold.slots if target.media == OBJECT_STORE else self._slots
 
     def _current(self) -> Placement:
         if self._placement.epoch != self._metadata.map.epoch:

@@ -8,7 +8,7 @@ so that many small files spread as well.
 from collections.abc import Collection
 from typing import Final
 
-from shoalfs.mds.messages import ClusterMap, PlacementGroup, Pool, Target, TargetState
+from shoalfs.mds.messages import OBJECT_STORE, ClusterMap, PlacementGroup, Pool, Target, TargetState
 from shoalfs.transport.base.errors import TargetDown
 from shoalfs.transport.base.ids import ChunkId, InodeId, PgId, PoolId, TargetId, chunk_pg, chunk_sequence
 
@@ -29,6 +29,13 @@ class Placement:
             pool.id: _interleaved([group for group in cluster_map.groups if group.pool == pool.id])
             for pool in cluster_map.pools
         }
+        cold = {target.id for target in cluster_map.targets if target.media == OBJECT_STORE}
+        self._cold = {group.id: group.targets[0] for group in cluster_map.groups if group.targets[0] in cold}
+        self.has_cold = bool(self._cold)
+
+    def cold_target(self, chunk: ChunkId) -> TargetId | None:
+        """The first target of the chunk's group, if that is in an object store."""
+        return self._cold.get(chunk_pg(chunk))
 
     def min_ack(self, pool: PoolId) -> int:
         """Receipts that a commit needs for each chunk. Raises TargetDown if the map does not have the pool."""

@@ -57,6 +57,18 @@ class CommittedReads:
         log.error("inode %d, bytes %d to %d cannot be read: %s", self._contents.inode.ino, start, end, failure)
         raise PosixError(errno.EIO, str(failure))
 
+    async def cold_window_bytes(self, start: int, end: int) -> int:
+        """How far to read ahead of this read, if it is from an object store; else 0. Waits only if the cluster has one,
+        and the extents are not known yet."""
+        inode = self._contents.inode
+        if not self._reader.has_cold or self._contents.is_inline or start >= inode.size_bytes:
+            return 0
+        found = await self._fetcher.committed(start, start + 1)
+        extent = None if isinstance(found, bytes) else next(iter(extents_of(found)), None)
+        if extent is None or not self._reader.is_cold(extent.chunk):
+            return 0
+        return self._reader.cold.window_bytes(inode.ino, is_last=end >= inode.size_bytes)
+
     async def prefetch(self, start: int, end: int) -> None:
         """Fetch committed bytes into the cache. This is a hint: if it fails, the next read fetches them."""
         if start >= self._contents.inode.size_bytes:

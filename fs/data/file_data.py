@@ -53,7 +53,7 @@ _LATE_NS = 100_000_000  # bytes written longer ago keep their own time, not that
 class Services:
     """What the files of one mount share. Callbacks: ``wrote`` after each write; ``cleaned`` when a file has no dirty
     bytes left; ``inline_kept`` with the change in bytes held of small files; ``prefetch`` with a range that will
-    probably be read; ``merge`` with a range that may have many small extents."""
+    probably be read, and whether it is cold; ``merge`` with a range that may have many small extents."""
 
     metadata: Metadata
     uploader: ChunkWriter
@@ -63,7 +63,7 @@ class Services:
     wrote: Callable[["FileData"], None]
     cleaned: Callable[["FileData"], None]
     inline_kept: Callable[[int], None]
-    prefetch: Callable[["FileData", int, int], None]
+    prefetch: Callable[["FileData", int, int, bool], None]
     merge: Callable[["FileData", int, int], None]
 
 
@@ -109,7 +109,7 @@ class FileData(FileView):
         if inline is not None and end <= len(inline) and self._contents.is_inline and not self.is_dirty:
             # A small file without changes here: most reads of most datasets. No task is started for it.
             return inline[offset_bytes:end]
-        self._read_ahead(offset_bytes, end)
+        await self._read_ahead(offset_bytes, end)
         if not self.is_dirty and (extent := self._contents.extents.covering(offset_bytes, end)) is not None:
             cached = self._services.reader.cached(extent, offset_bytes, end)
             if cached is not None:
@@ -119,10 +119,11 @@ class FileData(FileView):
             pieces += found
         return join(offset_bytes, end, pieces)
 
-    def _read_ahead(self, start: int, end: int) -> None:
-        ahead = self._readahead.advance(start, end - start)
+    async def _read_ahead(self, start: int, end: int) -> None:
+        cold_bytes = await self.committed.cold_window_bytes(start, end)
+        ahead = self._readahead.advance(start, end - start, cold_bytes)
         if ahead is not None and ahead[0] < self._contents.inode.size_bytes and not self._contents.is_inline:
-            self._services.prefetch(self, *ahead)
+            self._services.prefetch(self, *ahead, bool(cold_bytes))
 
     # --- writing --------------------------------------------------------------------------------------------
 

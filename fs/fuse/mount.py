@@ -52,7 +52,7 @@ FSTYPE: Final = "shoalfs"
 START_MS: Final = 30_000  # how long a mount waits for a metadata service that does not respond
 _TELL_AFTER_S: Final = 0.5  # an election takes about as long, and is not reported
 _TOLD_MAX: Final = 8  # different reasons that are reported
-_WORKERS_MAX = 64  # requests in progress; more would only queue at the metadata service
+_WORKERS_MAX = 1024  # requests in progress; hundreds may wait for an object store, and others must pass them
 _FLUSH_AT_END_S = 60.0
 _READ_AHEAD_KIB = 1024
 

@@ -41,7 +41,7 @@ _FLAGS: Final = (
     | InitFlags.PARALLEL_DIROPS  # otherwise one slow lookup delays all others in its directory
 )
 _LOCK_FLAGS: Final = InitFlags.POSIX_LOCKS | InitFlags.FLOCK_LOCKS
-_BACKGROUND_MAX: Final = 64  # read-ahead requests at a time; the kernel's default of 12 is too low for 1 MiB read-ahead
+_BACKGROUND_MAX: Final = 768  # reads into the page cache at a time; fewer than the mount has workers
 
 _COPY_MAX: Final = (1 << 31) - (1 << 20)  # the most that the reply to the older of the two requests can hold
 

@@ -10,7 +10,6 @@ out, all of it is invalidated, and requests wait until the leader is reached aga
 attribute only for the time that the clock has left, so a mount whose process is stopped is fenced as well.
 """
 
-import errno
 import logging
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple, TypeVar, cast
@@ -28,7 +27,7 @@ from shoalfs.fs.meta.partners import Partners
 from shoalfs.fs.meta.write_leases import WriteLeases
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient, boot_time
-from shoalfs.transport.base.errors import PosixError, SessionGone, ShoalError, StaleReceipt, UnknownMethod
+from shoalfs.transport.base.errors import PosixError, SessionGone, ShoalError, StaleReceipt
 from shoalfs.transport.base.ids import InodeId, SessionId
 from shoalfs.transport.base.limits import LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX, WRITE_BACK_TTLS
 from shoalfs.transport.base.method import A, Message, Method, Q
@@ -187,26 +186,6 @@ class MetadataCache:
         if found.inode is not None and asking.is_overtaken(found.inode):
             return await self.getattr(found.inode.ino)
         return found.inode if found.inode is None else self.creates.view(found.inode)
-
-    async def lookup_many(
-        self, who: m.Credentials, items: Sequence[tuple[InodeId, bytes]]
-    ) -> "list[m.Inode | PosixError]":
-        """As :meth:`lookup` for up to LOOKUP_BATCH_MAX names that are not cached, in one request. May return fewer
-        results: then request the rest. An inode may lack what others have written and not committed, unless it is
-        cached afterwards. Raises ShoalError: UnknownMethod if the server cannot do this under leases."""
-        with self.cache.asking() as asking:
-            request = m.LookupMany(who, tuple(items), session=self.session)
-            answer = (await self._repeated(m.LOOKUP_MANY, request)).body
-            if not answer.is_settled:
-                raise UnknownMethod
-            found: list[m.Inode | PosixError] = []
-            for (parent, name), item in zip(items, answer.items, strict=False):
-                if item.name_leased:
-                    self.cache.learn_name(asking, parent, name, None if item.inode is None else item.inode.ino)
-                if item.leased and item.inode is not None:
-                    self._learn(asking, item.inode)
-                found.append(PosixError(item.errno or errno.ENOENT) if item.inode is None else item.inode)
-            return found
 
     async def getattr(self, ino: InodeId) -> m.Inode:
         """The attributes. Raises ShoalError."""

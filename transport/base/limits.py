@@ -167,6 +167,8 @@ FLUSHES_IN_FLIGHT_MAX: Final = 16  # files that write-back flushes at one time; 
 EXTENTS_CACHED_MAX: Final = 1 << 18  # of one file, about 60 MB; a larger map is dropped and fetched by pages
 SCAN_CHUNK_BYTES_MAX: Final = READ_CACHE_BYTES_DEFAULT // 2  # likewise, but in chunks, which are in the read cache
 READAHEAD_BYTES_MIN: Final = 256 * KIB  # the first window; two FUSE readahead requests of 128 KiB
+COLD_FETCH_BYTES_MAX: Final = 4 * MIB  # of one GET of readahead from an object store, where requests cost most
+COLD_GET_TIMEOUT_MS: Final = 25_000  # longer than a chunkserver asks its object store, so that its reason arrives
 
 assert DISK_STALL_MS < TARGET_DOWN_MS
 assert 2 * DISK_SHED_MS <= REQUEST_TIMEOUT_MS_DEFAULT

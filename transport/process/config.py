@@ -222,6 +222,8 @@ class TargetTable(_Table, frozen=True, kw_only=True):
     """Region of the bucket."""
     credentials_file: str = ""
     """File with the credentials for it. Empty: those of the environment, or of `~/.aws/credentials`."""
+    compression: str = ""
+    """`zstd`: new objects are compressed where that saves a tenth or more. Empty: none are."""
 
 
 class ChunkserverTable(_Table, frozen=True, kw_only=True):
