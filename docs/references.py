@@ -18,6 +18,7 @@ import msgspec
 from typer.main import get_command
 
 from shoalfs.__main__ import app
+from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed
 from shoalfs.fs.admin.connections import Server
 from shoalfs.fs.admin.fsck_findings import Finding
 from shoalfs.fs.admin.host_checks import Line, Mark
@@ -261,7 +262,7 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
     "shoal doctor": lambda: [doctor.as_json(Line(Mark.OK, "topic", "text", "next"))],
     "shoal session list": lambda: session.as_rows(_of(MdsStatus)),
     "shoal raft status": lambda: raft.describe({1: _of(GroupStatus)}),
-    "shoal fsck": lambda: fsck.Report(findings=[_finding()]).as_json(),
+    "shoal fsck": lambda: fsck.Report(findings=[_finding()], buckets=[_of(BucketSurveyed)]).as_json(),
     "shoal fsck repair": lambda: repair.Outcome(True, [repair.Step(_finding(), "text", "repaired")]).as_json(),
     "shoal scrub status": lambda: scrub.describe(_of(MdsStatus)),
     "shoal trash list": lambda: [trash.as_json(_of(Trashed))],
