@@ -56,6 +56,7 @@ OUTAGES: Final = (
 """Errors that say nothing about a file: servers were away, and a later attempt may succeed."""
 
 _RUNS_AT_A_TIME: Final = 32
+_NEIGHBOURS: Final = 16  # runs that are fetched together, ahead of their pace
 _PAGE_EXTENTS: Final = 1_000
 _FILES_ASKED: Final = 64  # whose extents are requested at one time
 _PASSES_MAX: Final = 6  # over a file that programs are writing; the pauses double
@@ -244,12 +245,13 @@ class ExtentMover:
         """Once the pool has refused a chunk, which takes long, the runs that have not begun fail with that error."""
         refusals: list[ShoalError] = []
 
-        async def store(run: Run) -> Stored:
+        async def store(at: int, run: Run) -> Stored:
             _check_not_spared(run, spared)
             if refusals:
                 raise refusals[0]
             await control.pace(run.length_bytes)
             began = trio.current_time()
+            await self._fetch_neighbours(batch, at)
             payload = [view for piece in run.pieces for view in await self._reader.read(piece)]
             try:
                 stored = await self._writer.store(run.inode, run.pieces[0].offset_bytes, payload, durable=False)
@@ -259,7 +261,14 @@ class ExtentMover:
             control.worked(trio.current_time() - began)
             return stored
 
-        return await settle_all([partial(store, run) for run in batch], _RUNS_AT_A_TIME)
+        return await settle_all([partial(store, at, run) for at, run in enumerate(batch)], _RUNS_AT_A_TIME)
+
+    async def _fetch_neighbours(self, batch: Sequence[Run], at: int) -> None:
+        """Small files that went out together lie side by side in one object, and come back with one request."""
+        if self._reader.is_cold(batch[at].pieces[0].chunk):
+            first = at - at % _NEIGHBOURS
+            pieces = [piece for run in batch[first : first + _NEIGHBOURS] for piece in run.pieces]
+            await self._reader.fetch_many(pieces, lambda chunk, data: None)
 
     async def _replace(self, run: Run, stored: Stored) -> int:
         length = run.length_bytes
