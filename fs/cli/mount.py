@@ -244,7 +244,9 @@ def mount_options(config: Config, point: str, session_file_path: str = "", wait_
 def _serve(settings: Settings, point: str, state: StateDir, readiness: daemon.Readiness, wait_s: float) -> None:
     from shoalfs.fs.fuse import mount as mounting
     from shoalfs.transport.carriers.addresses import Carriers
+    from shoalfs.transport.process.heap import reuse_large_buffers
 
+    reuse_large_buffers()
     config = settings.config
     carriers = Carriers.standard(config.tls.paths, config.net.transport)
     options = mount_options(config, point, state.session_file(point), wait_s)
