@@ -7,7 +7,7 @@ names another store: file:///DIR, or s3://BUCKET/PREFIX with AWS_ACCESS_KEY_ID a
 read     A cold file through a mount that has nothing of it, beside the same bytes as one object by obstore and by
          `rclone cat`, in turns; medians. Swift is measured as it is, and with --delay-ms before each answer.
 move     Files of 100 KiB and 10 MiB out and back, the start of the command included.
-policy   One reader of hot data that no cache of the mount has, while a policy runs, beside before and after.
+policy   One reader of hot data that no cache of the mount has, while a policy runs and is paused, in turns.
 """
 
 import argparse
@@ -23,7 +23,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from statistics import median
+from statistics import mean, median, stdev
 from typing import Final, NamedTuple
 
 import obstore
@@ -212,19 +212,20 @@ def beside_policy(cluster: Cluster, rate: str | None) -> Iterator[Row]:
     for path in hot:
         read_all(path)  # into the chunkserver's page cache, or later reads would be faster than the first
 
-    before = reads_per_s(hot, 5)
+    rates: dict[str, list[float]] = {"pause": [], "resume": []}
     with cluster.policies(rate):
         reads_per_s(hot, 5)  # the policy notices the reader
-        began, moved_bytes = time.perf_counter(), cluster.cold_bytes()
-        together = reads_per_s(hot, 20)
-        took_s, moved_bytes = time.perf_counter() - began, cluster.cold_bytes() - moved_bytes
-    reads_per_s(hot, 2)  # its last upload ends
-    after = reads_per_s(hot, 5)
-    yield Row("hot reads before the policy", before, "reads/s")
-    yield Row("hot reads while it runs", together, "reads/s")
-    yield Row("hot reads after it", after, "reads/s")
-    yield Row("the policy moved", moved_bytes / MIB / took_s, "MiB/s")
-    yield Row("hot reads lose (target: 10 or less)", 100 * (1 - 2 * together / (before + after)), "%")
+        moved_bytes = cluster.cold_bytes()
+        for command in list(rates) * ROUNDS:
+            cluster.shoal("tier", command)
+            reads_per_s(hot, 2)  # and the command
+            rates[command].append(reads_per_s(hot, 5))
+        moved_bytes = cluster.cold_bytes() - moved_bytes
+    for command, what in (("pause", "is paused"), ("resume", "runs")):
+        yield Row(f"hot reads while the policy {what}", mean(rates[command]), "reads/s")
+        yield Row("  standard deviation of the turns", stdev(rates[command]), "reads/s")
+    yield Row("the policy moved", moved_bytes / MIB, "MiB")
+    yield Row("hot reads lose (target: 10 or less)", 100 * (1 - mean(rates["resume"]) / mean(rates["pause"])), "%")
 
 
 def measure(arguments: argparse.Namespace, stack: contextlib.ExitStack) -> Iterator[Row]:
