@@ -24,14 +24,14 @@ class Row:
 
 
 def table(rows: Sequence[Row]) -> str:
-    head = f"{'workload':<26}{'place':<22}{'rate':>10} {'unit':<11}{'ratio':>6}{'p50 ms':>9}{'p99 ms':>9}"
+    head = f"{'workload':<34}{'place':<22}{'rate':>10} {'unit':<11}{'ratio':>6}{'p50 ms':>9}{'p99 ms':>9}"
     lines = [f"{head}{'cpu s/1000':>12}{'MiB':>7}"]
     last = ""
     for row in rows:
         name = row.workload if row.workload != last else ""
         last = row.workload
         lines.append(
-            f"{name:<26}{row.place[-21:]:<22}{row.per_s:>10,.{0 if row.per_s >= 10 else 2}f} {row.unit:<11}"
+            f"{name:<34}{row.place[-21:]:<22}{row.per_s:>10,.{0 if row.per_s >= 10 else 2}f} {row.unit:<11}"
             f"{row.ratio:>6.2f}{_number(row.p50_ms):>9}{_number(row.p99_ms):>9}{row.cpu_s_per_1000:>12.3f}"
             f"{_number(row.resident_mib, 0):>7}"
         )
@@ -46,7 +46,7 @@ def bars(rows: Sequence[Row]) -> str:
         if row.place == first:
             continue
         filled = min(_BAR_CHARACTERS, round(row.ratio * _BAR_CHARACTERS))
-        lines.append(f"{row.workload:<26}{row.place[-16:]:<17}|{'#' * filled:<{_BAR_CHARACTERS}}| {row.ratio:.2f}")
+        lines.append(f"{row.workload:<34}{row.place[-16:]:<17}|{'#' * filled:<{_BAR_CHARACTERS}}| {row.ratio:.2f}")
     return "\n".join(lines)
 
 
