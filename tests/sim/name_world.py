@@ -43,6 +43,7 @@ class NameWorld(FileWorld):
         self._known: set[InodeId] = set()  # inodes that the metadata service has had in the directory
         self._made: dict[InodeId, NameCall] = {}
         self.untold: dict[str, None] = {}  # names that were made without asking: somebody elsewhere should look
+        self.fresh: dict[str, None] = {}  # names that are used once, until the metadata service has them
         self.numbers = itertools.count()  # of programs: what they fill the directory with has names of its own
         super().__init__(seed, calm_s)
 
@@ -106,10 +107,11 @@ class NameWorld(FileWorld):
             if not self.directory:
                 return
             directory = inodes.load(txn, self.directory)
-            for name in NAMES:
+            for name in (*NAMES, *self.fresh):
                 found = dentry.find(txn, directory, name.encode())
                 if found is not None and found.ino not in self._known:
                     self._note_told(found.ino, now)
+                    self.fresh.pop(name, None)
 
     def _note_told(self, ino: InodeId, now: float) -> None:
         self._known.add(ino)
@@ -150,6 +152,9 @@ class NameProgram(Running):
         self._filled = 0
 
     async def _step(self) -> None:
+        if self.world.directory in self.mount.compiled.granted and self.chance.random() < 0.3:
+            await self._make_fresh()
+            return
         if self.mount.number != self.world.favourite:
             if self.world.untold and self.chance.random() < 0.3:
                 await self.see(self.world.untold.popitem()[0])
@@ -192,6 +197,12 @@ class NameProgram(Running):
             if self.mount.session.session == session:
                 self.world.filled(filled, len(data))
         await trio.sleep(0.02)
+
+    async def _make_fresh(self) -> None:
+        """The native extension makes only names that it has never met."""
+        name = f"fresh{next(self.world.numbers)}"
+        self.world.fresh[name] = None
+        await self._make(name)
 
     async def _make(self, name: str) -> None:
         call = self.world.begin_name(self.mount, name, "make")

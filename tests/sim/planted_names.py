@@ -107,6 +107,7 @@ def times_are_told_before_the_commit_that_sets_them(patch: Patch) -> None:
         return self.seen(await self._metadata.getattr(ino))
 
     patch.setattr(Attributes, "getattr", getattr_)
+    patch.setattr(LocalCreates, "keep_times", lambda self, inode: None)
 
 
 @mistake

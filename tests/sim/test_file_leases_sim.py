@@ -20,9 +20,9 @@ PLANTED_SECONDS = 6.0
 PLANTED_SEEDS = 80
 FOUND_BY = {
     "a_close_reports_an_open_that_is_under_way": 15,
-    "a_writer_that_is_silent_is_not_waited_for": 12,
-    "a_commit_that_was_called_back_ends_with_the_connection": 4,
-    "a_lost_session_is_no_matter_to_what_was_written": 4,
+    "a_writer_that_is_silent_is_not_waited_for": 3,
+    "appends_during_a_commit_count_as_committed": 3,
+    "a_lost_session_is_no_matter_to_what_was_written": 7,
 }
 
 

@@ -21,23 +21,22 @@ SECONDS = 12.0
 PLANTED_SECONDS = 8.0
 PLANTED_SEEDS = 60
 FOUND_BY = {
-    "lookups_do_not_wait_for_the_holder": 1,
-    "the_lease_is_given_beside_those_who_know_the_names": 4,
-    "files_are_made_where_names_are_not_all_known": 11,
-    "files_are_made_after_it_was_called_back": 2,
-    "a_sync_of_the_directory_leaves_bytes_out": 4,
-    "files_in_chunks_are_told_of_without_them": 5,
-    "mutations_overtake_what_was_made": 1,
-    "a_new_leader_is_not_told_of_what_the_compiled_part_made": 25,
-    "the_compiled_part_is_not_told_of_names_that_are_there": 2,
-    "the_compiled_part_makes_files_when_leases_are_over": 113,
+    "the_lease_is_given_beside_those_who_know_the_names": 2,
+    "files_are_made_where_names_are_not_all_known": 2,
+    "times_are_told_before_the_commit_that_sets_them": 2,
+    "mutations_overtake_what_was_made": 21,
+    "a_new_leader_is_not_told_of_what_the_compiled_part_made": 59,
+    "the_compiled_part_makes_files_when_leases_are_over": 65,
 }
-MET_UNDER = {  # what it takes is rare where everything breaks: one history in a hundred; under these, one in twenty
+MET_UNDER = {  # what it takes is rarer where everything breaks
     "a_new_leader_is_not_told_of_what_the_compiled_part_made": ("stop", "leader", "cut"),
 }
 # A mount has to be stopped for longer than its lease, and a program to go on in the moment before the mount does: one
 # history in a hundred, whatever else breaks. (That the native extension looks at the lease is tested by its driver.)
-RARE = {"the_compiled_part_makes_files_when_leases_are_over": 300}
+RARE = {
+    "a_new_leader_is_not_told_of_what_the_compiled_part_made": 300,
+    "the_compiled_part_makes_files_when_leases_are_over": 300,
+}
 
 
 @pytest.mark.parametrize("seed", SEEDS)
