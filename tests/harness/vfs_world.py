@@ -137,6 +137,11 @@ class World:
             await run_mds(self.mds_options, self.carriers, task_status=task_status)
         self.mds_ended.set()
 
+    async def start_chunkserver(self, path: Path, number: int) -> None:
+        target = TargetOptions(str(path / f"target{number}"))
+        options = ServerOptions(f"node{number}", f"memory:chunks{number}", (target,), (MDS,))
+        await self.nursery.start(run_chunkserver, options, self.carriers)
+
     async def stop_mds(self) -> None:
         """End it as a signal would; :meth:`start_mds` begins where it stopped."""
         self.mds_scope.cancel()
@@ -193,9 +198,7 @@ async def world(
         ready = World(carriers, options, nursery)
         await ready.start_mds()
         for number in range(chunkservers):
-            target = TargetOptions(str(path / f"target{number}"))
-            options = ServerOptions(f"node{number}", f"memory:chunks{number}", (target,), (MDS,))
-            await nursery.start(run_chunkserver, options, carriers)
+            await ready.start_chunkserver(path, number)
         async with ready.client() as client:
             with trio.fail_after(10):
                 while len((await client.session.refresh_map()).groups) == 0:

@@ -223,6 +223,7 @@ async def test_a_server_ends_and_starts_while_a_disk_hangs(tmp_path, monkeypatch
         await trio.sleep(0.5)  # until the threads that were left behind have let go of the directory
         await cluster.start_server()
         await cluster.until(lambda: cluster.mds.target(HUNG).epoch == 2)
+        await cluster.mds.wait_beats(1)
         assert await cluster.get(HUNG, 10, content(10, 1000)) == content(10, 1000)
         assert (await cluster.put(HUNG, 10, content(10, 1000), durable=True)).target_epoch == 2
 

@@ -190,16 +190,19 @@ async def test_unmounted_disk_is_named_and_served_once_mounted(tmp_path, disk, m
         both = (*cluster.options().targets, TargetOptions(str(disk.path)))
         await cluster.start_server(targets=both)
         await wait_for(lambda: len(cluster.mds.targets) == 2)
+        await cluster.mds.wait_beats(1)
         await cluster.put(2, 1, b"x" * 100_000, durable=True)
         await cluster.stop_server()
         disk.unmount()
         await cluster.start_server(targets=both)
         assert f"nothing is mounted at {disk.path}" in (await cluster.served())[str(disk.path)]
+        await cluster.mds.wait_beats(1)
         await cluster.put(1, 7, b"y" * 5000)
         assert not any(disk.path.iterdir())
         await wait_for(lambda: told(cluster, 2))
         disk.mount()
         await wait_for(lambda: cluster.mds.target(2).epoch == 2)
+        await cluster.mds.wait_beats(1)
         assert await cluster.get(2, 1, b"x" * 100_000) == b"x" * 100_000
         assert len(cluster.mds.targets) == 2
         await cluster.stop_server()

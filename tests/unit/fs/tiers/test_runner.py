@@ -34,16 +34,17 @@ BYTES = random.Random(1).randbytes(100_000)
 
 @pytest.fixture
 async def cluster(tmp_path):
-    async with world(tmp_path, chunkservers=2, replicas=1) as running:
+    """The default pool never uses the second target: groups that leave it would have chunks stored twice."""
+    async with world(tmp_path, chunkservers=1, replicas=1) as running:
+        (first,) = (await status_of(running, 0, 0)).map.targets
+        fast = "nvme" if first.media == "ssd" else "ssd"
+        await administer(running, m.Op.SET_TARGET, m.SetTarget(1, fast))
+        await administer(running, m.Op.SET_POOL, m.SetPool("default", media=fast))
+        await running.start_chunkserver(tmp_path, 1)
         with trio.fail_after(30):
-            while True:
-                found = await status_of(running, 0, 0)
-                if found.usage and len(found.map.targets) == 2:
-                    break
+            while not (found := await status_of(running, 0, 0)).usage or len(found.map.targets) < 2:
                 await trio.sleep(0.01)
         await administer(running, m.Op.SET_TARGET, m.SetTarget(2, "hdd"))
-        await administer(running, m.Op.SET_TARGET, m.SetTarget(1, "ssd"))
-        await administer(running, m.Op.SET_POOL, m.SetPool("default", media="ssd"))
         await administer(running, m.Op.CREATE_POOL, m.CreatePool("cold", 1, media="hdd"))
         yield running
 
