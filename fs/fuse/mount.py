@@ -327,6 +327,7 @@ async def _serve_kernel(
         _tell_what_is_missing(mountpoint)
         if options.no_symfollow:
             await _forbid_symlinks(options)
+        log.info("%s is mounted", mountpoint)
         task_status.started()
 
 
