@@ -89,6 +89,7 @@ class DirectoryLeases:
         """A file was created in the directory."""
         now = trio.current_time()
         self._last_creates.append(now)
+        self._new.pop(directory, None)  # others may come to share it
         if directory in self._own:
             self._own[directory] = now
             self._own.move_to_end(directory)

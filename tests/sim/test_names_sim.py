@@ -21,12 +21,12 @@ SECONDS = 12.0
 PLANTED_SECONDS = 8.0
 PLANTED_SEEDS = 60
 FOUND_BY = {
-    "the_lease_is_given_beside_those_who_know_the_names": 2,
-    "files_are_made_where_names_are_not_all_known": 2,
+    "the_lease_is_given_beside_those_who_know_the_names": 4,
+    "files_are_made_where_names_are_not_all_known": 11,
     "times_are_told_before_the_commit_that_sets_them": 2,
     "mutations_overtake_what_was_made": 21,
     "a_new_leader_is_not_told_of_what_the_compiled_part_made": 59,
-    "the_compiled_part_makes_files_when_leases_are_over": 65,
+    "the_compiled_part_makes_files_when_leases_are_over": 299,
 }
 MET_UNDER = {  # what it takes is rarer where everything breaks
     "a_new_leader_is_not_told_of_what_the_compiled_part_made": ("stop", "leader", "cut"),

@@ -501,3 +501,6 @@ async def test_a_few_files_in_a_new_directory_are_made_by_the_leader(cluster):
         directory = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o755)).ino
         await one.make(b"f", directory)
         assert not one.metadata.write_leases.keeps(directory)
+        await one.own(ROOT_INODE)
+        await one.make(b"g", directory)
+        assert not one.metadata.write_leases.keeps(directory), "however busy the mount is elsewhere later"
