@@ -94,6 +94,8 @@ class FileWorld:
         self.histories.calls.append(call)
         if is_write:
             self._write_of[register, value] = call
+            if call.session in self._ended_at:  # an evicted mount hears of it with its next request
+                call.excused = "session ended"
         return call
 
     def excuse(self, why: str, session: SessionId, ino: InodeId | None = None) -> None:
