@@ -6,7 +6,7 @@ from typing import Final
 from shoalfs.transport.base.limits import MIB
 
 _SETTINGS: Final = {  # of mallopt(3)
-    -1: 64 * MIB,  # M_TRIM_THRESHOLD: so much free memory is kept at the end of the heap
+    -1: 256 * MIB,  # M_TRIM_THRESHOLD: so much free memory is kept at the end of the heap
     -3: 16 * MIB,  # M_MMAP_THRESHOLD: smaller buffers are in the heap
     -8: 1,  # M_ARENA_MAX: one heap for all threads, which allocate under the interpreter lock anyway
 }
