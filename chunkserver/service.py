@@ -5,6 +5,7 @@ or not yet, the answer is TargetDown, so that the caller fetches the cluster map
 """
 
 from functools import partial
+from itertools import accumulate
 from typing import Final
 
 import msgspec
@@ -12,12 +13,21 @@ import trio
 
 from shoalfs.chunkserver.client.bucket_messages import SURVEY_BUCKET, BucketSurveyed, SurveyBucket
 from shoalfs.chunkserver.client.chain import failed
+from shoalfs.chunkserver.client.local_messages import (
+    LOCATE,
+    OPEN_SEGMENT,
+    ChunksLocated,
+    LocateChunks,
+    OpenSegment,
+    SegmentOpened,
+)
 from shoalfs.chunkserver.client.messages import (
     GET,
     GET_MANY,
     LIST,
     PUT,
     PUT_CHAIN,
+    PUT_MANY,
     SERVER_STATUS,
     SYNC,
     VERIFY,
@@ -26,6 +36,7 @@ from shoalfs.chunkserver.client.messages import (
     ChunkRead,
     ChunksListed,
     ChunksRead,
+    ChunksStored,
     ChunksSynced,
     ChunkStored,
     ChunksVerified,
@@ -37,6 +48,7 @@ from shoalfs.chunkserver.client.messages import (
     ListedChunk,
     PutChain,
     PutChunk,
+    PutChunks,
     ServerStatus,
     SyncChunks,
     TargetStatus,
@@ -67,8 +79,11 @@ class ChunkService:
         self.rpc = Service()
         self.rpc.add(PUT, self._put)
         self.rpc.add(PUT_CHAIN, self._put_chain)
+        self.rpc.add(PUT_MANY, self._put_many)
         self.rpc.add(GET, self._get, self._get_now)
         self.rpc.add(GET_MANY, self._get_many)
+        self.rpc.add(LOCATE, self._locate)
+        self.rpc.add(OPEN_SEGMENT, self._open_segment)
         self.rpc.add(SYNC, self._sync)
         self.rpc.add(LIST, self._list)
         self.rpc.add(VERIFY, self._verify)
@@ -84,6 +99,23 @@ class ChunkService:
     async def _put(self, call: Call, request: PutChunk, payload: memoryview) -> ChunkStored:
         return ChunkStored(await self._store(request.target, request, payload))
 
+    async def _put_many(self, call: Call, request: PutChunks, payload: memoryview) -> ChunksStored:
+        """They are queued together, so they share a visit of the target's thread, and a sync."""
+        sizes_bytes = request.sizes_bytes
+        if not 0 < len(request.puts) == len(sizes_bytes) <= GET_MANY_CHUNKS_MAX:
+            raise BadMessage(f"1 to {GET_MANY_CHUNKS_MAX} chunks are stored at a time, each with its size")
+        if min(sizes_bytes) < 0 or sum(sizes_bytes) != len(payload):
+            raise BadMessage(f"the sizes of the chunks are not the {len(payload)} bytes that came")
+        results: dict[int, ChainLink] = {}
+
+        async def store(at: int, put: PutChunk, data: memoryview) -> None:
+            results[at] = await self._result(put.target, put, data)
+
+        async with trio.open_nursery() as nursery:
+            for at, (put, end) in enumerate(zip(request.puts, accumulate(sizes_bytes), strict=True)):
+                nursery.start_soon(store, at, put, payload[end - sizes_bytes[at] : end])
+        return ChunksStored(tuple(results[at] for at in range(len(results))))
+
     async def _put_chain(self, call: Call, request: PutChain, payload: memoryview) -> ChainStored:
         """Store the chunk here, and pass it on at the same time. If one of these fails, the other continues."""
         if not 0 < len(request.targets) <= REPLICAS_MAX or len(set(request.targets)) != len(request.targets):
@@ -92,10 +124,7 @@ class ChunkService:
         links: dict[TargetId, ChainLink] = {}
 
         async def store() -> None:
-            try:
-                links[here] = ChainLink(here, await self._store(here, request, payload))
-            except ShoalError as error:
-                links[here] = failed(here, error)
+            links[here] = await self._result(here, request, payload)
 
         async def forward() -> None:
             rest = msgspec.structs.replace(request, targets=tuple(others))
@@ -107,6 +136,12 @@ class ChunkService:
             if others:
                 nursery.start_soon(forward)
         return ChainStored(tuple(links[target] for target in request.targets))
+
+    async def _result(self, target: TargetId, request: PutChunk | PutChain, payload: memoryview) -> ChainLink:
+        try:
+            return ChainLink(target, await self._store(target, request, payload))
+        except ShoalError as error:
+            return failed(target, error)
 
     async def _store(self, target: TargetId, request: PutChunk | PutChain, payload: memoryview) -> Receipt:
         _check_ids(request.chunk, request.ino, request.offset_bytes)
@@ -145,6 +180,17 @@ class ChunkService:
             for one in found
         ]
         return ChunksRead(tuple(told)), [one.data for one in found if not isinstance(one, ShoalError)]
+
+    async def _locate(self, call: Call, request: LocateChunks, payload: memoryview) -> ChunksLocated:
+        _check_ids(*request.chunks)
+        sharing = self._target(request.target).sharing
+        return ChunksLocated((None,) * len(request.chunks) if sharing is None else await sharing.locate(request.chunks))
+
+    async def _open_segment(self, call: Call, request: OpenSegment, payload: memoryview) -> SegmentOpened:
+        sharing = self._target(request.target).sharing
+        if sharing is None:
+            return SegmentOpened("it has no segments")
+        return SegmentOpened(await sharing.give(request.segment, request.ticket, direct=request.direct))
 
     async def _sync(self, call: Call, request: SyncChunks, payload: memoryview) -> ChunksSynced:
         _check_ids(*request.chunks)

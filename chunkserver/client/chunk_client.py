@@ -1,22 +1,26 @@
 """Stores and fetches chunks. It trusts no server: everything that it returns is verified end to end.
 
-One call is one request to one target. The caller chooses the replicas, and what to do when one fails. Large data is
+One call concerns one target. The caller chooses the replicas, and what to do when one fails. Large data is
 hashed in a thread, small data in place.
 """
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final, NamedTuple
 
 import trio
 
-from shoalfs.chunkserver.client.chain import checked
+from shoalfs.chunkserver.client.chain import checked, error_of
+from shoalfs.chunkserver.client.local_reads import LocalReads
 from shoalfs.chunkserver.client.messages import (
     GET,
     GET_MANY,
     LIST,
     PUT,
     PUT_CHAIN,
+    PUT_MANY,
     SERVER_STATUS,
     SYNC,
     VERIFY,
@@ -29,12 +33,14 @@ from shoalfs.chunkserver.client.messages import (
     ListChunks,
     PutChain,
     PutChunk,
+    PutChunks,
     ServerStatus,
     SyncChunks,
     VerifiedChunk,
     VerifyChunks,
     Wanted,
 )
+from shoalfs.chunkserver.client.put_batcher import Put, PutBatcher
 from shoalfs.mds.messages import OBJECT_STORE, CopyOrder, CopySource, Receipt, Target
 from shoalfs.transport.base.buffers import Payload
 from shoalfs.transport.base.checksum import block_hashes, chunk_hash, damaged_block, hashes_fit
@@ -52,12 +58,13 @@ from shoalfs.transport.base.limits import (
     BLOCK_BYTES,
     CHUNK_BYTES_DEFAULT,
     COLD_GET_TIMEOUT_MS,
+    GET_MANY_CHUNK_BYTES_MAX,
     REQUEST_TIMEOUT_MS_DEFAULT,
 )
 from shoalfs.transport.base.method import A, Method, Q
 from shoalfs.transport.rpc.client_pool import Network
 from shoalfs.transport.rpc.server import Reply
-from shoalfs.transport.wire.link import buffers_of
+from shoalfs.transport.wire.link import buffers_of, size_of
 
 # Hashed in the event loop, in about 0.2 ms. A thread waits for the interpreter lock after each block, which costs more.
 HASH_INLINE_BYTES_MAX: Final = CHUNK_BYTES_DEFAULT
@@ -84,6 +91,20 @@ class ChunkClient:
 
     def __init__(self, network: Network) -> None:
         self._network = network
+        self._local: LocalReads | None = None
+        self._batcher = PutBatcher(self._put_many)
+
+    @asynccontextmanager
+    async def reading_locally(self, counters: Counter[str], *, has_page_cache: bool) -> AsyncIterator[None]:
+        """Inside the ``with`` block, chunks on disks of this machine are read from there: see :class:`LocalReads`."""
+        async with trio.open_nursery() as nursery:
+            self._local = LocalReads(self._call, counters, has_page_cache=has_page_cache)
+            nursery.start_soon(self._local.run)
+            try:
+                yield
+            finally:
+                self._local = None
+                nursery.cancel_scope.cancel()
 
     async def _call(
         self,
@@ -118,12 +139,29 @@ class ChunkClient:
         ChunkConflict, TargetFull. If cancelled, it may be stored or not.
         """
         request = PutChunk(target.id, chunk, ino, offset_bytes, chunk_hash, durable, fragment)
-        reply = await self._call(target.address, PUT, request, payload, timeout_ms=timeout_ms)
-        receipt = reply.body.receipt
+        buffers, result = buffers_of(payload), None
+        if size_of(buffers) <= GET_MANY_CHUNK_BYTES_MAX and timeout_ms == REQUEST_TIMEOUT_MS_DEFAULT:
+            result = await self._batcher.put(target, request, buffers)
+        if result is None:
+            receipt = (await self._call(target.address, PUT, request, buffers, timeout_ms=timeout_ms)).body.receipt
+        elif result.receipt is None:
+            raise error_of(result)
+        else:
+            receipt = result.receipt
         _check_receipts(target, (chunk,), (receipt,), durable=durable)
         if receipt.chunk_hash != chunk_hash:
             raise ProtocolViolation(f"{target.address} stored other bytes than it was sent")
         return receipt
+
+    async def _put_many(self, target: Target, puts: Sequence[Put]) -> Sequence[ChainLink]:
+        if len(puts) == 1:
+            return [ChainLink(target.id, (await self._call(target.address, PUT, *puts[0])).body.receipt)]
+        request = PutChunks(tuple(put for put, _ in puts), tuple(size_of(buffers) for _, buffers in puts))
+        payload = [buffer for _, buffers in puts for buffer in buffers]
+        results = (await self._call(target.address, PUT_MANY, request, payload)).body.results
+        if len(results) != len(puts):
+            raise ProtocolViolation(f"{target.address} answered for {len(results)} chunks of {len(puts)}")
+        return results
 
     async def put_chain(self, target: Target, request: PutChain, payload: Payload) -> Sequence[ChainLink]:
         """Store ``payload`` on all targets that ``request`` names. The first is ``target``, which passes it on. Returns
@@ -151,13 +189,17 @@ class ChunkClient:
         Raises ChunkMissing, and ChunkCorrupt if wrong bytes came. Keep the view no longer than needed: it holds the
         blocks around the range in memory.
         """
+        start = offset_bytes // BLOCK_BYTES * BLOCK_BYTES
+        end = offset_bytes + length_bytes
+        stop = min(-(-end // BLOCK_BYTES) * BLOCK_BYTES, chunk_bytes)
+        if self._local is not None and 0 <= offset_bytes < end <= chunk_bytes:
+            blocks = await self._local.get(target, Wanted(chunk, chunk_bytes, chunk_hash), start, stop)
+            if blocks is not None:
+                return blocks[offset_bytes - start : end - start]
         if target.media == OBJECT_STORE:
             timeout_ms = max(timeout_ms, COLD_GET_TIMEOUT_MS)
         request = GetChunk(target.id, chunk, offset_bytes, length_bytes)
         body, payload = await self._call(target.address, GET, request, timeout_ms=timeout_ms)
-        start = offset_bytes // BLOCK_BYTES * BLOCK_BYTES
-        end = offset_bytes + length_bytes
-        stop = min(-(-end // BLOCK_BYTES) * BLOCK_BYTES, chunk_bytes)
         if body.offset_bytes != start or len(payload) != stop - start:
             raise ChunkCorrupt(f"target {target.id} answered with another range of chunk {chunk:#x}")
         if not hashes_fit(body.block_hashes, chunk_bytes, chunk_hash):
@@ -171,6 +213,14 @@ class ChunkClient:
     async def get_many(self, target: Target, wanted: Sequence[Wanted]) -> list[memoryview | ShoalError]:
         """Several small chunks whole, in their order: each in memory of its own, or its error (ChunkMissing,
         ChunkCorrupt). Their number and sizes must be within the limits of GET_MANY."""
+        if self._local is None:
+            return await self._ask_many(target, wanted)
+        found = await self._local.get_many(target, wanted)
+        rest = [one for one, data in zip(wanted, found, strict=True) if data is None]
+        asked = iter(await self._ask_many(target, rest) if rest else ())
+        return [next(asked) if data is None else data for data in found]
+
+    async def _ask_many(self, target: Target, wanted: Sequence[Wanted]) -> list[memoryview | ShoalError]:
         request = GetChunks(target.id, tuple(one.chunk for one in wanted))
         body, payload = await self._call(target.address, GET_MANY, request)
         if len(body.chunks) != len(wanted):

@@ -51,6 +51,18 @@ class ChainStored(Message, frozen=True):
     links: tuple[ChainLink, ...]  # of the requested targets, in their order
 
 
+class PutChunks(Message, frozen=True):
+    """Several PUTs, of which the payload has one after the other, with ``sizes_bytes``. The bounds are those of
+    :class:`GetChunks`. Each has a result of its own."""
+
+    puts: tuple[PutChunk, ...]
+    sizes_bytes: tuple[int, ...]
+
+
+class ChunksStored(Message, frozen=True):
+    results: tuple[ChainLink, ...]  # in their order
+
+
 class GetChunk(Message, frozen=True):
     """Read ``length_bytes`` from ``offset_bytes`` on. The answer begins and ends at the block boundaries around this
     range."""
@@ -217,3 +229,4 @@ SERVER_STATUS: Final = Method(205, "chunk.status", GetServerStatus, ServerStatus
 PUT_CHAIN: Final = Method(206, "chunk.put_chain", PutChain, ChainStored, CHUNK_BYTES_MAX, 0, _CLIENTS_AND_PEERS)
 ADD_TARGET: Final = Method(207, "chunk.add_target", AddTarget, TargetAdded, roles=_ADMIN)
 GET_MANY: Final = Method(208, "chunk.get_many", GetChunks, ChunksRead, 0, GET_MANY_BYTES_MAX, _CLIENTS)
+PUT_MANY: Final = Method(211, "chunk.put_many", PutChunks, ChunksStored, GET_MANY_BYTES_MAX, 0, _CLIENTS)

@@ -406,6 +406,10 @@ class ChunkStore:
             raise ChunkCorrupt(f"chunk {chunk:#x} is damaged: {reason}")
         return row
 
+    def open_for_client(self, segment: int, *, direct: bool) -> int | None:
+        """As :meth:`Segments.open_for_client`."""
+        return self._segments.open_for_client(segment, direct=direct)
+
     def read_scrub(self) -> ScrubFile:
         return self._directory.read_scrub()
 

@@ -25,6 +25,8 @@ from shoalfs.transport.process import system
 _IOV_MAX: Final = 1024  # buffers in one call, sysconf(_SC_IOV_MAX) on Linux
 _FALLOC_FL_KEEP_SIZE: Final = 0x01
 _FALLOC_FL_PUNCH_HOLE: Final = 0x02
+# Of statfs(2): ext4, XFS, Btrfs, ZFS, F2FS, tmpfs, overlay.
+_LOCAL_FILESYSTEMS: Final = {0xEF53, 0x58465342, 0x9123683E, 0x2FC12FC1, 0xF2F52010, 0x01021994, 0x794C7630}
 
 
 class Space(NamedTuple):
@@ -83,6 +85,11 @@ class Disk(Protocol):
     def open_direct(self, path: str) -> int | None:
         """Another descriptor of the file, for :meth:`pwritev_direct`; None if the filesystem has no direct writes."""
 
+    def open_for_client(self, path: str, *, direct: bool) -> int | None:
+        """A read-only descriptor of the operating system, for another process; ``direct``: past the page cache, if the
+        filesystem can. None unless the file is on a local disk: a process that reads from a filesystem whose server
+        hangs could never end."""
+
     def pwritev_direct(self, fd: int, buffers: Sequence[Buffer], offset: int) -> int:
         """Write whole pages past the page cache. Returns how many bytes were written, from the first on.
 
@@ -129,6 +136,7 @@ class RealDisk:
 
     def __init__(self) -> None:
         libc = ctypes.CDLL(None, use_errno=True)
+        self._statfs = libc.statfs
         self._fallocate = libc.fallocate
         self._fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
         self._fallocate.restype = ctypes.c_int
@@ -149,8 +157,8 @@ class RealDisk:
         return self._open(path, os.O_CREAT | os.O_EXCL)
 
     @staticmethod
-    def _open(path: str, more_flags: int) -> int:
-        flags = os.O_RDWR | os.O_CLOEXEC | more_flags
+    def _open(path: str, more_flags: int, access: int = os.O_RDWR) -> int:
+        flags = access | os.O_CLOEXEC | more_flags
         try:
             return os.open(path, flags | os.O_NOATIME, 0o600)
         except PermissionError:  # only the file's owner and root may ask for O_NOATIME
@@ -192,6 +200,17 @@ class RealDisk:
             if error.errno == errno.EINVAL:
                 return None
             raise
+
+    def open_for_client(self, path: str, *, direct: bool) -> int | None:
+        found = (ctypes.c_long * 32)()  # room for struct statfs, which begins with the type
+        if self._statfs(os.fsencode(os.path.dirname(path)), found) or found[0] & 0xFFFF_FFFF not in _LOCAL_FILESYSTEMS:
+            return None
+        try:
+            return self._open(path, os.O_DIRECT if direct else 0, os.O_RDONLY)
+        except OSError as error:
+            if error.errno != errno.EINVAL:
+                raise
+        return self._open(path, 0, os.O_RDONLY)
 
     def pwritev_direct(self, fd: int, buffers: Sequence[Buffer], offset: int) -> int:
         pieces = in_pages(buffers)

@@ -167,6 +167,10 @@ class WatchedDisk:
         with self._watch.call("open"):
             return self._disk.open_direct(path)
 
+    def open_for_client(self, path: str, *, direct: bool) -> int | None:
+        with self._watch.call("open"):
+            return self._disk.open_for_client(path, direct=direct)
+
     def pwritev_direct(self, fd: int, buffers: Sequence[Buffer], offset: int) -> int:
         with self._watch.call("write"):
             return self._disk.pwritev_direct(fd, buffers, offset)

@@ -212,6 +212,9 @@ class MemoryDisk:
     def open_direct(self, path: str) -> int | None:
         return self.open(path) if self.takes_direct else None
 
+    def open_for_client(self, path: str, *, direct: bool) -> int | None:
+        return None
+
     def pwritev_direct(self, fd: int, buffers: Sequence[Buffer], offset: int) -> int:
         with self._lock:
             pieces = in_pages(buffers)

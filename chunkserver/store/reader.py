@@ -91,6 +91,10 @@ class Reader:
                     raise
                 row = now  # it was moved (moving.py), or stored again
 
+    def known_row(self, chunk: ChunkId) -> Row | None:
+        """As :meth:`Index.known`."""
+        return self._index.known(chunk)
+
     def get_cached(self, chunk: ChunkId, offset_bytes: int, length_bytes: int) -> Blocks | None:
         """As :meth:`get` if everything is in memory and valid, else None: :meth:`get` then waits for the disk, or says
         what is wrong.

@@ -385,6 +385,11 @@ class Segments:
         finally:
             self._lock.release()
 
+    def open_for_client(self, number: int, *, direct: bool) -> int | None:
+        """As :meth:`Disk.open_for_client`. Raises FileNotFoundError if the segment was removed."""
+        with self._lock:  # so that it is not sealed meanwhile
+            return self._disk.open_for_client(self.file(number, sealed=number in self._sealed), direct=direct)
+
     def _acquire(self, number: int) -> int:
         unsealed = self._unsealed.get(number)
         if unsealed is not None:

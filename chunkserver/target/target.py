@@ -34,12 +34,14 @@ import trio
 
 from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed
 from shoalfs.chunkserver.objects.object_store import ObjectStore
+from shoalfs.chunkserver.store.chunk_store import ChunkStore
 from shoalfs.chunkserver.store.index import IndexDamaged, Row
 from shoalfs.chunkserver.store.io_watchdog import Watch, in_time
 from shoalfs.chunkserver.store.reader import Blocks
 from shoalfs.chunkserver.store.storage import Storage, Usage
 from shoalfs.chunkserver.store.target_dir import ScrubFile
 from shoalfs.chunkserver.target.job_queue import JobQueue
+from shoalfs.chunkserver.target.sharing import Sharing
 from shoalfs.mds.messages import Receipt
 from shoalfs.transport.base.buffers import Buffer
 from shoalfs.transport.base.errors import ChunkMissing, ShoalError, TargetDown, TargetFull
@@ -89,6 +91,7 @@ class Target:
         self.enrolled = trio.Event()  # it has a number, or was refused one
         self.refused: ShoalError | None = None  # why it never will have one
         self.last_usage = Usage(0, 0, 0, 0, 0)  # the last known one
+        self.sharing = Sharing(store, self._in_thread) if isinstance(store, ChunkStore) else None
         self._store = store
         self._watch = watch
         self._waiting: set[trio.CancelScope] = set()  # of the requests that wait for a thread

@@ -2,16 +2,21 @@
 
 Chunks never change, so no entry is ever stale. An entry is what one GET returned: a run of whole blocks in one buffer.
 Runs are evicted whole, so the bound counts exactly the memory that is held.
+
+A large run is *spent* when as many bytes were read of it as it has. On a mount the kernel has them then, so only a few
+spent runs are kept: a stream goes through the same few buffers, and pushes nothing else out.
 """
 
 from collections import OrderedDict
-from typing import NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from shoalfs.transport.base.ids import ChunkId
-from shoalfs.transport.base.limits import BLOCK_BYTES
+from shoalfs.transport.base.limits import BLOCK_BYTES, MIB
 
 PieceId: TypeAlias = ChunkId | tuple[ChunkId, int]
 """A whole chunk, or the fragment of a chunk at a place."""
+
+_LARGE_BYTES: Final = MIB
 
 
 class Run(NamedTuple):
@@ -33,13 +38,16 @@ class Run(NamedTuple):
 
 class BlockCache:
     """Invariant: ``size_bytes`` is the sum of the runs and at most ``limit_bytes``; ``_by_block`` maps each block to a
-    cached run that contains it."""
+    cached run that contains it. ``spent_runs_max``: None keeps them as long as others."""
 
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
         self.size_bytes = 0
         self._runs: OrderedDict[tuple[PieceId, int], Run] = OrderedDict()
         self._by_block: dict[tuple[PieceId, int], Run] = {}
+        self.spent_runs_max: int | None = None
+        self._unread_bytes: dict[tuple[PieceId, int], int] = {}  # of the large runs that are not spent
+        self._spent: dict[tuple[PieceId, int], None] = {}  # the oldest first
 
     def get(self, chunk: PieceId, block: int) -> memoryview | None:
         run = self._by_block.get((chunk, block))
@@ -58,7 +66,19 @@ class BlockCache:
             return None
         # A run that was read whole at once is in the kernel's page cache from then on: it is evicted first.
         self._runs.move_to_end((chunk, run.first), last=keep or start > base or end - base < len(run.data))
+        if not keep and self.spent_runs_max is not None:
+            self._spend((chunk, run.first), end - start, self.spent_runs_max)
         return run.data[start - base : end - base]
+
+    def _spend(self, key: tuple[PieceId, int], size_bytes: int, runs_max: int) -> None:
+        if key not in self._unread_bytes:
+            return
+        self._unread_bytes[key] -= size_bytes
+        if self._unread_bytes[key] <= 0:
+            del self._unread_bytes[key]
+            self._spent[key] = None
+            if len(self._spent) > runs_max:
+                self._evict(self._runs.pop(next(iter(self._spent))))
 
     def whole(self, chunk: PieceId, length_bytes: int) -> bytes | None:
         """All bytes, if all blocks are cached."""
@@ -77,6 +97,8 @@ class BlockCache:
             self._evict(replaced)
         self._runs[run.chunk, run.first] = run
         self.size_bytes += len(run.data)
+        if len(run.data) >= _LARGE_BYTES:
+            self._unread_bytes[run.chunk, run.first] = len(run.data)
         for block in run.blocks:
             self._by_block[run.chunk, block] = run
         while self.size_bytes > self.limit_bytes:
@@ -84,6 +106,8 @@ class BlockCache:
 
     def _evict(self, run: Run) -> None:
         self.size_bytes -= len(run.data)
+        self._unread_bytes.pop((run.chunk, run.first), None)
+        self._spent.pop((run.chunk, run.first), None)
         for block in run.blocks:
             if self._by_block.get((run.chunk, block)) is run:
                 del self._by_block[run.chunk, block]

@@ -3,7 +3,8 @@
 If a group does not store a payload, it is stored in another group as another chunk. The failed attempt may leave a
 chunk that no file uses: the metadata service deletes it when the session ends or reports it.
 
-At most PUTS_IN_FLIGHT_MAX chunks are being stored at a time for the whole mount.
+At most PUTS_IN_FLIGHT_MAX chunks are being stored at a time for the whole mount, and SMALL_PUTS_IN_FLIGHT_MAX small
+ones, which travel together.
 """
 
 from collections import Counter
@@ -24,9 +25,11 @@ from shoalfs.fs.chunks.replication import Copies, Replication, Replicator
 from shoalfs.mds.messages import Inode, PlacementGroup, Receipt
 from shoalfs.transport.base.errors import ChunkMissing, PosixError, Retry, ShoalError, TargetDown, TargetFull
 from shoalfs.transport.base.ids import ChunkId, PoolId, TargetId, chunk_id
+from shoalfs.transport.base.limits import GET_MANY_CHUNK_BYTES_MAX
 
 STORE_ATTEMPTS_MAX: Final = 32  # groups tried for one chunk, with pauses if targets do not answer
 PUTS_IN_FLIGHT_MAX: Final = 16  # chunks that one mount stores at one time; 64 MiB of default chunks fill 10 Gbit/s
+SMALL_PUTS_IN_FLIGHT_MAX: Final = 128
 SYNC_CHUNKS_MAX: Final = 1_000  # ids in one SYNC
 
 
@@ -52,6 +55,7 @@ class ChunkWriter:
         self._counters = counters
         self._replicator = Replicator(chunks, replication, counters)
         self._slots = trio.CapacityLimiter(PUTS_IN_FLIGHT_MAX)
+        self._small_slots = trio.CapacityLimiter(SMALL_PUTS_IN_FLIGHT_MAX)
         self._failed = FailedTargets()
         self._full = FailedTargets()
         self._placement = Placement(metadata.map)
@@ -80,7 +84,7 @@ class ChunkWriter:
         Raises PosixError(ENOSPC) when every group has a full target, and an error of the last attempt when no group
         stores it for other reasons. Cancelled: some targets may have the chunk; no file will use it.
         """
-        async with self._slots:
+        async with self._small_slots if sum(map(len, payload)) <= GET_MANY_CHUNK_BYTES_MAX else self._slots:
             pieces: Pieces | None = None
             index = offset_bytes // inode.chunk_bytes
             pauses = Backoff()

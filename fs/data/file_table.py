@@ -30,6 +30,7 @@ from shoalfs.transport.base.ids import ChunkId, InodeId
 from shoalfs.transport.base.limits import DIRTY_BYTES_DEFAULT, FLUSHES_IN_FLIGHT_MAX, MIB, READ_CACHE_BYTES_DEFAULT
 
 FILES_KEPT_MAX: Final = 16_384  # closed files whose extents or unsynced chunks are remembered
+SPENT_RUNS_MAX: Final = 4  # for readers that follow each other closely, past the page cache
 INLINE_KEPT_BYTES_MAX: Final = 128 * MIB  # of small files, open or closed; beyond, closed files are dropped
 
 
@@ -68,6 +69,10 @@ class FileTable:
             prefetch=self._prefetcher.ask,
             merge=self._merger.ask,
         )
+
+    def reads_into_page_cache(self) -> None:
+        """The kernel keeps what programs have read, so the read cache need not."""
+        self._services.reader.cache.spent_runs_max = SPENT_RUNS_MAX
 
     def mover(self) -> ExtentMover:
         """Moves the chunks of files to other pools."""

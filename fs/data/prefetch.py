@@ -11,7 +11,7 @@ import trio
 
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.file_data import FileData
-from shoalfs.transport.base.limits import COLD_FETCH_BYTES_MAX, FETCH_BYTES_MAX
+from shoalfs.transport.base.limits import CHUNK_BYTES_DEFAULT, FETCH_BYTES_MAX
 
 PREFETCHES_QUEUED_MAX: Final = 64  # further readahead is skipped, because it is only a hint
 PREFETCHES_IN_FLIGHT_MAX: Final = 8
@@ -29,13 +29,14 @@ class Prefetcher:
     def ask(self, file: FileData, start: int, end: int, is_cold: bool = False) -> None:
         """Queue a fetch of [start, end) into the cache, or drop it if the queue is full. It is split, so that the first
         bytes arrive first, and several parts are fetched at a time."""
+        queue = self._send_cold if is_cold else self._send
         try:
-            if is_cold:  # cut where chunks end, because a request is for one chunk
-                for at in range(start - start % COLD_FETCH_BYTES_MAX, end, COLD_FETCH_BYTES_MAX):
-                    self._send_cold.send_nowait((file, max(start, at), min(end, at + COLD_FETCH_BYTES_MAX)))
+            if is_cold or end - start >= CHUNK_BYTES_DEFAULT // 2:  # cut where chunks end: a request is for one chunk
+                for at in range(start - start % CHUNK_BYTES_DEFAULT, end, CHUNK_BYTES_DEFAULT):
+                    queue.send_nowait((file, max(start, at), min(end, at + CHUNK_BYTES_DEFAULT)))
                 return
             for at in range(start, end, FETCH_BYTES_MAX):
-                self._send.send_nowait((file, at, min(end, at + FETCH_BYTES_MAX)))
+                queue.send_nowait((file, at, min(end, at + FETCH_BYTES_MAX)))
         except trio.WouldBlock:
             self._counters["prefetches_dropped"] += 1
 

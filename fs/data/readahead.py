@@ -5,6 +5,10 @@ The kernel sends several reads at a time, and they may arrive in another order. 
 after the expected offset still continues its stream. A file can have a few streams, for several handles or workers that
 read different parts of it.
 
+A program that loads a mapped model jumps from tensor to tensor, and reads each to its end. So where the last streams
+were all longer than the read that begins a new one, as much as the shortest of them is fetched at once, and no more
+until that is used up.
+
 In an object store a request is slow and a byte costs money. So there the window is a multiple of what the stream has
 read: nothing for a look at a file's header, and all after a few MiB. It ends where a chunk does.
 """
@@ -14,6 +18,7 @@ from typing import Final
 
 from shoalfs.transport.base.limits import (
     BLOCK_BYTES,
+    CHUNK_BYTES_DEFAULT,
     COLD_FETCH_BYTES_MAX,
     FUSE_IO_BYTES_MAX,
     READAHEAD_BYTES_MAX,
@@ -21,14 +26,17 @@ from shoalfs.transport.base.limits import (
 )
 
 STREAMS_MAX: Final = 8
+_LEARNT_FROM: Final = 3  # streams
 _COLD_GROWTH: Final = 16  # bytes of window for each byte read
 
 
 @dataclass(slots=True)
 class _Stream:
+    first: int  # offset of its first read
     next: int  # offset at which the next read is expected
     asked: int  # end of the readahead requested so far; Invariant: asked >= next once the window is open
     window: int
+    expected: int = 0  # offset at which it will probably end
 
 
 class Readahead:
@@ -43,7 +51,11 @@ class Readahead:
         if stream is None:
             # A read at the start of a file counts as a scan; elsewhere a second read has to follow.
             window = READAHEAD_BYTES_MIN if offset_bytes == 0 else 0
-            self._streams = [*self._streams[-(STREAMS_MAX - 1) :], _Stream(end, end, window)]
+            last = self._streams[-_LEARNT_FROM:]
+            self._streams = [*self._streams[-(STREAMS_MAX - 1) :], _Stream(offset_bytes, end, end, window)]
+            usual_bytes = min(one.next - one.first for one in last) if len(last) == _LEARNT_FROM else 0
+            if usual_bytes >= 2 * max(size_bytes, READAHEAD_BYTES_MIN):
+                return self._ask_usual(self._streams[-1], min(usual_bytes, READAHEAD_BYTES_MAX))
             if cold_bytes:
                 is_scan = offset_bytes == 0 and size_bytes > BLOCK_BYTES
                 return self._ask_cold(self._streams[-1], size_bytes, cold_bytes) if is_scan else None
@@ -53,6 +65,8 @@ class Readahead:
         if end <= stream.next:
             return None
         stream.next = end
+        if end <= stream.expected and stream.window < READAHEAD_BYTES_MAX:
+            return None
         if cold_bytes:
             return self._ask_cold(stream, size_bytes, cold_bytes)
         stream.window = min(max(2 * stream.window, READAHEAD_BYTES_MIN), READAHEAD_BYTES_MAX)
@@ -60,11 +74,18 @@ class Readahead:
 
     def _ask(self, stream: _Stream) -> tuple[int, int] | None:
         start, end = max(stream.next, stream.asked), stream.next + stream.window
+        if stream.window >= 2 * CHUNK_BYTES_DEFAULT:
+            end = max(start, end - end % CHUNK_BYTES_DEFAULT)  # whole chunks cost least
         # Half a window at a time: few large requests instead of a small one per read.
         if 2 * (end - start) < stream.window or end == start:
             return None
         stream.asked = end
         return start, end
+
+    def _ask_usual(self, stream: _Stream, size_bytes: int) -> tuple[int, int]:
+        stream.window = READAHEAD_BYTES_MAX if size_bytes == READAHEAD_BYTES_MAX else 0  # a long one goes on at once
+        stream.asked = stream.expected = stream.first + size_bytes
+        return stream.next, stream.asked
 
     def _ask_cold(self, stream: _Stream, read_bytes: int, window_bytes_max: int) -> tuple[int, int] | None:
         stream.window = min(stream.window + _COLD_GROWTH * read_bytes, window_bytes_max)

@@ -54,10 +54,11 @@ async def connect(
     start_ms: int,
     on_start_failure: Callable[[ShoalError], None] = lambda error: None,
     previous: PreviousSession | None = None,
+    has_page_cache: bool = True,
 ) -> AsyncIterator[Connection]:
     """``name`` names the connections, ``label`` the session, both for operators. Raises ShoalError if no metadata node
     responds within ``start_ms``; ``on_start_failure`` is called for each failed attempt. ``previous``: see
-    :func:`open_session`."""
+    :func:`open_session`. ``has_page_cache``: the kernel caches what this client reads."""
     metadata = MetadataCache(kernel, handles)
     service = Service()
     service.add(INVALIDATE, metadata.handle_invalidate)
@@ -90,9 +91,13 @@ async def connect(
         ) as session,
     ):
         metadata.begin(session)
-        files = make_files(metadata, ChunkClient(network))
+        chunks = ChunkClient(network)
+        files = make_files(metadata, chunks)
         tables.append(files)
-        yield Connection(metadata, files, session)
+        if has_page_cache:
+            files.reads_into_page_cache()
+        async with chunks.reading_locally(files.counters, has_page_cache=has_page_cache):
+            yield Connection(metadata, files, session)
 
 
 async def _list_written(handles: OpenHandles, call: Call, request: InodeList, payload: memoryview) -> InodeList:

@@ -74,7 +74,7 @@ class UnixListener:
         sock, _ = await socket_link.accept(self._sock)
         widen_buffers(sock)
         self._accepted += 1
-        return SocketLink(sock, f"unix:{self._path}#{self._accepted}", as_peer(_user_of_peer(sock)))
+        return SocketLink(sock, f"unix:{self._path}#{self._accepted}", as_peer(user_of_peer(sock)))
 
     def close(self) -> None:
         """Stop listening and remove the socket file, unless another process has replaced it."""
@@ -87,7 +87,7 @@ class UnixListener:
             pass  # removed with its directory
 
 
-def _user_of_peer(sock: socket.socket) -> int:
+def user_of_peer(sock: socket.socket) -> int:
     """The uid of the peer, by SO_PEERCRED of unix(7): pid, uid and gid."""
     credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size)
     return int(_UCRED.unpack(credentials)[1])

@@ -259,3 +259,15 @@ def test_a_large_write_of_what_may_change_is_copied() -> None:
     dirty.write(0, theirs)
     theirs[0] = 1
     assert bytes(next(iter(dirty.read(0, 1)))[1]) == b"\0"
+
+
+def test_readahead_fetches_as_much_as_the_last_jumps_led_to() -> None:
+    readahead, step = Readahead(), 1 << 20
+    for piece in (9, 3, 7, 5, 20):
+        first = piece << 25
+        asked = [readahead.advance(first + at * step, step) for at in range(4)]
+    assert asked == [(first + step, first + 4 * step), None, None, None]
+    assert readahead.advance(first + 4 * step, step) is not None, "a longer one is a scan as any other"
+    for piece in (30, 31):
+        asked = readahead.advance(piece << 25, step)
+    assert asked is None, "one read that nothing followed ends it"

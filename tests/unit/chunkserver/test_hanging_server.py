@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from chunkserver_support import CLUSTER, HangingDisk, content, hash_of
+from harness.one_chunkserver import MIB, Cluster, FakeMds
 from shoalfs.chunkserver import server
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.heartbeat import agent
@@ -21,7 +22,6 @@ from shoalfs.transport.base.ids import ChunkId, TargetId
 from shoalfs.transport.base.limits import COPIES_AT_ONCE_MAX, TARGET_DOWN_MS
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
-from unit.chunkserver.test_service import MIB, Cluster, FakeMds
 
 LIMIT_MS = 2_500
 SOON_S = 20.0

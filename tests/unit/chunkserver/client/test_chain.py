@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from chunkserver_support import CLUSTER, content, hash_of
+from harness.one_chunkserver import FakeMds
 from shoalfs.chunkserver import forwarder, server
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.messages import PUT_CHAIN, PutChain
@@ -29,7 +30,6 @@ from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.rpc.service import Service
 from shoalfs.transport.wire.session import Hello
-from unit.chunkserver.test_service import FakeMds
 
 MIB = 1 << 20
 

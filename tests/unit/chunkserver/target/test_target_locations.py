@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from chunkserver_support import CLUSTER
+from harness.one_chunkserver import MIB
 from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.target_dir import TargetDirectory, target_in
 from shoalfs.chunkserver.target import mount_tables, target_manager
@@ -16,7 +17,6 @@ from shoalfs.chunkserver.target.target_locations import TargetLocations, TargetM
 from shoalfs.chunkserver.target.target_manager import TargetOptions
 from shoalfs.transport.base.errors import UserError
 from unit.chunkserver.target.test_target_manager import growing
-from unit.chunkserver.test_service import MIB
 
 MOUNTINFO = """22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/root rw
 30 22 8:1 / /mnt/disk1 rw,relatime shared:9 - xfs /dev/sda1 rw

@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from chunkserver_support import CLUSTER, hash_of
+from harness.one_chunkserver import MIB, Cluster, FakeMds
 from shoalfs.chunkserver import server
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.messages import ADD_TARGET, SERVER_STATUS, AddTarget, GetServerStatus
@@ -25,7 +26,6 @@ from shoalfs.mds import messages as m
 from shoalfs.transport.base.errors import NotAllowed, PosixError, ShoalError, TargetDown, TargetRemoved, UserError
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
-from unit.chunkserver.test_service import MIB, Cluster, FakeMds
 
 OTHER_CLUSTER = b"another-cluster-"
 

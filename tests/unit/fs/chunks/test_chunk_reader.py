@@ -8,6 +8,7 @@ import pytest
 import trio
 import trio.testing
 
+from shoalfs.fs.chunks.block_cache import BlockCache, Run
 from shoalfs.fs.chunks.chunk_reader import GETS_IN_FLIGHT_MAX
 from shoalfs.mds.messages import Extent
 from shoalfs.transport.base.errors import ChunkCorrupt, ChunkMissing, PeerUnreachable, PosixError
@@ -293,3 +294,15 @@ async def test_fetching_many_may_be_cancelled(autojump_clock) -> None:
         nursery.cancel_scope.cancel()
     for file, data in files:
         assert bytes(await file.read(0, len(data))) == data
+
+
+def test_a_stream_that_the_kernel_has_pushes_nothing_out_of_the_cache() -> None:
+    cache, mib = BlockCache(16 << 20), 1 << 20
+    cache.spent_runs_max = 2
+    cache.put(Run(1, 0, memoryview(bytes(2 * mib))))
+    cache.span(1, 0, mib)
+    for chunk in range(2, 50):
+        cache.put(Run(chunk, 0, memoryview(bytes(2 * mib))))
+        assert all(cache.span(chunk, at, at + mib) for at in (0, mib))
+    assert [chunk for chunk in range(50) if (chunk, 0) in cache] == [1, 48, 49]
+    assert cache.size_bytes == 6 * mib

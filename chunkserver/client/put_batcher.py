@@ -1,0 +1,92 @@
+"""PutBatcher: small chunks that are put on the same target at the same time travel in one request.
+
+A request costs both sides more than storing 100 KiB does. A chunk goes at once if none is on its way to its target.
+Those that come meanwhile wait for that answer, at most GATHER_MS, and go together.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+import trio
+
+from shoalfs.chunkserver.client.chain import failed
+from shoalfs.chunkserver.client.messages import ChainLink, PutChunk
+from shoalfs.mds.messages import Target
+from shoalfs.transport.base.buffers import Buffer
+from shoalfs.transport.base.errors import ShoalError, UnknownMethod
+from shoalfs.transport.base.ids import TargetId
+from shoalfs.transport.base.limits import GET_MANY_BYTES_MAX, GET_MANY_CHUNKS_MAX
+from shoalfs.transport.wire.link import size_of
+
+GATHER_MS: Final = 20
+
+Put = tuple[PutChunk, Sequence[Buffer]]
+Send = Callable[[Target, Sequence[Put]], Awaitable[Sequence[ChainLink]]]
+
+
+@dataclass(slots=True)
+class _Batch:
+    puts: list[Put] = field(default_factory=list)
+    size_bytes: int = 0
+    gathering: trio.CancelScope = field(default_factory=trio.CancelScope)
+    ended: trio.Event = field(default_factory=trio.Event)
+    results: Sequence[ChainLink] = ()  # none: each has to be sent by itself
+
+    def takes(self, size_bytes: int) -> bool:
+        return len(self.puts) < GET_MANY_CHUNKS_MAX and self.size_bytes + size_bytes <= GET_MANY_BYTES_MAX
+
+
+class PutBatcher:
+    """``send`` makes the request, and returns a result for each chunk."""
+
+    def __init__(self, send: Send) -> None:
+        self._send = send
+        # Both by target, and by whether the chunks are to be durable.
+        self._gathering: dict[tuple[TargetId, bool], _Batch] = {}
+        self._sent: dict[tuple[TargetId, bool], _Batch] = {}  # the last one, until its answer
+        self._too_old: dict[TargetId, int] = {}  # with their epochs: an upgrade makes a new one
+
+    async def put(self, target: Target, request: PutChunk, buffers: Sequence[Buffer]) -> ChainLink | None:
+        """The result of this chunk. None: send it alone, because the chunkserver is of an older release, or the task
+        that sent it was cancelled; repeating a PUT is harmless."""
+        if self._too_old.get(target.id) == target.epoch:
+            return None
+        key, size_bytes = (target.id, request.durable), size_of(buffers)
+        batch = self._gathering.get(key)
+        if batch is None or not batch.takes(size_bytes):
+            if batch is not None:
+                batch.gathering.cancel()
+            batch = self._gathering[key] = _Batch()
+        place = len(batch.puts)
+        batch.puts.append((request, buffers))
+        batch.size_bytes += size_bytes
+        if place:
+            await batch.ended.wait()
+        else:
+            await self._lead(target, key, batch)
+        return batch.results[place] if batch.results else None
+
+    async def _lead(self, target: Target, key: tuple[TargetId, bool], batch: _Batch) -> None:
+        try:
+            await self._gather(key, batch)
+            self._sent[key] = batch
+            batch.results = await self._send(target, batch.puts)
+        except UnknownMethod:
+            self._too_old[target.id] = target.epoch
+        except ShoalError as error:
+            batch.results = [failed(target.id, error)] * len(batch.puts)
+        finally:
+            if self._sent.get(key) is batch:
+                del self._sent[key]
+            batch.ended.set()
+
+    async def _gather(self, key: tuple[TargetId, bool], batch: _Batch) -> None:
+        try:
+            if key in self._sent:
+                batch.gathering.deadline = trio.current_time() + GATHER_MS / 1000
+                with batch.gathering:
+                    await self._sent[key].ended.wait()
+        finally:
+            if self._gathering.get(key) is batch:
+                del self._gathering[key]

@@ -1,0 +1,112 @@
+"""Small chunks that are put at the same time: few requests, and a result of its own for each."""
+
+from collections import Counter
+from functools import partial
+
+import pytest
+import trio
+
+from chunkserver_support import content, hash_of
+from harness.one_chunkserver import running
+from shoalfs.chunkserver.client.messages import PUT_MANY, PutChunk, PutChunks
+from shoalfs.fs.base.gather import all_of, settle_all
+from shoalfs.transport.base.errors import BadMessage, ChunkCorrupt, PeerUnreachable, TargetFull, UnknownMethod
+from shoalfs.transport.rpc.client_pool import Network
+
+CHUNKS = {chunk: content(chunk, 1000 * chunk) for chunk in range(1, 41)}
+
+
+class Requests(Counter):
+    """How often each method was called. ``before_many`` is awaited before each PUT_MANY."""
+
+    before_many = staticmethod(trio.lowlevel.checkpoint)
+
+
+@pytest.fixture
+def asked(monkeypatch):
+    counted, call = Requests(), Network.call
+
+    async def counting(network, address, method, *arguments, **options):
+        counted[method.name] += 1
+        if method is PUT_MANY:
+            await counted.before_many()
+        return await call(network, address, method, *arguments, **options)
+
+    monkeypatch.setattr(Network, "call", counting)
+    return counted
+
+
+def puts(cluster, **options):
+    return [partial(cluster.put, 1, chunk, data, **options) for chunk, data in CHUNKS.items()]
+
+
+@pytest.mark.parametrize("durable", [False, True])
+async def test_all_but_the_first_share_a_request(tmp_path, asked, durable):
+    async with running(tmp_path) as cluster:
+        receipts = await all_of(puts(cluster, durable=durable))
+        assert [(one.chunk, one.durable) for one in receipts] == [(chunk, durable) for chunk in CHUNKS]
+        assert (asked["chunk.put"], asked["chunk.put_many"]) == (1, 1)
+        assert [await cluster.get(1, chunk, data) for chunk, data in CHUNKS.items()] == list(CHUNKS.values())
+
+
+async def test_a_chunk_that_is_refused_fails_no_other(tmp_path):
+    async with running(tmp_path) as cluster:
+        wrong = [partial(cluster.put, 1, chunk, b"bytes", chunk_hash=hash_of(b"others")) for chunk in (98, 99)]
+        results = await settle_all([*wrong, *puts(cluster)])
+        assert [type(one) for one in results[:2]] == [ChunkCorrupt] * 2
+        assert [one.chunk for one in results[2:]] == list(CHUNKS)
+
+
+async def test_more_than_a_request_and_the_disk_hold(tmp_path):
+    data = content(1, 500_000)
+    async with running(tmp_path) as cluster:
+        results = await settle_all([partial(cluster.put, 1, chunk, data) for chunk in range(1, 50)])
+        stored = [one.chunk for one in results if not isinstance(one, TargetFull)]
+        assert 20 < len(stored) < 49
+        assert all([await cluster.get(1, chunk, data) == data for chunk in stored])
+
+
+async def test_an_older_server_gets_each_by_itself(tmp_path, asked):
+    async def refuse():
+        raise UnknownMethod
+
+    asked.before_many = refuse
+    async with running(tmp_path) as cluster:
+        for _ in range(2):
+            await all_of(puts(cluster))
+        assert (asked["chunk.put"], asked["chunk.put_many"]) == (2 * len(CHUNKS), 1)
+
+
+async def test_the_error_of_a_request_is_that_of_all_in_it(tmp_path, asked):
+    async def fail():
+        raise PeerUnreachable("gone")
+
+    asked.before_many = fail
+    async with running(tmp_path) as cluster:
+        results = await settle_all(puts(cluster))
+        assert sum(isinstance(one, PeerUnreachable) for one in results) == len(CHUNKS) - 1
+
+
+async def test_the_others_go_on_if_the_task_that_sends_is_cancelled(tmp_path, asked):
+    scopes, receipts = {}, []
+
+    async def put(call):
+        with trio.CancelScope() as scopes[trio.lowlevel.current_task()]:
+            receipts.append(await call())
+
+    async def cancel():
+        scopes[trio.lowlevel.current_task()].cancel()
+        await trio.lowlevel.checkpoint()
+
+    asked.before_many = cancel
+    async with running(tmp_path) as cluster:
+        await all_of([partial(put, call) for call in puts(cluster)])
+        assert len(receipts) == len(CHUNKS) - 1
+
+
+@pytest.mark.parametrize(("count", "sizes"), [(0, ()), (2, (4,)), (2, (1, 2)), (2, (5, -1)), (300, (0,) * 299 + (4,))])
+async def test_sizes_that_do_not_fit_are_refused(tmp_path, count, sizes):
+    request = PutChunks((PutChunk(1, 1, 1, 0, bytes(16), False),) * count, sizes)
+    async with running(tmp_path) as cluster:
+        with pytest.raises(BadMessage):
+            await cluster.client._call("memory:cs", PUT_MANY, request, b"four")
