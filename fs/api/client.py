@@ -21,6 +21,7 @@ from shoalfs.fs.api.paths import Path, Place, Walker
 from shoalfs.fs.api.read_many import hand_over, held, prefetch, read_many
 from shoalfs.fs.api.shared import Shared
 from shoalfs.fs.api.status import Entry, FileStatus
+from shoalfs.fs.api.write_many import write_many
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
 from shoalfs.transport.base.buffers import Buffer
@@ -53,21 +54,25 @@ class AsyncClient:
 
     def confined(self) -> "AsyncClient":
         """The same client, whose paths stay beneath their first component: see :class:`Walker`."""
-        walker = Walker(self._vfs, self.shared.walker.root, confines=True)
+        walker = Walker(self._vfs, self.shared.metadata, self.shared.walker.root, confines=True)
         return AsyncClient(dataclasses.replace(self.shared, walker=walker), self.user, self.umask)
 
     # --- looking -----------------------------------------------------------------------------------------------------
 
     async def stat(self, path: Path, *, follow_symlinks: bool = True) -> FileStatus:
         with os_errors(path):
-            found = await self.shared.walker.inode(self.user, path, follow=follow_symlinks)
-            return FileStatus.of(await self._vfs.attributes.getattr(found.ino))
+            return FileStatus.of(await self._current(path, follow=follow_symlinks))
+
+    async def _current(self, path: Path, *, follow: bool) -> m.Inode:
+        ino = self.shared.walker.leased(self.user, path)
+        if ino is None:
+            ino = (await self.shared.walker.inode(self.user, path, follow=follow)).ino
+        return await self._vfs.attributes.getattr(ino)
 
     async def check_access(self, path: Path, mode: int) -> FileStatus:
         """The status, if this user may do what ``mode`` says: os.R_OK, W_OK and X_OK. Raises PermissionError."""
         with os_errors(path):
-            found = await self.shared.walker.inode(self.user, path)
-            inode = await self._vfs.attributes.getattr(found.ino)
+            inode = await self._current(path, follow=True)
             permission.check(self.user, inode, mode)
             return FileStatus.of(inode)
 
@@ -267,7 +272,7 @@ class AsyncClient:
         self, files: Iterable[tuple[Path, Buffer]], *, mode: int = 0o666, durable: bool = False
     ) -> list[OSError | None]:
         """As :meth:`write` for each, many at a time. Returns None or the error for each, in their order."""
-        return await many.write_many(self, files, mode=mode, durable=durable)
+        return await write_many(self, files, mode=mode, durable=durable)
 
     # --- names -------------------------------------------------------------------------------------------------------
 

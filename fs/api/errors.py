@@ -1,7 +1,7 @@
 """Turns errors of the filesystem into those that Python programs know: OSError and its subclasses."""
 
-from collections.abc import AsyncIterator, Iterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TypeVar
 
 import trio
@@ -19,13 +19,21 @@ def as_os_error(error: ShoalError, path: Path | None = None, second: Path | None
     return OSError(error.errno, str(error), path, None, second)
 
 
-@contextmanager
-def os_errors(path: Path | None = None, second: Path | None = None) -> Iterator[None]:
+class os_errors:  # noqa: N801 - used like contextlib.suppress; as a generator it costs as much as a cached lookup
     """Raise ShoalErrors of the block as OSErrors."""
-    try:
-        yield
-    except ShoalError as error:
-        raise as_os_error(error, path, second) from error
+
+    __slots__ = ("_path", "_second")
+
+    def __init__(self, path: Path | None = None, second: Path | None = None) -> None:
+        self._path = path
+        self._second = second
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, at: object) -> None:
+        if isinstance(error, ShoalError):
+            raise as_os_error(error, self._path, self._second) from error
 
 
 @asynccontextmanager

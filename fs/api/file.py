@@ -44,13 +44,13 @@ class AsyncFile:
         self.path = path
         self._shared = shared
         self._who = who
-        self._ino = ino
+        self.ino = ino
         self._number = number
         self._is_open = True
 
     async def status(self) -> FileStatus:
         with os_errors(self.path):
-            return FileStatus.of(await self._shared.vfs.attributes.getattr(self._ino))
+            return FileStatus.of(await self._shared.vfs.attributes.getattr(self.ino))
 
     async def read_at(self, offset_bytes: int, size_bytes: int) -> Buffer:
         """At most ``size_bytes`` from this offset, fewer only at the end of the file."""
@@ -65,7 +65,7 @@ class AsyncFile:
         asked = _piece_end(start, end)
         while start < end:
             await self.read_at(start, 0)  # checks the handle, and learns what others have changed
-            file = self._shared.files.find(self._ino)
+            file = self._shared.files.find(self.ino)
             assert file is not None, "open files are kept"
             stop = _piece_end(start, min(end, file.size_bytes))
             if stop <= start:
@@ -93,7 +93,7 @@ class AsyncFile:
     async def truncate(self, size_bytes: int) -> None:
         self._check_open()
         with os_errors(self.path):
-            request = SetAttr(self._who, self._ino, size_bytes=size_bytes, by_handle=True)
+            request = SetAttr(self._who, self.ino, size_bytes=size_bytes, by_handle=True)
             await self._shared.vfs.attributes.setattr(request)
 
     async def sync(self) -> None:
@@ -104,17 +104,17 @@ class AsyncFile:
 
     async def chmod(self, mode: int) -> None:
         with os_errors(self.path):
-            request = SetAttr(self._who, self._ino, mode=stat.S_IMODE(mode))
+            request = SetAttr(self._who, self.ino, mode=stat.S_IMODE(mode))
             await self._shared.vfs.attributes.setattr(request)
 
     async def get_xattr(self, name: str) -> bytes:
         """Raises OSError(ENODATA) if there is no such attribute."""
         with os_errors(self.path):
-            return await self._shared.vfs.xattrs.get(self._who, self._ino, os.fsencode(name))
+            return await self._shared.vfs.xattrs.get(self._who, self.ino, os.fsencode(name))
 
     async def set_xattr(self, name: str, value: bytes) -> None:
         with os_errors(self.path):
-            await self._shared.vfs.xattrs.set(self._who, self._ino, os.fsencode(name), value)
+            await self._shared.vfs.xattrs.set(self._who, self.ino, os.fsencode(name), value)
 
     async def link(self, path: Path) -> None:
         """Give the file a name, which must be free: its first one after :meth:`AsyncClient.open_unnamed`."""
@@ -122,14 +122,14 @@ class AsyncFile:
             place = await self._shared.walker.find(self._who, path, follow=False)
             if place.inode is not None:
                 raise PosixError(errno.EEXIST)
-            await self._shared.vfs.link(self._who, self._ino, place.parent.ino, place.name)
+            await self._shared.vfs.link(self._who, self.ino, place.parent.ino, place.name)
 
     @asynccontextmanager
     async def locked(self, first_byte: int = 0, last_byte: int = LOCK_END) -> AsyncIterator[None]:
         """Hold an exclusive lock on these bytes, as fcntl(2) with F_OFD_SETLKW. Other clients, mounts and tasks that
         want one wait; reading and writing need none."""
         self._check_open()
-        lock = Lock(self._ino, False, next(_lock_owners), first_byte, last_byte, LockKind.WRITE, os.getpid())
+        lock = Lock(self.ino, False, next(_lock_owners), first_byte, last_byte, LockKind.WRITE, os.getpid())
         with os_errors(self.path):
             await self._shared.locks.wait(lock)
         try:

@@ -1,13 +1,11 @@
 """Many files at once: what a mount asks one file after the other is one request for all of them to each server.
 
-`fs/api/read_many.py` reads whole files in this way.
+`fs/api/read_many.py` and `fs/api/write_many.py` read and write whole files in this way.
 """
 
 import errno
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from functools import partial
-from itertools import islice
 from typing import TYPE_CHECKING
 
 from shoalfs.fs.api.errors import as_os_error
@@ -17,7 +15,6 @@ from shoalfs.fs.api.shared import Shared
 from shoalfs.fs.api.status import FileStatus
 from shoalfs.fs.base.gather import all_of, settle_all
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.buffers import Buffer
 from shoalfs.transport.base.errors import PosixError, ShoalError, UnknownMethod
 from shoalfs.transport.base.ids import InodeId
 from shoalfs.transport.base.limits import FETCH_BATCH_MAX
@@ -103,24 +100,3 @@ async def read_alone(
         return await client.read(path, start, end)
     except OSError as error:
         return error
-
-
-async def write_many(
-    client: "AsyncClient", files: Iterable[tuple[Path, Buffer]], *, mode: int, durable: bool
-) -> list[OSError | None]:
-    """See :meth:`AsyncClient.write_many`."""
-
-    async def write(path: Path, data: Buffer) -> OSError | None:
-        try:
-            await client.write(path, data, mode=mode, durable=durable)
-        except OSError as error:
-            return error
-        return None
-
-    results: list[OSError | None] = []
-    left = iter(files)
-    while batch := list(islice(left, FETCH_BATCH_MAX)):
-        with suppress(ShoalError):  # then each file is looked up by itself, and has its own error
-            await find_many(client.shared, client.user, [path for path, _ in batch], follow=False)
-        results += await all_of([partial(write, path, data) for path, data in batch], AT_A_TIME)
-    return results

@@ -8,6 +8,7 @@ import os
 from collections import deque
 from typing import Final, NamedTuple, TypeAlias
 
+from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.client import permission
 from shoalfs.mds.messages import Credentials, Inode
@@ -47,10 +48,24 @@ class Walker:
     first component names, as with RESOLVE_BENEATH of openat2(2): a ``..`` that leaves it, and any absolute symlink in
     it, is EACCES."""
 
-    def __init__(self, vfs: Vfs, root: InodeId, *, confines: bool = False) -> None:
+    def __init__(self, vfs: Vfs, metadata: MetadataCache, root: InodeId, *, confines: bool = False) -> None:
         self._vfs = vfs
+        self._metadata = metadata
         self._confines = confines
         self.root = root
+
+    def leased(self, who: Credentials, path: Path) -> InodeId | None:
+        """What the path leads to, if it has no symlink and no dots, and all of it is cached. None: :meth:`find` has to
+        tell. Raises as that."""
+        known, entry = self._metadata.known, self._metadata.cache.name
+        inode = known(self.root)
+        for name in split(path):
+            if inode is None or not inode.is_dir or name in (b".", b".."):
+                return None
+            permission.check(who, inode, permission.EXECUTE)
+            ino = entry(inode.ino, name)
+            inode = known(ino) if isinstance(ino, int) else None
+        return None if inode is None or inode.is_symlink else inode.ino
 
     async def find(self, who: Credentials, path: Path, *, follow: bool = True) -> Place:
         """``follow``: a symlink in the last component, too. Raises PosixError: ENOENT if a directory of the path does

@@ -70,7 +70,11 @@ async def prefetch(client: "AsyncClient", paths: Sequence[Path]) -> int:
 
 async def _locate(client: "AsyncClient", found: Sequence[m.Inode | ShoalError]) -> list[_Located]:
     """Those of them, once each, that are regular files, which the user may read and nobody is writing."""
-    shared = client.shared
+    return [file for file in await learn(client.shared, found) if _admit(client, file[0])]
+
+
+async def learn(shared: Shared, found: Sequence[m.Inode | ShoalError]) -> list[_Located]:
+    """As :func:`_locate`, whoever may read them. Opening these files needs no request afterwards."""
     files: list[_Located] = []
     unknown: list[InodeId] = []
     for ino in {one.ino: None for one in found if isinstance(one, m.Inode) and one.is_file}:
@@ -91,7 +95,7 @@ async def _locate(client: "AsyncClient", found: Sequence[m.Inode | ShoalError]) 
                     shared.small.put(inode, content)
                 files.append((inode, content))
         del unknown[: max(1, len(fetched))]
-    return [file for file in files if _admit(client, file[0])]
+    return files
 
 
 def _known(shared: Shared, ino: InodeId) -> _Located | None:

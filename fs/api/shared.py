@@ -86,7 +86,15 @@ async def share(
     with own_file(places) if places else nullcontext() as place:
         async with (
             connect(
-                cluster, name, f"{name}:{label}", kernel, handles, make_files, start_ms=start_ms, previous=place
+                cluster,
+                name,
+                f"{name}:{label}",
+                kernel,
+                handles,
+                make_files,
+                start_ms=start_ms,
+                previous=place,
+                has_page_cache=False,
             ) as connection,
             trio.open_nursery() as nursery,
         ):
@@ -108,9 +116,9 @@ async def _shared(
     with trio.move_on_after(_LEASES_S):  # nothing is kept in memory before the first renewal of the session
         while not connection.metadata.left_s():  # noqa: ASYNC110 - nothing tells of it
             await trio.sleep(0.001)
-    walker = Walker(vfs, ROOT_INODE)
+    walker = Walker(vfs, connection.metadata, ROOT_INODE)
     if root.strip("/"):
-        walker = Walker(vfs, (await walker.inode(ROOT_CREDENTIALS, root)).ino)
+        walker = Walker(vfs, connection.metadata, (await walker.inode(ROOT_CREDENTIALS, root)).ino)
     ranges = FileRanges(handles, vfs.statfs, vfs.attributes.getattr)
     small = SmallFiles(budget.cache_bytes)
     return Shared(

@@ -1,5 +1,6 @@
 """What reading many files, or a stream of one, asks of the servers; and that what it keeps is never old."""
 
+import errno
 import os
 import random
 from collections import Counter
@@ -8,7 +9,7 @@ import pytest
 
 from harness.clients import connected
 from harness.vfs_world import world
-from shoalfs.transport.base.errors import PeerUnreachable, SessionGone, UnknownMethod
+from shoalfs.transport.base.errors import PeerUnreachable, SessionGone, TargetFull, UnknownMethod
 from shoalfs.transport.base.limits import MIB
 from shoalfs.transport.rpc.client_pool import Network
 
@@ -122,3 +123,45 @@ async def test_a_stream_fetches_each_chunk_of_its_range_once_and_sees_changes(cl
         async with connected(cluster) as other:
             await other.truncate("/f", 5 * MIB)
         assert [bytes(piece) async for piece in pieces] == [CONTENT[4 * MIB : 5 * MIB]]
+
+
+@pytest.mark.parametrize("size", [100, 30_000])
+async def test_writing_many_costs_no_request_for_each_file_new_or_not(cluster, asked, monkeypatch, size):
+    monkeypatch.setattr("shoalfs.chunkserver.client.put_batcher.GATHER_MS", 60_000)  # whatever the load is
+    for start in (0, 1):
+        files = {f"/{n}": CONTENT[start + n :][: size - start] for n in range(200)}
+        async with connected(cluster) as client:
+            asked.clear()
+            assert await client.write_many(files.items()) == [None] * len(files)
+            del asked["mds.heartbeat"]
+            assert max(asked.values()) < len(files) / 2, asked
+        async with connected(cluster) as other:
+            assert await other.read_many(list(files)) == list(files.values())
+
+
+async def test_a_path_that_is_cached_is_checked_as_any_other(cluster):
+    await store(cluster, {"/d/f": b"1"})
+    async with connected(cluster) as client, connected(cluster) as other:
+        anna = client.as_user(1000, 1000)
+        await other.symlink("f", "/d/link")
+        for _ in range(2):
+            assert (await anna.stat("/d/link")).is_file
+            assert (await anna.stat("/d/link", follow_symlinks=False)).is_symlink
+            with pytest.raises(NotADirectoryError):
+                await anna.stat("/d/f/")
+        await other.chmod("/d", 0o700)
+        await client.stat("/d/f")
+        with pytest.raises(PermissionError):
+            await anna.stat("/d/f")
+
+
+async def test_writing_many_tells_of_each_file_that_found_no_room(cluster, monkeypatch):
+    def full(store, size_bytes):
+        raise TargetFull("full")
+
+    monkeypatch.setattr("shoalfs.chunkserver.store.chunk_store.ChunkStore._require_room", full)
+    async with connected(cluster) as client:
+        await client.mkdir("/d")
+        await client.write_many((f"/d/first{n}", b"") for n in range(50))  # the client has the directory's lease now
+        results = await client.write_many((f"/d/{n}", CONTENT[: 100 if n % 2 else 30_000]) for n in range(20))
+        assert [error and error.errno for error in results] == [errno.ENOSPC, None] * 10
