@@ -1,7 +1,8 @@
 """What a request is about: bucket, key and parameters, from its target, its Host and x-amz-copy-source."""
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
+from functools import lru_cache
 from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
@@ -66,8 +67,8 @@ def address(path: str, host: str, domains: Sequence[str] = ()) -> Address:
 
 def bucket_in_host(host: str, domains: Sequence[str]) -> str | None:
     """The bucket of a virtual host; None if the host is none."""
-    name = host_name(host)
     for domain in domains:
+        name = host_name(host)
         if name.endswith(f".{domain}"):
             return name.removesuffix(f".{domain}")
     return None
@@ -79,12 +80,15 @@ def host_name(host: str) -> str:
     return name.lower().removesuffix(".")
 
 
-def parameters(query: str) -> Iterator[tuple[str, str]]:
+def parameters(query: str) -> list[tuple[str, str]]:
     """The parameters of a query, in their order, decoded. "+" means a space."""
-    for part in query.split("&"):
-        if part:
-            name, _, value = part.replace("+", "%20").partition("=")
-            yield decode(name), decode(value)
+    return [_parameter(part) for part in query.split("&") if part]
+
+
+@lru_cache(maxsize=64)  # most are the same in all requests of a client
+def _parameter(part: str) -> tuple[str, str]:
+    name, _, value = part.replace("+", "%20").partition("=")
+    return decode(name), decode(value)
 
 
 def copy_source(header: str) -> CopySource:

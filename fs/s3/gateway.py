@@ -47,13 +47,12 @@ class Gateway:
 
     async def answer(self, request: Head, body: Incoming, request_id: str) -> Response:
         """Carry out one request. Raises S3Error, or what the operation raises."""
-        query = list(addressing.parameters(request.query))
+        query = addressing.parameters(request.query)
         bucket, key = addressing.address(request.path, request.headers.get("host", ""), self._domains)
         parameters = dict(query)
         operation = self._routes.choose(request.method, about(bucket, key), parameters)
         headers, caller, payload, chain = await self._identify(request, bucket, query, parameters)
         _check(caller, operation, bucket, headers)
-        await self._check_owners(bucket, headers)
         if request.method == "PUT" and key and not request.has_length and "x-amz-copy-source" not in headers:
             raise S3Error(Code.MissingContentLength)  # by HTTP it would have an empty body
         log.debug("%s: %s %s/%s by %s", request_id, operation.name, bucket, key, caller.user)
@@ -96,23 +95,6 @@ class Gateway:
         if claim.expires_s is not None:
             headers = _with_those_of_query(headers, query)
         return headers, await self._caller(key), claim.payload, chain
-
-    async def _check_owners(self, bucket: str, headers: Mapping[str, str]) -> None:
-        """Raises S3Error if a bucket belongs to another user than the client expects."""
-        expected = headers.get("x-amz-expected-bucket-owner")
-        if expected is not None:
-            await self._check_owner(bucket, expected)
-        expected = headers.get("x-amz-source-expected-bucket-owner")
-        if expected is not None and "x-amz-copy-source" in headers:
-            await self._check_owner(addressing.copy_source(headers["x-amz-copy-source"]).bucket, expected)
-
-    async def _check_owner(self, bucket: str, expected: str) -> None:
-        try:
-            found = await self._files.as_user(0, 0).stat(f"/{bucket}")
-        except FileNotFoundError:
-            return  # the operation says so
-        if str(found.uid) != expected:
-            raise S3Error(Code.AccessDenied, "The bucket belongs to another user than the request expects.")
 
     async def _secret(self, key_id: str) -> tuple[keys.AccessKey, str]:
         key = await self._keys.find(key_id)

@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 Piece = bytes | bytearray | memoryview
 
@@ -41,8 +41,7 @@ class Body(Protocol):
         """The checksum of what was read: the client's, or CRC64NVME if he sent none. Only after the end."""
 
 
-@dataclass(frozen=True, slots=True)
-class Caller:
+class Caller(NamedTuple):
     """Who asks: a user of the namespace, and what his access key restricts him to."""
 
     user: str
@@ -54,8 +53,7 @@ class Caller:
     is_anonymous: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Request:
+class Request(NamedTuple):
     """One request whose signature is right.
 
     Text is decoded from UTF-8. Names in ``headers`` are lower case; values of a header that came more than once are

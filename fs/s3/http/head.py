@@ -6,8 +6,7 @@ its caller is checked here.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 import httptools
 
@@ -18,8 +17,7 @@ _ONLY_ONCE: Final = frozenset({"authorization", "content-type", "host", "x-amz-c
 _CHUNKED: Final = b"PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n"
 
 
-@dataclass(frozen=True, slots=True)
-class Head:
+class Head(NamedTuple):
     """The request line and the headers. Names of headers are lower case; values are decoded from UTF-8, and bytes that
     are none are kept as os.fsdecode keeps them."""
 

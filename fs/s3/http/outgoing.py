@@ -53,7 +53,7 @@ def headers(response: Response, added: Mapping[str, str]) -> bytes:
         lines.append(f"Content-Length: {response.length}")
     lines += [f"{name}: {value}" for part in (response.headers, added) for name, value in part.items()]
     lines += [f"Date: {_clock.text()}", "Server: shoalfs"]
-    if any(map(_CONTROLS.search, lines)):
+    if _CONTROLS.search("".join(lines)):
         lines = [_CONTROLS.sub(" ", line) for line in lines]
     return ("\r\n".join(lines) + "\r\n\r\n").encode(errors="surrogateescape")
 

@@ -8,6 +8,7 @@ import time
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from email.utils import formatdate, parsedate_to_datetime
+from functools import lru_cache
 from typing import Final
 
 from shoalfs.fs.s3.errors import Code, S3Error
@@ -18,7 +19,12 @@ _COPY_RANGE: Final = re.compile(r"bytes=([0-9]{1,18})-([0-9]{1,18})")
 
 
 def http_date(time_ns: int) -> str:
-    return formatdate(time_ns // 1_000_000_000, usegmt=True)
+    return _http_date(time_ns // 1_000_000_000)
+
+
+@lru_cache(maxsize=1024)  # the files of a dataset were written within some seconds
+def _http_date(time_s: int) -> str:
+    return formatdate(time_s, usegmt=True)
 
 
 def iso_date(time_ns: int) -> str:

@@ -23,6 +23,7 @@ _KEPT: Final = (
     "content-type",
     "expires",
 )
+_OVERRIDING: Final = {f"response-{name}": name.title() for name in _KEPT}
 _METADATA: Final = "x-amz-meta-"
 _METADATA_BYTES_MAX: Final = 2048
 _HEADERS_BYTES_MAX: Final = 8192  # of those that are kept, so that all fit into one attribute
@@ -112,7 +113,7 @@ def about(found: Found) -> dict[str, str]:
 
 def overridden(request: Request) -> dict[str, str]:
     """Headers that the query of a GET asks for."""
-    asked = {name.title(): request.query[f"response-{name}"] for name in _KEPT if f"response-{name}" in request.query}
+    asked = {_OVERRIDING[name]: value for name, value in request.query.items() if name in _OVERRIDING}
     if asked and request.caller.is_anonymous:
         raise S3Error(Code.InvalidRequest, "Only signed requests can ask for response- headers.")
     return asked
