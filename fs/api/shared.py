@@ -14,7 +14,7 @@ from shoalfs.fs.api.no_kernel import NoKernel
 from shoalfs.fs.api.paths import Walker
 from shoalfs.fs.api.small_files import SmallFiles
 from shoalfs.fs.base.interfaces import Chunks
-from shoalfs.fs.chunks.durable_chunks import DurableChunks
+from shoalfs.fs.chunks.upload_chunks import UploadChunks
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
@@ -69,7 +69,7 @@ async def share(
 ) -> AsyncIterator[Shared]:
     """Connect. ``root``: the directory of the cluster that is the root of all paths; symlinks are followed. ``places``:
     see `fs/api/left_sessions.py`; empty: if this process is killed, others wait until its session expires. ``label``
-    ends the name that operators see. ``syncs_early``: see :class:`DurableChunks`. At the end everything that was
+    ends the name that operators see. ``syncs_early``: see :class:`UploadChunks`. At the end everything that was
     written is committed. Raises ShoalError."""
     name = f"{socket.gethostname()}:{os.getpid()}"
     handles, kernel = OpenHandles(), NoKernel()
@@ -77,7 +77,7 @@ async def share(
     def make_files(metadata: MetadataCache, chunks: Chunks) -> FileTable:
         return FileTable(
             metadata,
-            DurableChunks(chunks) if syncs_early else chunks,
+            UploadChunks(chunks, budget.dirty_bytes) if syncs_early else chunks,
             dirty_bytes=budget.dirty_bytes,
             cache_bytes=budget.cache_bytes,
             is_open=handles.is_held,

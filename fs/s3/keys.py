@@ -12,6 +12,7 @@ import os
 import secrets
 import stat
 from datetime import UTC, datetime
+from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
@@ -56,6 +57,7 @@ def master_key(path: str) -> bytes:
     return master
 
 
+@lru_cache(maxsize=1024)
 def secret(master: bytes, key_id: str) -> str:
     """The secret of an access key."""
     return base64.urlsafe_b64encode(hmac.digest(master, key_id.encode(), "sha256")).decode().rstrip("=")

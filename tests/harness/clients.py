@@ -18,8 +18,10 @@ from shoalfs.transport.wire.session import Hello
 
 
 @asynccontextmanager
-async def connected(cluster: World, root: str = "", **options: bool) -> AsyncIterator[AsyncClient]:
-    async with ungrouped(share(Cluster((MDS,), b"", cluster.carriers), root, Budget(), **options)) as shared:
+async def connected(
+    cluster: World, root: str = "", budget: Budget | None = None, **options: bool
+) -> AsyncIterator[AsyncClient]:
+    async with ungrouped(share(Cluster((MDS,), b"", cluster.carriers), root, budget or Budget(), **options)) as shared:
         yield AsyncClient(shared, m.ROOT_CREDENTIALS)
 
 

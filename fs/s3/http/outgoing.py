@@ -1,6 +1,7 @@
 """The answer to one request, as it is sent."""
 
 import math
+import os
 import re
 import time
 from collections.abc import AsyncIterator, Mapping
@@ -67,6 +68,7 @@ class Output:
         self._limits = limits
         self._place = place
         self._fast_bytes = 0  # taken since the last slow piece
+        self._plain = stream.socket if isinstance(stream, trio.SocketStream) else None
 
     async def answer(self, response: Response, added: Mapping[str, str], *, is_head: bool) -> None:
         """Send ``response``, or only its headers. Without a length its body is in chunks if ``added`` says so, and
@@ -99,10 +101,20 @@ class Output:
 
     async def _send_together(self, head: bytes, body: Piece) -> None:
         if len(body) <= _JOINED_BYTES_MAX:
-            await self._send(head + body)
+            await self._send(self._send_now(head + body))
         else:
             await self._send(head)
             await self._send(body)
+
+    def _send_now(self, data: bytes) -> bytes:
+        """Returns what the kernel does not take at once. A small answer so saves a turn of the event loop; others get
+        theirs when the next request is awaited."""
+        if self._plain is None:
+            return data
+        try:
+            return data[os.write(self._plain.fileno(), data) :]
+        except OSError:
+            return data  # the stream waits, or says what is wrong
 
     async def _send(self, data: Piece) -> None:
         view = memoryview(data)

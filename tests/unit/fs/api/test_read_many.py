@@ -9,6 +9,7 @@ import pytest
 
 from harness.clients import connected
 from harness.vfs_world import world
+from shoalfs.fs.api.shared import Budget
 from shoalfs.transport.base.errors import PeerUnreachable, SessionGone, TargetFull, UnknownMethod
 from shoalfs.transport.base.limits import MIB
 from shoalfs.transport.rpc.client_pool import Network
@@ -165,3 +166,14 @@ async def test_writing_many_tells_of_each_file_that_found_no_room(cluster, monke
         await client.write_many((f"/d/first{n}", b"") for n in range(50))  # the client has the directory's lease now
         results = await client.write_many((f"/d/{n}", CONTENT[: 100 if n % 2 else 30_000]) for n in range(20))
         assert [error and error.errno for error in results] == [errno.ENOSPC, None] * 10
+
+
+async def test_the_last_uploads_are_read_from_memory(cluster, asked):
+    async with connected(cluster, syncs_early=True, budget=Budget(dirty_bytes=20 * MIB)) as client:
+        for name in ("/old", "/new"):
+            await client.write(name, CONTENT)
+        assert await client.read("/new", 5 * MIB + 7, 5 * MIB + 100_000) == CONTENT[5 * MIB + 7 : 5 * MIB + 100_000]
+        assert await client.read("/new") == CONTENT
+        assert not asked["chunk.get"]
+        assert await client.read("/old") == CONTENT
+        assert asked["chunk.get"]
