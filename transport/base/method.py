@@ -5,6 +5,8 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from shoalfs.transport.base.limits import CONTROL_BYTES_MAX, PAYLOAD_BYTES_MAX
+
 Q = TypeVar("Q", bound=msgspec.Struct)
 A = TypeVar("A", bound=msgspec.Struct)
 
@@ -28,7 +30,8 @@ class Method(Generic[Q, A]):
     ``number`` is 1..65535 and never reused; 100.. metadata, 200.. chunkserver, 300.. Raft peers.
     ``request_payload_bytes_max`` and ``reply_payload_bytes_max`` bound the raw bytes that may follow the message.
     ``roles`` are the peers that may call it (see :class:`~shoalfs.transport.wire.session.Hello`). A service cannot
-    offer a method without roles.
+    offer a method without roles. ``has_long_reply``: the reply describes the whole cluster, and may be as long as a
+    payload.
     """
 
     number: int
@@ -38,6 +41,11 @@ class Method(Generic[Q, A]):
     request_payload_bytes_max: int = 0
     reply_payload_bytes_max: int = 0
     roles: frozenset[str] = frozenset()
+    has_long_reply: bool = False
+
+    @property
+    def reply_bytes_max(self) -> int:
+        return PAYLOAD_BYTES_MAX if self.has_long_reply else CONTROL_BYTES_MAX
 
     def __repr__(self) -> str:
         return f"<{self.name}>"

@@ -81,7 +81,7 @@ def encode_head(
     deadline_ms: int = 0,
 ) -> bytes:
     """Header and control bytes of a frame. ``payload_bytes`` raw bytes must be sent right after them."""
-    assert len(control) <= CONTROL_BYTES_MAX, len(control)
+    assert len(control) <= _control_bytes_max(kind), len(control)
     assert payload_bytes <= PAYLOAD_BYTES_MAX, payload_bytes
     fields = _FIELDS.pack(
         MAGIC, FRAME_VERSION, kind, 0, method, status, request_id, len(control), payload_bytes, deadline_ms
@@ -106,11 +106,16 @@ def decode_header(buffer: Buffer) -> Header:
         raise ProtocolViolation(f"unknown kind of frame {kind}")
     if flags != 0:
         raise ProtocolViolation(f"unknown flags {flags:#x}")
-    if control_bytes > CONTROL_BYTES_MAX:
-        raise ProtocolViolation(f"{control_bytes} control bytes; at most {CONTROL_BYTES_MAX} are allowed")
+    if control_bytes > CONTROL_BYTES_MAX and control_bytes > _control_bytes_max(known):
+        raise ProtocolViolation(f"{control_bytes} control bytes; at most {_control_bytes_max(known)} are allowed")
     if payload_bytes > PAYLOAD_BYTES_MAX:
         raise ProtocolViolation(f"{payload_bytes} payload bytes; at most {PAYLOAD_BYTES_MAX} are allowed")
     return Header(known, method, status, request_id, control_bytes, payload_bytes, deadline_ms)
+
+
+def _control_bytes_max(kind: Kind) -> int:
+    """A reply is bounded by its method, too, which the decoder's owner knows."""
+    return PAYLOAD_BYTES_MAX if kind is Kind.REPLY else CONTROL_BYTES_MAX
 
 
 def _checksum(fields: Buffer) -> int:

@@ -218,7 +218,7 @@ class Session:
 
     def reply(self, request_id: int, method: AnyMethod, body: msgspec.Struct, payload_bytes: int) -> bytes:
         """Answer a request. Raises BadMessage if the answer is too large; the request is then still unanswered."""
-        control = _encode_bounded(method, body, payload_bytes, method.reply_payload_bytes_max)
+        control = _encode_bounded(method, body, payload_bytes, method.reply_payload_bytes_max, method.reply_bytes_max)
         self._serving.remove(request_id)
         return encode_head(Kind.REPLY, control, request_id=request_id, payload_bytes=payload_bytes)
 
@@ -272,6 +272,8 @@ class Session:
             raise ProtocolViolation(f"an answer to request {header.request_id}, which was not asked")
         if header.payload_bytes > method.reply_payload_bytes_max:
             raise ProtocolViolation(f"a reply to {method} with {header.payload_bytes} payload bytes")
+        if header.control_bytes > method.reply_bytes_max:
+            raise ProtocolViolation(f"a reply to {method} with {header.control_bytes} control bytes")
         return header.request_id not in self._abandoned
 
     def _admit_error(self, header: Header) -> bool:
@@ -372,10 +374,16 @@ _RECEIVE: Final[dict[Kind, Callable[[Session, Frame, float], Event]]] = {
 }
 
 
-def _encode_bounded(method: AnyMethod, body: msgspec.Struct, payload_bytes: int, payload_bytes_max: int) -> bytes:
+def _encode_bounded(
+    method: AnyMethod,
+    body: msgspec.Struct,
+    payload_bytes: int,
+    payload_bytes_max: int,
+    control_bytes_max: int = CONTROL_BYTES_MAX,
+) -> bytes:
     control = _encode(body)
-    if len(control) > CONTROL_BYTES_MAX:
-        raise BadMessage(f"{method}: {len(control)} control bytes; at most {CONTROL_BYTES_MAX} are allowed")
+    if len(control) > control_bytes_max:
+        raise BadMessage(f"{method}: {len(control)} control bytes; at most {control_bytes_max} are allowed")
     if payload_bytes > payload_bytes_max:
         raise BadMessage(f"{method}: {payload_bytes} payload bytes; at most {payload_bytes_max} are allowed")
     return control

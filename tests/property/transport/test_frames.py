@@ -139,7 +139,8 @@ def test_header_with_a_valid_checksum_is_still_held_to_limits(control, payload, 
 
     fields = struct.pack("<4sBBHHHQIII", b"\x89SHL", 1, kind, flags, 0, 0, 0, control, payload, 0)
     header = fields + struct.pack("<I", xxhash.xxh3_64_intdigest(fields) & 0xFFFFFFFF)
-    good = control <= CONTROL_BYTES_MAX and payload <= PAYLOAD_BYTES_MAX and kind in set(Kind) and flags == 0
+    control_max = PAYLOAD_BYTES_MAX if kind == Kind.REPLY else CONTROL_BYTES_MAX
+    good = control <= control_max and payload <= PAYLOAD_BYTES_MAX and kind in set(Kind) and flags == 0
     if good:
         assert decode_header(header).control_bytes == control
     else:

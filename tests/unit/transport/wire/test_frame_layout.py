@@ -133,4 +133,4 @@ def test_a_length_is_refused_before_anything_is_allocated():
 
 def test_our_own_frames_respect_the_limits():
     with pytest.raises(AssertionError):
-        encode_head(Kind.REPLY, bytes(CONTROL_BYTES_MAX + 1))
+        encode_head(Kind.REQUEST, bytes(CONTROL_BYTES_MAX + 1))

@@ -23,7 +23,7 @@ from shoalfs.transport.base.limits import (
     REQUEST_TIMEOUT_MS_MAX,
 )
 from shoalfs.transport.base.method import Message, Method
-from shoalfs.transport.wire.frame import Decoder, Frame, Header, Kind, encode_head
+from shoalfs.transport.wire.frame import Decoder, Frame, Header, Kind, decode_header, encode_head
 from shoalfs.transport.wire.session import (
     PROTOCOL_VERSION,
     Answered,
@@ -282,6 +282,20 @@ def test_too_large_an_answer_can_still_be_answered_with_an_error():
     with pytest.raises(BadMessage):
         two.reply(request_id, BLOB, Blob(b""), 1)
     assert isinstance(receive(one, two.error(request_id, BadMessage())).outcome, BadMessage)
+
+
+def test_long_reply_is_admitted_only_if_its_method_has_one():
+    long = Method(3, "blob", Blob, Blob, roles=CLIENT, has_long_reply=True)
+    one, two = pair()
+    with pytest.raises(BadMessage, match="control bytes"):
+        one.request(long, Blob(bytes(CONTROL_BYTES_MAX)), 0, 10)
+    request_id, data = one.request(long, Blob(b""), 0, 10)
+    receive(two, data)
+    assert one.admit(decode_header(two.reply(request_id, long, Blob(bytes(CONTROL_BYTES_MAX)), 0)))
+    request_id, data = one.request(BLOB, Blob(b""), 0, 10)
+    receive(two, data)
+    with pytest.raises(ProtocolViolation, match="control bytes"):
+        one.admit(decode_header(two.reply(request_id, long, Blob(bytes(CONTROL_BYTES_MAX)), 0)))
 
 
 def test_a_reply_that_does_not_decode_is_the_callers_error():
