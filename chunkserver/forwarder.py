@@ -59,7 +59,7 @@ class Addresses:
                 return
             self._fetched_at = trio.current_time()
             try:
-                found = (await self._leader.call(GET_MAP, GetMap())).body
+                found = (await self._leader.call(GET_MAP, GetMap(wants_groups=False))).body
             except ShoalError:
                 if target not in self._known:
                     raise

@@ -15,6 +15,7 @@ def unreadable_groups(map_: ClusterMap) -> list[PgId]:
     return [
         group.id
         for group in map_.groups
-        if len({group.place(t) if needed[group.pool] > 1 else 0 for t in reading.intersection(group.holders)})
+        if not reading.issuperset(group.targets)
+        and len({group.place(t) if needed[group.pool] > 1 else 0 for t in reading.intersection(group.holders)})
         < needed[group.pool]
     ]

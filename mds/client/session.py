@@ -22,6 +22,7 @@ from typing import Final, Protocol, TypeVar
 import msgspec
 import trio
 
+from shoalfs.mds.client import map_updates
 from shoalfs.mds.client.leader_finder import PATIENCE_MS, LeaderFinder
 from shoalfs.mds.client.request_batcher import RequestBatcher
 from shoalfs.mds.locks.client import LockClient
@@ -168,10 +169,9 @@ class MdsClient:
         return self._map
 
     async def refresh_map(self) -> ClusterMap:
-        """Fetch the cluster map. Raises as :meth:`read`."""
-        reply = await self._leader.call(GET_MAP, GetMap())
-        if reply.body.epoch >= self._map.epoch:
-            self._map = reply.body
+        """Fetch what has changed in the cluster map. Raises as :meth:`read`."""
+        reply = await self._leader.call(GET_MAP, GetMap(self._map.epoch))
+        self._map = map_updates.updated(self._map, reply.body)
         return self._map
 
     async def read(self, method: Method[Q, A], request: Q) -> Reply[A]:
@@ -337,7 +337,8 @@ async def _open_new(leader: LeaderFinder, client: str, previous: PreviousSession
     previous.remember(
         nonce
     )  # first: if this client is killed before the session exists, the next one opens and ends it
-    return await _open(leader, client, nonce)
+    opened = await _open(leader, client, nonce)
+    return msgspec.structs.replace(opened, map=map_updates.whole((await leader.call(GET_MAP, GetMap())).body))
 
 
 async def _end_left(leader: LeaderFinder, client: str, nonce: bytes) -> None:
@@ -356,7 +357,7 @@ async def _end_left(leader: LeaderFinder, client: str, nonce: bytes) -> None:
 
 
 async def _open(leader: LeaderFinder, client: str, nonce: bytes) -> SessionOpened:
-    request = OpenSession(nonce=nonce, client=client)
+    request = OpenSession(nonce=nonce, client=client, wants_map=False)
     command = Command(0, 0, Op.OPEN_SESSION, msgspec.Raw(_encode(request)))
     answer = await leader.call(MUTATE, Mutate(SessionId(0), (command,)))
     opened = _answer(answer.body.outcomes[0], SessionOpened)

@@ -1,21 +1,27 @@
 """The cluster map in memory, kept up to date from the rows that are written. Pure.
 
-With thousands of targets, it takes the leader's thread a tenth of a second to read the whole map, and after the loss of
-a disk the map changes several times a second. So everything that is written to the store passes through here, and only
-the written rows are read again.
+With thousands of targets, it takes a tenth of a second to read the whole map, and after the loss of a disk the map
+changes several times a second. So everything that is written to the store passes through here, and only the written
+rows are read again, or sent to clients that know an earlier epoch. Followers note them, too, for when they lead.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from itertools import takewhile
 from typing import Any, Final, Protocol
+
+import msgspec
 
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.cluster.map_index import MapIndex
+from shoalfs.mds.messages import GetMap, MapUpdate
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn, Txn
+from shoalfs.mds.store.write_batch import WriteBatch
 from shoalfs.transport.base.ids import PgId, TargetId
 
 _TARGET, _GROUP = b"TG"
+_OF_MAP: Final = frozenset(b"TGP")
 
 
 class Store(Protocol):
@@ -28,13 +34,25 @@ class Store(Protocol):
     def durable_applied(self) -> int: ...
 
 
+def index_in(txn: ReadTxn) -> MapIndex:
+    """For operations: the map with all that the transaction has written. From memory, if the state machine's store is a
+    MapCache."""
+    if isinstance(txn, WriteBatch) and isinstance(txn.below, _Noting):
+        txn.save()
+        return txn.below.cache.index(txn)
+    return MapIndex(map_store.load_map(txn))
+
+
 class MapCache:
     """A store, for the state machine. All writes to the map must pass through here."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._written: set[bytes] = set()  # since the index was last updated
+        self._unread: set[bytes] = set()  # written since the index was last updated
         self._index: MapIndex | None = None
+        self._changed_in: dict[bytes, int] = {}  # the epoch in which each row was written last, the oldest first
+        with store.read() as txn:
+            self._complete_from = map_store.load_epoch(txn)  # since then all changes are noted, and no row was removed
         self.read = store.read
         self.durable_applied = store.durable_applied
 
@@ -43,53 +61,80 @@ class MapCache:
         """The store's write transaction."""
         try:
             with self._store.write() as txn:
-                yield _Noting(txn, self._written)
+                noting = _Noting(txn, self, self._unread)
+                yield noting
+                epoch = map_store.load_epoch(txn) if noting.written else 0
         except BaseException:
             self._index = None  # it may contain changes that are undone
             raise
+        for key in noting.written:
+            self._changed_in.pop(key, None)
+            self._changed_in[key] = epoch
+        if noting.has_removed:
+            self._changed_in.clear()
+            self._complete_from = epoch
 
     def index(self, txn: ReadTxn) -> MapIndex:
         """The present map, including changes of the transaction that is open."""
         if self._index is None:
             self._index = MapIndex(map_store.load_map(txn))
-        elif self._index.epoch != map_store.load_epoch(txn):
+        elif self._unread or self._index.epoch != map_store.load_epoch(txn):
             # First, because a transaction that keeps rows in memory writes them when a range is read.
             pools = dict.fromkeys(self._index.pools) | {pool.id: pool for pool in map_store.load_pools(txn)}
-            written = sorted(self._written)
+            written = sorted(self._unread)
             targets = {TargetId(n): records.TARGET.load(txn, key) for n, key in _numbered(written, _TARGET)}
             groups = {PgId(n): records.GROUP.load(txn, key) for n, key in _numbered(written, _GROUP)}
             self._index = self._index.changed(map_store.load_epoch(txn), pools, targets, groups)
-        else:
-            return self._index
-        self._written.clear()
+        self._unread.clear()
         return self._index
 
+    def update(self, txn: ReadTxn, request: GetMap) -> MapUpdate | msgspec.Raw:
+        """The reply to GET_MAP."""
+        index, known = self.index(txn), request.known_epoch
+        pools = tuple(index.pools.values())
+        if not request.wants_groups:
+            return MapUpdate(index.cluster_id, index.epoch, pools, tuple(index.targets.values()), ())
+        if not known or not self._complete_from <= known <= index.epoch:
+            return index.encoded_map
+        changed = sorted(takewhile(lambda key: self._changed_in[key] > known, reversed(self._changed_in)))
+        targets = tuple(index.targets[TargetId(n)] for n, _ in _numbered(changed, _TARGET))
+        groups = tuple(index.groups[PgId(n)] for n, _ in _numbered(changed, _GROUP))
+        return MapUpdate(index.cluster_id, index.epoch, pools, targets, groups, known)
 
-def _numbered(written: list[bytes], kind: int) -> Iterator[tuple[int, bytes]]:
+
+def _numbered(written: Iterable[bytes], kind: int) -> Iterator[tuple[int, bytes]]:
     return ((keys.first_field(key), key) for key in written if key[0] == kind)
 
 
 class _Noting:
-    """A transaction that records the keys of targets and groups that are written."""
+    """A transaction that records which rows of the map are written."""
 
     decoded: Final = None
 
-    def __init__(self, below: Txn, written: set[bytes]) -> None:
+    def __init__(self, below: Txn, cache: MapCache, unread: set[bytes]) -> None:
         self._put = below.put
         self._delete = below.delete
-        self._written = written
+        self._unread = unread
+        self.cache = cache
+        self.written: set[bytes] = set()
+        self.has_removed = False
         self.get = below.get
         self.range = below.range
 
     def put(self, key: bytes, value: bytes) -> None:
-        if key[0] == _TARGET or key[0] == _GROUP:
-            self._written.add(key)
+        if key[0] in _OF_MAP:
+            self._note(key)
         self._put(key, value)
 
     def put_record(self, key: bytes, record: Any, encode: Callable[[Any], bytes]) -> None:
         self.put(key, encode(record))
 
     def delete(self, key: bytes) -> bool:
-        if key[0] == _TARGET or key[0] == _GROUP:
-            self._written.add(key)
+        if key[0] in _OF_MAP:
+            self._note(key)
+            self.has_removed = True
         return self._delete(key)
+
+    def _note(self, key: bytes) -> None:
+        self._unread.add(key)
+        self.written.add(key)

@@ -8,6 +8,7 @@ import copy
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from functools import cached_property
+from itertools import chain
 from typing import TypeVar
 
 import msgspec
@@ -34,10 +35,14 @@ class MapIndex:
         self.moving: dict[PgId, PlacementGroup] = {group.id: group for group in map_.groups if group.leaving}
         self.members = 0  # of all groups together
         self._member_of: dict[TargetId, list[PgId]] = {}
+        self._in_pool: dict[PoolId, Counter[TargetId]] = {}
         for group in sorted(map_.groups, key=lambda group: group.id):
             self.members += len(group.targets)
             for target in group.targets:
                 self._member_of.setdefault(target, []).append(group.id)
+        self._needed_epochs = {target: self._newest_epoch(target) for target in self._member_of}
+        for pool in self.pools:
+            self._in_pool[pool] = Counter(chain.from_iterable(g.targets for g in map_.groups if g.pool == pool))
 
     def changed(
         self,
@@ -58,10 +63,26 @@ class MapIndex:
             self.moving, {n: group if group and group.leaving else None for n, group in groups.items()}
         )
         later._member_of = dict(self._member_of)
+        later._in_pool = {pool: self.memberships_in(pool).copy() for pool in later.pools}
         for number, group in groups.items():
             before = self.groups.get(number)
+            later._count_members(before, -1)
+            later._count_members(group, 1)
             later._replace_members(number, before.targets if before else (), group.targets if group else ())
+        later._needed_epochs = self._needed_epochs.copy()
+        for target in {t for n in groups for index in (self, later) if (g := index.groups.get(n)) for t in g.targets}:
+            later._needed_epochs.pop(target, None)
+            if target in later._member_of:
+                later._needed_epochs[target] = later._newest_epoch(target)
         return later
+
+    def _newest_epoch(self, target: TargetId) -> int:
+        return max(self.groups[group].epoch for group in self._member_of[target])
+
+    def _count_members(self, group: PlacementGroup | None, sign: int) -> None:
+        if group is not None and (counts := self._in_pool.get(group.pool)) is not None:
+            for target in group.targets:
+                counts[target] += sign
 
     def _replace_members(self, number: PgId, before: tuple[TargetId, ...], after: tuple[TargetId, ...]) -> None:
         """Lists are replaced and not changed, because the index before shares them."""
@@ -95,6 +116,11 @@ class MapIndex:
         """The number of chunkservers."""
         return len({target.node for target in self.targets.values()})
 
+    @property
+    def last_group(self) -> int:
+        """The highest number of a group; 0: there is none."""
+        return next(reversed(self.groups), 0)
+
     def rosters(self) -> "Rosters":
         """The targets that take new data, to decide on moves."""
         return Rosters(self)
@@ -102,6 +128,10 @@ class MapIndex:
     def memberships(self) -> Counter[TargetId]:
         """How many groups each target is a member of."""
         return Counter({target: len(groups) for target, groups in self._member_of.items()})
+
+    def memberships_in(self, pool: PoolId) -> Counter[TargetId]:
+        """How many groups of the pool each target is a member of. Read only."""
+        return self._in_pool.get(pool) or Counter()
 
     def member_of(self, target: TargetId) -> list[PgId]:
         """The groups whose chunks the target should have, in rising order."""
@@ -140,11 +170,11 @@ class MapIndex:
         moving."""
         if self.targets[target].state is TargetState.SYNCING:
             return True
-        return any(group in self.moving for group in self.member_of(target))
+        return bool(self.moving) and not self.moving.keys().isdisjoint(self.member_of(target))
 
     def needed_epoch(self, target: TargetId) -> int:
         """The map epoch from which on an inventory of the target counts for all its groups."""
-        return max((self.groups[group].epoch for group in self.member_of(target)), default=0)
+        return self._needed_epochs.get(target, 0)
 
 
 class Rosters:
@@ -172,12 +202,15 @@ class Rosters:
             roster.moved(before, after)
 
 
-def _with(before: Mapping[K, V], changes: Mapping[K, V | None]) -> dict[K, V]:
+def _with(before: dict[K, V], changes: Mapping[K, V | None]) -> dict[K, V]:
     """Apply the changes (None: removed), and keep the order of the numbers, in which rows are read."""
-    after = dict(before)
+    if not changes:
+        return before
+    after = before.copy()
     for number, value in changes.items():
         if value is None:
             after.pop(number, None)
         else:
             after[number] = value
-    return dict(sorted(after.items())) if changes.keys() - before.keys() else after
+    ends: list[int] = [next(reversed(before), 0), *(number for number in changes if number in after and number not in before)]
+    return after if ends == sorted(ends) else dict(sorted(after.items()))

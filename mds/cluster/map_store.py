@@ -1,6 +1,7 @@
 """The cluster map in the store: pools, targets, placement groups, and the epoch that every change raises. Pure."""
 
 import errno
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -11,7 +12,7 @@ from shoalfs.mds.store.txn import ReadTxn, Txn
 from shoalfs.transport.base.errors import PosixError
 from shoalfs.transport.base.limits import CONTROL_BYTES_MAX
 
-MAP_BYTES_MAX: Final = CONTROL_BYTES_MAX // 2  # a pool that would make the cluster map larger is refused
+MAP_BYTES_MAX: Final = CONTROL_BYTES_MAX // 2  # of a map in which one command may change all groups of a pool
 
 
 def load_epoch(txn: ReadTxn) -> int:
@@ -29,9 +30,11 @@ def load_map(txn: ReadTxn) -> ClusterMap:
 
 
 def check_size(map_: ClusterMap) -> None:
-    """Raises ENOSPC if the map does not fit into one message."""
+    """Raises ENOSPC if the map is too large for a command that changes all groups of a pool."""
     if len(msgspec.msgpack.encode(map_)) > MAP_BYTES_MAX:
-        raise PosixError(errno.ENOSPC, "the cluster map would grow too large for one message")
+        raise PosixError(
+            errno.ENOSPC, "the pool has too many groups to change them all: create another pool and move the files"
+        )
 
 
 def load_pools(txn: ReadTxn) -> tuple[Pool, ...]:
@@ -60,6 +63,11 @@ def store_target(txn: Txn, target: Target) -> None:
 
 def store_group(txn: Txn, group: PlacementGroup) -> None:
     records.GROUP.store(txn, keys.group(group.id), group)
+
+
+def store_new_groups(txn: Txn, groups: Iterable[PlacementGroup], epoch: int) -> None:
+    for group in groups:
+        store_group(txn, msgspec.structs.replace(group, epoch=epoch))
 
 
 def store_epoch(txn: Txn, epoch: int) -> None:

@@ -4,7 +4,8 @@ When a target registers, groups are created for each pool that has enough target
 data is the first member of PGS_PER_TARGET groups. The other members are chosen by weighted rendezvous hashing over the
 group's number and the targets' uuids (Thaler and Ravishankar 1998; weights as in Schindelhauer and Schomaker 2005: the
 highest of -weight / log(hash), with the hash in 0..1), on different racks and nodes as far as possible, so that the
-loss of one costs one replica. The same rule replaces a member, and all others stay.
+loss of one costs one replica. The same rule replaces a member, and all others stay. Large pools get their groups
+by another rule (:mod:`~shoalfs.mds.cluster.new_groups`).
 
 The same map gives the same groups on every node: nothing depends on order of arrival, time, chance or floating point
 numbers.
@@ -13,7 +14,7 @@ numbers.
 import errno
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from itertools import chain
+from itertools import chain, islice
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
@@ -22,7 +23,7 @@ from shoalfs.mds.messages import ClusterMap, PlacementGroup, Pool, StuckGroups, 
 from shoalfs.transport.base.errors import PosixError
 from shoalfs.transport.base.ids import PG_MAX, PgId, TargetId
 
-PGS_PER_TARGET: Final = 16  # groups that a target leads: enough to spread data; the map still fits one message
+PGS_PER_TARGET: Final = 16  # groups that a target leads: enough to spread data, and its repair
 
 TAKES_NEW_DATA = frozenset({TargetState.UP, TargetState.SYNCING})
 _IMBALANCE_PERCENT = 25  # by how much a target may exceed its share of memberships before others are preferred
@@ -122,14 +123,19 @@ class Roster:
         return has * self._capacity * 100 > self._members * _weight(target) * (100 + _IMBALANCE_PERCENT)
 
 
+def coming(targets: Iterable[Target]) -> list[Target]:
+    """Those that get new groups: they take new data, now or when they are back."""
+    return [t for t in targets if t.state in TAKES_NEW_DATA or (t.state is TargetState.DOWN and not t.draining)]
+
+
 def missing_groups(map_: ClusterMap) -> tuple[PlacementGroup, ...]:
     """The groups to add to the map. Fewer than needed once all group numbers are used."""
-    coming = [t for t in map_.targets if t.state in TAKES_NEW_DATA or (t.state is TargetState.DOWN and not t.draining)]
+    present = coming(map_.targets)
     targets = {target.id: target for target in map_.targets}
     next_id = max((group.id for group in map_.groups), default=0) + 1
     made: list[PlacementGroup] = []
     for pool in map_.pools:
-        usable = [target for target in coming if pool.uses(target)]
+        usable = [target for target in present if pool.uses(target)]
         if len(usable) < pool.replicas or pool.closing_epoch:
             continue
         roster = Roster(targets, {}, pool, usable)
@@ -186,7 +192,8 @@ def stuck(map_: ClusterMap) -> tuple[StuckGroups, ...]:
     found: list[StuckGroups] = []
     for pool in map_.pools if gone else ():
         usable = [t.id for t in map_.targets if t.state in TAKES_NEW_DATA and pool.uses(t)]
-        staying = [kept for group in map_.groups if group.pool == pool.id and (kept := _staying(group, gone, usable))]
+        left = [group for group in map_.groups if group.pool == pool.id and not gone.isdisjoint(group.targets)]
+        staying = [kept for group in left if (kept := _staying(group, gone, usable))]
         if staying:
             targets = tuple(sorted({target for kept in staying for target in kept}))
             found.append(StuckGroups(pool.id, targets, len(staying), max(map(len, staying))))
@@ -195,9 +202,8 @@ def stuck(map_: ClusterMap) -> tuple[StuckGroups, ...]:
 
 def _staying(group: PlacementGroup, gone: set[TargetId], usable: Iterable[TargetId]) -> list[TargetId]:
     """The members that should leave the group but cannot be replaced."""
-    if not gone.intersection(group.targets):
-        return []
-    free = [target for target in usable if target not in group.targets]
+    enough = 2 * len(group.targets) + len(group.leaving)
+    free = [target for target in islice(usable, enough) if target not in group.targets]
     staying: list[TargetId] = []
     for place, member in enumerate(group.targets):
         if member in gone:

@@ -3,6 +3,9 @@
 An entry costs one disk sync on each node and one store transaction, whatever the number of its operations. So batches
 grow under load, and an idle service adds no delay: there is no timer. Each entry gets the leader's time here, the only
 clock of the state machine.
+
+Registering a target takes milliseconds in a large cluster, and after a power cut thousands do it at once. So they wait
+in a queue of their own, of which each entry takes one: clients do not wait behind them, nor does Raft.
 """
 
 from collections import deque
@@ -12,7 +15,7 @@ from typing import Final, cast
 
 import trio
 
-from shoalfs.mds.messages import Command, Outcome
+from shoalfs.mds.messages import Command, Op, Outcome
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.raft.interfaces import ReplicatedLog
 from shoalfs.transport.base.errors import NotLeader, Overloaded, PosixError, ShoalError
@@ -26,6 +29,7 @@ from shoalfs.transport.base.limits import (
 )
 
 ENTRIES_IN_FLIGHT_MAX: Final = 2
+REGISTRATIONS_QUEUED_MAX: Final = 256  # answered in two seconds or so; a server that waits longer asks again
 
 _E2BIG = 7
 
@@ -101,6 +105,7 @@ class GroupCommit:
         self._now_ns = now_ns
         self._is_full = is_full  # whether this node's store is; decides for all nodes while it leads
         self._queue: deque[_Waiting] = deque()
+        self._registrations: deque[_Waiting] = deque()
         self._work = trio.lowlevel.ParkingLot()
         self.entries = 0
         self.commands = 0
@@ -108,7 +113,7 @@ class GroupCommit:
     @property
     def queued(self) -> int:
         """How many commands wait for an entry."""
-        return len(self._queue)
+        return len(self._queue) + len(self._registrations)
 
     async def submit(self, session: SessionId, commands: Sequence[Command]) -> tuple[int, list[Outcome]]:
         """Have the commands committed and applied, in order.
@@ -153,8 +158,11 @@ class GroupCommit:
         Raises Overloaded when too many wait already, and PosixError(E2BIG); then none was queued.
         """
         assert commands
-        if len(self._queue) + len(commands) > PROPOSALS_QUEUED_MAX:
+        if self.queued + len(commands) > PROPOSALS_QUEUED_MAX:
             raise Overloaded("the metadata service has too many operations waiting")
+        registers = commands[0].op == Op.REGISTER_TARGET
+        if registers and len(self._registrations) >= REGISTRATIONS_QUEUED_MAX:
+            raise Overloaded("too many targets are registering")
         submission = _Submission(done, failed, is_valid, [None] * len(commands), len(commands))
         waiting = [
             _Waiting(session, command, len(memoryview(command.body)) + COMMAND_OVERHEAD_BYTES, submission, position)
@@ -162,7 +170,7 @@ class GroupCommit:
         ]
         if any(w.size_bytes > COMMAND_BYTES_MAX for w in waiting):
             raise PosixError(_E2BIG, f"an operation is larger than {COMMAND_BYTES_MAX} bytes")
-        self._queue.extend(waiting)
+        (self._registrations if registers else self._queue).extend(waiting)
         self._work.unpark()
 
     async def run(self) -> None:
@@ -173,10 +181,12 @@ class GroupCommit:
 
     async def _propose_forever(self) -> None:
         while True:
-            while not self._queue:
+            while not self.queued:
                 await self._work.park()
+            if self._registrations:
+                self._queue.appendleft(self._registrations.popleft())
             batch = take_batch(self._queue)
-            if self._queue:
+            if self.queued:
                 self._work.unpark()  # more than one entry is waiting: wake the other proposer, too
             await self._propose(batch)
 

@@ -90,7 +90,7 @@ class MdsService:
             (m.GETXATTR, reads.getxattr),
             (m.GETXATTR_MANY, reads.getxattr_many),
             (m.LISTXATTR, reads.listxattr),
-            (m.GET_MAP, lambda txn, _: self._state.map_index(txn).encoded_map),
+            (m.GET_MAP, self._state.map_update),
             (m.CLASSIFY_CHUNKS, scans.classify_chunks),
             (m.RESOLVE, reads.resolve),
             (m.POOL_USERS, pool_usage.pool_users),
@@ -376,7 +376,7 @@ class MdsService:
         return StoredMutated(index, tuple(outcomes), leased, stored)
 
     def _remember(self, session: SessionId, command: m.Command, outcome: m.Outcome) -> None:
-        """Sessions that begin and end, and files that are open from their creation."""
+        """Sessions that begin and end, targets that register, and files that are open from their creation."""
         sessions = self._state.sessions
         if command.op in (m.Op.CREATE, m.Op.TMPFILE):
             if sessions.knows(session):
@@ -387,6 +387,9 @@ class MdsService:
             opened = msgspec.msgpack.decode(outcome.body, type=m.SessionOpened)
             sessions.opened(opened.session, request.client, self._now_ms(), request.owner)
             self._state.locks.opened(opened.session)
+        elif command.op == m.Op.REGISTER_TARGET:
+            target = msgspec.msgpack.decode(outcome.body, type=m.TargetRegistered).target
+            self._state.targets.registered(target.id, self._now_ms())
         elif command.op == m.Op.END_SESSION:
             self._state.session_ended(msgspec.msgpack.decode(command.body, type=m.EndSession).session)
 

@@ -2,13 +2,15 @@
 
 from dataclasses import dataclass, field
 
+import msgspec
+
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.cluster.map_cache import MapCache
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.leases.coherence import Coherence
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.locks.service import LeaderLocks
-from shoalfs.mds.messages import Absence, NearlyFull
+from shoalfs.mds.messages import Absence, GetMap, MapUpdate, NearlyFull
 from shoalfs.mds.query import scans
 from shoalfs.mds.redundancy.misplaced_replicas import MisplacedReplicas
 from shoalfs.mds.redundancy.re_replication import ReReplication
@@ -60,6 +62,10 @@ class LeaderState:
         if self._index is None or self._index.epoch != map_store.load_epoch(txn):
             self._index = MapIndex(map_store.load_map(txn))
         return self._index
+
+    def map_update(self, txn: ReadTxn, request: GetMap) -> MapUpdate | msgspec.Raw:
+        """The reply to GET_MAP."""
+        return self.map_index(txn).encoded_map if self.map_rows is None else self.map_rows.update(txn, request)
 
     def session_ended(self, session: SessionId) -> None:
         """The session was fenced and has ended: release what it had open and locked, and its leases."""

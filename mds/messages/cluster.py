@@ -1,8 +1,15 @@
 """Mutations of the cluster map, the maintenance settings, the trash and the garbage; metadata repairs."""
 
-from shoalfs.mds.messages.records import Pool, Target, TargetState
+from shoalfs.mds.messages.records import ClusterMap, Pool, Target, TargetState
 from shoalfs.transport.base.ids import ChunkId, InodeId, PgId, TargetId
 from shoalfs.transport.base.method import Message
+
+
+class MapUpdate(ClusterMap, frozen=True):
+    """The reply to GET_MAP: all pools, and the targets and groups that have changed since ``since_epoch``; 0: all of
+    them."""
+
+    since_epoch: int = 0
 
 
 class RegisterTarget(Message, frozen=True):
@@ -85,7 +92,8 @@ class CreatePool(Message, frozen=True):
 
 
 class SetPool(Message, frozen=True):
-    """Change what is not None. Commits that were acknowledged before stay valid."""
+    """Change what is not None. Commits that were acknowledged before stay valid. ``adds_groups``: instead, add some of
+    the groups that pools lack."""
 
     name: str
     new_name: str | None = None
@@ -94,6 +102,7 @@ class SetPool(Message, frozen=True):
     closing: bool | None = None
     media: str | None = None
     cost: str | None = None
+    adds_groups: bool = False
 
 
 class RemovePool(Message, frozen=True):

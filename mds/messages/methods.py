@@ -28,6 +28,7 @@ from shoalfs.mds.messages.admin import (
     ResolvePath,
     TrashListing,
 )
+from shoalfs.mds.messages.cluster import MapUpdate
 from shoalfs.mds.messages.heartbeat import Heartbeat, HeartbeatReply, ReportReplicas
 from shoalfs.mds.messages.namespace import Entry, NoteReads
 from shoalfs.mds.messages.operations import Mutate, Mutated
@@ -59,7 +60,6 @@ from shoalfs.mds.messages.reads import (
     XattrValue,
     XattrValues,
 )
-from shoalfs.mds.messages.records import ClusterMap
 from shoalfs.mds.messages.sessions import (
     CancelLock,
     EvictSession,
@@ -104,7 +104,7 @@ GETXATTR: Final = Method(110, "mds.getxattr", GetXattr, XattrValue, roles=CLIENT
 GETXATTR_MANY: Final = Method(151, "mds.getxattr_many", GetXattrMany, XattrValues, roles=CLIENTS)
 LISTXATTR: Final = Method(111, "mds.listxattr", ListXattr, XattrNames, roles=CLIENTS)
 STATFS: Final = Method(112, "mds.statfs", StatFs, FsStat, roles=CLIENTS)
-GET_MAP: Final = Method(113, "mds.get_map", GetMap, ClusterMap, roles=ANY_CLIENT)
+GET_MAP: Final = Method(113, "mds.get_map", GetMap, MapUpdate, roles=ANY_CLIENT, has_long_reply=True)
 RENEW: Final = Method(114, "mds.renew", Renew, Renewed, roles=CLIENTS)
 SET_LOCK: Final = Method(115, "mds.set_lock", SetLock, LockAnswer, roles=CLIENTS)
 GET_LOCK: Final = Method(116, "mds.get_lock", GetLock, LockAnswer, roles=CLIENTS)
@@ -122,7 +122,7 @@ FIND_WRITTEN: Final = Method(172, "mds.find_written", InodeList, InodeList, role
 LIST_WRITTEN: Final = Method(173, "client.list_written", InodeList, InodeList, roles=frozenset({MDS}))
 HEARTBEAT: Final = Method(120, "mds.heartbeat", Heartbeat, HeartbeatReply, roles=frozenset({CHUNKSERVER}))
 REPORT_REPLICAS: Final = Method(122, "mds.report_replicas", ReportReplicas, Nothing, roles=CLIENTS)
-STATUS: Final = Method(130, "mds.status", GetStatus, MdsStatus, roles=OPERATORS)
+STATUS: Final = Method(130, "mds.status", GetStatus, MdsStatus, roles=OPERATORS, has_long_reply=True)
 OPEN_CHECK: Final = Method(142, "mds.open_check", OpenCheck, Inspection, roles=OPERATORS)
 READ_CHECK: Final = Method(143, "mds.read_check", ReadInspection, NamespaceChecked, roles=OPERATORS)
 POOL_USERS: Final = Method(141, "mds.pool_users", ListPoolUsers, PoolUsers, roles=OPERATORS)

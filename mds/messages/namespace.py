@@ -19,6 +19,7 @@ class OpenSession(Message, frozen=True):
     nonce: bytes  # 16 random bytes of the client: repeating the request finds the session again
     client: str  # host:pid:mountpoint, for `shoal status`
     owner: str = ""  # the name in the client's certificate: set by the leader, whatever the client sent
+    wants_map: bool = True  # False: the reply's map is empty. That of a large cluster fits only the reply to GET_MAP
 
 
 class SessionOpened(Message, frozen=True):

@@ -221,4 +221,7 @@ class FsStat(Message, frozen=True):
 
 
 class GetMap(Message, frozen=True):
-    pass
+    """``known_epoch``: the sender has this map, so changes are enough. Without ``wants_groups``: the rest, whole."""
+
+    known_epoch: int = 0
+    wants_groups: bool = True

@@ -9,6 +9,8 @@ An entry is a version byte, then msgpack. Each version adds something to the one
 5      extents may be merged
 6      it says whether the metadata store is full, and then commands that enlarge it are refused; a rename may
        leave a whiteout; a commit may have the time of the write; access times may be updated
+7      large pools get their placement groups in steps (:mod:`shoalfs.mds.cluster.new_groups`); changes of
+       names that a mount has made already (STEPS)
 ====== ====================================================================================================
 
 Nodes write entries of the last version. A program that does not know a version must not apply such an entry, because it
@@ -28,8 +30,8 @@ from shoalfs.transport.base.ids import SessionId
 from shoalfs.transport.base.method import Message
 
 _UNBOUNDED_VERSION: Final = b"\x01"
-_VERSION: Final = b"\x06"
-_KNOWN_VERSIONS: Final = frozenset({_UNBOUNDED_VERSION, b"\x02", b"\x03", b"\x04", b"\x05", _VERSION})
+_VERSION: Final = b"\x07"
+_KNOWN_VERSIONS: Final = frozenset({_UNBOUNDED_VERSION, b"\x02", b"\x03", b"\x04", b"\x05", b"\x06", _VERSION})
 _TIME_MAX_NS: Final = (1 << 63) - 1
 
 
@@ -45,8 +47,13 @@ def is_bounded(data: bytes) -> bool:
 
 
 def is_of_today(data: bytes) -> bool:
-    """Whether commands of this entry may use what the last version added."""
-    return data[:1] == _VERSION
+    """Whether commands of this entry may use what version 6 added."""
+    return data[0] >= 6
+
+
+def has_large_pools(data: bytes) -> bool:
+    """Whether commands of this entry follow the rule for large pools that version 7 added."""
+    return data[0] >= 7
 
 
 _encoder = msgspec.msgpack.Encoder()

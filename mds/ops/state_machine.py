@@ -21,7 +21,7 @@ import msgspec
 from shoalfs.mds.messages import Command, Op, Outcome
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.model.store_format import check_format, load_applied
-from shoalfs.mds.ops.log_entry import decode_entry, is_bounded, is_of_today
+from shoalfs.mds.ops.log_entry import decode_entry, has_large_pools, is_bounded, is_of_today
 from shoalfs.mds.ops.table import ALWAYS, NEVER, OPERATIONS
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import BOUNDS, UNBOUNDED
@@ -116,7 +116,7 @@ class Machine:
                     entry = decode_entry(data)
                     now_ns = max(now_ns, entry.now_ns)
                     bounds = BOUNDS if is_bounded(data) else UNBOUNDED
-                    is_today = is_of_today(data)
+                    is_today, large_pools = is_of_today(data), has_large_pools(data)
                     for position, (session, command) in enumerate(entry.commands):
                         place = (index, position)
                         if place in refused:
@@ -124,7 +124,7 @@ class Machine:
                             continue
                         try:
                             batch.between_commands()
-                            context = Context(now_ns, session, bounds, entry.is_full, is_today)
+                            context = Context(now_ns, session, bounds, entry.is_full, is_today, large_pools)
                             entry_outcomes.append(_run(batch, context, command))
                         except DamagedRecord as error:
                             raise _DamagedCommandError(place, error) from error

@@ -1,7 +1,8 @@
 """What should change in the cluster map now, and why. Pure: the leader proposes it, and applying it checks it again.
 
 In this order: targets that were down for too long are out; targets that are complete again are up; groups whose members
-are all complete release their outgoing members; members that are out or draining are replaced; and, unless an operator
+are all complete release their outgoing members; members that are out or draining are replaced; large pools get
+the groups that they lack; and, unless an operator
 paused it, copies that are too close together are moved apart, and groups move off full targets.
 
 Every move is: add the new member, which takes new chunks and copies the others; see that every member has every chunk;
@@ -20,7 +21,7 @@ from itertools import chain, islice
 from typing import Final, TypeVar
 
 from shoalfs.mds import messages as m
-from shoalfs.mds.cluster import placement
+from shoalfs.mds.cluster import new_groups, placement
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import TargetState
 from shoalfs.mds.redundancy import rebalancing
@@ -113,7 +114,7 @@ class Planner:
         the new map."""
         found = [*_out(view), *self._caught_up(view)]
         if not found:
-            found = [*self._settled(view), *self._replaced(view)]
+            found = [*self._settled(view), *self._replaced(view), *_grown(view.index)]
         if found or view.index.moving or not view.rebalance:
             self._rebalancing = None
             return found
@@ -229,6 +230,13 @@ def _out(view: View) -> Iterator[Change]:
 
 
 # --- groups -----------------------------------------------------------------------------------------------------------
+
+
+def _grown(index: MapIndex) -> Iterator[Change]:
+    pool = new_groups.lacking(index)
+    if pool is not None:
+        text = f"pool {pool.name} gets more placement groups"
+        yield Change(m.Op.SET_POOL, m.SetPool(pool.name, adds_groups=True), text)
 
 
 def _needed(view: View, group: m.PlacementGroup) -> tuple[TargetId, ...]:

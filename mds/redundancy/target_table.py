@@ -53,15 +53,22 @@ class TargetTable:
     def __init__(self) -> None:
         self._usage: dict[TargetId, Usage] = {}
         self._since_ms = 0
+        self._registered_ms: dict[TargetId, int] = {}  # with this leader
 
     def lead(self, now_ms: int) -> None:
         """Leadership begins: no target counts as lost yet."""
         self._usage.clear()
+        self._registered_ms.clear()
         self._since_ms = now_ms
 
     def led_ms(self, now_ms: int) -> int:
         """How long ago this leadership began."""
         return now_ms - self._since_ms
+
+    def registered(self, target: TargetId, now_ms: int) -> None:
+        """A target has registered. Its first heartbeat may come seconds later, when its server has registered
+        others."""
+        self._registered_ms[target] = now_ms
 
     def report(self, report: TargetReport, now_ms: int) -> None:
         before = self._usage.get(report.target)
@@ -97,7 +104,11 @@ class TargetTable:
                 continue
             usage = self._usage.get(target.id)
             seen_ms = usage.seen_ms if usage else self._since_ms
-            if now_ms - seen_ms > TARGET_DOWN_MS or (usage is not None and usage.failed):
+            is_silent = (
+                now_ms - seen_ms > TARGET_DOWN_MS
+                and now_ms - self._registered_ms.get(target.id, seen_ms) > TARGET_DOWN_MS
+            )
+            if is_silent or (usage is not None and usage.failed):
                 gone.append(target.id)
         return gone
 
@@ -154,8 +165,7 @@ class GarbageWindow:
 
     def orders(self, target: TargetId) -> tuple[ChunkId, ...]:
         """What the target must delete now; repeated until it confirms."""
-        pending = self._by_target.get(target, {})
-        return tuple(chunk for chunk, _ in zip(pending, range(ORDERS_PER_HEARTBEAT_MAX), strict=False))
+        return tuple(islice(self._by_target.get(target, ()), ORDERS_PER_HEARTBEAT_MAX))
 
     def confirm(self, target: TargetId, deleted: Iterable[ChunkId]) -> None:
         pending = self._by_target.get(target, {})

@@ -17,6 +17,7 @@ class Context:
     bounds: Bounds = BOUNDS
     is_full: bool = False
     is_of_today: bool = True  # False for entries of programs that do not know whiteouts and times of writes
+    has_large_pools: bool = True  # False for entries of programs that make the groups of all pools by one rule
 
     def written_ns(self, asked_ns: int | None) -> int | None:
         """When a program wrote what is committed, as the request says; None: now. Raises BadMessage."""

@@ -23,7 +23,7 @@ class WriteBatch:
     """
 
     def __init__(self, below: Txn) -> None:
-        self._below = below
+        self.below = below
         self._rows: dict[bytes, Any] = {}  # bytes, or _ABSENT
         self.decoded: dict[bytes, Any] = {}
         self._unsaved: dict[bytes, Callable[[Any], bytes] | None] = {}  # how a decoded record is encoded
@@ -35,14 +35,14 @@ class WriteBatch:
         if encode is not None and key in self.decoded:
             return encode(self.decoded[key])
         if value is _UNKNOWN:
-            found = self._below.get(key)
+            found = self.below.get(key)
             self._rows[key] = _ABSENT if found is None else found
             return found
         return None if value is _ABSENT else value
 
     def range(self, first: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        self._save()
-        return self._below.range(first, end, reverse=reverse)
+        self.save()
+        return self.below.range(first, end, reverse=reverse)
 
     def put(self, key: bytes, value: bytes) -> None:
         self.writes += 1
@@ -70,12 +70,13 @@ class WriteBatch:
 
     def flush(self) -> None:
         """Write all changes, and drop everything from memory."""
-        self._save()
+        self.save()
         self._rows.clear()
         self.decoded.clear()
 
-    def _save(self) -> None:
-        below = self._below
+    def save(self) -> None:
+        """Write all changes to the transaction below."""
+        below = self.below
         for key, encode in self._unsaved.items():
             if encode is not None:
                 self._rows[key] = encode(self.decoded[key])

@@ -5,7 +5,8 @@ from typing import Final
 
 import msgspec
 
-from shoalfs.mds.cluster import map_store, placement, pools
+from shoalfs.mds.cluster import map_store, new_groups, placement, pools
+from shoalfs.mds.cluster.map_cache import index_in
 from shoalfs.mds.messages import CreatePool, Pool, PoolChanged
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
@@ -17,7 +18,8 @@ POOLS_MAX: Final = 16
 
 def create_pool(txn: Txn, context: Context, request: CreatePool) -> PoolChanged:
     """Raises EINVAL, EEXIST, and ENOSPC if there are too few targets or too many pools."""
-    map_ = map_store.load_map(txn)
+    index = index_in(txn)
+    map_ = index.map
     pool = Pool(
         id=PoolId(max((pool.id for pool in map_.pools), default=0) + 1),
         name=request.name,
@@ -32,14 +34,16 @@ def create_pool(txn: Txn, context: Context, request: CreatePool) -> PoolChanged:
         raise PosixError(errno.ENOSPC, f"there are {POOLS_MAX} pools already, which is the most")
     placement.check_targets(map_, pool)
     grown = msgspec.structs.replace(map_, pools=(*map_.pools, pool))
-    groups = placement.missing_groups(grown)
+    if context.has_large_pools:
+        groups = new_groups.due(index.changed(index.epoch, {pool.id: pool}, {}, {}))
+    else:
+        groups = placement.missing_groups(grown)
     if not any(group.pool == pool.id for group in groups):
         raise PosixError(errno.ENOSPC, "all numbers of placement groups are used")
-    grown = msgspec.structs.replace(grown, groups=(*map_.groups, *groups))
-    map_store.check_size(grown)
+    if not context.has_large_pools:
+        map_store.check_size(msgspec.structs.replace(grown, groups=(*map_.groups, *groups)))
 
     map_store.store_pool(txn, pool)
-    for group in groups:
-        map_store.store_group(txn, msgspec.structs.replace(group, epoch=map_.epoch + 1))
+    map_store.store_new_groups(txn, groups, map_.epoch + 1)
     map_store.store_epoch(txn, map_.epoch + 1)
     return PoolChanged(pool, map_.epoch + 1)

@@ -6,7 +6,8 @@ as the removal, and the operator does not want it back.
 
 import msgspec
 
-from shoalfs.mds.cluster import map_store, placement
+from shoalfs.mds.cluster import map_store, new_groups, placement
+from shoalfs.mds.cluster.map_cache import index_in
 from shoalfs.mds.messages import MEDIA, RegisterTarget, Target, TargetRegistered, TargetState
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
@@ -25,7 +26,7 @@ def register_target(txn: Txn, context: Context, request: RegisterTarget) -> Targ
     """The target is up, or syncing if it was down; if it was draining or out, it stays so. A new target, or one that
     came back, may make new placement groups possible. Raises TargetRemoved."""
     _check(request)
-    map_ = map_store.load_map(txn)
+    epoch = map_store.load_epoch(txn) + 1
     before = _find(txn, request.uuid)
     counters = inodes.load_counters(txn)
     if before is None and counters.next_target > TARGET_ID_MAX:
@@ -45,18 +46,15 @@ def register_target(txn: Txn, context: Context, request: RegisterTarget) -> Targ
         media=before.media if before and before.media_is_set else request.media,
         media_is_set=before is not None and before.media_is_set,
     )
-    others = [t for t in map_.targets if t.id != target.id]
-    targets = tuple(sorted([*others, target], key=lambda t: t.id))
-    groups = placement.missing_groups(msgspec.structs.replace(map_, targets=targets))
-
     map_store.store_target(txn, target)
     if before is None:
         txn.put(keys.target_uuid(request.uuid), target.id.to_bytes(4, "big"))
         inodes.store_counters(txn, msgspec.structs.replace(counters, next_target=target.id + 1))
-    for group in groups:
-        map_store.store_group(txn, msgspec.structs.replace(group, epoch=map_.epoch + 1))
-    map_store.store_epoch(txn, map_.epoch + 1)
-    return TargetRegistered(target, map_.epoch + 1)
+    map_store.store_epoch(txn, epoch)
+    index = index_in(txn)
+    groups = new_groups.due(index) if context.has_large_pools else placement.missing_groups(index.map)
+    map_store.store_new_groups(txn, groups, epoch)
+    return TargetRegistered(target, epoch)
 
 
 def _after(before: Target) -> TargetState:

@@ -17,7 +17,8 @@ from typing import Final
 
 import msgspec
 
-from shoalfs.mds.cluster import map_store, placement, pools
+from shoalfs.mds.cluster import map_store, new_groups, placement, pools
+from shoalfs.mds.cluster.map_cache import index_in
 from shoalfs.mds.messages import ClusterMap, MapChanged, PlacementGroup, Pool, PoolChanged, RemovePool, SetPool
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.context import Context
@@ -33,6 +34,8 @@ def set_pool(txn: Txn, context: Context, request: SetPool) -> PoolChanged:
     map keeps its epoch."""
     pool = named(txn, request.name)
     epoch = map_store.load_epoch(txn)
+    if request.adds_groups and context.has_large_pools:
+        return PoolChanged(pool, _add_groups(txn, epoch))
     replicas = pool.replicas if request.replicas is None else request.replicas
     if replicas != pool.replicas and pool.data > 1:
         raise PosixError(
@@ -51,7 +54,7 @@ def set_pool(txn: Txn, context: Context, request: SetPool) -> PoolChanged:
     )
     if changed == pool:
         return PoolChanged(pool, epoch)
-    map_ = map_store.load_map(txn)
+    map_ = index_in(txn).map
     pools.check([other for other in map_.pools if other.id != pool.id], changed)
     if changed.media != pool.media:
         placement.check_targets(map_, changed)
@@ -60,6 +63,16 @@ def set_pool(txn: Txn, context: Context, request: SetPool) -> PoolChanged:
     map_store.store_pool(txn, changed)
     map_store.store_epoch(txn, epoch + 1)
     return PoolChanged(changed, epoch + 1)
+
+
+def _add_groups(txn: Txn, epoch: int) -> int:
+    """Returns the map's epoch afterwards."""
+    groups = new_groups.due(index_in(txn))
+    if not groups:
+        return epoch
+    map_store.store_new_groups(txn, groups, epoch + 1)
+    map_store.store_epoch(txn, epoch + 1)
+    return epoch + 1
 
 
 def _closing_epoch(pool: Pool, closing: bool | None, epoch: int) -> int:

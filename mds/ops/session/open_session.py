@@ -8,8 +8,8 @@ from typing import Final
 
 import msgspec
 
-from shoalfs.mds.cluster import map_store
-from shoalfs.mds.messages import OpenSession, SessionOpened
+from shoalfs.mds.cluster.map_cache import index_in
+from shoalfs.mds.messages import ClusterMap, OpenSession, SessionOpened
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
@@ -20,6 +20,7 @@ from shoalfs.transport.base.limits import SESSION_TTL_MS
 
 SESSIONS_MAX: Final = 16_384
 
+_NO_MAP: Final = ClusterMap(b"", 0, (), (), ())
 _NONCE_BYTES = 16
 _CLIENT_CHARACTERS_MAX = 512
 
@@ -29,7 +30,7 @@ def open_session(txn: Txn, context: Context, request: OpenSession) -> SessionOpe
         raise BadMessage(f"a session's nonce has {_NONCE_BYTES} bytes")
     if len(request.client) > _CLIENT_CHARACTERS_MAX:
         raise BadMessage(f"a client's name has at most {_CLIENT_CHARACTERS_MAX} characters")
-    map_ = map_store.load_map(txn)
+    map_ = index_in(txn).map if request.wants_map else _NO_MAP
     before = txn.get(keys.nonce(request.nonce))
     if before is not None:
         found = SessionId(int.from_bytes(before, "big"))

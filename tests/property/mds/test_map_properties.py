@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from harness.invented import CAPACITY, InventedCluster, groups
 from harness.metadata import Metadata
 from shoalfs.mds import messages as m
+from shoalfs.mds.client import map_updates
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.cluster.map_cache import MapCache
 from shoalfs.mds.cluster.map_index import MapIndex
@@ -51,12 +52,22 @@ def test_what_is_followed_is_what_is_stored(seed, steps):
     md.machine = Machine(rows, OnDamage.REFUSE)
     md.add_targets(3)
     state = LeaderState(SessionTable(20_000), map_rows=rows)
+    clients = [md.map()] * 3
     for _ in range(steps):
         change(md, chance)
+        at = chance.randrange(6)
+        if at < len(clients):
+            with md.store.read() as txn:
+                sent = msgspec.msgpack.encode(state.map_update(txn, m.GetMap(clients[at].epoch)))
+            update = msgspec.msgpack.decode(sent, type=m.MapUpdate)
+            clients[at] = map_updates.updated(clients[at], update)
+            assert clients[at] == md.map()
+            assert all(map_updates.updated(other, update) in (other, clients[at]) for other in clients)
         if chance.random() < 0.6:
             with md.store.read() as txn:
                 followed, fresh = state.map_index(txn), MapIndex(map_store.load_map(txn))
             assert followed.map == fresh.map
+            assert followed.encoded_map == fresh.encoded_map
             assert followed.__dict__ == fresh.__dict__
 
 

@@ -7,7 +7,7 @@ import pytest
 import trio
 import trio.testing
 
-from shoalfs.mds.leader.group_commit import ENTRIES_IN_FLIGHT_MAX, GroupCommit
+from shoalfs.mds.leader.group_commit import ENTRIES_IN_FLIGHT_MAX, REGISTRATIONS_QUEUED_MAX, GroupCommit
 from shoalfs.mds.messages import Command, Op, Outcome
 from shoalfs.mds.ops.log_entry import decode_entry
 from shoalfs.transport.base.errors import Overloaded, PeerUnreachable, PosixError
@@ -56,6 +56,21 @@ async def test_single_operation_is_proposed_at_once(held):
     index, outcomes = await batcher.submit(SESSION, [command(7)])
     assert (index, outcomes[0].text) == (1, "7")
     assert log.stamps == [42]
+
+
+async def test_registrations_go_one_in_an_entry_and_delay_no_client(held):
+    log, batcher = held
+    for slot in range(REGISTRATIONS_QUEUED_MAX):
+        registration = msgspec.structs.replace(command(slot), op=Op.REGISTER_TARGET)
+        batcher.begin(0, [registration], lambda *_: None, pytest.fail)
+    with pytest.raises(Overloaded):
+        batcher.begin(0, [registration], lambda *_: None, pytest.fail)
+    batcher.begin(SESSION, [command(7)], lambda *_: None, pytest.fail)
+    for _ in range(REGISTRATIONS_QUEUED_MAX):
+        log.gate.release()
+    await trio.testing.wait_all_tasks_blocked()
+    assert [c.op for c in log.entries[0]] == [Op.REGISTER_TARGET, Op.CREATE]
+    assert [entry[0].slot for entry in log.entries] == list(range(REGISTRATIONS_QUEUED_MAX))
 
 
 async def test_operations_during_a_commit_are_merged_in_order(held, nursery):

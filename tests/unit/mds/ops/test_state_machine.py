@@ -135,7 +135,7 @@ def test_entries_round_trip():
 
 @pytest.mark.parametrize(
     "data",
-    [b"\x07\x92\x00\x90", b"\x02", b"\x01garbage", b"\x00", b"\x02\x92\xff\x90", encode_entry(5, [])[:-1]],
+    [b"\x7f\x92\x00\x90", b"\x02", b"\x01garbage", b"\x00", b"\x02\x92\xff\x90", encode_entry(5, [])[:-1]],
 )
 def test_an_unreadable_entry_stops_the_node(md, data):
     before, index = contents(md.store), md.machine.applied_index
@@ -147,7 +147,7 @@ def test_an_unreadable_entry_stops_the_node(md, data):
 
 def test_many_entries_are_one_transaction(md):
     index = md.machine.applied_index
-    bad = (index + 2, 1, b"\x07")
+    bad = (index + 2, 1, b"\x7f")
     good = (index + 1, 1, encode_entry(1, [(md.session, mkdir(b"a"))]))
     with pytest.raises(StorageFailed):
         md.machine.apply([good, bad])

@@ -172,7 +172,7 @@ def test_an_entry_of_an_older_release_makes_files_as_ever(md, ino):
     assert fields[8:] == [[], [], None]
     body = msgspec.Raw(msgspec.msgpack.encode(fields[:8]))
     entry = encode_entry(md.now_ns + 1, [(md.session, m.Command(0, 1 << 40, int(m.Op.CREATE), body))])
-    assert entry[:1] == b"\x06"
+    assert entry[0] >= 6
     (outcome,) = md.apply(b"\x02" + entry[1:])
     assert outcome.code == 0
     assert content(md, ino)[1] == b"data"
@@ -183,8 +183,8 @@ def test_older_program_does_not_apply_a_create_with_extents():
     entry = encode_entry(1, [])
     for older in (b"\x02", b"\x03", b"\x04"):
         assert decode_entry(entry) == decode_entry(older + entry[1:])
-    with pytest.raises(StorageFailed, match="format 07"):
-        decode_entry(b"\x07" + entry[1:])
+    with pytest.raises(StorageFailed, match="format 7f"):
+        decode_entry(b"\x7f" + entry[1:])
 
 
 # --- with attributes -------------------------------------------------------------------------------------------------

@@ -62,4 +62,4 @@ def test_one_command_is_bounded(md):
 
 def test_a_program_that_does_not_know_it_refuses_the_entry(md):
     entry = encode_entry(md.now_ns, [(0, command(m.NoteReads(0, ())))])
-    assert entry[:1] == b"\x06"
+    assert entry[0] >= 6

@@ -177,7 +177,7 @@ def test_entries_from_before_there_were_whiteouts_leave_none(md):
     md.create(b"a")
     request = command(m.Rename(ROOT, ROOT_INODE, b"a", ROOT_INODE, b"b", WHITEOUT), seq=1_000)
     entry = encode_entry(md.now_ns, [(md.session, request)])
-    assert entry[:1] == b"\x06"  # a program that knows none refuses it
+    assert entry[0] >= 6  # a program that knows none refuses it
     older = b"\x05\x92" + entry[2:-1]
     assert decode_entry(older) == decode_entry(entry)
     (outcome,) = md.apply(older)
