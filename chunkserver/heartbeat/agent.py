@@ -41,7 +41,9 @@ from shoalfs.mds.messages import (
     TargetRegistered,
 )
 from shoalfs.transport.base.errors import (
+    DeadlineExceeded,
     NotAllowed,
+    Overloaded,
     ProtocolViolation,
     ShoalError,
     TargetDown,
@@ -154,7 +156,7 @@ class HeartbeatLoop:
         while True:
             if self._keeper.targets.absent:
                 try:
-                    known = (await self._leader.call(GET_MAP, GetMap())).body.targets
+                    known = (await self._leader.call(GET_MAP, GetMap(wants_groups=False))).body.targets
                     reports = reports_of_absent(self._node, known, self._keeper.targets.absent)
                     if reports:
                         await self._leader.call(HEARTBEAT, Heartbeat(self._node, reports))
@@ -181,9 +183,15 @@ class HeartbeatLoop:
         answer."""
         strangers = [self._targets[uuid] for uuid in self._membership.unregistered()]
         await self._looks.look([target for target in strangers if not target.failed], nursery)
+        until = trio.current_time() + HEARTBEAT_MS / 1000
         for target in strangers:
+            if trio.current_time() > until and self._membership.has_registered:
+                break  # those that have registered must be reported, or they count as down
             try:
                 await self._register(target)
+            except (Overloaded, DeadlineExceeded) as refusal:
+                _log.info("%s: registers later: %s", target.path, refusal)
+                break
             except TargetRemoved as refusal:
                 self._let_go(target.uuid, refusal)
             except NotAllowed as refusal:  # another server has this target; the others are still reported
@@ -211,7 +219,7 @@ class HeartbeatLoop:
         if target.failed:
             if target.id and trio.current_time() >= self._look_at:
                 self._look_at = trio.current_time() + _LOOK_S
-                known = (await self._leader.call(GET_MAP, GetMap())).body.targets
+                known = (await self._leader.call(GET_MAP, GetMap(wants_groups=False))).body.targets
                 if all(other.uuid != target.uuid for other in known):
                     raise TargetRemoved
             return

@@ -84,6 +84,7 @@ class _Member:
     deleting_epoch: int | None = None  # map_epoch when the deletion under way was ordered
     after: ChunkId = _NO_CHUNK  # the next part of the inventory begins after this chunk
     count: int = INVENTORY_PER_HEARTBEAT_MAX
+    is_paused: bool = False  # the service wants no inventory now
     scrub: ScrubOrder | None = None
     delete: dict[ChunkId, None] = field(default_factory=dict)  # ordered by the last reply, in its order
     deleted: dict[ChunkId, None] = field(default_factory=dict)  # carried out, not yet reported
@@ -116,13 +117,22 @@ class ReportState:
     def unregistered(self) -> list[bytes]:
         return [uuid for uuid, member in self._members.items() if not member.id]
 
+    @property
+    def has_registered(self) -> bool:
+        """Whether any target is registered."""
+        return any(member.id for member in self._members.values())
+
     def is_registered(self, uuid: bytes) -> bool:
         member = self._members.get(uuid)
         return member is not None and member.id != _NO_TARGET
 
     def registered(self, uuid: bytes, target: TargetId, epoch: int) -> None:
         member = self._members[uuid]
-        member.id, member.epoch, member.after = target, epoch, _NO_CHUNK
+        member.id, member.epoch, member.after, member.is_paused = target, epoch, _NO_CHUNK, False
+
+    def wants_inventory(self, uuid: bytes) -> bool:
+        """Whether the next heartbeat is to have a part of the target's inventory."""
+        return self.is_registered(uuid) and not self._members[uuid].is_paused
 
     def next_part(self, uuid: bytes) -> Part:
         """The part of the target's inventory to collect now."""
@@ -272,6 +282,7 @@ def _take(member: _Member, orders: TargetOrders, map_epoch: int) -> None:
     member.map_epoch = map_epoch
     member.after = ChunkId(orders.inventory_after)
     member.count = orders.inventory_count or INVENTORY_PER_HEARTBEAT_MAX
+    member.is_paused = orders.inventory_paused
     member.scrub = orders.scrub
     ordered = orders.delete[:ORDERS_PER_HEARTBEAT_MAX]
     member.delete = dict.fromkeys(chunk for chunk in ordered if chunk not in member.deleted)

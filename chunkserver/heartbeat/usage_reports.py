@@ -43,7 +43,7 @@ class UsageReports:
 
     async def _ask(self, target: Target) -> None:
         uuid, epoch = target.uuid, target.epoch
-        part = self._membership.next_part(uuid) if self._membership.is_registered(uuid) else None
+        part = self._membership.next_part(uuid) if self._membership.wants_inventory(uuid) else None
         try:
             usage = await target.usage()
             inventory = [] if part is None else await target.chunks_after(part.after, part.chunks_max)

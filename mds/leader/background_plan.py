@@ -19,6 +19,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.leader.state import LeaderState
+from shoalfs.mds.leases import fair_share
 from shoalfs.mds.query import scans, trash
 from shoalfs.mds.redundancy import deletion_guard, map_planner, trash_reclaim
 from shoalfs.mds.store.txn import ReadTxn
@@ -29,8 +30,10 @@ from shoalfs.transport.base.method import Message
 TRASH_YIELD_MS: Final = 5_000  # pause between two steps of this purge
 TRASH_TALLIED_MAX: Final = 500  # removed files whose sizes the leader adds up in one pass: 5 ms
 
-_REBALANCE_MS: Final = 5_000  # after all groups were checked, the pause until the next check
-_ORPHANS_PER_ROUND: Final = 1_000
+_REBALANCE_MS: Final = 5_000  # after a check of all groups that found nothing to move, the pause until the next
+_ORPHANS_PER_ROUND: Final = 4_000
+_REAPED_TOGETHER: Final = 200  # in one entry, so that clients and Raft get their turns
+_RELIEVED_PER_ROUND: Final = 4  # sessions, of each a sixteenth of its share of leases
 _TRIMMED_PER_ROUND: Final = 16  # files, each EXTENT_ROWS_MAX extents at a time
 _TRIMS_PER_ROUND: Final = 8
 _CHUNKS_PER_COMMAND: Final = 1_000
@@ -86,7 +89,8 @@ class BackgroundPlan:
         self._clock = clock
         self._grace_ms = grace_ms
         self.out_ms = out_ms
-        self._closed_before: frozenset[InodeId] = frozenset()  # orphans that no session had open in the last pass
+        self._closed_before: Sequence[InodeId] = ()  # orphans that no session had open in the last pass
+        self._orphans_after = 0  # where the next pass goes on, so that open ones hide no others
         self._planner = map_planner.Planner()
         self._rebalance_at_ms = 0
         self._yield_at_ms = 0
@@ -95,6 +99,8 @@ class BackgroundPlan:
     def one(self) -> Steps:
         """All tasks, in this order."""
         yield from self.expire_sessions()
+        if self._state.coherence is not None:
+            self._state.coherence.keep_within(fair_share.LEASES_MAX, _RELIEVED_PER_ROUND)
         yield from self.note_lost_targets()
         yield from self.change_map()
         yield from self.empty_trash()
@@ -136,7 +142,8 @@ class BackgroundPlan:
             )
         self._state.absences = view.absences
         changes = self._planner.changes(view)
-        if view.rebalance and not self._planner.is_rebalancing:
+        # After moves, the next ones are looked for as soon as these have ended.
+        if view.rebalance and not (self._planner.is_rebalancing or changes or view.index.moving):
             self._rebalance_at_ms = now_ms + _REBALANCE_MS
         # All changes of a kind go together, because the leader has to read the map again for each epoch.
         for op in dict.fromkeys(change.op for change in changes):
@@ -179,12 +186,20 @@ class BackgroundPlan:
         """Remove inodes without a name that no session has open. From this decision on, none may open them."""
         now_ms = self._clock.now_ms()
         with self._store.read() as txn:
-            orphans = scans.orphans(txn, _ORPHANS_PER_ROUND)
-        seen = [i for i in orphans if not self._state.sessions.may_be_open(i, now_ms)]
+            orphans = scans.orphans(txn, _ORPHANS_PER_ROUND, self._orphans_after)
+        self._orphans_after = orphans[-1] if len(orphans) == _ORPHANS_PER_ROUND else 0
         # A file that was just created without a name counts as open a moment later, so only orphans seen twice are
         # removed.
-        closed: Sequence[InodeId] = [i for i in seen if i in self._closed_before]
-        self._closed_before = frozenset(seen)
+        due = self._closed_before
+        self._closed_before = [i for i in orphans if not self._state.sessions.may_be_open(i, now_ms)]
+        for at in range(0, len(due), _REAPED_TOGETHER):
+            yield from self._reap(due[at : at + _REAPED_TOGETHER])
+
+    def _reap(self, seen: Sequence[InodeId]) -> Steps:
+        """Those that are still orphans, and not open."""
+        sessions, now_ms = self._state.sessions, self._clock.now_ms()
+        with self._store.read() as txn:
+            closed = [ino for ino in seen if scans.is_orphan(txn, ino) and not sessions.may_be_open(ino, now_ms)]
         self._state.reaping.update(closed)
         try:
             while closed:
@@ -227,6 +242,9 @@ class BackgroundPlan:
         """Order the deletion of garbage whose grace period is over, or that an operator wants deleted at once, and of
         some chunks of removed files. Remove the records of chunks that all their targets have deleted."""
         garbage, strays = self._state.garbage, self._state.strays
+        with self._store.read() as txn:
+            if not strays and not scans.counts(txn).garbage_chunks:
+                return
         if (yield from self._hold_deletion()):
             strays.clear()
             return
@@ -243,7 +261,7 @@ class BackgroundPlan:
                 before_ns = max(now_ns - self._grace_ms * 1_000_000, ordered_ns + 1)
                 garbage.add(scans.garbage_before(txn, before_ns, room, garbage.knows), index)
                 self._order_early(txn, index, before_ns, now_ns)
-        if done := garbage.take_done(_CHUNKS_PER_COMMAND):
+        while done := garbage.take_done(_CHUNKS_PER_COMMAND):
             yield Proposal(m.Op.DROP_GARBAGE, [m.ChunkList(done)])
 
     def _order_early(self, txn: ReadTxn, index: MapIndex, after_ns: int, now_ns: int) -> None:

@@ -33,6 +33,7 @@ class Heartbeats:
 
     def heartbeat(self, txn: ReadTxn, request: m.Heartbeat) -> m.HeartbeatReply:
         index = self._state.map_index(txn)
+        upkeep = map_store.load_upkeep(txn)
         orders: list[m.TargetOrders] = []
         for report in request.targets:
             target = index.targets.get(report.target)
@@ -42,7 +43,7 @@ class Heartbeats:
             if len(report.inventory_hashes) not in (0, 16 * len(report.inventory)):
                 raise BadMessage("an inventory has a hash of 16 bytes for each chunk")
             self._hear(txn, index, report)
-            orders.append(self._orders(txn, index, report.target, len(request.targets)))
+            orders.append(self._orders(txn, index, upkeep, report.target, request))
         return m.HeartbeatReply(index.epoch, tuple(orders))
 
     def _hear(self, txn: ReadTxn, index: MapIndex, report: m.TargetReport) -> None:
@@ -52,6 +53,8 @@ class Heartbeats:
         state.evictions.confirm(target, report.deleted)
         # A failed target can still report its copies, but it can take no orders.
         others = state.repairs.heard(txn, index, report, now_ms)
+        if not others:
+            return
         classes = scans.classified(txn, others)
         state.evictions.consider(index, target, classes, now_ms)
         if index.targets[target].state is not m.TargetState.OUT and not deletion_guard.is_held(txn):
@@ -61,13 +64,13 @@ class Heartbeats:
                 if known is m.ChunkClass.UNKNOWN and index.holds(target, chunk_pg(chunk))
             )
 
-    def _orders(self, txn: ReadTxn, index: MapIndex, target: TargetId, sharers: int) -> m.TargetOrders:
-        """``sharers``: how many targets of the same server get orders in this reply."""
-        state, now_ms = self._state, self._now_ms()
+    def _orders(
+        self, txn: ReadTxn, index: MapIndex, upkeep: m.Upkeep, target: TargetId, request: m.Heartbeat
+    ) -> m.TargetOrders:
+        state, now_ms, sharers = self._state, self._now_ms(), len(request.targets)
         after, hurried = state.repairs.next_part(index, target)
         awaited = hurried and index.is_awaited(target)
-        count = self._pace.count(now_ms, index.servers, sharers, hurried=hurried, awaited=awaited)
-        upkeep = map_store.load_upkeep(txn)
+        count = self._pace.count(now_ms, request.node, index.servers, sharers, hurried=hurried, awaited=awaited)
 
         def whole(group: PgId) -> bool:
             return is_whole(index, state.repairs, self.answers, group)
@@ -82,7 +85,8 @@ class Heartbeats:
             delete=delete,
             copy=state.repairs.orders(txn, index, target, now_ms, self.answers, copies_max),
             inventory_after=after,
-            inventory_count=count,
+            inventory_count=count or 1,
+            inventory_paused=not count,
             scrub=m.ScrubOrder(state.scrub_period_ms, upkeep.scrub_requested_ns or 0, state.scrub_bytes_per_s),
         )
 

@@ -199,6 +199,11 @@ class Coherence:
         changed = {directory for directory, _ in change.touched.names}
         return tuple(ino for ino in changed if self.table.lease_inode(change.session, ino, change))
 
+    def keep_within(self, total_max: int, sessions_max: int) -> None:
+        """Recall old leases of some sessions, also of idle ones, while all together hold more than ``total_max``."""
+        for session in self.table.share_out(total_max)[:sessions_max]:
+            self._relieve(session)
+
     def _relieve(self, session: SessionId) -> None:
         """Recall old leases of a session that holds too many, in the background."""
         surplus = self.table.crowded(session)

@@ -37,6 +37,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
+from shoalfs.mds.leases import fair_share
 from shoalfs.mds.ops.write_set import Name, WriteSet
 from shoalfs.transport.base.ids import InodeId, SessionId
 
@@ -85,6 +86,7 @@ class LeaseTable:
     def __init__(self, per_session_max: int) -> None:
         assert per_session_max >= 16, per_session_max
         self._max = per_session_max
+        self._share = per_session_max  # of inodes, and of directories; see share_out
         self._held: dict[SessionId, _Held] = {}
         # Invariants: the sessions whose ``_Held`` has the inode; no empty sets.
         self._inode_holders: dict[InodeId, set[SessionId]] = {}
@@ -281,13 +283,23 @@ class LeaseTable:
         held = self._held.get(session)
         if held is None or held.surplus is not None:
             return None
-        some = self._max // 16
+        some = max(1, self._share // 16)
         found = WriteSet()
-        if len(held.inodes) > self._max - some:
+        if len(held.inodes) > self._share - some:
             found.inodes.update(_oldest(held.inodes, some, self._changing_inodes))
-        if len(held.names) > self._max - some:
+        if len(held.names) > self._share - some:
             found.directories.update(_oldest(held.names, some, self._changing_directories))
         return found or None
+
+    def share_out(self, total_max: int) -> list[SessionId]:
+        """If all sessions together hold more than ``total_max`` leases on inodes and names, those with the
+        most count as crowded from now on. Returns the sessions beyond their share. No lease is refused for this."""
+        counts = [len(leases) for held in self._held.values() for leases in (held.inodes, held.names)]
+        self._share = min(self._max, fair_share.level(counts, total_max) or self._max)
+        if self._share == self._max:
+            return []
+        waiting = ((session, held) for session, held in self._held.items() if held.surplus is None)
+        return [session for session, held in waiting if max(len(held.inodes), len(held.names)) > self._share]
 
     # --- changes -----------------------------------------------------------------------------------------------------
 

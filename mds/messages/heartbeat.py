@@ -117,6 +117,7 @@ class TargetOrders(Message, frozen=True):
     inventory_after: int = 0
     inventory_count: int = 0
     scrub: ScrubOrder | None = None
+    inventory_paused: bool = False  # report no inventory next time; older servers report ``inventory_count`` chunks
 
 
 class HeartbeatReply(Message, frozen=True):

@@ -29,9 +29,14 @@ def session_owners(txn: ReadTxn) -> dict[SessionId, str]:
     return {SessionId(keys.first_field(key)): records.SESSION.decode(key, value).owner for key, value in rows}
 
 
-def orphans(txn: ReadTxn, count: int) -> list[InodeId]:
-    """The first ``count`` inodes without a name."""
-    return [InodeId(keys.first_field(key)) for key, _ in islice(txn.range(*keys.all_of(b"O")), count)]
+def orphans(txn: ReadTxn, count: int, after: int = 0) -> list[InodeId]:
+    """The first ``count`` inodes without a name whose numbers are above ``after``."""
+    rows = txn.range(keys.orphan(InodeId(after)) + b"\0", keys.all_of(b"O")[1])
+    return [InodeId(keys.first_field(key)) for key, _ in islice(rows, count)]
+
+
+def is_orphan(txn: ReadTxn, ino: InodeId) -> bool:
+    return txn.get(keys.orphan(ino)) is not None
 
 
 def cut_off(txn: ReadTxn, count: int) -> list[InodeId]:

@@ -43,7 +43,9 @@ class MisplacedReplicas:
     ) -> tuple[ChunkId, ...]:
         """What the target must delete now; repeated until it confirms. ``is_whole``: every member of the group is up
         and has all of it."""
-        seen = self._seen.get(target, {})
+        seen = self._seen.get(target)
+        if not seen:
+            return ()
         due = [chunk for chunk, since_ms in seen.items() if now_ms - since_ms >= self._grace_ms]
         goes = []
         for chunk, known in scans.classified(txn, due[:ORDERS_PER_HEARTBEAT_MAX]).items():

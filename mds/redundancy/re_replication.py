@@ -4,7 +4,8 @@ memory.
 A target reports its chunks part by part, in the order of their ids, which is the order of the rows that say which
 chunks are in use. Each part is compared with the rows of the same range, so the result is exact, whatever is stored or
 deleted elsewhere meanwhile. A copy is *missing* if the target does not have the chunk, or has it with another hash than
-the extents. A sweep is one pass through all parts.
+the extents. A sweep is one pass through all parts. On a large target, groups whose members have changed are
+compared first (:mod:`~shoalfs.mds.redundancy.group_sweeps`).
 
 Two rules make the result reliable:
 
@@ -17,10 +18,15 @@ Two rules make the result reliable:
 If this leader dies, nothing is lost for good: the next one sweeps again.
 """
 
+import re
+from bisect import bisect_left
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
-from typing import Final
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from itertools import filterfalse, repeat
+from typing import Final, NamedTuple
+
+import msgspec
 
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import (
@@ -34,6 +40,8 @@ from shoalfs.mds.messages import (
     TargetReport,
     TargetState,
 )
+from shoalfs.mds.redundancy import used_chunks
+from shoalfs.mds.redundancy.group_sweeps import Detour, GroupSweeps
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.transport.base.errors import ChunkCorrupt, ChunkMissing, TargetFull
@@ -41,14 +49,16 @@ from shoalfs.transport.base.fragments import Fragment
 from shoalfs.transport.base.ids import CHUNK_SEQUENCE_BITS, ChunkId, PgId, TargetId, chunk_pg
 from shoalfs.transport.base.limits import COPIES_ORDERED_MAX, COPY_RETRY_MS_MAX, INVENTORY_HURRIED_MAX
 
-INVENTORY_ROWS_MAX: Final = 2 * INVENTORY_HURRIED_MAX  # metadata rows compared for one part of an inventory: 50 ms
+INVENTORY_ROWS_MAX: Final = 2 * INVENTORY_HURRIED_MAX  # metadata rows compared for one part of an inventory
 LACKS_PER_TARGET_MAX: Final = 4_000  # known missing chunks of a target; at this number its inventory pauses
+LACKS_SHARED: Final = 16_000  # about the same for all targets together: each heartbeat and each status looks at them
+DETOUR_CHUNKS_MIN: Final = INVENTORY_HURRIED_MAX  # a target with fewer chunks is swept in a moment
 COPY_SOURCES_MAX: Final = 3  # in one order
 LACK_CERTAIN_MS: Final = 2_000  # a chunk that is missing for this long was not just stored during the inventory
 COPY_SOURCES_PER_ORDER: Final = 12  # on average, where fragments are rebuilt, so that a reply fits one message
 COPY_RETRY_MS_MIN: Final = 1_000  # a failed copy is ordered again after this; the pause doubles up to COPY_RETRY_MS_MAX
 
-_HASH_BYTES = 16
+_HASH: Final = re.compile(b".{16}", re.DOTALL)  # the quickest way to cut bytes into pieces
 _NEVER = -1
 _SPEED_WINDOW_MS = 30_000
 
@@ -74,6 +84,11 @@ class Lack:
         return self.deep or now_ms - self.since_ms >= LACK_CERTAIN_MS
 
 
+class _Copies(NamedTuple):
+    good: list[TargetId]  # as good_copies
+    spare: int  # as MapIndex.spare
+
+
 @dataclass
 class _View:
     """What is known of a target since it last registered. Invariant: ``lacking`` counts ``lacks`` by group."""
@@ -88,11 +103,34 @@ class _View:
     room_bytes: float = 0.0  # what may be copied now; below 0 after a large chunk
     room_ms: int = 0  # when that was computed
     full_at_bytes: int | None = None  # what it held when a copy did not fit; None: it has space, as far as is known
+    is_large: bool = False
+    groups: GroupSweeps = field(default_factory=GroupSweeps)
+
+    def has_seen(self, group: PlacementGroup) -> bool:
+        """Whether the group was compared since it has its present members."""
+        return self.swept_epoch >= group.epoch or self.groups.has_seen(group)
+
+    def unseen(self, index: MapIndex, target: TargetId) -> Iterator[PlacementGroup]:
+        if self.swept_epoch >= index.needed_epoch(target):
+            return iter(())
+        return filterfalse(self.has_seen, map(index.groups.__getitem__, index.member_of(target)))
 
     def add(self, chunk: ChunkId, lack: Lack) -> None:
         if chunk not in self.lacks:
             self.lacks[chunk] = lack
             self.lacking[chunk_pg(chunk)] += 1
+
+    def note_lacks(self, run: used_chunks.Run, here: Mapping[ChunkId, bytes], since_ms: int, lacks_max: int) -> int:
+        """Compare the run with the hashes ``here``, until so many chunks are missing. Returns how many were
+        compared."""
+        for count, (chunk, length, digest) in enumerate(zip(run.chunks, run.lengths, run.hashes, strict=True)):
+            if len(self.lacks) >= lacks_max:
+                return count
+            if digest and here.get(chunk) != digest:
+                self.add(chunk, Lack(length, digest, chunk in here, since_ms))
+            elif (lack := self.lacks.get(chunk)) and not lack.deep and not lack.ordered:
+                self.drop(chunk)  # it was stored while the last inventory was on its way
+        return len(run.chunks)
 
     def has_room_again(self, now_ms: int) -> None:
         """Something was deleted: copies that did not fit are tried again at once."""
@@ -114,6 +152,7 @@ class ReReplication:
     def __init__(self, bytes_per_s: int) -> None:
         self.bytes_per_s = bytes_per_s
         self._views: dict[TargetId, _View] = {}
+        self._lack_counts: dict[TargetId, int] = {}  # after each target's last comparison
         self._recent: deque[tuple[int, int]] = deque()  # (time, bytes) of copies in the last _SPEED_WINDOW_MS
         self.group_bytes: dict[PgId, int] = {}  # of the chunks in use, as of the last sweep of a member
         self.copied_chunks = 0
@@ -122,6 +161,7 @@ class ReReplication:
     def clear(self) -> None:
         """Leadership begins: nothing is known yet."""
         self._views.clear()
+        self._lack_counts.clear()
         self._recent.clear()
         self.group_bytes.clear()
         self.copied_chunks = self.copied_bytes = 0
@@ -146,8 +186,14 @@ class ReReplication:
                 view.full_at_bytes = report.used_bytes
         for chunk in report.damaged:
             self.suspect(txn, index, report.target, chunk, now_ms)
-        if report.inventory_through <= report.inventory_after or report.inventory_after != view.expected:
-            return []  # no inventory, or one that was processed already, or one that an earlier leader requested
+        view.is_large = report.chunks >= DETOUR_CHUNKS_MIN
+        if report.inventory_through <= report.inventory_after:
+            return []
+        if view.groups.detour is not None and report.inventory_after == view.groups.detour.expected:
+            self._compare_detour(txn, index, view, report, now_ms)
+            return []
+        if report.inventory_after != view.expected:
+            return []  # it was processed already, or an earlier leader requested it
         if report.inventory_after == 0:
             view.began_epoch = report.map_epoch
             view.sweep_bytes.clear()
@@ -155,8 +201,18 @@ class ReReplication:
         view.expected = through
         if through >= keys.U64_MAX:
             view.expected, view.swept_epoch = 0, view.began_epoch
+            view.groups.forget_through(view.swept_epoch)
             self.group_bytes.update((group, view.sweep_bytes[group]) for group in index.member_of(report.target))
-        return [chunk for chunk in report.inventory if chunk <= through and chunk not in in_use]
+        return [chunk for chunk in filterfalse(in_use.__contains__, report.inventory) if chunk <= through]
+
+    def _compare_detour(self, txn: ReadTxn, index: MapIndex, view: _View, report: TargetReport, now_ms: int) -> None:
+        detour = view.groups.detour
+        assert detour is not None
+        part = msgspec.structs.replace(report, inventory_through=min(report.inventory_through, detour.last))
+        # The copy shares what the target lacks; the bytes of the sweep are not counted twice.
+        through, _ = self._compare(txn, index, replace(view, sweep_bytes=detour.swept_bytes), part, now_ms)
+        if view.groups.compared(through, report.map_epoch) and index.is_member(report.target, detour.group):
+            self.group_bytes[detour.group] = detour.swept_bytes[detour.group]
 
     def _compare(
         self, txn: ReadTxn, index: MapIndex, view: _View, report: TargetReport, now_ms: int
@@ -164,28 +220,34 @@ class ReReplication:
         """Find the missing copies in one part of an inventory. Returns up to where it was compared, which may be less
         than the part covers, and the chunks in use in the target's groups there."""
         hashes = report.inventory_hashes
-        here = {chunk: hashes[at * _HASH_BYTES : (at + 1) * _HASH_BYTES] for at, chunk in enumerate(report.inventory)}
+        here = dict(zip(report.inventory, _HASH.findall(hashes) if hashes else repeat(b""), strict=False))
         in_use: set[ChunkId] = set()
         # In the first sweep of a target, a chunk that its inventory lacks was hardly stored just now.
-        since_ms = now_ms - LACK_CERTAIN_MS if view.swept_epoch < index.needed_epoch(report.target) else now_ms
+        since_ms = now_ms - LACK_CERTAIN_MS if next(view.unseen(index, report.target), None) else now_ms
+        lacks_max = self._lacks_max(report.target, view)
         before = report.inventory_after
-        for group, first, end in _ranges(index, report):
-            swept_bytes = 0
-            for key, value in txn.range(first, end):
-                if len(in_use) >= INVENTORY_ROWS_MAX or len(view.lacks) >= LACKS_PER_TARGET_MAX:
-                    view.sweep_bytes[group] += swept_bytes
-                    return before, in_use
-                chunk, use = ChunkId(keys.first_field(key)), records.CHUNK_USE.decode(key, value)
-                in_use.add(chunk)
-                piece_bytes, piece_hash = index.piece(report.target, chunk, use)
-                swept_bytes += piece_bytes
-                if piece_hash and here.get(chunk) != piece_hash:
-                    view.add(chunk, Lack(piece_bytes, piece_hash, chunk in here, since_ms))
-                elif view.lacks and (lack := view.lacks.get(chunk)) and not lack.deep and not lack.ordered:
-                    view.drop(chunk)  # it was stored while the last inventory was on its way
-                before = chunk
-            view.sweep_bytes[group] += swept_bytes
+        for run in used_chunks.runs(txn, index, report):
+            if len(in_use) >= INVENTORY_ROWS_MAX or len(view.lacks) >= lacks_max:
+                return before, in_use
+            count = len(run.chunks)
+            if view.lacking[run.group] or list(map(here.get, run.chunks)) != run.hashes:
+                count = view.note_lacks(run, here, since_ms, lacks_max)
+                self._lack_counts[report.target] = len(view.lacks)
+            in_use.update(run.chunks[:count])
+            view.sweep_bytes[run.group] += sum(run.lengths[:count])
+            before = run.chunks[count - 1]
+            if count < len(run.chunks):
+                return before, in_use
         return report.inventory_through, in_use
+
+    def _lacks_max(self, target: TargetId, view: _View) -> int:
+        """What others leave of LACKS_SHARED, and enough for its orders. Copies that have failed do not count, so that
+        lost chunks hide no others."""
+        self._lack_counts.pop(target, None)
+        left = max(COPIES_ORDERED_MAX, LACKS_SHARED - sum(self._lack_counts.values()))
+        if view.lacks:
+            self._lack_counts[target] = len(view.lacks)
+        return min(LACKS_PER_TARGET_MAX, left + sum(lack.failures > 0 for lack in view.lacks.values()))
 
     def suspect(self, txn: ReadTxn, index: MapIndex, target: TargetId, chunk: ChunkId, now_ms: int) -> None:
         """A client or another target found no good copy on this one, which will verify it. Ignored if the target should
@@ -223,7 +285,14 @@ class ReReplication:
         view = self._views.get(target)
         if view is None:
             return 0, True
-        return view.expected, view.swept_epoch < index.needed_epoch(target) or view.swept_epoch == _NEVER
+        is_first = view.swept_epoch == _NEVER
+        # Until the first sweep has ended, no group was seen, and those that move come first.
+        if view.is_large and view.groups.detour is None and (not is_first or index.is_awaited(target)):
+            due = next((group for group in view.unseen(index, target) if group.leaving or not is_first), None)
+            view.groups.detour = None if due is None else Detour.of(due.id)
+        if view.groups.detour is not None:
+            return view.groups.detour.expected, True
+        return view.expected, is_first or next(view.unseen(index, target), None) is not None
 
     def orders(
         self,
@@ -264,15 +333,15 @@ class ReReplication:
             for chunk, lack in view.lacks.items()
             if not lack.ordered and lack.not_before_ms <= now_ms and lack.is_certain(now_ms)
         ]
-        copies = {chunk: self.good_copies(index, chunk, answers) for chunk in due}
+        copies = self._copies_of(index, due, answers)
         # A chunk without any good copy comes last: its target can only find out that it has it after all.
-        due.sort(key=lambda chunk: index.spare(chunk, copies[chunk]) or len(index.map.targets))
+        due.sort(key=lambda chunk: copies[chunk].spare or len(index.targets))
         chosen: list[ChunkId] = []
         for chunk in due:
             if len(chosen) >= count or view.room_bytes <= 0:
                 break
             # All targets that are read from: one, or as many as it takes to rebuild a fragment.
-            asked = copies[chunk][: index.pool_of(chunk_pg(chunk)).data]
+            asked = copies[chunk].good[: index.pool_of(chunk_pg(chunk)).data]
             sources = [self._views[source] for source in asked if source in self._views]
             if any(self._room(source, now_ms) <= 0 for source in sources):
                 continue
@@ -301,12 +370,29 @@ class ReReplication:
         ]
         return sorted(found, key=lambda t: index.targets[t].state is TargetState.SYNCING)
 
+    def _copies_of(self, index: MapIndex, chunks: Iterable[ChunkId], answers: Answers) -> dict[ChunkId, _Copies]:
+        """For many chunks. Those of one group that the same targets lack have the same copies."""
+        by_group: dict[PgId, list[ChunkId]] = {}
+        for chunk in chunks:
+            by_group.setdefault(chunk_pg(chunk), []).append(chunk)
+        found: dict[ChunkId, _Copies] = {}
+        for group, there in by_group.items():
+            alike = [there]
+            for view in filter(None, map(self._views.get, index.groups[group].holders)):
+                if view.lacking[group]:
+                    lacks = view.lacks.__contains__
+                    alike = [part for some in alike for cut in (filter, filterfalse) if (part := [*cut(lacks, some)])]
+            for some in alike:
+                good = self.good_copies(index, some[0], answers)
+                found |= dict.fromkeys(some, _Copies(good, index.spare(some[0], good)))
+        return found
+
     # --- state of targets --------------------------------------------------------------------------------------------
 
     def has_all(self, group: PlacementGroup, target: TargetId) -> bool:
         """Whether the target was seen to have every chunk of the group since the group has its present members."""
         view = self._views.get(target)
-        return view is not None and view.swept_epoch >= group.epoch and not view.lacking[group.id]
+        return view is not None and view.has_seen(group) and not view.lacking[group.id]
 
     def is_in_sync(self, index: MapIndex, target: TargetId) -> bool:
         """Whether the target was seen to have every chunk of all its groups since it last registered."""
@@ -326,11 +412,8 @@ class ReReplication:
         ]
         # A copy missing on a target that does not respond waits for that target, or for others to replace it.
         lacks = {(target, chunk): lack for target, chunk, lack in known if answers(target)}
-        spare = {
-            chunk: index.spare(chunk, self.good_copies(index, chunk, answers))
-            for chunk in dict.fromkeys(chunk for _, chunk, _ in known)
-        }
-        copies = Counter(min(2, left) for left in spare.values())
+        left = self._copies_of(index, (chunk for _, chunk, _ in known), answers)
+        copies = Counter(found.spare for found in left.values())
         while self._recent and self._recent[0][0] <= now_ms - _SPEED_WINDOW_MS:
             self._recent.popleft()
         since_ms = now_ms - self._recent[0][0] if self._recent else 0
@@ -355,7 +438,7 @@ class ReReplication:
             eta_s=0 if not lacks else missing_bytes // bytes_per_s + 1 if bytes_per_s else None,
             checked_percent=int(100 * sum(checked) / len(checked)) if checked else 100,
             full_targets=tuple(sorted(full)),
-            moving_chunks=sum(spare[chunk] > index.pool_of(chunk_pg(chunk)).parity for _, chunk in lacks),
+            moving_chunks=sum(left[chunk].spare > index.pool_of(chunk_pg(chunk)).parity for _, chunk in lacks),
         )
 
     def _checked(self, index: MapIndex, target: TargetId) -> float:
@@ -365,10 +448,10 @@ class ReReplication:
         view = self._views.get(target)
         if view is None:
             return 0.0
-        if view.swept_epoch >= index.needed_epoch(target):
+        if next(view.unseen(index, target), None) is None:
             return 1.0
         groups = index.member_of(target)
-        return sum(group < view.expected >> CHUNK_SEQUENCE_BITS for group in groups) / len(groups)
+        return bisect_left(groups, view.expected >> CHUNK_SEQUENCE_BITS) / len(groups)
 
 
 def _order(
@@ -400,14 +483,3 @@ def _rebuild(
         for source in good
     )
     return Rebuild(group.place(target), pool.data, pool.parity, sources)
-
-
-def _ranges(index: MapIndex, report: TargetReport) -> Iterator[tuple[PgId, bytes, bytes]]:
-    """Each of the target's groups, with the rows of the chunks that files use there, within the range of the report's
-    inventory; in rising order."""
-    for group in index.member_of(report.target):
-        first = max(group << CHUNK_SEQUENCE_BITS, report.inventory_after + 1)
-        last = min((group + 1 << CHUNK_SEQUENCE_BITS) - 1, report.inventory_through)
-        if first <= last:
-            end = keys.chunk_use(ChunkId(last + 1)) if last < keys.U64_MAX else keys.all_of(b"K")[1]
-            yield group, keys.chunk_use(ChunkId(first)), end

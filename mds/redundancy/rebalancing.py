@@ -14,16 +14,19 @@ from shoalfs.mds.messages import PlacementGroup, Pool, TargetState
 from shoalfs.mds.redundancy.map_change import Change
 from shoalfs.transport.base.ids import PgId, TargetId
 
-GROUPS_REBALANCING_MAX: Final = 4  # of these, only to even out how full targets are
+GROUPS_REBALANCING_MIN: Final = 4  # groups that may move at one time, in the smallest cluster
+GROUPS_REBALANCING_MAX: Final = 128  # in the largest
+_TARGETS_PER_MOVE: Final = 8  # so that most targets take part in none
 
 UNEVEN_PERCENT: Final = 5  # of the capacity: targets whose fill differs by less are left alone
+_RANKED_MAX: Final = 30_000  # targets that are ranked for the moves of one plan, which a new epoch would make void
 _PAIRS_MAX: Final = 256  # pairs of targets that are tried for one move
 
 _Move = tuple[PlacementGroup, TargetId, TargetId]
 
 
 def plan(index: MapIndex, bytes_of: Mapping[PgId, int]) -> Generator[int, None, list[Change]]:
-    """At most GROUPS_REBALANCING_MAX moves, for a map in which no group moves. ``bytes_of``: what files use in each
+    """Some moves, for a map in which no group moves. ``bytes_of``: what files use in each
     group, as far as it is known; it may change meanwhile."""
     rosters = index.rosters()
     moves: list[Change] = []
@@ -40,9 +43,13 @@ def plan(index: MapIndex, bytes_of: Mapping[PgId, int]) -> Generator[int, None, 
         if members != group.targets:
             rosters.moved(group.targets, members)
             moves.append(Change.of_members(group, members, reason))
-            if len(moves) == GROUPS_REBALANCING_MAX:
+            if len(moves) == _moves_max(index) or len(moves) * roster.usable >= _RANKED_MAX:
                 break
     return moves or (yield from _evened_out(index, bytes_of))
+
+
+def _moves_max(index: MapIndex) -> int:
+    return min(GROUPS_REBALANCING_MAX, max(GROUPS_REBALANCING_MIN, len(index.targets) // _TARGETS_PER_MOVE))
 
 
 def _evened_out(index: MapIndex, bytes_of: Mapping[PgId, int]) -> Generator[int, None, list[Change]]:
@@ -69,7 +76,7 @@ def _evened_out_class(
         groups = index.member_of(target)
         held[target] = sum(bytes_of[group] for group in groups)
         yield 1 + len(groups) // 10
-    while len(moves) < GROUPS_REBALANCING_MAX:
+    while len(moves) < _moves_max(index):
         move = yield from _next_move(index, usable, held, bytes_of, moves)
         if move is None:
             break

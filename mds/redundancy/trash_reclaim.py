@@ -38,15 +38,19 @@ def nearly_full(index: MapIndex, targets: TargetTable) -> tuple[m.NearlyFull, ..
     """Pools in which every group has a target that is nearly full, as far as targets have reported."""
     fill = {t: _percent(usage) for t, usage in _usages(index, targets)}
     found: list[m.NearlyFull] = []
-    for pool in index.map.pools if any(percent >= TRASH_YIELDS_PERCENT for percent in fill.values()) else ():
-        fullest = [
-            max((fill.get(target, 0) for target in group.targets), default=0)
-            for group in index.map.groups
-            if group.pool == pool.id
-        ]
-        if fullest and min(fullest) >= TRASH_YIELDS_PERCENT:
-            found.append(m.NearlyFull(pool.id, min(fullest)))
+    full = {target for target, percent in fill.items() if percent >= TRASH_YIELDS_PERCENT}
+    for pool in index.map.pools if full else ():
+        members = [group.targets for group in index.map.groups if group.pool == pool.id]
+        if members and not any(map(full.isdisjoint, members)):
+            least = next(percent for percent, fuller in _fuller(fill) if not any(map(fuller.isdisjoint, members)))
+            found.append(m.NearlyFull(pool.id, least))
     return tuple(found)
+
+
+def _fuller(fill: dict[TargetId, int]) -> Iterator[tuple[int, set[TargetId]]]:
+    """Each percentage, from the highest down, with the targets that are at least so full."""
+    for least in sorted(set(fill.values()), reverse=True):
+        yield least, {target for target, percent in fill.items() if percent >= least}
 
 
 def next_step(
@@ -60,8 +64,7 @@ def next_step(
     usages = [usage for _, usage in _usages(index, targets)]
     wanted = sum(max(0, u.used_bytes - u.capacity_bytes * TRASH_YIELDED_PERCENT // 100) for u in usages)
     copies = sum(usage.chunks for usage in usages)
-    groups = len(index.map.groups)
-    members = sum(len(group.targets) for group in index.map.groups)
+    groups, members = len(index.groups), index.members
     # Garbage counts with the mean size of a chunk, because its size is not recorded. Chunks that were merged into
     # others are small and very many, and do not count.
     counts = scans.counts(txn)

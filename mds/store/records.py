@@ -4,6 +4,7 @@ All are msgpack arrays of their fields, as on the wire, so fields are only ever 
 value whose checksum matches but that does not decode was written by another program: DamagedRecord.
 """
 
+from collections.abc import Sequence
 from typing import Final, Generic, TypeVar
 
 import msgspec
@@ -133,6 +134,13 @@ class Codec(Generic[T]):
             return self._decode(value)
         except msgspec.DecodeError as error:
             raise DamagedRecord(f"the metadata record {readable(key)} does not decode: {error}", key) from error
+
+    def decode_all(self, rows: Sequence[tuple[bytes, bytes]]) -> list[T]:
+        """As :meth:`decode`, for keys and values."""
+        try:
+            return [self._decode(value) for _, value in rows]
+        except msgspec.DecodeError:
+            return [self.decode(key, value) for key, value in rows]  # raises, with the key
 
     def load(self, txn: ReadTxn, key: bytes) -> T | None:
         """The record, if there is one. Raises DamagedRecord."""

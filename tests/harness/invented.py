@@ -16,6 +16,7 @@ from shoalfs.mds.leader.background_plan import BackgroundPlan, Clock
 from shoalfs.mds.leader.heartbeats import Heartbeats
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.session_table import SessionTable
+from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.store_format import format_store
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
@@ -65,13 +66,15 @@ def groups(disks, replicas=3, *, one_by_one=False):
 class InventedCluster:
     def __init__(self, disks, made, store=None):
         self.store = store or MemoryStore()
-        pool = m.Pool(1, "default", len(made[0].targets), 2)
+        pool = m.Pool(1, "default", len(made[0].targets) if made else 3, 2)
         format_store(self.store, CLUSTER, [pool], LAYOUT)
         with self.store.write() as txn:
             for disk in disks:
                 map_store.store_target(txn, disk)
             for group in made:
                 map_store.store_group(txn, group)
+            next_target = max((disk.id for disk in disks), default=0) + 1
+            inodes.store_counters(txn, msgspec.structs.replace(inodes.load_counters(txn), next_target=next_target))
         self.now_ms = 1_000_000
         self.map_rows = MapCache(self.store)
         self.machine = Machine(self.map_rows, OnDamage.REFUSE)
@@ -95,9 +98,12 @@ class InventedCluster:
                     map_store.store_target(txn, msgspec.structs.replace(disk, state=state, since_ns=1))
             map_store.store_epoch(txn, map_store.load_epoch(txn) + 1)
 
-    def map(self):
+    def index(self):
         with self.store.read() as txn:
-            return self.state.map_index(txn).map
+            return self.state.map_index(txn)
+
+    def map(self):
+        return self.index().map
 
     def beat(self):
         """All servers whose disks are not down or out."""

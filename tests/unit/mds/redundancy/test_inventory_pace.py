@@ -2,6 +2,8 @@
 
 import heapq
 
+import pytest
+
 from shoalfs.chunkserver.heartbeat.agent import HURRIED_BEAT_MS
 from shoalfs.mds.redundancy.inventory_pace import HURRIED_PER_S_MAX, USUAL_PER_S_MAX, Pace
 from shoalfs.transport.base.limits import HEARTBEAT_MS, INVENTORY_PER_HEARTBEAT_MAX
@@ -21,7 +23,7 @@ def sweeps(servers, chunks_of, awaited=frozenset(), seconds=600):
         if not left[server]:
             done.setdefault(server, now_ms - 1_000_000)
             continue
-        count = pace.count(now_ms, servers, 1, hurried=True, awaited=server in awaited)
+        count = pace.count(now_ms, str(server), servers, 1, hurried=True, awaited=server in awaited)
         pause_ms = HURRIED_BEAT_MS if count > INVENTORY_PER_HEARTBEAT_MAX else HEARTBEAT_MS
         heapq.heappush(beats, (now_ms + pause_ms, server, count))
     return done, compared
@@ -49,5 +51,8 @@ def test_whom_somebody_waits_for_comes_first():
 
 def test_at_rest_many_servers_share_what_one_thread_can_compare():
     pace = Pace()
-    for servers, count in ((1, 1_000), (25, 1_000), (200, 125), (1_000_000, 1)):
-        assert pace.count(0, servers, 12, hurried=False, awaited=False) == count
+    for servers, count in ((1, 1_000), (25, 1_000), (200, 125), (1_000, 25)):
+        times = range(0, 20_000 * HEARTBEAT_MS, HEARTBEAT_MS)
+        asked = [pace.count(now_ms, "node", servers, 12, hurried=False, awaited=False) for now_ms in times]
+        assert set(asked) <= {0, INVENTORY_PER_HEARTBEAT_MAX}
+        assert sum(asked) / len(asked) == pytest.approx(count, rel=0.15)

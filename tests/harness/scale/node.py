@@ -1,0 +1,120 @@
+"""A metadata node that measures its own thread: `python node.py OPTIONS`, with MdsOptions as JSON.
+
+For each line on its standard input it prints a line of JSON about the time since the last one, in processor time: all
+of it, its parts by kind of work, and the longest step of the loop, during which nothing else was answered.
+"""
+
+import functools
+import json
+import logging
+import sys
+import time
+from collections import Counter
+
+import trio
+
+from shoalfs.mds import server
+from shoalfs.mds.leader.background_plan import BackgroundPlan
+from shoalfs.mds.leader.heartbeats import Heartbeats
+from shoalfs.mds.leader.service import MdsService
+from shoalfs.mds.leader.state import LeaderState
+from shoalfs.mds.ops.state_machine import Machine
+from shoalfs.transport.carriers.addresses import Carriers
+from shoalfs.transport.process import daemon
+
+KINDS = {
+    "heartbeats": [(Heartbeats, "heartbeat")],
+    "decisions": [],  # see timed_steps
+    "applying": [(Machine, "apply")],
+    "maps": [(LeaderState, "map_update")],
+    "mounts": [(MdsService, "_renew"), (MdsService, "_statfs"), (MdsService, "_lookup_many")],
+    "status": [(MdsService, "_status")],
+}
+
+
+class Meter(trio.abc.Instrument):
+    def __init__(self):
+        self._begin()
+        self._step_began = time.thread_time()
+
+    def _begin(self):
+        self._spent_s, self._longest_s = Counter(), Counter()
+        self._began = time.thread_time(), time.monotonic()
+
+    def note(self, kind, began):
+        took_s = time.thread_time() - began
+        self._spent_s[kind] += took_s
+        self._longest_s[kind] = max(self._longest_s[kind], took_s)
+
+    def before_task_step(self, task):
+        self._step_began = time.thread_time()
+
+    def after_task_step(self, task):
+        self.note("steps", self._step_began)
+
+    def take(self):
+        told = {
+            "busy_s": time.thread_time() - self._began[0],
+            "wall_s": time.monotonic() - self._began[1],
+            "spent_s": self._spent_s,
+            "longest_s": self._longest_s,
+        }
+        self._begin()
+        return told
+
+
+def timed(meter, kind, function):
+    @functools.wraps(function)
+    def call(*arguments):
+        began = time.thread_time()
+        try:
+            return function(*arguments)
+        finally:
+            meter.note(kind, began)
+
+    return call
+
+
+def timed_steps(meter, one):
+    """A pass of background tasks, from one proposal to the next."""
+
+    def steps(plan):
+        running, outcomes = one(plan), None
+        send = timed(meter, "decisions", running.send)
+        try:
+            while True:
+                outcomes = yield send(outcomes)
+        except StopIteration:
+            return
+        finally:
+            running.close()
+
+    return steps
+
+
+async def serve(options, meter):
+    """Until the standard input ends."""
+    async with trio.open_nursery() as nursery:
+        await nursery.start(server.run, options, Carriers.standard(None))
+        print(flush=True)
+        while await trio.to_thread.run_sync(sys.stdin.readline):
+            print(json.dumps(meter.take()), flush=True)
+        nursery.cancel_scope.cancel()
+
+
+def main():
+    told = json.loads(sys.argv[1])
+    told["members"] = {int(node): address for node, address in told["members"].items()}
+    told["cluster_id"] = bytes.fromhex(told["cluster_id"])
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    meter = Meter()
+    for kind, places in KINDS.items():
+        for owner, name in places:
+            setattr(owner, name, timed(meter, kind, getattr(owner, name)))
+    BackgroundPlan.one = timed_steps(meter, BackgroundPlan.one)
+    daemon._collect_seldom()
+    trio.run(serve, server.MdsOptions(**told), meter, instruments=[meter])
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,252 @@
+"""What happens to a large cluster, stage by stage, with real metadata nodes and invented peers. A stage ends when the
+cluster is whole again, and fails if that does not happen. It does not fail for being slow."""
+
+import json
+import resource
+import subprocess
+import sys
+from array import array
+from collections import Counter
+from dataclasses import dataclass
+from pathlib import Path
+
+import trio
+
+from harness.scale import files
+from harness.scale.peers import DISKS_PER_SERVER, Mount, Server, mutate
+from shoalfs.mds import messages as m
+from shoalfs.mds.client.leader_finder import LeaderFinder
+from shoalfs.mds.cluster import new_groups
+from shoalfs.mds.cluster.map_index import MapIndex
+from shoalfs.mds.snapshot.install import STORE
+from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.transport.carriers.addresses import Carriers
+from shoalfs.transport.rpc.client_pool import open_network
+from shoalfs.transport.wire.session import Hello
+
+REPLICAS = 3
+MOUNTS_PER_S = 100
+
+
+@dataclass(frozen=True)
+class Size:
+    servers: int
+    mounts: int
+    files: int
+    nodes: int = 3
+    racks: int = 10
+    rest_s: float = 10
+    patience_s: float = 300  # for each stage
+
+
+@dataclass(frozen=True)
+class Stage:
+    """``measured``: by the node that led at its end (node.py). ``terms``: Raft's, that began in it."""
+
+    name: str
+    terms: int
+    measured: dict
+
+
+class Node:
+    def __init__(self, directory, number, members):
+        self.data = directory / str(number)
+        self.log = directory / f"{number}.log"
+        self._options = {"data_dir": str(self.data), "listen": members[number], "node": number, "members": members}
+        self._options |= {"cluster_id": "5c" * 16, "replicas": REPLICAS, "min_ack": 2}
+        self.process = None
+
+    async def start(self):
+        command = [sys.executable, Path(__file__).with_name("node.py"), json.dumps(self._options)]
+        with self.log.open("ab") as log:
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": log}
+            self.process = await trio.lowlevel.open_process(command, **pipes)
+        await self._line()
+
+    async def _line(self):
+        line = b""
+        while not line.endswith(b"\n"):
+            more = await self.process.stdout.receive_some()
+            assert more, f"a node has ended: {self.log.read_text()[-2000:]}"
+            line += more
+        return line
+
+    async def measured(self):
+        await self.process.stdin.send_all(b"\n")
+        return json.loads(await self._line())
+
+    async def kill(self):
+        if self.process is not None:
+            self.process.kill()
+            with trio.CancelScope(shield=True):
+                await self.process.wait()
+                await self.process.stdin.aclose()
+                await self.process.stdout.aclose()
+            self.process = None
+
+
+class Story:
+    def __init__(self, directory, size, nursery, network):
+        members = {number: f"unix:{directory}/{number}.sock" for number in range(1, size.nodes + 1)}
+        self.size, self.nursery, self.addresses = size, nursery, list(members.values())
+        self.nodes = {number: Node(directory, number, members) for number in members}
+        self.servers = [Server(number, size.racks) for number in range(size.servers)]
+        self.mounts = []
+        self.leader = LeaderFinder(network, self.addresses)
+        self.dead = set()  # targets
+        self.status = None
+
+    def stages(self):
+        failover = [self.failover] if self.size.nodes > 1 else []
+        return [
+            *(self.founding, self.power_cut, self.mounting, self.rest, *failover),
+            *(self.dead_disk, self.dead_server, self.rack_returns, self.second_pool),
+        ]
+
+    # --- stages ------------------------------------------------------------------------------------------------------
+
+    async def founding(self):
+        """All servers start at once."""
+        await self._start_all()
+        await self._whole()
+
+    async def power_cut(self):
+        """Everything starts again, and has files now."""
+        for server in self.servers:
+            server.scope.cancel()
+        for node in self.nodes.values():
+            await node.kill()
+        index = MapIndex(self.status.map)
+        for node in self.nodes.values():
+            store = LmdbStore.open(str(node.data / STORE))
+            files.fill(store, len(index.groups), self.size.files)
+            store.close()
+        for disk in self._disks():
+            disk.chunks = array("Q")
+            for group in index.member_of(disk.id):
+                disk.chunks.extend(files.chunks_of(group, len(index.groups), self.size.files))
+        await self._start_all()
+        await self._whole()
+        assert not self.status.repair.copied_chunks, "chunks were copied because of a restart"
+
+    async def mounting(self):
+        self.mounts = [Mount(number, self.size.files) for number in range(self.size.mounts)]
+        for mount in self.mounts:
+            self.nursery.start_soon(mount.run, self.addresses, self.size.mounts / MOUNTS_PER_S)
+        await self._whole()
+
+    async def rest(self):
+        await trio.sleep(self.size.rest_s)
+
+    async def failover(self):
+        """Until the new leader has compared all chunks."""
+        node = self.nodes[self.status.raft.leader]
+        await node.kill()
+        await node.start()
+        await self._whole()
+
+    async def dead_disk(self):
+        disk = self.servers[0].disks[0]
+        disk.failed = "invented"
+        await self._lose([disk])
+
+    async def dead_server(self):
+        self.servers[1].scope.cancel()
+        await self._lose(self.servers[1].disks)
+
+    async def rack_returns(self):
+        rack = [server for server in self.servers if server.rack == self.servers[2].rack]
+        for server in rack:
+            server.scope.cancel()
+        await self._down([disk for server in rack for disk in server.disks])
+        for server in rack:
+            self.nursery.start_soon(server.run, self.addresses)
+        await self._whole()
+
+    async def second_pool(self):
+        await mutate(self.leader, m.Op.CREATE_POOL, m.CreatePool("coded", 6, 4), m.PoolChanged)
+        await self._whole()
+
+    # --- inside ------------------------------------------------------------------------------------------------------
+
+    def _disks(self):
+        return [disk for server in self.servers for disk in server.disks]
+
+    async def _start_all(self):
+        for node in self.nodes.values():
+            await node.start()
+        for server in self.servers:
+            self.nursery.start_soon(server.run, self.addresses)
+
+    async def _lose(self, disks):
+        """An operator takes them out, so that the stage need not wait for ten minutes."""
+        await self._down(disks)
+        for disk in disks:
+            await mutate(self.leader, m.Op.SET_TARGET_STATE, m.SetTargetState(disk.id, m.TargetState.OUT), m.MapChanged)
+            self.dead.add(disk.id)
+        await self._whole()
+        index, disks_by_id = MapIndex(self.status.map), {disk.id: disk for disk in self._disks()}
+        for group in index.groups.values():
+            chunks = files.chunks_of(group.id, len(index.groups), self.size.files) if group.epoch > self.epoch else ()
+            assert all(disks_by_id[t].has(chunk) for t in group.targets for chunk in chunks), f"{group} lacks copies"
+
+    async def _down(self, disks):
+        self.epoch, wanted = self.status.map.epoch, {disk.id for disk in disks}
+        await self._until(lambda: wanted - {t.id for t in self.status.map.targets if t.state is m.TargetState.DOWN})
+
+    async def _whole(self):
+        await self._until(self._flaws)
+
+    async def _until(self, flaws):
+        """Until there are no flaws. The leader is asked about once a second."""
+        give_up = trio.current_time() + self.size.patience_s
+        while True:
+            self.status = (await self.leader.call(m.STATUS, m.GetStatus())).body
+            lost = [mount.lost for mount in self.mounts if mount.lost]
+            assert not lost, f"{len(lost)} mounts have lost their sessions: {lost[0]}"
+            if not (found := flaws()):
+                return
+            assert trio.current_time() < give_up, f"not settled in term {self.status.raft.term}: {found}"
+            await trio.sleep(1 + self.size.servers / 100)
+
+    def _flaws(self):
+        map_, repair = self.status.map, self.status.repair
+        states = Counter(target.state.name for target in map_.targets if target.id not in self.dead)
+        racks = {target.id: target.rack for target in map_.targets}
+        found = {
+            "disks not up": self.size.servers * DISKS_PER_SERVER - len(self.dead) - states["UP"],
+            "percent not compared": 100 - repair.checked_percent,
+            "copies missing": repair.missing_chunks,
+            "groups moving": repair.groups_moving,
+            "mounts waiting": sum(mount.term != self.status.raft.term for mount in self.mounts),
+        }
+        if not any(found.values()):
+            found["groups on dead disks"] = sum(not self.dead.isdisjoint(group.holders) for group in map_.groups)
+            found["groups too close"] = sum(len({racks[t] for t in g.targets}) < REPLICAS for g in map_.groups)
+            found["pools without all groups"] = new_groups.lacking(MapIndex(map_)) is not None
+        return {what: count for what, count in found.items() if count}
+
+
+async def tell(directory, size, on_stage=lambda stage: None):
+    """Returns all stages. Raises AssertionError, also in a group."""
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    done, term = [], 0
+    async with (
+        open_network(Carriers.standard(None), Hello(role=m.ADMIN, name="story")) as network,
+        trio.open_nursery() as nursery,
+    ):
+        story = Story(directory, size, nursery, network)
+        try:
+            for stage in story.stages():
+                await stage()
+                measured = {number: await node.measured() for number, node in story.nodes.items()}
+                raft = story.status.raft
+                done.append(Stage(stage.__name__.replace("_", " "), raft.term - term, measured[raft.leader]))
+                term = raft.term
+                on_stage(done[-1])
+        finally:
+            for node in story.nodes.values():
+                await node.kill()
+        nursery.cancel_scope.cancel()
+    return done

@@ -1,0 +1,50 @@
+"""Files without a name are removed as fast as they come, in short steps, whichever of them are open."""
+
+from harness.invented import InventedCluster
+from harness.metadata import ROOT, Metadata, command
+from shoalfs.mds import messages as m
+from shoalfs.mds.ops.state_machine import Machine, OnDamage
+from shoalfs.mds.query import scans
+
+
+def with_orphans(count):
+    cluster = InventedCluster((), ())
+    md = Metadata(cluster.store)
+    md.entry([(md.session, command(m.Tmpfile(ROOT, 1, 0o600, False), seq=next(md.seq))) for _ in range(count)])
+    cluster.machine = Machine(cluster.store, OnDamage.STOP)
+    cluster.state.sessions.opened(md.session, "test", cluster.now_ms)
+    return cluster, md.session
+
+
+def orphans(cluster):
+    with cluster.store.read() as txn:
+        return scans.orphans(txn, 1 << 20)
+
+
+def test_open_orphans_hide_no_others():
+    cluster, session = with_orphans(4_200)
+    kept = orphans(cluster)[:4_100]
+    for ino in kept:
+        cluster.state.sessions.hold(session, ino)
+    for _ in range(3):
+        cluster.decide(cluster.rounds.reap_orphans())
+    assert orphans(cluster) == kept
+
+
+def test_each_pass_removes_thousands_in_small_entries():
+    cluster, _ = with_orphans(8_000)
+    before = cluster.machine.applied_index
+    assert [cluster.decide(cluster.rounds.reap_orphans()) for _ in range(3)] == [0, 4_000, 4_000]
+    assert cluster.machine.applied_index - before >= 8_000 // 200
+
+
+def test_orphan_that_is_opened_during_a_pass_stays():
+    cluster, session = with_orphans(300)
+    last = orphans(cluster)[-1]
+    cluster.decide(cluster.rounds.reap_orphans())
+    steps = cluster.rounds.reap_orphans()
+    outcomes = cluster.apply(next(steps))
+    assert last not in cluster.state.reaping
+    cluster.state.sessions.hold(session, last)
+    cluster.apply(steps.send(outcomes))
+    assert orphans(cluster) == [last]

@@ -1,0 +1,97 @@
+"""Repair where targets hold many chunks, and many targets lack some."""
+
+from array import array
+
+import pytest
+
+from harness.invented import InventedCluster, groups, targets
+from harness.scale import files
+from harness.scale.peers import Disk
+from shoalfs.chunkserver.heartbeat.report_state import Part
+from shoalfs.mds import messages as m
+from shoalfs.mds.leader.background_plan import Proposal
+from shoalfs.mds.redundancy import re_replication
+from shoalfs.mds.store import keys
+from shoalfs.transport.base.limits import COPIES_ORDERED_MAX
+
+PER_GROUP = 100
+
+
+class Large:
+    def __init__(self, count):
+        made = groups(targets(count))
+        self.cluster = InventedCluster(targets(count), made)
+        files.fill(self.cluster.store, len(made), PER_GROUP * len(made))
+        self.repairs, self.disks = self.cluster.state.repairs, {}
+        for target in self.cluster.index().targets:
+            disk = self.disks[target] = Disk(b"")
+            for group in self.cluster.index().member_of(target):
+                disk.chunks.extend(files.chunks_of(group, len(made), PER_GROUP * len(made)))
+
+    def report(self, target, count=40, map_epoch=None, **fields):
+        """The part that the leader asks for."""
+        index = self.cluster.index()
+        after, _ = self.repairs.next_part(index, target)
+        found = self.disks[target].condition(Part(after, count, 0))
+        through = found.inventory[-1] if len(found.inventory) == count else keys.U64_MAX
+        listed = (found.inventory, after, through, found.hashes, index.epoch if map_epoch is None else map_epoch)
+        with self.cluster.store.read() as txn:
+            report = m.TargetReport(target, 1, 1, 0, found.chunks, "", (), *listed, **fields)
+            self.repairs.heard(txn, index, report, self.cluster.now_ms)
+
+    def move_last_group(self):
+        """Returns the group, a member that stays, and the new one."""
+        group = self.cluster.map().groups[-1]
+        new = next(target for target in self.disks if target not in group.targets)
+        change = m.ChangeGroup(group.id, group.epoch, (*group.targets[:2], new))
+        self.cluster.apply(Proposal(m.Op.CHANGE_GROUP, [change]))
+        return self.cluster.map().groups[-1], group.targets[0], new
+
+
+@pytest.fixture
+def large(monkeypatch):
+    monkeypatch.setattr(re_replication, "DETOUR_CHUNKS_MIN", 1_000)
+    return Large(12)
+
+
+def test_group_that_moves_is_compared_first_and_the_sweep_goes_on(large):
+    group, staying, _ = large.move_last_group()
+    large.report(staying)
+    for _ in range(3):
+        assert not large.repairs.has_all(group, staying)
+        large.report(staying)
+    assert large.repairs.has_all(group, staying)
+    assert not large.repairs.is_in_sync(large.cluster.index(), staying)
+    assert large.repairs.next_part(large.cluster.index(), staying)[0] == large.disks[staying].chunks[39]
+    large.report(staying, 1 << 20)
+    assert large.repairs.group_bytes[group.id] == PER_GROUP * files.CHUNK_BYTES
+
+
+def test_new_member_has_the_group_only_after_its_last_copy(large):
+    group, _, new = large.move_last_group()
+    large.report(new)
+    large.report(new)
+    *others, last = files.chunks_of(group.id, group.id, PER_GROUP * group.id)
+    large.report(new, copied=tuple(others))
+    assert not large.repairs.has_all(group, new)
+    large.report(new, copied=(last,))
+    assert large.repairs.has_all(group, new)
+
+
+def test_comparison_that_began_under_an_older_map_does_not_count(large):
+    group, staying, _ = large.move_last_group()
+    large.report(staying)
+    large.report(staying, map_epoch=group.epoch - 1)
+    for _ in range(5):
+        assert not large.repairs.has_all(group, staying)
+        large.report(staying)
+    assert large.repairs.has_all(group, staying)
+
+
+def test_many_targets_share_what_the_leader_remembers_as_missing():
+    large = Large(48)
+    for target, disk in large.disks.items():
+        disk.chunks = array("Q")
+        large.report(target)
+    missing = large.repairs.status(large.cluster.index(), large.cluster.now_ms, lambda _: True).missing_chunks
+    assert re_replication.LACKS_SHARED <= missing <= re_replication.LACKS_SHARED + 48 * COPIES_ORDERED_MAX

@@ -1,0 +1,137 @@
+"""A real node with more targets, groups and leases than fit one message, or the leader's budget."""
+
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import msgspec
+import pytest
+import trio
+
+from harness.invented import CAPACITY, InventedCluster, groups, targets
+from harness.metadata import CLUSTER
+from harness.scale.peers import mutate
+from shoalfs.chunkserver import server as chunkserver
+from shoalfs.chunkserver.target.target_options import TargetOptions
+from shoalfs.mds import messages as m
+from shoalfs.mds.client.leader_finder import LeaderFinder
+from shoalfs.mds.client.session import caches_nothing, open_session
+from shoalfs.mds.leader import background_plan, group_commit
+from shoalfs.mds.leases import fair_share
+from shoalfs.mds.redundancy import target_table
+from shoalfs.mds.server import MdsOptions, run
+from shoalfs.mds.snapshot.install import STORE
+from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.transport.base.ids import ROOT_INODE
+from shoalfs.transport.base.limits import CONTROL_BYTES_MAX
+from shoalfs.transport.carriers.addresses import Carriers
+from shoalfs.transport.carriers.memory import MemoryFabric
+from shoalfs.transport.rpc.client_pool import open_network
+from shoalfs.transport.wire.session import Hello
+
+ADDRESS = "memory:mds"
+ROOT = m.ROOT_CREDENTIALS
+
+
+@asynccontextmanager
+async def node(path, carriers=None):
+    """Yields a function that opens a session."""
+    carriers = carriers or Carriers(MemoryFabric())
+    async with trio.open_nursery() as nursery:
+        await nursery.start(run, MdsOptions(str(path), ADDRESS, cluster_id=CLUSTER), carriers)
+        async with AsyncExitStack() as stack:
+
+            async def connect(role=m.ADMIN):
+                hello = Hello(role=role, name="test")
+                network = await stack.enter_async_context(open_network(carriers, hello, caches_nothing()))
+                if role == m.CHUNKSERVER:
+                    return LeaderFinder(network, [ADDRESS])
+                return await stack.enter_async_context(open_session(network, [ADDRESS], "test"))
+
+            yield connect
+        nursery.cancel_scope.cancel()
+
+
+async def status(session):
+    return (await session.read(m.STATUS, m.GetStatus())).body
+
+
+async def test_mounts_and_status_work_with_a_map_larger_than_a_frame(tmp_path, monkeypatch):
+    monkeypatch.setattr(background_plan.BackgroundPlan, "one", lambda self: (step for step in ()))
+    disks, store = targets(3_600), LmdbStore.open(str(tmp_path / STORE))
+    InventedCluster(disks, groups(disks), store)
+    store.close()
+    async with node(tmp_path) as connect:
+        session = await connect()
+        assert len(msgspec.msgpack.encode(session.map)) > CONTROL_BYTES_MAX
+        known = session.map.epoch
+        await mutate(session._leader, m.Op.SET_TARGET_STATE, m.SetTargetState(7, m.TargetState.DOWN), m.MapChanged)
+        assert len(msgspec.msgpack.encode((await session.read(m.GET_MAP, m.GetMap(known))).body)) < 200
+        assert await session.refresh_map() == (await status(session)).map
+        assert session.map.targets[6].state is m.TargetState.DOWN
+
+
+async def test_mount_of_an_older_release_gets_the_map_with_its_session(tmp_path):
+    async with node(tmp_path) as connect:
+        session = await connect()
+        opened = await mutate(session._leader, m.Op.OPEN_SESSION, (bytes(16), "older", ""), m.SessionOpened)
+        assert opened.map == session.map
+        assert opened.map.pools
+
+
+async def test_target_that_registers_late_has_time_for_its_first_heartbeat(tmp_path, monkeypatch):
+    """The leader has led for longer than a target may be silent."""
+    monkeypatch.setattr(target_table.TargetTable, "lead", lambda self, _: setattr(self, "_since_ms", -(1 << 40)))
+    monkeypatch.setattr(target_table, "TARGET_DOWN_MS", 600_000)
+    async with node(tmp_path) as connect:
+        request = m.RegisterTarget(bytes(16), "server", "tcp:server:1", CAPACITY)
+        await mutate(await connect(m.CHUNKSERVER), m.Op.REGISTER_TARGET, request, m.TargetRegistered)
+        await trio.sleep(0.5)
+        assert (await status(await connect())).map.targets[0].state is m.TargetState.UP
+
+
+async def test_registered_targets_are_reported_while_another_waits_to_register(tmp_path, monkeypatch):
+    begin, carriers = group_commit.GroupCommit.begin, Carriers(MemoryFabric())
+
+    def only_one_registration(self, session, commands, *others):
+        begin(self, session, commands, *others)
+        if commands[0].op == m.Op.REGISTER_TARGET:
+            monkeypatch.setattr(group_commit, "REGISTRATIONS_QUEUED_MAX", 0)
+
+    monkeypatch.setattr(group_commit.GroupCommit, "begin", only_one_registration)
+    disks = tuple(TargetOptions(str(tmp_path / name), 1 << 24) for name in "ab")
+    options = chunkserver.ServerOptions(node="server", listen="memory:server", targets=disks, mds=(ADDRESS,))
+    async with node(tmp_path / "mds", carriers) as connect:
+        session = await connect()
+        async with trio.open_nursery() as nursery:
+            await nursery.start(chunkserver.run, options, carriers)
+            with trio.fail_after(60):
+                while not (found := await status(session)).usage:
+                    await trio.sleep(0.1)
+            nursery.cancel_scope.cancel()
+    assert len(found.map.targets) == 1
+
+
+async def test_idle_sessions_give_up_leases_beyond_the_budget_of_all(tmp_path, monkeypatch):
+    async with node(tmp_path) as connect:
+        few, *many = [await connect() for _ in range(4)]
+        names = [b"%d" % number for number in range(256)]
+        maker = await connect()
+        for at in range(0, len(names), 64):
+            await maker.change(m.Op.MKDIR, [m.Mkdir(ROOT, ROOT_INODE, n, 0o755) for n in names[at : at + 64]], m.Entry)
+        for session, count in ((few, 20), *((session, 256) for session in many)):
+            items = tuple((ROOT_INODE, name) for name in names[:count])
+            await session.read(m.LOOKUP_MANY, m.LookupMany(ROOT, items, session=session.session))
+        before = {row.session: row.leases for row in (await status(few)).sessions}
+        monkeypatch.setattr(fair_share, "LEASES_MAX", 900)
+        with trio.fail_after(60):
+            while sum((held := {r.session: r.leases for r in (await status(few)).sessions}).values()) > 900:
+                await trio.sleep(0.1)
+    assert sum(before.values()) > 1_000
+    assert held[few.session] == before[few.session]
+    assert min(held[session.session] for session in many) > 150
+
+
+@pytest.mark.parametrize(
+    ("counts", "level"), [([], None), ([50, 50], None), ([10, 95], 90), ([10, 80, 80], 45), ([101], 100)]
+)
+def test_fair_share_takes_from_those_with_the_most(counts, level):
+    assert fair_share.level(counts, 100) == level
