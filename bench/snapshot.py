@@ -3,9 +3,10 @@
 Store and follower are on one machine; the bytes go over a unix socket. Run it with a directory on the disk to be
 measured:
 
-    python -m bench.snapshot [inodes] [directory]
+    python -m bench.snapshot [inodes] [directory] [MiB of inline files besides]
 """
 
+import itertools
 import sys
 import tempfile
 import threading
@@ -21,8 +22,10 @@ from shoalfs.mds.raft.journal import create_journal
 from shoalfs.mds.raft.messages import peer_name
 from shoalfs.mds.snapshot import fetch, install
 from shoalfs.mds.snapshot.source import SnapshotSource
+from shoalfs.mds.store import keys
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.ids import ROOT_INODE, NodeId
+from shoalfs.transport.base.ids import ROOT_INODE, InodeId, NodeId
+from shoalfs.transport.base.limits import SNAPSHOT_CHUNK_BYTES
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve
@@ -47,8 +50,8 @@ def fill(log: Log, inodes: int, prefix: bytes) -> list[float]:
     return times
 
 
-async def transfer(store: LmdbStore, log: Log, directory: Path) -> None:
-    source = SnapshotSource(store, directory / "sending", lambda: log.machine.applied_index)
+async def transfer(store: LmdbStore, directory: Path) -> None:
+    source = SnapshotSource(store)
     service = Service()
     service.add(OPEN_SNAPSHOT, source.handle_open)
     service.add(READ_SNAPSHOT, source.handle_read)
@@ -63,7 +66,7 @@ async def transfer(store: LmdbStore, log: Log, directory: Path) -> None:
             began = time.perf_counter()
             offer = await fetch.fetch(network, address, NodeId(2), directory / "follower", CLUSTER)
             took_s = time.perf_counter() - began
-            print(f"{'copied, sent, verified, staged':42} {took_s:12.3f} s, {offer.size_bytes >> 20} MiB")
+            print(f"{'sent, verified, staged':42} {took_s:12.3f} s, {offer.size_bytes >> 20} MiB")
         nursery.cancel_scope.cancel()
     began = time.perf_counter()
     install.finish(directory / "follower")
@@ -71,28 +74,26 @@ async def transfer(store: LmdbStore, log: Log, directory: Path) -> None:
     print(f"{'installed and opened':42} {time.perf_counter() - began:12.3f} s")
 
 
-def writers_feel(store: LmdbStore, log: Log, directory: Path) -> None:
-    """The longest entry with and without a copy under way."""
+def writers_feel(store: LmdbStore, log: Log) -> None:
+    """The longest entry with and without a snapshot that is being read, and how the file grows meanwhile."""
     alone = fill(log, 20_000, b"alone")
-    copying = threading.Event()
-    took = []
+    image, before_bytes = store.image(), store.size_bytes()
+    done = threading.Event()
 
-    def copy() -> None:
-        began = time.perf_counter()
-        for number in range(3):
-            (directory / f"copy{number}").mkdir()
-            store.copy_to(str(directory / f"copy{number}"))
-        took.append((time.perf_counter() - began) / 3)
-        copying.set()
+    def read() -> None:
+        for offset in itertools.cycle(range(0, image.size_bytes, SNAPSHOT_CHUNK_BYTES)):
+            image.read(offset, SNAPSHOT_CHUNK_BYTES)
+            if done.is_set():
+                return
 
-    thread = threading.Thread(target=copy)
+    thread = threading.Thread(target=read)
     thread.start()
-    beside: list[float] = []
-    while not copying.is_set():
-        beside += fill(log, 64 * 20, b"beside%d-" % len(beside))
+    beside = fill(log, 20_000, b"beside")
+    done.set()
     thread.join()
-    print(f"{'compact copy while writing':42} {took[0]:12.3f} s")
-    for name, times in (("entry of 64 creates, alone", alone), ("the same beside a copy", beside)):
+    image.release()
+    print(f"{'growth of the file, for each entry':42} {(store.size_bytes() - before_bytes) // len(beside) >> 10:8} KiB")
+    for name, times in (("entry of 64 creates, alone", alone), ("the same beside a snapshot", beside)):
         times.sort()
         print(f"{name:42} p50 {times[len(times) // 2] * 1e3:6.2f} ms, longest {times[-1] * 1e3:6.2f} ms")
 
@@ -105,8 +106,12 @@ def main() -> None:
         log = Log(store)
         log.open_session()
         fill(log, inodes, b"f")
-        trio.run(transfer, store, log, directory)
-        writers_feel(store, log, directory)
+        for mib in range(int(sys.argv[3]) if len(sys.argv) > 3 else 0):
+            with store.write() as txn:
+                for number in range(mib * 64, mib * 64 + 64):
+                    txn.put(keys.inline(InodeId(1 << 40 | number)), bytes(16_300))
+        trio.run(transfer, store, directory)
+        writers_feel(store, log)
         store.close()
 
 

@@ -38,6 +38,7 @@ from shoalfs.mds.model.store_format import Layout, check_format, format_store, l
 from shoalfs.mds.model.upgrade import upgrade
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.raft.admin import GroupService
+from shoalfs.mds.raft.backlog_files import BacklogFiles
 from shoalfs.mds.raft.incarnations import restored_ns
 from shoalfs.mds.raft.journal import Journal, create_journal
 from shoalfs.mds.raft.membership import founders, founding
@@ -69,7 +70,7 @@ from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.metrics.registry import REGISTRY
 from shoalfs.transport.process.config import Config
 from shoalfs.transport.process.settings import Settings
-from shoalfs.transport.rpc.client_pool import open_network
+from shoalfs.transport.rpc.client_pool import Network, open_network
 from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.rpc.service import Service
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
@@ -77,7 +78,7 @@ from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
 log = logging.getLogger("shoal.mds.server")
 
 CLUSTER_ID_BYTES: Final = 16
-SENDING: Final = "sending"  # copies of the store that other members read
+BACKLOG: Final = "backlog"  # old entries of the log, for members that are behind
 DUMPING: Final = "dumping"  # a dump that an operator reads
 CHECKING: Final = "checking"  # scratch files of checks
 
@@ -286,11 +287,8 @@ async def _live(
         # differs.
         map_rows = MapCache(store)
         machine = Machine(map_rows, OnDamage.REFUSE)
-        snapshots = SnapshotSource(store, Path(options.data_dir, SENDING), lambda: machine.applied_index)
-        times = RaftTimes() if options.read_lease else RaftTimes(lease_share=0.0)
-        raft = RaftNode(
-            node, founders_of(options), journal, machine, network, held_index=snapshots.held_index, times=times
-        )
+        snapshots = SnapshotSource(store)
+        raft = _raft_node(store, journal, machine, network, snapshots, options)
         batcher = GroupCommit(raft, raft.time_ns, lambda: store.room().is_full)
         state = _leader_state(options)
         metadata = MdsService(store, raft, batcher, state, _now_ms)
@@ -326,6 +324,22 @@ async def _live(
             directory = Path(options.data_dir)
             await fetch.run(raft.snapshot_source, lambda: machine.applied_index, network, node, directory, cluster_id)
             nursery.cancel_scope.cancel()
+
+
+def _raft_node(
+    store: LmdbStore, journal: Journal, machine: Machine, network: Network, source: SnapshotSource, options: MdsOptions
+) -> RaftNode:
+    directory = Path(options.data_dir)
+    return RaftNode(
+        _node(directory, options),
+        founders_of(options),
+        journal,
+        machine,
+        network,
+        held_index=source.held_index,
+        backlog=BacklogFiles(directory / BACKLOG, store.backlog_bytes_max),
+        times=RaftTimes() if options.read_lease else RaftTimes(lease_share=0.0),
+    )
 
 
 def _take_reloaded(state: LeaderState, plan: BackgroundPlan, config: Config) -> None:

@@ -5,8 +5,8 @@ each is a process of its own (:mod:`shoalfs.mds.check.worker`). It reads this no
 was opened, and works only when its next page is requested. It ends with its last page, when no request came for the
 time of a lease, and with this process.
 
-Until then the pages of that state are not used again, so the store's file grows by what changes. The scratch directory
-is emptied at every start.
+Until then the pages of that state are not used again, so the store's file grows by what changes; an inspection is
+ended before that fills the file or its disk. The scratch directory is emptied at every start.
 """
 
 import errno
@@ -65,6 +65,7 @@ class _Running:
     kind: type
     process: trio.Process
     until: float  # on trio's clock
+    began_bytes: int  # the size of the store's file when it began
     page: tuple[int, bytes] = (0, b"")
     has_ended: bool = False
     asking: trio.Lock = field(default_factory=trio.Lock)
@@ -154,6 +155,10 @@ class CheckWorkers:
                 for running in [running for running in self._running.values() if running.until < now]:
                     log.warning("inspection %d: not read for the time of its lease, ended", running.number)
                     await self._end(running)
+                for running in [running for running in self._running.values() if not running.has_ended]:
+                    if self._store.is_cramped(running.began_bytes):
+                        log.error("inspection %d: ended, the store has no room to keep what it reads", running.number)
+                        await self._end(running)
         finally:
             for running in list(self._running.values()):
                 await self._end(running)
@@ -168,7 +173,7 @@ class CheckWorkers:
         command = [sys.executable, "-m", "shoalfs.mds.check.worker", str(self._path), str(self._directory)]
         try:
             process = await trio.lowlevel.open_process(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-            running = self._running[number] = _Running(number, kind, process, _lease())
+            running = self._running[number] = _Running(number, kind, process, _lease(), self._store.size_bytes())
         finally:
             self._opening -= 1
         await self._ask(running, msgspec.msgpack.encode(task))

@@ -1,14 +1,14 @@
 """Messages with which a member that is far behind fetches the whole store of another one. Pure: data only.
 
-It opens a snapshot and reads it piece by piece. It does not close it: the other member removes a copy that is not read
-for a while.
+It opens a snapshot and reads it piece by piece. The other member releases it when its end is read, or
+nothing for a while.
 """
 
 from typing import Final
 
 from shoalfs.transport.base.ids import NodeId
 from shoalfs.transport.base.limits import SNAPSHOT_CHUNK_BYTES
-from shoalfs.transport.base.method import Message, Method, Nothing
+from shoalfs.transport.base.method import Message, Method
 
 
 class OpenSnapshot(Message, frozen=True):
@@ -22,19 +22,22 @@ class SnapshotOffer(Message, frozen=True):
 
     number: int
     size_bytes: int
-    digest: bytes  # xxh3-128 of all its bytes
     index: int
     term: int
 
 
 class ReadSnapshot(Message, frozen=True):
-    """The reply's payload is the next SNAPSHOT_CHUNK_BYTES from ``offset`` on, less at the end."""
+    """The reply's payload is the next SNAPSHOT_CHUNK_BYTES from ``offset`` on: less at the end, nothing behind it."""
 
     node: NodeId
     number: int
     offset: int
 
 
+class SnapshotPiece(Message, frozen=True):
+    digest: bytes  # xxh3-128 of the payload
+
+
 _MEMBERS: Final = frozenset({"mds"})
-OPEN_SNAPSHOT: Final = Method(301, "raft.open_snapshot", OpenSnapshot, SnapshotOffer, roles=_MEMBERS)
-READ_SNAPSHOT: Final = Method(302, "raft.read_snapshot", ReadSnapshot, Nothing, 0, SNAPSHOT_CHUNK_BYTES, _MEMBERS)
+OPEN_SNAPSHOT: Final = Method(341, "raft.open_snapshot", OpenSnapshot, SnapshotOffer, roles=_MEMBERS)
+READ_SNAPSHOT: Final = Method(342, "raft.read_snapshot", ReadSnapshot, SnapshotPiece, 0, SNAPSHOT_CHUNK_BYTES, _MEMBERS)

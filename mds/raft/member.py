@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from shoalfs.mds.messages.membership import Members
+from shoalfs.mds.raft.backlog import Backlog
 from shoalfs.mds.raft.elections import NOW_OR_NEVER, Elections
 from shoalfs.mds.raft.interfaces import StateMachine
 from shoalfs.mds.raft.journal import Entry, Journal
@@ -88,6 +89,7 @@ class GuardedRaft:
         self.node = node
         self._history = MemberHistory(machine.members or members)
         self._journal = journal
+        self.backlog = Backlog(journal)
         self._machine = machine
         self._times = times
         self._elections = Elections(node, journal, times, chance, self._emit)
@@ -341,17 +343,21 @@ class GuardedRaft:
         return applied
 
     def droppable_index(self, held: int | None = None) -> int:
-        """Entries up to here are on disk in the store, and were kept long enough for members that are behind.
+        """Entries up to here are on disk in the store, and were in memory long enough for members that are behind.
 
         ``held``: a member that reads a snapshot still needs the entries after this one.
         """
         safe = min(self._machine.durable_index(), self.applied_index)
         if held is not None and self._journal.bytes_in_memory <= SNAPSHOT_HELD_BYTES_MAX:
             safe = min(safe, held)
+        return min(safe, max(self.everywhere_index, self._journal.last_index - kept_for_others(self._journal.entries)))
+
+    @property
+    def everywhere_index(self) -> int:
+        """No other member needs the entries up to here, as far as is known."""
         if self.members.nodes == (self.node,):
-            return safe
-        wanted = self._leading.everywhere_index() if self.is_leader and self._leading else self._everywhere_index
-        return min(safe, max(wanted, self._journal.last_index - kept_for_others(self._journal.entries)))
+            return self._journal.last_index
+        return self._leading.everywhere_index() if self.is_leader and self._leading else self._everywhere_index
 
     # --- inside ---------------------------------------------------------------------------------------------
     def _enter(self, now: float) -> None:
@@ -402,7 +408,7 @@ class GuardedRaft:
     def leadership_begins(self) -> None:
         """Called by the core, before its no-op is in the log."""
         self._handing_over = None
-        self._leading = Leadership(self.node, self.term, self._journal, self._emit, self.members)
+        self._leading = Leadership(self.node, self.term, self._journal, self.backlog, self._emit, self.members)
 
     def send_heartbeats(self) -> None:
         """Called by the core."""

@@ -21,6 +21,7 @@ import trio
 
 from shoalfs.mds.messages import RaftStatus
 from shoalfs.mds.messages.membership import FollowerStatus, GroupStatus, Members
+from shoalfs.mds.raft.backlog_files import BacklogFiles
 from shoalfs.mds.raft.group_clock import GroupClock
 from shoalfs.mds.raft.history import RaftMember
 from shoalfs.mds.raft.interfaces import StateMachine
@@ -100,17 +101,21 @@ class RaftNode:
         network: PeerNetwork,
         *,
         held_index: Callable[[], int | None] = lambda: None,
+        backlog: BacklogFiles | None = None,
         times: RaftTimes = RaftTimes(),  # noqa: B008 - frozen
         clock: Callable[[], float] = boot_clock,
         wall_ns: Callable[[], int] = time.time_ns,
         chance: Callable[[], float] = random.random,
     ) -> None:
         """``members`` are used if the store has none. The log keeps the entries after ``held_index``, for a member that
-        reads a snapshot. Raises JournalRefused if store and log do not belong together."""
+        reads a snapshot, and older ones in ``backlog``. Raises JournalRefused if store and log do not belong
+        together."""
         self._journal = journal
         self._network = network
         self._times = times
         self._held_index = held_index
+        self._backlog = backlog
+        self._unloaded = trio.Event()
         self._clock = clock
         self._wall_ns = wall_ns
         self._group_clock = GroupClock()
@@ -324,6 +329,7 @@ class RaftNode:
                 nursery.start_soon(self._sync_loop)
                 nursery.start_soon(self._flush_loop)
                 nursery.start_soon(self._compact_loop)
+                nursery.start_soon(self._backlog_loop)
                 nursery.start_soon(self._members_loop)
                 self._nursery = nursery
                 task_status.started()
@@ -383,9 +389,20 @@ class RaftNode:
     async def _compact_loop(self) -> None:
         while True:
             await trio.sleep(_COMPACT_SECONDS)
-            paths = self._journal.drop_through(self._guard.droppable_index(self._held_index()))
+            through = self._guard.droppable_index(self._held_index())
+            if self._backlog is not None:
+                await self._backlog.save(self._guard.backlog, self._guard.everywhere_index, through)
+            paths = self._journal.drop_through(through)
             if paths:
                 await trio.to_thread.run_sync(self._journal.remove, paths)
+
+    async def _backlog_loop(self) -> None:
+        """Read old entries for members that are behind, and have them sent."""
+        while self._backlog is not None:
+            await self._unloaded.wait()
+            self._unloaded = trio.Event()
+            await self._backlog.load(self._guard.backlog)
+            self._unsent.set()
 
     async def _members_loop(self) -> None:
         """Make learners voters once they have caught up, and bind members to their logs. End this node if it cannot be
@@ -439,6 +456,8 @@ class RaftNode:
         self._reports.look_behind()
         if self._journal.position > self._journal.durable_position:
             self._unsynced.set()
+        if guard.backlog.has_wanted:
+            self._unloaded.set()
         self._stepped.unpark_all()
 
     def _post(self, outgoing: Outgoing) -> None:

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from shoalfs.mds.messages.membership import Members
+from shoalfs.mds.raft.backlog import Backlog
 from shoalfs.mds.raft.journal import Entry, Journal
 from shoalfs.mds.raft.membership import bound, of_majority, promoted
 from shoalfs.mds.raft.messages import Append, Appended, Body
@@ -27,10 +28,13 @@ class Emit(Protocol):
 class Leadership:
     """One leadership of a node. Without meaning once it has ended."""
 
-    def __init__(self, node: NodeId, term: int, journal: Journal, emit: Emit, members: Members) -> None:
+    def __init__(
+        self, node: NodeId, term: int, journal: Journal, backlog: Backlog, emit: Emit, members: Members
+    ) -> None:
         self._node = node
         self._term = term
         self._journal = journal
+        self._backlog = backlog
         self._emit = emit
         self.followers: dict[NodeId, Follower] = {}
         self.follow(members)
@@ -45,7 +49,7 @@ class Leadership:
 
     # --- progress of the group ------------------------------------------------------------------------------
     def behind(self) -> list[NodeId]:
-        return [peer for peer, f in self.followers.items() if f.next_index <= self._journal.base_index]
+        return [peer for peer, f in self.followers.items() if f.next_index <= self._backlog.base_index]
 
     def confirmed_at(self, now: float) -> float:
         """A time at which this node certainly led and no other could commit anything: a majority has answered, in this
@@ -94,10 +98,12 @@ class Leadership:
 
     def send_entries(self, peer: NodeId, now: float, commit_index: int) -> int:
         """Send the follower what it was not sent yet, as far as the limits allow. Returns the number of messages."""
-        follower, journal = self.followers[peer], self._journal
+        follower, log = self.followers[peer], self._backlog
         count = 0
-        while journal.base_index < follower.next_index <= journal.last_index and follower.has_room:
-            entries = fitting(journal.slice(follower.next_index, APPEND_ENTRIES_MAX))
+        while log.base_index < follower.next_index <= self._journal.last_index and follower.has_room:
+            entries = fitting(log.slice(follower.next_index, APPEND_ENTRIES_MAX))
+            if not entries:
+                break  # they are being read from the disk
             self._send(peer, entries, now, commit_index)
             count += 1
         return count
@@ -105,15 +111,14 @@ class Leadership:
     def _send(self, peer: NodeId, entries: Iterable[Entry], now: float, commit_index: int) -> None:
         follower, journal = self.followers[peer], self._journal
         entries = list(entries)
-        prev_index = max(follower.next_index - 1, journal.base_index)
-        prev_term = journal.term_at(prev_index)
-        assert prev_term is not None, (prev_index, journal.base_index, journal.last_index)
+        base_index = self._backlog.base_index
+        prev_index = max(follower.next_index - 1, base_index)
+        prev_term = self._backlog.term_at(prev_index)
+        assert prev_term is not None, (prev_index, base_index, journal.last_index)
         sequence = follower.sent(now, entries)
         sizes = tuple((term, len(command)) for command, _, term in entries)
         everywhere = min(self.everywhere_index(), journal.durable_index)
-        append = Append(
-            self._term, sequence, prev_index, prev_term, commit_index, sizes, journal.base_index, everywhere
-        )
+        append = Append(self._term, sequence, prev_index, prev_term, commit_index, sizes, base_index, everywhere)
         self._emit(peer, append, [command for command, _, _ in entries])
 
     # --- answers --------------------------------------------------------------------------------------------

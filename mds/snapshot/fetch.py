@@ -9,23 +9,33 @@ import logging
 import os
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, Protocol
 
 import trio
+from xxhash import xxh3_128, xxh3_128_digest
 
-from shoalfs.mds.messages.snapshot import OPEN_SNAPSHOT, READ_SNAPSHOT, OpenSnapshot, ReadSnapshot, SnapshotOffer
+from shoalfs.mds.messages.snapshot import (
+    OPEN_SNAPSHOT,
+    READ_SNAPSHOT,
+    OpenSnapshot,
+    ReadSnapshot,
+    SnapshotOffer,
+    SnapshotPiece,
+)
 from shoalfs.mds.snapshot.install import RECEIVING, stage
 from shoalfs.mds.store.lmdb_store import DATA_FILE
-from shoalfs.transport.base.errors import ShoalError, StorageFailed
+from shoalfs.transport.base.errors import DeadlineExceeded, PeerUnreachable, ShoalError, StorageFailed
 from shoalfs.transport.base.ids import NodeId
-from shoalfs.transport.base.limits import REQUEST_TIMEOUT_MS_MAX, SNAPSHOT_CHUNK_BYTES, SNAPSHOT_RETRY_MS
+from shoalfs.transport.base.limits import SNAPSHOT_CHUNK_BYTES, SNAPSHOT_LEASE_MS, SNAPSHOT_RETRY_MS
 from shoalfs.transport.base.method import Method
 from shoalfs.transport.rpc.server import Reply
 
 log: Final = logging.getLogger("shoal.mds.catch_up")
 
 _LOOK_SECONDS: Final = 0.05
+_BYTES_PER_S: Final = 100_000_000
 
 
 class Caller(Protocol):
@@ -76,23 +86,42 @@ async def fetch(
     """Fetch a snapshot and stage it. Raises ShoalError, StorageFailed or OSError, and then nothing has changed."""
     receiving = directory / RECEIVING
     await trio.to_thread.run_sync(_make_empty, receiving)
-    opened = await network.call(address, OPEN_SNAPSHOT, OpenSnapshot(node), timeout_ms=REQUEST_TIMEOUT_MS_MAX)
+    opened = await network.call(address, OPEN_SNAPSHOT, OpenSnapshot(node))
     offer: SnapshotOffer = opened.body
     descriptor = os.open(receiving / DATA_FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
-        offset = 0
+        offset, digest = 0, xxh3_128()
         while offset < offer.size_bytes:
-            reply = await network.call(address, READ_SNAPSHOT, ReadSnapshot(node, offer.number, offset))
+            reply = await _read(network, address, ReadSnapshot(node, offer.number, offset))
             if len(reply.payload) != min(SNAPSHOT_CHUNK_BYTES, offer.size_bytes - offset):
                 raise StorageFailed(f"{address} sent {len(reply.payload)} bytes of a snapshot at {offset}")
+            if xxh3_128_digest(reply.payload) != reply.body.digest:
+                raise StorageFailed(f"what arrived from {address} at {offset} is not the snapshot that was sent")
             await trio.to_thread.run_sync(_write_all, descriptor, reply.payload, offset)
+            digest.update(reply.payload)
             offset += len(reply.payload)
     finally:
         os.close(descriptor)
+    with suppress(ShoalError):  # then the other member releases it when its lease is over
+        await network.call(address, READ_SNAPSHOT, ReadSnapshot(node, offer.number, offer.size_bytes))
     if offer.index <= applied_index():
         raise StorageFailed(f"the snapshot of {address} is at entry {offer.index}, this node is at {applied_index()}")
-    await trio.to_thread.run_sync(stage, directory, cluster_id, offer)
+    await trio.to_thread.run_sync(stage, directory, cluster_id, offer, digest.digest())
     return offer
+
+
+async def _read(network: Caller, address: str, request: ReadSnapshot) -> Reply[SnapshotPiece]:
+    """One piece. It is asked for again after a break of the connection, so that hours of fetching are not in vain: for
+    as long as they have taken at 100 MB/s, and at most for half of the lease. Raises ShoalError."""
+    give_up = trio.current_time() + min(request.offset / _BYTES_PER_S, SNAPSHOT_LEASE_MS / 2000)
+    while True:
+        try:
+            return await network.call(address, READ_SNAPSHOT, request)
+        except (PeerUnreachable, DeadlineExceeded) as error:
+            if trio.current_time() >= give_up:
+                raise
+            log.warning("the snapshot from %s is interrupted at %d bytes, going on: %s", address, request.offset, error)
+            await trio.sleep(SNAPSHOT_RETRY_MS / 1000)
 
 
 def _make_empty(directory: Path) -> None:

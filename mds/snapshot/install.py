@@ -33,15 +33,17 @@ import shutil
 from pathlib import Path
 from typing import Final, Protocol
 
+import xxhash
+
 from shoalfs.mds.messages.snapshot import SnapshotOffer
 from shoalfs.mds.model.store_format import check_format, load_applied
 from shoalfs.mds.model.upgrade import upgrade
 from shoalfs.mds.raft.journal import Journal, JournalRefused, read_owner
-from shoalfs.mds.snapshot.source import digest_file
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import DATA_FILE, LmdbStore
 from shoalfs.transport.base.errors import StorageFailed
 from shoalfs.transport.base.ids import NodeId
+from shoalfs.transport.base.limits import SNAPSHOT_CHUNK_BYTES
 from shoalfs.transport.process.new_file import sync_directory
 
 log: Final = logging.getLogger("shoal.mds.install")
@@ -72,11 +74,21 @@ def is_wanted(journal: LogView, store_index: int | None, index: int, term: int) 
     return journal.term_at(index) != term
 
 
-def stage(directory: Path, cluster_id: bytes, offer: SnapshotOffer) -> None:
-    """Do the end of step 1, and step 2. Raises StorageFailed, and the node goes on as before."""
+def digest_file(path: Path) -> bytes:
+    """The file's xxh3-128 hash."""
+    digest = xxhash.xxh3_128()
+    with path.open("rb") as file:
+        while piece := file.read(SNAPSHOT_CHUNK_BYTES):
+            digest.update(piece)
+    return digest.digest()
+
+
+def stage(directory: Path, cluster_id: bytes, offer: SnapshotOffer, digest: bytes) -> None:
+    """Do the end of step 1, and step 2. ``digest``: of all pieces that were sent. Raises StorageFailed, and the node
+    goes on as before."""
     receiving = directory / RECEIVING
     data = receiving / DATA_FILE
-    if data.stat().st_size != offer.size_bytes or digest_file(data) != offer.digest:
+    if data.stat().st_size != offer.size_bytes or digest_file(data) != digest:
         raise StorageFailed(f"{data}: what arrived is not the snapshot that was sent")
     made, applied = _look_into(LmdbStore.adopt(str(receiving)))
     if made.cluster_id != cluster_id:

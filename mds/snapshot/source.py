@@ -1,156 +1,125 @@
-"""The sending side of snapshots: copies of the store, kept as long as a follower reads them.
+"""The sending side of snapshots: a pinned state of the store, read straight from its file.
 
-A copy is a compact LMDB copy of one committed state, made in a thread while the service goes on writing. Each follower
-has at most one, the node SNAPSHOTS_KEPT_MAX. A copy is removed when its last piece has been read, or when no request
-came for the time of a lease. The log is kept from the copy's last entry on (`held_index`) for one lease after the last
-read, so that the follower can install the copy and continue from there.
+Nothing is copied here, so a snapshot is offered at once and takes no space, however large the store is. Each follower
+has at most one, the node SNAPSHOTS_KEPT_MAX. Pieces may be read in any order, and again. A snapshot ends when the
+follower has read its end, when no request came for the time of a lease, and when the pages that it pins would fill the
+store's file or disk. The log is kept from its last entry on (`held_index`) for one lease after the last read, so that
+the follower can install it and continue from there.
 
-A snapshot that cannot be made delays the follower, and never ends this node. Nothing is synced, and the directory is
-emptied at every start.
+A snapshot that cannot be read delays the follower, and never ends this node.
 """
 
 import logging
-import os
-import shutil
-from collections.abc import Callable
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Final
 
 import trio
-import xxhash
+from xxhash import xxh3_128_digest
 
-from shoalfs.mds.messages.snapshot import OpenSnapshot, ReadSnapshot, SnapshotOffer
+from shoalfs.mds.messages.snapshot import OpenSnapshot, ReadSnapshot, SnapshotOffer, SnapshotPiece
 from shoalfs.mds.raft.messages import peer_name
-from shoalfs.mds.store.lmdb_store import DATA_FILE, LmdbStore
+from shoalfs.mds.store.lmdb_store import Image, LmdbStore
 from shoalfs.transport.base.errors import BadMessage, DamagedRecord, NotAllowed, Overloaded, StorageFailed
 from shoalfs.transport.base.ids import NodeId
 from shoalfs.transport.base.limits import SNAPSHOT_CHUNK_BYTES, SNAPSHOT_LEASE_MS
-from shoalfs.transport.base.method import Nothing
 from shoalfs.transport.rpc.service import Call
 
-SNAPSHOTS_KEPT_MAX: Final = 2  # copies of the store on one node at one time; Overloaded beyond
+SNAPSHOTS_KEPT_MAX: Final = 2  # on one node at one time; Overloaded beyond
 
 log: Final = logging.getLogger("shoal.mds.snapshots")
 
-_HASHED_AT_ONCE_BYTES: Final = 1 << 20
-_SWEEP_SECONDS: Final = 5.0
+_SWEEP_SECONDS: Final = 1.0
 
 
 @dataclass(slots=True)
 class _Kept:
     offer: SnapshotOffer
-    directory: Path
-    is_read: bool = False  # to its end: the files are removed
-    until: float = 0.0  # on trio's clock: until then the copy, and the log from its entry on, are kept
+    image: Image | None  # None: released
+    until: float = 0.0  # on trio's clock: until then the image, and the log from its entry on, are kept
 
+    def renew(self) -> None:
+        self.until = trio.current_time() + SNAPSHOT_LEASE_MS / 1000
 
-def digest_file(path: Path) -> bytes:
-    """The file's xxh3-128 hash."""
-    digest = xxhash.xxh3_128()
-    with path.open("rb") as file:
-        while piece := file.read(_HASHED_AT_ONCE_BYTES):
-            digest.update(piece)
-    return digest.digest()
+    def release(self) -> None:
+        if self.image is not None:
+            self.image.release()
+            self.image = None
 
 
 class SnapshotSource:
-    """Answers OPEN_SNAPSHOT and READ_SNAPSHOT. ``run`` removes copies that no follower reads any more.
+    """Answers OPEN_SNAPSHOT and READ_SNAPSHOT. ``run`` ends snapshots that no follower reads any more."""
 
-    ``directory`` is for its use alone. ``applied_index`` returns that of the state machine.
-    """
-
-    def __init__(self, store: LmdbStore, directory: Path, applied_index: Callable[[], int]) -> None:
-        shutil.rmtree(directory, ignore_errors=True)
-        directory.mkdir(mode=0o700)
+    def __init__(self, store: LmdbStore) -> None:
         self._store = store
-        self._directory = directory
-        self._applied_index = applied_index
         self._kept: dict[NodeId, _Kept] = {}
-        self._making: dict[NodeId, int] = {}  # member -> index that its copy will have at least
         self._number = 0
 
     def held_index(self) -> int | None:
         """A member that reads a snapshot, or has just read one, needs the entries after this one; None: there is
         none."""
-        held = [kept.offer.index for kept in self._kept.values()] + list(self._making.values())
-        return min(held, default=None)
+        return min((kept.offer.index for kept in self._kept.values()), default=None)
 
     async def handle_open(self, call: Call, request: OpenSnapshot, payload: memoryview) -> SnapshotOffer:
-        """Raises NotAllowed, and Overloaded if there is no space for a copy, or if this member's copy is being made."""
+        """Raises NotAllowed, and Overloaded if there are too many, or the store cannot be read."""
         node = _asker(call, request.node)
-        others = sum(not kept.is_read for member, kept in self._kept.items() if member != node)
-        if others + len(self._making) >= SNAPSHOTS_KEPT_MAX or node in self._making:
+        if sum(kept.image is not None for member, kept in self._kept.items() if member != node) >= SNAPSHOTS_KEPT_MAX:
             raise Overloaded(f"this node keeps {SNAPSHOTS_KEPT_MAX} snapshots already")
-        await self._remove(node)
-        self._number += 1
-        directory = self._directory / str(self._number)
-        self._making[node] = self._applied_index()
+        self._remove(node)
         try:
-            offer = await trio.to_thread.run_sync(self._make, self._number, directory)
-            self._kept[node] = _Kept(offer, directory)
-            self._renew(self._kept[node])
-        except (OSError, StorageFailed, DamagedRecord) as error:
+            image = self._store.image()
+        except (StorageFailed, DamagedRecord) as error:
             log.error("no snapshot for member %d: %s", node, error)
             raise Overloaded(f"no snapshot could be made: {error}") from error
-        finally:
-            del self._making[node]
-            if node not in self._kept:
-                _remove_tree(directory)
+        self._number += 1
+        offer = SnapshotOffer(self._number, image.size_bytes, image.applied.index, image.applied.term)
+        self._kept[node] = _Kept(offer, image)
+        self._kept[node].renew()
         log.info("member %d reads a snapshot at entry %d, %d bytes", node, offer.index, offer.size_bytes)
         return offer
 
-    async def handle_read(self, call: Call, request: ReadSnapshot, payload: memoryview) -> tuple[Nothing, bytes]:
-        """Raises NotAllowed, and BadMessage for a snapshot that does not exist (any more)."""
+    async def handle_read(self, call: Call, request: ReadSnapshot, payload: memoryview) -> tuple[SnapshotPiece, bytes]:
+        """Raises NotAllowed, Overloaded if the store cannot be read, and BadMessage for a snapshot that does not exist
+        (any more)."""
         kept = self._kept.get(_asker(call, request.node))
-        if kept is None or kept.is_read or kept.offer.number != request.number:
-            raise BadMessage(f"there is no snapshot {request.number} here: open a new one")
-        if not 0 <= request.offset < kept.offer.size_bytes:
+        gone = BadMessage(f"there is no snapshot {request.number} here: open a new one")
+        if kept is None or kept.image is None or kept.offer.number != request.number:
+            raise gone
+        if not 0 <= request.offset <= kept.offer.size_bytes:
             raise BadMessage(f"the snapshot has {kept.offer.size_bytes} bytes, not {request.offset}")
-        self._renew(kept)
-        data = await trio.to_thread.run_sync(_read_piece, kept.directory / DATA_FILE, request.offset)
-        if request.offset + len(data) == kept.offer.size_bytes:
-            kept.is_read = True  # if the reply is lost, the follower opens a new one
-            await trio.to_thread.run_sync(_remove_tree, kept.directory)
-        return Nothing(), data
+        kept.renew()
+        try:
+            data = await trio.to_thread.run_sync(kept.image.read, request.offset, SNAPSHOT_CHUNK_BYTES)
+        except StorageFailed as error:
+            log.error("no snapshot for member %d: %s", request.node, error)
+            raise Overloaded(str(error)) from error
+        if kept.image is None:
+            raise gone  # its pages may have been used again while they were read
+        if not data:
+            kept.release()
+        return SnapshotPiece(xxh3_128_digest(data)), data
 
     async def run(self) -> None:
-        """Until cancelled, remove copies whose lease has expired, and the records of those that were read."""
-        while True:
-            await trio.sleep(_SWEEP_SECONDS)
-            for node in [node for node, kept in self._kept.items() if kept.until < trio.current_time()]:
-                await self._remove(node)
+        """Until cancelled, end snapshots whose lease has expired, and all if the store needs their pages."""
+        try:
+            while True:
+                await trio.sleep(_SWEEP_SECONDS)
+                for node, kept in list(self._kept.items()):
+                    if kept.until < trio.current_time():
+                        self._remove(node)
+                    elif kept.image is not None and self._store.is_cramped(kept.image.size_bytes):
+                        log.error("the snapshot for member %d is ended: the store has no room to keep it", node)
+                        self._remove(node)
+        finally:
+            for node in list(self._kept):
+                self._remove(node)
 
-    async def _remove(self, node: NodeId) -> None:
+    def _remove(self, node: NodeId) -> None:
         kept = self._kept.pop(node, None)
         if kept is not None:
-            await trio.to_thread.run_sync(_remove_tree, kept.directory)
-
-    def _renew(self, kept: _Kept) -> None:
-        kept.until = trio.current_time() + SNAPSHOT_LEASE_MS / 1000
-
-    def _make(self, number: int, directory: Path) -> SnapshotOffer:
-        """Copy the store; runs in a thread. Raises OSError and StorageFailed."""
-        space = os.statvfs(self._directory)
-        needed = self._store.size_bytes()
-        if space.f_bavail * space.f_frsize < needed:
-            raise StorageFailed(f"{self._directory} has less than {needed} bytes free")
-        directory.mkdir(mode=0o700)
-        applied = self._store.copy_to(str(directory))
-        data = directory / DATA_FILE
-        return SnapshotOffer(number, data.stat().st_size, digest_file(data), applied.index, applied.term)
+            kept.release()
 
 
 def _asker(call: Call, node: NodeId) -> NodeId:
     if call.peer.name != peer_name(node):
         raise NotAllowed(f"{call.peer.name} is not member {node}")
     return node
-
-
-def _remove_tree(directory: Path) -> None:
-    shutil.rmtree(directory, ignore_errors=True)
-
-
-def _read_piece(path: Path, offset: int) -> bytes:
-    with path.open("rb") as file:
-        return os.pread(file.fileno(), SNAPSHOT_CHUNK_BYTES, offset)

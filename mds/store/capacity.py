@@ -38,5 +38,12 @@ def is_filled(used_bytes: int, bytes_max: int) -> bool:
     return used_bytes * 100 >= bytes_max * STORE_FULL_PERCENT
 
 
+def backlog_bytes_max(room: StoreRoom, backlog_bytes: int) -> int:
+    """How much of the log may be kept for members that are behind, when that takes ``backlog_bytes`` now. Beyond the
+    size of the store a snapshot is less to send. It shrinks as the disk fills, and is gone before the store counts as
+    full."""
+    return max(0, min(room.used_bytes, (room.disk_free_bytes + backlog_bytes - 2 * DISK_RESERVE_BYTES) // 2))
+
+
 def lacks_disk(disk_free_bytes: int, disk_bytes: int) -> bool:
     return disk_free_bytes < min(DISK_RESERVE_BYTES, disk_bytes // DISK_RESERVE_SHARE)

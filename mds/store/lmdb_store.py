@@ -32,6 +32,7 @@ must not keep a transaction open for long, because it pins pages as a checkpoint
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Any, Final
 
 import lmdb
@@ -46,7 +47,7 @@ from shoalfs.transport.base.errors import StorageFailed
 from shoalfs.transport.base.limits import STORE_BYTES_MAX_DEFAULT, XATTR_VALUE_BYTES_MAX
 from shoalfs.transport.process import system
 
-__all__ = ["DATA_FILE", "Checkpoint", "LmdbStore", "LmdbTxn", "LmdbView", "read_beside"]
+__all__ = ["DATA_FILE", "Checkpoint", "Image", "LmdbStore", "LmdbTxn", "LmdbView", "read_beside"]
 
 _AS_STORED: Final = 0  # as map size: use that of the file
 READERS_MAX: Final = 126  # transactions open at one time, over all processes
@@ -140,6 +141,31 @@ class Checkpoint:
         self._store.write_checkpoint(self)
 
 
+@dataclass(frozen=True, slots=True)
+class Image:
+    """The bytes of a data file with one state of the store, which is pinned as a checkpoint is. Pages that are free in
+    that state may hold anything. Created by :meth:`LmdbStore.image`."""
+
+    path: str
+    pin: "lmdb.Transaction[bytes]"
+    meta_pages: bytes
+    size_bytes: int
+    applied: records.Applied
+
+    def read(self, offset: int, count: int) -> bytes:
+        """Fewer bytes at the end. For any thread; valid if not released meanwhile. Raises StorageFailed."""
+        count = min(count, self.size_bytes - offset)
+        head = self.meta_pages[offset : offset + count]
+        try:
+            with open(os.path.join(self.path, DATA_FILE), "rb", buffering=0) as file:
+                return head + os.pread(file.fileno(), count - len(head), offset + len(head))
+        except OSError as error:
+            raise _failed("read from", error) from error
+
+    def release(self) -> None:
+        self.pin.abort()
+
+
 class LmdbStore:
     """The rows of one metadata node, for one process at a time, with one thread that writes.
 
@@ -172,7 +198,7 @@ class LmdbStore:
 
     @classmethod
     def adopt(cls, path: str) -> "LmdbStore":
-        """Make a store of the copy that :meth:`copy_to` left in ``path``: durable, with a checkpoint. Raises as
+        """Make a store of the bytes of an :class:`Image` in ``path``: durable, with a checkpoint. Raises as
         :meth:`open`."""
         return cls._open(path, system.boot_id(), lambda path, *_: store_files.check_copy(path))
 
@@ -296,18 +322,31 @@ class LmdbStore:
         """Free the pages of killed readers, which would stay in use forever."""
         self._env.reader_check()
 
-    def copy_to(self, directory: str) -> records.Applied:
-        """Write a compact copy of the last committed state to ``data.mdb`` in an empty directory, without syncing.
-        Returns the last entry applied in it.
+    def is_cramped(self, pinned_at_bytes: int) -> bool:
+        """Whether a reader must end that began when the file had this size: no page is used again meanwhile, and the
+        file has grown to near its largest size, or that of its disk."""
+        size_bytes = self.size_bytes()
+        is_near_end = size_bytes > self._env.info()["map_size"] - capacity.slack_bytes(self._bytes_max) // 2
+        return size_bytes > pinned_at_bytes and (is_near_end or capacity.lacks_disk(*self._disk))
 
-        Slow; may run in any thread, while another one writes. Raises StorageFailed, which concerns the copy only.
-        """
+    def backlog_bytes_max(self, backlog_bytes: int) -> int:
+        """See :func:`shoalfs.mds.store.capacity.backlog_bytes_max`."""
+        return capacity.backlog_bytes_max(self.room(), backlog_bytes)
+
+    def image(self) -> Image:
+        """Pin the last committed state; quick. Not inside a write transaction. Raises StorageFailed and
+        DamagedRecord."""
+        assert not self._writing, "an image lies between write transactions"
         try:
-            self._env.copy(directory, compact=True)
-            with lmdb.open(directory, map_size=_AS_STORED, readonly=True, lock=False) as copy, copy.begin() as txn:
-                return records.APPLIED.require(LmdbTxn(txn), keys.APPLIED)
+            meta_pages = store_files.read_meta_pages(self._path)
+            meta = lmdb_meta.newest(meta_pages, self.size_bytes())
+            with self.read() as txn:
+                applied = records.APPLIED.require(txn, keys.APPLIED)
+            pin = self._env.begin()
         except (lmdb.Error, OSError) as error:
-            raise StorageFailed(f"cannot copy the metadata store to {directory}: {error}") from error
+            raise _failed("read from", error) from error
+        assert meta.txn == pin.id(), "meta pages moved on"
+        return Image(self._path, pin, meta_pages, (meta.last_page + 1) * meta.page_bytes, applied)
 
     def _free(self) -> str:
         return f"{self._path} has {store_files.disk_room(self._path)[0]} bytes free"

@@ -10,8 +10,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
+import trio
 
 from shoalfs.mds.messages.membership import Members
+from shoalfs.mds.raft.backlog_files import BacklogFiles
 from shoalfs.mds.raft.history import RaftMember
 from shoalfs.mds.raft.journal import Batch, Journal, JournalRefused, create_journal
 from shoalfs.mds.raft.member import Applied
@@ -78,6 +80,7 @@ class Process:
             )
         except JournalRefused as error:
             raise Broken(f"node {self.node} does not start after a crash: {error}") from error
+        self.backlog = BacklogFiles(self.directory / "backlog", lambda _: world.backlog_bytes_max)
         self.every(0.02, self.tick)
         self.every(0.3, self.compact)
         self.every(0.05, self.look_for_snapshot)
@@ -140,6 +143,10 @@ class Process:
                 raise Broken(f"node {self.node} is sent away: {self.guard.dismissed}")
             self.world.retire(self.node)
             return
+        if self.guard.backlog.has_wanted:
+            trio.run(self.backlog.load, self.guard.backlog)
+            self.world.met["backlog read"] += 1
+            self.guard.flush(self.now)
         change = self.guard.due_change(self.now)
         if change is not None:
             self.guard.propose_members(change, self.now)
@@ -165,7 +172,10 @@ class Process:
     def compact(self) -> None:
         self.machine.make_checkpoint()
         held = [index for index, until in self.readers.values() if until > self.world.now]
-        self.journal.remove(self.journal.drop_through(self.guard.droppable_index(min(held, default=None))))
+        through = self.guard.droppable_index(min(held, default=None))
+        if self.world.backlog_bytes_max:
+            trio.run(self.backlog.save, self.guard.backlog, self.guard.everywhere_index, through)
+        self.journal.remove(self.journal.drop_through(through))
 
     def look_for_snapshot(self) -> None:
         source = self.guard.snapshot_source

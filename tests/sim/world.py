@@ -24,6 +24,8 @@ class World(Events):
     """The members, and all that they share. Here they carry a list of entries; `StoreWorld` gives them the real state
     machine and clients."""
 
+    backlog_bytes_max = 0  # of each node
+
     def __init__(self, seed: int, directory: Path, *, size: int = 3, loss: float = 0.02) -> None:
         super().__init__()
         self.seed = seed

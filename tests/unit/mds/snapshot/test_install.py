@@ -11,7 +11,6 @@ from shoalfs.mds.model.store_format import load_applied
 from shoalfs.mds.raft.journal import Journal, JournalRefused, create_journal
 from shoalfs.mds.raft.messages import COMMAND
 from shoalfs.mds.snapshot import install
-from shoalfs.mds.snapshot.source import digest_file
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.transport.base.errors import StorageFailed
 
@@ -52,11 +51,12 @@ def leader(tmp_path):
     index, rows = make_store(tmp_path / "leader", 20)
     store = LmdbStore.open(str(tmp_path / "leader"))
     (tmp_path / "copy").mkdir()
-    applied = store.copy_to(str(tmp_path / "copy"))
+    data, image = tmp_path / "copy" / "data.mdb", store.image()
+    data.write_bytes(image.read(0, image.size_bytes))
+    image.release()
     store.close()
-    assert applied.index == index
-    data = tmp_path / "copy" / "data.mdb"
-    return data, SnapshotOffer(1, data.stat().st_size, digest_file(data), applied.index, applied.term), rows
+    assert image.applied.index == index
+    return data, SnapshotOffer(1, image.size_bytes, index, image.applied.term), rows
 
 
 def receive(directory, leader):
@@ -83,7 +83,7 @@ def start(directory):
 def test_a_snapshot_replaces_store_and_log(tmp_path, leader):
     make_node(tmp_path / "n", 2, 5)
     receive(tmp_path / "n", leader)
-    install.stage(tmp_path / "n", b"cluster-of-tests", leader[1])
+    install.stage(tmp_path / "n", b"cluster-of-tests", leader[1], install.digest_file(leader[0]))
     rows, index, base, voted = start(tmp_path / "n")
     assert rows == leader[2]
     assert index == base == leader[1].index
@@ -147,7 +147,7 @@ def test_a_crash_after_any_step_leaves_the_old_or_the_new(tmp_path, leader, monk
         patch.setattr(Journal, "sync", interrupted(Journal.sync))
         crashed = False
         try:
-            install.stage(node, b"cluster-of-tests", leader[1])
+            install.stage(node, b"cluster-of-tests", leader[1], install.digest_file(leader[0]))
             install.finish(node)
         except Crash:
             crashed = True
@@ -164,7 +164,7 @@ def test_a_snapshot_that_the_log_covers_is_thrown_away(tmp_path, leader):
     """The log has its entry, and may have been acknowledged beyond it."""
     _, rows = make_node(tmp_path / "n", 2, leader[1].index + 3)
     receive(tmp_path / "n", leader)
-    install.stage(tmp_path / "n", b"cluster-of-tests", leader[1])
+    install.stage(tmp_path / "n", b"cluster-of-tests", leader[1], install.digest_file(leader[0]))
     assert start(tmp_path / "n")[0] == rows
     journal = Journal(tmp_path / "n" / "log", b"cluster-of-tests", NODE)
     assert journal.last_index == leader[1].index + 3
@@ -175,7 +175,7 @@ def test_an_older_snapshot_is_thrown_away(tmp_path, leader):
     index, rows = make_node(tmp_path / "n", 30, 40)
     assert index > leader[1].index
     receive(tmp_path / "n", leader)
-    install.stage(tmp_path / "n", b"cluster-of-tests", leader[1])
+    install.stage(tmp_path / "n", b"cluster-of-tests", leader[1], install.digest_file(leader[0]))
     assert start(tmp_path / "n")[0] == rows
 
 
@@ -212,7 +212,7 @@ def test_what_arrived_damaged_is_refused_and_the_old_state_stays(tmp_path, leade
     content[len(content) // 2] ^= 1
     data.write_bytes(content)
     with pytest.raises(StorageFailed, match="not the snapshot that was sent"):
-        install.stage(tmp_path / "n", b"cluster-of-tests", leader[1])
+        install.stage(tmp_path / "n", b"cluster-of-tests", leader[1], install.digest_file(leader[0]))
     assert start(tmp_path / "n")[0] == rows
 
 
@@ -220,7 +220,7 @@ def test_a_snapshot_of_another_cluster_is_refused(tmp_path, leader):
     _, rows = make_node(tmp_path / "n", 2, 5)
     receive(tmp_path / "n", leader)
     with pytest.raises(StorageFailed, match="is a snapshot of cluster"):
-        install.stage(tmp_path / "n", b"another cluster!", leader[1])
+        install.stage(tmp_path / "n", b"another cluster!", leader[1], install.digest_file(leader[0]))
     assert start(tmp_path / "n")[0] == rows
 
 
@@ -228,15 +228,15 @@ def test_a_snapshot_at_another_entry_than_announced_is_refused(tmp_path, leader)
     make_node(tmp_path / "n", 2, 5)
     receive(tmp_path / "n", leader)
     data, offer, _ = leader
-    wrong = SnapshotOffer(1, offer.size_bytes, digest_file(data), offer.index + 1, offer.term)
+    wrong = SnapshotOffer(1, offer.size_bytes, offer.index + 1, offer.term)
     with pytest.raises(StorageFailed, match="was announced"):
-        install.stage(tmp_path / "n", b"cluster-of-tests", wrong)
+        install.stage(tmp_path / "n", b"cluster-of-tests", wrong, install.digest_file(data))
 
 
 def test_a_snapshot_without_a_log_is_refused(tmp_path, leader):
     make_node(tmp_path / "n", 2, 5)
     receive(tmp_path / "n", leader)
-    install.stage(tmp_path / "n", b"cluster-of-tests", leader[1])
+    install.stage(tmp_path / "n", b"cluster-of-tests", leader[1], install.digest_file(leader[0]))
     shutil.rmtree(tmp_path / "n" / install.LOG)
     with pytest.raises(JournalRefused, match="a log that is gone"):
         install.finish(tmp_path / "n")

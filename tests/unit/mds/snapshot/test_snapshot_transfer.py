@@ -14,9 +14,10 @@ from shoalfs.mds.raft.messages import peer_name
 from shoalfs.mds.server import MdsOptions, run
 from shoalfs.mds.snapshot import fetch, install
 from shoalfs.mds.snapshot.source import SNAPSHOTS_KEPT_MAX, SnapshotSource
+from shoalfs.mds.store import keys, store_files
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.transport.base import limits
-from shoalfs.transport.base.errors import BadMessage, NotAllowed, Overloaded, StorageFailed
+from shoalfs.transport.base.errors import BadMessage, NotAllowed, Overloaded, PeerUnreachable, StorageFailed
 from shoalfs.transport.base.ids import ROOT_INODE, NodeId
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
@@ -44,33 +45,43 @@ def store(tmp_path):
 
 
 @pytest.fixture
-def source(store, tmp_path):
-    (tmp_path / "sending" / "7").mkdir(parents=True)  # left by an earlier life
-    return SnapshotSource(store, tmp_path / "sending", lambda: 600)
+def source(store):
+    return SnapshotSource(store)
 
 
-async def test_what_is_read_is_the_store(source, store, tmp_path, monkeypatch):
-    monkeypatch.setattr("shoalfs.mds.snapshot.source.SNAPSHOT_CHUNK_BYTES", 10_000)
-    offer = await source.handle_open(call_of(2), OpenSnapshot(2), EMPTY)
+async def test_what_is_read_is_the_store_as_it_was_opened(source, store, tmp_path, monkeypatch):
+    """While all of its rows are written again and again, and checkpoints let go of their pages."""
+    monkeypatch.setattr("shoalfs.mds.snapshot.source.SNAPSHOT_CHUNK_BYTES", 5_000)
+    offer, rows = await source.handle_open(call_of(2), OpenSnapshot(2), EMPTY), contents(store)
     assert source.held_index() == offer.index == 601
+    assert [path.name for path in tmp_path.iterdir()] == ["store"], "nothing is copied"
     pieces = []
-    while sum(map(len, pieces)) < offer.size_bytes:
+    while not pieces or pieces[-1]:
+        if len(pieces) < 8:
+            with store.write() as txn:
+                for key in rows.keys() - {keys.APPLIED}:
+                    txn.put(key, b"%d" % len(pieces) * 50)
+            store.checkpoint().write()
         offset = sum(map(len, pieces))
         pieces.append((await source.handle_read(call_of(2), ReadSnapshot(2, offer.number, offset), EMPTY))[1])
-    assert max(map(len, pieces)) == 10_000
-    assert not list((tmp_path / "sending").iterdir()), "what was read to its end is removed at once"
-    assert source.held_index() == offer.index, "but the log behind it is still needed"
+    assert max(map(len, pieces)) == 5_000
+    assert source.held_index() == offer.index, "the log behind it is still needed"
     with pytest.raises(BadMessage, match="open a new one"):
         await source.handle_read(call_of(2), ReadSnapshot(2, offer.number, 0), EMPTY)
     (tmp_path / install.RECEIVING).mkdir()
     (tmp_path / install.RECEIVING / "data.mdb").write_bytes(b"".join(pieces))
-    install.stage(tmp_path, CLUSTER, offer)
+    install.stage(tmp_path, CLUSTER, offer, install.digest_file(tmp_path / install.RECEIVING / "data.mdb"))
     copy = LmdbStore.open(str(tmp_path / install.INSTALLING))
-    assert contents(copy) == contents(store)
+    assert contents(copy) == rows
+    for number in range(3):  # its free pages are free
+        with copy.write() as txn:
+            txn.put(b"L%d" % number, bytes(20_000))
+        copy.checkpoint().write()
+    assert contents(copy).items() > rows.items()
     copy.close()
 
 
-async def test_one_for_each_member_and_a_bound_for_all(source, tmp_path):
+async def test_one_for_each_member_and_a_bound_for_all(source):
     first = await source.handle_open(call_of(2), OpenSnapshot(2), EMPTY)
     second = await source.handle_open(call_of(2), OpenSnapshot(2), EMPTY)
     with pytest.raises(BadMessage, match="open a new one"):
@@ -79,9 +90,7 @@ async def test_one_for_each_member_and_a_bound_for_all(source, tmp_path):
         await source.handle_open(call_of(number), OpenSnapshot(number), EMPTY)
     with pytest.raises(Overloaded):
         await source.handle_open(call_of(99), OpenSnapshot(99), EMPTY)
-    kept = {path.name for path in (tmp_path / "sending").iterdir()}
-    assert len(kept) == SNAPSHOTS_KEPT_MAX
-    assert str(second.number) in kept
+    await source.handle_read(call_of(2), ReadSnapshot(2, second.number, 0), EMPTY)
 
 
 @pytest.mark.parametrize("offset", [-1, 1 << 40])
@@ -99,28 +108,41 @@ async def test_only_the_member_itself_may_ask(source):
         await source.handle_read(call_of(3), ReadSnapshot(2, offer.number, 0), EMPTY)
 
 
-async def test_what_nobody_reads_any_more_is_removed(source, tmp_path, autojump_clock):
-    await source.handle_open(call_of(2), OpenSnapshot(2), EMPTY)
+async def test_what_nobody_reads_any_more_is_removed(source, autojump_clock):
+    offer = await source.handle_open(call_of(2), OpenSnapshot(2), EMPTY)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(source.run)
         await trio.sleep(limits.SNAPSHOT_LEASE_MS / 2000)
         assert source.held_index() == 601
         await trio.sleep(limits.SNAPSHOT_LEASE_MS / 1000)
         assert source.held_index() is None
-        while list((tmp_path / "sending").iterdir()):
-            await trio.lowlevel.checkpoint()  # a thread removes it
+        with pytest.raises(BadMessage, match="open a new one"):
+            await source.handle_read(call_of(2), ReadSnapshot(2, offer.number, 0), EMPTY)
         nursery.cancel_scope.cancel()
 
 
-async def test_no_room_for_a_copy_is_told_and_nothing_is_left(source, tmp_path, monkeypatch):
-    def full(self, directory):
-        raise StorageFailed("cannot copy the metadata store: no space left")
+async def test_a_snapshot_ends_before_its_pages_fill_the_disk(source, store, monkeypatch, autojump_clock, caplog):
+    offer = await source.handle_open(call_of(2), OpenSnapshot(2), EMPTY)
+    monkeypatch.setattr(store_files, "disk_room", lambda path: (1 << 20, 1 << 40))
+    store.look_at_disk()
+    with trio.move_on_after(5):
+        with store.write() as txn:
+            for number in range(offer.size_bytes // 20_000 + 1):
+                txn.put(b"L%d" % number, bytes(20_000))
+        await source.run()
+    assert "the store has no room" in caplog.text
 
-    monkeypatch.setattr(LmdbStore, "copy_to", full)
-    with pytest.raises(Overloaded, match="no space left"):
+
+async def test_a_store_that_cannot_be_read_is_told(source, tmp_path):
+    offer = await source.handle_open(call_of(2), OpenSnapshot(2), EMPTY)
+    data = tmp_path / "store" / "data.mdb"
+    data.rename(tmp_path / "away")
+    with pytest.raises(Overloaded, match="No such file"):
+        await source.handle_read(call_of(2), ReadSnapshot(2, offer.number, 0), EMPTY)
+    with pytest.raises(Overloaded, match="No such file"):
         await source.handle_open(call_of(2), OpenSnapshot(2), EMPTY)
     assert source.held_index() is None
-    assert not list((tmp_path / "sending").iterdir())
+    (tmp_path / "away").rename(data)
 
 
 @asynccontextmanager
@@ -148,6 +170,26 @@ async def test_a_copy_that_changes_on_the_way_is_refused(source, tmp_path, monke
         with pytest.raises(StorageFailed, match="not the snapshot that was sent"):
             await fetch.fetch(network, "memory:1", 2, tmp_path, CLUSTER)
     assert not (tmp_path / install.INSTALLING).exists()
+
+
+async def test_a_fetch_goes_on_after_a_break(source, tmp_path, monkeypatch):
+    for module in ("source", "fetch"):
+        monkeypatch.setattr(f"shoalfs.mds.snapshot.{module}.SNAPSHOT_CHUNK_BYTES", 1 << 16)
+    monkeypatch.setattr(fetch, "SNAPSHOT_RETRY_MS", 1)
+    monkeypatch.setattr(fetch, "_BYTES_PER_S", 1)
+    offsets, real = [], source.handle_read
+
+    async def broken_once(call, request, payload):
+        offsets.append(request.offset >> 16)
+        if len(offsets) == 2:
+            raise PeerUnreachable("cut")
+        return await real(call, request, payload)
+
+    monkeypatch.setattr(source, "handle_read", broken_once)
+    async with serving(source) as network:
+        await fetch.fetch(network, "memory:1", 2, tmp_path, CLUSTER)
+    assert offsets[:4] == [0, 1, 1, 2]
+    assert (tmp_path / install.INSTALLING).exists()
 
 
 async def test_an_older_one_is_not_taken(source, tmp_path):
@@ -189,6 +231,9 @@ class Group:
     async def start(self, node):
         await self.nursery.start(self._live, node)
 
+    def backlog(self, node):
+        return list((self.directory / str(node)).glob("backlog/*"))
+
     async def _live(self, node, *, task_status):
         path = str(self.directory / str(node))
         options = MdsOptions(path, self.members[node], node, self.members, CLUSTER)
@@ -196,8 +241,10 @@ class Group:
             await run(options, self.carriers, task_status=task_status)
 
 
-async def test_absent_node_catches_up_by_snapshot_while_others_write(tmp_path, monkeypatch, caplog):
+@pytest.mark.parametrize("backlog_bytes", [0, 1 << 30], ids=["by snapshot", "from the backlog"])
+async def test_absent_node_catches_up_while_others_write(backlog_bytes, tmp_path, monkeypatch, caplog):
     caplog.set_level("INFO")
+    monkeypatch.setattr(LmdbStore, "backlog_bytes_max", lambda self, size_bytes: backlog_bytes)
     for place, value in [
         ("raft.progress.LOG_BEHIND_ENTRIES_MAX", 20),
         ("raft.journal.LOG_SEGMENT_BYTES", 4096),
@@ -232,9 +279,12 @@ async def test_absent_node_catches_up_by_snapshot_while_others_write(tmp_path, m
                 for _ in range(5):
                     await write(40)
                     await trio.sleep(0.1)
-                await group.start(away)
-                while not any("installed a snapshot" in record.message for record in caplog.records):
+                while backlog_bytes and not all(group.backlog(node) for node in NODES if node != away):
                     await write(5)
+                await group.start(away)
+                while any(map(group.backlog, NODES)) if backlog_bytes else "installed a snapshot" not in caplog.text:
+                    await write(5)
+                assert ("a snapshot at entry" in caplog.text) is not bool(backlog_bytes)
                 await write(50)
             for scope in group.scopes.values():
                 await trio.sleep(0.3)
