@@ -212,5 +212,5 @@ def _with(before: dict[K, V], changes: Mapping[K, V | None]) -> dict[K, V]:
             after.pop(number, None)
         else:
             after[number] = value
-    ends: list[int] = [next(reversed(before), 0), *(number for number in changes if number in after and number not in before)]
+    ends: list[int] = [next(reversed(before), 0), *(n for n in changes if n in after and n not in before)]
     return after if ends == sorted(ends) else dict(sorted(after.items()))

@@ -235,6 +235,7 @@ class ReReplication:
                 self._lack_counts[report.target] = len(view.lacks)
             in_use.update(run.chunks[:count])
             view.sweep_bytes[run.group] += sum(run.lengths[:count])
+            assert count, "there was room for one more missing copy"
             before = run.chunks[count - 1]
             if count < len(run.chunks):
                 return before, in_use

@@ -76,6 +76,9 @@ class Server:
         self.disks = [Disk((number * DISKS_PER_SERVER + n + 1).to_bytes(16, "big")) for n in range(DISKS_PER_SERVER)]
         self.scope = trio.CancelScope()
 
+    def registration(self, disk):
+        return m.RegisterTarget(disk.uuid, self.node, f"tcp:{self.node}:7500", CAPACITY_BYTES, self.rack)
+
     async def run(self, addresses):
         """Until ``scope`` is cancelled; as chunkserver/heartbeat/agent.py."""
         state = ReportState(self.node, [disk.uuid for disk in self.disks])
@@ -99,7 +102,7 @@ class Server:
         with contextlib.suppress(Overloaded, DeadlineExceeded):
             for disk in self.disks:
                 if not state.is_registered(disk.uuid) and not disk.failed and trio.current_time() < until:
-                    request = m.RegisterTarget(disk.uuid, self.node, f"tcp:{self.node}:7500", CAPACITY_BYTES, self.rack)
+                    request = self.registration(disk)
                     target = (await mutate(leader, m.Op.REGISTER_TARGET, request, m.TargetRegistered)).target
                     state.registered(disk.uuid, target.id, target.epoch)
                     disk.id = target.id

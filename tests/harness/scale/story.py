@@ -16,10 +16,14 @@ from harness.scale import files
 from harness.scale.peers import DISKS_PER_SERVER, Mount, Server, mutate
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
-from shoalfs.mds.cluster import new_groups
+from shoalfs.mds.cluster import map_store, new_groups
+from shoalfs.mds.cluster.map_cache import MapCache
 from shoalfs.mds.cluster.map_index import MapIndex
+from shoalfs.mds.ops.cluster.register_target import register_target
 from shoalfs.mds.snapshot.install import STORE
+from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.mds.store.write_batch import WriteBatch
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
@@ -37,6 +41,7 @@ class Size:
     racks: int = 10
     rest_s: float = 10
     patience_s: float = 300  # for each stage
+    skipped: tuple = ()  # names of stages
 
 
 @dataclass(frozen=True)
@@ -95,13 +100,13 @@ class Story:
         self.leader = LeaderFinder(network, self.addresses)
         self.dead = set()  # targets
         self.status = None
+        self.epoch = 0  # of the map, before the last disks went down
 
     def stages(self):
         failover = [self.failover] if self.size.nodes > 1 else []
-        return [
-            *(self.founding, self.power_cut, self.mounting, self.rest, *failover),
-            *(self.dead_disk, self.dead_server, self.rack_returns, self.second_pool),
-        ]
+        stages = [self.founding, self.power_cut, self.mounting, self.rest, *failover]
+        stages += [self.dead_disk, self.dead_server, self.rack_returns, self.second_pool]
+        return [stage for stage in stages if stage.__name__ not in self.size.skipped]
 
     # --- stages ------------------------------------------------------------------------------------------------------
 
@@ -115,10 +120,15 @@ class Story:
         for server in self.servers:
             server.scope.cancel()
         for node in self.nodes.values():
+            if node.process is None:
+                await node.start()  # formats its store
             await node.kill()
-        index = MapIndex(self.status.map)
         for node in self.nodes.values():
             store = LmdbStore.open(str(node.data / STORE))
+            if self.status is None:
+                self._found_in(store)
+            with store.read() as txn:
+                index = MapIndex(map_store.load_map(txn))
             files.fill(store, len(index.groups), self.size.files)
             store.close()
         for disk in self._disks():
@@ -171,6 +181,16 @@ class Story:
 
     def _disks(self):
         return [disk for server in self.servers for disk in server.disks]
+
+    def _found_in(self, store):
+        """Instead of the first stage: the servers register in turns, one disk each."""
+        with MapCache(store).write() as txn:
+            batch = WriteBatch(txn)
+            for at in range(DISKS_PER_SERVER):
+                for server in self.servers:
+                    disk = server.disks[at]
+                    disk.id = register_target(batch, Context(0, 0), server.registration(disk)).target.id
+            batch.flush()
 
     async def _start_all(self):
         for node in self.nodes.values():

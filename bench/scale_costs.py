@@ -1,0 +1,55 @@
+"""What a large cluster costs the leader's thread: real metadata nodes, invented chunkservers and mounts.
+
+The cluster is founded, loses its power, is mounted, rests, and loses its leader, a disk, a server and a rack
+(tests/harness/scale/story.py). For each stage: how long it took, how many Raft terms began, and the processor time of
+the leader's thread in percent of that time, in all and by kind. What no kind has is receiving, sending and Raft. In
+brackets: the longest single call, or step of the loop, in ms. This is done at a tenth of the size, and at all of it.
+"""
+
+import argparse
+import tempfile
+from pathlib import Path
+
+import trio
+
+from harness.scale.node import KINDS
+from harness.scale.peers import DISKS_PER_SERVER
+from harness.scale.story import Size, Stage, tell
+
+OPTIONAL = ("founding", "mounting", "rest", "failover", "dead_disk", "dead_server", "rack_returns", "second_pool")
+
+
+def show(stage: Stage) -> None:
+    told = stage.measured
+
+    def cell(spent_s: float, kind: str) -> str:
+        return f"{100 * spent_s / told['wall_s']:.1f} ({1000 * told['longest_s'].get(kind, 0):.0f})".rjust(12)
+
+    kinds = "".join(cell(told["spent_s"].get(kind, 0), kind) for kind in KINDS)
+    print(f"{stage.name:13}{told['wall_s']:6.0f}{stage.terms:6}{cell(told['busy_s'], 'steps')}{kinds}", flush=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--servers", type=int, default=200, help=f"of {DISKS_PER_SERVER} disks each")
+    parser.add_argument("--mounts", type=int, default=1_000)
+    parser.add_argument("--files", type=int, default=1_000_000, help="of one chunk; 10^7 take 7 GB on each node")
+    parser.add_argument("--nodes", type=int, choices=(1, 3, 5), default=3)
+    parser.add_argument("--percent", type=int, nargs="+", default=(10, 100), help="of the size, one run for each")
+    parser.add_argument("--patience", type=float, default=600, metavar="SECONDS", help="for each stage")
+    parser.add_argument("--skip", nargs="+", default=(), choices=OPTIONAL, metavar="STAGE", help=", ".join(OPTIONAL))
+    parser.add_argument("--directory", help="for the nodes' stores and logs")
+    options = parser.parse_args()
+    for percent in options.percent:
+        servers, mounts, files = (n * percent // 100 for n in (options.servers, options.mounts, options.files))
+        if servers < 6 or not files:
+            parser.error("the stages need 6 servers and a file")
+        print(f"\n{servers * DISKS_PER_SERVER} disks, {mounts} mounts, {files} files, {options.nodes} nodes")
+        print(f"{'':13}{'s':>6}{'terms':>6}" + "".join(f"{kind:>12}" for kind in ("all", *KINDS)), flush=True)
+        with tempfile.TemporaryDirectory(dir=options.directory) as directory:
+            size = Size(servers, mounts, files, options.nodes, patience_s=options.patience, skipped=tuple(options.skip))
+            trio.run(tell, Path(directory), size, show)
+
+
+if __name__ == "__main__":
+    main()
