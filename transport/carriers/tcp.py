@@ -22,7 +22,7 @@ from shoalfs.transport.base.limits import LISTEN_BACKLOG
 from shoalfs.transport.carriers import socket_link
 from shoalfs.transport.carriers.local_peer import Stranger, as_peer, user_of_peer
 from shoalfs.transport.carriers.socket_link import SocketLink, connect
-from shoalfs.transport.carriers.tls import TlsContexts, TlsLink, TlsPaths
+from shoalfs.transport.carriers.tls import Contexts, TlsContexts, TlsLink, TlsPaths
 from shoalfs.transport.rdma.negotiation import Accepted, Choice, Dialled, Transport
 from shoalfs.transport.wire.link import Link, LinkInfo
 
@@ -37,13 +37,13 @@ _Endpoint = tuple[socket.AddressFamily, tuple[str, int] | tuple[str, int, int, i
 class TcpCarrier:
     scheme: Final = "tcp"
 
-    def __init__(self, tls: TlsPaths | None, choice: Choice | None = None) -> None:
-        self._tls = TlsContexts(tls) if tls is not None else None
+    def __init__(self, tls: TlsPaths | Contexts | None, choice: Choice | None = None) -> None:
+        self._tls = TlsContexts(tls) if isinstance(tls, TlsPaths) else tls
         self._choice = choice or Choice(Transport.TCP)
         self._served_by: dict[str, int] = {}  # the user whose process answered first, by loopback address
 
     async def dial(self, place: str) -> Link:
-        host, port = _parse(place)
+        host, port = host_and_port(place)
         failure: OSError | None = None
         for family, address in await _resolve(host, port):
             self._check_loopback(place, address[0])
@@ -65,7 +65,7 @@ class TcpCarrier:
         raise PeerUnreachable(f"tcp:{place}: {failure.strerror if failure else 'no address'}") from failure
 
     async def listen(self, place: str) -> "TcpListener":
-        host, port = _parse(place)
+        host, port = host_and_port(place)
         try:
             family, address = (await _resolve(host, port))[0]
         except PeerUnreachable as error:
@@ -111,7 +111,7 @@ class TcpCarrier:
 
 
 class TcpListener:
-    def __init__(self, sock: socket.socket, tls: TlsContexts | None, choice: Choice) -> None:
+    def __init__(self, sock: socket.socket, tls: Contexts | None, choice: Choice) -> None:
         self._sock = sock
         self._tls = tls
         self._choice = choice
@@ -143,13 +143,14 @@ class NamedLink(TlsLink):
     def info(self) -> LinkInfo:
         if self._info is None:
             names, whole = self._tls.getpeercert(), self._tls.getpeercert(binary_form=True)
-            if not names or not whole:
-                return LinkInfo("tls")  # there was no handshake yet
+            if not names or not whole:  # there was no handshake yet, or it proved nothing
+                return LinkInfo("tls", roles=certificate.RIGHTS["client"] if self._tls.server_side else None)
             self._info = LinkInfo(
                 "tls",
                 peer=certificate.as_peer(names),
                 may_serve=not certificate.is_for_clients_only(whole),
                 peer_until=certificate.ends_at(whole),
+                roles=certificate.rights_of(names),
             )
         return self._info
 
@@ -183,12 +184,13 @@ def is_everywhere(address: str) -> bool:
     """Whether ``address`` means every address of a machine. Servers can listen there, but clients cannot dial it."""
     scheme, _, place = address.partition(":")
     try:
-        return scheme == TcpCarrier.scheme and ipaddress.ip_address(_parse(place)[0]).is_unspecified
+        return scheme == TcpCarrier.scheme and ipaddress.ip_address(host_and_port(place)[0]).is_unspecified
     except (ValueError, UserError):  # a name, or no address at all
         return False
 
 
-def _parse(place: str) -> tuple[str, int]:
+def host_and_port(place: str) -> tuple[str, int]:
+    """Of an address without its scheme. Raises UserError."""
     host, colon, port = place.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if not host or not colon or not port.isascii() or not port.isdigit() or int(port) > 65535:
@@ -198,7 +200,10 @@ def _parse(place: str) -> tuple[str, int]:
 
 def _format(address: object) -> str:
     assert isinstance(address, tuple)
-    host, port = address[:2]
+    return address_of(*address[:2])
+
+
+def address_of(host: str, port: int) -> str:
     return f"tcp:[{host}]:{port}" if ":" in host else f"tcp:{host}:{port}"
 
 

@@ -13,7 +13,7 @@ import stat
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Final, cast
+from typing import Final, Protocol, cast
 
 from shoalfs.transport.base.buffers import Buffer
 from shoalfs.transport.base.certificate import ends_at
@@ -34,19 +34,30 @@ class TlsPaths:
     key: str
 
 
+class Contexts(Protocol):
+    """The TLS settings for the next connection."""
+
+    @property
+    def dialler(self) -> ssl.SSLContext: ...
+
+    @property
+    def acceptor(self) -> ssl.SSLContext: ...
+
+
 class TlsContexts:
-    """The TLS settings for new connections.
+    """The TLS settings for new connections. ``accepts_anybody``: diallers are not asked for a certificate.
 
     Changed files are read again. While they do not fit together, as during a replacement, the old settings stay. Raises
     UserError if a file is missing or wrong at the start.
     """
 
-    def __init__(self, paths: TlsPaths) -> None:
+    def __init__(self, paths: TlsPaths, *, accepts_anybody: bool = False) -> None:
         self._paths = paths
+        self._accepts_anybody = accepts_anybody
         self._stamps = _stamps(paths)
         if everybody_reads(paths.key):
             log.warning("every user of this machine can read the TLS key %s: chmod 600 %s", paths.key, paths.key)
-        self._dialler, self._acceptor = _both(paths)
+        self._dialler, self._acceptor = _both(paths, accepts_anybody)
 
     @property
     def dialler(self) -> ssl.SSLContext:
@@ -64,11 +75,28 @@ class TlsContexts:
             return
         self._stamps = stamps
         try:
-            self._dialler, self._acceptor = _both(self._paths)
+            self._dialler, self._acceptor = _both(self._paths, self._accepts_anybody)
         except UserError as error:
             log.warning("the TLS files have changed but cannot be used, the previous ones stay in use: %s", error)
         else:
             log.info("the TLS files have changed: new connections use %s", self._paths.cert)
+
+
+class WithoutCertificate:
+    """The TLS settings of a dialler that shows no certificate. ``authority``: in PEM, who must have signed the
+    server's. None: any server will do, so nothing secret may be sent, and nothing that it answers is proved."""
+
+    def __init__(self, authority: bytes | None) -> None:
+        self.dialler = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self.dialler.minimum_version = ssl.TLSVersion.TLSv1_3
+        if authority is None:
+            self.dialler.check_hostname, self.dialler.verify_mode = False, ssl.CERT_NONE
+        else:
+            self.dialler.load_verify_locations(cadata=authority.decode())
+
+    @property
+    def acceptor(self) -> ssl.SSLContext:
+        raise AssertionError("a server has a certificate")
 
 
 def _stamps(paths: TlsPaths) -> list[tuple[int, int, int] | None]:
@@ -84,10 +112,12 @@ def _stamps(paths: TlsPaths) -> list[tuple[int, int, int] | None]:
     return stamps
 
 
-def _both(paths: TlsPaths) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+def _both(paths: TlsPaths, accepts_anybody: bool = False) -> tuple[ssl.SSLContext, ssl.SSLContext]:
     """The settings for dialling and for accepting. Raises UserError."""
     dialler, acceptor = _context(ssl.PROTOCOL_TLS_CLIENT, paths), _context(ssl.PROTOCOL_TLS_SERVER, paths)
     acceptor.num_tickets = 0  # sessions are not resumed: connections live long
+    if accepts_anybody:
+        acceptor.verify_mode = ssl.CERT_NONE
     return dialler, acceptor
 
 

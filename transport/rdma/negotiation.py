@@ -143,8 +143,14 @@ class _Switch:
     @property
     def info(self) -> LinkInfo:
         if isinstance(self._path, VerbsLink):
-            proved = self._below.info
-            return replace(self._path.info, peer=proved.peer, may_serve=proved.may_serve, peer_until=proved.peer_until)
+            verbs = self._path.info  # all that is proved of the peer is in the link below
+            return replace(
+                self._below.info,
+                carrier=verbs.carrier,
+                device=verbs.device,
+                reason=verbs.reason,
+                counters=verbs.counters,
+            )
         return replace(self._path.info, reason=self.reason)
 
     async def receive_into(self, view: memoryview) -> int:

@@ -236,9 +236,16 @@ class Connection:
             raise
 
     def _meet(self) -> None:
-        """Store the peer's identity. Raises Stranger if it is a server with a certificate for clients only."""
+        """Store the peer's identity. Raises Stranger if its certificate is revoked, or is not for its role."""
         info = self._link.info
         self.proved = info.peer
+        if info.peer in self._service.revoked:
+            raise Stranger(f"{info.peer} was revoked: run `shoal cluster leave` on its machine, then join again")
+        if info.roles is not None and self.peer.role not in info.roles:
+            raise Stranger(
+                f"{info.peer} is for {' and '.join(sorted(info.roles)) or 'nothing'}, not for "
+                f"{self.peer.role[:_NAME_CHARS_MAX]}: use a machine that has joined as metadata"
+            )
         if self.peer.role in SERVER_ROLES and not info.may_serve:
             raise Stranger(
                 f"{info.peer} is for clients only (extendedKeyUsage), and a {self.peer.role} needs one for servers, too"

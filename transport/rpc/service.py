@@ -47,11 +47,13 @@ method's handler has to do it. A ShoalError that it raises is the answer."""
 
 class Service:
     """The methods that this side answers; LINKS and ACTIVITY always. ``counters`` are for operators: connections,
-    requests, frames_bad and others. ``accepted`` are the open connections that peers have dialled."""
+    requests, frames_bad and others. ``accepted`` are the open connections that peers have dialled. ``revoked``:
+    proved identities (see LinkInfo) that are refused."""
 
     def __init__(self) -> None:
         self.counters: Counter[str] = Counter()
         self.accepted: set[Connection] = set()
+        self.revoked: frozenset[str] = frozenset()
         self._handlers: dict[int, Handler[Any, Any]] = {}
         self._prompts: dict[int, Prompt[Any, Any]] = {}
         self._methods: dict[int, AnyMethod] = {}
@@ -81,6 +83,13 @@ class Service:
         self._handlers[method.number] = handler
         if prompt is not None:
             self._prompts[method.number] = prompt
+
+    def revoke(self, peers: frozenset[str]) -> None:
+        """From now on refuse exactly these proved identities, and close the connections that they have."""
+        self.revoked = peers
+        for connection in self.accepted:
+            if connection.proved in peers:
+                connection.close("its certificate was revoked")
 
     def handler(self, method: AnyMethod) -> Handler[Any, Any]:
         return self._handlers[method.number]

@@ -24,7 +24,7 @@ class LinkInfo:
     ``carrier`` is "unix", "tcp", "tls", "verbs" or "memory". ``device`` and ``counters`` are those of verbs. ``reason``
     says why it is not verbs; it is empty where they were not an option. ``peer`` is the identity of the other end as
     the kernel or a certificate proves it, else empty. ``may_serve``: its certificate, if it has one, is not for clients
-    only. ``peer_until`` is when that expires.
+    only. ``peer_until`` is when that expires. ``roles``: what its certificate lets it say in a hello; None: anything.
     """
 
     carrier: str
@@ -34,6 +34,7 @@ class LinkInfo:
     peer: str = ""
     may_serve: bool = True
     peer_until: datetime | None = None
+    roles: frozenset[str] | None = None
 
 
 class Link(Protocol):
