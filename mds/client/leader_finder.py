@@ -6,6 +6,8 @@ neither: requests would wait for their whole timeout, while the others have long
 whether it leads; without a reply, it asks the other members. If they name another leader, it closes the connection to
 the old one, so that all requests that wait there fail at once and are sent to the new one.
 
+A client that knew only the leader could not find the next one, so it also asks now and then who the members are.
+
 These replies decide only where a request goes first: a member that does not lead refuses it.
 """
 
@@ -30,6 +32,7 @@ _ATTEMPT_MS = 10_000
 _PAUSE_MIN_S, _PAUSE_MAX_S = 0.02, 1.0
 _PAUSE_SHARE = 1 / 8
 _LOOK_MS = 1_000  # an election takes about as long: before that no member could name another leader
+_LEARN_MS = 5_000
 
 
 class Members(Protocol):
@@ -126,8 +129,19 @@ class LeaderFinder:
                 pause_s = pause_after(trio.current_time() - began)
                 await trio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 - spreads retries, no secret
 
+    async def learn(self) -> None:
+        """Until cancelled, learn of members that have joined."""
+        while True:
+            await trio.sleep(_LEARN_MS / 1000)
+            await self._who_leads(self.address)
+
     async def watch(self) -> None:
-        """Until cancelled, leave a leader that hangs, and one that was deposed while no request went to it."""
+        """As :meth:`learn`. Also leave a leader that hangs, and one that was deposed while no request went to it."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.learn)
+            await self._leave_hanging()
+
+    async def _leave_hanging(self) -> None:
         while True:
             await trio.sleep(_LOOK_MS / 1000)
             address = self.address
@@ -162,6 +176,9 @@ class LeaderFinder:
             reply: Reply[LeaderIs] = await self._network.call(address, WHO_LEADS, WhoLeads(), timeout_ms=_LOOK_MS)
         except ShoalError:
             return None
+        members = reply.body.members
+        if len(members) > 1:  # a single one may be known by another address only
+            self._addresses += [one for one in members if one not in self._addresses and not is_everywhere(one)]
         return reply.body
 
     def _follow(self, asked: str, hint: str) -> bool:

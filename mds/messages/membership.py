@@ -101,6 +101,7 @@ class WhoLeads(Message, frozen=True):
 class LeaderIs(Message, frozen=True):
     address: str  # for clients; empty if it knows none in this term
     term: int
+    members: tuple[str, ...] = ()  # their addresses for clients
 
 
 class FollowerStatus(Message, frozen=True):

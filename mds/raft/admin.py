@@ -104,4 +104,5 @@ class GroupService:
         return self._raft.group_status()
 
     async def _who_leads(self, call: Call, request: WhoLeads, payload: memoryview) -> LeaderIs:
-        return LeaderIs(self._raft.leader_address(), self._raft.term)
+        members = tuple(member.client_address for member in self._raft.members.members)
+        return LeaderIs(self._raft.leader_address(), self._raft.term, members)
