@@ -53,16 +53,15 @@ def run(
         },
     )
     from shoalfs.chunkserver import server
+    from shoalfs.mds.client.machine_upkeep import with_upkeep
     from shoalfs.transport.carriers.addresses import Carriers
     from shoalfs.transport.process.heap import reuse_large_buffers
 
     chosen = settings.config
     reuse_large_buffers()
-    daemon.run(
-        partial(server.run, server_options(chosen, config), Carriers.standard(chosen.tls.paths, chosen.net.transport)),
-        context.obj,
-        settings,
-    )
+    options = server_options(chosen, config)
+    serve = partial(server.run, options, Carriers.standard(chosen.tls.paths, chosen.net.transport))
+    daemon.run(with_upkeep(serve, options.machine), context.obj, settings)
 
 
 @app.command()
@@ -121,4 +120,5 @@ def server_options(config: Config, path: str | None = None) -> "ServerOptions":
         rack=table.rack,
         added_path=os.path.abspath(added) if added else None,
         disk_call_ms_max=table.disk_call_ms_max,
+        machine=config.cluster.files,
     )

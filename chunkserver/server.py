@@ -30,12 +30,14 @@ from shoalfs.chunkserver.target.target_locations import TargetLocations
 from shoalfs.chunkserver.target.target_manager import open_keeper
 from shoalfs.chunkserver.target.target_options import TargetOptions
 from shoalfs.mds.client.leader_finder import LeaderFinder
+from shoalfs.mds.client.machine_upkeep import follow_revocations
 from shoalfs.mds.messages import CHUNKSERVER, GET_MAP, GetMap
 from shoalfs.transport.base.errors import PeerUnreachable, TargetDown, UserError
 from shoalfs.transport.base.limits import DISK_CALL_MS_MAX, TARGETS_PER_SERVER_MAX
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tcp import is_everywhere
 from shoalfs.transport.metrics.registry import REGISTRY
+from shoalfs.transport.process.machine_files import MachineFiles
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.wire.session import Hello
@@ -51,7 +53,8 @@ class ServerOptions:
     targets, or, at the first start of all, that of the metadata service. ``mds``: any of its nodes.
 
     ``added_path`` is the file that lists the targets which are added while the server runs; None: none can be added.
-    ``disk_call_ms_max``: a disk has failed if one of its calls takes longer.
+    ``disk_call_ms_max``: a disk has failed if one of its calls takes longer. ``machine``: the files of a machine
+    that has joined; with them the server refuses revoked certificates.
     """
 
     node: str
@@ -63,6 +66,7 @@ class ServerOptions:
     rack: str = ""
     added_path: str | None = None
     disk_call_ms_max: int = DISK_CALL_MS_MAX
+    machine: MachineFiles | None = None
 
 
 async def run(
@@ -90,6 +94,9 @@ async def run(
         service = ChunkService(options.node, keeper.targets, Forwarder(network, Addresses(leader)))
         service.rpc.add(ADD_TARGET, keeper.answer_add)
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(leader.learn)
+            if options.machine is not None:
+                await nursery.start(follow_revocations, options.machine, leader, service.rpc)
             address = await nursery.start(serve, carriers, options.listen, service.rpc, hello)
             peers = ChunkClient(network)
             heart = HeartbeatLoop(leader, options.node, options.rack, options.advertise or address, keeper, peers)

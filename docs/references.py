@@ -25,6 +25,7 @@ from shoalfs.fs.admin.host_checks import Line, Mark
 from shoalfs.fs.admin.readable import duration, size
 from shoalfs.fs.cli import doctor, fsck, gc, info, pool, raft, repair, s3, scrub, session, status, targets, trash
 from shoalfs.fs.cli.help import SECTIONS
+from shoalfs.fs.machines import operating
 from shoalfs.fs.operate import config_check, origins, rates
 from shoalfs.fs.s3.keys import AccessKey
 from shoalfs.fs.tiers import cli as tier
@@ -32,6 +33,7 @@ from shoalfs.fs.tiers import policy_cli
 from shoalfs.fs.tiers.policy import Policy
 from shoalfs.mds.messages import ClusterMap, Extent, Inode, MdsStatus, Trashed
 from shoalfs.mds.messages.membership import GroupStatus
+from shoalfs.mds.messages.roster import Machine, Roster, Token
 from shoalfs.transport.base.ids import ChunkId, InodeId, PgId, TargetId, chunk_id
 from shoalfs.transport.process import config
 from shoalfs.transport.wire.link_status import Activity, Links
@@ -72,8 +74,8 @@ _COMPLETION: Final = "| `--install-completion`, `--show-completion` | Completion
 _CONFIGURATION_HEAD: Final = f"""\
 # Configuration
 
-`docs/references.py` writes this page from the schema in `transport/process/config.py`. [Operations](operations.md) has
-an example for several machines.
+`docs/references.py` writes this page from the schema in `transport/process/config.py`. `shoal cluster` writes such a
+file; [the set-up by hand](own_pki.md#configuration) has an example.
 
 One TOML file can serve all machines: each process reads the tables that it needs. An option of a command wins over the
 file, the file over the default. `--config FILE` or the variable `SHOAL_CONFIG` names the file. Unknown keys and wrong
@@ -103,6 +105,7 @@ directories that are made in it from then on.
 | variable | meaning |
 |---|---|
 | `SHOAL_CONFIG`, `SHOAL_STATE` | as `--config` and `--state` |
+| `SHOAL_CONFIG_DIR` | where clusters that were joined are kept, instead of `/etc/shoalfs` and `~/.config/shoalfs` |
 | `SHOAL_LOG_LEVEL`, `SHOAL_LOG_FORMAT`, `SHOAL_DEBUG` | as `--log-level`, `--log-format` and `--debug` |
 | `SHOAL_WITHOUT_NATIVE` | 1: the mount does without its native extension |
 | `NO_COLOR` | tables without colours |
@@ -259,6 +262,10 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
     "shoal top": _top,
     "shoal config show": lambda: origins.describe(None, {}),
     "shoal config check": lambda: config_check.as_json(["text"]),
+    "shoal cluster token list": lambda: operating.token_rows(Roster(0, tokens={"id": _of(Token)})),
+    "shoal cluster cert list": lambda: operating.certificate_rows(
+        Roster(0, machines={"id": msgspec.structs.replace(_of(Machine), role="client")})
+    ),
     "shoal doctor": lambda: [doctor.as_json(Line(Mark.OK, "topic", "text", "next"))],
     "shoal session list": lambda: session.as_rows(_of(MdsStatus)),
     "shoal raft status": lambda: raft.describe({1: _of(GroupStatus)}),

@@ -45,19 +45,29 @@ def run(
 ) -> None:
     """Run a metadata node in the foreground, until SIGTERM.
 
-    An empty data directory makes a new group. To take the place of a node that lost its disk, use `shoal mds join`.
+    An empty data directory makes a new group; after `shoal cluster join` it joins that cluster's. To take the place of
+    a node that lost its disk, use `shoal mds join`.
     """
     settings = Settings(
         "mds",
         config,
         {"mds.node": node, "mds.listen": listen, "mds.data_dir": data_dir, "mds.replicas": replicas},
     )
+    from pathlib import Path
+
     from shoalfs.mds import server
+    from shoalfs.mds.client.machine_upkeep import with_upkeep
+    from shoalfs.mds.snapshot.install import STORE
     from shoalfs.transport.carriers.addresses import Carriers
 
     chosen = settings.config
     carriers = Carriers.standard(chosen.tls.paths, chosen.net.transport)
-    daemon.run(partial(server.run, server_options(chosen, settings), carriers), context.obj, settings)
+    options = server_options(chosen, settings)
+    serve = partial(server.run, options, carriers)
+    others = [str(address) for address in chosen.mount.mds if address != options.listen]
+    if options.machine is not None and others and not Path(options.data_dir, STORE).exists():
+        serve = partial(_join_and_run, others, options.listen, options, carriers)
+    daemon.run(with_upkeep(serve, options.machine), context.obj, settings)
 
 
 @app.command()
@@ -84,10 +94,12 @@ def join(
         raise UserError("--mds: none: name a node of the group that this one is to join")
     options = server_options(chosen, settings)
     address = str(_address("--advertise", advertise)) if advertise else options.listen
+    from shoalfs.mds.client.machine_upkeep import with_upkeep
     from shoalfs.transport.carriers.addresses import Carriers
 
     carriers = Carriers.standard(chosen.tls.paths, chosen.net.transport)
-    daemon.run(partial(_join_and_run, asked, address, options, carriers), context.obj, settings)
+    serve = partial(_join_and_run, asked, address, options, carriers)
+    daemon.run(with_upkeep(serve, options.machine), context.obj, settings)
 
 
 @app.command()
@@ -211,4 +223,5 @@ def server_options(config: Config, settings: Settings | None = None) -> "MdsOpti
         store_bytes_max=int(table.store_bytes_max),
         backup=BackupOptions(table.backup_dir, table.backup_interval_ms, table.backup_keep),
         settings=settings,
+        machine=config.cluster.files,
     )

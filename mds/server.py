@@ -68,6 +68,7 @@ from shoalfs.transport.base.limits import (
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.metrics.registry import REGISTRY
 from shoalfs.transport.process.config import Config
+from shoalfs.transport.process.machine_files import MachineFiles
 from shoalfs.transport.process.settings import Settings
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve
@@ -93,6 +94,7 @@ class MdsOptions:
     to one target for copies. ``scrub_bytes_per_s``: read of one target, to verify all of it once in
     ``scrub_period_ms``. ``read_lease``: the clocks of the group can be trusted (see RaftTimes). ``store_bytes_max``:
     see `mds/store/capacity.py`. ``settings``: their values replace those here that a reload can change.
+    ``machine``: the files of a machine that has joined; with them the node is an authority, too.
     """
 
     data_dir: str
@@ -114,6 +116,7 @@ class MdsOptions:
     store_bytes_max: int = STORE_BYTES_MAX_DEFAULT
     backup: BackupOptions | None = None
     settings: Settings | None = None
+    machine: MachineFiles | None = None
 
 
 async def run(
@@ -320,6 +323,11 @@ async def _live(
             nursery.start_soon(inspections.run)
             nursery.start_soon(periodic.run, store, options.backup)
             nursery.start_soon(checkpoints.run, store, journal)
+            if options.machine is not None:
+                from shoalfs.mds.authority import duties as authority  # cryptography is slow to load
+
+                parts = authority.Node(options.listen, hello, carriers, store, raft, service, metadata.leading)
+                await nursery.start(authority.run, options.machine, parts)
             address: str = await nursery.start(serve, carriers, options.listen, service, hello)
             log.info("metadata node %d of cluster %s listens at %s", node, cluster_id.hex(), address)
             status.started(address)

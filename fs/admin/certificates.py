@@ -1,4 +1,4 @@
-"""Reports, in sentences, certificates that end soon, and certificates of servers that are rejected."""
+"""Reports, in sentences, certificates that end soon, those of servers that are rejected, and clocks that differ."""
 
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -10,8 +10,9 @@ if TYPE_CHECKING:
     from shoalfs.fs.admin.connections import Server
     from shoalfs.mds.messages import MdsStatus
     from shoalfs.transport.carriers.addresses import Carriers
+    from shoalfs.transport.process.machine_files import MachineFiles
 
-RENEW: Final = "put a renewed certificate and key in place of the old ones: running processes read them again"
+_BY_HAND: Final = "put a renewed certificate and key in place of the old ones: running processes read them again"
 _SOON: Final = timedelta(days=30)
 _LOOK_S: Final = 2.0
 
@@ -23,6 +24,11 @@ class Found(NamedTuple):
     ending: tuple[str, ...] = ()
 
 
+def how_to_renew(machine: "MachineFiles | None") -> str:
+    """``machine``: None unless the cluster has its own authority."""
+    return _BY_HAND if machine is None else "run `shoal cluster cert renew`"
+
+
 def ends_soon(ends: datetime | None, now: datetime) -> str:
     """ "ends on 2027-01-12, in 12 days"; empty if that is far away, or there is no certificate."""
     if ends is None or ends - now > _SOON:
@@ -31,10 +37,59 @@ def ends_soon(ends: datetime | None, now: datetime) -> str:
 
 
 def look_at_all(reach: "Reach", found: "MdsStatus") -> Found:
-    """Check the servers that serve other machines, whether they are up or not."""
+    """Check the servers that serve other machines, whether they are up or not; in a cluster with its own authority, all
+    machines. Raises ShoalError."""
     import trio
 
-    return trio.run(look, reach.carriers(), servers(found)) if reach.tls.ca else Found()
+    if not reach.tls.ca:
+        return Found()
+    if reach.machine is None:
+        return trio.run(look, reach.carriers(), servers(found))
+    remedy = "on that machine, `shoal doctor` says why"
+    refused = trio.run(look, reach.carriers(), servers(found), remedy).refused
+    return Found(refused + trio.run(_clocks_off, reach.machine, found), trio.run(_ending_in_roster, reach))
+
+
+async def _ending_in_roster(reach: "Reach") -> tuple[str, ...]:
+    from shoalfs.fs.admin.connection import connect
+    from shoalfs.mds.messages.roster import GET_ROSTER
+    from shoalfs.transport.base.method import Nothing
+
+    async with connect(reach) as operator:
+        roster = (await operator.leader.call(GET_ROSTER, Nothing())).body
+    now, told = datetime.fromtimestamp(roster.now_s, UTC), []
+    for machine in sorted(roster.members.values(), key=lambda machine: (machine.ends_s, machine.name)):
+        if soon := ends_soon(datetime.fromtimestamp(machine.ends_s, UTC), now):
+            told.append(
+                f"the certificate of {machine.name} {soon}: there, {how_to_renew(reach.machine)}; "
+                f"if it is gone, `shoal cluster remove {machine.name}`"
+            )
+    return tuple(told)
+
+
+async def _clocks_off(machine: "MachineFiles", found: "MdsStatus") -> tuple[str, ...]:
+    """Of metadata nodes, which date the certificates."""
+    import trio
+
+    from shoalfs.mds.client.enrolment import ask_about
+    from shoalfs.transport.base.errors import ShoalError, UserError
+    from shoalfs.transport.carriers.signing import fingerprint
+
+    own, told = fingerprint(machine.read(machine.ca)), []
+
+    async def one(address: str) -> None:
+        try:
+            await ask_about([address], own)
+        except UserError as error:
+            told.append(str(error))
+        except ShoalError:
+            return  # other lines tell whether the node is up
+
+    with trio.move_on_after(_LOOK_S):
+        async with trio.open_nursery() as nursery:
+            for _, address in found.raft.members:
+                nursery.start_soon(one, address)
+    return tuple(sorted(told))
 
 
 def servers(found: "MdsStatus") -> "list[Server]":
@@ -47,7 +102,7 @@ def servers(found: "MdsStatus") -> "list[Server]":
     return [server for server in asked.values() if server.address.startswith("tcp:")]
 
 
-async def look(carriers: "Carriers", asked: "Sequence[Server]") -> Found:
+async def look(carriers: "Carriers", asked: "Sequence[Server]", remedy: str = _BY_HAND) -> Found:
     """Check the certificate of each server. Those that do not respond are skipped."""
     import trio
 
@@ -65,12 +120,12 @@ async def look(carriers: "Carriers", asked: "Sequence[Server]") -> Found:
             finally:
                 link.close()
         except NotAllowed as error:
-            refused[server.name] = f"{server.name} is refused for its certificate ({error}): {RENEW}"
+            refused[server.name] = f"{server.name} is refused for its certificate ({error}): {remedy}"
         except ShoalError:
             return  # other lines tell whether the server is up
         else:
             if soon:
-                ending[server.name] = f"the certificate of {server.name} {soon}: {RENEW}"
+                ending[server.name] = f"the certificate of {server.name} {soon}: {remedy}"
 
     with trio.move_on_after(_LOOK_S):
         async with trio.open_nursery() as nursery:

@@ -1,7 +1,7 @@
 """Finds the cluster that a command refers to, and connects to it with the rights of an operator.
 
 It takes the first of these that is given: --mds, the mount that contains a path, --config, --state, the default state
-directory.
+directory, the cluster that this machine has joined. Addresses of a joined cluster are enough to find its certificates.
 """
 
 import os
@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 
 import typer
 
+from shoalfs.fs.admin import joined
 from shoalfs.fs.admin.local_cluster import peers
 from shoalfs.fs.admin.state_dir import StateDir
 from shoalfs.fs.fuse import mountinfo
 from shoalfs.transport.base.errors import UserError
 from shoalfs.transport.process.config import Address, Config, TlsTable, load
+from shoalfs.transport.process.machine_files import MachineFiles
 
 if TYPE_CHECKING:
     from shoalfs.mds.client.leader_finder import LeaderFinder
@@ -47,6 +49,7 @@ class Reach:
     cluster_id: bytes = b""
     tls: TlsTable = field(default_factory=TlsTable)
     transport: str = "tcp"
+    machine: MachineFiles | None = None  # if this machine has joined it
 
     def carriers(self) -> "Carriers":
         """The carriers that may be used. Raises UserError if a TLS file is missing or invalid."""
@@ -65,15 +68,20 @@ class Operator:
 
 def locate(mds: list[str] | None, config: str | None, state: str | None, mount: mountinfo.Mount | None = None) -> Reach:
     """The cluster that the options refer to. Raises UserError, with the option to add, if there is none."""
+    if config is None:
+        named = mds or (None if mount is None else mount.mds)
+        config = joined.config_with(named) if named else joined.default_config(StateDir(state))
     file = load(config) if config is not None else Config()
     if mds:
-        return Reach(tuple(_address(text) for text in mds), file.cluster.id_bytes, file.tls, file.net.transport)
-    if mount is not None:
-        return Reach(mount.mds, file.cluster.id_bytes, file.tls, file.net.transport)
-    if config is not None:
+        nodes = tuple(_address(text) for text in mds)
+    elif mount is not None:
+        nodes = tuple(map(str, file.mount.mds)) if file.cluster.directory else mount.mds
+    elif config is not None:
         known = file.mount.mds or file.chunkserver.mds or tuple(file.mds.peers.values())
-        return Reach(tuple(map(str, known or (file.mds.listen,))), file.cluster.id_bytes, file.tls, file.net.transport)
-    return _of_state(StateDir(state))
+        nodes = tuple(map(str, known or (file.mds.listen,)))
+    else:
+        return _of_state(StateDir(state))
+    return Reach(nodes, file.cluster.id_bytes, file.tls, file.net.transport, file.cluster.files)
 
 
 def call(reach: Reach, work: "Callable[[Operator], Awaitable[T]]") -> T:

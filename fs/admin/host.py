@@ -11,7 +11,7 @@ from typing import Final
 
 from shoalfs.fs.admin import mount_helper_link
 from shoalfs.fs.native.packages import Packages, install_command, this_system
-from shoalfs.transport.base.errors import PeerUnreachable, UserError
+from shoalfs.transport.base.errors import PeerUnreachable, ShoalError, UserError
 from shoalfs.transport.base.limits import DIAL_TIMEOUT_MS
 from shoalfs.transport.process.config import Config
 from shoalfs.transport.rdma.port_table import DevicePort
@@ -141,6 +141,19 @@ class ThisMachine:
         from shoalfs.transport.carriers.tls import own_certificate_ends
 
         return None if config.tls.paths is None else own_certificate_ends(config.tls.paths)
+
+    def membership(self, config: Config) -> str:
+        import trio
+
+        from shoalfs.mds.client import renewal
+
+        assert config.cluster.files is not None
+        try:
+            trio.run(renewal.check_clock, config.cluster.files)
+            trio.run(renewal.check_accepted, config.cluster.files)
+        except (ShoalError, UserError) as error:
+            return str(error)
+        return ""
 
     def dial(self, address: str, config: Config) -> LinkInfo:
         import trio

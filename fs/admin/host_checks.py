@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final, Protocol
 
-from shoalfs.fs.admin.certificates import RENEW, ends_soon
+from shoalfs.fs.admin.certificates import ends_soon, how_to_renew
 from shoalfs.fs.native.packages import AGAIN, ERASURE, FUSE, Packages, compiler
 from shoalfs.transport.base.errors import ShoalError, UserError
 from shoalfs.transport.base.limits import CONNECTIONS_MAX, MIB, RDMA_CONNECTIONS_MAX
@@ -118,6 +118,10 @@ class Machine(Protocol):
         certificate."""
         ...
 
+    def membership(self, config: Config) -> str:
+        """Whether the cluster that this machine has joined answers, has the same time, and accepts its certificate."""
+        ...
+
     def dial(self, address: str, config: Config) -> LinkInfo:
         """How a connection to this address moves bytes. Raises ShoalError, UserError."""
         ...
@@ -128,6 +132,9 @@ def examine(machine: Machine, config: Config) -> Iterator[Line]:
     yield Line(Mark.OK, "version", f"shoalfs {__version__}")
     yield from _mounting(machine)
     yield from _network(machine, config)
+    if config.cluster.directory:
+        trouble = machine.membership(config)
+        yield Line(Mark.WRONG if trouble else Mark.OK, "cluster", trouble or f"a member of {config.cluster.name}")
     if config.net.transport == "tcp":
         yield Line(
             Mark.NOTE,
@@ -189,14 +196,17 @@ def _network(machine: Machine, config: Config) -> Iterator[Line]:
     if not config.tls.ca:
         yield Line(Mark.NOTE, "tls", "none: only loopback and unix: addresses are served", "set [tls] ca, cert and key")
         return
+    renew = how_to_renew(config.cluster.files)
     try:
         soon = ends_soon(machine.tls(config), datetime.now(UTC))
     except UserError as error:
-        yield Line(Mark.WRONG, "tls", str(error), "correct [tls] ca, cert and key")
+        yield Line(
+            Mark.WRONG, "tls", str(error), renew if config.cluster.directory else "correct [tls] ca, cert and key"
+        )
         return
     text = f"certificate {config.tls.cert} of {config.tls.ca}"
     if soon:
-        yield Line(Mark.NOTE, "tls", f"{text} {soon}", RENEW)
+        yield Line(Mark.NOTE, "tls", f"{text} {soon}", renew)
     else:
         yield Line(Mark.OK, "tls", text)
 
@@ -331,7 +341,8 @@ def _peers(machine: Machine, config: Config) -> Iterator[Line]:
             yield Line(Mark.WRONG, "metadata", str(error), "see on that machine that `shoal mds run` runs")
             continue
         if soon := ends_soon(info.peer_until, datetime.now(UTC)):
-            yield Line(Mark.NOTE, "metadata", f"{address}: its certificate {soon}", f"on that machine, {RENEW}")
+            renew = f"on that machine, {how_to_renew(config.cluster.files)}"
+            yield Line(Mark.NOTE, "metadata", f"{address}: its certificate {soon}", renew)
         over = f"over {info.carrier} {info.device}".rstrip()
         reason = f": {info.reason}" if info.reason else ""
         yield Line(Mark.NOTE if reason else Mark.OK, "metadata", f"{address}: {over}{reason}")

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import TypeAlias
 
+from shoalfs.fs.admin import joined
 from shoalfs.fs.admin.connection import locate
 from shoalfs.fs.api.client import AsyncClient
 from shoalfs.fs.api.errors import as_os_error, ungrouped
@@ -76,10 +77,7 @@ def find_cluster(target: Target, root: str, config: str | None, state: str | Non
 
 def _config_named(name: str) -> str | None:
     """The configuration file of the cluster with this name, if there is one. A path that exists is no name."""
-    if "/" in name or os.path.exists(name):
-        return None
-    own = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
-    return next(filter(os.path.isfile, (f"{above}/shoalfs/{name}.toml" for above in (own, "/etc"))), None)
+    return None if "/" in name or os.path.exists(name) else joined.config_named(name)
 
 
 def own_user() -> Credentials:

@@ -4,8 +4,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from shoalfs.fs.admin import joined
 from shoalfs.fs.admin.connection import ConfigOption
 from shoalfs.fs.admin.output import Format, OutputOption, print_json, print_line
+from shoalfs.fs.admin.state_dir import StateDir
 from shoalfs.transport.process.config import load
 
 if TYPE_CHECKING:
@@ -23,7 +25,7 @@ def doctor(
     from shoalfs.fs.admin.host import ThisMachine
     from shoalfs.fs.admin.host_checks import Mark, examine
 
-    found = load(config, {"net.transport": transport})
+    found = load(config or joined.default_config(StateDir()), {"net.transport": transport})
     wrong = False
     rows = []
     for line in examine(ThisMachine(), found):

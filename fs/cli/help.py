@@ -10,6 +10,7 @@ from typer.core import TyperGroup
 
 SECTIONS: Final = {
     "Use": ("up", "down", "mount", "umount", "install-mount-helper"),
+    "Several machines": ("cluster",),
     "Look": ("status", "top", "info", "doctor", "session", "raft", "debug"),
     "Check and keep": ("fsck", "scrub", "trash", "dump", "load"),
     "Storage": ("target", "node", "pool", "rebalance", "gc"),

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 import typer
 
-from shoalfs.fs.admin import mountpoint, processes
+from shoalfs.fs.admin import joined, mountpoint, processes
 from shoalfs.fs.admin.connection import ConfigOption, StateOption, locate
 from shoalfs.fs.admin.output import say
 from shoalfs.fs.admin.stale_session import end_session
@@ -80,7 +80,9 @@ def mount(
     context: typer.Context,
     places: Annotated[
         list[str],
-        typer.Argument(metavar="[SOURCE] MNT", help="Addresses of metadata nodes; an empty directory."),
+        typer.Argument(
+            metavar="[SOURCE] MNT", help="A cluster, or addresses of its metadata nodes; an empty directory."
+        ),
     ],
     background: Annotated[
         bool, typer.Option("-d", "--daemon", help="Run in the background: return once it is mounted.")
@@ -100,11 +102,16 @@ def mount(
     state: StateOption = None,
     mkdir: Annotated[bool, typer.Option("--mkdir", help="Create MNT if it is missing.")] = False,
 ) -> None:
-    """Mount a cluster. SOURCE is "unix:/path" or "tcp:host:port"; several are separated by commas."""
+    """Mount a cluster. SOURCE is "NAME:" or "NAME:/DIRECTORY" of one that this machine has joined; or "unix:/path" or
+    "tcp:host:port", of which several are separated by commas."""
     if len(places) > 2:
         raise typer.BadParameter("expected [SOURCE] MNT", param_hint="MNT")
     point = mountpoint.absolute(places[-1])
     source = places[0].removeprefix(mountinfo.SOURCE_PREFIX) if len(places) == 2 else None
+    if source is None:
+        config = config or joined.default_config(StateDir(state))
+    elif named := joined.split_source(source):
+        source, config, options = None, named[0], f"{options},subdir={named[1]}" if named[1] else options
     overrides = parse_options(options)
     if source is not None:
         overrides["mount.mds"] = source.split(",")
@@ -243,6 +250,7 @@ def mount_options(config: Config, point: str, session_file_path: str = "", wait_
 
 def _serve(settings: Settings, point: str, state: StateDir, readiness: daemon.Readiness, wait_s: float) -> None:
     from shoalfs.fs.fuse import mount as mounting
+    from shoalfs.mds.client.machine_upkeep import with_upkeep
     from shoalfs.transport.carriers.addresses import Carriers
     from shoalfs.transport.process.heap import reuse_large_buffers
 
@@ -250,7 +258,8 @@ def _serve(settings: Settings, point: str, state: StateDir, readiness: daemon.Re
     config = settings.config
     carriers = Carriers.standard(config.tls.paths, config.net.transport)
     options = mount_options(config, point, state.session_file(point), wait_s)
-    daemon.run(partial(mounting.run, options, carriers, readiness.waiting), readiness, settings)
+    serve = partial(mounting.run, options, carriers, readiness.waiting)
+    daemon.run(with_upkeep(serve, config.cluster.files), readiness, settings)
 
 
 def _in_background(source: str, point: str, options: str, config: str | None, state: str | None, wait_s: float) -> None:

@@ -2,9 +2,9 @@
 
     mount.shoal SOURCE TARGET [-sfnv] [-N NAMESPACE] [-t TYPE] [-o OPTIONS]
 
-SOURCE is the addresses of metadata nodes ("tcp:a:7400,tcp:b:7400", "unix:/path"), or the absolute path of a
-configuration file. `shoal mount -d` does the work; this module only translates the arguments and exit codes of mount(8)
-(0 done, 1 wrong use, 32 not mounted).
+SOURCE is a cluster that this machine has joined ("NAME:", "NAME:/directory"), the addresses of metadata nodes
+("tcp:a:7400,tcp:b:7400", "unix:/path"), or the absolute path of a configuration file. `shoal mount -d` does the work;
+this module only translates the arguments and exit codes of mount(8) (0 done, 1 wrong use, 32 not mounted).
 """
 
 import getopt
@@ -63,7 +63,7 @@ def command(asked: Asked) -> list[str]:
 def is_mounted(asked: Asked) -> bool:
     """Whether the same is mounted there already, and responds. mount(8) cannot tell: in its table the source has
     another name than in fstab."""
-    from shoalfs.fs.admin import mountpoint
+    from shoalfs.fs.admin import joined, mountpoint
     from shoalfs.fs.admin.connection import locate
     from shoalfs.fs.cli.mount import known_options, parse_options
     from shoalfs.transport.process.config import load
@@ -72,11 +72,14 @@ def is_mounted(asked: Asked) -> bool:
     mounted = mountinfo.mounted_at(point, mountinfo.mounts())
     if mounted is None or not mounted.is_shoal:
         return False
-    config = asked.source if asked.source.startswith("/") else None
-    wanted = load(config, parse_options(known_options(asked.options))).mount
+    config, subdir = joined.split_source(asked.source) or (asked.source if asked.source.startswith("/") else None, "")
+    wanted = load(config, parse_options(known_options(asked.options)))
     mds = locate(None, config, None).mds if config else asked.source.removeprefix(mountinfo.SOURCE_PREFIX).split(",")
+    # The addresses of a joined cluster change while it is mounted.
+    is_same = joined.config_with(mounted.mds) == config if wanted.cluster.directory else tuple(mds) == mounted.mds
     return (
-        (tuple(mds), wanted.subdir.strip("/")) == (mounted.mds, mounted.subdir.strip("/"))
+        is_same
+        and (subdir or wanted.mount.subdir).strip("/") == mounted.subdir.strip("/")
         and mountpoint.condition(point) is mountpoint.Condition.SHOAL
     )  # fmt: skip
 

@@ -96,6 +96,7 @@ def serve(
     try:
         from shoalfs.fs.s3 import served, service
         from shoalfs.fs.s3.http.tls import ServerCertificate
+        from shoalfs.mds.client.machine_upkeep import with_upkeep
     except ModuleNotFoundError as error:
         if error.name not in _EXTRA:
             raise
@@ -106,7 +107,7 @@ def serve(
     certificate = None if tls_cert is None or tls_key is None else ServerCertificate(tls_cert, tls_key)
     place = served.find(directory, mds, config, state)
     run = partial(service.run, place, listen, _master_key(secret_file, state), tuple(domain or ()), certificate)
-    daemon.run(run, context.obj)
+    daemon.run(with_upkeep(run, place.machine()), context.obj)
 
 
 @key_app.command()

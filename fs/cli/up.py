@@ -16,7 +16,7 @@ from typing import Annotated, Final
 import msgspec
 import typer
 
-from shoalfs.fs.admin import local_cluster, mountpoint, processes
+from shoalfs.fs.admin import joined, local_cluster, mountpoint, processes
 from shoalfs.fs.admin.connection import Operator, StateOption, call, locate
 from shoalfs.fs.admin.output import print_line, print_table, say
 from shoalfs.fs.admin.state_dir import ClusterRecord, RunRecord, StateDir
@@ -60,6 +60,8 @@ def up(
 ) -> None:
     """Start a cluster on this machine and mount it. If it exists already, start the processes that do not run."""
     directory = StateDir(state)
+    if served := joined.served_from(directory):
+        raise UserError(f"state: {directory.path}: has the servers of {served}: `shoal cluster start`, or use --state")
     cluster = settle(directory.cluster, mds, nodes, replicas, directory.path)
     cluster = _with_metrics(directory, cluster, metrics)
     daemons = local_cluster.servers(directory, cluster)  # before anything is created: paths may be too long

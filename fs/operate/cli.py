@@ -7,9 +7,11 @@ from typing import Annotated
 
 import typer
 
+from shoalfs.fs.admin import joined
 from shoalfs.fs.admin.connection import ConfigOption, MdsOption, StateOption, call, locate
 from shoalfs.fs.admin.output import Format, OutputOption, print_json, print_line, say
 from shoalfs.fs.admin.readable import size
+from shoalfs.fs.admin.state_dir import StateDir
 
 config_app = typer.Typer(help="Show and check the configuration.", rich_markup_mode=None)
 debug_app = typer.Typer(help="Collect what a report of a fault needs.", rich_markup_mode=None)
@@ -25,7 +27,7 @@ def show(
     type of its key."""
     from shoalfs.fs.operate import origins
 
-    rows = origins.describe(config, os.environ)
+    rows = origins.describe(config or joined.default_config(StateDir()), os.environ)
     if output is Format.JSON:
         print_json(rows)
         return
@@ -98,6 +100,8 @@ def bundle(
     from shoalfs.fs.operate import bundle as bundling
 
     path = file or time.strftime("shoal-debug-%Y%m%d-%H%M%S.tar.gz")
+    if config is None and not mds:
+        config = joined.default_config(StateDir(state))
     missing = bundling.write(path, bundling.parts(mds or [], config, state))
     if missing:
         say(f"not collected, missing.txt in it says why: {', '.join(missing)}")

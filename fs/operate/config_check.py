@@ -45,7 +45,7 @@ def _conflicts(config: Config) -> Iterator[str]:
     for address in _repeated(config.mds.peers.values()):
         yield f"mds.peers: {address} stands twice: give each node its own address"
     if "chunkserver" in written:
-        yield from _of_chunkserver(config.chunkserver)
+        yield from _of_chunkserver(config.chunkserver, has_joined=bool(config.cluster.directory))
     if not config.tls.ca and (remote := [key for key, value in values.items() if _is_remote(value)]):
         yield f"{', '.join(remote)}: an address that is not loopback needs TLS: set ca, cert and key in [tls]"
     places = {key: value.removeprefix("tcp:") for key, value in values.items() if key.endswith((".listen", ".metrics"))}
@@ -53,10 +53,10 @@ def _conflicts(config: Config) -> Iterator[str]:
         yield f"{', '.join(key for key in places if places[key] == place)}: all are {place}: give each its own address"
 
 
-def _of_chunkserver(table: ChunkserverTable) -> Iterator[str]:
+def _of_chunkserver(table: ChunkserverTable, *, has_joined: bool) -> Iterator[str]:
     if not table.targets:
         yield "chunkserver.targets: none: add a table [[chunkserver.targets]] with a path"
-    if not table.mds:
+    if not table.mds and not has_joined:
         yield "chunkserver.mds: none: name a metadata node"
     if table.advertise is None and is_everywhere(table.listen):
         yield f"chunkserver.listen: {table.listen}: no address to connect to: set chunkserver.advertise"

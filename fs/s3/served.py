@@ -5,9 +5,11 @@ from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 
+from shoalfs.fs.admin.connection import locate
 from shoalfs.fs.api.client import AsyncClient
-from shoalfs.fs.api.connect import Target, connect_async
+from shoalfs.fs.api.connect import Target, connect_async, find_cluster
 from shoalfs.fs.fuse import mountinfo
+from shoalfs.transport.process.machine_files import MachineFiles
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +26,11 @@ class Served:
         return connect_async(
             self.target, root=self.root, config=self.config, state=self.state, label="s3", syncs_early=True
         )
+
+    def machine(self) -> MachineFiles | None:
+        """This machine's files, if it has joined the cluster. Raises ConnectionError."""
+        cluster, _ = find_cluster(self.target, "", self.config, self.state)
+        return locate(list(cluster.nodes), self.config, self.state).machine
 
 
 def find(directory: str, mds: Sequence[str] | None, config: str | None, state: str | None) -> Served:

@@ -3,12 +3,13 @@
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from typing import TypeVar
 
 import trio
 
+from shoalfs.fs.admin import connection
 from shoalfs.fs.admin.connection import Reach, connect
 from shoalfs.fs.admin.operator_calls import ask_status
 from shoalfs.fs.api.client import AsyncClient
@@ -19,7 +20,6 @@ from shoalfs.fs.api.shared import Budget, share
 from shoalfs.fs.vfs.connection import Cluster
 from shoalfs.mds.messages import MdsStatus
 from shoalfs.transport.base.errors import UserError
-from shoalfs.transport.process.config import TlsTable, load
 
 T = TypeVar("T")
 
@@ -65,9 +65,9 @@ def locate(paths: Sequence[str], config: str | None, state: str | None) -> Locat
     if len({cluster.nodes for cluster, _ in found}) > 1:
         raise UserError("these paths are in mounts of several clusters: name those of one cluster at a time")
     cluster = found[0][0]
-    tls = TlsTable() if config is None else load(config).tls
+    reach = replace(connection.locate(list(cluster.nodes), config, state), cluster_id=cluster.id)
     inside = tuple(os.fsencode(path).rstrip(b"/") or b"/" for _, path in found)
-    return Located(cluster, inside, Reach(cluster.nodes, cluster.id, tls))
+    return Located(cluster, inside, reach)
 
 
 @asynccontextmanager

@@ -145,8 +145,10 @@ def run(
         tell(with_cluster(named(path), config, state, partial(_run_once, rates=rates)), "moved")
     else:
         from shoalfs.fs.tiers.cluster import locate
+        from shoalfs.mds.client.machine_upkeep import with_upkeep
 
-        daemon.run(partial(_serve, locate(named(path), config, state), every_s, rates), context.obj)
+        located = locate(named(path), config, state)
+        daemon.run(with_upkeep(partial(_serve, located, every_s, rates), located.reach.machine), context.obj)
 
 
 async def _policies(cluster: "Opened") -> "list[Policy]":

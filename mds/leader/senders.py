@@ -3,6 +3,8 @@
 A peer states its role itself; the kernel or a certificate proves its identity (LinkInfo). So each operation is for some
 roles, a session is for the peer that opened it, and a target for the server that registered it. The store keeps only
 names in certificates as owners: a user id of one metadata node's machine means nothing to nodes on others.
+
+A mount may act as root of the filesystem, but only operators may change the roster, which is in attributes of its root.
 """
 
 import errno
@@ -11,6 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages.roster import ROSTER_PREFIX
 from shoalfs.mds.ops.table import NEVER, OPERATIONS
 from shoalfs.transport.base import certificate
 from shoalfs.transport.base.errors import BadMessage, NotAllowed, PosixError
@@ -26,6 +29,8 @@ _ALLOWED: Final = {
 """Which operations a peer may send, within a session or outside of one."""
 _NAMES: Final = {int(op): op.name for op in m.Op}
 _OWNED: Final[dict[int, Any]] = {m.Op.OPEN_SESSION: m.OpenSession, m.Op.REGISTER_TARGET: m.RegisterTarget}
+_OF_XATTRS: Final[dict[int, Any]] = {m.Op.SETXATTR: m.SetXattr, m.Op.REMOVEXATTR: m.RemoveXattr}
+_NOBODY: Final = m.Credentials(65534, 65534)
 _encode: Final = msgspec.msgpack.Encoder().encode
 _FLAT_BYTES: Final = 800  # a shorter body cannot be nested deeper than this, which every decoder accepts
 _ROOM: Final = b"\x91" * 50  # as many lists around it, each with one element; applying is five calls deeper than this
@@ -41,12 +46,16 @@ def authorised(request: m.Mutate, role: str, proved: str) -> m.Mutate:
         raise PosixError(errno.EINVAL, f"1 to {ENTRY_COMMANDS_MAX} commands travel together")
     in_session = request.session != 0
     allowed = _ALLOWED[role, in_session]
+    has_xattrs = False
     for command in request.commands:
+        has_xattrs |= command.op in _OF_XATTRS
         if command.op not in allowed:
             name, where = _NAMES.get(command.op, f"operation {command.op}"), "in" if in_session else "outside of"
             raise NotAllowed(f"{name} {where} a session is not for {role}")
         if len(command.body) > _FLAT_BYTES:
             _check_nesting(command)
+    if has_xattrs and role != m.ADMIN:
+        return msgspec.structs.replace(request, commands=tuple(map(_kept_from_roster, request.commands)))
     if in_session:
         return request
     owner = proved if certificate.is_proof(proved) else ""
@@ -69,6 +78,21 @@ def _fields(body: msgspec.Raw) -> list[msgspec.Raw]:
         return _fields_of(body)
     except msgspec.ValidationError:  # not a request; the state machine refuses it, too
         return [body]
+
+
+def _kept_from_roster(command: m.Command) -> m.Command:
+    """A change of the roster becomes one by a user without rights. So it gets EPERM alone, and not also the commands
+    that travel with it."""
+    kind = _OF_XATTRS.get(command.op)
+    if kind is None:
+        return command
+    try:
+        change: m.SetXattr | m.RemoveXattr = msgspec.msgpack.decode(command.body, type=kind)
+    except msgspec.DecodeError:
+        return command  # the state machine refuses it, too
+    if not change.name.startswith(ROSTER_PREFIX):
+        return command
+    return msgspec.structs.replace(command, body=msgspec.Raw(_encode(msgspec.structs.replace(change, who=_NOBODY))))
 
 
 def _owned(command: m.Command, owner: str) -> m.Command:

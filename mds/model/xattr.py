@@ -10,6 +10,7 @@ import stat
 from typing import Final
 
 from shoalfs.mds.messages import ACL_NAMES, Credentials, Inode
+from shoalfs.mds.messages.roster import ROSTER_PREFIX
 from shoalfs.mds.model import permission
 from shoalfs.transport.base.errors import PosixError
 
@@ -66,4 +67,5 @@ def check_remove(who: Credentials, inode: Inode, name: bytes) -> None:
 
 
 def visible(who: Credentials, name: bytes) -> bool:
-    return who.uid == 0 or not name.startswith(TRUSTED)
+    """The roster is not listed, so that a copy of the root with its attributes leaves it out."""
+    return not name.startswith(TRUSTED) or (who.uid == 0 and not name.startswith(ROSTER_PREFIX))

@@ -28,7 +28,6 @@ from collections.abc import Sequence
 import typer.main
 
 REQUEST_BYTES_MAX = 128 * 1024
-_CLONE_NEWNET = 0x40000000  # sched.h
 
 
 class Commands:
@@ -48,13 +47,13 @@ class Commands:
             )
 
     def run(
-        self, arguments: Sequence[str], *, env: dict[str, str], netns: str = "", timeout_s: float
+        self, arguments: Sequence[str], *, env: dict[str, str], namespaces: Sequence[str], timeout_s: float
     ) -> subprocess.CompletedProcess[str]:
-        """Run `shoal` with ``arguments`` in ``/``, in the network ``netns`` if one is named; returns its exit code and
+        """Run `shoal` with ``arguments`` in ``/``, in the ``namespaces`` at these paths; returns its exit code and
         what it printed. Raises TimeoutExpired, after it was killed, if it has not ended in time."""
         mask = os.umask(0)
         os.umask(mask)
-        request = {"arguments": list(arguments), "env": env, "netns": netns, "umask": mask}
+        request = {"arguments": list(arguments), "env": env, "namespaces": namespaces, "umask": mask}
         pipes = [os.pipe() for _ in range(3)]  # stdout, stderr, and what became of it
         try:
             theirs = array.array("i", [writing for _, writing in pipes])
@@ -103,14 +102,17 @@ _making = threading.Lock()
 
 
 def run_command(
-    arguments: Sequence[object], *, env: dict[str, str], netns: str = "", timeout_s: float
+    arguments: Sequence[object], *, env: dict[str, str], netns: str = "", beside_pid: int = 0, timeout_s: float
 ) -> subprocess.CompletedProcess[str]:
-    """:meth:`Commands.run`, by a process of our own: a fork of us, which may be another user, has another one."""
+    """:meth:`Commands.run`, by a process of our own: a fork of us, which may be another user, has another one. It runs
+    in the network ``netns``, or with the network, host name and mounts of the process ``beside_pid``."""
+    namespaces = [f"/run/netns/{netns}"] if netns else []
+    namespaces += [f"/proc/{beside_pid}/ns/{kind}" for kind in ("net", "uts", "mnt") if beside_pid]
     global _commands
     with _making:
         if _commands is None or _commands.pid != os.getpid():
             _commands = Commands()
-    return _commands.run([*map(str, arguments)], env=env, netns=netns, timeout_s=timeout_s)
+    return _commands.run([*map(str, arguments)], env=env, namespaces=namespaces, timeout_s=timeout_s)
 
 
 # --- the process that forks ------------------------------------------------------------------------------------------
@@ -160,8 +162,8 @@ def _become(request: dict, out: int, err: int) -> None:
         os.umask(request["umask"])
         os.environ.clear()
         os.environ.update(request["env"])
-        if request["netns"]:
-            _enter(request["netns"])
+        for namespace in request["namespaces"]:
+            _enter(namespace)
         from shoalfs.__main__ import main
 
         code = main(request["arguments"])
@@ -173,10 +175,10 @@ def _become(request: dict, out: int, err: int) -> None:
         os._exit(code)
 
 
-def _enter(netns: str) -> None:
-    fd = os.open(f"/run/netns/{netns}", os.O_RDONLY)
-    if ctypes.CDLL(None, use_errno=True).setns(fd, _CLONE_NEWNET) != 0:
-        raise OSError(ctypes.get_errno(), f"setns {netns}")
+def _enter(namespace: str) -> None:
+    fd = os.open(namespace, os.O_RDONLY)
+    if ctypes.CDLL(None, use_errno=True).setns(fd, 0) != 0:
+        raise OSError(ctypes.get_errno(), f"setns {namespace}")
     os.close(fd)
 
 
@@ -184,9 +186,10 @@ def _import_everything() -> None:
     """Also what commands import when they need it, and what the parser of the command line makes when it is used."""
     import shoalfs.fs.admin
     import shoalfs.fs.cli
+    import shoalfs.fs.machines
     from shoalfs.__main__ import app
 
-    for package in (shoalfs.fs.admin, shoalfs.fs.cli):
+    for package in (shoalfs.fs.admin, shoalfs.fs.cli, shoalfs.fs.machines):
         for module in pkgutil.iter_modules(package.__path__, f"{package.__name__}."):
             importlib.import_module(module.name)
     typer.main.get_command(app).make_context("shoal", ["status"])

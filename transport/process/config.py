@@ -42,6 +42,7 @@ from shoalfs.transport.base.limits import (
     TARGETS_PER_SERVER_MAX,
 )
 from shoalfs.transport.base.text import decode_text
+from shoalfs.transport.process.machine_files import MachineFiles
 
 if TYPE_CHECKING:
     from shoalfs.transport.carriers.tls import TlsPaths
@@ -129,6 +130,9 @@ class ClusterTable(_Table, frozen=True, kw_only=True):
     that answers."""
     name: str = "shoal"
     """A name for people. No process uses it."""
+    directory: str = ""
+    """Where a machine that has joined keeps its keys and the addresses of the metadata nodes; `shoal cluster` sets it.
+    Processes then renew their certificate, and `mount.mds` and `chunkserver.mds` need not be set."""
 
     def __post_init__(self) -> None:
         if self.id and not _CLUSTER_ID.fullmatch(self.id):
@@ -137,6 +141,11 @@ class ClusterTable(_Table, frozen=True, kw_only=True):
     @property
     def id_bytes(self) -> bytes:
         return bytes.fromhex(self.id)
+
+    @property
+    def files(self) -> MachineFiles | None:
+        """None: this machine was set up by hand."""
+        return MachineFiles(self.directory) if self.directory else None
 
 
 class MdsTable(_Table, frozen=True, kw_only=True):
@@ -368,7 +377,24 @@ def load(path: str | None, overrides: Mapping[str, object] | None = None) -> Con
         table, key = dotted.split(".")
         if value is not None and isinstance(tables.setdefault(table, {}), dict):  # parse names what is no table
             tables[table][key] = value
-    return parse(tables, origin=path or "command line")
+    return _with_known_nodes(parse(tables, origin=path or "command line"))
+
+
+def _with_known_nodes(config: Config) -> Config:
+    """Where no metadata node is named, those that a machine which has joined has learnt of. Raises UserError."""
+    files = config.cluster.files
+    if files is None:
+        return config
+    try:
+        nodes = tuple(map(Address.parse, files.read_lines(files.nodes)))
+    except ValueError as error:
+        raise UserError(f"{files.nodes}: {error}: write the address of a metadata node into each line") from error
+    replace = msgspec.structs.replace
+    return replace(
+        config,
+        mount=replace(config.mount, mds=config.mount.mds or nodes),
+        chunkserver=replace(config.chunkserver, mds=config.chunkserver.mds or nodes),
+    )
 
 
 def parse(tables: Mapping[str, Any], origin: str) -> Config:

@@ -10,7 +10,7 @@ from harness.cluster import shoal
 from shoalfs.fs.operate.config_check import mistakes
 from shoalfs.transport.process.config import load
 
-EXAMPLE = re.search(r"```toml\n(.*?)```", (Path(__file__).parents[4] / "docs/operations.md").read_text(), re.DOTALL)[1]
+EXAMPLE = re.search(r"```toml\n(.*?)```", (Path(__file__).parents[4] / "docs/own_pki.md").read_text(), re.DOTALL)[1]
 SERVER = '[chunkserver]\nmds = ["unix:/m"]\n'
 
 

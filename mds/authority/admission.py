@@ -1,0 +1,93 @@
+"""Decides by the roster whether a machine may join, renew its certificate, or leave. Pure.
+
+Each function raises NotAllowed with a line for the person at that machine.
+"""
+
+import hmac
+from collections.abc import Collection
+
+import msgspec
+
+from shoalfs.mds.messages.roster import Machine, Roster, check_address, check_name, digest_of, token_id
+from shoalfs.transport.base.certificate import RIGHTS, SERVER_ROLES
+from shoalfs.transport.base.errors import NotAllowed
+
+_MAKE_ANOTHER = "make another with `shoal cluster token create`"
+_JOIN_AGAIN = "run `shoal cluster leave`, then join again"
+
+
+def admit(roster: Roster, secret: bytes, name: str, address: str, key_id: str) -> tuple[str, Machine]:
+    """The id and the record of a machine that joins; the record may exist. A member may join again, to get more
+    rights."""
+    _check_not_revoked(roster, key_id)
+    digest = digest_of(secret)
+    ident = token_id(digest)
+    if (joined := roster.machines.get(ident)) is not None:
+        if joined.key_id != key_id:
+            raise NotAllowed(f"token {ident} was used by {joined.name}: {_MAKE_ANOTHER}")
+        return record_of(roster, key_id) or (ident, joined)
+    token = roster.tokens.get(ident)
+    if token is None or not hmac.compare_digest(token.digest, digest):
+        raise NotAllowed(f"token {ident} has expired, or was revoked: {_MAKE_ANOTHER}")
+    if token.expires_s <= roster.now_s:
+        raise NotAllowed(f"token {ident} has expired: {_MAKE_ANOTHER}")
+    if (known := record_of(roster, key_id)) is not None:
+        before = known[1]
+        if not RIGHTS[before.role] < RIGHTS[token.role]:
+            raise NotAllowed(f"this machine has joined as {before.role} already: to change that, {_JOIN_AGAIN}")
+        name, address = before.name, before.address or address
+    serves = bool(RIGHTS[token.role] & SERVER_ROLES)
+    try:
+        machine = Machine(check_name(name), key_id, token.role, check_address(address) if serves else "", 0)
+    except ValueError as error:
+        raise NotAllowed(str(error)) from error
+    check_unique(roster, machine)
+    return ident, machine
+
+
+def check_unique(roster: Roster, machine: Machine) -> None:
+    """With another's name a machine would count as the same failure domain; with another's address it could pass for
+    that server."""
+    for other in roster.members.values():
+        if other.key_id == machine.key_id:
+            continue
+        gone = f"if that machine is gone, `shoal cluster remove {other.name}`"
+        if other.name == machine.name:
+            raise NotAllowed(f"the name {machine.name} is taken: choose another with --name; {gone}")
+        if machine.address and other.address == machine.address:
+            raise NotAllowed(f"{machine.address} is the address of {other.name}: give another with --address; {gone}")
+
+
+def renewed(roster: Roster, certified: Machine) -> tuple[str, Machine]:
+    """As :func:`admit`, for the holder of a certificate. A valid one needs no record: the founder has none at first,
+    and metadata that were restored may be older than a machine."""
+    _check_not_revoked(roster, certified.key_id)
+    if (known := record_of(roster, certified.key_id)) is not None:
+        return known
+    if certified.ends_s < roster.now_s:
+        raise NotAllowed(f"the certificate of {certified.name} has ended, and it is not in the roster: {_JOIN_AGAIN}")
+    check_unique(roster, certified)
+    return certified.key_id, certified
+
+
+def until(machine: Machine, ends_s: int) -> Machine:
+    """The record once a certificate with this end is issued. Those that were issued before stay valid."""
+    return msgspec.structs.replace(machine, ends_s=max(machine.ends_s, ends_s))
+
+
+def check_departure(machine: Machine, storing: Collection[str], voting: Collection[str]) -> None:
+    """``storing``: the names of the machines with targets. ``voting``: the addresses of those with a metadata node."""
+    if machine.name in storing or machine.address in voting:
+        raise NotAllowed(
+            f"{machine.name} still serves the cluster: first run `shoal cluster remove {machine.name}` on a metadata "
+            "machine"
+        )
+
+
+def record_of(roster: Roster, key_id: str) -> tuple[str, Machine] | None:
+    return next((item for item in roster.current.items() if item[1].key_id == key_id), None)
+
+
+def _check_not_revoked(roster: Roster, key_id: str) -> None:
+    if (revoked := roster.revocations.get(key_id)) is not None:
+        raise NotAllowed(f"the certificate of {revoked.name} was revoked: {_JOIN_AGAIN}")

@@ -1,0 +1,79 @@
+"""RosterService: tells the roster from this node's store, and has this node refuse revoked certificates."""
+
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+import msgspec
+import trio
+
+from shoalfs.mds.messages.roster import (
+    GET_REVOKED,
+    GET_ROSTER,
+    KINDS,
+    REVOCATION_MS,
+    ROSTER_PREFIX,
+    Machine,
+    Revocation,
+    Revoked,
+    Roster,
+    Token,
+)
+from shoalfs.mds.store import keys
+from shoalfs.mds.store.txn import ReadTxn, Store
+from shoalfs.transport.base.errors import DamagedRecord
+from shoalfs.transport.base.ids import ROOT_INODE
+from shoalfs.transport.base.method import Nothing
+from shoalfs.transport.rpc.service import Call, Service
+
+log: Final = logging.getLogger("shoal.mds.authority")
+
+
+class RosterService:
+    """``leading`` returns when this node may answer as the leader."""
+
+    def __init__(self, store: Store, service: Service, leading: Callable[[], Awaitable[None]]) -> None:
+        self._store = store
+        self._service = service
+        self._leading = leading
+        service.add(GET_ROSTER, self._get_roster)
+        service.add(GET_REVOKED, self._get_revoked)
+        self._enforce()
+
+    async def run(self) -> None:
+        """Follow the store until cancelled; followers, too."""
+        while True:
+            await trio.sleep(REVOCATION_MS / 1000)
+            self._enforce()
+
+    def _enforce(self) -> None:
+        try:
+            with self._store.read() as txn:
+                revocations = _records(txn, Revocation)
+        except DamagedRecord as error:
+            log.error("cannot read which certificates are revoked, those known so far stay refused: %s", error)
+        else:
+            self._service.revoke(Roster(0, revocations=revocations).revoked_peers)
+
+    async def _get_roster(self, call: Call, request: Nothing, payload: memoryview) -> Roster:
+        await self._leading()
+        with self._store.read() as txn:
+            return Roster(int(time.time()), _records(txn, Token), _records(txn, Machine), _records(txn, Revocation))
+
+    async def _get_revoked(self, call: Call, request: Nothing, payload: memoryview) -> Revoked:
+        await self._leading()
+        with self._store.read() as txn:
+            return Revoked(Roster(0, revocations=_records(txn, Revocation)).revoked_peers)
+
+
+def _records(txn: ReadTxn, kind: Any) -> dict[str, Any]:
+    """By their ids. Raises DamagedRecord."""
+    first = keys.xattr(ROOT_INODE, ROSTER_PREFIX + KINDS[kind])
+    found = {}
+    for key, value in txn.range(first, first + b"\xff"):
+        try:
+            found[key.removeprefix(first).decode()] = msgspec.msgpack.decode(value, type=kind)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise DamagedRecord(f"the record {keys.name_of(key)!r} of the roster does not decode", key) from error
+    return found

@@ -1,0 +1,57 @@
+"""What the long-running processes of a machine that has joined do for its files, beside their work."""
+
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+import trio
+
+from shoalfs.mds.client.leader_finder import LeaderFinder
+from shoalfs.mds.messages.roster import GET_REVOKED, REVOCATION_MS
+from shoalfs.transport.base.errors import ShoalError
+from shoalfs.transport.base.method import Nothing
+from shoalfs.transport.process.machine_files import MachineFiles
+from shoalfs.transport.rpc.service import Service
+
+log: Final = logging.getLogger("shoal.mds.machine")
+
+Serve = Callable[..., Awaitable[Any]]
+
+
+def with_upkeep(serve: Serve, files: MachineFiles | None) -> Serve:
+    """``serve`` (see transport/process/daemon.py), with the renewal of ``files`` beside it if there are any."""
+    if files is None:
+        return serve
+    from shoalfs.mds.client import renewal  # cryptography takes a tenth of a second to load
+
+    async def both(*, task_status: "trio.TaskStatus[Any]") -> None:
+        async with trio.open_nursery() as nursery:
+            await nursery.start(renewal.run, files)
+            await serve(task_status=task_status)
+            nursery.cancel_scope.cancel()
+
+    return both
+
+
+async def follow_revocations(
+    files: MachineFiles, leader: LeaderFinder, service: Service, *, task_status: "trio.TaskStatus[None]"
+) -> None:
+    """Have ``service`` refuse revoked certificates, until cancelled. What was heard last holds while no leader answers,
+    also over a restart. Raises UserError if that cannot be read."""
+    stored = frozenset(files.read_lines(files.revoked))
+    service.revoke(stored)
+    task_status.started()
+    is_failing = False
+    while True:
+        try:
+            service.revoke((await leader.call(GET_REVOKED, Nothing())).body.peers)
+            if service.revoked != stored:
+                await trio.to_thread.run_sync(files.write_lines, files.revoked, sorted(service.revoked))
+                stored = service.revoked
+        except (ShoalError, OSError) as error:
+            if not is_failing:
+                log.warning("cannot follow which certificates are revoked, trying again: %s", error)
+            is_failing = True
+        else:
+            is_failing = False
+        await trio.sleep(REVOCATION_MS / 1000)

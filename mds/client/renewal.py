@@ -1,0 +1,119 @@
+"""Renews the certificate of a machine that has joined, and its list of the metadata nodes.
+
+A certificate is renewed in the last third of its life, and also after its end. TLS takes the new file for the next
+connection. Processes of one machine need no agreement: each replaces whole files with equally good ones.
+"""
+
+import logging
+import time
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from shoalfs.mds.client import enrolment
+from shoalfs.mds.client.roster import single_error
+from shoalfs.mds.messages import CLIENT
+from shoalfs.transport.base.errors import PeerUnreachable, ShoalError, UserError
+from shoalfs.transport.carriers import signing
+from shoalfs.transport.carriers.addresses import Carriers
+from shoalfs.transport.carriers.tls import TlsPaths
+from shoalfs.transport.process.machine_files import MachineFiles
+from shoalfs.transport.rpc.client_pool import open_network
+from shoalfs.transport.wire.session import Hello
+
+log: Final = logging.getLogger("shoal.mds.machine")
+
+_FIRST_LOOK_S: Final = 1.0  # a metadata node of this process listens by then
+_LOOK_S: Final = 30.0
+_LOOK_ALONE_S: Final = 5.0  # with one known node: if that is lost, none can tell of the others
+_LOOKS_PER_LIFE: Final = 15
+_DUE_SHARE: Final = 3
+
+
+def own_certificate(files: MachineFiles) -> signing.Certificate:
+    """Raises UserError."""
+    try:
+        return signing.read(files.read(files.cert), files.read(files.ca))
+    except ValueError as error:
+        raise UserError(f"{files.cert}: {error}: `shoal cluster leave --force`, then join again") from error
+
+
+async def renew(files: MachineFiles) -> signing.Certificate:
+    """Raises ShoalError, UserError, OSError; the old certificate stays then."""
+    await trio.to_thread.run_sync(files.write, files.cert, await enrolment.ask_renewal(files))
+    return own_certificate(files)
+
+
+async def note_nodes(files: MachineFiles) -> tuple[str, ...]:
+    """Ask which metadata nodes there are. Raises as :func:`renew`."""
+    known = files.read_lines(files.nodes)
+    nodes = await enrolment.ask_nodes(known, files.read(files.ca))
+    if nodes != known:
+        await trio.to_thread.run_sync(files.write_nodes, nodes)
+    return nodes
+
+
+async def check_clock(files: MachineFiles) -> None:
+    """Raises UserError if this machine's clock is off, or another cluster answers; PeerUnreachable."""
+    await enrolment.ask_about(files.read_lines(files.nodes), signing.fingerprint(files.read(files.ca)))
+
+
+async def check_accepted(files: MachineFiles) -> None:
+    """Raises NotAllowed if the first metadata node that answers refuses this machine's certificate; UserError."""
+    carriers = Carriers.standard(TlsPaths(str(files.ca), str(files.cert), str(files.key)))
+    with single_error():
+        async with open_network(carriers, Hello(role=CLIENT, name="doctor")) as network:
+            for node in files.read_lines(files.nodes):
+                with suppress(PeerUnreachable):
+                    await network.hello(node)
+                    return
+
+
+async def run(files: MachineFiles, *, task_status: "trio.TaskStatus[None]") -> None:
+    """Until cancelled. It has started once the certificate is valid; until then it raises as :func:`renew`."""
+    if own_certificate(files).ends_s <= time.time():
+        await _revive(files)
+    task_status.started()
+    told, pause_s = "", _FIRST_LOOK_S
+    while True:
+        await trio.sleep(pause_s)
+        try:
+            own = own_certificate(files)
+            is_alone = len(files.read_lines(files.nodes)) == 1
+            pause_s = min(_LOOK_ALONE_S if is_alone else _LOOK_S, own.life_s / _LOOKS_PER_LIFE)
+            await _look(files, own)
+        except (ShoalError, UserError, OSError) as error:
+            if str(error) != told:
+                log.warning("cannot keep %s up to date, trying again: %s", files.directory, error)
+            told = str(error)
+        else:
+            told = ""
+
+
+async def _look(files: MachineFiles, own: signing.Certificate) -> None:
+    left_s = own.ends_s - time.time()
+    if left_s <= 0:
+        await _revive(files)
+    await note_nodes(files)
+    if 0 < left_s <= own.life_s / _DUE_SHARE:
+        await renew(files)
+        log.info("renewed the certificate %s", files.cert)
+
+
+async def _revive(files: MachineFiles) -> None:
+    """Replace a certificate that has ended. Raises ShoalError, UserError, OSError.
+
+    Metadata nodes with such certificates have no quorum that could renew them. So each signs one for itself that is due
+    at once; the renewal which follows tells the roster.
+    """
+    if not files.authority_key.exists():
+        await renew(files)
+        return
+    own = own_certificate(files)
+    issued_s = int(time.time()) - (own.life_s - own.life_s // _DUE_SHARE)
+    try:
+        signed = signing.issue(files.read(files.ca), files.read(files.authority_key), own.holder, issued_s, own.life_s)
+    except ValueError as error:
+        raise UserError(f"{files.authority_key}: {error}: remove this machine, and join again") from error
+    await trio.to_thread.run_sync(files.write, files.cert, signed)
