@@ -324,10 +324,7 @@ async def _live(
             nursery.start_soon(periodic.run, store, options.backup)
             nursery.start_soon(checkpoints.run, store, journal)
             if options.machine is not None:
-                from shoalfs.mds.authority import duties as authority  # cryptography is slow to load
-
-                parts = authority.Node(options.listen, hello, carriers, store, raft, service, metadata.leading)
-                await nursery.start(authority.run, options.machine, parts)
+                await nursery.start(_be_authority, options, hello, carriers, store, raft, service, metadata)
             address: str = await nursery.start(serve, carriers, options.listen, service, hello)
             log.info("metadata node %d of cluster %s listens at %s", node, cluster_id.hex(), address)
             status.started(address)
@@ -351,6 +348,24 @@ def _leader_state(options: MdsOptions) -> LeaderState:
         scrub_period_ms=options.scrub_period_ms,
         scrub_bytes_per_s=options.scrub_bytes_per_s,
     )
+
+
+async def _be_authority(
+    options: MdsOptions,
+    hello: Hello,
+    carriers: Carriers,
+    store: LmdbStore,
+    raft: RaftNode,
+    service: Service,
+    metadata: MdsService,
+    *,
+    task_status: trio.TaskStatus[None],
+) -> None:
+    from shoalfs.mds.authority import duties  # cryptography is slow to load, and other clusters do without it
+
+    assert options.machine is not None
+    node = duties.Node(options.listen, hello, carriers, store, raft, service, metadata.leading)
+    await duties.run(options.machine, node, task_status=task_status)
 
 
 def _rounds(store: LmdbStore, state: LeaderState, raft: RaftNode, options: MdsOptions) -> BackgroundPlan:

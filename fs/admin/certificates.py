@@ -51,12 +51,10 @@ def look_at_all(reach: "Reach", found: "MdsStatus") -> Found:
 
 
 async def _ending_in_roster(reach: "Reach") -> tuple[str, ...]:
-    from shoalfs.fs.admin.connection import connect
-    from shoalfs.mds.messages.roster import GET_ROSTER
-    from shoalfs.transport.base.method import Nothing
+    from shoalfs.fs.admin.connection import own_name
+    from shoalfs.mds.client.roster import read_roster
 
-    async with connect(reach) as operator:
-        roster = (await operator.leader.call(GET_ROSTER, Nothing())).body
+    roster = await read_roster(reach.carriers(), reach.mds, reach.cluster_id, own_name())
     now, told = datetime.fromtimestamp(roster.now_s, UTC), []
     for machine in sorted(roster.members.values(), key=lambda machine: (machine.ends_s, machine.name)):
         if soon := ends_soon(datetime.fromtimestamp(machine.ends_s, UTC), now):

@@ -123,8 +123,9 @@ def add_target(
         raise UserError("--endpoint, --region, --credentials-file, --compression and --pool are for --object")
     else:
         request = AddTarget(directory or "", size_bytes)
-    local = None if mds or config else StateDir(state)
-    call(locate(mds, config, state), partial(add, request, node, pool, local))
+    reach = locate(mds, config, state)
+    local = None if mds or config or reach.machine else StateDir(state)
+    call(reach, partial(add, request, node, pool, local))
 
 
 def _bytes(text: str) -> int:

@@ -3,8 +3,8 @@
 Every metadata node has the authority's key and serves this, whether it leads or not. It changes the roster as an
 operator's command does, through the leader. A certificate is handed out only after its record is committed.
 
-Callers are unknown, so the port answers four methods, keeps few connections for a short time, and checks a signature
-before it asks the leader anything.
+Callers are unknown, so the port answers four methods, keeps few connections for a short time, and writes nothing to
+the log for a caller without a token or a certificate.
 """
 
 import logging
@@ -17,7 +17,7 @@ import trio
 
 from shoalfs.mds.authority import admission
 from shoalfs.mds.client.enrolment import ANSWER_MS, enrolment_address, host_of
-from shoalfs.mds.client.roster import RosterClient, open_roster
+from shoalfs.mds.client.roster import RosterClient, open_roster, read_roster
 from shoalfs.mds.messages.roster import (
     ABOUT,
     DEPART,
@@ -29,6 +29,7 @@ from shoalfs.mds.messages.roster import (
     Enrolled,
     Machine,
     Proof,
+    Roster,
     Token,
 )
 from shoalfs.transport.base.errors import NotAllowed, Overloaded, UserError
@@ -96,9 +97,13 @@ class EnrolmentService:
 
     async def _enrol(self, call: Call, request: Enrol, payload: memoryview) -> Enrolled:
         key_id = _proved_key(request.public_key, ENROL, request.signature)
-        async with self._roster() as client:
+
+        def admit(roster: Roster) -> tuple[str, Machine]:
+            return admission.admit(roster, request.secret, request.name, request.address, key_id)
+
+        async with self._roster(admit) as client:
             roster = await client.read()
-            ident, machine = admission.admit(roster, request.secret, request.name, request.address, key_id)
+            ident, machine = admit(roster)
             now_s = int(time.time())
             machine = admission.until(machine, now_s + self._life_s)
             if ident in roster.machines:
@@ -112,7 +117,7 @@ class EnrolmentService:
 
     async def _renew(self, call: Call, request: Proof, payload: memoryview) -> Enrolled:
         certified, public_key = self._proved(request, RENEW_CERTIFICATE)
-        async with self._roster() as client:
+        async with self._roster(lambda roster: admission.renewed(roster, certified)) as client:
             ident, machine = admission.renewed(await client.tidy(), certified)
             now_s = int(time.time())
             await client.put(ident, admission.until(machine, now_s + self._life_s))
@@ -121,7 +126,7 @@ class EnrolmentService:
 
     async def _depart(self, call: Call, request: Depart, payload: memoryview) -> Nothing:
         certified, _ = self._proved(request.proof, DEPART)
-        async with self._roster() as client:
+        async with self._roster(lambda roster: None) as client:
             roster = await client.read()
             known = admission.record_of(roster, certified.key_id)
             if known is None or certified.key_id in roster.revocations or len(roster.members) == 1:
@@ -151,13 +156,15 @@ class EnrolmentService:
         return tuple(dict.fromkeys((*self._members(), self._listen)))
 
     @asynccontextmanager
-    async def _roster(self) -> AsyncIterator[RosterClient]:
-        """One request at a time has a session. Raises ShoalError."""
+    async def _roster(self, check: Callable[[Roster], object]) -> AsyncIterator[RosterClient]:
+        """One request at a time gets a session, if ``check`` raises nothing. Raises ShoalError."""
         if self._turn.statistics().tasks_waiting >= _WAITING_MAX:
             raise Overloaded("too many machines enrol at once")
-        nodes, name = self._nodes(), f"authority of {self._hello.name}"
-        async with self._turn, open_roster(self._carriers, nodes, self._hello.cluster_id, name) as client:
-            yield client
+        where = (self._carriers, self._nodes(), self._hello.cluster_id, f"authority of {self._hello.name}")
+        async with self._turn:
+            check(await read_roster(*where))
+            async with open_roster(*where) as client:
+                yield client
 
 
 async def _record_new(client: RosterClient, ident: str, machine: Machine) -> None:

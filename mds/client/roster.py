@@ -8,9 +8,10 @@ from typing import Final
 import msgspec
 
 from shoalfs.mds import messages as m
+from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.session import MdsClient, caches_nothing, open_session
 from shoalfs.mds.messages.roster import GET_ROSTER, KINDS, ROSTER_PREFIX, Machine, Record, Revocation, Roster
-from shoalfs.transport.base.errors import PosixError, leaves
+from shoalfs.transport.base.errors import PosixError, ShoalError, leaves
 from shoalfs.transport.base.ids import ROOT_INODE
 from shoalfs.transport.base.method import Nothing
 from shoalfs.transport.carriers.addresses import Carriers
@@ -83,14 +84,22 @@ async def open_roster(
             yield RosterClient(session)
 
 
+async def read_roster(carriers: Carriers, nodes: Sequence[str], cluster_id: bytes, name: str) -> Roster:
+    """Without a session, so nothing is written to the log. Raises ShoalError."""
+    with single_error():
+        async with open_network(carriers, Hello(cluster_id=cluster_id, role=m.ADMIN, name=name)) as network:
+            return (await LeaderFinder(network, nodes, PATIENCE_MS).call(GET_ROSTER, Nothing())).body
+
+
 @contextmanager
 def single_error() -> Iterator[None]:
-    """Raise the only error of a block with nurseries as it is, and not in their exception groups."""
+    """Raise the error of a block with nurseries as it is, and not in their exception groups. Tasks that lose one
+    connection fail together: of ShoalErrors, the first stands for all."""
     try:
         yield
     except ExceptionGroup as group:
         first, *others = leaves(group)
-        if others:
+        if others and not all(isinstance(error, ShoalError) for error in (first, *others)):
             raise
         raise first from first.__cause__
 

@@ -141,9 +141,13 @@ def test_cluster_is_founded_loses_its_first_machine_and_is_left(make_machines):
     eventually(lambda: train1.is_idle() and e.is_idle(), "nothing runs on the machines that have left")
     files.verify(b)
     dump_is_restored(b, c, d)
-    files.verify(b)
-    b.run("shoal cluster leave --force")
-    assert b.attempt("findmnt /mnt/shoal").returncode == 1
+    b.run("shoal cluster remove b")  # the leader, by itself
+    b.run("shoal cluster leave")
+    c.run("shoal mount -d shoal: /mnt/shoal")
+    files.verify(c)
+    c.refuses("shoal cluster remove c", "pool default needs 2 targets")
+    c.run("shoal cluster leave --force")
+    assert c.attempt("findmnt /mnt/shoal").returncode == 1
     assert b.path("/srv/disk1/shoal/target.json").exists(), "data stay without --purge"
 
     typed = {machine.name: machine.typed for machine in machines}
@@ -237,7 +241,8 @@ def dump_is_restored(first: Machine, *others: Machine) -> None:
         machine.run("shoal cluster start")
     assert len(first.json("shoal raft status")) == 3
     assert certificates(first) == before
-    first.run("shoal mount -d shoal: /mnt/shoal")
+    first.run("shoal gc release")
+    wait_healthy(first)
 
 
 def revoked_client_is_locked_out(operator: Machine, client: Machine) -> None:

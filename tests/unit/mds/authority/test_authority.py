@@ -162,8 +162,17 @@ async def test_token_is_for_one_key_which_may_repeat_its_request(tmp_path):
         await cluster.enrol(first, secret)
         with pytest.raises(NotAllowed, match="has expired"):
             await cluster.enrol(second, await cluster.token("client", life_s=-1))
-        with pytest.raises(NotAllowed, match="was revoked"):
-            await cluster.enrol(second, bytes(r.SECRET_BYTES))
+
+
+async def test_unknown_token_is_refused_without_an_entry_in_the_log(tmp_path):
+    async def commands():
+        return (await cluster.roster.session.read(m.STATUS, m.GetStatus())).body.counters["mutations"]
+
+    async with Founded(tmp_path).running() as cluster:
+        before = await commands()
+        with pytest.raises(NotAllowed, match="has expired, or was revoked"):
+            await cluster.enrol(cluster.machine("b"), bytes(r.SECRET_BYTES))
+        assert await commands() == before
 
 
 async def test_of_two_nodes_that_admit_at_once_one_is_refused(tmp_path):
