@@ -106,7 +106,7 @@ def notes(found: "MdsStatus") -> list[str]:
             told.append(f"target {target.id} on {target.node} is draining: {held} groups are still to leave it")
     if found.upkeep.rebalance_paused:
         told.append("moving data to even out targets is paused: `shoal rebalance start`")
-    return told + single_copies(found) + _scarce_metadata(found)
+    return told + single_copies(found) + scarce_metadata(found)
 
 
 def single_copies(found: "MdsStatus") -> list[str]:
@@ -122,7 +122,7 @@ def single_copies(found: "MdsStatus") -> list[str]:
     ]
 
 
-def _scarce_metadata(found: "MdsStatus") -> list[str]:
+def scarce_metadata(found: "MdsStatus") -> list[str]:
     """Warns that soon nothing new can be stored in the metadata."""
     store, who = found.store, f"the metadata of mds {found.raft.leader}"
     if store.is_full or not store.bytes_max:

@@ -13,6 +13,7 @@ from shoalfs.fs.admin.connection import ConfigOption, MdsOption, Operator, State
 from shoalfs.fs.admin.diagnosis import full_pools, full_targets, is_missed, is_out, notes, stuck_groups, targets_away
 from shoalfs.fs.admin.output import Format, OutputOption, console, print_json, print_line, print_rows
 from shoalfs.fs.admin.readable import size
+from shoalfs.fs.admin.risks import risks
 from shoalfs.fs.cli.pool import describe as describe_pools
 from shoalfs.fs.cli.session import as_rows
 from shoalfs.transport.base.limits import STORE_FULL_PERCENT
@@ -47,7 +48,9 @@ def status(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Show the health of the cluster. Exit code 0 if it is healthy, 1 if it is degraded or broken."""
+    """Show the health of the cluster. Exit code 1 if it is degraded or broken. If everything works, it is 0, and the
+    cluster is healthy; or at risk, if one more failure could lose or stop something. In JSON that is "healthy" with
+    `risks`."""
     reach = locate(mds, config, state)
     found, members, told = call(reach, _ask_all)
     refused, ending = certificates.look_at_all(reach, found)
@@ -146,6 +149,7 @@ def as_json(
     return {
         "health": health.word,
         "reasons": list(health.reasons),
+        "risks": risks(found),
         "notes": [*notes(found), *more_notes],
         "cluster_id": found.map.cluster_id.hex(),
         "leader": found.raft.leader,
@@ -219,12 +223,11 @@ def _print(
     more_notes: "Sequence[str]",
 ) -> None:
     exact = as_json(found, members, health, told, more_notes)
-    colour = {"healthy": "green", "degraded": "yellow", "broken": "red"}[health.word]
-    console().print(f"[bold {colour}]{health.word}[/]  cluster {exact['cluster_id']}  map epoch {exact['map_epoch']}")
-    for reason in health.reasons:
-        print_line(f"  {reason}")
-    for note in exact["notes"]:
-        print_line(f"  {note}")
+    word = "at risk" if health.word == "healthy" and exact["risks"] else health.word
+    colour = {"healthy": "green", "at risk": "yellow", "degraded": "yellow", "broken": "red"}[word]
+    console().print(f"[bold {colour}]{word}[/]  cluster {exact['cluster_id']}  map epoch {exact['map_epoch']}")
+    for line in dict.fromkeys((*health.reasons, *exact["risks"], *exact["notes"])):
+        print_line(f"  {line}")
     print_line(
         f"namespace  {found.inodes} inodes, {found.inline_files} files inline ({size(found.inline_bytes)}), "
         f"{found.orphans} orphans, {found.garbage_chunks} chunks of garbage, "

@@ -52,7 +52,7 @@ def test_files_that_move_under_a_writer_lose_nothing(cluster: DataCluster):
         nemesis.strike(nemesis.kill_server)
         nemesis.strike(nemesis.power_of_one)
         nemesis.kill_metadata()
-        wait_until(lambda: "healthy" in cluster.command("status", check=False), "the cluster is back", 90.0)
+        wait_until(lambda: "at risk" in cluster.command("status", check=False), "the cluster is back", 90.0)
         moves = mover.moves
         wait_until(lambda: mover.moves >= moves + 2, "two more moves have moved something", 60.0)
         mover.stop()

@@ -29,7 +29,7 @@ def test_status_is_healthy(cluster: Cluster):
     status = json.loads(cluster.run("status", "-o", "json", "--state", cluster.state))
     assert status["health"] == "healthy"
     assert len(status["targets"]) == 2
-    assert "healthy" in cluster.run("status", "--state", cluster.state)
+    assert cluster.run("status", "--state", cluster.state).startswith("at risk"), "all of it is on one machine"
 
 
 def test_fsck_is_clean(mnt: Path, cluster: Cluster):

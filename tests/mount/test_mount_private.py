@@ -48,7 +48,7 @@ def test_other_user_gets_df_and_attributes_but_no_server_answers(cluster: Cluste
     os.setxattr(mnt / "f", "user.kind", b"x")
     assert run_as(lambda: os.statvfs(mnt).f_blocks) == os.statvfs(mnt).f_blocks > 0
     assert run_as(lambda: os.getxattr(mnt / "f", "user.kind").decode()) == "x"
-    assert "healthy" in cluster.run("status", "--state", cluster.state), "whoever ran up is an operator"
+    assert "map epoch" in cluster.run("status", "--state", cluster.state), "whoever ran up is an operator"
     (address,) = [record.address for record in cluster.records() if record.kind == "mds"]
 
     def connect() -> None:

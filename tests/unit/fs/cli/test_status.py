@@ -133,10 +133,10 @@ def test_json_has_stable_keys():
     health = assess(found, BOTH)
     exact = as_json(found, {1: True, 2: False}, health, {})
     assert list(exact) == [
-        "health", "reasons", "notes", "cluster_id", "leader", "leader_address", "term", "applied_index", "map_epoch",
-        "members", "pools", "targets", "groups", "sessions", "inodes", "inline_files", "inline_bytes", "orphans",
-        "garbage_chunks", "trashed", "trashed_bytes", "deletions_held", "repair", "capacity_bytes", "used_bytes",
-        "counters", "links", "links_left_out", "metadata", "tiers",
+        "health", "reasons", "risks", "notes", "cluster_id", "leader", "leader_address", "term", "applied_index",
+        "map_epoch", "members", "pools", "targets", "groups", "sessions", "inodes", "inline_files", "inline_bytes",
+        "orphans", "garbage_chunks", "trashed", "trashed_bytes", "deletions_held", "repair", "capacity_bytes",
+        "used_bytes", "counters", "links", "links_left_out", "metadata", "tiers",
     ]  # fmt: skip
     assert exact["members"][1] == {"node": 2, "address": "tcp:m:2", "up": False}
     assert exact["targets"][0]["used_bytes"] == 250
