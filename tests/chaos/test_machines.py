@@ -87,17 +87,21 @@ def test_cluster_is_founded_loses_its_first_machine_and_is_left(make_machines):
     for line in (FSTAB, "mount -a", "mount -a"):
         train1.run(line)
     b.run(f"{join_b} --disk /srv/disk1")
+    assert any("2 metadata nodes have no quorum" in risk for risk in a.json("shoal status")["risks"])
     (join_c,) = a.run("shoal cluster add-metadata").splitlines()
     c.run(f"{join_c} --disk /srv/disk1")
     join_d = a.run("shoal cluster token create storage")
     bad_input_changes_nothing(a, d, e, join_d, used=join_train1)
     half_finished_join_is_repeated(a, d, f"{join_d} --disk /srv/disk1")
     wait_healthy(a)
+    (risk,) = a.json("shoal status")["risks"]
+    assert "left on their disk" in risk, "these machines have small disks"
     files.write(train1)
     b.run("shoal mount -d shoal: /mnt/shoal")
     files.verify(b)
     keys_are_private(a, d, train1)
     client_is_no_operator(train1)
+    remount_changes_flags_only(train1)
 
     # The first machine is lost, with a metadata node and a chunkserver.
     eventually(lambda: len(known_nodes(train1)) == 3, "the client knows all metadata nodes")
@@ -120,7 +124,7 @@ def test_cluster_is_founded_loses_its_first_machine_and_is_left(make_machines):
         "e": ("storage", "valid"),
         "train1": ("client", "valid"),
     }
-    assert [row["state"] for row in b.json("shoal raft status")].count("voter") == 2
+    assert [row["is_voter"] for row in b.json("shoal raft status")] == [True] * 3
 
     disk_is_replaced(b, c)
     c.run("shoal cluster stop")
@@ -160,8 +164,10 @@ def test_cluster_is_founded_loses_its_first_machine_and_is_left(make_machines):
 def bad_input_changes_nothing(a: Machine, d: Machine, other: Machine, join: str, used: str) -> None:
     """``join`` is good afterwards."""
     expired = a.run("shoal cluster token create client --life 1s")
-    revoked = a.run("shoal cluster token create client")
-    a.run(f"shoal cluster token revoke {a.json('shoal cluster token list')[-1]['id']}")
+    revoked = a.run("shoal cluster token create operator")
+    eventually(lambda: len(a.json("shoal cluster token list")) == 2, "a token has expired")
+    (ident,) = (row["id"] for row in a.json("shoal cluster token list") if row["role"] == "operator")
+    a.run(f"shoal cluster token revoke {ident}")
     good = f"{join} --disk /srv/disk1"
     d.refuses(used, "was used by train1")
     d.refuses(revoked, "was revoked")
@@ -217,6 +223,15 @@ def client_is_no_operator(client: Machine) -> None:
     client.run("shoal doctor")
 
 
+def remount_changes_flags_only(client: Machine) -> None:
+    client.run("mount -o remount,ro /mnt/shoal")
+    with pytest.raises(OSError, match="Read-only"):
+        client.path("/mnt/shoal/new").mkdir()
+    client.refuses("mount -o remount,nolock /mnt/shoal", "mount.no_lock cannot be changed")
+    client.run("mount -o remount /mnt/shoal")
+    assert client.run("findmnt -no VFS-OPTIONS /mnt/shoal") == "rw,nosuid,nodev,relatime"
+
+
 def disk_is_replaced(operator: Machine, server: Machine) -> None:
     def target() -> dict:
         return next(row for row in operator.json("shoal target list") if row["id"] == 3)
@@ -254,7 +269,7 @@ def revoked_client_is_locked_out(operator: Machine, client: Machine) -> None:
     operator.run("shoal cluster cert revoke train1")
     eventually(lambda: not connections(), "the servers have closed its connections")
     with pytest.raises(OSError, match=r"not permitted|Input/output"):
-        client.path("/mnt/shoal/after").mkdir()
+        client.path("/mnt/shoal/file-0").chmod(0o600)
     client.refuses("shoal cluster cert renew", "was revoked")
     assert "was revoked" in client.attempt("shoal doctor").stdout
 
@@ -279,8 +294,7 @@ def test_cluster_of_one_machine_grows_and_renews_its_certificates_by_itself(make
     eventually(lambda: certificate.read_bytes() != first, "the certificate is renewed")
     files.write(server)
     files.verify(laptop)
-    with_copies = {row["node"] for row in laptop.json("shoal target list") if row["groups"]}
-    assert with_copies == {"laptop", "server"}
+    eventually(lambda: "are lost with" not in str(laptop.json("shoal status")), "both machines have each chunk")
 
 
 def test_with_systemd_the_servers_are_units_of_their_own_user(make_machines):

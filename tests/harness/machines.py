@@ -96,7 +96,7 @@ class Machine:
 
     def files(self) -> set[str]:
         """Those that `shoal cluster` may make, without what running servers make in them."""
-        patterns = ("etc/shoalfs/*", "etc/shoalfs/*/*[!t]", "usr/sbin/mount.shoal", "var/lib/shoalfs/*", "srv/*/*")
+        patterns = ("etc/shoalfs/*", "etc/shoalfs/*/*.???", "usr/sbin/mount.shoal", "var/lib/shoalfs/*", "srv/*/*")
         root = self.path("/")
         return {str(path.relative_to(root)) for pattern in patterns for path in root.glob(pattern)}
 

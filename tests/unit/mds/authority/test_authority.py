@@ -16,12 +16,15 @@ from harness.scraping import own_host
 from shoalfs.mds import messages as m
 from shoalfs.mds import server
 from shoalfs.mds.authority.enrolment_service import _record_new
+from shoalfs.mds.authority.roster_service import _records
 from shoalfs.mds.client import enrolment, renewal
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.machine_upkeep import follow_revocations, with_upkeep
 from shoalfs.mds.client.roster import open_roster, single_error
 from shoalfs.mds.client.session import caches_nothing, open_session
 from shoalfs.mds.messages import roster as r
+from shoalfs.mds.store import keys
+from shoalfs.mds.store.memory_store import MemoryStore
 from shoalfs.transport.base.certificate import machine_peer
 from shoalfs.transport.base.errors import NotAllowed, PeerUnreachable, PosixError
 from shoalfs.transport.base.ids import ROOT_INODE
@@ -358,3 +361,19 @@ def test_obsolete_records_are_those_that_decide_nothing():
         (r.Machine, "5"),
         (r.Revocation, "revoked-and-ended"),
     ]
+
+
+def test_records_that_clusters_have_stored_are_read():
+    stored = {
+        b"trusted.shoal-roster.t01": bytes.fromhex("93c4020102a6636c69656e7407"),
+        b"trusted.shoal-roster.m02": bytes.fromhex("95a162a16ba773746f72616765a16808"),
+        b"trusted.shoal-roster.rk": bytes.fromhex("91a162"),
+    }
+    with MemoryStore().write() as txn:
+        for name, value in stored.items():
+            txn.put(keys.xattr(ROOT_INODE, name), value)
+        assert [_records(txn, kind) for kind in r.KINDS] == [
+            {"01": r.Token(b"\1\2", "client", 7)},
+            {"02": r.Machine("b", "k", "storage", "h", 8)},
+            {"k": r.Revocation("b")},
+        ]
