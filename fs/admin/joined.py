@@ -71,13 +71,18 @@ def marker_of(state: StateDir) -> str:
 
 
 def default_config(state: StateDir) -> str | None:
-    """The cluster of a command that names none, if `shoal up` made none in ``state``: the one that this machine serves,
-    or the only one that it has joined. Raises UserError if there are several."""
+    """The cluster of a command that names none, unless `shoal up` made one in ``state``. A state directory of its own
+    that no joined cluster has means none of them: it may be mistyped. Raises as :func:`only_config`."""
+    is_usual = state.path == StateDir().path or bool(os.environ.get(DIRECTORY_ENV))
+    return only_config(state) if served_from(state) or (is_usual and state.cluster is None) else None
+
+
+def only_config(state: StateDir) -> str | None:
+    """The cluster that this machine serves, or the only one that it has joined. Raises UserError if there are
+    several."""
     found = configs()
     if (served := served_from(state)) in found:
         return served
-    if state.path != StateDir().path or state.cluster is not None:
-        return None
     if len(found) > 1:
         raise UserError(f"this machine has joined several clusters: add --config with one of {', '.join(found)}")
     return found[0] if found else None

@@ -2,6 +2,7 @@
 
 import errno
 import fcntl
+import ipaddress
 import socket
 import struct
 from typing import Final
@@ -33,6 +34,11 @@ def check_free(host: str, port: int) -> None:
     """Raises UserError unless a server of this machine can listen there."""
     try:
         family, kind, _, _, place = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        if host not in (place[0], "localhost") and ipaddress.ip_address(place[0]).is_loopback:
+            raise UserError(
+                f"{host} is {place[0]} on this machine, where no other reaches it: correct /etc/hosts, or give an IP "
+                "address with --address"
+            )
         with socket.socket(family, kind) as sock:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sock.bind(place)

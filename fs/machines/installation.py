@@ -62,7 +62,7 @@ class Installation:
     @classmethod
     def existing(cls, config: str | None, state: StateDir) -> "Installation":
         """Raises UserError."""
-        config = config or joined.default_config(state)
+        config = config or joined.only_config(state)
         if config is None:
             raise UserError("this machine has joined no cluster: `shoal cluster init`, or `shoal cluster join TOKEN`")
         found = cls(config, state)
@@ -103,10 +103,12 @@ class Installation:
         return {"listen": address_of(host, wishes.port), "data_dir": data_dir}
 
     def chunkserver_table(self, wishes: Wishes, host: str, targets: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+        address = address_of(host, wishes.port + _CHUNKSERVER_PORT_OFFSET)
         return {
             "name": wishes.name,
             "rack": wishes.rack,
-            "listen": address_of(host, wishes.port + _CHUNKSERVER_PORT_OFFSET),
+            "listen": address,
+            "advertise": address,  # as in the certificate; a DNS name would otherwise be told as its IP address
             "added_targets": self.state.at("added.targets"),
             "targets": list(targets),
         }

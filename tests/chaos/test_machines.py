@@ -284,7 +284,11 @@ def test_cluster_of_one_machine_grows_and_renews_its_certificates_by_itself(make
     files.verify(laptop)
     laptop.refuses("shoal down --purge --yes", "no cluster was made here")
     laptop.refuses("shoal up /mnt/shoal -d", "has the servers of")
-    server.run(f"{join} --disk /srv/disk1")
+    server.run("echo 127.0.1.1 server >/etc/hosts")
+    server.refuses(f"{join} --address server", "where no other reaches it")
+    for machine in (laptop, server):
+        machine.run(f"echo {server.host.address} server >/etc/hosts")
+    server.run(f"{join} --disk /srv/disk1 --address server")
     server.run("shoal mount -d shoal: /mnt/shoal")
     files.verify(server)
     assert any("the certificate of server ends on" in note for note in laptop.json("shoal status")["notes"])

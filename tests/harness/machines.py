@@ -34,6 +34,7 @@ for folder in var/lib run srv mnt; do
 done
 rm -rf /etc/shoalfs /usr/sbin/mount.shoal
 : >/etc/fstab
+rm -f /etc/resolv.conf
 mkdir /srv/disk1 /mnt/shoal
 cd /
 touch "$1/booted"

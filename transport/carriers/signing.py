@@ -108,7 +108,8 @@ def issue(authority: bytes, authority_key: bytes, holder: Holder, now_s: int, li
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(ROLE_URI + holder.role)]
     purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
     if RIGHTS[holder.role] & SERVER_ROLES:
-        names.append(_address(holder.address))
+        # Without any DNS name, TLS would take the machine's name for one. Nothing has a name in .invalid (RFC 6761).
+        names += [_address(holder.address), x509.DNSName("machine.invalid")]
         purposes.append(ExtendedKeyUsageOID.SERVER_AUTH)
     builder = (
         _begin(_subject(holder.name, holder.key_id), _public(holder.public_key), now_s, life_s)

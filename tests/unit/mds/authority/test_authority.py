@@ -319,6 +319,19 @@ async def test_secret_goes_to_no_machine_but_a_metadata_node(tmp_path, says):
     assert not heard
 
 
+async def test_name_of_a_machine_does_not_pass_for_an_address(tmp_path):
+    cluster = Founded(tmp_path)
+    storage = cluster.machine("localhost")
+    cluster.certify(storage, "storage", "10.0.0.2")
+    async with trio.open_nursery() as nursery:
+        hello = Hello(role=m.CHUNKSERVER)
+        address = await nursery.start(serve, Carriers.standard(paths(storage)), "tcp:127.0.0.1:0", Service(), hello)
+        with pytest.raises(NotAllowed, match="Hostname mismatch"):
+            async with cluster.network(cluster.founder) as network:
+                await network.hello(address.replace("127.0.0.1", "localhost"))
+        nursery.cancel_scope.cancel()
+
+
 async def test_roster_holds_600_machines_and_then_says_that_it_is_full(tmp_path):
     async def add(number):
         machine = r.Machine(f"gpu-node-{number:04}", f"{number:024x}", "client", "", int(time.time()))
