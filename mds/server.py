@@ -69,6 +69,7 @@ from shoalfs.transport.base.limits import (
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.metrics.registry import REGISTRY
 from shoalfs.transport.process.config import Config
+from shoalfs.transport.process.machine_files import MachineFiles
 from shoalfs.transport.process.settings import Settings
 from shoalfs.transport.rpc.client_pool import Network, open_network
 from shoalfs.transport.rpc.server import serve
@@ -94,6 +95,7 @@ class MdsOptions:
     to one target for copies. ``scrub_bytes_per_s``: read of one target, to verify all of it once in
     ``scrub_period_ms``. ``read_lease``: the clocks of the group can be trusted (see RaftTimes). ``store_bytes_max``:
     see `mds/store/capacity.py`. ``settings``: their values replace those here that a reload can change.
+    ``machine``: the files of a machine that has joined; with them the node is an authority, too.
     """
 
     data_dir: str
@@ -115,6 +117,7 @@ class MdsOptions:
     store_bytes_max: int = STORE_BYTES_MAX_DEFAULT
     backup: BackupOptions | None = None
     settings: Settings | None = None
+    machine: MachineFiles | None = None
 
 
 async def run(
@@ -318,6 +321,8 @@ async def _live(
             nursery.start_soon(inspections.run)
             nursery.start_soon(periodic.run, store, options.backup)
             nursery.start_soon(checkpoints.run, store, journal)
+            if options.machine is not None:
+                await nursery.start(_be_authority, options, hello, carriers, store, raft, service, metadata)
             address: str = await nursery.start(serve, carriers, options.listen, service, hello)
             log.info("metadata node %d of cluster %s listens at %s", node, cluster_id.hex(), address)
             status.started(address)
@@ -357,6 +362,24 @@ def _leader_state(options: MdsOptions) -> LeaderState:
         scrub_period_ms=options.scrub_period_ms,
         scrub_bytes_per_s=options.scrub_bytes_per_s,
     )
+
+
+async def _be_authority(
+    options: MdsOptions,
+    hello: Hello,
+    carriers: Carriers,
+    store: LmdbStore,
+    raft: RaftNode,
+    service: Service,
+    metadata: MdsService,
+    *,
+    task_status: trio.TaskStatus[None],
+) -> None:
+    from shoalfs.mds.authority import duties  # cryptography is slow to load, and other clusters do without it
+
+    assert options.machine is not None
+    node = duties.Node(options.listen, hello, carriers, store, raft, service, metadata.leading)
+    await duties.run(options.machine, node, task_status=task_status)
 
 
 def _rounds(store: LmdbStore, state: LeaderState, raft: RaftNode, options: MdsOptions) -> BackgroundPlan:
