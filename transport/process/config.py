@@ -268,6 +268,10 @@ class MountTable(_Table, frozen=True, kw_only=True):
     mounts whose link is slower than those between the servers."""
     close: Literal["commit", "durable"] = "commit"
     """`durable`: close returns when the file is on disk, as after fsync. `commit`: when every mount sees it."""
+    names: Literal["durable", "ordered"] = "durable"
+    """`durable`: mkdir, unlink, rename and the like return when they are on disk. `ordered`: where this mount works
+    alone they return at once, and are on disk, in their order, after an fsync or some ten milliseconds later
+    (docs/posix.md). `close = "durable"` implies `durable`."""
     allow_other: bool | None = None
     """Other users of the machine may use the mount. Not set: if root mounts it."""
     read_only: bool = False
