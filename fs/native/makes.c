@@ -21,6 +21,7 @@
 #define NS 1000000000LL
 #define TIME_S_MIN (-(1LL << 31))    /* before 1901 or after 2262 Python finds the nearest time that can be stored */
 #define TIME_S_MAX (INT64_MAX / NS)
+#define KILL_SET_ID (1u << 11) /* FATTR_KILL_SUIDGID, of headers newer than some; it comes with each chown(2) */
 #define BLOCK_SIZE 65536 /* st_blksize, as fs/native/protocol.py has it */
 
 static struct {
@@ -224,7 +225,7 @@ static bool may_set(const struct fuse_in_header *header, const struct made_file 
 {
     const uint32_t known = FATTR_MODE | FATTR_UID | FATTR_GID | FATTR_ATIME | FATTR_MTIME | FATTR_FH | FATTR_LOCKOWNER;
 
-    if (file->closed || header->uid != file->uid || asked->valid & ~known)
+    if (file->closed || header->uid != file->uid || asked->valid & ~(known | KILL_SET_ID)) /* no file here has such bits */
         return false;
     if (!(asked->valid & (FATTR_MODE | FATTR_UID | FATTR_GID | FATTR_ATIME | FATTR_MTIME)))
         return false;

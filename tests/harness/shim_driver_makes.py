@@ -49,6 +49,7 @@ def set_body(
     """struct fuse_setattr_in"""
     given = {1: mode, 2: uid, 4: gid, 8: size, 16: atime, 32: mtime}
     valid = sum(bit for bit, value in given.items() if value is not None) | 64 | (16 | 128 if now else 0)
+    valid |= 0 if (uid, gid) == (None, None) else 1 << 11  # FATTR_KILL_SUIDGID, as Linux sends a chown
     (atime_s, atime_ns), (mtime_s, mtime_ns) = atime or (0, 0), mtime or (0, 0)
     fields = (
         valid,
