@@ -42,7 +42,7 @@ Q = TypeVar("Q", bound=msgspec.Struct)
 A = TypeVar("A", bound=msgspec.Struct)
 _encode = msgspec.msgpack.Encoder().encode
 
-_OF_SESSION = m.Open | m.FetchFiles | m.Renew | m.Release
+_OF_SESSION = m.Open | m.FetchFiles | m.Renew | m.Release | m.LeaseFree
 """Requests of a session that must be alive."""
 _SETTLING = m.GetAttr | m.Open | m.ReadDir
 """Requests whose replies programs see: what other sessions have written to the inode is committed first. The attributes
@@ -101,6 +101,7 @@ class MdsService:
             (m.FETCH_FILES, self._fetch_files),
             (m.RENEW, self._renew),
             (m.RELEASE, self._release),
+            (m.LEASE_FREE, self._lease_free),
             (m.HEARTBEAT, self._heartbeats.heartbeat),
             (m.REPORT_REPLICAS, self._heartbeats.report_replicas),
         ]
@@ -256,13 +257,19 @@ class MdsService:
         if reports:
             self._coherence.restore_writes(request.session, request.writes)
         self._coherence.table.used(request.session, request.used)
-        return m.Renewed(self._state.sessions.ttl_ms, reads.map_epoch(txn), want_opens, self._state.term)
+        ttl_ms = self._state.sessions.ttl_ms
+        return m.Renewed(ttl_ms, reads.map_epoch(txn), want_opens, self._state.term, takes_steps=True)
 
     def _release(self, txn: ReadTxn, request: m.Release) -> Nothing:
         self._state.sessions.release(request.session, request.inos)
         for ino in request.inos:
             self._coherence.table.closed(request.session, ino)
         return Nothing()
+
+    def _lease_free(self, txn: ReadTxn, request: m.LeaseFree) -> m.FreeLeased:
+        if len(request.needed) + len(request.wanted) > m.LEASED_TOGETHER_MAX:
+            raise PosixError(errno.EINVAL, f"at most {m.LEASED_TOGETHER_MAX} write leases are requested together")
+        return self._coherence.lease_free(request)
 
     async def _lease_write(self, call: Call, request: m.LeaseWrite, payload: memoryview) -> m.WriteLeased:
         """A file that the session has open, even if it has not reported that before; a directory counts as open from

@@ -61,6 +61,7 @@ class _Made(Message, frozen=True):
 
 _told = msgspec.msgpack.Decoder(Told)
 _made = msgspec.msgpack.Decoder(_Made)
+_stepped = msgspec.msgpack.Decoder(m.Stepped)
 
 
 class Admission:
@@ -78,15 +79,16 @@ class Admission:
     def end(self, outcomes: Sequence[m.Outcome] | None) -> tuple[tuple[bool, ...], tuple[InodeId, ...]]:
         """The mutation was applied with these outcomes. None: it never will be, or this is unknown, and then another
         leader decides. Returns for each outcome whether the session may cache its inodes; and the directories with
-        changed names whose present inodes it may cache."""
+        changed names, and all that steps have changed, whose present inodes it may cache."""
         change = self._change
         if change is None:
             return (), ()
         leased: tuple[bool, ...] = ()
         directories: tuple[InodeId, ...] = ()
         if outcomes is not None and change.session:
-            leased = self._coherence.lease_outcomes(change, self._commands, outcomes)
-            directories = self._coherence.lease_directories(change)
+            stepped: set[InodeId] = set()
+            leased = self._coherence.lease_outcomes(change, self._commands, outcomes, stepped)
+            directories = self._coherence.lease_directories(change, stepped)
         self._coherence.end(change)
         return leased, directories
 
@@ -173,11 +175,17 @@ class Coherence:
         return StoredFetchedMany(items)
 
     def lease_outcomes(
-        self, change: Change, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]
+        self, change: Change, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome], stepped: set[InodeId]
     ) -> tuple[bool, ...]:
-        """Grant the session of ``change`` leases on all inodes in the outcomes, except on those that are removed."""
+        """Grant the session of ``change`` leases on all inodes in the outcomes, except on those that are removed.
+        Adds to ``stepped`` what steps have changed."""
         leased = []
         for command, outcome in zip(commands, outcomes, strict=True):
+            if command.op == m.Op.STEPS and not outcome.code:
+                reply = _stepped.decode(outcome.body)
+                stepped.update(reply.changed)
+                leased.append(self._lease_made(change.session, reply))
+                continue
             told = () if outcome.code else told_by(command.op, outcome.body)
             each = []
             for inode in told:
@@ -193,10 +201,23 @@ class Coherence:
         self._relieve(change.session)
         return tuple(leased)
 
-    def lease_directories(self, change: Change) -> tuple[InodeId, ...]:
+    def _lease_made(self, session: SessionId, reply: m.Stepped) -> bool:
+        """What steps have made is born with its write lease, on which the session has relied since. No other session
+        knows the number yet. Returns whether all were granted."""
+        for ino in reply.removed:
+            self.table.drop_inode(session, ino)
+        granted = [
+            self._sessions.hold(session, ino)
+            and self.table.lease_write(session, ino)
+            and (not is_dir or self.table.hold_names(session, ino, self._now_ms()))
+            for ino, is_dir in reply.made
+        ]
+        return all(granted)
+
+    def lease_directories(self, change: Change, stepped: set[InodeId]) -> tuple[InodeId, ...]:
         """Grant the session of ``change`` leases on the directories in which it changed names: after a create, the
-        kernel next requests the directory's times."""
-        changed = {directory for directory, _ in change.touched.names}
+        kernel next requests the directory's times. Also on the inodes of ``stepped``."""
+        changed = stepped.union(directory for directory, _ in change.touched.names)
         return tuple(ino for ino in changed if self.table.lease_inode(change.session, ino, change))
 
     def _relieve(self, session: SessionId) -> None:
@@ -235,6 +256,23 @@ class Coherence:
         """Grant the write lease, if that takes no recall."""
         free = ino not in self._writing_back and not self.table.written_by_many(ino, self._now_ms())
         return free and not self._sessions.in_grace(session) and self.table.lease_write(session, ino)
+
+    def lease_free(self, request: m.LeaseFree) -> m.FreeLeased:
+        """Grant write leases that take no recall."""
+
+        def grant(inos: Iterable[InodeId]) -> list[InodeId]:
+            granted = []
+            for ino in inos:
+                if not self.may_write_at_once(request.session, ino):
+                    continue
+                if self._sessions.hold(request.session, ino):
+                    granted.append(ino)
+                else:
+                    self.table.drop_write(request.session, ino)
+            return granted
+
+        needed = grant(request.needed)
+        return m.FreeLeased((*needed, *(grant(request.wanted) if len(needed) == len(request.needed) else ())))
 
     async def lease_write(self, session: SessionId, ino: InodeId, *, directory: bool) -> m.WriteLeased:
         """Grant the write lease, once no other session holds any lease on the inode or, for a directory, on its names;

@@ -63,9 +63,11 @@ from shoalfs.mds.messages.records import ClusterMap
 from shoalfs.mds.messages.sessions import (
     CancelLock,
     EvictSession,
+    FreeLeased,
     GetLock,
     Invalidate,
     Invalidated,
+    LeaseFree,
     LeaseWrite,
     LockAnswer,
     LocksTold,
@@ -114,6 +116,7 @@ INVALIDATE: Final = Method(119, "client.invalidate", Invalidate, Invalidated, ro
 EVICT: Final = Method(121, "mds.evict", EvictSession, Nothing, roles=OPERATORS)
 FETCH_FILES: Final = Method(140, "mds.fetch_files", FetchFiles, FetchedMany, 0, _BULK, CLIENTS)
 LEASE_WRITE: Final = Method(123, "mds.lease_write", LeaseWrite, WriteLeased, roles=CLIENTS)
+LEASE_FREE: Final = Method(125, "mds.lease_free", LeaseFree, FreeLeased, roles=CLIENTS)
 NOTE_READS: Final = Method(150, "mds.note_reads", NoteReads, Nothing, roles=CLIENTS)
 WRITE_BACK: Final = Method(124, "client.write_back", WriteBack, WrittenBack, roles=frozenset({MDS}))
 READ_CHANGES: Final = Method(170, "mds.read_changes", FeedCursor, Changes, roles=CLIENTS)

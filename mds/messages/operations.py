@@ -1,11 +1,12 @@
 """Mutations on the wire: the numbers of the operations, commands, and their outcomes."""
 
 import enum
+from typing import Final
 
 import msgspec
 
 from shoalfs.mds.messages.records import Inode
-from shoalfs.transport.base.ids import SessionId
+from shoalfs.transport.base.ids import InodeId, SessionId
 from shoalfs.transport.base.method import Message
 
 
@@ -29,6 +30,7 @@ class Op(enum.IntEnum):
     REMOVEXATTR = 20
     TMPFILE = 22
     NOTE_READS = 23
+    STEPS = 24
     COMMIT_INLINE = 30
     COMMIT_EXTENTS = 31
     ALLOCATE = 32
@@ -72,6 +74,38 @@ class Outcome(Message, frozen=True):
     code: int
     text: str = ""
     body: msgspec.Raw = msgspec.Raw(b"\xc0")
+
+
+STEPS_TOGETHER_MAX: Final = 256
+
+
+class Step(Message, frozen=True):
+    """One change that a mount has made under write leases (docs/leases.md)."""
+
+    op: int  # CREATE, MKDIR, SYMLINK, UNLINK, RMDIR, RENAME or SETATTR
+    body: msgspec.Raw  # the operation's request struct
+    ino: InodeId  # what it makes, with a number reserved for the session, or removes, moves or changes
+    replaced: InodeId = InodeId(0)  # what the new name of a rename leads to; 0: nothing
+    at_ns: int | None = None  # the time that programs have seen; the leader uses its own if that is earlier, or if None
+
+
+class Steps(Message, frozen=True):
+    steps: tuple[Step, ...]  # at most STEPS_TOGETHER_MAX
+
+
+class Stepped(Message, frozen=True):
+    """``outcomes``: of the first steps; the others were not tried. Only that of a CREATE has a body. ``changed``: the
+    inodes that were made or changed, and ``removed`` those of them that have no name any more, instead. ``made``: the
+    new ones among ``changed``, each with whether it is a directory.
+
+    In the :class:`Mutated`, ``directories`` has all of ``changed`` that are leased, and ``leased`` says whether the
+    session has the write leases of ``made``, and the leases on their names. Each counts as open until its RELEASE.
+    """
+
+    outcomes: tuple[Outcome, ...]
+    changed: tuple[InodeId, ...]
+    removed: tuple[InodeId, ...]
+    made: tuple[tuple[InodeId, bool], ...]
 
 
 class Mutate(Message, frozen=True):

@@ -25,6 +25,7 @@ class Renewed(Message, frozen=True):
     map_epoch: int
     want_opens: bool  # the leader is new: invalidate what is cached under leases, then report the open inodes
     term: int = 0  # the leadership; a session that reported its opens or locks to another one reports them again
+    takes_steps: bool = False  # the leader knows STEPS and LEASE_FREE
 
 
 LOCK_END: Final = (1 << 63) - 1
@@ -146,6 +147,22 @@ class WriteLeased(Message, frozen=True):
 
     granted: bool
     through_ms: int = 0
+
+
+LEASED_TOGETHER_MAX: Final = 2_048
+
+
+class LeaseFree(Message, frozen=True):
+    """Request write leases on inodes that no other session caches, at most LEASED_TOGETHER_MAX; nothing is recalled.
+    Unless all of ``needed`` are granted, none of ``wanted`` is. What is granted counts as open until its RELEASE."""
+
+    session: SessionId
+    needed: tuple[InodeId, ...]
+    wanted: tuple[InodeId, ...] = ()
+
+
+class FreeLeased(Message, frozen=True):
+    granted: tuple[InodeId, ...]
 
 
 class WriteBack(Message, frozen=True):

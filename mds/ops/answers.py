@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from shoalfs.mds.messages import Renamed
+from shoalfs.mds.messages import Renamed, Stepped
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.ops.write_set import nothing
 from shoalfs.transport.base.ids import InodeId
@@ -50,7 +50,9 @@ def _two(reply: msgspec.Raw) -> tuple[Told, ...]:
 
 
 _TELLS: Final = {
-    int(op): _two if row.reply is Renamed else _one for op, row in OPERATIONS.items() if row.touches is not nothing
+    int(op): _two if row.reply is Renamed else _one
+    for op, row in OPERATIONS.items()
+    if row.touches is not nothing and row.reply is not Stepped
 }
 
 

@@ -58,6 +58,8 @@ from shoalfs.mds.messages import (
     SetTargetState,
     SettleGroup,
     SetXattr,
+    Stepped,
+    Steps,
     Symlink,
     TargetRegistered,
     Tmpfile,
@@ -98,6 +100,7 @@ from shoalfs.mds.ops.namespace.restore_trash import restore_trash
 from shoalfs.mds.ops.namespace.rmdir import rmdir
 from shoalfs.mds.ops.namespace.setattr import setattr_
 from shoalfs.mds.ops.namespace.setxattr import setxattr
+from shoalfs.mds.ops.namespace.steps import steps
 from shoalfs.mds.ops.namespace.symlink import symlink
 from shoalfs.mds.ops.namespace.tmpfile import tmpfile
 from shoalfs.mds.ops.namespace.unlink import unlink
@@ -156,6 +159,7 @@ OPERATIONS: Final[dict[Op, Row]] = {
     Op.SETXATTR: Row(SetXattr, Entry, setxattr, CLIENTS, ALWAYS, write_set.inode),
     Op.REMOVEXATTR: Row(RemoveXattr, Entry, removexattr, CLIENTS, ALWAYS, write_set.inode),
     Op.TMPFILE: Row(Tmpfile, Entry, tmpfile, CLIENTS, ALWAYS, write_set.nothing),
+    Op.STEPS: Row(Steps, Stepped, steps, CLIENTS, ALWAYS, write_set.steps),
     Op.NOTE_READS: Row(NoteReads, Nothing, note_reads, LEADER_ONLY, NEVER, write_set.nothing),
     Op.COMMIT_INLINE: Row(CommitInline, Committed, commit_inline, CLIENTS, ALWAYS, write_set.inode),
     Op.COMMIT_EXTENTS: Row(CommitExtents, Committed, commit_extents, CLIENTS, ALWAYS, write_set.inode),

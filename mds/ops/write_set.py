@@ -13,8 +13,10 @@ from typing import Any
 
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import trash
+from shoalfs.mds.model.step import names_of, request_of
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.transport.base.errors import BadMessage
 from shoalfs.transport.base.ids import ROOT_INODE, InodeId
 from shoalfs.transport.base.limits import LOST_FOUND, NAME_BYTES_MAX
 
@@ -79,6 +81,19 @@ def rename(txn: ReadTxn, request: m.Rename, found: WriteSet) -> None:
     found.inodes |= {request.parent, request.new_parent}
     _add(found, _child(txn, request.parent, request.name))
     _add(found, _child(txn, request.new_parent, request.new_name))
+
+
+def steps(_: ReadTxn, request: m.Steps, found: WriteSet) -> None:
+    """They name their inodes themselves: one that finds another is refused."""
+    for step in request.steps[: m.STEPS_TOGETHER_MAX]:
+        try:
+            names = names_of(request_of(step))
+        except BadMessage:
+            continue  # it will be refused
+        found.names.update(names)
+        found.inodes.update(directory for directory, _ in names)
+        found.inodes.add(step.ino)
+        _add(found, step.replaced or None)
 
 
 def _add(found: WriteSet, ino: InodeId | None) -> None:

@@ -18,7 +18,6 @@ from shoalfs.mds.ops.data.commit_extents import check_first, link_first
 from shoalfs.mds.ops.data.commit_inline import commit_inline
 from shoalfs.mds.ops.namespace import make_entry
 from shoalfs.mds.ops.namespace.setattr import setattr_
-from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
 from shoalfs.transport.base.errors import BadMessage, LayoutConflict, PosixError
@@ -80,11 +79,7 @@ def _check_number(txn: ReadTxn, context: Context, request: Create, parent: Inode
     the chunks exist."""
     if not request.ino:
         return
-    row = records.SESSION.load(txn, keys.session(context.session))
-    if row is None or not any(first <= request.ino < end for first, end in row.inodes):
-        raise BadMessage(f"inode number {request.ino} is not reserved for this session")
-    if records.INODE.load(txn, keys.inode(request.ino)) is not None:
-        raise PosixError(errno.EEXIST, f"inode {request.ino} exists under another name")
+    make_entry.check_number(txn, context, request.ino)
     if len(request.data) > min(parent.inline_bytes_max, INLINE_BYTES_MAX):
         raise LayoutConflict("the file is too large for the metadata")
     check_first(txn, context.session, inodes.pool_below(txn, parent), request.extents, request.receipts)

@@ -6,9 +6,10 @@ import stat
 from shoalfs.mds.messages import Credentials, Inode
 from shoalfs.mds.model import acl, dentry, permission
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.errors import PosixError
+from shoalfs.transport.base.errors import BadMessage, PosixError
 from shoalfs.transport.base.ids import InodeId
 
 PERMISSION_BITS = 0o7777
@@ -23,6 +24,17 @@ def check_new(txn: ReadTxn, who: Credentials, parent: InodeId, name: bytes, *, s
         raise PosixError(errno.EEXIST)
     dentry.check_insert(who, directory, subdirectory=subdirectory)
     return directory
+
+
+def check_number(txn: ReadTxn, context: Context, ino: int) -> None:
+    """Raises unless a number that the session has chosen (0: none) is reserved for it, and free."""
+    if not ino:
+        return
+    row = records.SESSION.load(txn, keys.session(context.session))
+    if row is None or not any(first <= ino < end for first, end in row.inodes):
+        raise BadMessage(f"inode number {ino} is not reserved for this session")
+    if records.INODE.load(txn, keys.inode(InodeId(ino))) is not None:
+        raise PosixError(errno.EEXIST, f"inode {ino} exists under another name")
 
 
 def make(

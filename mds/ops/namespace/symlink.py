@@ -15,7 +15,8 @@ from shoalfs.transport.base.errors import PosixError
 from shoalfs.transport.base.limits import PATH_BYTES_MAX
 
 
-def symlink(txn: Txn, context: Context, request: Symlink) -> Entry:
+def symlink(txn: Txn, context: Context, request: Symlink, ino: int = 0) -> Entry:
+    """``ino``: the number that the session has chosen, if any."""
     if not request.target:
         raise PosixError(errno.ENOENT)
     if len(request.target) > PATH_BYTES_MAX:
@@ -23,7 +24,8 @@ def symlink(txn: Txn, context: Context, request: Symlink) -> Entry:
     if b"\0" in request.target:
         raise PosixError(errno.EINVAL)
     parent = make_entry.check_new(txn, request.who, request.parent, request.name)
+    make_entry.check_number(txn, context, ino)
     mode, size_bytes = stat.S_IFLNK | 0o777, len(request.target)
-    inode = make_entry.make(txn, context, request.who, parent, request.name, mode, size_bytes=size_bytes)
+    inode = make_entry.make(txn, context, request.who, parent, request.name, mode, size_bytes=size_bytes, ino=ino)
     txn.put(keys.inline(inode.ino), request.target)
     return Entry(inode)

@@ -53,11 +53,18 @@ def _of_info(info):
     if isinstance(info, inspect.TupleType):
         return st.tuples(*(_of_info(t) for t in info.item_types))
     if isinstance(info, inspect.StructType):
+        if info.cls is m.Step:
+            return st.sampled_from(list(Op)).flatmap(_step_of)
         fields = [_of_info(f.type) for f in info.fields]
         if info.cls is m.Credentials:
             return st.one_of(st.sampled_from([[0, 0, []], [1000, 1000, [2000]]]), st.tuples(*fields))
         return st.tuples(*fields)
     raise AssertionError(info)
+
+
+def _step_of(op):
+    body = st.none() if op is Op.STEPS else _BODIES[op]
+    return st.tuples(st.just(int(op)), body, _INTS, _INTS, st.none() | _INTS)
 
 
 _BODIES = {op: of_type(row.request) for op, row in OPERATIONS.items()}

@@ -1,0 +1,126 @@
+"""STEPS: apply, in their order, changes that a mount has made under write leases and has shown to its programs.
+
+All of them are one command, so they are applied once however often they are sent. Each is applied by the function of
+its own operation, with all its checks. The leases decide the outcome, so a step is refused only if they were lost, or
+if the chunks of a new file are not accepted.
+
+* A step names the inodes that it means. One that comes late never removes a newer file of the same name.
+* What follows a refused step is not tried, because a program may have removed the original of a copy that was refused.
+  Only new files do not depend on each other: a run of them is tried to its end.
+"""
+
+import dataclasses
+import errno
+from typing import TYPE_CHECKING, Any, Final, cast
+
+import msgspec
+
+from shoalfs.mds import messages as m
+from shoalfs.mds.model import dentry
+from shoalfs.mds.model.inode import load
+from shoalfs.mds.model.step import names_of, request_of
+from shoalfs.mds.ops.namespace.create import create
+from shoalfs.mds.ops.namespace.mkdir import mkdir
+from shoalfs.mds.ops.namespace.rename import rename
+from shoalfs.mds.ops.namespace.rmdir import rmdir
+from shoalfs.mds.ops.namespace.setattr import setattr_
+from shoalfs.mds.ops.namespace.symlink import symlink
+from shoalfs.mds.ops.namespace.unlink import unlink
+from shoalfs.mds.store.context import Context
+from shoalfs.mds.store.txn import ReadTxn, Txn
+from shoalfs.transport.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError, wire_code
+from shoalfs.transport.base.ids import InodeId
+from shoalfs.transport.base.limits import OUTCOME_BYTES_MAX
+
+if TYPE_CHECKING:
+    from shoalfs.mds.store.write_batch import WriteBatch
+
+EARLIER_NS_MAX: Final = 60_000_000_000  # a mount's clock cannot date a step further back: the trash counts from then
+
+_TEXT_MAX: Final = 100  # characters of a refusal
+# No step is tried once the outcomes are this large. The rest is room for one more inode, and for the lists of numbers.
+_OUTCOMES_BYTES_MAX: Final = OUTCOME_BYTES_MAX // 2
+_DONE: Final = m.Outcome(0)
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
+    """Raises BadMessage if there are too many. The refusal of a step is an outcome in the reply."""
+    if len(request.steps) > m.STEPS_TOGETHER_MAX:
+        raise BadMessage(f"at most {m.STEPS_TOGETHER_MAX} steps travel together")
+    outcomes: list[m.Outcome] = []
+    has_name: dict[InodeId, bool] = {}  # of each inode that was changed
+    made: dict[InodeId, bool] = {}  # whether each is a directory
+    size_bytes, was_refused = 0, False
+    for step in request.steps:
+        if size_bytes > _OUTCOMES_BYTES_MAX or (was_refused and step.op != m.Op.CREATE):
+            break
+        outcome = _try(txn, context, step, has_name)
+        outcomes.append(outcome)
+        size_bytes += len(outcome.body) + len(outcome.text.encode())
+        if outcome.code:
+            was_refused = True
+            if step.op != m.Op.CREATE:
+                break
+        elif step.op in (m.Op.CREATE, m.Op.MKDIR, m.Op.SYMLINK):
+            made[step.ino] = step.op == m.Op.MKDIR
+    return m.Stepped(
+        tuple(outcomes),
+        changed=tuple(ino for ino, named in has_name.items() if named),
+        removed=tuple(ino for ino, named in has_name.items() if not named),
+        made=tuple((ino, is_dir) for ino, is_dir in made.items() if has_name[ino]),
+    )
+
+
+def _try(txn: Txn, context: Context, step: m.Step, has_name: dict[InodeId, bool]) -> m.Outcome:
+    batch = cast("WriteBatch", txn)  # the state machine applies all commands in one
+    writes = batch.writes
+    if step.at_ns is not None:
+        at_ns = min(max(step.at_ns, context.now_ns - EARLIER_NS_MAX, 0), context.now_ns)
+        context = dataclasses.replace(context, now_ns=at_ns)
+    try:
+        request = request_of(step)
+        inodes = _apply(txn, context, step, request)
+    except DamagedRecord:
+        raise
+    except ShoalError as error:
+        assert batch.writes == writes, f"a step of operation {step.op} wrote before it was refused"
+        return m.Outcome(wire_code(error), str(error)[:_TEXT_MAX])
+    for directory, _ in names_of(request):
+        has_name[directory] = True
+    for inode in inodes:
+        has_name[inode.ino] = bool(inode.nlink)
+    if step.op == m.Op.CREATE:
+        return m.Outcome(0, "", msgspec.Raw(_encode(m.Created(inodes[0], created=True))))
+    return _DONE
+
+
+def _apply(txn: Txn, context: Context, step: m.Step, request: Any) -> tuple[m.Inode, ...]:
+    """Returns the inodes that it has made or changed, besides the directories of its names."""
+    if isinstance(request, m.Mkdir):
+        return (mkdir(txn, context, request, step.ino).inode,)
+    if isinstance(request, m.Symlink):
+        return (symlink(txn, context, request, step.ino).inode,)
+    if isinstance(request, m.Unlink):
+        _expect(txn, request.parent, request.name, step.ino)
+        return (unlink(txn, context, request).inode,)
+    if isinstance(request, m.Rmdir):
+        _expect(txn, request.parent, request.name, step.ino)
+        return (rmdir(txn, context, request).inode,)
+    if isinstance(request, m.Rename) and request.flags in (0, m.RenameFlags.NOREPLACE):
+        _expect(txn, request.parent, request.name, step.ino)
+        _expect(txn, request.new_parent, request.new_name, step.replaced or None)
+        renamed = rename(txn, context, request)
+        return (renamed.moved,) if renamed.other is None else (renamed.moved, renamed.other)
+    if isinstance(request, m.Create) and request.ino == step.ino:
+        return (create(txn, context, request).inode,)
+    if isinstance(request, m.SetAttr) and request.ino == step.ino and request.size_bytes is None:
+        return (setattr_(txn, context, request).inode,)
+    raise BadMessage("a step exchanges names, truncates, or names two inodes for one")
+
+
+def _expect(txn: ReadTxn, parent: InodeId, name: bytes, ino: InodeId | None) -> None:
+    dentry.check_name(name)
+    entry = dentry.find(txn, load(txn, parent), name)
+    if (None if entry is None else entry.ino) != ino:
+        raise PosixError(errno.ESTALE, "another client has changed the name meanwhile")

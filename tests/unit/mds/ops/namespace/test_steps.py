@@ -1,0 +1,191 @@
+"""STEPS: in order, once, only on the inodes that were meant, and nothing after a refusal."""
+
+import errno
+import random
+
+import msgspec
+import pytest
+
+from harness.metadata import ALICE, OP_OF, ROOT, SECOND_NS, Metadata, command, contents
+from shoalfs.mds import messages as m
+from shoalfs.mds.ops.invalidation import touched_by
+from shoalfs.mds.ops.namespace.steps import EARLIER_NS_MAX
+from shoalfs.mds.query import reads
+from shoalfs.transport.base.errors import BadMessage, LayoutConflict
+from shoalfs.transport.base.ids import ROOT_INODE as TOP
+from shoalfs.transport.base.limits import OUTCOME_BYTES_MAX
+
+
+@pytest.fixture
+def md():
+    made = Metadata()
+    made.first = made.do(m.ReserveInodes(1_000)).first_ino
+    yield made
+    assert not made.findings()
+
+
+def step(request, ino, replaced=0, at_ns=None):
+    return m.Step(OP_OF[type(request)], msgspec.Raw(msgspec.msgpack.encode(request)), ino, replaced, at_ns)
+
+
+def mkdir(name, ino, parent=TOP, at_ns=None):
+    return step(m.Mkdir(ROOT, parent, name, 0o755), ino, at_ns=at_ns)
+
+
+def create(name, ino, parent=TOP, data=b""):
+    return step(m.Create(ROOT, parent, name, 0o644, True, ino=ino, data=data), ino)
+
+
+def codes(md, *steps):
+    return [outcome.code for outcome in md.do(m.Steps(steps)).outcomes]
+
+
+def names(md, directory=TOP):
+    listing = md.read(reads.readdir, m.ReadDir(ROOT, directory, 0, 1_000))
+    return {entry.name for entry in listing.entries}
+
+
+def test_each_builds_on_those_before_it(md):
+    inner, file, link, gone = range(md.first, md.first + 4)
+    reply = md.do(
+        m.Steps(
+            (
+                mkdir(b"d", inner),
+                create(b"f", file, inner, b"data"),
+                step(m.Symlink(ROOT, inner, b"s", b"f"), link),
+                mkdir(b"e", gone, inner),
+                step(m.Rmdir(ROOT, inner, b"e"), gone),
+                step(m.Rename(ROOT, inner, b"f", TOP, b"g"), file),
+                step(m.SetAttr(ROOT, inner, mode=0o700), inner),
+            )
+        )
+    )
+    assert [outcome.code for outcome in reply.outcomes] == [0] * 7
+    assert (names(md), names(md, inner)) == ({b"d", b"g"}, {b"s"})
+    assert (set(reply.changed), reply.removed) == ({TOP, inner, file, link}, (gone,))
+    assert dict(reply.made) == {inner: True, file: False, link: False}
+    assert msgspec.msgpack.decode(reply.outcomes[1].body, type=m.Created).inode.size_bytes == 4
+
+
+def test_a_batch_that_is_repeated_removes_no_newer_file(md):
+    batch = command(m.Steps((step(m.Unlink(ROOT, TOP, b"f"), md.create(b"f").ino),)), slot=1)
+    first = md.entry([(md.session, batch)])
+    md.create(b"f")
+    assert md.entry([(md.session, batch)]) == first
+    assert names(md) == {b"f"}
+
+
+def test_names_that_lead_elsewhere_are_left_alone(md):
+    file, other, directory = md.create(b"f").ino, md.create(b"g").ino, md.mkdir(b"d").ino
+    for late in (
+        step(m.Unlink(ROOT, TOP, b"f"), other),
+        step(m.Rmdir(ROOT, TOP, b"d"), file),
+        step(m.Rename(ROOT, TOP, b"f", TOP, b"h"), other),
+        step(m.Rename(ROOT, TOP, b"f", TOP, b"g"), file),
+        step(m.Rename(ROOT, TOP, b"f", TOP, b"g"), file, replaced=directory),
+        step(m.Rename(ROOT, TOP, b"f", TOP, b"h"), file, replaced=other),
+    ):
+        assert codes(md, late, mkdir(b"later", md.first)) == [errno.ESTALE]
+    assert names(md) == {b"f", b"g", b"d"}
+
+
+def test_after_a_refused_file_only_the_files_next_to_it_are_tried(md):
+    original = md.create(b"original").ino
+    found = codes(
+        md,
+        create(b"copy", md.first, data=bytes(101)),
+        create(b"other", md.first + 1),
+        step(m.Unlink(ROOT, TOP, b"original"), original),
+        create(b"last", md.first + 2),
+    )
+    assert found == [LayoutConflict.code, 0]
+    assert names(md) == {b"original", b"other"}
+
+
+def test_permissions_are_checked_as_for_the_operation_itself(md):
+    assert codes(md, step(m.Mkdir(ALICE, TOP, b"d", 0o755), md.first)) == [errno.EACCES]
+
+
+@pytest.mark.parametrize(("ahead_ns", "kept_ns"), [(-5, -5), (5, 0), (-(1 << 62), -EARLIER_NS_MAX), (1 << 62, 0)])
+def test_the_time_is_that_of_the_mount_within_bounds(md, ahead_ns, kept_ns):
+    md.now_ns += 1_000 * SECOND_NS
+    now_ns = md.now_ns + SECOND_NS
+    assert codes(md, mkdir(b"d", md.first, at_ns=now_ns + ahead_ns)) == [0]
+    assert md.read(reads.getattr_, m.GetAttr(md.first)).inode.ctime_ns == now_ns + kept_ns
+
+
+def test_what_is_no_step_is_refused(md):
+    file, other = md.create(b"f").ino, md.create(b"g").ino
+    before = {key: value for key, value in contents(md.store).items() if key[:1] in b"DEI"}
+    for wrong in (
+        mkdir(b"d", 0),
+        mkdir(b"d", md.first + 1_000),
+        step(m.Symlink(ROOT, TOP, b"s", b"f"), md.first - 1),
+        step(m.Create(ROOT, TOP, b"h", 0o644, True), md.first),
+        step(m.SetAttr(ROOT, file, size_bytes=0), file),
+        step(m.SetAttr(ROOT, file, mode=0), other),
+        step(m.Rename(ROOT, TOP, b"f", TOP, b"g", m.RenameFlags.EXCHANGE), file, other),
+        step(m.SetXattr(ROOT, file, b"user.a", b""), file),
+        step(m.Steps(()), file),
+        m.Step(m.Op.MKDIR, msgspec.Raw(b"\xc0"), md.first),
+    ):
+        assert codes(md, wrong) == [BadMessage.code], wrong
+    assert codes(md, mkdir(b"d", md.first), mkdir(b"e", md.first)) == [0, errno.EEXIST]
+    assert codes(md, step(m.Rmdir(ROOT, TOP, b"d"), md.first)) == [0]
+    assert names(md) == {b"f", b"g"}
+    assert all(contents(md.store)[key] == value for key, value in before.items() if key[:1] != b"I")
+    with pytest.raises(BadMessage):
+        md.do(m.Steps((mkdir(b"d", md.first + 1),) * (m.STEPS_TOGETHER_MAX + 1)))
+
+
+def test_the_outcome_stays_small_whatever_files_inherit(md):
+    entries = [
+        (1, 7, 0xFFFF_FFFF),
+        *((2, 7, uid) for uid in range(500)),
+        *((tag, 7, 0xFFFF_FFFF) for tag in (4, 16, 32)),
+    ]
+    acl = (2).to_bytes(4, "little") + b"".join(
+        tag.to_bytes(2, "little") + bits.to_bytes(2, "little") + who.to_bytes(4, "little") for tag, bits, who in entries
+    )
+    md.do(m.SetXattr(ROOT, TOP, b"system.posix_acl_default", acl))
+    reply = md.do(m.Steps(tuple(create(b"%d" % n, md.first + n) for n in range(m.STEPS_TOGETHER_MAX))))
+    assert 0 < len(reply.outcomes) == len(names(md)) < m.STEPS_TOGETHER_MAX
+    assert len(msgspec.msgpack.encode(reply)) < OUTCOME_BYTES_MAX
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_random_steps_damage_nothing_and_change_only_what_is_recalled(md, seed):
+    chance = random.Random(seed)
+    inos = [TOP, TOP, TOP, *range(md.first, md.first + 5)]
+    odd = [-1, 0, 1 << 63, (1 << 64) - 1]
+
+    def ino():
+        return chance.choice(odd if chance.random() < 0.05 else inos)
+
+    def name():
+        return chance.choice((b"", b"..", b"x" * 256) if chance.random() < 0.05 else (b"a", b"b"))
+
+    def one():
+        number = ino()
+        request = chance.choice(
+            (
+                m.Mkdir(ROOT, ino(), name(), 0o755),
+                m.Symlink(ROOT, ino(), name(), name()),
+                m.Create(ROOT, ino(), name(), 0o644, True, ino=number, data=name()),
+                m.Unlink(ROOT, ino(), name()),
+                m.Rmdir(ROOT, ino(), name()),
+                m.Rename(ROOT, ino(), name(), ino(), name()),
+                m.SetAttr(ROOT, number, mtime_ns=ino()),
+            )
+        )
+        return step(request, number, chance.choice((0, ino())), chance.choice((None, ino())))
+
+    applied = 0
+    for _ in range(600):
+        request = m.Steps((one(), one()))
+        touched = md.read(touched_by, [command(request)])
+        before = contents(md.store)
+        applied += codes(md, *request.steps).count(0)
+        changed = {key for key, value in contents(md.store).items() if key[:1] == b"I" and before.get(key) != value}
+        assert {int.from_bytes(key[1:]) for key in changed} <= touched.inodes
+    assert applied > 20
