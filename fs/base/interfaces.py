@@ -163,7 +163,7 @@ class Files(Protocol):
         """Commit what was written to the file before this call. False: that failed, and will be tried again."""
 
     def created(self, inode: Inode) -> None:
-        """The leader has committed a file that was created locally, with these attributes."""
+        """The leader has committed a file that was created or changed locally, with these attributes."""
 
     def refuse(self, ino: InodeId, error: ShoalError) -> None:
         """The leader has rejected a file that was created locally: its data is lost, and programs get the error."""

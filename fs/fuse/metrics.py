@@ -78,5 +78,8 @@ def of_mount(connection: Connection, dirty_limit_bytes: int) -> Iterator[Family]
     yield gauge("mount_dirty_bytes", "Memory of written data that is not committed.", files.dirty_bytes)
     yield gauge("mount_dirty_limit_bytes", "The value of mount.dirty_bytes.", dirty_limit_bytes)
     yield gauge("mount_pending_creates", "Files that were created here and are not committed.", len(metadata.new_files))
+    yield counter("mount_steps", "Changes of names that returned before their commit.", metadata.names.made)
+    yield gauge("mount_pending_steps", "Those of them that are not committed yet.", metadata.steps.steps)
+    yield counter("mount_step_losses", "How often some of them were lost.", metadata.names.losses.count)
     events = {"write_backs_failed": 0, **files.counters}
     yield counter("mount_events", "Failures, retries, prefetches, scans and merges.", events, "event")

@@ -71,6 +71,7 @@ class MountOptions:
     cache_bytes: int = READ_CACHE_BYTES_DEFAULT
     replication: Replication = "fanout"
     durable_close: bool = False
+    ordered_names: bool = False  # changes of names may return before they are on disk
     allow_other: bool = field(default_factory=lambda: os.geteuid() == 0)
     read_only: bool = False
     no_exec: bool = False
@@ -213,6 +214,7 @@ async def _serve(
         kernel,
         pages=pages,
         durable_close=options.durable_close or options.sync,
+        ordered_names=options.ordered_names,
         native=None if options.untold else loader.shim,
         chunk_bytes_max=min(SCAN_CHUNK_BYTES_MAX, options.cache_bytes // 2),
         notes_reads=not (options.no_atime or options.read_only),

@@ -5,13 +5,15 @@ The mount requests the lease after several creates within a second, and from the
 directory are known any more. The leader recalls it when another client accesses the directory.
 
 Most directories of a tree are too small to pay for that start. So a mount that is busy creating files requests the
-lease of a directory that it has made itself before the first file there.
+lease of a directory that it has made itself before the first file there. A directory that a step makes
+(`fs/meta/local_names.py`) is born with its lease. Where steps are made, other changes of names count as creates do.
 """
 
 import logging
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import islice
 from typing import Final
 
 import trio
@@ -29,6 +31,7 @@ log = logging.getLogger("shoal.fs.own_directories")
 
 _MADE: Final = 8  # files created within _WITHIN_S before the lease is requested
 _WITHIN_S: Final = 1.0
+_SHORTEST_S: Final = 1e-6  # a clock may not have moved
 _NEW_MAX: Final = 65_536  # directories remembered as made here: rsync makes many before it fills them
 _AGAIN_S: Final = 1.0  # pause after the lease was refused, or the directory was too large
 _IDLE_S: Final = 2.0
@@ -63,7 +66,8 @@ class DirectoryLeases:
         self._own: OrderedDict[InodeId, float] = OrderedDict()
         self._wanted: dict[InodeId, None] = {}
         self._is_idle = True  # :meth:`run` waits without a timeout
-        self._asking: set[InodeId] = set()  # one task at a time requests a lease, and no other releases it meanwhile
+        # One task at a time requests a lease, and no other releases it meanwhile.
+        self._asking: dict[InodeId, trio.Event] = {}
         self._new: OrderedDict[InodeId, None] = OrderedDict()
         self._last_creates: deque[float] = deque(maxlen=_MADE)  # their times, in any directory
         self._work = trio.Event()
@@ -76,17 +80,67 @@ class DirectoryLeases:
 
     async def before_create(self, directory: InodeId) -> None:
         """A file is about to be created in the directory: get its lease first, if a tree is being filled."""
+        if self._metadata.creates.is_ordered:
+            await self.before_change(directory)
         if directory not in self._new or len(self._own) + len(self._asking) >= DIRECTORIES_WRITTEN_MAX:
             return
-        if len(self._last_creates) == _MADE and trio.current_time() - self._last_creates[0] <= _WITHIN_S:
-            try:
-                await self._ask(directory)
-            finally:
-                if self._is_idle:
-                    self._work.set()
+        if self.changes_per_s():
+            await self._ask_now(directory)
+
+    async def before_change(self, directory: InodeId) -> None:
+        """Names in the directory are about to be changed: if its lease is wanted, wait for it. A listing is not leased
+        while a change is on its way, so a directory that is changed without a pause would never be known."""
+        if directory in self._wanted and len(self._own) + len(self._asking) < DIRECTORIES_WRITTEN_MAX:
+            del self._wanted[directory]
+            await self._ask_now(directory)
+        if (answered := self._asking.get(directory)) is not None:
+            await answered.wait()
+
+    async def _ask_now(self, directory: InodeId) -> None:
+        try:
+            await self._ask(directory)
+        finally:
+            if self._is_idle:
+                self._work.set()
+
+    def changes_per_s(self) -> float:
+        """How fast this mount creates files and changes names just now; 0: too slowly for leases to pay."""
+        if len(self._last_creates) < _MADE:
+            return 0.0
+        took_s = trio.current_time() - self._last_creates[0]
+        return _MADE / max(took_s, _SHORTEST_S) if took_s <= _WITHIN_S else 0.0
+
+    def owns(self, directory: InodeId) -> bool:
+        """Whether the lease of the directory is requested, or will be released, here."""
+        return directory in self._own or directory in self._asking
+
+    def born(self, directory: InodeId) -> None:
+        """A step has made the directory, with its write lease."""
+        self.made_directory(directory)  # it may be filled only after the lease is released
+        self._adopt(directory)
+
+    def stepped_in(self, directory: InodeId) -> None:
+        """A step has changed names in the directory, so this mount has its write lease."""
+        if not self.owns(directory) and self._metadata.cache.is_complete(directory):
+            self._adopt(directory)
+        self.made(directory)
+
+    def _adopt(self, directory: InodeId) -> None:
+        """Keep a lease that was not requested here. It takes the place of the one that was not used for longest."""
+        cache = self._metadata.cache
+        for oldest in list(islice(self._own, max(0, len(self._own) + 1 - DIRECTORIES_WRITTEN_MAX))):
+            if oldest not in self._asking:
+                cache.drop_write(oldest)
+                if not self._metadata.new_files.has_in(oldest):
+                    self._forget(oldest)
+        self._own[directory] = trio.current_time()
+        cache.filled.add(directory)
+        self._on_own(directory, True)
+        if self._is_idle:
+            self._work.set()
 
     def made(self, directory: InodeId) -> None:
-        """A file was created in the directory."""
+        """A file was created in the directory or, where steps are made, another name was changed."""
         now = trio.current_time()
         self._last_creates.append(now)
         self._new.pop(directory, None)  # others may come to share it
@@ -94,6 +148,8 @@ class DirectoryLeases:
             self._own[directory] = now
             self._own.move_to_end(directory)
             return  # :meth:`run` checks these regularly
+        if self._is_idle and self._metadata.new_files.has_in(directory):
+            self._work.set()  # under a lease of `fs/meta/entry_leases.py`; the file must not get old
         candidate = self._candidates.get(directory)
         if candidate is None or now - candidate.since > _WITHIN_S:
             not_before = 0.0 if candidate is None else candidate.not_before
@@ -121,7 +177,7 @@ class DirectoryLeases:
                     await self._give_back(oldest)
             await self._tell_old()
             for directory, used in list(self._own.items()):
-                if directory not in self._asking:
+                if directory in self._own and directory not in self._asking:
                     await self._look_at(directory, used)
             if self._own or len(self._metadata.new_files):
                 with trio.move_on_after(_LOOK_S):
@@ -133,7 +189,7 @@ class DirectoryLeases:
         if directory in self._own or directory in self._asking:
             return
         self._new.pop(directory, None)
-        self._asking.add(directory)
+        self._asking[directory] = trio.Event()
         try:
             if not metadata.cache.is_complete(directory) and await self._entries(directory) > _LISTED_MAX:
                 self._not_soon(directory)
@@ -143,6 +199,7 @@ class DirectoryLeases:
             await metadata.write_leases.ask_for(directory)
             if not metadata.write_leases.keeps(directory):
                 self._not_soon(directory)
+                metadata.cache.drop_write(directory)
                 self._releases.add(directory)  # the request has opened it at the leader
                 return
             self._own[directory] = trio.current_time()
@@ -153,7 +210,7 @@ class DirectoryLeases:
         except ShoalError as error:
             log.debug("directory %d is not leased for writing: %s", directory, error)
         finally:
-            self._asking.remove(directory)
+            self._asking.pop(directory).set()
 
     async def _list(self, directory: InodeId) -> None:
         """Learn all names. Those that this mount changed during the listing are looked up: the directory's size is the
@@ -198,10 +255,10 @@ class DirectoryLeases:
         except ShoalError as error:
             log.warning("cannot commit pending creates in directory %d: %s", directory, error)
             return
-        self._metadata.cache.drop_write(directory)  # it may have been re-asserted to a new leader meanwhile
         self._forget(directory)
 
     def _forget(self, directory: InodeId) -> None:
+        self._metadata.cache.drop_write(directory)  # it may have been re-asserted to a new leader meanwhile
         self._own.pop(directory, None)
         self._metadata.cache.filled.discard(directory)
         self._releases.add(directory)

@@ -8,33 +8,35 @@ import errno
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
+import trio
 
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.pending_writes import Held
 from shoalfs.fs.meta.lease_table import LeaseCache, Name
-from shoalfs.fs.meta.op_effects import names_of
+from shoalfs.fs.meta.op_effects import CHANGES_ATTRIBUTES, names_of
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.partners import Partners
 from shoalfs.fs.meta.pending_creates import PendingCreates, bytes_of, can_be_made, with_attributes
+from shoalfs.fs.meta.step_list import Ended, StepList
 from shoalfs.fs.native.interface import Made
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient
-from shoalfs.transport.base.errors import PosixError, ShoalError
+from shoalfs.transport.base.errors import PosixError, SessionGone, ShoalError
 from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import NEW_FILES_MAX
+from shoalfs.transport.base.limits import INODE_RANGE_MAX, NEW_FILES_MAX
 from shoalfs.transport.base.method import Message
 
 log = logging.getLogger("shoal.fs.making")
 
 M = TypeVar("M", bound=Message)
 
-_SETS_RIGHTS: Final = (m.SetAttr, m.SetXattr, m.RemoveXattr)
+_INODE_FIELDS: Final = ("ino", "source", "parent", "new_parent")
 
 
 class Mutate(Protocol):
@@ -44,17 +46,28 @@ class Mutate(Protocol):
 
 
 class LocalCreates:
-    """``left_s``: how long leases are still valid."""
+    """``doubt`` invalidates what a request that has failed may have changed. ``left_s``: how long leases are still
+    valid."""
 
     def __init__(
-        self, cache: LeaseCache, handles: OpenHandles, kernel: Kernel, mutate: Mutate, left_s: Callable[[], float]
+        self,
+        cache: LeaseCache,
+        handles: OpenHandles,
+        kernel: Kernel,
+        mutate: Mutate,
+        doubt: Callable[[Message, ShoalError], None],
+        left_s: Callable[[], float],
     ) -> None:
+        self.steps = StepList()
+        self.is_ordered = False  # other changes of names are made locally, too (`fs/meta/local_names.py`)
         self.new_files = PendingCreates(self._send, self._committed, self._refused)
         self._cache = cache
         self._handles = handles
         self._kernel = kernel
         self._mutate = mutate
+        self._doubt = doubt
         self._left_s = left_s
+        self._reserving = trio.Lock()
         self.session: MdsClient
         # The mtime of files with uncommitted bytes, if it must not change with the commit. Bounded by the open files.
         self._kept_times_ns: dict[InodeId, int] = {}
@@ -71,6 +84,7 @@ class LocalCreates:
         self._releases = partners.releases
         self._directories = partners.directories
         self._native = partners.native
+        self.is_ordered = partners.is_ordered
 
     # --- making ------------------------------------------------------------------------------------------------------
 
@@ -80,18 +94,20 @@ class LocalCreates:
         await self._directories.before_create(request.parent)
         if not self._may_make(request):
             return None
-        ino = await self.session.inode_number()
+        await self.prepare()
+        self._native.take(request.parent)  # keeps the order in which files were created
         if not self._may_make(request):
             return None  # the directory changed while this waited for a number
         directory = self._cache.inode(request.parent)
         assert directory is not None
-        self._native.take(request.parent)  # keeps the order in which files were created
         self._native.changed(request.parent)
         self._native.may_exist(request.parent, request.name)
-        return self._make(directory, request, ino, time.time_ns())
+        return self._make(directory, request, self.number(), time.time_ns())
 
     def set_attributes(self, request: m.SetAttr, inode: m.Inode) -> m.Inode | None:
         """Set attributes of a pending file. Returns ``inode`` with them. None: the leader has to set them."""
+        if self.steps.has_steps_behind(request.ino):
+            return None  # they would be set before these
         now_ns = time.time_ns()
         asked = self.new_files.set_attributes(request, now_ns)
         if asked is None:
@@ -136,8 +152,10 @@ class LocalCreates:
         ino = self._cache.name(*old)
         if not isinstance(ino, int) or self._cache.name(*new) is not None or request.new_name in (b".", b".."):
             return False
-        if not self.new_files.rename(InodeId(ino), request.new_name):
+        # A step behind the file's place may have freed the new name.
+        if self.steps.has_steps_behind(InodeId(ino)) or not self.new_files.rename(InodeId(ino), request.new_name):
             return False
+        self._date(request.parent)
         asking = self._cache.ask()
         self._cache.moved_name(asking, *old, None)
         self._cache.moved_name(asking, *new, InodeId(ino))
@@ -156,8 +174,14 @@ class LocalCreates:
         """The last handle is closed, and all bytes of the file are committed."""
         self._kept_times_ns.pop(ino, None)
 
+    def closed(self, ino: InodeId) -> None:
+        """A program has closed the file, which is committed a moment later, but before all later changes of names."""
+        if self.is_ordered and ino in self.new_files:
+            self.steps.place(ino)
+
     def forget_all(self) -> None:
         """The session has ended."""
+        self.steps.lose_all(SessionGone(), self.new_files.directories)
         self.new_files.forget_all()
         self._kept_times_ns.clear()
 
@@ -168,6 +192,7 @@ class LocalCreates:
 
     def _make(self, directory: m.Inode, request: m.Create, ino: InodeId, now_ns: int) -> m.Inode:
         inode = self.new_files.make(directory, request, ino, now_ns)
+        self._date(request.parent)
         asking = self._cache.ask()
         self._cache.moved_name(asking, request.parent, request.name, ino)
         self._cache.learn_inode(asking, inode)
@@ -176,9 +201,35 @@ class LocalCreates:
         self._directories.made(request.parent)
         return inode
 
+    def _date(self, directory: InodeId) -> None:
+        """If steps have changed the directory, it keeps the time of its newest file also once that is committed."""
+        self.steps.amend(directory, self.with_times_of_files)
+
+    def with_times_of_files(self, directory: m.Inode) -> m.Inode:
+        """The directory with the times, but not the size, that its pending files give it."""
+        return self.new_files.view(directory, directory.size_bytes)
+
     async def prepare(self) -> None:
-        """Reserve inode numbers for new files. Raises ShoalError."""
-        await self.session.reserve_inodes()
+        """Make sure that :meth:`number` has an inode number. The leader takes only those of the last two ranges, so all
+        that has an older one is committed first. Raises ShoalError."""
+        while not self.session.has_inode_numbers:
+            async with self._reserving:
+                if not self.session.has_inode_numbers:
+                    await self._commit_below(self.session.inode_range - INODE_RANGE_MAX)
+                    await self.session.reserve_inodes()
+
+    async def _commit_below(self, first: int) -> None:
+        if self.steps.makes_below(first):
+            await self.tell_steps()
+        if old := [ino for ino in self.new_files if ino < first]:
+            await self._closes.settle(old)
+            await self.new_files.commit_these(old)
+
+    def number(self) -> InodeId:
+        """A number for a new inode. Call :meth:`prepare` first, and do not wait in between."""
+        first, count = self.session.take_inode_numbers(1)
+        assert count == 1
+        return InodeId(first)
 
     def _may_make(self, request: m.Create) -> bool:
         """Whether this mount has the write lease of the directory, and knows that the name does not exist."""
@@ -189,9 +240,12 @@ class LocalCreates:
 
     def may_make_in(self, ino: InodeId) -> m.Inode | None:
         """The directory, if this mount may create files in it locally."""
-        if ino not in self._cache.writes or not self._left_s() or len(self.new_files) >= NEW_FILES_MAX:
-            return None
-        return self._cache.inode(ino)
+        return self.under_lease(ino) if len(self.new_files) < NEW_FILES_MAX else None
+
+    def under_lease(self, ino: InodeId) -> m.Inode | None:
+        """The inode as steps have left it, if it is cached and this mount has its write lease."""
+        inode = self._cache.inode(ino) if ino in self._cache.writes and self._left_s() else None
+        return None if inode is None else self.steps.shown(inode)
 
     def names_in(self, directory: InodeId) -> list[bytes] | None:
         """All names that are or may be in the directory; None if they are not all known."""
@@ -206,14 +260,14 @@ class LocalCreates:
         return None if inode is None else self._with_new(inode)
 
     def view(self, inode: m.Inode) -> m.Inode:
-        """The attributes of a directory with the files that were created in it locally."""
+        """The attributes with the effects of steps and, in a directory, of the files that were created locally."""
         if inode.is_dir:
             self._native.take(inode.ino)
         return self._with_new(inode)
 
     def _with_new(self, inode: m.Inode) -> m.Inode:
         is_ours = inode.ino in self._cache.writes  # otherwise other clients may add names that are unknown here
-        return self.new_files.view(inode, self._cache.count_in(inode.ino) if is_ours else None)
+        return self.new_files.view(self.steps.shown(inode), self._cache.count_in(inode.ino) if is_ours else None)
 
     @contextmanager
     def changing(self, requests: Sequence[Message]) -> Iterator[None]:
@@ -226,7 +280,7 @@ class LocalCreates:
             yield
         finally:
             for request in requests:
-                if isinstance(request, _SETS_RIGHTS):
+                if isinstance(request, CHANGES_ATTRIBUTES):
                     self._native.revoke(request.ino)  # a directory may have been granted with its old ones meanwhile
             for name in names:
                 self._changing[name] -= 1
@@ -236,7 +290,9 @@ class LocalCreates:
     # --- committing --------------------------------------------------------------------------------------------------
 
     async def settle(self, request: Any) -> None:
-        """Commit all pending files that matter to the request. Raises ShoalError."""
+        """Commit all steps and pending files that matter to the request. Raises ShoalError."""
+        if self.steps.steps and any(ino in self.steps for ino in self._read_by(request)):
+            await self.tell_steps()
         if len(self.new_files):
             if isinstance(request, m.ReadDir):
                 await self._closes.settle(self.new_files.made_in(request.ino))  # together, in order, with their bytes
@@ -247,6 +303,25 @@ class LocalCreates:
                 removed = self._cache.name(request.new_parent, request.new_name)
             await self.new_files.settle(request, removed)
 
+    def _read_by(self, request: Any) -> Iterable[InodeId | None]:
+        """The inodes whose state at the leader matters to the request."""
+        if isinstance(request, m.Lookup) and isinstance(ino := self._cache.name(request.parent, request.name), int):
+            return (InodeId(ino),)  # a step that made the name lead there has changed that inode
+        if isinstance(request, m.LookupMany):
+            return (directory for directory, _ in request.items)
+        return (*(getattr(request, field, None) for field in _INODE_FIELDS), *getattr(request, "inos", ()))
+
+    async def tell_steps(self) -> None:
+        """As :meth:`StepList.told`, with the files that were closed in the native extension."""
+        if self.is_ordered:
+            self._native.take_closed()
+            self._hurry_closes()
+            await self.steps.told()
+
+    def _hurry_closes(self) -> None:
+        if self.steps.has_places:
+            self._closes.hurry()
+
     async def commit_with_bytes(self, request: m.CommitInline) -> m.Committed | None:
         """Commit a pending file together with the first bytes that are committed to it. None: that is not possible.
         Raises ShoalError."""
@@ -256,16 +331,19 @@ class LocalCreates:
             return None
         return m.Committed(created.inode, request.patches[0].offset_bytes, previous_data_version=1)
 
-    async def commit_all_in(self, directory: InodeId) -> bool:
-        """Commit every file that was created in the directory before this call. Returns whether that succeeded."""
-        await self._closes.settle(self.new_files.made_in(directory))
+    async def commit_all_in(self, ino: InodeId) -> bool:
+        """Commit every step that has changed the inode before this call, and every file that was created in it. Returns
+        whether that succeeded."""
         try:
-            await self.new_files.commit_all_in(directory)
+            if ino in self.steps:
+                await self.tell_steps()
+            await self._closes.settle(self.new_files.made_in(ino))
+            await self.new_files.commit_all_in(ino)
         except ShoalError as error:
-            log.warning("cannot commit pending creates in directory %d: %s", directory, error)
+            log.warning("cannot commit pending changes of inode %d: %s", ino, error)
             return False
         except Exception as error:
-            errno_of("telling of new files", f"directory {directory}", error)
+            errno_of("committing pending changes", f"inode {ino}", error)
             return False
         return True
 
@@ -280,19 +358,42 @@ class LocalCreates:
         again."""
         requests = [self.new_files.begin_commit(ino, held) for ino, held in files.items()]
         told: dict[InodeId, m.Inode | ShoalError] = {}
+
+        def ended(request: m.Create, result: m.Created | ShoalError) -> None:
+            self._consider_lease(request.ino)
+            told[request.ino] = result if isinstance(result, ShoalError) else result.inode
+            self.new_files.end_commit(request.ino, result)
+
         try:
-            for request, result in zip(requests, await self._mutate(m.Op.CREATE, requests, m.Created), strict=True):
-                self._consider_lease(request.ino)
-                told[request.ino] = result if isinstance(result, ShoalError) else result.inode
-                self.new_files.end_commit(request.ino, result)
+            await self._create(requests, ended)
         finally:
             for request in requests:
                 if request.ino not in told:
                     self.new_files.end_commit(request.ino, None)
         return told
 
+    async def _create(self, requests: Sequence[m.Create], ended: Ended) -> None:
+        """While there is no step, files need no order, and so need not wait for each other's batches."""
+
+        def ended_in_list(request: m.Create, result: m.Created | ShoalError) -> None:
+            if isinstance(result, ShoalError):
+                self._doubt(request, result)
+            ended(request, result)
+
+        if self.steps.is_sending:
+            await self.steps.create(requests, ended_in_list)
+            return
+        for request, result in zip(requests, await self._mutate(m.Op.CREATE, requests, m.Created), strict=True):
+            if isinstance(result, m.Created):
+                self.steps.count_file(request.parent)
+            ended(request, result)
+
     async def _send(self, request: m.Create) -> m.Created:
-        (created,) = await self._mutate(m.Op.CREATE, (request,), m.Created)
+        if self.steps.is_sending:
+            self._hurry_closes()
+        results: list[m.Created | ShoalError] = []
+        await self._create((request,), lambda _, result: results.append(result))
+        (created,) = results
         if isinstance(created, ShoalError):
             raise created
         if not request.data and not request.extents:
@@ -306,6 +407,7 @@ class LocalCreates:
 
     def _committed(self, request: m.Create, with_content: bool) -> None:
         ino = request.ino
+        self.steps.created(ino)
         if not with_content and request.attributes is not None and self._files.is_dirty(ino):
             self._keep_time(ino, request.attributes)
         if self._handles.holders(ino):
@@ -321,6 +423,7 @@ class LocalCreates:
 
     def _refused(self, ino: InodeId, error: ShoalError) -> None:
         log.error("inode %d: the metadata service rejected its local create, its programs get EIO: %s", ino, error)
+        self.steps.refused(ino, error)
         self._cache.drop(inodes=(ino,))
         self._cache.drop_write(ino)
         self._native.revoke(None)  # the native extension may have attributes that include this file

@@ -21,6 +21,7 @@ from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.meta.lease_table import Asking, LeaseCache, Unknown
 from shoalfs.fs.meta.listings_in_flight import TAKEN_IN_S, ListingsInFlight
 from shoalfs.fs.meta.local_create import LocalCreates
+from shoalfs.fs.meta.local_names import LocalNames
 from shoalfs.fs.meta.op_effects import Effects, doubtful, effects
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.partners import Partners
@@ -68,8 +69,10 @@ class MetadataCache:
         self._valid = False  # Invariant: if False, nothing is kept, here or in the kernel
         self._begun = trio.Event()
         self._session: MdsClient
-        self.creates = LocalCreates(self.cache, handles, kernel, self.mutate_together, self.left_s)
+        self.creates = LocalCreates(self.cache, handles, kernel, self.mutate_together, self._doubt, self.left_s)
         self.new_files = self.creates.new_files
+        self.steps = self.creates.steps
+        self.names = LocalNames(self.cache, handles, kernel, self.creates, self.drop_everything)
         self.write_leases = WriteLeases(self.cache, handles, self.creates, self._lease_write, clock)
         self.attach(Partners())
 
@@ -85,6 +88,7 @@ class MetadataCache:
         self._native = partners.native
         self._scans = partners.scans
         self.creates.attach(partners)
+        self.names.attach(partners)
         self.write_leases.attach(partners)
 
     def _gone(self, ino: InodeId) -> None:
@@ -102,6 +106,7 @@ class MetadataCache:
         await self._begun.wait()
         async with trio.open_nursery() as nursery:
             self.write_leases.start(nursery)
+            nursery.start_soon(self.steps.run)
             try:
                 await self._watch_clock()
             finally:
@@ -275,7 +280,9 @@ class MetadataCache:
     def _may_keep(self, inode: m.Inode) -> bool:
         """Whether the inode may be cached. One without a name is removed at its last close, without a recall. So it is
         cached only while it is open here and the leader, which leases it to no other client, knows that."""
-        return bool(inode.nlink or (self._handles.holders(inode.ino) and inode.ino in self._handles.registered))
+        if inode.nlink and self.steps.shown(inode).nlink:
+            return True
+        return bool(self._handles.holders(inode.ino) and inode.ino in self._handles.registered)
 
     def offer_bare(self, ino: InodeId) -> None:
         """A program has requested an attribute of the inode. If the inode has none, the native extension answers from
@@ -308,7 +315,12 @@ class MetadataCache:
 
     async def mutate(self, op: m.Op, request: Message, reply: type[M]) -> M:
         """As :meth:`MdsClient.mutate`. The cache is corrected before this returns or raises."""
-        if len(self.new_files):
+        with self.names.at_leader(request):
+            await self.names.before(request)
+            return await self._settled_and_applied(op, request, reply)
+
+    async def _settled_and_applied(self, op: m.Op, request: Message, reply: type[M]) -> M:
+        if len(self.new_files) or self.steps.steps:
             if isinstance(request, m.CommitInline) and request.ino in self.new_files:
                 committed = await self.creates.commit_with_bytes(request)
                 if committed is not None:
@@ -349,7 +361,7 @@ class MetadataCache:
                 found: list[tuple[Effects, bool]] = []
                 for request, (answer, leased) in zip(requests, answers, strict=True):
                     if isinstance(answer, ShoalError):
-                        self._doubt(request, refused=isinstance(answer, PosixError))
+                        self._doubt(request, answer)
                     else:
                         found.append((effects(request, answer), leased))
                 self._learn_effects(asking, found, directories)
@@ -380,13 +392,13 @@ class MetadataCache:
             if changed.ino in stale:
                 self._learn(asking, changed)
 
-    def _doubt(self, request: Message, *, refused: bool = False) -> None:
+    def _doubt(self, request: Message, error: ShoalError | None = None) -> None:
         """Invalidate what this mutation may have changed, because it is unknown whether it was applied. From now on it
         will not be applied, or it was applied already, or this is called again. (If no task waits for it any more, it
         may be applied after newer replies were cached.)
 
-        ``refused``: it was not applied, so the names in the kernel are still valid. Invalidating them would harm users
-        who have mounted something below: the kernel detaches a mount from a name that it has to look up again.
+        After a PosixError it was not applied, so the names in the kernel are still valid. Invalidating them would harm
+        users who have mounted something below: the kernel detaches a mount from a name that it has to look up again.
         """
         names, inodes = doubtful(request)
         known = (self.cache.name(*name) for name in names)
@@ -394,7 +406,7 @@ class MetadataCache:
         self.cache.drop(names, inodes)
         for ino in inodes:
             self._kernel.forget_attributes(ino)
-        if names and not refused:
+        if names and not isinstance(error, PosixError):
             self._kernel.forget_names()
 
     # --- dropping ----------------------------------------------------------------------------------------------------

@@ -12,6 +12,8 @@ from shoalfs.transport.base.method import Message
 _ONE_NAME: Final = frozenset({m.Lookup, m.Create, m.Mknod, m.Mkdir, m.Symlink, m.Unlink, m.Rmdir})
 """Looked up by type, because isinstance() with a union of classes takes longer than all other checks of a request
 here."""
+CHANGES_NAMES: Final = frozenset({m.Create, m.Mknod, m.Mkdir, m.Symlink, m.Link, m.Unlink, m.Rmdir, m.Rename})
+CHANGES_ATTRIBUTES: Final = (m.SetAttr, m.SetXattr, m.RemoveXattr)
 
 
 @dataclass(slots=True)

@@ -32,6 +32,7 @@ class FileHandle:
     append: bool
     sync: bool  # O_SYNC or O_DSYNC: each write is followed by an fsync
     lost: bool = False  # a lock on the file was lost while this was open: its reads and writes are not protected
+    losses_seen: int = 0  # see `fs/meta/lost_steps.py`
 
 
 @dataclass

@@ -4,7 +4,7 @@ They stand above the cache, or need it, so they are made later. `fs/vfs/parts.py
 place when it calls :meth:`~shoalfs.fs.meta.metadata_cache.MetadataCache.attach`.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -23,6 +23,9 @@ class Closes(Protocol):
     def is_due(self, ino: InodeId, /) -> bool:
         """Whether the file is closed and will soon be committed together with its content."""
 
+    def hurry(self) -> None:
+        """Commit the closed files now."""
+
 
 class Releases(Protocol):
     """Reports closed files to the leader (`fs/meta/release_queue.py`)."""
@@ -35,7 +38,14 @@ class Directories(Protocol):
     """Requests write leases for directories (`fs/meta/directory_leases.py`)."""
 
     def made(self, directory: InodeId, /) -> None:
-        """A file was created in the directory, by the leader or locally."""
+        """A file was created in the directory, by the leader or locally; or the leader has changed names there, where a
+        step could have."""
+
+    def stepped_in(self, directory: InodeId, /) -> None:
+        """A step has changed names in the directory."""
+
+    def born(self, directory: InodeId, /) -> None:
+        """A step has made the directory, with its write lease."""
 
     def made_directory(self, directory: InodeId, /) -> None:
         """This mount has made the directory."""
@@ -43,12 +53,31 @@ class Directories(Protocol):
     async def before_create(self, directory: InodeId, /) -> None:
         """A file is about to be created in the directory."""
 
+    async def before_change(self, directory: InodeId, /) -> None:
+        """A name in the directory is about to be removed or renamed."""
+
+
+class Entries(Protocol):
+    """Requests write leases for steps (`fs/meta/entry_leases.py`)."""
+
+    @property
+    def has_room(self) -> bool: ...
+
+    def born(self, ino: InodeId, /) -> None:
+        """A step has made the inode, with its write lease."""
+
+    async def ask(self, needed: Collection[InodeId], directory: InodeId, /) -> None:
+        """A change of names in the directory needs these write leases."""
+
 
 class NativeCreates(Protocol):
     """Files that the native extension has created (`fs/vfs/native_creates.py`)."""
 
     def take(self, directory: InodeId, /) -> None:
         """Take over what it has created in the directory."""
+
+    def take_closed(self) -> None:
+        """Take over the files that are closed, wherever they are."""
 
     def may_exist(self, directory: InodeId, name: bytes, /) -> None:
         """It must no longer take this name for free."""
@@ -70,6 +99,8 @@ class Scans(Protocol):
 class Absent:
     """Stands for a part that this mount does not have, or not yet."""
 
+    has_room = False
+
     def is_dirty(self, ino: InodeId) -> bool:
         return False
 
@@ -85,15 +116,27 @@ class Absent:
     def is_due(self, ino: InodeId, /) -> bool:
         return False
 
+    def hurry(self) -> None: ...
+
     def add(self, ino: InodeId, /) -> None: ...
 
     def made(self, directory: InodeId, /) -> None: ...
+
+    def stepped_in(self, directory: InodeId, /) -> None: ...
+
+    def born(self, ino: InodeId, /) -> None: ...
+
+    async def ask(self, needed: Collection[InodeId], directory: InodeId, /) -> None: ...
 
     def made_directory(self, directory: InodeId, /) -> None: ...
 
     async def before_create(self, directory: InodeId, /) -> None: ...
 
+    async def before_change(self, directory: InodeId, /) -> None: ...
+
     def take(self, directory: InodeId, /) -> None: ...
+
+    def take_closed(self) -> None: ...
 
     def may_exist(self, directory: InodeId, name: bytes, /) -> None: ...
 
@@ -109,11 +152,14 @@ ABSENT: Final = Absent()
 
 @dataclass(frozen=True, slots=True)
 class Partners:
-    """``files``: what programs have written. A part that is not named is absent."""
+    """``files``: what programs have written. A part that is not named is absent. ``is_ordered``: changes of names
+    may return before they are on disk."""
 
     files: Files = ABSENT
     closes: Closes = ABSENT
     releases: Releases = ABSENT
     directories: Directories = ABSENT
+    entries: Entries = ABSENT
     native: NativeCreates = ABSENT
     scans: Scans = ABSENT
+    is_ordered: bool = False

@@ -10,6 +10,8 @@ reserved for the session, and is committed at the first of these events:
 * another client accesses the directory;
 * NEW_FILE_MS have passed.
 
+It takes its turn among the mount's other changes of names (`fs/meta/step_list.py`).
+
 **Invariant**: for each file here, this mount has the write lease of its directory, or is committing the file because
 the lease was recalled, or has lost its session.
 
@@ -34,6 +36,7 @@ from shoalfs.fs.meta.op_effects import names_of
 from shoalfs.mds import messages as m
 from shoalfs.transport.base.errors import BadMessage, PosixError, ShoalError
 from shoalfs.transport.base.ids import InodeId
+from shoalfs.transport.base.limits import TIME_NS_MIN
 
 _SPECIAL: Final = stat.S_ISUID | stat.S_ISGID
 _FOR_NOW: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EAGAIN})
@@ -51,6 +54,7 @@ class _Pending:
     made_ns: int
     commit_ended: trio.Event | None = None  # set when the current request to commit it has ended
     sends_content: bool = False  # the current request contains its content
+    was_sent: bool = False  # the leader may know it
     content_sent: bool = False  # the current request, or one that failed, contains its content
 
 
@@ -71,12 +75,16 @@ class PendingCreates:
         self._files: dict[InodeId, _Pending] = {}
         self._by_name: dict[Name, InodeId] = {}
         self._in: dict[InodeId, dict[InodeId, None]] = {}
+        self._changed_ns: dict[InodeId, int] = {}  # when these files last changed a directory of ``_in``
 
     def __len__(self) -> int:
         return len(self._files)
 
     def __contains__(self, ino: InodeId) -> bool:
         return ino in self._files
+
+    def __iter__(self) -> Iterator[InodeId]:
+        return iter(self._files)
 
     @property
     def directories(self) -> tuple[InodeId, ...]:
@@ -103,6 +111,7 @@ class PendingCreates:
         self._files[ino] = _Pending(request, now_ns)
         self._by_name[request.parent, request.name] = ino
         self._in.setdefault(request.parent, {})[ino] = None
+        self._changed_ns[request.parent] = max(now_ns, self._changed_ns.get(request.parent, now_ns))
         inode = m.new_inode(
             directory,
             ino=ino,
@@ -144,15 +153,13 @@ class PendingCreates:
         """Give the file another name in its directory, which must be free. False: the leader may know the file by its
         old name."""
         new = self._files.get(ino)
-        if new is None or new.commit_ended is not None or new.content_sent:
+        if new is None or new.was_sent:
             return False
         del self._by_name[new.request.parent, new.request.name]
         new.request = msgspec.structs.replace(new.request, name=name)
         self._by_name[new.request.parent, name] = ino
         new.made_ns = max(new.made_ns, time.time_ns())
-        siblings = self._in[new.request.parent]
-        del siblings[ino]
-        siblings[ino] = None  # the newest, because the directory has just changed
+        self._changed_ns[new.request.parent] = new.made_ns
         return True
 
     def _attach(self, new: _Pending, asked: m.NewAttributes, now_ns: int) -> None:
@@ -171,13 +178,17 @@ class PendingCreates:
             attributes = msgspec.structs.replace(new.request.attributes, mtime_ns=None, ctime_ns=None)
             new.request = msgspec.structs.replace(new.request, attributes=attributes)
 
+    def dated(self, directory: InodeId) -> None:
+        """The times of the directory include those of its pending files now."""
+        self._changed_ns.pop(directory, None)
+
     def view(self, inode: m.Inode, count: int | None) -> m.Inode:
         """The attributes of a directory, including the effects of its pending files. ``count``: the number of its
         entries, if known. (While files are being committed ``inode`` may or may not include them.)"""
         new = self._in.get(inode.ino)
         if new is None:
             return inode
-        newest_ns = self._files[next(reversed(new))].made_ns
+        newest_ns = self._changed_ns.get(inode.ino, TIME_NS_MIN)
         return msgspec.structs.replace(
             inode,
             size_bytes=inode.size_bytes + len(new) if count is None else count,
@@ -215,7 +226,7 @@ class PendingCreates:
         other task may be committing the file. :meth:`end_commit` must follow."""
         new = self._files[ino]
         assert new.commit_ended is None, ino
-        new.commit_ended = trio.Event()
+        new.commit_ended, new.was_sent = trio.Event(), True
         new.sends_content = held != NOTHING
         if not new.sends_content:
             return new.request
@@ -233,7 +244,7 @@ class PendingCreates:
         if isinstance(result, m.Created):
             self._forget(ino)
             self._committed(new.request, new.sends_content)
-        elif result is not None and _is_final(result):
+        elif result is not None and is_final(result):
             self._forget(ino)
             self._refused(ino, result)
 
@@ -258,7 +269,7 @@ class PendingCreates:
             try:
                 await self.commit(ino)
             except ShoalError as error:
-                if not _is_final(error):
+                if not is_final(error):
                     failures.append(error)
 
         async with trio.open_nursery() as nursery:
@@ -298,6 +309,7 @@ class PendingCreates:
         self._files.clear()
         self._by_name.clear()
         self._in.clear()
+        self._changed_ns.clear()
 
     def _forget(self, ino: InodeId) -> None:
         new = self._files.pop(ino, None)
@@ -307,9 +319,11 @@ class PendingCreates:
             del siblings[ino]
             if not siblings:
                 del self._in[new.request.parent]
+                self.dated(new.request.parent)
 
 
-def _is_final(error: ShoalError) -> bool:
+def is_final(error: ShoalError) -> bool:
+    """Whether the leader would refuse the same request again."""
     return isinstance(error, BadMessage) or (isinstance(error, PosixError) and error.errno not in _FOR_NOW)
 
 

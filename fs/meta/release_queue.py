@@ -28,14 +28,15 @@ class ReleaseQueue:
         self._on_sent: Callable[[InodeId], None] = lambda ino: None
         self._metadata = metadata
         # Invariant: an inode is in at most one of the two.
-        self._pending: dict[InodeId, None] = {}
+        self._pending: dict[InodeId, bool] = {}  # whether the leader is known to count it as open
         self._sending: frozenset[InodeId] = frozenset()
         self._sent = trio.Event()
         self._work = trio.Event()
 
-    def add(self, ino: InodeId) -> None:
-        """The last handle on ``ino`` is closed. The queue is bounded by the number of inodes that were open."""
-        self._pending[ino] = None
+    def add(self, ino: InodeId, *, is_counted: bool = True) -> None:
+        """The last handle on ``ino`` is closed, or its write lease is given back. ``is_counted`` False: the leader may
+        not count it as open. The queue is bounded by the number of inodes that were open or leased."""
+        self._pending[ino] = is_counted
         self._work.set()
 
     def when_sent(self, on_sent: Callable[[InodeId], None]) -> None:
@@ -47,10 +48,11 @@ class ReleaseQueue:
         return ino in self._pending or ino in self._sending
 
     def take_back(self, ino: InodeId) -> bool | None:
-        """Cancel a queued release of ``ino``. Returns whether there was one; None: it is being sent."""
-        if ino in self._sending:
+        """Cancel a queued release of ``ino``. Returns whether there was one; None: it is being sent, or the leader may
+        not count the inode as open without it either."""
+        if ino in self._sending or not self._pending.get(ino, True):
             return None
-        return self._pending.pop(ino, self) is None
+        return self._pending.pop(ino, False)
 
     async def settle(self, ino: InodeId) -> None:
         """Wait until no release of ``ino`` is being sent; a queued one is cancelled."""

@@ -126,8 +126,11 @@ class WriteLeases:
         return m.WrittenBack(done and ended.is_set())
 
     def kept(self) -> tuple[InodeId, ...]:
-        """Files with uncommitted bytes under a write lease, and directories with pending files: a new leader has to
-        know them."""
+        """Files with uncommitted bytes under a write lease, directories with pending files, and what steps have
+        changed: a new leader has to know them."""
+        return (*self._unwritten(), *self.creates.steps.inodes)
+
+    def _unwritten(self) -> tuple[InodeId, ...]:
         self._native.revoke(None)
         dirty = (ino for ino in self.cache.writes | self._owed if self._files.is_dirty(ino))
         # This includes leases that are being released: no other client may read the directory before the commits.
@@ -146,5 +149,5 @@ class WriteLeases:
 
     def meet_new_leader(self) -> None:
         """Keep only the leases that are re-asserted in the report to the new leader."""
-        self.cache.writes = set(self.kept())
+        self.cache.writes = {*self._unwritten(), *self.cache.writes.intersection(self.creates.steps.inodes)}
         self._owed.clear()

@@ -57,6 +57,9 @@ class Attributes:
         changed = self.set_here(request)
         if changed is not None:
             return changed
+        changed = self._metadata.names.set_attributes(request)
+        if changed is not None:
+            return self.seen(changed)
         file = self._data_path.find(request.ino)
         if request.size_bytes is not None:
             self._handles.withdraw(request.ino)  # from now on reads must return the new content
@@ -116,5 +119,5 @@ class Attributes:
             return inode
         # The kernel needs no invalidation: a recall has caused one, or it may not cache the attributes, and drops
         # outdated pages when it gets these. An invalidation now would make it ignore the reply that is being prepared.
-        file.refresh(inode)
+        file.refresh(self._metadata.steps.shown(inode))  # steps leave its version as it is
         return file.inode

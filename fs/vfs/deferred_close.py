@@ -135,6 +135,7 @@ class DeferredCloses:
         if file.ino not in self._waiting:
             self._waiting[file.ino] = _Closed(file)
             self._waiting_bytes += file.size_bytes
+            self._creates.closed(file.ino)
         self._work.set()
 
     def take_over(self, ino: InodeId) -> bool:
@@ -228,7 +229,8 @@ class DeferredCloses:
                 self._released(file)
 
     async def _commit_all(self, files: Sequence[FileData]) -> list[tuple[FileData, ShoalError]]:
-        """Commit many files with one request, and the others one by one. Returns the failures."""
+        """Commit many files with one request, and the others one by one. Returns the failures. Of up to
+        CHANGES_TOGETHER_MAX files none waits here for another, because a step between them may wait for either."""
         failures: list[tuple[FileData, ShoalError]] = []
         for start in range(0, len(files), CHANGES_TOGETHER_MAX):
             some = files[start : start + CHANGES_TOGETHER_MAX]
@@ -237,26 +239,24 @@ class DeferredCloses:
                 for file in some
                 if self._creates.new_files.can_fill(file.ino) and (whole := file.begin_whole()) is not None
             }
-            alone = [file for file in some if file not in wholes]
-            for file, error in await self._commit_wholes(wholes):
-                if error is None or isinstance(error, _TRIED_ALONE):
-                    alone.append(file)
-                else:
-                    failures.append((file, error))
-            for file, result in zip(
-                alone, await settle_all([partial(self._commit_alone, file) for file in alone]), strict=True
-            ):
-                if isinstance(result, ShoalError):
-                    failures.append((file, result))
+            async with trio.open_nursery() as nursery:
+                for file in some:
+                    if file not in wholes:
+                        nursery.start_soon(self._commit_alone, file, failures)
+                for file, error in await self._commit_wholes(wholes):
+                    if error is None or isinstance(error, _TRIED_ALONE):
+                        nursery.start_soon(self._commit_alone, file, failures)
+                    else:
+                        failures.append((file, error))
         return failures
 
-    async def _commit_alone(self, file: FileData) -> None:
+    async def _commit_alone(self, file: FileData, failures: list[tuple[FileData, ShoalError]]) -> None:
         try:
             await self._commit(file)
-        except ShoalError:
-            raise
+        except ShoalError as error:
+            failures.append((file, error))
         except Exception as error:
-            raise PosixError(errno_of("committing a closed file", f"inode {file.ino}", error)) from error
+            failures.append((file, PosixError(errno_of("committing a closed file", f"inode {file.ino}", error))))
 
     async def _commit_wholes(self, wholes: Mapping[FileData, WholeFile]) -> list[tuple[FileData, ShoalError | None]]:
         """Commit files for which :meth:`FileData.begin_whole` was called. Returns those that are not committed, with
@@ -275,14 +275,19 @@ class DeferredCloses:
     async def _commit_small_first(
         self, wholes: Mapping[FileData, WholeFile], results: "dict[InodeId, Inode | ShoalError]"
     ) -> None:
-        """Commit the files that fit into their inodes, which wait for no chunkserver, and then the others, and
-        note in ``results`` what became of each."""
+        """Commit the files that fit into their inodes, which wait for no chunkserver, while the others are stored,
+        and note in ``results`` what became of each."""
         small = {file.ino: Held(whole.data) for file, whole in wholes.items() if whole.data is not None}
         large = {file: whole for file, whole in wholes.items() if whole.data is None}
-        if small:
-            results |= await self._creates.commit_together(small)
-        if large:
-            results |= await self._store_and_commit(large)
+
+        async def commit_large() -> None:
+            results.update(await self._store_and_commit(large))
+
+        async with trio.open_nursery() as nursery:
+            if large:
+                nursery.start_soon(commit_large)
+            if small:
+                results.update(await self._creates.commit_together(small))
 
     async def _store_and_commit(self, wholes: Mapping[FileData, WholeFile]) -> dict[InodeId, "Inode | ShoalError"]:
         """Store the chunks of all files, then commit the files with one request. Returns the results, without files

@@ -38,6 +38,7 @@ class Listing:
 
     def __init__(self, listings: "DirectoryStreams", who: m.Credentials, ino: InodeId) -> None:
         self.ino = ino
+        self.losses_seen = listings.metadata.names.losses.count  # see `fs/meta/lost_steps.py`
         self._listings = listings
         self._who = who
         self._page = _NOTHING

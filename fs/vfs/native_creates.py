@@ -12,6 +12,7 @@ concern. For recalls, a new leader and a new session `fs/meta/metadata_cache.py`
 
 import logging
 import stat
+import sys
 import time
 from typing import TYPE_CHECKING, Any, Final
 
@@ -83,7 +84,7 @@ class NativeCreates:
         """Let the native extension create files in the directory, under the conditions of :meth:`LocalCreates.make`,
         except for the name. Only root and the directory's owner may create them, so that the leader, which gets the
         files later, need not know the groups of the creator. If there is no room, a directory whose lease ``is_new``
-        takes the place of the one that was granted first."""
+        takes the place of the one that was not used for longest."""
         node = self._handles.node_of(directory)
         if node in self._granted or self._files.closing.is_failing:
             return
@@ -126,7 +127,7 @@ class NativeCreates:
         if self._native.numbers_left() >= _NUMBERS_LEFT and self._range == session.inode_range:
             return
         try:
-            await session.reserve_inodes()
+            await self._creates.prepare()
         except ShoalError as error:
             log.debug("there are no inode numbers for new files: %s", error)
             return
@@ -141,9 +142,15 @@ class NativeCreates:
         them until :meth:`changed`."""
         node = self._handles.node_of(directory)
         if node in self._granted:
+            self._granted[node] = self._granted.pop(node)
             self._take_node(node)
             known = self._creates.viewed(directory)
             self._native.describe(node, None if known is None else wire.attributes(known))
+
+    def take_closed(self) -> None:
+        """Take over the files that are closed, wherever they are."""
+        if self._granted:
+            self._adopt(self._native.take_closed(sys.maxsize, 0), hurry=False)
 
     def changed(self, ino: InodeId) -> None:
         """The inode is no longer cached, or was replaced by another version."""

@@ -221,6 +221,7 @@ class OpenFiles:
             write=access != os.O_RDONLY,
             append=bool(flags & os.O_APPEND),
             sync=bool(flags & (os.O_SYNC | os.O_DSYNC)),
+            losses_seen=self._metadata.names.losses.count,
         )
 
     def has_handle(self, number: int) -> bool:
@@ -232,7 +233,7 @@ class OpenFiles:
         self._handles.withdraw(ino)
         file = self._data_path.file(await self.attributes.getattr(ino))
         if not self._handles.has(number) or self._handles.file(number).file is not file:
-            self._handles.adopt(number, FileHandle(file, read=True, write=False, append=False, sync=False))
+            self._handles.adopt(number, self._handle(file, os.O_RDONLY))
         return file
 
     def hold_known(self, ino: InodeId) -> None:
@@ -415,7 +416,9 @@ class OpenFiles:
             await self._commit_file(file, durable=False)
 
     async def fsync(self, number: int) -> None:
-        await self._commit_file(self._handles.file(number).file, durable=True)
+        handle = self._handles.file(number)
+        await self._commit_file(handle.file, durable=True)
+        await self._metadata.names.sync(handle, handle.file.ino)
 
     async def _commit_file(self, file: FileData, *, durable: bool) -> None:
         """Commit what was written to the file, and its creation: for a small new file that is one command."""
@@ -436,6 +439,7 @@ class OpenFiles:
             return
         try:
             if self._handles.holders(file.ino) == 1:
+                self._metadata.creates.closed(file.ino)  # the native extension may have answered the close
                 file.give_up()
                 if file.committed_inode.nlink:
                     await self._commit_file(file, durable=False)

@@ -10,6 +10,7 @@ import trio
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.directory_leases import DirectoryLeases
+from shoalfs.fs.meta.entry_leases import EntryLeases
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.partners import ABSENT, Partners
@@ -29,7 +30,8 @@ log = logging.getLogger("shoal.fs.parts")
 
 class Parts:
     """``metadata`` must have begun its session. :meth:`run` must be running before the first request. ``notes_reads``:
-    whether reads change access times; None: access times are not tracked."""
+    whether reads change access times; None: access times are not tracked. ``ordered_names``: changes of names may
+    return before they are on disk, unless closes may not."""
 
     def __init__(
         self,
@@ -40,6 +42,7 @@ class Parts:
         *,
         pages: PageVersions | None = None,
         durable_close: bool = False,
+        ordered_names: bool = False,
         native: Creates | None = None,
         chunk_bytes_max: int = SCAN_CHUNK_BYTES_MAX,
         notes_reads: bool | None = None,
@@ -75,14 +78,17 @@ class Parts:
         else:
             self._native_creates = NativeCreates(native, metadata.creates, files, metadata.creates.session, handles)
             self._directories = DirectoryLeases(metadata, self.releases, self._native_creates.grant)
+        self._entries = EntryLeases(metadata, handles, self.releases, self._directories)
         metadata.attach(
             Partners(
                 files=data_path,
                 closes=files.closing,
                 releases=self.releases,
                 directories=self._directories,
+                entries=self._entries,
                 native=self._native_creates or ABSENT,
                 scans=self._scans,
+                is_ordered=ordered_names and not durable_close,
             )
         )
 
@@ -94,6 +100,7 @@ class Parts:
             self.releases,
             self._scans,
             self._directories,
+            self._entries,
             self.vfs.files.closing,
             self.vfs.listings,
         )
@@ -111,14 +118,18 @@ class Parts:
             self._native_creates.revoke(None)
 
     async def end(self) -> None:
-        """Commit everything durably, with pending files and access times, and report closed files. Errors are logged;
-        what they concern is lost."""
+        """Commit everything durably, with pending files, steps and access times, and report closed files. Errors are
+        logged; what they concern is lost."""
         for error in await self._data_path.flush_all(durable=True):
             log.error("uncommitted writes are lost: %s", error)
         try:
             await self._metadata.new_files.commit_all()
         except ShoalError as error:
             log.error("pending creates are lost: %s", error)
+        try:
+            await self._metadata.creates.tell_steps()
+        except ShoalError as error:
+            log.error("changes of names are lost: %s", error)
         if self.vfs.attributes.access_times is not None:
             await self.vfs.attributes.access_times.send_all()
         await self.releases.send_all()

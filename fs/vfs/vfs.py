@@ -71,10 +71,12 @@ class Vfs:
         return await self.attributes.change(m.Op.MKNOD, m.Mknod(who, parent, name, mode, rdev, umask))
 
     async def mkdir(self, who: m.Credentials, parent: InodeId, name: bytes, mode: int, *, umask: int = 0) -> m.Inode:
-        return await self.attributes.change(m.Op.MKDIR, m.Mkdir(who, parent, name, mode, umask))
+        request = m.Mkdir(who, parent, name, mode, umask)
+        return await self._metadata.names.make(request) or await self.attributes.change(m.Op.MKDIR, request)
 
     async def symlink(self, who: m.Credentials, parent: InodeId, name: bytes, target: bytes) -> m.Inode:
-        return await self.attributes.change(m.Op.SYMLINK, m.Symlink(who, parent, name, target))
+        request = m.Symlink(who, parent, name, target)
+        return await self._metadata.names.make(request) or await self.attributes.change(m.Op.SYMLINK, request)
 
     async def readlink(self, ino: InodeId) -> bytes:
         return (await self._metadata.read(m.READLINK, m.ReadLink(ino))).body.target
@@ -83,15 +85,21 @@ class Vfs:
         return await self.attributes.change(m.Op.LINK, m.Link(who, ino, new_parent, new_name))
 
     async def unlink(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode:
-        async with self.files.unlinked_here(who, parent, name):
-            unlinked = await self._metadata.mutate(m.Op.UNLINK, m.Unlink(who, parent, name), m.Unlinked)
-        await self.files.report_open(unlinked.inode.ino)
-        seen = self.attributes.seen(unlinked.inode)
-        self.files.removed(unlinked.inode)
+        request = m.Unlink(who, parent, name)
+        removed = await self._metadata.names.remove(request)
+        if removed is None:
+            async with self.files.unlinked_here(who, parent, name):
+                removed = (await self._metadata.mutate(m.Op.UNLINK, request, m.Unlinked)).inode
+            await self.files.report_open(removed.ino)
+        seen = self.attributes.seen(removed)
+        self.files.removed(removed)
         return seen
 
     async def rmdir(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode:
-        removed = (await self._metadata.mutate(m.Op.RMDIR, m.Rmdir(who, parent, name), m.Unlinked)).inode
+        request = m.Rmdir(who, parent, name)
+        removed = await self._metadata.names.remove(request)
+        if removed is None:
+            removed = (await self._metadata.mutate(m.Op.RMDIR, request, m.Unlinked)).inode
         self.files.removed(removed)
         return self.attributes.seen(removed)
 
@@ -111,8 +119,10 @@ class Vfs:
         if self._metadata.creates.rename(request):
             return
         await self._harden(who, parent, name)
-        async with self.files.unlinked_here(who, new_parent, new_name):
-            renamed = await self._metadata.mutate(m.Op.RENAME, request, m.Renamed)
+        renamed = await self._metadata.names.rename(request)
+        if renamed is None:
+            async with self.files.unlinked_here(who, new_parent, new_name):
+                renamed = await self._metadata.mutate(m.Op.RENAME, request, m.Renamed)
         if not self._metadata.keeps_name(new_parent, new_name, renamed.moved.ino):
             self._kernel.forget_names()  # the kernel has moved the entry with its timeout
         self.attributes.seen(renamed.moved)
@@ -205,13 +215,14 @@ class Vfs:
         return self.listings.get(number).ino
 
     async def fsyncdir(self, number: int) -> None:
-        """Commit the pending files of the directory. All its other changes are on disk when the call that made them
-        returns."""
-        directory = self.listings.get(number).ino
+        """Commit the pending files of the directory, and all earlier changes of names."""
+        listing = self.listings.get(number)
+        directory = listing.ino
         failure = await self.files.closing.settle(self._metadata.new_files.made_in(directory))
         if failure is not None:
             raise failure
         await self._metadata.new_files.commit_all_in(directory)
+        await self._metadata.names.sync(listing, directory)
 
     # --- files -------------------------------------------------------------------------------------------------------
 

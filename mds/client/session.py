@@ -48,6 +48,9 @@ from shoalfs.mds.messages import (
     ReserveChunks,
     ReserveInodes,
     SessionOpened,
+    Step,
+    Stepped,
+    Steps,
     WriteBack,
     WrittenBack,
 )
@@ -70,6 +73,7 @@ M = TypeVar("M", bound=Message)
 
 _LAST: Final = (SLOTS_PER_SESSION - 1, (1 << 64) - 1)
 """The slot and sequence number of the last command that a session can have, whatever it has sent."""
+_STEPS_SLOT: Final = 0  # its sequence numbers are the caller's: see :meth:`MdsClient.take_steps`
 
 
 class PreviousSession(Protocol):
@@ -104,9 +108,9 @@ class _Slots:
     """The (slot, sequence) pairs of one session. A slot serves one command at a time."""
 
     def __init__(self) -> None:
-        self._free = list(range(SLOTS_PER_SESSION))
+        self._free = [slot for slot in range(SLOTS_PER_SESSION) if slot != _STEPS_SLOT]
         self._seq = [0] * SLOTS_PER_SESSION
-        self._room = trio.Semaphore(SLOTS_PER_SESSION)
+        self._room = trio.Semaphore(len(self._free))
 
     async def take(self) -> tuple[int, int]:
         try:
@@ -156,6 +160,7 @@ class MdsClient:
         self.session: SessionId = opened.session
         self.ttl_ms = opened.ttl_ms
         self.leased_until = 0.0  # see the module's description; on boot_time()
+        self.takes_steps = False  # whether the leader knows STEPS
         self._map = opened.map
         self._slots = _Slots()
         # Chunk numbers [next, end) are reserved for this session and not used yet; the same for inode numbers.
@@ -227,6 +232,26 @@ class MdsClient:
             await self._reopen(session)
         return answers, tuple(directories.values())
 
+    async def take_steps(
+        self, number: int, steps: Sequence[Step]
+    ) -> tuple[Stepped | ShoalError, bool, Sequence[Inode]]:
+        """Have these steps applied. Returns the reply, or the error with which all were refused; and ``leased`` and
+        ``directories`` as :class:`Stepped` describes them.
+
+        One call at a time, each with a higher ``number`` than the one before. Raises ShoalError if the outcome is
+        unknown: a call with the same number and the same steps finds it out, and applies nothing twice.
+        """
+        session = self.session
+        command = Command(_STEPS_SLOT, number, Op.STEPS, msgspec.Raw(_encode(Steps(tuple(steps)))))
+        (result,) = await self._mutations.carry_out(session, (command,))
+        answer = result if isinstance(result, ShoalError) else _answer(result.outcome, Stepped)
+        if isinstance(answer, SessionGone):
+            await self._reopen(session)
+            return answer, False, ()
+        if isinstance(result, ShoalError):
+            raise result
+        return answer, result.leased, result.directories
+
     async def chunk_sequence(self) -> int:
         """The next chunk number that is reserved for this session. Raises as :meth:`mutate`."""
         async with self._reserving:
@@ -237,13 +262,6 @@ class MdsClient:
             self._next_sequence += 1
             return self._next_sequence - 1
 
-    async def inode_number(self) -> InodeId:
-        """The next inode number that is reserved for this session. Raises as :meth:`mutate`."""
-        while self._next_ino == self._end_ino:
-            await self.reserve_inodes()
-        self._next_ino += 1
-        return InodeId(self._next_ino - 1)
-
     def take_inode_numbers(self, count_max: int) -> tuple[int, int]:
         """Take up to ``count_max`` reserved inode numbers, for the caller alone. Returns the first, and how many; there
         may be none."""
@@ -252,12 +270,16 @@ class MdsClient:
         return first, self._next_ino - first
 
     @property
+    def has_inode_numbers(self) -> bool:
+        return self._next_ino != self._end_ino
+
+    @property
     def inode_range(self) -> int:
         """The end of the newest range of reserved inode numbers."""
         return self._end_ino
 
     async def reserve_inodes(self) -> None:
-        """Reserve numbers, unless :meth:`inode_number` has one left. Raises as :meth:`mutate`."""
+        """Reserve numbers, unless some are left. Raises as :meth:`mutate`."""
         async with self._reserving:
             if self._next_ino == self._end_ino:
                 got = await self.mutate(Op.RESERVE_INODES, ReserveInodes(INODE_RANGE_MAX), InodesReserved)
@@ -298,7 +320,7 @@ class MdsClient:
                 opens, writes = tuple(self._opens()), tuple(self._writes())
                 continue
             opens, writes = None, ()
-            self.ttl_ms = reply.body.ttl_ms
+            self.ttl_ms, self.takes_steps = reply.body.ttl_ms, reply.body.takes_steps
             self.leased_until = sent + self.ttl_ms * LEASE_TTLS / 1000
             if reply.body.map_epoch > self._map.epoch:
                 await self.refresh_map()

@@ -13,7 +13,7 @@ from shoalfs.fs.meta.open_handles import OPENED_NATIVELY
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import Shown
 from shoalfs.fs.vfs.vfs import Vfs
-from shoalfs.mds.messages import ROOT_CREDENTIALS, Inode
+from shoalfs.mds.messages import ROOT_CREDENTIALS, Inode, SetAttr
 from shoalfs.transport.base.ids import InodeId
 
 MADE_NATIVELY = 1 << 62
@@ -351,6 +351,27 @@ class Programs:
     async def unlink(self, parent: InodeId, name: bytes) -> None:
         self._compiled.give_name(parent, name)
         await self._vfs.unlink(ROOT_CREDENTIALS, parent, name)
+
+    async def mkdir(self, parent: InodeId, name: bytes, mode: int = 0o755) -> InodeId:
+        self._compiled.give_name(parent, name, appears=True)
+        return (await self._vfs.mkdir(ROOT_CREDENTIALS, parent, name, mode)).ino
+
+    async def symlink(self, parent: InodeId, name: bytes, target: bytes) -> InodeId:
+        self._compiled.give_name(parent, name, appears=True)
+        return (await self._vfs.symlink(ROOT_CREDENTIALS, parent, name, target)).ino
+
+    async def rmdir(self, parent: InodeId, name: bytes) -> None:
+        self._compiled.give()
+        await self._vfs.rmdir(ROOT_CREDENTIALS, parent, name)
+
+    async def rename(self, parent: InodeId, name: bytes, new_parent: InodeId, new_name: bytes) -> None:
+        self._compiled.give()
+        self._compiled.may_exist(new_parent, new_name)
+        await self._vfs.rename(ROOT_CREDENTIALS, parent, name, new_parent, new_name, 0)
+
+    async def chmod(self, ino: InodeId, mode: int) -> None:
+        self._compiled.give(ino, changes=True)
+        await self._vfs.attributes.setattr(SetAttr(ROOT_CREDENTIALS, ino, mode=mode))
 
     async def lookup(self, parent: InodeId, name: bytes) -> InodeId | None:
         if self._compiled.denies(parent, name):

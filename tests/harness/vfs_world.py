@@ -148,7 +148,9 @@ class World:
         await self.mds_ended.wait()
 
     @asynccontextmanager
-    async def client(self, *, durable_close: bool = False, notes_reads: bool | None = None) -> AsyncIterator[Client]:
+    async def client(
+        self, *, durable_close: bool = False, ordered_names: bool = False, notes_reads: bool | None = None
+    ) -> AsyncIterator[Client]:
         compiled = CompiledPart()
         handles = OpenHandles(native=compiled)
         kernel = Kernel()
@@ -171,6 +173,7 @@ class World:
                 kernel,
                 native=compiled,
                 durable_close=durable_close,
+                ordered_names=ordered_names,
                 notes_reads=notes_reads,
             )
             nursery.start_soon(parts.run)

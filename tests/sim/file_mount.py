@@ -68,6 +68,7 @@ class FileMount(Hindered):
         data_paths: list[FileTable] = []
 
         def lost() -> None:
+            self.world.heard_of_loss(self.session.session)
             self.metadata.session_lost()
             self.handles.registered.clear()
             for data_path in data_paths:
@@ -80,7 +81,10 @@ class FileMount(Hindered):
             ) as self.session:
                 data_path = FileTable(self.metadata, self.world.servers)
                 data_paths.append(data_path)
-                parts = Parts(self.metadata, data_path, self.handles, self.kernel, native=self.compiled)
+                ordered = self.world.ordered_names
+                parts = Parts(
+                    self.metadata, data_path, self.handles, self.kernel, native=self.compiled, ordered_names=ordered
+                )
                 self.vfs = parts.vfs
                 self.programs = Programs(self.vfs, self.compiled)
                 async with trio.open_nursery() as nursery:

@@ -19,7 +19,7 @@ import math
 import os
 import random
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -52,6 +52,8 @@ CAUSES = ("reset", "cut", "stop", "kill", "evict", "leader", "crash")
 
 
 class FileWorld:
+    ordered_names = False  # of its mounts
+
     def __init__(self, seed: int, calm_s: float) -> None:
         self.chance = random.Random(seed)
         self.fabric = SimFabric()
@@ -107,6 +109,9 @@ class FileWorld:
         for append in self.histories.log:
             if append.session == session and append.committed == math.inf and ino in (None, self.files[LOG]):
                 append.excused = why
+
+    def heard_of_loss(self, session: SessionId) -> None:
+        """A mount was told that its session is fenced, or has ended."""
 
     def check_committed(self, mount: FileMount, name: str, began: float) -> None:
         """A close or fsync that began then has succeeded."""
@@ -176,14 +181,7 @@ class FileWorld:
 
     async def run(self, seconds: float, kinds: Sequence[str]) -> None:
         async with trio.open_nursery() as nursery:
-            for node in NODES:
-                await self._start_node(nursery, node)
-            self._elect(nursery, NODES[0])
-            nursery.start_soon(self._keep_targets_up)
-            self.mounts = [FileMount(self, number) for number in range(MOUNTS)]
-            for mount in self.mounts:
-                await nursery.start(mount.run)
-            await self._make_files(self.mounts[0])
+            await self._begin(nursery)
             for mount, waiting in zip(self.mounts, self.ready, strict=True):
                 mount.start_programs(waiting)
             async with trio.open_nursery() as trouble:
@@ -191,14 +189,45 @@ class FileWorld:
                 if kinds:
                     for _ in range(2):
                         trouble.start_soon(self._break_things, nursery, kinds)
-            self.is_quiet = True
-            await self._heal(nursery)
-            await trio.sleep(QUIET_S)
-            await self._read_all()
-            for mount in self.mounts:
-                mount.kill()
-            nursery.cancel_scope.cancel()
+            await self._end(nursery)
         self.check()
+
+    async def play(self, script: Callable[[Any], Awaitable[None]]) -> None:
+        """A directed history: no program runs and nothing breaks but what the script says. It gets the world."""
+        async with trio.open_nursery() as self.nursery:
+            await self._begin(self.nursery)
+            await trio.sleep(0.1)  # until all have renewed their sessions
+            await script(self)
+            await self._end(self.nursery)
+        self.check()
+
+    async def replace_leader(self) -> None:
+        """For scripts. The mounts notice it at once."""
+        node = next(node for node in NODES if node != self.group.leader)
+        self.group.depose()
+        self._elect(self.nursery, node)
+        for mount in self.mounts:
+            mount.line.reset()
+        await trio.lowlevel.checkpoint()
+
+    async def _begin(self, nursery: trio.Nursery) -> None:
+        for node in NODES:
+            await self._start_node(nursery, node)
+        self._elect(nursery, NODES[0])
+        nursery.start_soon(self._keep_targets_up)
+        self.mounts = [FileMount(self, number) for number in range(MOUNTS)]
+        for mount in self.mounts:
+            await nursery.start(mount.run)
+        await self._make_files(self.mounts[0])
+
+    async def _end(self, nursery: trio.Nursery) -> None:
+        self.is_quiet = True
+        await self._heal(nursery)
+        await trio.sleep(QUIET_S)
+        await self._read_all()
+        for mount in self.mounts:
+            mount.kill()
+        nursery.cancel_scope.cancel()
 
     def check(self) -> None:
         self.counts["checked"] = check_registers(self.histories.calls, FIRST)
@@ -281,6 +310,7 @@ class FileWorld:
         while True:
             await trio.sleep(chance.expovariate(1 / self.calm_s))
             kind, number = chance.choice(list(kinds)), chance.randrange(MOUNTS)
+            number = await self._aim(number)
             mount = self.mounts[number]
             long_s = chance.choice((0.05, 0.3, 0.5 * TTL_S, 1.5 * TTL_S, 2.5 * TTL_S))
             self.counts[kind] += 1
@@ -296,6 +326,10 @@ class FileWorld:
                 nursery.start_soon(self._evict, mount.session.session)
             elif kind in ("leader", "crash") and self.group.leader:
                 await self._change_leader(nursery, chance, crash=kind == "crash")
+
+    async def _aim(self, number: int) -> int:
+        """Which mount the next fault hits, and when, if chance has chosen this one."""
+        return number
 
     async def _break_more(self, chance: random.Random, kind: str) -> None:
         """What else may happen in worlds like this."""
@@ -330,3 +364,12 @@ def simulate_files(seed: int, seconds: float, kinds: Sequence[str], *, calm_s: f
 
     run_history(seed, main)
     return made[0]
+
+
+def play(make: Callable[[int, float], FileWorld], script: Callable[[Any], Awaitable[None]], seed: int = 0) -> None:
+    """Run one directed history; the seed decides only the delays. Raises Broken."""
+
+    async def main() -> None:
+        await make(seed, math.inf).play(script)
+
+    run_history(seed, main)

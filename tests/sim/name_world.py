@@ -139,6 +139,12 @@ class NameWorld(FileWorld):
             self.counts[f"excused: {call.excused}" if call.excused else call.kind] += 1
 
 
+class OrderedNameWorld(NameWorld):
+    """Removals are steps here. The checker has no excuse for one that is lost, so no session may be."""
+
+    ordered_names = True
+
+
 class NameProgram(Running):
     """It makes files and leaves them open for a while, removes and looks up; sometimes it fills the directory."""
 
@@ -164,9 +170,9 @@ class NameProgram(Running):
         name = self.chance.choice(NAMES)
         is_own = self.mount.metadata.write_leases.keeps(self.world.directory)
         if draw < (0.05 if is_own else 0.30):
-            await self._fill()
+            await self.fill()
         elif draw < 0.40:
-            await self._make(name)
+            await self.make(name)
         elif draw < 0.55:
             await self._close()
         elif draw < 0.75:
@@ -181,7 +187,7 @@ class NameProgram(Running):
     async def _start_again(self) -> None:
         self._open.clear()
 
-    async def _fill(self) -> None:
+    async def fill(self) -> None:
         """So many files, one after the other, that the mount asks for the directory."""
         data, session, filled = self.chance.choice((b"", b"data", LARGE)), self.mount.session.session, []
         for _ in range(_FILL):
@@ -202,9 +208,9 @@ class NameProgram(Running):
         """The native extension makes only names that it has never met."""
         name = f"fresh{next(self.world.numbers)}"
         self.world.fresh[name] = None
-        await self._make(name)
+        await self.make(name)
 
-    async def _make(self, name: str) -> None:
+    async def make(self, name: str, *, may_close: bool = True) -> None:
         call = self.world.begin_name(self.mount, name, "make")
         await self.mount.kernel.answered()
         flags = os.O_RDWR | os.O_EXCL
@@ -219,7 +225,7 @@ class NameProgram(Running):
         self.world.counts["made by the native extension"] += ino in self.mount.compiled.made
         self.world.made(call, ino)
         self._open.append((call, number))
-        if self.chance.random() < 0.5:
+        if may_close and self.chance.random() < 0.5:
             await self._close(len(self._open) - 1)  # before it is told of for its age
 
     async def _close(self, which: int | None = None) -> None:
@@ -275,12 +281,14 @@ class NameProgram(Running):
         call.kind, call.ended = kind, trio.current_time()
 
 
-def simulate_names(seed: int, seconds: float, kinds: Any, *, calm_s: float = 3.0) -> NameWorld:
+def simulate_names(
+    seed: int, seconds: float, kinds: Any, *, calm_s: float = 3.0, kind: type[NameWorld] = NameWorld
+) -> NameWorld:
     """Run one history. Raises Broken."""
     made: list[NameWorld] = []
 
     async def main() -> None:
-        made.append(NameWorld(seed, calm_s))
+        made.append(kind(seed, calm_s))
         await made[0].run(seconds, kinds)
 
     run_history(seed, main)

@@ -144,11 +144,11 @@ def the_compiled_part_goes_on_after_the_lease_was_called_back(patch: Patch) -> N
 
 @mistake
 def a_new_leader_is_not_told_of_what_the_compiled_part_made(patch: Patch) -> None:
-    def kept_writes(self: Any) -> Any:
+    def unwritten(self: Any) -> Any:
         dirty = (ino for ino in self.cache.writes | self._owed if self._files.is_dirty(ino))
         return (*dirty, *self.creates.new_files.directories)
 
-    patch.setattr(WriteLeases, "kept", kept_writes)
+    patch.setattr(WriteLeases, "_unwritten", unwritten)
     patch.setattr(MetadataCache, "drop_everything", _drops_without_revoking(MetadataCache.drop_everything))
 
 

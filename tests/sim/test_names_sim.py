@@ -10,10 +10,11 @@ from collections import Counter
 import pytest
 
 from sim.broken import Broken
-from sim.file_world import CAUSES
+from sim.directed_names import DIRECTED
+from sim.file_world import CAUSES, play
 from sim.hunt import hunt
 from sim.name_histories import NameCall, check_names
-from sim.name_world import simulate_names
+from sim.name_world import NameWorld, OrderedNameWorld, simulate_names
 from sim.planted_names import MISTAKES
 
 SEEDS = range(int(os.environ.get("SHOAL_SIM_FIRST", "0")), int(os.environ.get("SHOAL_SIM_SEEDS", "4")))
@@ -25,17 +26,6 @@ FOUND_BY = {
     "files_are_made_where_names_are_not_all_known": 11,
     "times_are_told_before_the_commit_that_sets_them": 2,
     "mutations_overtake_what_was_made": 21,
-    "a_new_leader_is_not_told_of_what_the_compiled_part_made": 59,
-    "the_compiled_part_makes_files_when_leases_are_over": 299,
-}
-MET_UNDER = {  # what it takes is rarer where everything breaks
-    "a_new_leader_is_not_told_of_what_the_compiled_part_made": ("stop", "leader", "cut"),
-}
-# A mount has to be stopped for longer than its lease, and a program to go on in the moment before the mount does: one
-# history in a hundred, whatever else breaks. (That the native extension looks at the lease is tested by its driver.)
-RARE = {
-    "a_new_leader_is_not_told_of_what_the_compiled_part_made": 300,
-    "the_compiled_part_makes_files_when_leases_are_over": 300,
 }
 
 
@@ -68,15 +58,29 @@ def test_without_faults_nothing_fails_and_many_creates_are_local():
     assert counts["made by the native extension"] > 3, counts
 
 
-@pytest.mark.parametrize("name", MISTAKES)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_names_are_those_of_one_directory_where_removals_are_steps(seed: int):
+    world = simulate_names(seed, SECONDS, ("reset",) if seed % 2 else (), kind=OrderedNameWorld)
+    assert world.counts["checked"] > 30, world.counts
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("name", DIRECTED)
+def test_a_directed_history_passes_and_finds_its_mistake(name: str, seed: int, monkeypatch: pytest.MonkeyPatch):
+    play(NameWorld, DIRECTED[name], seed)
+    MISTAKES[name](monkeypatch)
+    with pytest.raises(Broken):
+        play(NameWorld, DIRECTED[name], seed)
+
+
+@pytest.mark.parametrize("name", [name for name in MISTAKES if name not in DIRECTED])
 def test_a_planted_mistake_is_found(name: str, monkeypatch: pytest.MonkeyPatch):
     MISTAKES[name](monkeypatch)
 
     def history(seed: int) -> None:
-        causes = MET_UNDER.get(name, CAUSES if seed % 2 else ())
-        simulate_names(seed, PLANTED_SECONDS, causes, calm_s=1.5)
+        simulate_names(seed, PLANTED_SECONDS, CAUSES if seed % 2 else (), calm_s=1.5)
 
-    hunt(name, history, RARE.get(name, PLANTED_SEEDS), FOUND_BY.get(name, 0))
+    hunt(name, history, PLANTED_SEEDS, FOUND_BY.get(name, 0))
 
 
 # --- the checker -----------------------------------------------------------------------------------------------------

@@ -1,0 +1,121 @@
+"""EntryLeases: write leases on files that are not open, so that they can be removed or renamed without a request.
+
+A step changes the inode behind a name, too, and other mounts may have cached it. So a mount that is busy changing names
+requests the write leases that one call needs, together with those of as many other entries of the directory as it is
+likely to use. It gets those that no other mount caches: nothing is recalled. `rm -r` sends one such request for each
+directory. Each lease is released _HELD_S later, or as soon as it is out of use then.
+"""
+
+import logging
+from collections import OrderedDict
+from collections.abc import Collection
+from itertools import islice
+from typing import Final
+
+import trio
+
+from shoalfs.fs.meta.directory_leases import DirectoryLeases
+from shoalfs.fs.meta.metadata_cache import MetadataCache
+from shoalfs.fs.meta.open_handles import OpenHandles
+from shoalfs.fs.meta.release_queue import ReleaseQueue
+from shoalfs.mds import messages as m
+from shoalfs.transport.base.errors import ShoalError
+from shoalfs.transport.base.ids import InodeId
+from shoalfs.transport.base.limits import LEASES_PER_SESSION_MAX
+
+ENTRIES_LEASED_MAX: Final = LEASES_PER_SESSION_MAX // 2  # the rest is for open files and directories
+
+log = logging.getLogger("shoal.fs.entry_leases")
+
+_HELD_S: Final = 2.0
+_LOOK_S: Final = 0.25
+
+
+class EntryLeases:
+    """:meth:`run` must be running."""
+
+    def __init__(
+        self, metadata: MetadataCache, handles: OpenHandles, releases: ReleaseQueue, directories: DirectoryLeases
+    ) -> None:
+        self._metadata = metadata
+        self._handles = handles
+        self._releases = releases
+        self._directories = directories
+        # When to release each inode that was requested, the earliest first. Until then it is not requested again, also
+        # if the lease was refused or recalled.
+        self._until_s: OrderedDict[InodeId, float] = OrderedDict()
+        self._work = trio.Event()
+
+    @property
+    def has_room(self) -> bool:
+        return len(self._until_s) + m.LEASED_TOGETHER_MAX <= ENTRIES_LEASED_MAX
+
+    def born(self, ino: InodeId) -> None:
+        """A step has made the inode, with its write lease."""
+        self._keep((ino,))
+
+    async def ask(self, needed: Collection[InodeId], directory: InodeId) -> None:
+        """Request these write leases, and those of other entries of the directory, if that is likely to pay."""
+        count = min(int(self._directories.changes_per_s() * _HELD_S), m.LEASED_TOGETHER_MAX - len(needed))
+        if not count or not self.has_room or not all(map(self._may_ask, needed)):
+            return
+        self._keep(needed)
+        for ino in needed:
+            await self._releases.settle(ino)
+        if any(ino in self._releases for ino in needed):
+            return  # the release would arrive after the request
+        cache = self._metadata.cache
+        others = (ino for ino in cache.names(directory).values() if ino is not None and self._is_worth(ino))
+        wanted = tuple(islice(others, count))
+        self._keep(wanted)
+        with cache.asking() as asking:
+            try:
+                reply = await self._metadata.read(m.LEASE_FREE, m.LeaseFree(self._metadata.session, (*needed,), wanted))
+            except ShoalError as error:
+                log.debug("entries of directory %d are not leased for writing: %s", directory, error)
+                return
+            self._keep(reply.body.granted)
+            for ino in reply.body.granted:
+                cache.learn_write(asking, ino)
+
+    def _may_ask(self, ino: InodeId) -> bool:
+        return ino not in self._until_s and not self._is_in_use(ino)
+
+    def _is_worth(self, ino: InodeId) -> bool:
+        return ino not in self._metadata.cache.writes and self._may_ask(ino) and ino not in self._releases
+
+    def _is_in_use(self, ino: InodeId) -> bool:
+        """Whether another part of the mount relies on the lease, or releases it."""
+        new_files = self._metadata.new_files
+        if ino in self._metadata.steps or ino in new_files or new_files.has_in(ino):
+            return True
+        return self._handles.is_held(ino) or self._directories.owns(ino)
+
+    def _keep(self, inos: Collection[InodeId]) -> None:
+        until_s = trio.current_time() + _HELD_S
+        for ino in inos:
+            self._until_s[ino] = until_s
+            self._until_s.move_to_end(ino)
+        self._work.set()
+
+    async def run(self) -> None:
+        """Release leases until cancelled."""
+        while True:
+            await self._work.wait()
+            while self._until_s:
+                await trio.sleep(_LOOK_S)
+                self._release_due()
+            self._work = trio.Event()
+
+    def _release_due(self) -> None:
+        now_s = trio.current_time()
+        while self._until_s:
+            ino, until_s = next(iter(self._until_s.items()))
+            if until_s > now_s:
+                return
+            if self._handles.holders(ino) or self._is_in_use(ino):
+                self._keep((ino,))
+            else:
+                del self._until_s[ino]
+                self._metadata.cache.drop_write(ino)
+                self._releases.add(ino, is_counted=False)

@@ -1,0 +1,52 @@
+"""LostSteps: which fsync has to say that changes of names were lost after their calls had returned. Pure.
+
+As Linux does for failed write-back (lib/errseq.c), each handle that was open then gets the error once. So does the
+first fsync of each file and directory that was concerned, whenever it was opened: programs open a directory only to
+sync it.
+"""
+
+import errno
+from collections import OrderedDict
+from collections.abc import Iterable
+from typing import Final, Protocol
+
+from shoalfs.transport.base.errors import PosixError
+from shoalfs.transport.base.ids import InodeId
+
+_UNTOLD_MAX: Final = 65_536  # inodes; beyond, the oldest are forgotten
+
+
+class Handle(Protocol):
+    """An open file or directory."""
+
+    losses_seen: int  # :attr:`LostSteps.count` when it was opened, or last synced
+
+
+class LostSteps:
+    def __init__(self) -> None:
+        self.count = 0  # how often steps were lost
+        self._untold: OrderedDict[InodeId, None] = OrderedDict()
+
+    def add(self, inodes: Iterable[InodeId]) -> None:
+        """Steps that had changed these inodes are lost."""
+        self.count += 1
+        self._untold.update(dict.fromkeys(inodes))
+        while len(self._untold) > _UNTOLD_MAX:
+            self._untold.popitem(last=False)
+
+    def check_since(self, count: int) -> None:
+        """Raises PosixError(EIO) if steps were lost since :attr:`count` had this value."""
+        if count != self.count:
+            raise _error()
+
+    def report(self, handle: Handle, ino: InodeId) -> None:
+        """Raises PosixError(EIO) if this fsync is one that has to."""
+        seen, handle.losses_seen = handle.losses_seen, self.count
+        if ino in self._untold:
+            del self._untold[ino]
+            raise _error()
+        self.check_since(seen)
+
+
+def _error() -> PosixError:
+    return PosixError(errno.EIO, "earlier changes of names are lost: see the mount's log")

@@ -1,0 +1,92 @@
+"""What a step does to inodes, as the leader will do it (`mds/ops/namespace/`), and which steps are plain enough. Pure.
+
+Versions stay as they are: only the leader counts them.
+"""
+
+import stat
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from shoalfs.mds import messages as m
+from shoalfs.transport.base.ids import InodeId
+from shoalfs.transport.base.limits import NAME_BYTES_MAX, PATH_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
+
+_SET_ID: Final = stat.S_ISUID | stat.S_ISGID
+_ID_MAX: Final = (1 << 32) - 2
+_FIRST_COOKIE: Final = 3
+_LISTS_BYTES_MAX: Final = 512  # so that the inodes of a whole batch fit into one reply
+
+
+def is_allowed(who: m.Credentials) -> bool:
+    """Whether the leader will find no permission missing: it does not check again what a kernel has checked."""
+    return (who.uid == 0 or who.is_checked) and 0 <= who.uid <= _ID_MAX and 0 <= who.gid <= _ID_MAX
+
+
+def is_name(name: bytes) -> bool:
+    return 0 < len(name) <= NAME_BYTES_MAX and name not in (b".", b"..") and b"/" not in name and b"\0" not in name
+
+
+def is_target(target: bytes) -> bool:
+    """Whether a symlink may have it."""
+    return 0 < len(target) <= PATH_BYTES_MAX and b"\0" not in target
+
+
+def is_small(inode: m.Inode) -> bool:
+    return len(inode.acl) + len(inode.default_acl) <= _LISTS_BYTES_MAX
+
+
+def new_directory(parent: m.Inode, request: m.Mkdir, ino: InodeId, at_ns: int) -> m.Inode:
+    """:func:`~shoalfs.fs.meta.pending_creates.can_be_made` must hold for ``parent``; likewise for a symlink."""
+    mode = stat.S_IFDIR | request.mode & (0o777 & ~request.umask | stat.S_ISVTX)
+    inode = _new(parent, request.who, ino, mode, at_ns)
+    return replace(inode, nlink=2, parent=parent.ino, next_cookie=_FIRST_COOKIE)
+
+
+def new_symlink(parent: m.Inode, request: m.Symlink, ino: InodeId, at_ns: int) -> m.Inode:
+    return replace(_new(parent, request.who, ino, stat.S_IFLNK | 0o777, at_ns), size_bytes=len(request.target))
+
+
+def _new(parent: m.Inode, who: m.Credentials, ino: InodeId, mode: int, at_ns: int) -> m.Inode:
+    return m.new_inode(parent, ino=ino, mode=mode, uid=who.uid, gid=who.gid, now_ns=at_ns, pool=parent.pool)
+
+
+def with_entries(directory: m.Inode, at_ns: int, more: int, subdirectories: int = 0) -> m.Inode:
+    """The directory after its names have changed; it has ``more`` entries than before."""
+    size_bytes, nlink = directory.size_bytes + more, directory.nlink + subdirectories
+    return replace(directory, size_bytes=size_bytes, nlink=nlink, mtime_ns=at_ns, ctime_ns=at_ns)
+
+
+def unlinked(inode: m.Inode, at_ns: int) -> m.Inode:
+    return replace(inode, nlink=0 if inode.is_dir else inode.nlink - 1, ctime_ns=at_ns)
+
+
+def renamed(source: m.Inode, target: m.Inode, moved: m.Inode, replaced: m.Inode | None, at_ns: int) -> list[m.Inode]:
+    """The moved inode, the replaced one if any, and the directories. A directory is only moved within its parent, and
+    none is replaced."""
+    changed = [replace(moved, ctime_ns=at_ns), *(() if replaced is None else (unlinked(replaced, at_ns),))]
+    more = int(replaced is None)
+    if source.ino == target.ino:
+        return [*changed, with_entries(source, at_ns, more - 1)]
+    return [*changed, with_entries(source, at_ns, -1), with_entries(target, at_ns, more)]
+
+
+def with_attributes(inode: m.Inode, request: m.SetAttr, at_ns: int) -> m.Inode | None:
+    """None: the request does more than set them. It truncates, or concerns set-id bits, capabilities or an access
+    control list; or it is invalid."""
+    if request.size_bytes is not None or (inode.mode | (request.mode or 0)) & _SET_ID or inode.acl or inode.xattr_bytes:
+        return None
+    fields: dict[str, Any] = {}
+    if request.mode is not None:
+        fields["mode"] = stat.S_IFMT(inode.mode) | request.mode & 0o7777
+    for name, number in (("uid", request.uid), ("gid", request.gid)):
+        if number is not None:
+            if not 0 <= number <= _ID_MAX:
+                return None
+            fields[name] = number
+    for name, time_ns in (("atime_ns", request.atime_ns), ("mtime_ns", request.mtime_ns)):
+        if time_ns is not None:
+            if time_ns != m.NOW and not TIME_NS_MIN <= time_ns <= TIME_NS_MAX:
+                return None
+            fields[name] = at_ns if time_ns == m.NOW else time_ns
+    return replace(inode, ctime_ns=at_ns, **fields) if fields else None

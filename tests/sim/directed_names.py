@@ -1,0 +1,60 @@
+"""Directed histories of name_world.py, each named after the mistake of planted_names.py that it finds. Chance meets
+what these take in one history of a hundred, and in another one after each change of the code."""
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+import trio
+
+from shoalfs.transport.base.errors import ShoalError
+from sim.file_world import TTL_S
+from sim.name_world import NameProgram, NameWorld
+
+Script = Callable[[NameWorld], Awaitable[None]]
+DIRECTED: dict[str, Script] = {}
+
+
+def directed(script: Script) -> Script:
+    DIRECTED[script.__name__] = script
+    return script
+
+
+async def _granted(world: NameWorld) -> NameProgram:
+    """A program of the first mount, whose native extension may make files, and has none."""
+    program = NameProgram(world.mounts[0], world)
+    await program.fill()
+    await trio.sleep(0.3)
+    await program.fill()
+    await program.mount.programs.fsyncdir(world.directory)
+    await trio.sleep(0.3)
+    assert world.directory in program.mount.compiled.granted
+    return program
+
+
+@directed
+async def a_new_leader_is_not_told_of_what_the_compiled_part_made(world: NameWorld) -> None:
+    maker = await _granted(world)
+    await maker.make("a", may_close=False)
+    assert maker.mount.compiled.made
+    await trio.sleep(0.001)  # or the look would count as beside the create
+    await world.replace_leader()
+    await NameProgram(world.mounts[1], world).see("a")
+
+
+@directed
+async def the_compiled_part_makes_files_when_leases_are_over(world: NameWorld) -> None:
+    maker = await _granted(world)
+
+    async def make(name: str) -> None:
+        with suppress(ShoalError):
+            await maker.make(name, may_close=False)
+
+    maker.mount.line.cut()
+    async with trio.open_nursery() as nursery:
+        for number in range(int(2 * TTL_S) + 4):  # a directory that is idle would be given back
+            nursery.start_soon(make, f"busy{number}")
+            await trio.sleep(0.5)
+        await NameProgram(world.mounts[1], world).make("a", may_close=False)
+        nursery.start_soon(make, "a")
+        await trio.sleep(0.1)
+        maker.mount.line.heal()

@@ -1,0 +1,142 @@
+"""A tree that one program changes, call after call, and what may be seen of it: the model of step_world.py.
+
+The tree has one state after each call. Whoever looks sees a state between the last call that had returned before, and
+the last that had begun. The metadata service goes through the states in their order, and never back; only new files
+that follow one another may come in any order, with the modes and names that they have got meanwhile.
+"""
+
+import stat
+from dataclasses import dataclass, field
+
+from shoalfs.mds.messages import Inode
+from shoalfs.transport.base.ids import InodeId
+from sim.broken import Broken
+
+Stored = dict[tuple[InodeId, bytes], tuple[InodeId, int]]
+"""For each name in the tree, the inode and its mode."""
+
+
+@dataclass(eq=False)
+class Node:
+    """``ino`` None: the call that makes it has not returned."""
+
+    kind: int
+    ino: InodeId | None = None
+
+    @property
+    def is_dir(self) -> bool:
+        return self.kind == stat.S_IFDIR
+
+
+@dataclass(frozen=True)
+class State:
+    call: str  # that led to it
+    names: dict[tuple[Node, bytes], Node]
+    modes: dict[Node, int]  # of all nodes that have a name, and of the top
+    new_file: tuple[Node, bytes] | None = None
+
+    def below(self, directory: Node) -> list[Node]:
+        return [node for (parent, _), node in self.names.items() if parent is directory]
+
+    def has(self, node: Node, inode: Inode) -> bool:
+        """Whether the node has these attributes."""
+        if node not in self.modes:
+            return not inode.nlink
+        if inode.mode != node.kind | self.modes[node]:
+            return False
+        if not node.is_dir:
+            return inode.nlink == 1
+        below = self.below(node)
+        return (inode.nlink, inode.size_bytes) == (2 + sum(one.is_dir for one in below), len(below))
+
+
+@dataclass(eq=False)
+class Tree:
+    top: Node
+    session: int
+    states: list[State] = field(default_factory=list)
+    returned: int = 0  # the state after the last call that has returned
+    stored: int = 0  # the metadata service has this one at least
+    stored_last: int = 0  # and this one at most
+    excused: str = ""  # why others may see old states
+    is_over: bool = False  # its session has ended
+
+    def __post_init__(self) -> None:
+        self.states.append(State("begin", {}, {self.top: 0o755}))
+
+    @property
+    def now(self) -> State:
+        return self.states[-1]
+
+    def begin(
+        self,
+        call: str,
+        names: dict[tuple[Node, bytes], Node | None],
+        modes: dict[Node, int],
+        new_file: tuple[Node, bytes] | None = None,
+    ) -> None:
+        """A call begins that makes the names lead there (None: nowhere), and sets the modes. ``new_file``: the name
+        of the new file that it makes, or changes."""
+        after = {name: node for name, node in (self.now.names | names).items() if node is not None}
+        modes = self.now.modes | modes
+        kept = {node: modes[node] for node in (self.top, *after.values())}
+        self.states.append(State(call, after, kept, new_file))
+
+    def if_new(self, node: Node, name: tuple[Node, bytes]) -> tuple[Node, bytes] | None:
+        """``name``, if the node is a file that was made since the last call of another kind."""
+        for state in reversed(self.states):
+            if state.new_file is None:
+                return None if node in state.modes else name
+        raise AssertionError
+
+    def end(self) -> None:
+        self.returned = len(self.states) - 1
+
+    # --- what programs see -------------------------------------------------------------------------------------------
+
+    def check_name(self, since: int, directory: Node, name: bytes, ino: InodeId | None) -> Node | None:
+        """A lookup that began when ``since`` had returned has found this. Returns the node, if it is certain."""
+        for state in self.states[since:]:
+            node = state.names.get((directory, name))
+            if node is None and ino is None:
+                return None
+            if node is not None and ino is not None and node.ino in (None, ino):
+                return node if node.ino else None
+        self._fail(since, f"{name!r} in {directory.ino} leads to {ino}")
+        return None
+
+    def check_attributes(self, since: int, node: Node, inode: Inode | None) -> None:
+        """Likewise, a stat. None: the inode does not exist."""
+        if not any(node not in one.modes if inode is None else one.has(node, inode) for one in self.states[since:]):
+            self._fail(since, f"inode {node.ino} is {inode}")
+
+    def _fail(self, since: int, seen: str) -> None:
+        if not self.excused:
+            raise Broken(f"after {self._calls(since)}: {seen}")
+
+    # --- what the metadata service has -------------------------------------------------------------------------------
+
+    def check_stored(self, stored: Stored) -> None:
+        fitting = [number for number in range(self.stored, len(self.states)) if self._fits(number, stored)]
+        if not fitting:
+            raise Broken(f"no beginning of {self._calls(self.stored)} leads to {stored}")
+        self.stored, self.stored_last = fitting[0], fitting[-1]
+
+    def _fits(self, number: int, stored: Stored) -> bool:
+        state = self.states[number]
+        if len(stored) < len(state.names):
+            return False
+        for (parent, name), node in state.names.items():
+            ino, mode = stored.get((parent.ino, name), (None, None))
+            if mode != node.kind | state.modes[node] or node.ino not in (None, ino):
+                return False
+        early = set()
+        for later in self.states[number + 1 :]:
+            if later.new_file is None:
+                break
+            if later.new_file not in state.names:
+                early.add((later.new_file[0].ino, later.new_file[1]))
+        return len(stored) == len(state.names) + len(early & stored.keys())
+
+    def _calls(self, first: int) -> list[str]:
+        return [state.call for state in self.states[first:]]
