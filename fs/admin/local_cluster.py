@@ -12,6 +12,7 @@ from shoalfs.transport.base.errors import UserError
 from shoalfs.transport.process.config import Address, HostPort
 
 MDS_CHOICES = (1, 3)
+NAMES_CHOICES = ("ordered", "durable")
 NODES_MAX = 16  # chunkservers on one machine; more would only share the same disks
 MOUNT = "mount"
 
@@ -40,7 +41,7 @@ def servers(state: StateDir, cluster: ClusterRecord) -> list[Daemon]:
 def mount_tables(state: StateDir, cluster: ClusterRecord) -> dict[str, dict[str, object]]:
     """The configuration of the mount."""
     table = {"mds": list(peers(state, cluster).values()), **_metrics(cluster, cluster.mds + cluster.nodes)}
-    return {"cluster": {"id": cluster.cluster_id}, "mount": table}
+    return {"cluster": {"id": cluster.cluster_id}, "mount": table | {"names": cluster.names}}
 
 
 def _metrics(cluster: ClusterRecord, earlier: int) -> dict[str, object]:

@@ -45,6 +45,7 @@ class ClusterRecord(msgspec.Struct, frozen=True):
     target_bytes: int  # size of each target: all share one disk, and together they have what was free on it
     made_points: tuple[str, ...] = ()  # mount points that `up --mkdir` created; a purge removes those that are empty
     metrics: str = ""  # HOST:PORT of the first process; empty: none. This one can be changed
+    names: str = "durable"  # as in [mount], for the mounts on this machine; likewise. New clusters have "ordered"
 
 
 class RunRecord(msgspec.Struct, frozen=True):

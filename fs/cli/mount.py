@@ -112,6 +112,8 @@ def mount(
     if not settings.config.mount.mds:
         reach = locate(None, config, state)
         overrides |= {"mount.mds": list(reach.mds), "cluster.id": reach.cluster_id.hex() or None}
+        if config is None and "mount.names" not in overrides and (local := StateDir(state).cluster) is not None:
+            overrides["mount.names"], options = local.names, f"{options},names={local.names}".lstrip(",")
         settings = Settings("mount", config, overrides)
     mountpoint.make_ready(point, create=mkdir)
     if background:
@@ -228,6 +230,7 @@ def mount_options(config: Config, point: str, session_file_path: str = "", wait_
         cache_bytes=int(table.cache_bytes),
         replication=table.replication,
         durable_close=table.close == "durable",
+        ordered_names=table.names == "ordered",
         allow_other=os.geteuid() == 0 if table.allow_other is None else table.allow_other,
         read_only=table.read_only,
         no_exec=table.no_exec,

@@ -54,6 +54,10 @@ def up(
         str | None,
         typer.Option(metavar="HOST:PORT", help="Serve metrics: each process on the next port from this one; '': none."),
     ] = None,
+    names: Annotated[
+        str | None,
+        typer.Option(metavar="WHEN", help="`names` of its mounts: ordered (default of a new cluster) or durable."),
+    ] = None,
     background: Annotated[
         bool, typer.Option("-d", "--daemon", help="Run in the background: return once it is mounted.")
     ] = False,
@@ -61,7 +65,7 @@ def up(
     """Start a cluster on this machine and mount it. If it exists already, start the processes that do not run."""
     directory = StateDir(state)
     cluster = settle(directory.cluster, mds, nodes, replicas, directory.path)
-    cluster = _with_metrics(directory, cluster, metrics)
+    cluster = _with_names(directory, _with_metrics(directory, cluster, metrics), names)
     daemons = local_cluster.servers(directory, cluster)  # before anything is created: paths may be too long
     point = mountpoint.absolute(mnt)
     directory.create()
@@ -92,6 +96,17 @@ def _with_metrics(directory: StateDir, cluster: ClusterRecord, metrics: str | No
     if any(processes.is_running(record.process) for record in directory.records()):
         raise UserError(f"--metrics {metrics}: the cluster runs with {cluster.metrics or 'none'}: shoal down first")
     return msgspec.structs.replace(cluster, metrics=metrics)
+
+
+def _with_names(directory: StateDir, cluster: ClusterRecord, names: str | None) -> ClusterRecord:
+    """None: as before. Raises UserError for an unknown value, and if the mount runs with another."""
+    if names is None or names == cluster.names:
+        return cluster
+    if names not in local_cluster.NAMES_CHOICES:
+        raise UserError(f"--names {names}: expected {' or '.join(local_cluster.NAMES_CHOICES)}")
+    if _mounts_of(directory):
+        raise UserError(f"--names {names}: the cluster is mounted with {cluster.names}: shoal down first")
+    return msgspec.structs.replace(cluster, names=names)
 
 
 @contextmanager
@@ -125,6 +140,7 @@ def settle(
             nodes=nodes,
             replicas=min(2, nodes) if replicas is None else replicas,
             target_bytes=_share(where, max(1, nodes)),
+            names="ordered",
         )
         local_cluster.check(wanted)
         return wanted

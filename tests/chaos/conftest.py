@@ -21,10 +21,11 @@ def pytest_runtest_makereport():
 
 
 @pytest.fixture
-def cluster() -> Iterator[Cluster]:
-    """What `shoal up MNT` gives to everybody who says no more; checked at the end."""
+def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    """What `shoal up MNT` gives to everybody who says no more, or with the options in the parameter; checked at
+    the end."""
     require_fuse()
-    with Cluster() as cluster:
+    with Cluster(*getattr(request, "param", ())) as cluster:
         cluster.up()
         yield cluster
         with cluster.unhung(HUNG_S):

@@ -17,6 +17,8 @@ from harness.load import Workload
 from harness.refusals import failing
 
 DEAD = (errno.ENOTCONN, errno.ECONNABORTED)  # what calls into a mount without a process get
+# Only these outlive their mount without an fsync. For ordered ones see tests/mount/test_mount_ordered_names.py.
+durable_names = pytest.mark.parametrize("cluster", [("--names", "durable")], indirect=True, ids=["durable names"])
 
 
 def test_a_killed_metadata_service_is_waited_for(cluster: Cluster, load: Workload):
@@ -82,6 +84,7 @@ def test_all_chunkservers_killed_at_once(cluster: Cluster, load: Workload):
     all_copies_return(cluster)  # the second server dies a moment after the first
 
 
+@durable_names
 def test_killed_mount_leaves_closed_files_and_up_repairs_it(cluster: Cluster, load: Workload):
     cluster.kill("mount")
     wait_until(lambda: load.process.poll() is not None, "the workload meets the error")
@@ -116,6 +119,7 @@ def close_dead(fd: int) -> None:
         os.close(fd)
 
 
+@durable_names
 def test_everything_killed_at_once(cluster: Cluster, load: Workload):
     cluster.kill("mount", "mds", "chunkserver")
     load.process.wait(20.0)
@@ -124,6 +128,7 @@ def test_everything_killed_at_once(cluster: Cluster, load: Workload):
     load.verify()
 
 
+@durable_names
 def test_everything_killed_while_idle(cluster: Cluster):
     large = Random(2).randbytes(9_000_000)
     (cluster.point / "d").mkdir()
