@@ -23,6 +23,7 @@ FILES_PER_DIRECTORY: Final = 500
 STEP_S: Final = 0.25  # what an accelerator computes on one batch
 BATCH: Final = 32
 COPIERS: Final = ("tar", "cp -a", "rsync -a")
+SOURCE_TOOLS: Final = ("tar x", "cp -r", "git clone", "rm -r")
 
 
 @dataclass(frozen=True)
@@ -198,6 +199,12 @@ def make_directories(tree: Tree) -> Measured:
     return in_processes(lambda n: (tree.root / "made" / f"{n}").mkdir(), range(tree.sizes.files // 4), tree.sizes.procs)
 
 
+def remove_directories(tree: Tree) -> Measured:
+    if not (tree.root / "made").exists():
+        make_directories(tree)
+    return in_processes(lambda n: (tree.root / "made" / f"{n}").rmdir(), range(tree.sizes.files // 4), tree.sizes.procs)
+
+
 def unlink_all(tree: Tree) -> Measured:
     return in_processes(os.unlink, _ingested(tree, 16), tree.sizes.procs)
 
@@ -223,6 +230,38 @@ def copy_in(tree: Tree, tool: str) -> Measured:
         for copied in source.iterdir():
             assert (into / copied.name).read_bytes() == copied.read_bytes()
             assert int((into / copied.name).stat().st_mtime) == int(copied.stat().st_mtime)
+    return Measured(count, watch.seconds, watch.cpu_s)
+
+
+def source_tree(tree: Tree, tool: str) -> Measured:
+    """A tree like a program's source, from memory: eight files of 1 to 32 KiB in a directory, three levels deep. The
+    time includes an fsync of the top. `rm -r` removes a tree that the mount has not seen."""
+    count, into = tree.sizes.files // 2, tree.root / f"source by {tool}"
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as scratch:
+        source = Path(scratch) / "source"
+        files = [Path(f"a{n // 512}/b{n // 64 % 8}/c{n // 8 % 8}/f{n}") for n in range(count)]
+        for number, file in enumerate(files):
+            (source / file).parent.mkdir(parents=True, exist_ok=True)
+            (source / file).write_bytes(tree.block[number : number + (KIB << number % 6)])
+        git = "git -c user.name=bench -c user.email=bench -c gc.auto=0 -C source"
+        before, command = {
+            "tar x": ('tar cf tar -C source . && mkdir "$0"', 'tar xf tar -C "$0"'),
+            "cp -r": ("true", 'cp -r source "$0"'),
+            "git clone": (
+                f"{git} init -q && {git} add . && {git} commit -qm all && {git} gc -q",
+                'git clone -q source "$0"',
+            ),
+            "rm -r": ('cp -r source "$0"', 'rm -r "$0"'),
+        }[tool]
+        subprocess.run(["sh", "-c", before, into], cwd=scratch, check=True)
+        if tool == "rm -r":
+            tree.place.make_cold()
+        with Stopwatch() as watch:
+            subprocess.run(["sh", "-c", f'{command} && sync "$1"', into, tree.root], cwd=scratch, check=True)
+        if tool == "rm -r":
+            assert not into.exists()
+        else:
+            assert all((into / file).read_bytes() == (source / file).read_bytes() for file in files)
     return Measured(count, watch.seconds, watch.cpu_s)
 
 
@@ -377,6 +416,7 @@ def ladder(procs: int) -> list[Workload]:
         Workload("append a log line", "lines/s", log_lines),
         Workload("append 4 KiB, fsync", "syncs/s", append_synced),
         *(Workload(f"copy by {tool}", "files/s", lambda tree, tool=tool: copy_in(tree, tool)) for tool in COPIERS),  # type: ignore[misc]
+        *(Workload(f"source tree, {tool}", "files/s", partial(source_tree, tool=tool)) for tool in SOURCE_TOOLS),
         Workload("stat, cold", "files/s", stat_storm),
         Workload("stat, again", "files/s", stat_again),
         Workload("ls -l, cold", "entries/s", list_large),
@@ -389,6 +429,7 @@ def ladder(procs: int) -> list[Workload]:
         Workload("open+read+close, cold", "files/s", open_latency),
         Workload("rename", "files/s", rename_all),
         Workload("mkdir", "dirs/s", make_directories),
+        Workload("rmdir", "dirs/s", remove_directories),
         Workload("write large, fsync", "MiB/s", write_large),
         Workload("read large, cold", "MiB/s", read_large),
         Workload("map large, cold", "MiB/s", map_model),
