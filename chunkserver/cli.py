@@ -120,5 +120,6 @@ def server_options(config: Config, path: str | None = None) -> "ServerOptions":
         rack=table.rack,
         added_path=os.path.abspath(added) if added else None,
         disk_call_ms_max=table.disk_call_ms_max,
+        local_reads=table.local_reads,
         machine=config.cluster.files,
     )

@@ -66,6 +66,7 @@ class ServerOptions:
     rack: str = ""
     added_path: str | None = None
     disk_call_ms_max: int = DISK_CALL_MS_MAX
+    local_reads: bool = True
     machine: MachineFiles | None = None
 
 
@@ -91,7 +92,7 @@ async def run(
     async with open_keeper(disk, cluster_id, added, places, limit) as keeper, open_network(carriers, hello) as network:
         await keeper.open_configured(options.targets)
         leader = LeaderFinder(network, options.mds, HEARTBEAT_PATIENCE_MS)
-        service = ChunkService(options.node, keeper.targets, Forwarder(network, Addresses(leader)))
+        service = ChunkService(options.node, keeper.targets, Forwarder(network, Addresses(leader)), options.local_reads)
         service.rpc.add(ADD_TARGET, keeper.answer_add)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(leader.learn)

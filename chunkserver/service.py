@@ -70,9 +70,11 @@ _ID_MAX: Final = (1 << 64) - 1
 
 
 class ChunkService:
-    """``targets`` may change meanwhile. ``forwarder`` passes on chunks that are also for targets of other servers."""
+    """``targets`` may change meanwhile. ``forwarder`` passes on chunks that are also for targets of other servers.
+    ``local_reads``: whether clients of this machine get descriptors of segments."""
 
-    def __init__(self, node: str, targets: TargetSet, forwarder: Forwarder) -> None:
+    def __init__(self, node: str, targets: TargetSet, forwarder: Forwarder, local_reads: bool = True) -> None:
+        self._local_reads = local_reads
         self._node = node
         self._targets = targets
         self._forwarder = forwarder
@@ -188,8 +190,8 @@ class ChunkService:
 
     async def _open_segment(self, call: Call, request: OpenSegment, payload: memoryview) -> SegmentOpened:
         sharing = self._target(request.target).sharing
-        if sharing is None:
-            return SegmentOpened("it has no segments")
+        if sharing is None or not self._local_reads:
+            return SegmentOpened("it has no segments, or chunkserver.local_reads is off")
         return SegmentOpened(await sharing.give(request.segment, request.ticket, direct=request.direct))
 
     async def _sync(self, call: Call, request: SyncChunks, payload: memoryview) -> ChunksSynced:

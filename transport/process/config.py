@@ -255,6 +255,8 @@ class ChunkserverTable(_Table, frozen=True, kw_only=True):
     disk_call_ms_max: Annotated[int, Meta(ge=1_000)] = DISK_CALL_MS_MAX
     """A disk that does not answer one call for this long has failed. Raise it for network disks that pause while they
     fail over."""
+    local_reads: bool = True
+    """Clients of this machine that run as root or as its user read its disks themselves (docs/data_path.md)."""
     metrics: HostPort = HostPort("")
     """Where it serves its metrics to anybody who asks: `"127.0.0.1:9741"` (docs/monitoring.md). Empty: nowhere."""
 

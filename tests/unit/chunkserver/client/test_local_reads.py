@@ -42,10 +42,10 @@ def asked(monkeypatch):
 
 
 @asynccontextmanager
-async def beside(tmp_path, *, has_page_cache=True):
+async def beside(tmp_path, *, has_page_cache=True, **options):
     """LARGE is chunk 1 of target 1, which has SMALL, too."""
     with tempfile.TemporaryDirectory() as short:
-        async with running(tmp_path, listen=f"unix:{short}/cs") as cluster:
+        async with running(tmp_path, listen=f"unix:{short}/cs", **options) as cluster:
             for chunk, data in {1: LARGE, **SMALL}.items():
                 await cluster.put(1, chunk, data)
             async with cluster.client.reading_locally(Counter(), has_page_cache=has_page_cache):
@@ -145,7 +145,7 @@ async def test_other_bytes_under_the_number_are_not_taken(tmp_path):
             await cluster.get(1, 1, content(2, len(LARGE)))
 
 
-@pytest.mark.parametrize("why", ["another machine", "a network filesystem", "an older release"])
+@pytest.mark.parametrize("why", ["another machine", "a network filesystem", "an older release", "the operator"])
 async def test_a_target_that_gives_nothing_is_tried_once(tmp_path, asked, monkeypatch, why):
     call = Network.call
 
@@ -159,9 +159,9 @@ async def test_a_target_that_gives_nothing_is_tried_once(tmp_path, asked, monkey
         monkeypatch.setattr(descriptors, "give", lambda fd, ticket: False)
     elif why == "a network filesystem":
         monkeypatch.setattr(disk, "_LOCAL_FILESYSTEMS", ())
-    else:
+    elif why == "an older release":
         monkeypatch.setattr(Network, "call", of_an_older_release)
-    async with beside(tmp_path) as cluster:
+    async with beside(tmp_path, local_reads=why != "the operator") as cluster:
         for _ in range(3):
             assert await cluster.get(1, 1, LARGE) == LARGE
             assert await get_small(cluster) == list(SMALL.values())
