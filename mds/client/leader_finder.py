@@ -32,7 +32,7 @@ _ATTEMPT_MS = 10_000
 _PAUSE_MIN_S, _PAUSE_MAX_S = 0.02, 1.0
 _PAUSE_SHARE = 1 / 8
 _LOOK_MS = 1_000  # an election takes about as long: before that no member could name another leader
-_LEARN_MS = 5_000
+_LOOKS_PER_LEARNING = 5
 
 
 class Members(Protocol):
@@ -130,22 +130,25 @@ class LeaderFinder:
                 await trio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 - spreads retries, no secret
 
     async def learn(self) -> None:
-        """Until cancelled, learn of members that have joined."""
+        """Until cancelled, learn of members that have joined. For a client that does not :meth:`watch`."""
         while True:
-            await trio.sleep(_LEARN_MS / 1000)
+            await trio.sleep(_LOOKS_PER_LEARNING * _LOOK_MS / 1000)
+            await self._learn()
+
+    async def _learn(self) -> None:
+        if self.address.startswith("tcp:"):  # a group on other carriers does not grow to other machines
             await self._who_leads(self.address)
 
     async def watch(self) -> None:
         """As :meth:`learn`. Also leave a leader that hangs, and one that was deposed while no request went to it."""
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.learn)
-            await self._leave_hanging()
-
-    async def _leave_hanging(self) -> None:
+        busy_looks = 0  # an idle client learns from the question below
         while True:
             await trio.sleep(_LOOK_MS / 1000)
             address = self.address
             if trio.current_time() - self._network.heard_at(address) < _LOOK_MS / 1000:
+                busy_looks += 1
+                if busy_looks % _LOOKS_PER_LEARNING == 0:
+                    await self._learn()
                 continue
             told = await self._who_leads(address)
             if told is not None:
