@@ -85,9 +85,9 @@ class Mount(Hindered):
         self._given_up: dict[int, tuple[Any, _Mutation]] = {}
         self._doubt, self.metadata._doubt = self.metadata._doubt, self._decided
 
-    def _decided(self, request: Any, *, refused: bool = False) -> None:
+    def _decided(self, request: Any, error: ShoalError | None = None) -> None:
         """Something became of a mutation, and nobody knows what. It is over for us, unless it is only given up now."""
-        self._doubt(request, refused=refused)
+        self._doubt(request, error)
         _, mutation = self._given_up.pop(id(request), (None, None))
         if mutation is not None:
             self.world.finish(mutation)
