@@ -79,6 +79,8 @@ class _Blocks:
 
     def verified(self) -> memoryview | None:
         known, (_, chunk_bytes, chunk_hash) = self._known, self._wanted
+        if not all(read.is_filled for read in self.reads):
+            return None
         if not known.hashes:
             first = known.location.hashes_offset_bytes
             hashes = bytes(self._head[first : first + block_count(chunk_bytes) * BLOCK_HASH_BYTES])

@@ -37,25 +37,27 @@ class Segment:
     is_kept: bool = True  # else its last reader closes it
 
 
-class Read(NamedTuple):
+@dataclass(slots=True)
+class Read:
+    """Until ``is_filled`` the buffer may have anything, even the right bytes from an earlier use."""
+
     segment: Segment
     buffer: memoryview
     position_bytes: int
+    is_filled: bool = False
 
     def from_memory(self) -> bool:
         """Fill the buffer if that needs no waiting. If it does, Linux begins to fetch the pages."""
-        return not self.segment.direct and hasattr(os, "RWF_NOWAIT") and self._fill(os.RWF_NOWAIT)
+        if not self.segment.direct and hasattr(os, "RWF_NOWAIT"):
+            self._fill(os.RWF_NOWAIT)
+        return self.is_filled
 
-    def from_disk(self) -> bool:
-        return self._fill(0)
+    def from_disk(self) -> None:
+        self._fill(0)
 
-    def _fill(self, flags: int) -> bool:
-        try:
-            if flags:
-                return os.preadv(self.segment.fd, [self.buffer], self.position_bytes, flags) == len(self.buffer)
-            return os.preadv(self.segment.fd, [self.buffer], self.position_bytes) == len(self.buffer)
-        except OSError:
-            return False  # the chunkserver will meet the same error, and knows what it means
+    def _fill(self, flags: int) -> None:
+        with suppress(OSError):  # the chunkserver will meet the same error, and knows what it means
+            self.is_filled = os.preadv(self.segment.fd, [self.buffer], self.position_bytes, flags) == len(self.buffer)
 
 
 class SharedSegments:
@@ -86,8 +88,7 @@ class SharedSegments:
         self._came.set()
 
     async def read(self, reads: Sequence[Read]) -> None:
-        """Fill the buffers in a thread, as far as they can be read: the caller verifies them. Cancelled: the thread
-        goes on."""
+        """Fill the buffers in a thread, as far as they can be read. Cancelled: the thread goes on."""
         segments, ended, token = {read.segment for read in reads}, trio.Event(), trio.lowlevel.current_trio_token()
 
         def end(result: outcome.Outcome[None]) -> None:

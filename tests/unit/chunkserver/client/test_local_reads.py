@@ -121,6 +121,15 @@ async def test_damage_is_told_by_the_chunkserver(tmp_path, asked, offset):
         assert asked["get"] == 1
 
 
+async def test_a_read_that_fails_is_not_taken_for_good_by_what_its_buffer_held(tmp_path, asked, monkeypatch):
+    async with beside(tmp_path) as cluster:
+        for _ in range(3):
+            assert await cluster.get(1, 1, LARGE) == LARGE
+        monkeypatch.setattr(shared_segments.Read, "from_disk", lambda read: None)
+        assert await cluster.get(1, 1, LARGE) == LARGE
+        assert asked["get"] == 1
+
+
 async def test_each_of_many_has_its_own_error(tmp_path, asked):
     async with beside(tmp_path) as cluster:
         damage(tmp_path, SMALL[3], 5)
