@@ -15,6 +15,7 @@ from shoalfs.fs.s3.keys import AccessKeys
 from shoalfs.fs.s3.operations.table import Operations
 from shoalfs.fs.s3.served import Served
 from shoalfs.transport.base.errors import UserError
+from shoalfs.transport.base.limits import DIRTY_BYTES_DEFAULT
 from shoalfs.transport.process.heap import reuse_large_buffers
 
 log: Final = logging.getLogger("shoal.s3")
@@ -42,7 +43,7 @@ async def run(
 ) -> None:
     """Serve until this is cancelled. Raises UserError, and OSError if there is no such directory or cluster."""
     parse_listen(listen)
-    reuse_large_buffers()
+    reuse_large_buffers(DIRTY_BYTES_DEFAULT)  # uploads that end together free as much
     async with served.connect() as files:  # its connections last until the requests under way have ended
         await _serve(files, listen, master, domains, certificate, task_status)
 

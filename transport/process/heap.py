@@ -5,17 +5,17 @@ from typing import Final
 
 from shoalfs.transport.base.limits import MIB
 
-_SETTINGS: Final = {  # of mallopt(3)
-    -1: 256 * MIB,  # M_TRIM_THRESHOLD: so much free memory is kept at the end of the heap
+_TRIM_THRESHOLD: Final = -1  # of mallopt(3): so much free memory is kept at the end of the heap
+_SETTINGS: Final = {
     -3: 16 * MIB,  # M_MMAP_THRESHOLD: smaller buffers are in the heap
     -8: 1,  # M_ARENA_MAX: one heap for all threads, which allocate under the interpreter lock anyway
 }
 
 
-def reuse_large_buffers() -> None:
+def reuse_large_buffers(kept_bytes: int = 64 * MIB) -> None:
     """Have glibc keep freed buffers for the next ones. It would return them to the kernel, and faulting their pages in
     again costs more than copying the bytes. Does nothing with other C libraries."""
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:
-        for parameter, value in _SETTINGS.items():
+        for parameter, value in {**_SETTINGS, _TRIM_THRESHOLD: kept_bytes}.items():
             mallopt(parameter, value)
