@@ -67,6 +67,7 @@ class Cluster:
         else:
             targets = [{"path": str(self.root / name), "size": 256 * MIB}]
             tables["chunkserver"] = {
+                "local_reads": False,  # the mount is on the same machine, and is to read over verbs
                 "name": name,
                 "listen": self.address(name),
                 "targets": targets,
