@@ -1,5 +1,6 @@
 """shoal:// beside a mount of the same cluster."""
 
+import json
 import multiprocessing
 import os
 import random
@@ -68,12 +69,15 @@ def test_ranges_are_those_of_a_slice(fs, here):
     assert (fs.head(f"{here}/f", 5), fs.tail(f"{here}/f", 5)) == (data[:5], data[-5:])
 
 
-def test_a_copy_shares_chunks_and_a_move_is_a_rename(fs, here, there):
+def test_a_copy_shares_chunks_and_a_move_is_a_rename(cluster, fs, here, there):
+    def chunks(path):
+        told = json.loads(cluster.run("info", path, "--state", cluster.state, "-o", "json"))
+        return [extent["chunk"] for extent in told["extents"]]
+
     fs.pipe_file(f"{here}/f", bytes(20 << 20))
     inode = (there / "f").stat().st_ino
-    before = fs.client.statfs()
     fs.cp(f"{here}/f", f"{here}/new/g")
-    assert fs.client.statfs().free_bytes > before.free_bytes - (10 << 20)
+    assert chunks(there / "new/g") == chunks(there / "f") != []
     fs.mv(f"{here}/f", f"{here}/new")
     assert (there / "new/f").stat().st_ino == inode
     fs.mv(f"{here}/new", f"{here}/old/deep")
