@@ -60,10 +60,11 @@ def measure(cluster: Cluster, count: int, compute_s: float, load_s: float, resul
             ("ext4, cold", DataLoader, local),
             ("mount, cold, DataLoader", DataLoader, mounted),
             ("mount, cold, EpochLoader", EpochLoader, MountedDataset(mounted, mounted.paths)),
+            ("mount, warm", DataLoader, mounted),
             ("client, cold, DataLoader", DataLoader, direct),
             ("client, cold, EpochLoader", EpochLoader, direct),
         ):
-            if where.startswith("mount"):
+            if where.startswith("mount, cold"):
                 cluster.remount()
             if "cold" in where:
                 drop_kernel_caches()

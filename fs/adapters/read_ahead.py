@@ -38,7 +38,8 @@ class ReadAhead:
         self._threads = ThreadPoolExecutor(_AT_ONCE, "shoalfs-ahead")
 
     def expect(self, batches: Sequence[Sequence[int]]) -> None:
-        """These will be read, after all that were expected before."""
+        """These will be read, after all that were expected before. Call this after each batch that was read: it begins
+        the next fetches, which would delay the reading."""
         with self._lock:
             self._coming.extend(batches)
             self._go_on()
@@ -50,8 +51,8 @@ class ReadAhead:
             self._begun.clear()
             self._ahead_bytes = 0
 
-    def reading(self, batch: Sequence[int]) -> None:
-        """Call this before a batch is read. It waits if the batch is being fetched."""
+    def reading(self, batch: Sequence[int]) -> bool:
+        """Call this before a batch is read. It waits if the batch is being fetched. False: it was not fetched."""
         fetch = None
         with self._lock:
             if self._begun and self._begun[0].batch == batch:
@@ -60,9 +61,9 @@ class ReadAhead:
                 fetch.size_bytes = 0
             elif not self._begun and self._coming and self._coming[0] == batch:
                 self._coming.popleft()
-            self._go_on()
         if fetch is not None:
             fetch.ended.wait()
+        return fetch is not None
 
     def _go_on(self) -> None:
         """Begin as many fetches as may be. The caller has the lock."""

@@ -2,22 +2,19 @@
 
 import os
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from shoalfs.fs.adapters.clients import missing, shared_client
 from shoalfs.fs.adapters.epoch import Batch
+from shoalfs.fs.adapters.mounted_files import read_into_kernel, tell_mount
 from shoalfs.fs.adapters.read_ahead import AHEAD_BYTES_DEFAULT, ReadAhead
 from shoalfs.fs.api.connect import Target
-from shoalfs.transport.base.limits import MIB
 
 try:
     from torch.utils.data import Dataset
 except ImportError as error:
     raise missing("torch", "'shoalfs[torch]'") from error
-
-_THREADS: Final = 16  # that read files of a mount ahead
 
 
 class _ReadingAhead(Dataset):
@@ -31,14 +28,15 @@ class _ReadingAhead(Dataset):
         """Bring the files into a cache. Returns how many bytes that are."""
         raise NotImplementedError
 
-    def _reading(self, indices: Sequence[int]) -> None:
-        """Call this before a batch is read."""
-        if isinstance(indices, Batch):
-            if self._ahead is None or self._ahead[0] != os.getpid():
-                self._ahead = os.getpid(), ReadAhead(self._fetch, self._ahead_bytes)
-            if indices.is_first:
-                self._ahead[1].forget()
-            self._ahead[1].reading(indices)
+    def _reading(self, indices: Sequence[int]) -> bool:
+        """Call this before a batch is read. False: it was not fetched ahead."""
+        if not isinstance(indices, Batch):
+            return False
+        if self._ahead is None or self._ahead[0] != os.getpid():
+            self._ahead = os.getpid(), ReadAhead(self._fetch, self._ahead_bytes)
+        if indices.is_first:
+            self._ahead[1].forget()
+        return self._ahead[1].reading(indices)
 
     def _go_on(self, indices: Sequence[int]) -> None:
         """Call this when the batch was read, so that nothing that is fetched ahead delays it."""
@@ -101,8 +99,9 @@ class FileDataset(_ReadingAhead):
 
 
 class MountedDataset(_ReadingAhead):
-    """Any dataset whose items are made from files of a mount, with ``paths[n]`` the file that item n needs. The files
-    are read ahead into the kernel's cache, where the dataset finds them."""
+    """Any dataset whose items are made from files of a mount, with ``paths[n]`` the file that item n needs. The mount
+    fetches the files of a batch together, and they are read ahead into the kernel's cache, where the dataset finds
+    them."""
 
     def __init__(
         self, dataset: Any, paths: Sequence[str | os.PathLike[str]], *, ahead_bytes: int = AHEAD_BYTES_DEFAULT
@@ -120,24 +119,12 @@ class MountedDataset(_ReadingAhead):
         return self.dataset[index]
 
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
-        self._reading(indices)
+        if not self._reading(indices):
+            tell_mount([self.paths[index] for index in indices])
+        many = getattr(self.dataset, "__getitems__", None)
+        items = list(many(indices)) if callable(many) else [self.dataset[index] for index in indices]
         self._go_on(indices)
-        if callable(many := getattr(self.dataset, "__getitems__", None)):
-            return list(many(indices))
-        return [self.dataset[index] for index in indices]
+        return items
 
     def _fetch(self, indices: Sequence[int]) -> int:
-        with ThreadPoolExecutor(_THREADS) as threads:
-            return sum(threads.map(_read_through, [self.paths[index] for index in indices]))
-
-
-def _read_through(path: str | os.PathLike[str]) -> int:
-    """Read a file into the kernel's cache. Returns its size, or 0 if that fails: the dataset will get the error."""
-    size_bytes = 0
-    try:
-        with open(path, "rb", buffering=0) as file:
-            while count := len(file.read(MIB)):
-                size_bytes += count
-    except OSError:
-        return 0
-    return size_bytes
+        return read_into_kernel([self.paths[index] for index in indices])

@@ -10,6 +10,7 @@ from shoalfs.fs.api.paths import Path
 from shoalfs.fs.api.shared import Shared
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.meta.lease_table import Name
+from shoalfs.fs.meta.lookup_many import lookup_many
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
 from shoalfs.transport.base.errors import PosixError, SessionGone, ShoalError, UnknownMethod
@@ -102,19 +103,12 @@ async def _look_up(
 
 
 async def _ask(shared: Shared, request: m.LookupMany) -> list[m.Inode | ShoalError]:
-    """Send one request, and cache what its reply leases."""
-    cache = shared.metadata.cache
-    with cache.asking() as asking:
-        answer, payload = await shared.metadata.read(m.LOOKUP_MANY, request)
-        if not answer.is_settled:
-            raise UnknownMethod
-        start = 0
-        for (parent, name), item in zip(request.items, answer.items, strict=False):
-            inode = item.inode
-            if item.name_leased:
-                cache.learn_name(asking, parent, name, None if inode is None else inode.ino)
-            if request.want_data and inode is not None and inode.size_bytes == item.data_bytes and inode.is_file:
-                shared.small.put(inode, bytes(payload[start : start + item.data_bytes]))
-            start += item.data_bytes
-        cache.learn_inodes(asking, [item.inode for item in answer.items if item.leased and item.inode is not None])
-    return [PosixError(item.errno or errno.ENOENT) if item.inode is None else item.inode for item in answer.items]
+    """Send one request, and keep the bytes that come along."""
+    items, payload = await lookup_many(shared.metadata, request)
+    start = 0
+    for item in items:
+        inode = item.inode
+        if request.want_data and inode is not None and inode.size_bytes == item.data_bytes and inode.is_file:
+            shared.small.put(inode, bytes(payload[start : start + item.data_bytes]))
+        start += item.data_bytes
+    return [PosixError(item.errno or errno.ENOENT) if item.inode is None else item.inode for item in items]

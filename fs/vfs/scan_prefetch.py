@@ -4,6 +4,7 @@ Training jobs read every file of a directory once, in no order. If each is reque
 or two to the metadata leader, which is most of the cost of such a read. So when several names of one directory had to
 be requested, the directory is listed. When several of its files had to be requested, the next ones are fetched in bulk:
 attributes, inline bytes and extents, all under leases, and then the chunks of small files, many with each request.
+A program that knows its order names the files instead (`fs/base/fetch_ioctl.py`).
 
 This is only a hint: fetched data is used only if the inode is leased, with the data version that was fetched. So
 nothing here needs an invalidation.
@@ -27,6 +28,7 @@ import trio
 
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.metadata_cache import FetchedFile, MetadataCache
+from shoalfs.fs.vfs.named_files import NamedFile, find_files
 from shoalfs.mds import messages as m
 from shoalfs.transport.base.errors import ShoalError
 from shoalfs.transport.base.ids import ChunkId, InodeId
@@ -288,6 +290,19 @@ class ScanPrefetch:
                 self.listed(directory, page.entries)
                 self.counters["scanned_pages"] += 1
 
+    async def fetch_named(self, who: m.Credentials, directory: InodeId, paths: Iterable[bytes]) -> None:
+        """Fetch the files at these paths below ``directory``, as far as there is memory. Raises ShoalError."""
+        named = await find_files(self._metadata, who, directory, paths)
+        self._note_read()
+        self._drop_old()
+        while named and self._ready_bytes < SCAN_BYTES_MAX:
+            some = list({file.ino: file for file in named[:FETCH_BATCH_MAX] if self._is_missing(file.ino)}.values())
+            answered = len(await self._fetch_some(some)) if some else 0
+            named[:FETCH_BATCH_MAX] = some[max(1, answered) :]
+
+    def _is_missing(self, ino: InodeId) -> bool:
+        return ino not in self._ready and ino not in self._coming and not self._opens.has_all(ino)
+
     async def _fetch(self, number: InodeId, directory: _Directory) -> None:
         """Fetch the next window of the directory."""
         try:
@@ -295,12 +310,13 @@ class ScanPrefetch:
             directory.fetched = directory.used = 0
             left = directory.window
             while (count := min(left, FETCH_BATCH_MAX, self._room(directory))) > 0:
-                files = self._next(directory, count)
+                files = [NamedFile(ino, number, name) for ino, name in self._next(directory, count)]
                 if not files:
                     return
                 left -= len(files)
                 while files:
-                    files = files[await self._fetch_some(number, directory, files) :]
+                    fetched = await self._fetch_some(files, directory)
+                    files = files[max(1, len(fetched)) :]
         finally:
             directory.busy = False
 
@@ -321,49 +337,50 @@ class ScanPrefetch:
         for _ in range(min(len(directory.files), 4 * _WINDOW_MAX)):
             ino, name = directory.files[directory.next % len(directory.files)]
             directory.next = (directory.next + 1) % len(directory.files)
-            is_wanted = ino in self._directory_of and ino not in self._ready and ino not in self._coming
-            if is_wanted and not self._opens.has_all(ino):
+            if ino in self._directory_of and self._is_missing(ino):
                 found[ino] = name
                 if len(found) == count:
                     break
         return list(found.items())
 
-    async def _fetch_some(self, number: InodeId, directory: _Directory, some: Sequence[tuple[InodeId, bytes]]) -> int:
-        """Returns how many of them the reply covers."""
-        here, inos = trio.Event(), tuple(ino for ino, _ in some)
+    async def _fetch_some(self, some: Sequence[NamedFile], scanned: _Directory | None = None) -> list[FetchedFile]:
+        """Returns those that the reply covers. ``scanned``: the directory of whose window they are."""
+        here, inos = trio.Event(), tuple(file.ino for file in some)
         self._coming.update(dict.fromkeys(inos, here))
         try:
             files = await self._metadata.fetch_files(inos)
         finally:
             for ino in inos:
-                del self._coming[ino]
+                self._coming.pop(ino, None)
             here.set()
         now = trio.current_time()
         self.counters["scanned_requests"] += 1
         chunks: list[m.Extent] = []
         whole: dict[ChunkId, _Ready] = {}
         small_bytes = 0
-        for file, (_, name) in zip(files, some, strict=False):
-            if file.inode is not None:
+        for file, (ino, directory, name) in zip(files, some, strict=False):
+            if file.inode is not None and ino not in self._ready:
                 chunk_bytes = _small_chunk_bytes(file)
                 small_bytes += chunk_bytes
                 if self._chunk_bytes + chunk_bytes > self._chunk_bytes_max:
                     chunk_bytes = 0
                 if chunk_bytes:
                     chunks += file.extents
-                ready = self._ready[file.inode.ino] = _Ready(file, number, name, now, chunk_bytes)
+                ready = self._ready[ino] = _Ready(file, directory, name, now, chunk_bytes)
                 self._ready_bytes += _cost(file)
                 self._chunk_bytes += chunk_bytes
-                directory.fetched += 1
+                if scanned is not None:
+                    scanned.fetched += 1
                 if file.inode.storage is m.Storage.INLINE:
                     self._offer(ready, file.data)
                 elif chunk_bytes and (chunk := _only_chunk(file)) is not None:
                     whole[chunk] = ready
-        directory.chunk_bytes_mean = small_bytes // max(1, len(files))
+        if scanned is not None:
+            scanned.chunk_bytes_mean = small_bytes // max(1, len(files))
         self.counters["scanned_files"] += len(files)
         if chunks:
             await self._fetch_many(chunks, partial(self._came, whole))
-        return max(1, len(files))
+        return files
 
     def _came(self, whole: Mapping[ChunkId, _Ready], chunk: ChunkId, data: memoryview) -> None:
         """A chunk has arrived that may be all of a file."""

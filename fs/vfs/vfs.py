@@ -45,6 +45,7 @@ class Vfs:
         self.xattrs = Xattrs(metadata, self.attributes.seen, self.attributes.set_here)
         self.listings = DirectoryStreams(metadata)
         self.repeats = RepeatedAnswers(handles, self.attributes)
+        self.fetch_named = scans.fetch_named
         self._metadata = metadata
         self._data_path = data_path
         self._handles = handles

@@ -39,6 +39,7 @@ def test_fetches_fill_the_budget_and_continue_with_the_reads():
     assert sorted(cache.fetched) == [0, 1, 2, 3, 4]
     ahead.reading([0])
     ahead.reading([1])
+    ahead.expect([])
     cache.let(2)
     cache.gate.release()
     assert not cache.came.acquire(timeout=0.1)

@@ -303,3 +303,48 @@ async def test_files_of_large_chunks_are_fetched_without_them():
         nursery.cancel_scope.cancel()
     assert fake.asked
     assert not fake.together
+
+
+async def test_files_that_a_program_names_are_fetched_with_a_request_for_each_level(cluster):
+    async with cluster.client() as one, cluster.client() as two:
+        await leased(one)
+        await leased(two)
+        below = await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o755)
+        deep = await one.write_file(b"deep", b"deep", below.ino)
+        await one.vfs.symlink(ROOT, ROOT_INODE, b"link", b"f1")
+        await filled(one)
+        await one.releases.settle(deep)
+        questions = asked(two)
+        wanted = [b"f%d" % number for number in range(0, FILES, 2)]
+        odd = [b"", b"/", b"d", b"d/", b"..", b"../f3", b"none", b"f1/x", b"link", b"x" * 300, b"f0"]
+        await two.vfs.fetch_named(ROOT, ROOT_INODE, [*wanted, b"d/deep", *odd])
+        assert [name for name in questions if name != "mds.renew"] == [*["mds.lookup_many"] * 2, "mds.fetch_files"]
+        assert two.data_path.counters["scanned_files"] == len(wanted) + 1
+
+        del questions[:]
+        await two.vfs.fetch_named(ROOT, ROOT_INODE, wanted)
+        await read_all(two, range(0, FILES, 2))
+        assert set(questions) <= {"mds.release", "mds.renew"}, questions
+
+
+async def test_a_named_file_that_changes_before_it_is_read_is_read_anew(cluster):
+    async with cluster.client() as one, cluster.client() as two:
+        await leased(one)
+        await leased(two)
+        await filled(one)
+        await two.vfs.fetch_named(ROOT, ROOT_INODE, [b"f0", b"f1"])
+        for name in (b"f0", b"f1"):
+            handle, _ = await one.open(name, os.O_WRONLY | os.O_TRUNC)
+            await one.vfs.files.write(handle, 0, b"new")
+            await one.close(handle)
+            assert await two.read_file(name) == b"new"
+
+
+async def test_a_user_cannot_have_files_fetched_that_he_may_not_look_up(cluster):
+    async with cluster.client() as one, cluster.client() as two:
+        await leased(two)
+        private = await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o700)
+        await one.write_file(b"f", b"x", private.ino)
+        await filled(one)
+        await two.vfs.fetch_named(m.Credentials(1000, 1000), ROOT_INODE, [b"d/f"])
+        assert not two.data_path.counters["scanned_files"]
