@@ -19,9 +19,8 @@ def tell_mount(paths: Sequence[Path]) -> bool:
     on another filesystem, or the mount lacks the native extension."""
     if not paths:
         return True
-    whole = [os.fsencode(os.path.abspath(path)) for path in paths]
-    common = os.path.commonprefix(whole)
-    above = common[: common.rindex(b"/") + 1]
+    whole = [b"/" + os.fsencode(os.path.abspath(path)).lstrip(b"/") for path in paths]
+    above = os.path.commonpath(list({os.path.dirname(path) for path in whole})).rstrip(b"/") + b"/"
     try:
         directory = os.open(above, os.O_RDONLY | os.O_DIRECTORY)
         try:
