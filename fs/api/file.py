@@ -4,7 +4,7 @@ import errno
 import os
 import stat
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from itertools import count
 from types import TracebackType
 from typing import Final
@@ -22,7 +22,7 @@ from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.data.read_merge import join
 from shoalfs.mds.messages import LOCK_END, Credentials, Lock, LockKind, SetAttr
 from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import PosixError
+from shoalfs.transport.base.errors import PosixError, ShoalError
 from shoalfs.transport.base.ids import InodeId
 from shoalfs.transport.base.limits import MIB
 
@@ -72,14 +72,30 @@ class AsyncFile:
                 return
             while asked < min(end, stop + _AHEAD_BYTES):
                 first, asked = asked, _piece_end(asked, end)
-                self._shared.background.start_soon(_fetch_ahead, file, first, asked)
+                self._shared.background.start_soon(self._fetch_ahead, file, first, asked)
             if file.is_dirty:
-                piece = await self.read_at(start, stop - start)
+                pieces = [await self.read_at(start, stop - start)]
             else:
                 with os_errors(self.path):
-                    piece = join(start, stop, await file.committed.read(start, stop))
-            yield piece
-            start += len(piece)
+                    uploaded = await self._uploaded(file, start, stop)
+                    pieces = uploaded or [join(start, stop, await file.committed.read(start, stop))]
+            for piece in pieces:
+                yield piece
+                start += len(piece)
+
+    async def _uploaded(self, file: FileData, start: int, end: int) -> list[Buffer] | None:
+        """The committed bytes, if this client has written them and still has them. Raises ShoalError."""
+        uploads = self._shared.uploads
+        extent = None if uploads is None else await file.committed.only_extent(start, end)
+        return None if uploads is None or extent is None else uploads.kept(extent)
+
+    async def _fetch_ahead(self, file: FileData, start: int, end: int) -> None:
+        try:
+            with suppress(ShoalError):  # the read meets it again
+                if not await self._uploaded(file, start, end):
+                    await file.committed.prefetch(start, end)
+        except Exception as error:
+            errno_of("readahead", f"inode {file.ino}", error)  # logs the fault, which must not end the client
 
     async def write_at(self, offset_bytes: int, data: Buffer) -> None:
         """Write all of ``data``, at the end of the file if it was opened with O_APPEND."""
@@ -196,10 +212,3 @@ def as_bytes(view: memoryview) -> bytes:
 def _piece_end(start: int, end: int) -> int:
     """Pieces of a stream end where chunks usually do."""
     return min(end, start - start % GET_BYTES_MAX + GET_BYTES_MAX)
-
-
-async def _fetch_ahead(file: FileData, start: int, end: int) -> None:
-    try:
-        await file.committed.prefetch(start, end)
-    except Exception as error:
-        errno_of("readahead", f"inode {file.ino}", error)  # logs the fault, which must not end the client

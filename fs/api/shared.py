@@ -4,7 +4,7 @@ import os
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import trio
@@ -44,7 +44,7 @@ class Budget:
 @dataclass(frozen=True, slots=True)
 class Shared:
     """``files`` keeps the bytes of files, ``ranges`` copies them without reading. ``background`` lasts as long as the
-    client, for tasks that raise nothing."""
+    client, for tasks that raise nothing. ``uploads``: see ``syncs_early`` of :func:`share`."""
 
     vfs: Vfs
     metadata: MetadataCache
@@ -54,6 +54,7 @@ class Shared:
     locks: Locks
     small: SmallFiles
     background: trio.Nursery
+    uploads: UploadChunks | None = None
 
 
 @asynccontextmanager
@@ -73,11 +74,14 @@ async def share(
     written is committed. Raises ShoalError."""
     name = f"{socket.gethostname()}:{os.getpid()}"
     handles, kernel = OpenHandles(), NoKernel()
+    uploads: UploadChunks | None = None
 
     def make_files(metadata: MetadataCache, chunks: Chunks) -> FileTable:
+        nonlocal uploads
+        uploads = UploadChunks(chunks, budget.dirty_bytes) if syncs_early else None
         return FileTable(
             metadata,
-            UploadChunks(chunks, budget.dirty_bytes) if syncs_early else chunks,
+            uploads or chunks,
             dirty_bytes=budget.dirty_bytes,
             cache_bytes=budget.cache_bytes,
             is_open=handles.is_held,
@@ -103,7 +107,7 @@ async def share(
             if places:
                 nursery.start_soon(end_left, places, connection.session)
             try:
-                yield await _shared(connection, parts.vfs, handles, root, budget, nursery)
+                yield replace(await _shared(connection, parts.vfs, handles, root, budget, nursery), uploads=uploads)
             finally:
                 with trio.move_on_after(_COMMIT_AT_END_S, shield=True):
                     await parts.end()

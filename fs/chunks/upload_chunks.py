@@ -13,7 +13,7 @@ import msgspec
 
 from shoalfs.chunkserver.client.messages import ChainLink, PutChain, Wanted
 from shoalfs.fs.base.interfaces import Chunks
-from shoalfs.mds.messages import Receipt, Target
+from shoalfs.mds.messages import Extent, Receipt, Target
 from shoalfs.transport.base.buffers import Buffer, Payload, aligned
 from shoalfs.transport.base.errors import ShoalError
 from shoalfs.transport.base.ids import ChunkId
@@ -23,7 +23,7 @@ from shoalfs.transport.wire.link import buffers_of, size_of, unsent_part
 
 class UploadChunks:
     """As ``chunks``, but each chunk is on disk when its receipt comes. Payloads must never change: the last
-    ``kept_bytes_max`` of them are kept, each until it is fetched whole."""
+    ``kept_bytes_max`` of them are kept, each until :meth:`get` has returned it whole."""
 
     def __init__(self, chunks: Chunks, kept_bytes_max: int) -> None:
         self._chunks = chunks
@@ -46,7 +46,14 @@ class UploadChunks:
             return await self._chunks.get(target, **request)
         if request["length_bytes"] == wanted.chunk_bytes:  # the read cache has it from now on
             self._drop(wanted)
-        return _joined(unsent_part(buffers, request["offset_bytes"]), request["length_bytes"])
+        return _joined(_part(buffers, request["offset_bytes"], request["length_bytes"]))
+
+    def kept(self, extent: Extent) -> list[Buffer] | None:
+        """The bytes of the extent as they were put, without a copy. None: they are not kept."""
+        buffers = self._kept.get(Wanted(extent.chunk, extent.chunk_bytes, extent.chunk_hash))
+        if buffers is None or extent.fragments:
+            return None
+        return _part(buffers, extent.chunk_offset_bytes, extent.length_bytes)
 
     async def get_many(self, target: Target, wanted: Sequence[Wanted]) -> list[memoryview | ShoalError]:
         return await self._chunks.get_many(target, wanted)
@@ -67,12 +74,19 @@ class UploadChunks:
         self._kept_bytes -= wanted.chunk_bytes
 
 
-def _joined(buffers: Sequence[Buffer], size_bytes: int) -> memoryview:
-    """The first ``size_bytes`` of the buffers."""
-    whole, at = aligned(size_bytes), 0
+def _part(buffers: list[Buffer], offset_bytes: int, size_bytes: int) -> list[Buffer]:
+    part: list[Buffer] = []
+    for buffer in unsent_part(buffers, offset_bytes):
+        if size_bytes and len(buffer):
+            part.append(memoryview(buffer)[:size_bytes])
+            size_bytes -= len(part[-1])
+    assert not size_bytes, size_bytes
+    return part
+
+
+def _joined(buffers: list[Buffer]) -> memoryview:
+    whole, at = aligned(size_of(buffers)), 0
     for buffer in buffers:
-        part = memoryview(buffer)[: size_bytes - at]
-        whole[at : at + len(part)] = part
-        at += len(part)
-    assert at == size_bytes, (at, size_bytes)
+        whole[at : at + len(buffer)] = buffer
+        at += len(buffer)
     return whole

@@ -11,6 +11,7 @@ from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.extent_fetcher import ExtentFetcher
 from shoalfs.fs.data.read_merge import extents_of, place
+from shoalfs.mds.messages import Extent
 from shoalfs.transport.base.buffers import Buffer
 from shoalfs.transport.base.errors import PosixError, ShoalError
 
@@ -56,6 +57,12 @@ class CommittedReads:
                 await self._metadata.refresh_map()
         log.error("inode %d, bytes %d to %d cannot be read: %s", self._contents.inode.ino, start, end, failure)
         raise PosixError(errno.EIO, str(failure))
+
+    async def only_extent(self, start: int, end: int) -> Extent | None:
+        """The extent that is exactly these bytes, if one has them all. Raises ShoalError."""
+        found = await self._fetcher.committed(start, end)
+        extents = [] if isinstance(found, bytes) else extents_of(found)
+        return extents[0] if extents and extents[0].length_bytes == end - start else None
 
     async def cold_window_bytes(self, start: int, end: int) -> int:
         """How far to read ahead of this read, if it is from an object store; else 0. Waits only if the cluster has one,

@@ -23,7 +23,7 @@ from shoalfs.fs.s3.signatures import ChunkSignatures
 from shoalfs.transport.base.limits import KIB
 
 _ASIDE_BYTES: Final = 64 * KIB  # so much at a time is hashed in threads; smaller bodies are hashed at once
-_BEHIND: Final = 4  # pieces that may wait for that
+_BEHIND: Final = 1  # pieces that may wait for that
 
 _IN_CHUNKS: Final = (
     signatures.SIGNED_CHUNKS,

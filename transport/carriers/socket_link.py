@@ -16,7 +16,7 @@ from shoalfs.transport.base.errors import PeerUnreachable
 from shoalfs.transport.wire.link import LinkInfo, stall_limit, unsent_part
 
 _BUFFERS_PER_SEND: Final = 1024  # IOV_MAX of Linux
-_SOCKET_BUFFER_BYTES: Final = 1 << 20  # asked for; the kernel's wmem_max and rmem_max may allow less
+_SOCKET_BUFFER_BYTES: Final = 4 << 20  # asked for; the kernel's wmem_max and rmem_max may allow less
 
 
 class SocketLink:
@@ -90,7 +90,7 @@ class SocketLink:
 
 
 def widen_buffers(sock: socket.socket) -> None:
-    """Ask for socket buffers that hold a good part of a chunk. For unix sockets: the kernel sizes those of tcp."""
+    """Ask for socket buffers that hold a chunk. For unix sockets: the kernel sizes those of tcp."""
     for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
         sock.setsockopt(socket.SOL_SOCKET, option, _SOCKET_BUFFER_BYTES)
 

@@ -11,7 +11,7 @@ from shoalfs.fs.s3.http.head import Head
 from shoalfs.fs.s3.limits import HEAD_BYTES_MAX, Limits
 from shoalfs.transport.base.limits import KIB
 
-PIECE_BYTES: Final = 1024 * KIB  # received at a time
+PIECE_BYTES: Final = 4096 * KIB  # received at a time: a whole chunk, if the client is that far ahead
 _HEAD_PIECE_BYTES: Final = 16 * KIB  # a buffer that is made for each request
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 _END: Final = b"\r\n\r\n"

@@ -177,3 +177,19 @@ async def test_the_last_uploads_are_read_from_memory(cluster, asked):
         assert not asked["chunk.get"]
         assert await client.read("/old") == CONTENT
         assert asked["chunk.get"]
+
+
+async def test_a_stream_of_the_last_upload_has_its_bytes_as_they_are_now(cluster, asked):
+    async def streamed(file, start, end):
+        return b"".join([bytes(piece) async for piece in file.stream(start, end)])
+
+    async with connected(cluster, syncs_early=True) as client, connected(cluster) as other:
+        await client.write("/f", CONTENT)
+        async with await client.open("/f") as file:
+            for start, end in ((0, len(CONTENT) + 1), (7, 5 * MIB + 3), (4 * MIB - 1, 4 * MIB + 1)):
+                assert await streamed(file, start, end) == CONTENT[start:end]
+        assert not asked["chunk.get"]
+        async with await other.open("/f", os.O_WRONLY) as file:
+            await file.write_at(MIB, b"new")
+        async with await client.open("/f") as file:
+            assert await streamed(file, 0, len(CONTENT)) == CONTENT[:MIB] + b"new" + CONTENT[MIB + 3 :]
