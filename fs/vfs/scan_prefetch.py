@@ -108,7 +108,9 @@ class ScanPrefetch:
         counters: Counter[str] | None = None,
         *,
         chunk_bytes_max: int = SCAN_CHUNK_BYTES_MAX,
+        share: float = 1.0,
     ) -> None:
+        self._share = share  # of SCAN_BYTES_MAX and SCAN_FILES_MAX, under a ceiling for the mount's memory
         self.counters: Counter[str] = Counter() if counters is None else counters
         self._metadata = metadata
         self._fetch_many = fetch_many
@@ -141,7 +143,7 @@ class ScanPrefetch:
         if new:
             self._directories.setdefault(directory, _Directory()).files += new
             self._directory_of.update((ino, directory) for ino, _ in new)
-        while len(self._directory_of) > SCAN_FILES_MAX:
+        while len(self._directory_of) > SCAN_FILES_MAX * self._share:
             _, oldest = self._directories.popitem(last=False)
             for ino, _ in oldest.files:
                 self._directory_of.pop(ino, None)
@@ -177,7 +179,7 @@ class ScanPrefetch:
             self._names_missed.pop(directory)
             self._names_threshold[directory] = 4 * self._names_threshold.get(directory, _NAMES_MISSED)
             self._ask(lambda: self._list(who, directory))
-        if len(self._names_missed) + len(self._names_threshold) > SCAN_FILES_MAX:
+        if len(self._names_missed) + len(self._names_threshold) > SCAN_FILES_MAX * self._share:
             self._names_missed.clear()
             self._names_threshold.clear()
 
@@ -285,7 +287,7 @@ class ScanPrefetch:
                 errno_of("a prefetch", "a scan", error)  # logs it; the next open sends its own
 
     async def _list(self, who: m.Credentials, directory: InodeId) -> None:
-        async with aclosing(self._metadata.list_all(who, directory, SCAN_FILES_MAX // 4)) as pages:
+        async with aclosing(self._metadata.list_all(who, directory, int(SCAN_FILES_MAX * self._share) // 4)) as pages:
             async for page in pages:
                 self.listed(directory, page.entries)
                 self.counters["scanned_pages"] += 1
@@ -295,7 +297,7 @@ class ScanPrefetch:
         named = await find_files(self._metadata, who, directory, paths)
         self._note_read()
         self._drop_old()
-        while named and self._ready_bytes < SCAN_BYTES_MAX:
+        while named and self._ready_bytes < SCAN_BYTES_MAX * self._share:
             some = list({file.ino: file for file in named[:FETCH_BATCH_MAX] if self._is_missing(file.ino)}.values())
             answered = len(await self._fetch_some(some)) if some else 0
             named[:FETCH_BATCH_MAX] = some[max(1, answered) :]
@@ -323,7 +325,7 @@ class ScanPrefetch:
     def _room(self, directory: _Directory) -> int:
         """How many more of its files may be fetched, so that there is probably memory for their chunks, too. 0 if these
         are few: requests for one or two files save nothing."""
-        if self._ready_bytes >= SCAN_BYTES_MAX:
+        if self._ready_bytes >= SCAN_BYTES_MAX * self._share:
             return 0
         if not directory.chunk_bytes_mean:
             return FETCH_BATCH_MAX
