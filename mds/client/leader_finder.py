@@ -2,8 +2,9 @@
 
 A killed leader breaks its connections, and a deposed one says so. One that is stopped, or whose machine is, does
 neither: requests would wait for their whole timeout, while the others have long elected another leader. So
-:meth:`LeaderFinder.watch` checks once a second whether anything arrived from the leader. If not, it asks the leader
-whether it leads; without a reply, it asks the other members. If they name another leader, it closes the connection to
+:meth:`LeaderFinder.watch` checks once a second whether anything arrived from the leader. If not, it asks another
+member who leads, because a thousand idle clients would take much of the leader's time. Unless that one names the same
+leader, it asks the leader; without a reply, all other members. If they name another leader, it closes the connection to
 the old one, so that all requests that wait there fail at once and are sent to the new one.
 
 A client that knew only the leader could not find the next one, so it also asks now and then who the members are.
@@ -142,6 +143,7 @@ class LeaderFinder:
     async def watch(self) -> None:
         """As :meth:`learn`. Also leave a leader that hangs, and one that was deposed while no request went to it."""
         busy_looks = 0  # an idle client learns from the question below
+        idle_looks = 0
         while True:
             await trio.sleep(_LOOK_MS / 1000)
             address = self.address
@@ -150,11 +152,22 @@ class LeaderFinder:
                 if busy_looks % _LOOKS_PER_LEARNING == 0:
                     await self._learn()
                 continue
+            idle_looks += 1
+            if await self._is_confirmed(address, idle_looks):
+                continue
             told = await self._who_leads(address)
             if told is not None:
                 self._follow(address, told.address)
             else:
                 await self._leave_silent(address)
+
+    async def _is_confirmed(self, leader: str, look: int) -> bool:
+        """Whether the leader need not be asked. Without other members it is asked only to learn of them."""
+        others = [address for address in self._addresses if address != leader]
+        if not others:
+            return look % _LOOKS_PER_LEARNING != 1
+        told = await self._who_leads(others[look % len(others)])
+        return told is not None and told.address == leader
 
     async def _leave_silent(self, silent: str) -> None:
         """Go to the leader that the other members name, if it is not the one that does not respond."""

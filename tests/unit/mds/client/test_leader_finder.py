@@ -203,3 +203,11 @@ async def test_calls_that_meet_the_same_dead_member_move_on_together(nursery, au
             asking.start_soon(leader.call, GET_MAP, GetMap(), 1_000)
         await trio.sleep(1.5)
         assert leader.address == "b"
+
+
+@pytest.mark.parametrize(("members", "asked_max"), [("abc", 0), ("a", 13)])
+async def test_an_idle_client_leaves_the_leader_alone(nursery, autojump_clock, members, asked_max):
+    hosts = Hosts(leads="a")
+    nursery.start_soon(LeaderFinder(hosts, list(members)).watch)
+    await trio.sleep(60)
+    assert hosts.asked.count("a") <= asked_max
