@@ -51,6 +51,8 @@ class Heartbeats:
         state.targets.report(report, now_ms)
         state.garbage.confirm(target, report.deleted)
         state.evictions.confirm(target, report.deleted)
+        if report.inventory_through and not report.inventory_after:
+            self._pace.began(now_ms, target, index.members)
         # A failed target can still report its copies, but it can take no orders.
         others = state.repairs.heard(txn, index, report, now_ms)
         if not others:
@@ -70,7 +72,9 @@ class Heartbeats:
         state, now_ms, sharers = self._state, self._now_ms(), len(request.targets)
         after, hurried = state.repairs.next_part(index, target)
         awaited = hurried and index.is_awaited(target)
-        count = self._pace.count(now_ms, request.node, index.servers, sharers, hurried=hurried, awaited=awaited)
+        count = 0
+        if after or hurried or self._pace.may_begin(now_ms, target, index.members):
+            count = self._pace.count(now_ms, request.node, index.servers, sharers, hurried=hurried, awaited=awaited)
 
         def whole(group: PgId) -> bool:
             return is_whole(index, state.repairs, self.answers, group)

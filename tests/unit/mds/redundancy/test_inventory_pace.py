@@ -51,8 +51,17 @@ def test_whom_somebody_waits_for_comes_first():
 
 def test_at_rest_many_servers_share_what_one_thread_can_compare():
     pace = Pace()
-    for servers, count in ((1, 1_000), (25, 1_000), (200, 125), (1_000, 25)):
+    for servers, count in ((1, 1_000), (15, 1_000), (150, 100), (600, 25)):
         times = range(0, 20_000 * HEARTBEAT_MS, HEARTBEAT_MS)
         asked = [pace.count(now_ms, "node", servers, 12, hurried=False, awaited=False) for now_ms in times]
         assert set(asked) <= {0, INVENTORY_PER_HEARTBEAT_MAX}
         assert sum(asked) / len(asked) == pytest.approx(count, rel=0.15)
+
+
+def test_in_a_large_cluster_a_target_rests_between_sweeps():
+    pace = Pace()
+    for members, rest_ms in ((6 * 48, 0), (2_400 * 48, 115_200)):
+        assert pace.may_begin(0, members, members)
+        pace.began(0, members, members)
+        assert pace.may_begin(rest_ms, members, members)
+        assert pace.may_begin(rest_ms - 1, members, members) == (not rest_ms)
