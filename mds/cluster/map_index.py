@@ -34,6 +34,7 @@ class MapIndex:
         self.pools: dict[PoolId, Pool] = {pool.id: pool for pool in map_.pools}
         self.moving: dict[PgId, PlacementGroup] = {group.id: group for group in map_.groups if group.leaving}
         self.members = 0  # of all groups together
+        self._sizes = Counter((group.pool, len(group.targets)) for group in map_.groups)
         self._member_of: dict[TargetId, list[PgId]] = {}
         self._in_pool: dict[PoolId, Counter[TargetId]] = {}
         for group in sorted(map_.groups, key=lambda group: group.id):
@@ -62,6 +63,7 @@ class MapIndex:
         later.moving = _with(
             self.moving, {n: group if group and group.leaving else None for n, group in groups.items()}
         )
+        later._sizes = self._sizes.copy()
         later._member_of = dict(self._member_of)
         later._in_pool = {pool: self.memberships_in(pool).copy() for pool in later.pools}
         for number, group in groups.items():
@@ -80,7 +82,10 @@ class MapIndex:
         return max(self.groups[group].epoch for group in self._member_of[target])
 
     def _count_members(self, group: PlacementGroup | None, sign: int) -> None:
-        if group is not None and (counts := self._in_pool.get(group.pool)) is not None:
+        if group is None:
+            return
+        self._sizes[group.pool, len(group.targets)] += sign
+        if (counts := self._in_pool.get(group.pool)) is not None:
             for target in group.targets:
                 counts[target] += sign
 
@@ -120,6 +125,16 @@ class MapIndex:
     def last_group(self) -> int:
         """The highest number of a group; 0: there is none."""
         return next(reversed(self.groups), 0)
+
+    def sizes_in(self, pool: PoolId) -> dict[int, int]:
+        """How many groups of the pool have how many members."""
+        return {size: count for (of, size), count in self._sizes.items() if of == pool and count}
+
+    @property
+    def resizing(self) -> int:
+        """How many groups do not have their pool's number of members yet."""
+        sizes = self._sizes.items()
+        return sum(count for (pool, size), count in sizes if pool in self.pools and size != self.pools[pool].replicas)
 
     def rosters(self) -> "Rosters":
         """The targets that take new data, to decide on moves."""

@@ -62,7 +62,7 @@ def _missing(index: MapIndex, pool: Pool, usable: Sequence[Target]) -> int:
     """How many more groups a large pool should have; not above 0 for a small one."""
     if len(usable) <= SMALL_POOL_TARGETS_MAX:
         return 0
-    has = index.memberships_in(pool.id).total() // pool.replicas
+    has = sum(index.sizes_in(pool.id).values())
     left = PG_MAX - (index.last_group - has)
     return min(placement.PGS_PER_TARGET * len(usable), left * 2 // 3) - has
 

@@ -1,9 +1,9 @@
 """What should change in the cluster map now, and why. Pure: the leader proposes it, and applying it checks it again.
 
 In this order: targets that were down for too long are out; targets that are complete again are up; groups whose members
-are all complete release their outgoing members; members that are out or draining are replaced; large pools get
-the groups that they lack; and, unless an operator
-paused it, copies that are too close together are moved apart, and groups move off full targets.
+are all complete release their outgoing members; members that are out or draining are replaced; large pools get the
+groups that they lack, and groups their pool's number of members; and, unless an operator paused it, copies that
+are too close together are moved apart, and groups move off full targets.
 
 Every move is: add the new member, which takes new chunks and copies the others; see that every member has every chunk;
 release the old one; delete its copies after the grace period. A chunk can always be read from at least as many places
@@ -40,6 +40,7 @@ _HOLDING = _IN_SERVICE | {TargetState.DRAINING}
 CAUGHT_UP_STEPS: Final = 5_000  # groups of targets that are syncing
 SETTLED_STEPS: Final = 1_000  # groups that move
 REPLACED_STEPS: Final = 12_000  # targets that could replace others
+RESIZED_STEPS: Final = 5_000  # groups whose size is looked at
 REBALANCED_STEPS: Final = 1_500  # as rebalancing counts them
 
 N = TypeVar("N", bound=int)
@@ -101,6 +102,7 @@ class Planner:
 
     def __init__(self) -> None:
         self._syncing, self._moving, self._urgent, self._draining = _Turn(), _Turn(), _Turn(), _Turn()
+        self._resizing = _Turn()
         self._rebalancing: Generator[int, None, list[Change]] | None = None
         self._rebalanced_epoch = 0
 
@@ -115,7 +117,9 @@ class Planner:
         found = [*_out(view), *self._caught_up(view)]
         if not found:
             found = [*self._settled(view), *self._replaced(view), *_grown(view.index)]
-        if found or view.index.moving or not view.rebalance:
+        if not found and view.index.resizing:
+            found = [*self._resized(view.index)]
+        if found or view.index.moving or view.index.resizing or not view.rebalance:
             self._rebalancing = None
             return found
         return self._rebalanced(view)
@@ -177,6 +181,29 @@ class Planner:
             is_out = any(index.targets[target].state is TargetState.OUT for target in gone.intersection(group.targets))
             yield Change.of_members(group, members, "is out" if is_out else "is draining")
             if found == CHANGES_PER_ROUND_MAX:
+                return
+
+    def _resized(self, index: MapIndex) -> Iterator[Change]:
+        """Groups of a pool whose number of replicas was changed. Those that shrink count as moving."""
+        rosters = index.rosters()
+        steps, found, moving = 0, 0, len(index.moving)
+        for number in islice(self._resizing.of(list(index.groups)), RESIZED_STEPS):
+            group = index.groups[number]
+            pool = index.pools[group.pool]
+            lacking = pool.replicas - len(group.targets)
+            if not lacking or (lacking < 0 and moving >= CHANGES_PER_ROUND_MAX):
+                continue
+            roster = rosters.of(group)
+            if roster.usable < pool.replicas:
+                continue
+            members = placement.resized(roster, group, pool)
+            rosters.moved(group.targets, members)
+            text = (
+                f"group {number} goes from {list(group.targets)} to {list(members)}: it is to have {pool.redundancy}"
+            )
+            yield Change(m.Op.CHANGE_GROUP, m.ChangeGroup(number, group.epoch, members), text)
+            steps, found, moving = steps + max(0, lacking) * roster.usable, found + 1, moving + (lacking < 0)
+            if steps >= REPLACED_STEPS or found == CHANGES_PER_ROUND_MAX:
                 return
 
     def _rebalanced(self, view: View) -> list[Change]:

@@ -24,8 +24,9 @@ def change_group(txn: Txn, context: Context, request: ChangeGroup) -> MapChanged
     data. In an erasure-coded pool, a target with fragments of the group keeps its index."""
     group = _as_expected(txn, request.group, request.epoch)
     members = request.targets
-    if len(set(members)) != len(members) or len(members) != len(group.targets):
-        raise BadMessage(f"group {group.id} needs {len(group.targets)} different targets")
+    pool = records.POOL.require(txn, keys.pool(group.pool))
+    if len(set(members)) != len(members) or len(members) not in (len(group.targets), pool.replicas):
+        raise BadMessage(f"group {group.id} needs {pool.replicas} different targets")
     for member in sorted(set(members) - set(group.targets)):
         target = records.TARGET.load(txn, keys.target(member)) if 0 < member <= TARGET_ID_MAX else None
         if target is None or target.state not in (TargetState.UP, TargetState.SYNCING):
@@ -33,7 +34,7 @@ def change_group(txn: Txn, context: Context, request: ChangeGroup) -> MapChanged
     epoch = map_store.load_epoch(txn) + 1
     leaving = tuple(target for target in group.holders if target not in members)
     places: tuple[int, ...] = ()
-    if records.POOL.require(txn, keys.pool(group.pool)).data > 1:
+    if pool.data > 1:
         places = tuple(group.place(target) for target in leaving)
         if any(members.index(target) != group.place(target) for target in set(members) & set(group.holders)):
             raise BadMessage(

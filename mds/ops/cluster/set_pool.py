@@ -1,9 +1,9 @@
 """SET_POOL and REMOVE_POOL: change or remove a pool.
 
-A new number of replicas changes the size of all groups of the pool in the same step, so a group always has as many
-members as its pool says. Re-replication fills new members. Removed members are outgoing: they are read from until the
-leader has seen all chunks on every other member, and their copies are deleted after the grace period. So no chunk has
-fewer copies than before until the others are complete.
+A new number of replicas changes the size of all groups of the pool: in a small cluster in the same step, in a large one
+by the leader's later CHANGE_GROUPs. Re-replication fills new members. Removed members are outgoing: they are read from
+until the leader has seen all chunks on every other member, and their copies are deleted after the grace period. So no
+chunk has fewer copies than before until the others are complete.
 
 Removing a pool takes two steps, because no operation may scan all inodes to find out whether one uses the pool.
 SET_POOL closes the pool: no directory can choose it, and new files in directories that had chosen it go to the root's
@@ -54,15 +54,31 @@ def set_pool(txn: Txn, context: Context, request: SetPool) -> PoolChanged:
     )
     if changed == pool:
         return PoolChanged(pool, epoch)
-    map_ = index_in(txn).map
+    index = index_in(txn)
+    map_ = index.map
     pools.check([other for other in map_.pools if other.id != pool.id], changed)
     if changed.media != pool.media:
         placement.check_targets(map_, changed)
-    if changed.replicas != pool.replicas:
+    is_large = context.has_large_pools and len(index.targets) > new_groups.SMALL_POOL_TARGETS_MAX
+    if changed.replicas != pool.replicas and not is_large:
         _resize(txn, map_, changed, epoch + 1)
+    elif changed.replicas != pool.replicas:
+        placement.check_targets(map_, changed)
+    if changed.min_ack > pool.min_ack and (is_large or changed.replicas == pool.replicas):
+        _check_min_ack(changed, min(index.sizes_in(pool.id), default=changed.replicas))
     map_store.store_pool(txn, changed)
     map_store.store_epoch(txn, epoch + 1)
     return PoolChanged(changed, epoch + 1)
+
+
+def _check_min_ack(pool: Pool, members_min: int) -> None:
+    """No chunk could be written to a group with fewer members than have to acknowledge it."""
+    if members_min < pool.min_ack:
+        raise PosixError(
+            errno.EINVAL,
+            f"groups of pool {pool.name} have {members_min} members: raise the replicas first, and min_ack when "
+            "`shoal rebalance status` shows that no group moves",
+        )
 
 
 def _add_groups(txn: Txn, epoch: int) -> int:
