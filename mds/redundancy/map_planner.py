@@ -103,6 +103,7 @@ class Planner:
     def __init__(self) -> None:
         self._syncing, self._moving, self._urgent, self._draining = _Turn(), _Turn(), _Turn(), _Turn()
         self._resizing = _Turn()
+        self._calm: MapIndex | None = None  # a map in which nothing but rebalancing can become due
         self._rebalancing: Generator[int, None, list[Change]] | None = None
         self._rebalanced_epoch = 0
 
@@ -114,15 +115,22 @@ class Planner:
     def changes(self, view: View) -> list[Change]:
         """What is due and was found in this pass. Changes of targets come alone: what follows from them is decided from
         the new map."""
-        found = [*_out(view), *self._caught_up(view)]
-        if not found:
-            found = [*self._settled(view), *self._replaced(view), *_grown(view.index)]
-        if not found and view.index.resizing:
-            found = [*self._resized(view.index)]
+        found = [] if view.index is self._calm else self._needed_changes(view)
         if found or view.index.moving or view.index.resizing or not view.rebalance:
             self._rebalancing = None
             return found
         return self._rebalanced(view)
+
+    def _needed_changes(self, view: View) -> list[Change]:
+        index = view.index
+        found = [*_out(view), *self._caught_up(view)]
+        if not found:
+            found = [*self._settled(view), *self._replaced(view), *_grown(index)]
+        if not found and index.resizing:
+            found = [*self._resized(index)]
+        if not (found or index.moving or index.resizing) and all(_is_calm(index, t) for t in index.targets.values()):
+            self._calm = index
+        return found
 
     def _caught_up(self, view: View) -> Iterator[Change]:
         steps = found = 0
@@ -232,6 +240,13 @@ def is_whole(index: MapIndex, repairs: ReReplication, answers: Answers, group: P
 
 
 # --- targets --------------------------------------------------------------------------------------------------------
+
+
+def _is_calm(index: MapIndex, target: m.Target) -> bool:
+    """Whether it stays as it is: it is up, or has left all its groups."""
+    if target.state is TargetState.OUT:
+        return not index.member_of(target.id)
+    return target.state is TargetState.UP and not target.leaves
 
 
 def _is_replaceable(index: MapIndex, target: TargetId, usable: Sequence[TargetId]) -> bool:
