@@ -6,6 +6,7 @@ import threading
 from pathlib import Path
 
 from shoalfs.chunkserver.store.chunk_store import ChunkStore
+from shoalfs.chunkserver.store.index_checkpoint import INDEX_FILE
 from shoalfs.chunkserver.store.memory_disk import MemoryDisk
 from shoalfs.transport.base.buffers import aligned
 from shoalfs.transport.base.checksum import block_hashes, chunk_hash
@@ -89,9 +90,10 @@ class Rig:
         return self.open()
 
     def power_cut(self, seed: int = 0) -> ChunkStore:
-        """The machine loses power and starts again."""
+        """The machine loses power and starts again. The index, which is in a real file that is not synced, is noise."""
         self.store.abandon()
         self.disk.power_cut(random.Random(seed))
+        (self.index_dir / INDEX_FILE).write_bytes(content(seed, 16_384))
         return self.open()
 
 

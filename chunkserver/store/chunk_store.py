@@ -5,7 +5,7 @@ PUT, in durable order:
 1. The bytes are checked against the hash. A crash: nothing happened.
 2. Header and bytes are written. A crash or a power loss: recovery finds the record whole, and indexes it, or torn, and
    cuts it off or takes it for a gap.
-3. The index row is committed, without a sync. A process crash: as 2. A power loss: the index is rebuilt.
+3. The index row is committed, without a sync. A process crash, or a power loss before the next checkpoint: as 2.
 4. If durable: fdatasync of the segment, for all that wait for it. The record survives everything from here on.
 
 DELETE, in durable order:
@@ -13,8 +13,8 @@ DELETE, in durable order:
 1. The header is rewritten in place as dead. A power loss: dead or alive; the order is repeated.
 2. fdatasync. The chunk stays deleted from here on.
 3. It is logged (saved_rows.py), and its data is punched out. A crash: space is lost at worst.
-4. The index row is removed. A process crash before: the row leads to a dead header, reads say "missing", and the
-   repeated order removes it.
+4. The row is removed from the index and its checkpoint. A crash before: the row leads to a dead header, reads say
+   "missing", and the repeated order removes it.
 5. A sealed segment without live records is unlinked. A crash before: the next deletion or seal does it.
 
 A moment later dead_records.py frees what is left of the record, or moving.py where the filesystem has no holes.
@@ -104,7 +104,6 @@ class ChunkStore:
             holes = self._directory.takes_holes()
             is_logged = state is not None and self._directory.logs_deletions
             self._saved = SavedRows(disk, self._directory.rows_path, is_complete=is_logged)
-            self._directory.write_state(clean=False)
             self._segments = Segments(disk, self._directory.segments_path, segment_bytes_max)
             if not holes:
                 self._segments.do_without_holes()
@@ -122,8 +121,8 @@ class ChunkStore:
             self._directory.close()
             raise
         self.reader: Final = Reader(disk, cluster_id, self._index, self._segments, self.counters)
-        self._dead: Final = DeadRecords(disk, cluster_id, self._index, self._segments)
         self._mover: Final = Mover(disk, cluster_id, self._index, self._segments, self._saved, self._mark_dead)
+        self._dead: Final = DeadRecords(disk, cluster_id, self._index, self._segments, self._mover.lock)
 
     @property
     def path(self) -> str:
@@ -295,7 +294,7 @@ class ChunkStore:
             with self._index.write() as changes:
                 for number, watermark in ends.items():
                     changes.raise_watermark(number, watermark)
-            self._remove_empty(sealed)
+            self._checkpoint(sealed)
             for number in filter(self._segments.is_sealed, sealed):
                 self._save_rows(number)
 
@@ -329,7 +328,7 @@ class ChunkStore:
                     if verdict:
                         changes.set_aside(row.segment, row.position_bytes, verdict)
                     changes.drop(chunk, row)
-            self._remove_empty({row.segment for _, row in rows})
+            self._checkpoint({row.segment for _, row in rows})
             self._dead.note([row for row, bad in judged if not bad])
         self.counters["deletes"] += len(rows)
 
@@ -342,7 +341,7 @@ class ChunkStore:
                 return self._dead.give_back()
             emptied = self._mover.empty_one() if self._directory.space().free_bytes >= MOVING_ROOM_BYTES else None
             if emptied is not None:
-                self._remove_empty([emptied])
+                self._checkpoint([emptied])
             return emptied is not None
 
     def _mark_dead(self, chunk: ChunkId, row: Row) -> str:
@@ -371,22 +370,21 @@ class ChunkStore:
         with self._segments.use(row.segment) as fd:
             self._segments.free(fd, row.position_bytes + head_bytes, record.record_bytes(row.chunk_bytes) - head_bytes)
 
-    def _remove_empty(self, numbers: Iterable[int]) -> None:
-        """Unlink the segments that are sealed and have no record that is alive or in quarantine.
+    def _checkpoint(self, numbers: Iterable[int]) -> None:
+        """Make the index durable; unlink those of these segments that are sealed, with nothing alive or in quarantine.
 
         Sealed is checked first, because a sealed segment gets no more records. Else one could come after the count, and
         be removed with its segment.
         """
-        for number in numbers:
-            if not self._segments.is_sealed(number):
-                continue
-            empty = not self._index.segment(number).live_records and not self._index.has_quarantine(number)
-            if not empty:
-                continue
+        sealed = filter(self._segments.is_sealed, numbers)
+        empty = [n for n in sealed if not self._index.segment(n).live_records and not self._index.has_quarantine(n)]
+        for number in empty:  # first, because the number of an unlinked segment may be used again
+            with self._index.write() as changes:
+                changes.drop_segment(number)
+        self._index.checkpoint(self._segments.sync_all)
+        for number in empty:
             self._saved.remove(number)
-            if self._segments.remove(number):
-                with self._index.write() as changes:
-                    changes.drop_segment(number)
+            self._segments.remove(number)
 
     # --- questions ---------------------------------------------------------------------------------------------------
 

@@ -41,9 +41,12 @@ _Range = tuple[int, int]  # from, to
 
 class DeadRecords:
     """The dead records of one target. ``kept_bytes`` is the disk space of its segments, less that of live records. It
-    is counted whenever no segment is left to scan."""
+    is counted whenever no segment is left to scan. ``deleting`` is held during a DELETE."""
 
-    def __init__(self, disk: Disk, cluster_id: bytes, index: Index, segments: Segments) -> None:
+    def __init__(
+        self, disk: Disk, cluster_id: bytes, index: Index, segments: Segments, deleting: threading.Lock
+    ) -> None:
+        self._deleting = deleting
         self.kept_bytes = 0
         self._disk = disk
         self._cluster_id = cluster_id
@@ -147,7 +150,10 @@ class DeadRecords:
 
     def _is_gone(self, header: Header) -> bool:
         """Whether the record is dead, and no DELETE will read its head again."""
-        return header.state is State.DEAD and self._index.get(header.chunk) != row_of(header)
+        if header.state is not State.DEAD:
+            return False
+        with self._deleting:  # until its end the checkpoint of the index has the row
+            return self._index.get(header.chunk) != row_of(header)
 
     def _kept_bytes(self) -> int:
         live = self._index.segments()

@@ -1,12 +1,13 @@
-"""The index of a target: where each chunk is. A cache of the segments, in LMDB, which only this module imports.
+"""The index of a target: where each chunk is. A cache of the segments, in LMDB.
 
 It has three tables. ``chunks``: chunk id -> :class:`Row`. ``segments``: number -> :class:`SegmentRow`. ``quarantine``:
 (segment, offset) of a damaged or foreign record -> why. All keys are big-endian, so LMDB's order is numeric order.
+A fourth, ``log``, has the changes to these that are not in the checkpoint yet (index_checkpoint.py).
 
 The index may be lost at any time, and is then rebuilt from the segments. So it is never synced while it is in use: the
-kernel keeps its pages through a crash of the process, and after a crash of the machine it is deleted. A damaged entry
-cannot lead to wrong bytes, because each record is verified against the id and hash that the index and the reader
-expect.
+kernel keeps its pages through a crash of the process, and after a crash of the machine its checkpoint replaces it. A
+damaged entry cannot lead to wrong bytes, because each record is verified against the id and hash that the index and the
+reader expect.
 
 Writes of several threads are grouped: the thread that gets the write lock commits for all that are queued.
 
@@ -20,17 +21,20 @@ read while another one writes.
 """
 
 import contextlib
+import logging
 import os
 import shutil
 import struct
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Final, NamedTuple
 
 import lmdb
 
+from shoalfs.chunkserver.store import index_checkpoint
+from shoalfs.chunkserver.store.index_checkpoint import INDEX_FILE, Checkpoint, encode_change
 from shoalfs.chunkserver.store.io_watchdog import Call, Watch
 from shoalfs.chunkserver.store.record import Header, record_bytes
 from shoalfs.transport.base.ids import ChunkId
@@ -44,6 +48,10 @@ IndexDamaged: Final = lmdb.Error
 IndexFull: Final = (lmdb.DiskError, lmdb.MapFullError)
 """Those of them that mean "no space". Nothing was changed then."""
 
+_log: Final = logging.getLogger("shoal.chunkserver.index")
+_TABLES: Final = (b"chunks", b"segments", b"quarantine")
+_CHUNKS, _SEGMENTS, _QUARANTINE = range(len(_TABLES))
+_LOG_KEY: Final = struct.Struct(">Q")
 _CHUNK_KEY: Final = struct.Struct(">Q")
 _SEGMENT_KEY: Final = struct.Struct(">I")
 _PLACE_KEY: Final = struct.Struct(">IQ")
@@ -90,17 +98,10 @@ class SegmentRow(NamedTuple):
 class Changes:
     """One write transaction. Used inside :meth:`Index.write` only."""
 
-    def __init__(
-        self,
-        txn: lmdb.Transaction,
-        chunks: lmdb._Database,
-        segments: lmdb._Database,
-        quarantine: lmdb._Database,
-    ) -> None:
+    def __init__(self, txn: lmdb.Transaction, tables: Sequence[lmdb._Database]) -> None:
         self._txn = txn
-        self._chunks = chunks
-        self._segments = segments
-        self._quarantine = quarantine
+        self._chunks, self._segments, self._quarantine = self._tables = tables
+        self.made: list[tuple[int, bytes, bytes | None]] = []  # table, key, new value
         self.live_bytes_delta = 0
         self.dropped: list[ChunkId] = []
 
@@ -110,7 +111,7 @@ class Changes:
 
     def put(self, chunk: ChunkId, row: Row) -> None:
         """Enter a chunk that is not in the index."""
-        fresh = self._txn.put(_CHUNK_KEY.pack(chunk), _ROW.pack(*row), db=self._chunks, overwrite=False)
+        fresh = self._put(_CHUNKS, _CHUNK_KEY.pack(chunk), _ROW.pack(*row), overwrite=False)
         assert fresh, chunk
         self._account(row.segment, record_bytes(row.chunk_bytes), 1)
 
@@ -119,7 +120,7 @@ class Changes:
         there, live_bytes, live_records = [], 0, 0
         for packed in sorted(rows):  # in the order of the table
             value = packed[_CHUNK_KEY.size :]
-            if self._txn.put(packed[: _CHUNK_KEY.size], value, db=self._chunks, overwrite=False):
+            if self._put(_CHUNKS, packed[: _CHUNK_KEY.size], value, overwrite=False):
                 live_bytes += record_bytes(_ROW.unpack(value)[2])
                 live_records += 1
             else:
@@ -130,19 +131,20 @@ class Changes:
     def drop(self, chunk: ChunkId, row: Row) -> None:
         """Remove the chunk if it still has this row."""
         if self.get(chunk) == row:
-            self._txn.delete(_CHUNK_KEY.pack(chunk), db=self._chunks)
+            self._delete(_CHUNKS, _CHUNK_KEY.pack(chunk))
             self._account(row.segment, -record_bytes(row.chunk_bytes), -1)
             self.dropped.append(chunk)
 
     def set_aside(self, segment: int, position_bytes: int, reason: str) -> None:
         """Quarantine the record at this place."""
-        self._txn.put(_PLACE_KEY.pack(segment, position_bytes), reason.encode(), db=self._quarantine)
+        self._put(_QUARANTINE, _PLACE_KEY.pack(segment, position_bytes), reason.encode())
 
     def forget_quarantine(self, number: int) -> None:
         """Forget the records of this segment that are in quarantine."""
         with self._txn.cursor(self._quarantine) as cursor:
             found = cursor.set_range(_PLACE_KEY.pack(number, 0))
             while found and _PLACE_KEY.unpack(cursor.key())[0] == number:
+                self.made.append((_QUARANTINE, cursor.key(), None))
                 found = cursor.delete() and bool(cursor.key())
 
     def raise_watermark(self, number: int, watermark_bytes: int) -> None:
@@ -151,14 +153,24 @@ class Changes:
             self._put_segment(number, row._replace(watermark_bytes=watermark_bytes))
 
     def drop_segment(self, number: int) -> None:
-        self._txn.delete(_SEGMENT_KEY.pack(number), db=self._segments)
+        self._delete(_SEGMENTS, _SEGMENT_KEY.pack(number))
+
+    def _put(self, table: int, key: bytes, value: bytes, *, overwrite: bool = True) -> bool:
+        is_put = self._txn.put(key, value, db=self._tables[table], overwrite=overwrite)
+        if is_put:
+            self.made.append((table, key, value))
+        return is_put
+
+    def _delete(self, table: int, key: bytes) -> None:
+        self._txn.delete(key, db=self._tables[table])
+        self.made.append((table, key, None))
 
     def _segment(self, number: int) -> SegmentRow:
         value = self._txn.get(_SEGMENT_KEY.pack(number), db=self._segments)
         return SegmentRow._make(_SEGMENT_ROW.unpack(value)) if value is not None else SegmentRow()
 
     def _put_segment(self, number: int, row: SegmentRow) -> None:
-        self._txn.put(_SEGMENT_KEY.pack(number), _SEGMENT_ROW.pack(*row), db=self._segments)
+        self._put(_SEGMENTS, _SEGMENT_KEY.pack(number), _SEGMENT_ROW.pack(*row))
 
     def _account(self, segment: int, live_bytes: int, live_records: int) -> None:
         """Add to the segment's sums; negative numbers subtract."""
@@ -186,7 +198,7 @@ def destroy(path: str) -> None:
 
 
 def exists(path: str) -> bool:
-    return os.path.exists(f"{path}/data.mdb")
+    return os.path.exists(f"{path}/{INDEX_FILE}")
 
 
 def _open_environment(path: str) -> lmdb.Environment:
@@ -197,7 +209,7 @@ def _open_environment(path: str) -> lmdb.Environment:
     env = lmdb.open(
         path,
         map_size=INDEX_MAP_BYTES,
-        max_dbs=3,
+        max_dbs=len(_TABLES) + 1,
         max_spare_txns=1,  # more are never kept
         sync=False,
         metasync=False,
@@ -208,7 +220,7 @@ def _open_environment(path: str) -> lmdb.Environment:
     )
     if not is_new:
         with contextlib.suppress(OSError):  # a filesystem without modes
-            os.chmod(f"{path}/data.mdb", 0o600)  # older versions left it to the umask
+            os.chmod(f"{path}/{INDEX_FILE}", 0o600)  # older versions left it to the umask
     return env
 
 
@@ -285,15 +297,24 @@ class Index:
     """Opens (or makes) the index in ``path``, a directory of its own. Thread-safe. Raises IndexDamaged."""
 
     def __init__(self, path: str, watch: Watch) -> None:
+        self._path = path
         self._watch = watch
         self._turns = _Turns()
         self._known = _Known(INDEX_ROWS_KNOWN_MAX)
         with self._look():
             os.makedirs(path, mode=0o700, exist_ok=True)
             self._env = _open_environment(path)
-            self._chunks = self._env.open_db(b"chunks")
-            self._segments = self._env.open_db(b"segments")
-            self._quarantine = self._env.open_db(b"quarantine")
+            try:
+                self._chunks, self._segments, self._quarantine = self._tables = [*map(self._env.open_db, _TABLES)]
+                self._log = self._env.open_db(b"log")
+                with self._env.begin(self._log) as txn:
+                    cursor = txn.cursor()
+                    self._logged = _LOG_KEY.unpack(cursor.key())[0] if cursor.last() else 0  # the newest key
+                self._checkpoint = self._open_checkpoint() if index_checkpoint.exists(path) else None
+            except lmdb.Error:
+                self._env.close()
+                raise
+        self._checkpoint_lock = threading.Lock()
         self._write_lock = threading.Lock()
         self._queue_lock = threading.Lock()
         self._queue: list[_Addition] = []  # bounded by the target's threads: each waits for its own
@@ -310,6 +331,8 @@ class Index:
         """Close it as a crash would."""
         with self._look():
             self._env.close()
+            if self._checkpoint is not None:
+                self._checkpoint.close()
 
     def _look(self) -> Call:
         return Call(self._watch, "a look into its index")
@@ -386,8 +409,12 @@ class Index:
     @contextlib.contextmanager
     def _transaction(self) -> Iterator[Changes]:
         with self._look(), self._turns.gate, self._turns.room, self._env.begin(write=True) as txn:
-            changes = Changes(txn, self._chunks, self._segments, self._quarantine)
+            changes = Changes(txn, self._tables)
             yield changes
+            if changes.made and self._checkpoint is not None:
+                self._logged += 1
+                entry = b"".join([encode_change(*change) for change in changes.made])
+                txn.put(_LOG_KEY.pack(self._logged), entry, db=self._log)
         self.live_bytes += changes.live_bytes_delta
         if changes.dropped:
             self._known.forget(changes.dropped)
@@ -425,6 +452,49 @@ class Index:
                 self._known.remember(addition.chunk, _ROW.pack(*addition.row), drops)
             addition.error = error
             addition.done = True
+
+    # --- the checkpoint ----------------------------------------------------------------------------------------------
+
+    def begin_checkpoints(self, sync_segments: Callable[[], None]) -> None:
+        """As :meth:`checkpoint`, but make one if there is none. No other thread may use the index. Raises OSError."""
+        if self._checkpoint is not None:
+            self.checkpoint(sync_segments)
+            return
+        self._clear_log(self._read_log())
+        sync_segments()
+        if index_checkpoint.make(self._path, self._watch):
+            with self._look():
+                self._checkpoint = self._open_checkpoint()
+
+    def checkpoint(self, sync_segments: Callable[[], None]) -> None:
+        """Make all changes so far survive a power cut. ``sync_segments`` puts all records on disk that are in the index
+        when it is called. On a full disk the checkpoint is given up until the next start. Raises OSError."""
+        with self._checkpoint_lock:
+            checkpoint = self._checkpoint
+            if checkpoint is None or not (entries := self._read_log()):
+                return
+            sync_segments()
+            try:
+                checkpoint.apply(entries.values())
+                self._clear_log(entries)
+            except IndexFull as error:  # deletions must go on, because they free space
+                _log.warning("%s: no checkpoint any more, a start after a power cut is slow: %s", self._path, error)
+                index_checkpoint.remove(self._path, self._watch)
+                with self._write_lock, self._look():
+                    self._checkpoint = None
+                    checkpoint.close()
+
+    def _open_checkpoint(self) -> Checkpoint:
+        return Checkpoint(self._path, _TABLES, INDEX_MAP_BYTES, self._watch)
+
+    def _read_log(self) -> dict[bytes, bytes]:
+        with self._read(), self._env.begin(self._log) as txn:
+            return dict(txn.cursor().iternext())
+
+    def _clear_log(self, keys: Iterable[bytes]) -> None:
+        with self._look(), self._turns.gate, self._turns.room, self._env.begin(self._log, write=True) as txn:
+            for key in keys:
+                txn.delete(key)
 
 
 def _enter(changes: Changes, addition: _Addition) -> Row:

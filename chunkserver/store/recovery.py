@@ -4,12 +4,13 @@ How much is read depends on how the last run ended:
 
 ====================================  ==============================================================================
 the machine kept running, or clean    unsealed segments are scanned from their watermark on
-the machine restarted, not clean      the index is deleted; sealed segments have saved rows (saved_rows.py), or each
+the machine restarted, not clean      the index is replaced by its checkpoint (index_checkpoint.py); then the same
+the same, without a checkpoint        the index is deleted; sealed segments have saved rows (saved_rows.py), or each
                                       header is read; of unsealed ones all data is verified
 state unknown or marked failed        each header of all segments is read and all data is verified, from the disk
 ====================================  ==============================================================================
 
-An index that is missing, damaged, or has more than the files hold is treated as after a restart.
+An index that is missing, damaged, or has more than the files hold is made anew, as if it had no checkpoint.
 
 Valid live records are indexed, and dead ones are skipped. A torn tail of an unsealed segment is cut off: the file ends
 inside a record, or the header was never written. Everything else that is not a valid record of this place and cluster
@@ -24,7 +25,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from shoalfs.chunkserver.store import index as index_module
-from shoalfs.chunkserver.store import segment_scan
+from shoalfs.chunkserver.store import index_checkpoint, segment_scan
 from shoalfs.chunkserver.store.disk import Disk
 from shoalfs.chunkserver.store.index import Changes, Index, IndexDamaged, Row, row_of, unpack
 from shoalfs.chunkserver.store.io_watchdog import Watch
@@ -53,21 +54,52 @@ def open_index(
 ) -> Index:
     """Adopt the segment files into ``segments``, and return an index that matches them. Raises OSError, IndexDamaged.
 
-    The caller has recorded "not clean" before. So the next call repairs what a crash leaves from here on.
+    "Not clean" is recorded when nothing is left of the index that must not be trusted, and before any segment is
+    changed. So the next call repairs what a crash leaves at any point.
     """
+    is_restored = _discard_untrusted(index_path, directory, state, disk.boot_id(), watch)
+    directory.write_state(clean=False)
     files = _segment_files(disk, directory.segments_path)
-    saved.shorten(files)
-    trusted = state is not None and not state.failed and (state.clean or state.boot_id == disk.boot_id())
-    index = _existing_index(index_path, files, disk, segments, watch) if trusted else None
+    if not is_restored:  # it takes time for each deletion since the last start, and only a new index needs it
+        saved.shorten(files)
+    sizes = {number: _size(disk, segments.file(number, sealed=sealed)) for number, sealed in files.items()}
+    index = _existing_index(index_path, sizes, watch)
+    is_new = index is None
     if index is None:
         _log.info("target %s: rebuilding the index from %d segments", directory.path, len(files))
+        index_checkpoint.remove(index_path, watch)
         with watch.call("removing its old index"):
             index_module.destroy(index_path)
         index = Index(index_path, watch)
     recovery = _Recovery(disk, segments, index, saved, cluster_id, check_all=state is None or bool(state.failed))
-    for number, sealed in sorted(files.items()):
-        recovery.segment(number, sealed=sealed)
+    try:
+        for number, sealed in sorted(files.items()):
+            recovery.segment(number, sizes[number], sealed=sealed, uses_saved=is_new)
+        index.begin_checkpoints(segments.sync_all)
+    except BaseException:
+        index.abandon()
+        raise
     return index
+
+
+def _discard_untrusted(
+    path: str, directory: TargetDirectory, state: StateFile | None, boot_id: str, watch: Watch
+) -> bool:
+    """Remove the index and its checkpoint, unless they can be trusted. Returns whether the index is the checkpoint."""
+    is_usable = state is not None and not state.failed and bool(state.boot_id)
+    if not is_usable or not directory.keeps_checkpoint:
+        index_checkpoint.remove(path, watch)
+    if is_usable and state is not None and (state.clean or state.boot_id == boot_id):
+        return False
+    return index_checkpoint.restore(path, watch)
+
+
+def _size(disk: Disk, path: str) -> int:
+    fd = disk.open(path)
+    try:
+        return disk.size(fd)
+    finally:
+        disk.close(fd)
 
 
 def _segment_files(disk: Disk, path: str) -> dict[int, bool]:
@@ -75,7 +107,7 @@ def _segment_files(disk: Disk, path: str) -> dict[int, bool]:
     return dict(filter(None, map(parse_name, disk.list_dir(path))))
 
 
-def _existing_index(path: str, files: dict[int, bool], disk: Disk, segments: Segments, watch: Watch) -> Index | None:
+def _existing_index(path: str, sizes: dict[int, int], watch: Watch) -> Index | None:
     """The index in ``path``; None if there is none, it cannot be opened, or it has more than the files hold."""
     if not index_module.exists(path):
         return None
@@ -85,13 +117,7 @@ def _existing_index(path: str, files: dict[int, bool], disk: Disk, segments: Seg
         _log.warning("the index in %s cannot be opened (%s)", path, error)
         return None
     for number, row in index.segments().items():
-        if number in files:
-            fd = disk.open(segments.file(number, sealed=files[number]))
-            size = disk.size(fd)
-            disk.close(fd)
-        else:
-            size = 0
-        if size < row.watermark_bytes or (row.live_records and number not in files):
+        if sizes.get(number, 0) < row.watermark_bytes or (row.live_records and number not in sizes):
             _log.warning("segment %d is shorter than the index in %s says", number, path)
             index.abandon()
             return None
@@ -109,18 +135,18 @@ class _Recovery:
         self._cluster_id = cluster_id
         self._check_all = check_all
 
-    def segment(self, number: int, *, sealed: bool) -> None:
+    def segment(self, number: int, size_bytes: int, *, sealed: bool, uses_saved: bool) -> None:
         """Index what the segment has behind its watermark, in one transaction, and adopt the segment."""
         watermark = self._index.segment(number).watermark_bytes
-        if sealed and watermark:
+        if sealed and 0 < watermark == size_bytes:
             self._segments.adopt(number, sealed=True, end_bytes=watermark)
             return
         fd = self._disk.open(self._segments.file(number, sealed=sealed))
         try:
             if self._check_all:
                 self._disk.drop_cache(fd)
-            segment = segment_scan.Segment(self._disk, fd, number, self._cluster_id, self._disk.size(fd))
-            saved = self._saved.load(segment) if sealed and not self._check_all else None
+            segment = segment_scan.Segment(self._disk, fd, number, self._cluster_id, size_bytes)
+            saved = self._saved.load(segment) if sealed and uses_saved and not self._check_all else None
             with self._index.write() as changes:
                 if saved is None:
                     end = self._enter_all(changes, segment, watermark, sealed=sealed)

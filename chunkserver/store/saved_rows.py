@@ -1,6 +1,6 @@
 """Saves the index rows of sealed segments, so that a new index can be made without reading every record's header.
 
-The index is lost in a crash of the machine. The directory ``rows/`` of a target has:
+This is for an index that is lost together with its checkpoint. The directory ``rows/`` of a target has:
 
     00000011     the rows of segment 11, as it was sealed
     deleted      a log of the records that were deleted since

@@ -312,6 +312,15 @@ class Segments:
         with self.use(number) as fd:
             self._disk.fdatasync(fd)
 
+    def sync_all(self) -> None:
+        """Return when every record is on disk that is in the index now."""
+        with self._lock:
+            numbers = list(self._unsealed)
+            for segment in self._unsealed.values():
+                segment.written += bool(segment.in_flight)  # a record enters the index before it is finished
+        for number in numbers:
+            self.sync(number)
+
     def dirty(self) -> list[int]:
         """Segments with bytes that may not be on disk, and those that are full and not sealed."""
         with self._lock:

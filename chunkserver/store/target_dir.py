@@ -17,7 +17,8 @@ or the new one.
 It also records a failed disk. The target then stays out of service over restarts until a person has checked the disk.
 Deleting the file clears this, and has the index rebuilt with every hash checked. An error that says nothing about the
 disk (faults.py) clears itself, also if an older version recorded it. A blank behind the JSON says that all deletions
-are in the log of saved_rows.py: versions without that log leave out the blank at each start.
+are in the log of saved_rows.py: versions without that log leave out the blank at each start. A tab before the blank
+says the same of the checkpoint of the index (index_checkpoint.py).
 
 A directory that other users can change does not become a target. No write here follows a link that is in the directory.
 """
@@ -42,6 +43,7 @@ _STATE_FILE: Final = "state.json"
 _SCRUB_FILE: Final = "scrub.json"
 _LOCK_FILE: Final = "lock"
 _LOGS_DELETIONS: Final = b" "  # behind the JSON of state.json
+_KEEPS_CHECKPOINT: Final = b"\t" + _LOGS_DELETIONS
 _FILE_BYTES_MAX: Final = 4096
 _FRESH: Final = frozenset({_LOCK_FILE, _TARGET_FILE + ".new", "lost+found"})  # what an unused directory may hold
 
@@ -113,6 +115,7 @@ class TargetDirectory:
         self.segments_path = f"{path}/segments"
         self.rows_path = f"{path}/rows"
         self.logs_deletions = False  # as state.json said when it was read
+        self.keeps_checkpoint = False  # the same
         self.index_path = f"{path}/index"
         disk.make_dirs(path)
         foreign = set(disk.list_dir(path)) - _FRESH
@@ -182,11 +185,12 @@ class TargetDirectory:
         except (FileNotFoundError, ValueError):
             return None
         self.logs_deletions = line.endswith(_LOGS_DELETIONS)
+        self.keeps_checkpoint = line.endswith(_KEEPS_CHECKPOINT)
         return state
 
     def write_state(self, *, clean: bool, failed: str = "") -> None:
         """Durable when it returns. Raises OSError."""
-        self._write(_STATE_FILE, StateFile(self._disk.boot_id(), clean, failed), _LOGS_DELETIONS)
+        self._write(_STATE_FILE, StateFile(self._disk.boot_id(), clean, failed), _KEEPS_CHECKPOINT)
 
     def read_scrub(self) -> ScrubFile:
         """The progress that was saved last. If it cannot be read, nothing counts as verified."""

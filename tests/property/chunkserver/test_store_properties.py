@@ -14,6 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from chunkserver_support import Rig, content, hash_of
 from shoalfs.chunkserver.store import chunk_store
+from shoalfs.chunkserver.store.index_checkpoint import CHECKPOINT_FILE
 from shoalfs.chunkserver.store.memory_disk import MemoryDisk
 from shoalfs.transport.base.checksum import block_hashes
 from shoalfs.transport.base.errors import ChunkConflict, ChunkCorrupt, ChunkMissing, TargetDown, TargetFull
@@ -124,8 +125,10 @@ class StoreAgainstDict(RuleBasedStateMachine):
         shutil.rmtree(self.dir / "index")
         self.rig.open()
 
-    @rule(seed=st.integers(0, 1 << 30))
-    def power_cut(self, seed: int) -> None:
+    @rule(seed=st.integers(0, 1 << 30), has_checkpoint=st.booleans())
+    def power_cut(self, seed: int, has_checkpoint: bool) -> None:
+        if not has_checkpoint:
+            (self.dir / "index" / CHECKPOINT_FILE).unlink()
         self.rig.power_cut(seed)
         self.settle()
 

@@ -14,6 +14,12 @@ from shoalfs.transport.base.ids import ChunkId
 ROWS = f"{TARGET}/rows"
 
 
+@pytest.fixture(autouse=True)
+def without_checkpoints(monkeypatch):
+    """As on a disk without space for one: only then saved rows are used."""
+    monkeypatch.setattr("shoalfs.chunkserver.store.index_checkpoint.make", lambda path, watch: False)
+
+
 @pytest.fixture
 def full_rig(make_rig):
     """60 chunks in sealed segments of ten, and one that is not sealed."""
@@ -119,7 +125,7 @@ def test_saved_rows_are_ignored_after_an_older_version_deleted(full_rig):
     full_rig.disk.kill()
     full_rig.disk.rot(f"{ROWS}/deleted", 0, log)
     line, _, _ = bytes(full_rig.disk.contents(f"{TARGET}/state.json")).partition(b"\n")
-    assert line.endswith(b"} ")
+    assert line.endswith(b"}\t ")
     assert msgspec.json.decode(line)["clean"] is False, "which older versions read"
     line = line.rstrip()
     fd = full_rig.disk.open(f"{TARGET}/state.json")

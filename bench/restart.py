@@ -1,0 +1,92 @@
+"""How long a target takes to open, by how its last run ended, for a growing number of chunks.
+
+    .venv/bin/python bench/restart.py DIR [CHUNKS...]
+
+DIR is on the disk to measure; a chunk takes 8 KiB there. The chunks are stored by the real store, in 48 groups. Before
+each start TAIL more are stored that no checkpoint has, and the target's files leave the page cache. A power cut is
+another boot id. "no checkpoint" is the first power cut of a target that an older release has left.
+"""
+
+import os
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from shoalfs.chunkserver.store.chunk_store import ChunkStore
+from shoalfs.chunkserver.store.disk import RealDisk
+from shoalfs.chunkserver.store.index_checkpoint import CHECKPOINT_FILE
+from shoalfs.transport.base.checksum import block_hashes, chunk_hash
+from shoalfs.transport.base.ids import InodeId, PgId, chunk_id
+
+GROUPS = 48
+TAIL = 2_000  # what each of 12 disks gets between two checkpoints if their server stores 4,800 chunks a second
+ROUND = 20_000  # chunks between two checkpoints while the target is filled
+DATA = bytes(range(100))
+HASH = chunk_hash(block_hashes([DATA]))
+
+
+class Machine(RealDisk):
+    boots = 1
+
+    def boot_id(self) -> str:
+        return str(self.boots)
+
+
+class Target:
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.machine = Machine()
+        self.chunks = 0
+        self.store = self.open()
+
+    def open(self) -> ChunkStore:
+        return ChunkStore(
+            self.machine, str(self.path), cluster_id=bytes(16), fresh_uuid=bytes(16), clock_ns=time.time_ns
+        )
+
+    def put(self, count: int) -> None:
+        for number in range(self.chunks + 1, self.chunks + count + 1):
+            chunk = chunk_id(PgId(1 + number % GROUPS), number)
+            self.store.put(chunk=chunk, ino=InodeId(2), offset_bytes=0, data=[DATA], expected_hash=HASH)
+        self.chunks += count
+
+    def fill(self, chunks: int) -> None:
+        while self.chunks < chunks:
+            self.put(min(ROUND, chunks - self.chunks))
+            self.store.sync_round()
+
+    def restart(self, how: str) -> None:
+        self.store.sync_round()
+        self.put(TAIL)
+        self.store.abandon()
+        self.machine.boots += how != "killed"
+        if how == "no checkpoint":
+            (self.path / "index" / CHECKPOINT_FILE).unlink()
+        for file in filter(Path.is_file, self.path.rglob("*")):
+            with file.open("rb") as opened:
+                os.fsync(opened.fileno())
+                os.posix_fadvise(opened.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        began_s, cpu_s, python_s = time.monotonic(), time.process_time(), os.times().user
+        self.store = self.open()
+        wall_s, cpu_s, python_s = time.monotonic() - began_s, time.process_time() - cpu_s, os.times().user - python_s
+        assert self.store.usage().chunks == self.chunks
+        index_mb = (self.path / "index" / CHECKPOINT_FILE).stat().st_size / 1e6
+        print(f"{self.chunks:9} {how:14} {wall_s:7.2f} {cpu_s:7.2f} {python_s:7.2f} {index_mb:9.0f}", flush=True)
+
+
+def main() -> None:
+    if len(sys.argv) < 2:
+        sys.exit(__doc__)
+    print("   chunks last run        wall s   CPU s  user s  index MB")
+    with tempfile.TemporaryDirectory(dir=sys.argv[1]) as directory:
+        target = Target(Path(directory))
+        for chunks in sorted(map(int, sys.argv[2:])) or (100_000, 1_000_000):
+            target.fill(chunks)
+            for how in ("killed", "power cut", "no checkpoint"):
+                target.restart(how)
+        target.store.close()
+
+
+if __name__ == "__main__":
+    main()
