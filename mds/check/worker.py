@@ -1,12 +1,12 @@
 """The process that checks the metadata, plans repairs or looks for paths, beside the service.
 
-:mod:`shoalfs.mds.check.worker_pool` starts it with the store's directory and one for scratch files. It ends with its
-standard input. It reads one state of the store, which the service goes on changing. It works only on request, for
-INSPECTION_STEP_MS at a time, and answers with a page, which may be empty.
+:mod:`shoalfs.mds.check.worker_pool` starts it with the store's directory and one for scratch files, which has an undo
+log. It ends with its standard input. It reads the store as it was when that log began, while the service goes on
+changing it. It works only on request, for INSPECTION_STEP_MS at a time, and answers with a page, which may be empty.
 
 On both pipes: the length in 4 bytes, big-endian, then a message. The first request is a :class:`Task`, each further one
 is empty. An answer is one byte, then a page in msgpack (``P``; ``L``: the last one), or a line that says why there will
-be none (``E``). The first answer, an empty page, means that the state of the store is fixed.
+be none (``E``). The first answer, an empty page, means that the store is open.
 """
 
 import os
@@ -14,13 +14,14 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import BinaryIO, Final
 
 import msgspec
 
 from shoalfs.mds.check import find_paths, namespace, repair_planner
+from shoalfs.mds.check.earlier_state import EarlierState, read_earlier
 from shoalfs.mds.messages import Finding, FoundPaths, MendPlans, NamespaceChecked, PlanMend
-from shoalfs.mds.store.lmdb_store import read_beside
 from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.transport.base.errors import BadMessage, StorageFailed
 from shoalfs.transport.base.ids import InodeId
@@ -52,23 +53,48 @@ def framed(message: bytes) -> bytes:
 def main() -> None:
     store, scratch = sys.argv[1:]
     os.nice(_NICENESS)
-    requests, answers = sys.stdin.buffer, sys.stdout.buffer
-    request = _read(requests)
+    request = _read(sys.stdin.buffer)
     if request is None:
         return
     try:
-        with read_beside(store) as txn:
-            pages, page = _begin(txn, msgspec.msgpack.decode(request, type=Task), scratch)
-            nothing = page
-            while True:
-                _write(answers, (LAST if page.done else PAGE) + msgspec.msgpack.encode(page))
-                if page.done or _read(requests) is None:
-                    return
+        with read_earlier(store, Path(scratch)) as state:
+            pages, nothing = _begin(state, msgspec.msgpack.decode(request, type=Task), scratch)
+            turns = _Turns(state, nothing)
+            state.pause = turns.answer_if_late
+            page = nothing
+            while not page.done:
+                turns.answer(page)
                 page = _step(pages) or nothing
-    except BrokenPipeError:
+            _write(sys.stdout.buffer, LAST + msgspec.msgpack.encode(page))
+    except (BrokenPipeError, EOFError):
         return  # the service has ended
     except (BadMessage, StorageFailed, OSError) as error:
-        _write(answers, ERROR + str(error).encode())
+        _write(sys.stdout.buffer, ERROR + str(error).encode())
+
+
+class _Turns:
+    """Answers requests. No state of the store is open between an answer and the next request."""
+
+    def __init__(self, state: EarlierState, nothing: Page) -> None:
+        self._state = state
+        self._nothing = nothing
+        self._resumed_s = 0.0
+
+    def answer(self, page: Page) -> None:
+        """Returns when there is a request to work for. Raises EOFError if none will come."""
+        self._state.suspend()
+        while True:
+            _write(sys.stdout.buffer, PAGE + msgspec.msgpack.encode(page))
+            if _read(sys.stdin.buffer) is None:
+                raise EOFError
+            if self._state.resume(INSPECTION_STEP_MS / 1000):
+                break
+            page = self._nothing
+        self._resumed_s = time.monotonic()
+
+    def answer_if_late(self) -> None:
+        if time.monotonic() - self._resumed_s >= INSPECTION_STEP_MS / 1000:
+            self.answer(self._nothing)
 
 
 def _begin(txn: ReadTxn, task: Task, scratch: str) -> tuple[Iterator[Page | None], Page]:

@@ -5,8 +5,8 @@ each is a process of its own (:mod:`shoalfs.mds.check.worker`). It reads this no
 was opened, and works only when its next page is requested. It ends with its last page, when no request came for the
 time of a lease, and with this process.
 
-Until then the pages of that state are not used again, so the store's file grows by what changes; an inspection is
-ended before that fills the file or its disk. The scratch directory is emptied at every start.
+Until then the store writes an undo log for it, and its scratch files grow by the first version of each row that
+changes; an inspection is ended before that fills the disk. The scratch directory is emptied at every start.
 """
 
 import errno
@@ -16,6 +16,7 @@ import subprocess
 import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -41,6 +42,7 @@ from shoalfs.mds.messages import (
 )
 from shoalfs.mds.store.keys import U64_MAX
 from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.mds.store.undo_log import FILE_BYTES, UndoLog
 from shoalfs.transport.base.errors import BadMessage, Overloaded, PosixError
 from shoalfs.transport.base.limits import CONTROL_BYTES_MAX, INSPECTION_LEASE_MS, INSPECTIONS_MAX, PATHS_MAX
 from shoalfs.transport.rpc.service import Call, Service
@@ -65,7 +67,7 @@ class _Running:
     kind: type
     process: trio.Process
     until: float  # on trio's clock
-    began_bytes: int  # the size of the store's file when it began
+    undo_log: UndoLog
     page: tuple[int, bytes] = (0, b"")
     has_ended: bool = False
     asking: trio.Lock = field(default_factory=trio.Lock)
@@ -85,6 +87,8 @@ class _Running:
             raise PosixError(errno.EIO, "the process that checks the metadata has ended: see the log") from None
         if answer.startswith(ERROR):
             raise PosixError(errno.EIO, answer[1:].decode(errors="replace"))
+        if self.undo_log.failure:  # this page may be of a mixture of states
+            raise PosixError(errno.EIO, f"cannot keep the state that is checked: {self.undo_log.failure}: make room")
         return answer[1:], answer.startswith(LAST)
 
 
@@ -156,8 +160,8 @@ class CheckWorkers:
                     log.warning("inspection %d: not read for the time of its lease, ended", running.number)
                     await self._end(running)
                 for running in [running for running in self._running.values() if not running.has_ended]:
-                    if self._store.is_cramped(running.began_bytes):
-                        log.error("inspection %d: ended, the store has no room to keep what it reads", running.number)
+                    if self._store.lacks_disk() and running.undo_log.written_bytes > FILE_BYTES:
+                        log.error("inspection %d: ended, the disk has no room to keep what it reads", running.number)
                         await self._end(running)
         finally:
             for running in list(self._running.values()):
@@ -167,13 +171,21 @@ class CheckWorkers:
         alive = sum(not running.has_ended for running in self._running.values())
         if alive + self._opening >= INSPECTIONS_MAX:
             raise Overloaded(f"{INSPECTIONS_MAX} checks are under way: wait until one of them is done")
-        self._opening += 1
         self._number += 1
         number = self._number
-        command = [sys.executable, "-m", "shoalfs.mds.check.worker", str(self._path), str(self._directory)]
+        try:
+            undo_log = UndoLog(self._directory / str(number))
+        except OSError as error:
+            raise PosixError(errno.EIO, f"no scratch files in {self._directory}: {error.strerror}") from error
+        self._store.undo_logs.append(undo_log)
+        self._opening += 1
+        command = [sys.executable, "-m", "shoalfs.mds.check.worker", str(self._path), str(undo_log.directory)]
         try:
             process = await trio.lowlevel.open_process(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-            running = self._running[number] = _Running(number, kind, process, _lease(), self._store.size_bytes())
+            running = self._running[number] = _Running(number, kind, process, _lease(), undo_log)
+        except BaseException:
+            await self._drop(undo_log)
+            raise
         finally:
             self._opening -= 1
         await self._ask(running, msgspec.msgpack.encode(task))
@@ -226,9 +238,18 @@ class CheckWorkers:
                 with trio.CancelScope(shield=True):
                     await trio.aclose_forcefully(stream)
         self._store.forget_dead_readers()
+        await self._drop(running.undo_log)
         ended = [number for number, other in self._running.items() if other.has_ended]
         for number in ended[:-INSPECTIONS_MAX]:
             del self._running[number]
+
+    async def _drop(self, undo_log: UndoLog) -> None:
+        """End the log, and remove all scratch files beside it: in a thread, because they may be large."""
+        self._store.undo_logs.remove(undo_log)
+        undo_log.close()
+        with trio.move_on_after(_KILLED_SECONDS, shield=True):
+            remove = partial(shutil.rmtree, undo_log.directory, ignore_errors=True)
+            await trio.to_thread.run_sync(remove, abandon_on_cancel=True)
 
 
 def _lease() -> float:

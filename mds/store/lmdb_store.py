@@ -41,13 +41,14 @@ from shoalfs.mds.messages import StoreRoom
 from shoalfs.mds.store import capacity, keys, lmdb_meta, long_values, records, store_files
 from shoalfs.mds.store.row_checksum import SEAL_BYTES, seal, unseal
 from shoalfs.mds.store.store_files import DATA_FILE, SavedMeta, SyncFailed
-from shoalfs.mds.store.txn import ReadTxn, Txn
+from shoalfs.mds.store.txn import Txn
+from shoalfs.mds.store.undo_log import RecordingTxn, UndoLog
 from shoalfs.mds.store.watched_txn import WatchedTxn
 from shoalfs.transport.base.errors import StorageFailed
 from shoalfs.transport.base.limits import STORE_BYTES_MAX_DEFAULT, XATTR_VALUE_BYTES_MAX
 from shoalfs.transport.process import system
 
-__all__ = ["DATA_FILE", "Checkpoint", "Image", "LmdbStore", "LmdbTxn", "LmdbView", "read_beside"]
+__all__ = ["DATA_FILE", "Checkpoint", "Image", "LmdbStore", "LmdbTxn", "LmdbView", "open_beside"]
 
 _AS_STORED: Final = 0  # as map size: use that of the file
 READERS_MAX: Final = 126  # transactions open at one time, over all processes
@@ -60,7 +61,7 @@ class LmdbTxn:
 
     decoded: Final = None
 
-    def __init__(self, txn: "lmdb.Transaction[bytes]") -> None:
+    def __init__(self, txn: "lmdb.Transaction[bytes] | RecordingTxn") -> None:
         self._txn = txn
 
     def get(self, key: bytes) -> bytes | None:
@@ -186,6 +187,7 @@ class LmdbStore:
         self._writing = False
         self._sync_failure = ""  # why no further checkpoint is made
         self.on_write: Callable[[bytes], None] | None = None  # is called with each key that is put or deleted
+        self.undo_logs: Final[list[UndoLog]] = []  # each gets all transactions that begin while it is here
 
     @classmethod
     def open(cls, path: str, *, boot_id: str | None = None, bytes_max: int = STORE_BYTES_MAX_DEFAULT) -> "LmdbStore":
@@ -241,7 +243,12 @@ class LmdbStore:
         self._writing = True
         try:
             with self._env.begin(write=True) as txn:
-                yield LmdbTxn(txn) if self.on_write is None else WatchedTxn(LmdbTxn(txn), self.on_write)
+                recording = RecordingTxn(txn) if self.undo_logs else None
+                rows = LmdbTxn(recording or txn)
+                yield rows if self.on_write is None else WatchedTxn(rows, self.on_write)
+                for undo_log in self.undo_logs:
+                    assert recording is not None, "an undo log begins between write transactions"
+                    undo_log.append(recording.before)
         except lmdb.Error as error:
             # LMDB reports a short write, which is how a full disk shows, as an I/O error. So say how much is free.
             raise StorageFailed(f"{_failed('write to', error)}: {self._free()}") from error
@@ -322,12 +329,16 @@ class LmdbStore:
         """Free the pages of killed readers, which would stay in use forever."""
         self._env.reader_check()
 
+    def lacks_disk(self) -> bool:
+        """Whether its disk is nearly full, as of the last :meth:`look_at_disk`."""
+        return capacity.lacks_disk(*self._disk)
+
     def is_cramped(self, pinned_at_bytes: int) -> bool:
         """Whether a reader must end that began when the file had this size: no page is used again meanwhile, and the
         file has grown to near its largest size, or that of its disk."""
         size_bytes = self.size_bytes()
         is_near_end = size_bytes > self._env.info()["map_size"] - capacity.slack_bytes(self._bytes_max) // 2
-        return size_bytes > pinned_at_bytes and (is_near_end or capacity.lacks_disk(*self._disk))
+        return size_bytes > pinned_at_bytes and (is_near_end or self.lacks_disk())
 
     def backlog_bytes_max(self, backlog_bytes: int) -> int:
         """See :func:`shoalfs.mds.store.capacity.backlog_bytes_max`."""
@@ -363,21 +374,15 @@ class LmdbStore:
             os.close(self._directory)
 
 
-@contextmanager
-def read_beside(path: str) -> Iterator[ReadTxn]:
-    """One consistent view of the store in ``path``, while another process changes it. Its pages stay in use until the
-    block ends, or until :meth:`LmdbStore.forget_dead_readers` finds that this process has died.
-
-    Raises StorageFailed.
-    """
+def open_beside(path: str) -> lmdb.Environment:
+    """The store in ``path``, to be read while another process changes it. The pages of a transaction stay in use until
+    it ends, or until :meth:`LmdbStore.forget_dead_readers` finds that this process has died. Raises StorageFailed."""
     try:
-        env = lmdb.open(
+        return lmdb.open(
             path, map_size=_AS_STORED, readonly=True, create=False, max_readers=READERS_MAX, readahead=False
         )
     except lmdb.Error as error:
         raise _failed("open", error) from error
-    with env, LmdbView(env) as txn:
-        yield txn
 
 
 # --- opening ------------------------------------------------------------------------------------------------

@@ -16,20 +16,23 @@ PIECES: Final = b"\xff"  # no row's key begins with this
 _NUMBER_BYTES: Final = 1
 
 
-class Rows(Protocol):
+class Readable(Protocol):
+    def get(self, key: bytes) -> bytes | None: ...
+
+
+class Rows(Readable, Protocol):
     """What this module needs of an LMDB transaction."""
 
-    def get(self, key: bytes) -> bytes | None: ...
     def put(self, key: bytes, value: bytes) -> bool: ...
     def delete(self, key: bytes) -> bool: ...
 
 
-def get(rows: Rows, key: bytes) -> bytes | None:
+def get(rows: Readable, key: bytes) -> bytes | None:
     stored = rows.get(key)
     return stored if stored is None or len(stored) != PIECE_BYTES else whole(rows, key, stored)
 
 
-def whole(rows: Rows, key: bytes, first: bytes) -> bytes:
+def whole(rows: Readable, key: bytes, first: bytes) -> bytes:
     """The whole value, whose first piece is ``first``."""
     if len(first) != PIECE_BYTES:
         return first

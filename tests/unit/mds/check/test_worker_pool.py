@@ -2,6 +2,7 @@
 
 import errno
 import os
+import shutil
 import signal
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
@@ -15,7 +16,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.check import worker, worker_pool
 from shoalfs.mds.check.worker_pool import CheckWorkers
 from shoalfs.mds.store import keys, records
-from shoalfs.mds.store.lmdb_store import LmdbStore, read_beside
+from shoalfs.mds.store.lmdb_store import LmdbStore, open_beside
 from shoalfs.transport.base.errors import BadMessage, Overloaded, PosixError, StorageFailed
 from shoalfs.transport.base.ids import ROOT_INODE
 from shoalfs.transport.base.limits import INSPECTIONS_MAX, PLANS_MAX
@@ -94,6 +95,57 @@ async def test_a_check_is_of_one_state(tmp_path):
         assert sum(page.inodes for page in again) == 31, "orphans: nobody has reaped them"
 
 
+async def test_check_under_change_keeps_no_pages_and_finds_only_what_was_wrong(tmp_path):
+    async with a_desk(tmp_path) as desk:
+        store = desk.metadata.store
+        wrong = desk.metadata.create(b"wrong")
+        with store.write() as txn:
+            txn.put(keys.inode(wrong.ino), records.INODE.encode(msgspec.structs.replace(wrong, nlink=9)))
+
+        def change() -> int:
+            """Returns the size of the store's file."""
+            for i in range(50):
+                desk.metadata.create(b"%d" % i)
+                desk.metadata.do(m.Unlink(ROOT, ROOT_INODE, b"%d" % i))
+            store.checkpoint().write()
+            return store.size_bytes()
+
+        number = await desk.open()
+        sizes = [change() for _ in range(12)]
+        assert sizes[-1] < 2 * sizes[2], "with a state kept open it grows by as much in each round"
+        pages = await desk.pages(number)
+        assert sum(page.inodes for page in pages) == 2
+        assert [(f.kind, f.ino) for page in pages for f in page.findings] == [("wrong-nlink", wrong.ino)]
+        assert not store.undo_logs
+
+
+async def test_undo_log_that_cannot_be_written_ends_the_check_and_not_the_service(tmp_path):
+    async with a_desk(tmp_path) as desk:
+        number = await desk.open()
+        (undo_log,) = desk.metadata.store.undo_logs
+        full = os.open("/dev/full", os.O_WRONLY)
+        os.dup2(full, undo_log._file.fileno())
+        os.close(full)
+        desk.metadata.create(b"f")
+        with pytest.raises(PosixError, match="No space left on device: make room"):
+            await desk.pages(number)
+        assert sum(page.inodes for page in await desk.pages(await desk.open())) == 2
+
+
+async def test_check_is_ended_before_its_undo_log_fills_the_disk(tmp_path, monkeypatch):
+    monkeypatch.setattr(worker_pool, "_SWEEP_SECONDS", 0.01)
+    monkeypatch.setattr(worker_pool, "FILE_BYTES", 0)
+    monkeypatch.setattr(LmdbStore, "lacks_disk", lambda store: True)
+    async with a_desk(tmp_path) as desk:
+        await desk.open()
+        assert desk.processes(), "it has written nothing"
+        desk.metadata.create(b"f")
+        with trio.fail_after(20):
+            while desk.metadata.store.undo_logs:
+                await trio.sleep(0.01)
+        assert desk.processes() == []
+
+
 async def test_what_is_wrong_is_found_and_planned(tmp_path):
     async with a_desk(tmp_path) as desk:
         ino = desk.metadata.create(b"f").ino
@@ -149,11 +201,13 @@ async def test_many_that_ended_are_not_all_kept(tmp_path):
 
 
 async def test_what_nobody_reads_is_ended(tmp_path, monkeypatch):
-    monkeypatch.setattr(worker_pool, "INSPECTION_LEASE_MS", 1_000)
     monkeypatch.setattr(worker_pool, "_SWEEP_SECONDS", 0.1)
     async with a_desk(tmp_path) as desk:
         read, kept = await desk.open(), await desk.open()
         lost, other = desk.processes()
+        with monkeypatch.context() as short:
+            short.setattr(worker_pool, "INSPECTION_LEASE_MS", 0)
+            await desk.ask(m.READ_CHECK, m.ReadInspection(read, 0))
         with trio.fail_after(20):
             while not is_gone(lost):
                 await desk.ask(m.READ_CHECK, m.ReadInspection(kept, 0))
@@ -200,7 +254,7 @@ async def test_what_cannot_be_done_is_one_line(tmp_path):
             await desk.ask(m.READ_PLANS, m.ReadInspection(number, 1))
         assert desk.processes() == []
         number = await desk.open()
-        desk.inspections._directory.rmdir()  # as a full disk: nowhere to put anything aside
+        shutil.rmtree(desk.inspections._directory)  # as a full disk: nowhere to put anything aside
         with pytest.raises(PosixError) as failed:
             await desk.pages(number)
         assert failed.value.errno == errno.EIO
@@ -208,8 +262,8 @@ async def test_what_cannot_be_done_is_one_line(tmp_path):
 
 
 def test_a_store_that_is_none_is_refused(tmp_path):
-    with pytest.raises(StorageFailed), read_beside(str(tmp_path)):
-        pass
+    with pytest.raises(StorageFailed):
+        open_beside(str(tmp_path))
 
 
 def test_a_page_that_takes_long_is_answered_with_none(monkeypatch):
