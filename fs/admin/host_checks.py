@@ -13,14 +13,14 @@ from typing import Final, Protocol
 from shoalfs.fs.admin.certificates import ends_soon, how_to_renew
 from shoalfs.fs.native.packages import AGAIN, ERASURE, FUSE, Packages, compiler
 from shoalfs.transport.base.errors import ShoalError, UserError
-from shoalfs.transport.base.limits import CONNECTIONS_MAX, MIB, RDMA_CONNECTIONS_MAX
+from shoalfs.transport.base.limits import CONNECTIONS_MAX, MIB
 from shoalfs.transport.process.config import Config
-from shoalfs.transport.rdma.memory import BLOCK_BYTES
+from shoalfs.transport.rdma.memory import BLOCK_BYTES, SLAB_BLOCKS
 from shoalfs.transport.rdma.port_table import DevicePort, NoVerbs, choose_port
 from shoalfs.transport.wire.link import LinkInfo
 from shoalfs.version import __version__
 
-_MEMLOCK_BYTES: Final = RDMA_CONNECTIONS_MAX * BLOCK_BYTES
+_MEMLOCK_BYTES: Final = SLAB_BLOCKS * BLOCK_BYTES
 _MTU_WANTED_BYTES: Final = 4096
 _HUGE_PAGES: Final = -(-_MEMLOCK_BYTES // (2 * MIB))
 
@@ -276,15 +276,17 @@ def _devices(table: Sequence[DevicePort]) -> Iterator[Line]:
 
 def _memory(machine: Machine) -> Iterator[Line]:
     limit = machine.memlock_bytes()
-    if limit is None or limit >= _MEMLOCK_BYTES:
-        yield Line(Mark.OK, "memlock", "unlimited" if limit is None else f"{limit // MIB} MiB")
+    if limit is None:
+        yield Line(Mark.OK, "memlock", "unlimited")
+    elif limit >= _MEMLOCK_BYTES:
+        yield Line(Mark.OK, "memlock", f"{limit // MIB} MiB: enough for {limit // BLOCK_BYTES} connections")
     else:
         mark = Mark.WRONG if limit < 2 * BLOCK_BYTES else Mark.NOTE
         connections = limit // BLOCK_BYTES
         yield Line(
             mark,
             "memlock",
-            f"{limit // 1024} KiB: enough for {connections} of {RDMA_CONNECTIONS_MAX} connections",
+            f"{limit // 1024} KiB: enough for {connections} connections",
             "ulimit -l unlimited; LimitMEMLOCK=infinity in the systemd unit",
         )
     free = machine.huge_pages_free()

@@ -374,6 +374,33 @@ def test_memory_in_huge_pages():
         amount.write_text(before)
 
 
+async def test_more_connections_than_one_slab_and_one_receive_queue_hold(monkeypatch):
+    from shoalfs.transport.rdma import device, memory, queue_pair
+
+    monkeypatch.setattr(memory, "SLAB_BLOCKS", 4)
+    monkeypatch.setattr(device, "_CONNECTIONS_PER_QUEUE", 2)
+    verbs = queue_pair.Verbs()
+    monkeypatch.setattr(queue_pair, "process_verbs", lambda: verbs)
+    for _ in range(2):  # the second time with what the first has left
+        both = [await linked() for _ in range(5)]
+        for number, (ours, theirs) in enumerate(both):
+            for sender, receiver in (ours, theirs), (theirs, ours):
+                data, got = bytes([number]) * (20 * KIB), bytearray()
+                await send(sender, data)
+                view = memoryview(bytearray(len(data)))
+                while len(got) < len(data):
+                    got += view[: await receiver.receive_into(view)]
+                assert got == data
+        assert [len(opened._receives) for opened in verbs._devices.values()] == [3]
+        for ours, theirs in both:
+            ours.close()
+            theirs.close()
+        with trio.fail_after(60):
+            while len(verbs.pool._free) < 16 - 3:  # each receive queue keeps a block
+                await trio.sleep(0.1)
+    verbs.close()
+
+
 async def test_memory_comes_back_after_many_connections(place):
     from shoalfs.transport.rdma.queue_pair import process_verbs
 

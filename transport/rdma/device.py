@@ -1,4 +1,4 @@
-"""An opened RDMA device: its queue pairs, and the receive queue that its accepted connections share. Uses pyverbs."""
+"""An opened RDMA device: its queue pairs, and the receive queues that accepted connections share. Uses pyverbs."""
 
 import errno
 from typing import Any, Final
@@ -11,7 +11,7 @@ from pyverbs.qp import QP, QPAttr, QPInitAttr
 from pyverbs.srq import SRQ, SrqAttr, SrqInitAttr
 from pyverbs.wr import SGE, RecvWR
 
-from shoalfs.transport.base.limits import RDMA_CONNECTIONS_MAX, RDMA_CREDITS, RDMA_MESSAGE_BYTES
+from shoalfs.transport.base.limits import RDMA_CREDITS, RDMA_MESSAGE_BYTES
 from shoalfs.transport.rdma.memory import BLOCK_BYTES, Block, Pool
 from shoalfs.transport.rdma.port_table import NoVerbs
 from shoalfs.transport.rdma.ports import verbs
@@ -20,6 +20,8 @@ from shoalfs.transport.rdma.ports import verbs
 # largest number that the device takes is used: Mellanox takes 220 and more, Broadcom 96, Intel 101, some Chelsio 64. A
 # device that takes less refuses the queue pair.
 _INLINE_BYTES: Final = (220, 96, 64, 0)
+# A device limits the receives of one queue, so further connections get another one.
+_CONNECTIONS_PER_QUEUE: Final = 128
 
 
 class Device:
@@ -30,10 +32,20 @@ class Device:
         self.context = Context(name=name)
         self.domain = PD(self.context)
         self._registered: dict[int, Any] = {}  # by the number of the block; for local access only
-        self.receives = SharedReceives(self)
+        self._receives: list[SharedReceives] = []
+
+    def join_receives(self, pool: Pool) -> "SharedReceives":
+        """The receive queue for one more accepted connection, until it leaves. Raises NoVerbs, PyverbsError."""
+        receives = next((receives for receives in self._receives if receives.has_room), None)
+        if receives is None:
+            receives = SharedReceives(self)
+            self._receives.append(receives)
+        receives.join(pool)
+        return receives
 
     def close(self) -> None:
-        self.receives.close()
+        for receives in self._receives:
+            receives.close()
         for region in self._registered.values():
             region.close()
         self.domain.close()
@@ -64,7 +76,7 @@ class Device:
 
 
 class SharedReceives:
-    """The receive queue of all accepted connections, and its buffers.
+    """A receive queue of up to _CONNECTIONS_PER_QUEUE accepted connections, and its buffers.
 
     Invariant: for each connection at least RDMA_CREDITS buffers are posted or in use, so a peer that keeps to its
     credits always finds one. Buffers never leave the queue: those of an ended connection serve the next one.
@@ -72,26 +84,22 @@ class SharedReceives:
 
     def __init__(self, device: Device) -> None:
         self._device = device
-        self._queue: Any = None
+        attributes = SrqInitAttr(SrqAttr(max_wr=_CONNECTIONS_PER_QUEUE * RDMA_CREDITS, max_sge=1))
+        self.queue = SRQ(device.domain, attributes)
         self._requests: list[Any] = []
         self._views: list[memoryview] = []
         self._fresh: list[tuple[memoryview, int, int]] = []  # never posted: view, address, key
         self._spare = 0
 
     @property
-    def queue(self) -> Any:
-        if self._queue is None:
-            attributes = SrqInitAttr(SrqAttr(max_wr=RDMA_CONNECTIONS_MAX * RDMA_CREDITS, max_sge=1))
-            self._queue = SRQ(self._device.domain, attributes)
-        return self._queue
+    def has_room(self) -> bool:
+        return len(self._views) - self._spare < _CONNECTIONS_PER_QUEUE * RDMA_CREDITS
 
     def join(self, pool: Pool) -> None:
         """Provide receives for one more connection. Raises NoVerbs."""
         if self._spare >= RDMA_CREDITS:
             self._spare -= RDMA_CREDITS
             return
-        if len(self._views) + RDMA_CREDITS > RDMA_CONNECTIONS_MAX * RDMA_CREDITS:
-            raise NoVerbs("its receive queue serves as many connections as it may")
         if len(self._fresh) < RDMA_CREDITS:
             self._fill(pool)
         for _ in range(RDMA_CREDITS):
@@ -105,8 +113,7 @@ class SharedReceives:
         self._spare += RDMA_CREDITS
 
     def close(self) -> None:
-        if self._queue is not None:
-            self._queue.close()
+        self.queue.close()
 
     def view(self, number: int) -> memoryview:
         return self._views[number]
@@ -119,6 +126,10 @@ class SharedReceives:
         block = pool.take()
         if block is None:
             raise NoVerbs("all registered memory is in use")
-        key = self._device.register(block).lkey
+        try:
+            key = self._device.register(block).lkey
+        except PyverbsRDMAError:  # the limit of locked memory, which each further dialler meets again
+            pool.give_back(block)
+            raise
         for start in range(0, BLOCK_BYTES - RDMA_MESSAGE_BYTES + 1, RDMA_MESSAGE_BYTES):
             self._fresh.append((block.view[start : start + RDMA_MESSAGE_BYTES], block.address + start, key))

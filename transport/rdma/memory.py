@@ -1,12 +1,14 @@
-"""The memory that a process uses for verbs: one mapping, in huge pages if there are any, divided into equal blocks.
+"""The memory that a process uses for verbs: slabs, in huge pages if there are any, divided into equal blocks.
 
 A block serves one connection; the constants of this module are its layout. Pages take memory only when they are first
-touched or registered, so blocks that were never used cost only address space.
+touched or registered, so blocks that were never used cost only address space. A slab is added when all
+blocks are taken, and stays.
 """
 
 import ctypes
 import logging
 import mmap
+import os
 from contextlib import suppress
 from typing import Final
 
@@ -15,7 +17,6 @@ from shoalfs.transport.base.limits import (
     MIB,
     RDMA_BULK_SLOT_BYTES,
     RDMA_BULK_SLOTS,
-    RDMA_CONNECTIONS_MAX,
     RDMA_CREDITS,
     RDMA_MESSAGE_BYTES,
 )
@@ -29,7 +30,9 @@ IN_AT: Final = SEND_AT + SEND_SLOTS * RDMA_MESSAGE_BYTES
 OUT_AT: Final = IN_AT + RDMA_BULK_SLOTS * RDMA_BULK_SLOT_BYTES
 BULK_BYTES: Final = RDMA_BULK_SLOTS * RDMA_BULK_SLOT_BYTES
 BLOCK_BYTES: Final = -(-(OUT_AT + BULK_BYTES) // (64 * KIB)) * 64 * KIB
+SLAB_BLOCKS: Final = 128
 _HUGE_PAGE_BYTES: Final = 2 * MIB
+_MEMORY_SHARE: Final = 4  # one process takes at most one of this many bytes
 
 
 class Block:
@@ -50,24 +53,46 @@ def _cut(view: memoryview, start: int, count: int, size_bytes: int) -> list[memo
     return [view[start + n * size_bytes : start + (n + 1) * size_bytes] for n in range(count)]
 
 
-class Pool:
-    """At most ``blocks_max`` blocks. Invariant: a block is either taken or in ``_free``, once."""
+def blocks_of_machine() -> int:
+    """How many blocks a process may have. Registered memory is locked, so it gets only a share of the machine's."""
+    machine_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    return max(SLAB_BLOCKS, machine_bytes // _MEMORY_SHARE // BLOCK_BYTES)
 
-    def __init__(self, blocks_max: int = RDMA_CONNECTIONS_MAX) -> None:
-        size_bytes = -(-blocks_max * BLOCK_BYTES // _HUGE_PAGE_BYTES) * _HUGE_PAGE_BYTES
-        self.huge, self._map = _map(size_bytes)
-        self._pin = ctypes.c_char.from_buffer(self._map)  # the mapping stays while this lives
-        self._address = ctypes.addressof(self._pin)
-        self._view = memoryview(self._map)
-        self._free = list(range(blocks_max - 1, -1, -1))
+
+class Pool:
+    """At most ``blocks_max`` blocks; by default those of the machine. ``huge``: whether the last slab has huge pages.
+
+    Invariant: a block is either taken or in ``_free``, once.
+    """
+
+    def __init__(self, blocks_max: int | None = None) -> None:
+        self.blocks_max: Final = blocks_max or blocks_of_machine()
+        self.huge = False
+        self._places: list[tuple[memoryview, int]] = []  # by number: view and address; the view keeps its slab mapped
+        self._free: list[int] = []
+        self._add_slab()
+
+    def _add_slab(self) -> None:
+        first = len(self._places)
+        count = min(SLAB_BLOCKS, self.blocks_max - first)
+        self.huge, slab = _map(-(-count * BLOCK_BYTES // _HUGE_PAGE_BYTES) * _HUGE_PAGE_BYTES)
+        address, view = ctypes.addressof(ctypes.c_char.from_buffer(slab)), memoryview(slab)
+        self._places += [
+            (view[at : at + BLOCK_BYTES], address + at) for at in range(0, count * BLOCK_BYTES, BLOCK_BYTES)
+        ]
+        self._free += reversed(range(first, first + count))
 
     def take(self) -> Block | None:
-        """A block, or None if all are taken."""
+        """A block, or None if all are taken and there can be no more."""
+        if not self._free and len(self._places) < self.blocks_max:
+            try:
+                self._add_slab()
+            except OSError as error:
+                log.warning("no more memory for RDMA: %s", error)
         if not self._free:
             return None
         number = self._free.pop()
-        start = number * BLOCK_BYTES
-        return Block(number, self._view[start : start + BLOCK_BYTES], self._address + start)
+        return Block(number, *self._places[number])
 
     def give_back(self, block: Block) -> None:
         """Return a block. Its queue pair is destroyed, so nothing writes to it any more."""

@@ -21,10 +21,10 @@ import trio
 
 from shoalfs.transport.base.buffers import Buffer
 from shoalfs.transport.base.errors import PeerUnreachable, ProtocolViolation
-from shoalfs.transport.base.limits import RDMA_CONNECTIONS_MAX
 from shoalfs.transport.base.method import Message
 from shoalfs.transport.rdma.fallback import Rests
 from shoalfs.transport.rdma.link import QueuePair, VerbsLink
+from shoalfs.transport.rdma.memory import blocks_of_machine
 from shoalfs.transport.rdma.messages import (
     MAGIC,
     PREFIX_BYTES,
@@ -103,9 +103,9 @@ class Choice:
                 self._verbs = queue_pair.process_verbs()
         if transport is Transport.RDMA and self._verbs is not None:
             log.info(
-                'transport is "rdma": this process can have at most %d connections between machines, and more are '
-                'refused; with "auto" they go over TCP',
-                RDMA_CONNECTIONS_MAX,
+                'transport is "rdma": this process has memory for about %d connections between machines, and more '
+                'are refused; with "auto" they go over TCP',
+                blocks_of_machine(),
             )
 
     @property

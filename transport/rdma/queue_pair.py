@@ -1,7 +1,7 @@
 """Queue pairs over RDMA verbs, each of which carries one connection.
 
 Only this module, device.py and ports.py use pyverbs, which is loaded only where verbs are wanted. A process has one
-:class:`Device` for each RDMA device: context, protection domain, and the receive queue of all accepted connections.
+:class:`Device` for each RDMA device: context, protection domain, and the receive queues of accepted connections.
 
 A dialled pair has a protection domain of its own, in which its bulk slots are registered for the peer: the remote keys
 work over this queue pair only, and end with it. An accepted pair exposes no memory.
@@ -154,7 +154,6 @@ class VerbsPair:
         self.port = port
         self._pool = verbs_of_process.pool
         self._requests = verbs_of_process.requests
-        self._receives = device.receives
         self._beside: Link | None = None
         self._peer_landing = (0, 0)
         self._peer_outgoing = (0, 0)
@@ -167,11 +166,11 @@ class VerbsPair:
         self._armed = False
         self._first_psn = secrets.randbelow(1 << 24)
         if pulls:
-            device.receives.join(self._pool)
+            self._receives = device.join_receives(self._pool)
         block = self._pool.take()
         if block is None:
             if pulls:
-                device.receives.leave()
+                self._receives.leave()
             raise NoVerbs("all registered memory is in use")
         self._block = block
         self._pair: Any = None
@@ -199,7 +198,7 @@ class VerbsPair:
             qp_type=verbs.IBV_QPT_RC,
             scq=self._queue,
             rcq=self._queue,
-            srq=device.receives.queue if self.pulls else None,
+            srq=self._receives.queue if self.pulls else None,
             cap=cap,
             sq_sig_all=0,
         )

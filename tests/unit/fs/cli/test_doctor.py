@@ -153,7 +153,7 @@ def test_a_machine_on_which_all_is_well():
         (Fake(table=[port(gids=[Gid(0, gid_of(IP), False)])]), "GID", "none of kind RoCE v2", "ip address show"),
         (Fake(ips=("10.9.9.9",)), "address", "10.9.9.9: no RDMA device here carries", "ip address show"),
         (Fake(pair=NoVerbs("mlx5_0: Cannot allocate memory")), "address", "Cannot allocate", "ulimit -l"),
-        (Fake(memlock=64 * 1024), "memlock", "64 KiB: enough for 0 of 128", "LimitMEMLOCK=infinity"),
+        (Fake(memlock=64 * 1024), "memlock", "64 KiB: enough for 0 connections", "LimitMEMLOCK=infinity"),
         (Fake(answer=PeerUnreachable("tcp:m1:7400: refused")), "metadata", "refused", "shoal mds run"),
     ],
 )
@@ -182,7 +182,7 @@ def test_what_is_wrong_names_the_next_step(machine, topic, text, next_):
         (Fake(answer=LinkInfo("tls", peer_until=in_days(0))), "metadata", "tcp:m1:7400: its certificate ends on"),
         (Fake(files=1024), "open files", "1024 at most"),
         (Fake(huge=3), "huge pages", "3 free, 280 of 2 MiB"),
-        (Fake(memlock=100 * MIB), "memlock", "enough for 22 of 128"),
+        (Fake(memlock=100 * MIB), "memlock", "enough for 22 connections"),
         (Fake(table=[port(mtu=3)]), "MTU", "packets of 1024 bytes"),
         (Fake(table=[port(), port("down")]), "device", "mlx5_0/1: RoCE, down"),
         (Fake(ips=()), "addresses", "none of the configuration's"),

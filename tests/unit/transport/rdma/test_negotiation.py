@@ -12,6 +12,7 @@ from shoalfs.transport.base.limits import KIB
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tcp import TcpCarrier
 from shoalfs.transport.rdma import fallback, negotiation
+from shoalfs.transport.rdma.memory import blocks_of_machine
 from shoalfs.transport.rdma.negotiation import Choice, Transport
 from shoalfs.transport.rdma.port_table import DevicePort, Gid, NoVerbs, choose_port, gid_of
 from shoalfs.transport.wire.link_status import LINKS, GetLinks
@@ -151,9 +152,9 @@ async def test_limit_is_told_at_the_start_if_there_is_no_tcp(nursery, not_loopba
     caplog.set_level("INFO", "shoal.transport.rdma")
     both = Both(nursery, "rdma", "rdma")
     both.place("auto")
-    assert "128 connections" not in caplog.text
+    assert "connections between" not in caplog.text
     both.place("rdma")
-    assert "at most 128 connections between machines, and more are refused" in caplog.text
+    assert f"about {blocks_of_machine()} connections between machines, and more are refused" in caplog.text
 
 
 async def test_after_verbs_broke_tcp_is_taken_for_a_while(nursery, not_loopback):
