@@ -12,7 +12,7 @@ from typing import Final, Protocol
 
 from shoalfs.fs.admin.certificates import ends_soon, how_to_renew
 from shoalfs.fs.native.packages import AGAIN, ERASURE, FUSE, Packages, compiler
-from shoalfs.transport.base.errors import ShoalError, UserError
+from shoalfs.transport.base.errors import NotAllowed, ShoalError, UserError
 from shoalfs.transport.base.limits import CONNECTIONS_MAX, MIB
 from shoalfs.transport.process.config import Config
 from shoalfs.transport.rdma.memory import BLOCK_BYTES, SLAB_BLOCKS
@@ -339,6 +339,9 @@ def _peers(machine: Machine, config: Config) -> Iterator[Line]:
     for address in _metadata(config):
         try:
             info = machine.dial(address, config)
+        except NotAllowed as error:
+            yield Line(Mark.WRONG, "metadata", str(error), "correct the address, or the certificates")
+            continue
         except (ShoalError, UserError) as error:
             yield Line(Mark.WRONG, "metadata", str(error), "see on that machine that `shoal mds run` runs")
             continue

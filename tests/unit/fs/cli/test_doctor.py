@@ -10,7 +10,7 @@ import pytest
 
 from shoalfs.fs.admin.host_checks import Mark, examine
 from shoalfs.fs.native.packages import install_command
-from shoalfs.transport.base.errors import PeerUnreachable, UserError
+from shoalfs.transport.base.errors import NotAllowed, PeerUnreachable, UserError
 from shoalfs.transport.base.limits import MIB
 from shoalfs.transport.process.config import Address, Config, MountTable, NetTable, TlsTable
 from shoalfs.transport.rdma.port_table import DevicePort, Gid, NoVerbs, gid_of
@@ -155,6 +155,7 @@ def test_a_machine_on_which_all_is_well():
         (Fake(pair=NoVerbs("mlx5_0: Cannot allocate memory")), "address", "Cannot allocate", "ulimit -l"),
         (Fake(memlock=64 * 1024), "memlock", "64 KiB: enough for 0 connections", "LimitMEMLOCK=infinity"),
         (Fake(answer=PeerUnreachable("tcp:m1:7400: refused")), "metadata", "refused", "shoal mds run"),
+        (Fake(answer=NotAllowed("tcp:m1:7400: Hostname mismatch")), "metadata", "mismatch", "the certificates"),
     ],
 )
 def test_what_is_wrong_names_the_next_step(machine, topic, text, next_):
