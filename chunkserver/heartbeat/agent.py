@@ -25,9 +25,10 @@ from shoalfs.chunkserver.heartbeat.scrubber import Scrubber
 from shoalfs.chunkserver.heartbeat.usage_reports import UsageReports
 from shoalfs.chunkserver.target.media import media_of
 from shoalfs.chunkserver.target.target import Target
-from shoalfs.chunkserver.target.target_manager import TargetManager
+from shoalfs.chunkserver.target.target_manager import TargetManager, TargetSet
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages import (
+    ABSENCE_TOLD_MS,
     GET_MAP,
     HEARTBEAT,
     MUTATE,
@@ -61,7 +62,20 @@ HURRIED_BEAT_MS: Final = 200  # between heartbeats while the metadata service wa
 _log: Final = logging.getLogger("shoal.chunkserver.heartbeat")
 _LOOK_S: Final = 5.0
 _MEDIA_S: Final = 1.0  # a disk that does not tell its class by then is of an unknown one
-_TELL_S: Final = 15.0  # between reports of absent targets, which a new leader may not know
+
+
+async def tell_of_absent(leader: LeaderFinder, node: str, targets: TargetSet, after_ms: int = 0) -> NoReturn:
+    """Report the targets that are missing or being opened, again and again, because a new leader does not know."""
+    await trio.sleep(after_ms / 1000)
+    while True:
+        if targets.absent:
+            try:
+                known = (await leader.call(GET_MAP, GetMap(wants_groups=False))).body.targets
+                if reports := reports_of_absent(node, known, targets.absent):
+                    await leader.call(HEARTBEAT, Heartbeat(node, reports))
+            except ShoalError as error:
+                _log.info("cannot report missing targets to the metadata service: %s", error)
+        await trio.sleep(ABSENCE_TOLD_MS / 1000)
 
 
 class HeartbeatLoop:
@@ -128,7 +142,7 @@ class HeartbeatLoop:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._note_added)
             nursery.start_soon(self._copy_forever, nursery)
-            nursery.start_soon(self._tell_of_absent)
+            nursery.start_soon(tell_of_absent, self._leader, self._node, self._keeper.targets)
             reachable, known = True, False
             while True:
                 began = trio.current_time()
@@ -151,18 +165,6 @@ class HeartbeatLoop:
                         _log.info("the metadata service is reachable again")
                     reachable = known = True
                 await self._wait_for_next_beat(began)
-
-    async def _tell_of_absent(self) -> NoReturn:
-        while True:
-            if self._keeper.targets.absent:
-                try:
-                    known = (await self._leader.call(GET_MAP, GetMap(wants_groups=False))).body.targets
-                    reports = reports_of_absent(self._node, known, self._keeper.targets.absent)
-                    if reports:
-                        await self._leader.call(HEARTBEAT, Heartbeat(self._node, reports))
-                except ShoalError as error:
-                    _log.info("cannot report missing targets to the metadata service: %s", error)
-            await trio.sleep(_TELL_S)
 
     async def _note_added(self) -> NoReturn:
         while True:

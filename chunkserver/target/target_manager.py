@@ -44,15 +44,11 @@ from shoalfs.chunkserver.store.io_watchdog import Watch, in_time
 from shoalfs.chunkserver.store.storage import Storage
 from shoalfs.chunkserver.store.target_dir import TargetInUse, check_owner, target_in
 from shoalfs.chunkserver.target.object_targets import ObjectTargets
-from shoalfs.chunkserver.target.target import (
-    DISK_THREADS_PER_TARGET,
-    OBJECT_THREADS_PER_TARGET,
-    Target,
-    open_target,
-)
+from shoalfs.chunkserver.target.target import DISK_THREADS_PER_TARGET, OBJECT_THREADS_PER_TARGET, Target, open_target
 from shoalfs.chunkserver.target.target_list import AddedTarget, AddedTargets
 from shoalfs.chunkserver.target.target_locations import TargetLocations, TargetMissing
 from shoalfs.chunkserver.target.target_options import TargetOptions, requested
+from shoalfs.mds.messages import BEING_OPENED
 from shoalfs.transport.base.errors import Overloaded, PosixError, ShoalError, TargetDown, TargetRemoved, UserError
 from shoalfs.transport.base.ids import TargetId
 from shoalfs.transport.base.limits import (
@@ -166,7 +162,7 @@ class TargetManager:
         ]
         done, get_done = trio.open_memory_channel[_Start](len(starts))
         for start in starts:
-            self.targets.dead[start.options.path] = "is being opened"
+            self._note_absent(start.options.path, BEING_OPENED)
             self._nursery.start_soon(self._open_at_start, start, done)
         patience = trio.current_time() + OPEN_PATIENCE_MS / 1000
         for _ in starts:
@@ -278,9 +274,11 @@ class TargetManager:
 
     def _leave_out(self, path: str, reason: str) -> None:
         _log.error("target %s is not opened: %s", path, reason)
+        self._note_absent(path, reason)
+
+    def _note_absent(self, path: str, reason: str) -> None:
         self.targets.dead[path] = reason
-        uuid = self._places.uuid(path)
-        if uuid is not None:
+        if (uuid := self._places.uuid(path)) is not None:
             self.targets.last[path] = uuid
 
     # --- adding ------------------------------------------------------------------------------------------------------

@@ -19,16 +19,19 @@ _REMEDIES: Final = ("mount its disk", "is its disk mounted", "replace the disk",
 def targets_away(found: "MdsStatus") -> list[str]:
     """Targets that are down, targets that are out while groups still need them, and targets that are back but may lack
     chunks."""
-    from shoalfs.mds.messages import TargetState
+    from shoalfs.mds.messages import BEING_OPENED, TargetState
 
     absences = {absence.target: absence for absence in found.absences}
     failures = {entry.target: entry.failed for entry in found.usage}
     stuck = {target for groups in found.stuck for target in groups.targets}  # stuck_groups() reports them
+    waited_for = {absence.target for absence in found.absences if absence.kept}
     reasons: list[str] = []
     for target in found.map.targets:
         if target.draining and not is_missed(target, found.map):
             continue  # see notes()
-        if target.state is TargetState.DOWN:
+        if target.state is TargetState.DOWN and failures.get(target.id) == BEING_OPENED and target.id in waited_for:
+            reasons.append(f"target {target.id} on {target.node} is being opened: it will be back by itself")
+        elif target.state is TargetState.DOWN:
             drains = ", and others take its place: it is draining" if target.draining else ""
             failed = failures.get(target.id, "")
             what = drains or _replaced(absences.get(target.id), failed)

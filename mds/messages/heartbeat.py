@@ -1,8 +1,14 @@
 """Reports of chunkservers and clients about copies of chunks, and the leader's orders to chunkservers."""
 
+from typing import Final
+
 from shoalfs.transport.base.fragments import Fragment
 from shoalfs.transport.base.ids import ChunkId, TargetId
 from shoalfs.transport.base.method import Message
+
+BEING_OPENED: Final = "is being opened"
+"""Instead of a failure: the target will be back by itself, so it is not replaced, however long that takes."""
+ABSENCE_TOLD_MS: Final = 15_000  # between two reports of a target that its server does not serve
 
 
 class CopyFailed(Message, frozen=True):
