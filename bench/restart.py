@@ -2,9 +2,9 @@
 
     .venv/bin/python bench/restart.py DIR [CHUNKS...]
 
-DIR is on the disk to measure; a chunk takes 8 KiB there. The chunks are stored by the real store, in 48 groups. Before
-each start TAIL more are stored that no checkpoint has, and the target's files leave the page cache. A power cut is
-another boot id. "no checkpoint" is the first power cut of a target that an older release has left.
+DIR is on the disk to measure; a chunk takes 8 KiB there. The chunks are of 48 groups. Before each start TAIL more are
+put that no checkpoint has, and the target's files leave the page cache. A power cut is another boot id.
+"no checkpoint" is the first start of a target that an older release had when the power was cut.
 """
 
 import os
@@ -13,17 +13,21 @@ import tempfile
 import time
 from pathlib import Path
 
+from shoalfs.chunkserver.store import record
 from shoalfs.chunkserver.store.chunk_store import ChunkStore
 from shoalfs.chunkserver.store.disk import RealDisk
+from shoalfs.chunkserver.store.index import row_of
 from shoalfs.chunkserver.store.index_checkpoint import CHECKPOINT_FILE
 from shoalfs.transport.base.checksum import block_hashes, chunk_hash
-from shoalfs.transport.base.ids import InodeId, PgId, chunk_id
+from shoalfs.transport.base.ids import ChunkId, InodeId, PgId, chunk_id
 
 GROUPS = 48
 TAIL = 2_000  # what each of 12 disks gets between two checkpoints if their server stores 4,800 chunks a second
-ROUND = 20_000  # chunks between two checkpoints while the target is filled
+BATCH = 8_192
+INODE = InodeId(2)
 DATA = bytes(range(100))
-HASH = chunk_hash(block_hashes([DATA]))
+HASHES = block_hashes([DATA])
+HASH = chunk_hash(HASHES)
 
 
 class Machine(RealDisk):
@@ -45,15 +49,31 @@ class Target:
             self.machine, str(self.path), cluster_id=bytes(16), fresh_uuid=bytes(16), clock_ns=time.time_ns
         )
 
+    def next_chunk(self) -> ChunkId:
+        self.chunks += 1
+        return chunk_id(PgId(1 + self.chunks % GROUPS), self.chunks)
+
     def put(self, count: int) -> None:
-        for number in range(self.chunks + 1, self.chunks + count + 1):
-            chunk = chunk_id(PgId(1 + number % GROUPS), number)
-            self.store.put(chunk=chunk, ino=InodeId(2), offset_bytes=0, data=[DATA], expected_hash=HASH)
-        self.chunks += count
+        for _ in range(count):
+            self.store.put(chunk=self.next_chunk(), ino=INODE, offset_bytes=0, data=[DATA], expected_hash=HASH)
 
     def fill(self, chunks: int) -> None:
+        """Write what PUTs would, many records at a time."""
+        segments, size_bytes = self.store._segments, record.record_bytes(len(DATA))
         while self.chunks < chunks:
-            self.put(min(ROUND, chunks - self.chunks))
+            count = min(BATCH, chunks - self.chunks)
+            place, parts = segments.allocate(count * size_bytes), []
+            with self.store._index.write() as changes:
+                for position in range(place.position_bytes, place.position_bytes + place.size_bytes, size_bytes):
+                    chunk = self.next_chunk()
+                    header = record.Header(
+                        record.State.LIVE, place.segment, position, bytes(16), chunk, INODE, 0, len(DATA), HASH, 1
+                    )
+                    parts += record.head(header, HASHES), DATA.ljust(size_bytes - header.data_offset, b"\0")
+                    changes.put(chunk, row_of(header))
+                    self.store._saved.add(chunk, row_of(header))
+            segments.write(place, [b"".join(parts)])
+            segments.finish(place)
             self.store.sync_round()
 
     def restart(self, how: str) -> None:

@@ -64,7 +64,7 @@ def open_index(
         saved.shorten(files)
     sizes = {number: _size(disk, segments.file(number, sealed=sealed)) for number, sealed in files.items()}
     index = _existing_index(index_path, sizes, watch)
-    is_new = index is None
+    uses_saved = index is None or not is_restored  # a tail is scanned sooner than the log of deletions is read
     if index is None:
         _log.info("target %s: rebuilding the index from %d segments", directory.path, len(files))
         index_checkpoint.remove(index_path, watch)
@@ -74,7 +74,7 @@ def open_index(
     recovery = _Recovery(disk, segments, index, saved, cluster_id, check_all=state is None or bool(state.failed))
     try:
         for number, sealed in sorted(files.items()):
-            recovery.segment(number, sizes[number], sealed=sealed, uses_saved=is_new)
+            recovery.segment(number, sizes[number], sealed=sealed, uses_saved=uses_saved)
         index.begin_checkpoints(segments.sync_all)
     except BaseException:
         index.abandon()
@@ -146,7 +146,7 @@ class _Recovery:
             if self._check_all:
                 self._disk.drop_cache(fd)
             segment = segment_scan.Segment(self._disk, fd, number, self._cluster_id, size_bytes)
-            saved = self._saved.load(segment) if sealed and uses_saved and not self._check_all else None
+            saved = self._saved.load(segment) if sealed and uses_saved and not (watermark or self._check_all) else None
             with self._index.write() as changes:
                 if saved is None:
                     end = self._enter_all(changes, segment, watermark, sealed=sealed)

@@ -137,7 +137,7 @@ def test_target_opens_on_a_disk_without_space_for_a_copy(full_rig, monkeypatch):
 
 
 def test_deletion_is_not_reported_if_the_checkpoint_fails(full_rig, monkeypatch):
-    with monkeypatch.context() as broken, pytest.raises(TargetDown):  # noqa: PT012 - the patch ends with the call
+    with monkeypatch.context() as broken, pytest.raises(TargetDown):
         broken.setattr(Checkpoint, "apply", failing(lmdb.Error("mdb_txn_commit: Input/output error")))
         delete(full_rig, [5])
     full_rig.disk.unlink(f"{TARGET}/state.json")

@@ -52,6 +52,12 @@ def test_target_with_a_failed_disk_is_shown_with_the_reason():
     assert targets_away(status(TargetState.UP, usage=said)) == [], "it is back"
 
 
+def test_target_that_is_being_opened_needs_no_operator():
+    said = (m.TargetUsage(1, 1000, 0, 0, 300, m.BEING_OPENED),)
+    found = status(TargetState.DOWN, TargetState.UP, usage=said, absences=(m.Absence(1, 900_000, 0, "opening"),))
+    assert targets_away(found) == ["target 1 on n1 is being opened: it will be back by itself"]
+
+
 def test_server_that_says_what_to_do_is_not_corrected():
     failed = "/d: nothing is mounted at /d: mount its disk, and the target is served at once"
     said = (m.TargetUsage(1, 1000, 0, 0, 300, failed),)
