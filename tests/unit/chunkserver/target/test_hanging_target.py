@@ -3,10 +3,12 @@ that comes back late counts."""
 
 import errno
 import os
+import tempfile
 import threading
 import time
 from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 
 import pytest
 import trio
@@ -38,7 +40,14 @@ def disk():
 
 
 @pytest.fixture
-def open_it(disk, tmp_path):
+def index_path():
+    """In memory: a sync of its checkpoint on a busy disk would outlast the limit."""
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+        yield Path(directory) / "index"
+
+
+@pytest.fixture
+def open_it(disk, index_path):
     make = partial(
         ChunkStore,
         disk,
@@ -46,7 +55,7 @@ def open_it(disk, tmp_path):
         cluster_id=CLUSTER,
         fresh_uuid=UUID,
         clock_ns=lambda: 1,
-        index_path=str(tmp_path / "index"),
+        index_path=str(index_path),
     )
     return partial(open_target, make, LIMIT_MS)
 
@@ -324,14 +333,14 @@ async def test_few_bytes_are_held_for_a_disk_that_has_hung_for_long(open_it, dis
         assert target._held_bytes == 0
 
 
-async def test_close_takes_no_longer_than_the_limit_and_keeps_the_lock(open_it, disk, tmp_path):
+async def test_close_takes_no_longer_than_the_limit_and_keeps_the_lock(open_it, disk, index_path):
     with trio.fail_after(SOON_S):
         async with open_it() as target:
             await put(target, CHUNK, SMALL)
             disk.hang("fdatasync", "rename")
     assert disk.hung == 1
     with pytest.raises(TargetInUse):
-        Rig(tmp_path / "index", disk=disk)
+        Rig(index_path, disk=disk)
     disk.come_back()
 
 
