@@ -144,7 +144,7 @@ class Changes:
         with self._txn.cursor(self._quarantine) as cursor:
             found = cursor.set_range(_PLACE_KEY.pack(number, 0))
             while found and _PLACE_KEY.unpack(cursor.key())[0] == number:
-                self.made.append((_QUARANTINE, cursor.key(), None))
+                self.made.append((_QUARANTINE, bytes(cursor.key()), None))
                 found = cursor.delete() and bool(cursor.key())
 
     def raise_watermark(self, number: int, watermark_bytes: int) -> None:
