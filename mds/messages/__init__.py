@@ -18,6 +18,7 @@ from shoalfs.mds.messages.heartbeat import *
 from shoalfs.mds.messages.methods import *
 from shoalfs.mds.messages.namespace import *
 from shoalfs.mds.messages.operations import *
+from shoalfs.mds.messages.quotas import *
 from shoalfs.mds.messages.reads import *
 from shoalfs.mds.messages.records import *
 from shoalfs.mds.messages.sessions import *

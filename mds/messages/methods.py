@@ -32,6 +32,7 @@ from shoalfs.mds.messages.cluster import MapUpdate
 from shoalfs.mds.messages.heartbeat import Heartbeat, HeartbeatReply, ReportReplicas
 from shoalfs.mds.messages.namespace import Entry, NoteReads
 from shoalfs.mds.messages.operations import Mutate, Mutated
+from shoalfs.mds.messages.quotas import AccountStatus, GetUsage, ListQuotas, QuotaListing
 from shoalfs.mds.messages.reads import (
     Access,
     ExtentMap,
@@ -138,5 +139,7 @@ LIST_TRASH: Final = Method(137, "mds.list_trash", ListTrash, TrashListing, roles
 OPEN_DUMP: Final = Method(134, "mds.open_dump", OpenDump, DumpOffer, roles=OPERATORS)
 READ_DUMP: Final = Method(135, "mds.read_dump", ReadDump, DumpPiece, 0, _BULK, OPERATORS)
 RESOLVE: Final = Method(133, "mds.resolve", ResolvePath, Entry, roles=OPERATORS)
+GET_USAGE: Final = Method(350, "mds.get_usage", GetUsage, AccountStatus, roles=CLIENTS)
+LIST_QUOTAS: Final = Method(351, "mds.list_quotas", ListQuotas, QuotaListing, roles=OPERATORS)
 
 assert _BULK <= PAYLOAD_BYTES_MAX

@@ -53,6 +53,9 @@ class Op(enum.IntEnum):
     PURGE_TRASH = 63
     RESTORE_TRASH = 64
     REMOVE_POOL = 65
+    SET_QUOTA = 70
+    REMOVE_QUOTA = 71
+    COUNT_OPEN = 72
 
 
 class Command(Message, frozen=True):

@@ -1,0 +1,57 @@
+"""Reads usage, and sets and removes quotas, as an operator. Every call may be repeated."""
+
+import errno
+from collections.abc import AsyncIterator
+
+import msgspec
+
+from shoalfs.mds import messages as m
+from shoalfs.mds.client.leader_finder import LeaderFinder
+from shoalfs.transport.base.errors import PosixError, from_wire
+from shoalfs.transport.base.ids import SessionId
+from shoalfs.transport.base.method import Message
+
+
+class QuotaClient:
+    """An account is given as such, or as the path of a directory from the root of the filesystem, without symlinks. All
+    methods raise ShoalError: PosixError with ENOENT or ENOTDIR for such a path, and with EINVAL for invalid limits."""
+
+    def __init__(self, leader: LeaderFinder) -> None:
+        self._leader = leader
+
+    async def account(self, which: m.Account | bytes) -> m.Account:
+        if isinstance(which, m.Account):
+            return which
+        inode = (await self._leader.call(m.RESOLVE, m.ResolvePath(which))).body.inode
+        if not inode.is_dir:
+            raise PosixError(errno.ENOTDIR)
+        return m.Account(m.AccountKind.DIRECTORY, inode.ino)
+
+    async def get(self, which: m.Account | bytes) -> m.AccountStatus:
+        """The usage, and the quota if there is one."""
+        request = m.GetUsage(m.ROOT_CREDENTIALS, await self.account(which))
+        return (await self._leader.call(m.GET_USAGE, request)).body
+
+    async def set(self, which: m.Account | bytes, limits: m.Limits) -> None:
+        """Replace all limits."""
+        await self._mutate(m.Op.SET_QUOTA, m.SetQuota(await self.account(which), limits))
+
+    async def remove(self, which: m.Account | bytes) -> None:
+        """It need not have a quota."""
+        await self._mutate(m.Op.REMOVE_QUOTA, m.RemoveQuota(await self.account(which)))
+
+    async def all(self) -> AsyncIterator[m.AccountStatus]:
+        """The accounts with a quota: directories, then users, then groups."""
+        after = None
+        while True:
+            page = (await self._leader.call(m.LIST_QUOTAS, m.ListQuotas(after))).body
+            for item in page.items:
+                yield item
+            if (after := page.after) is None:
+                return
+
+    async def _mutate(self, op: m.Op, request: Message) -> None:
+        command = m.Command(0, 0, op, msgspec.Raw(msgspec.msgpack.encode(request)))
+        (outcome,) = (await self._leader.call(m.MUTATE, m.Mutate(SessionId(0), (command,)))).body.outcomes
+        if outcome.code:
+            raise from_wire(outcome.code, outcome.text)

@@ -1,0 +1,108 @@
+"""Usage and quotas of directories, users and groups (docs/quotas.md)."""
+
+import enum
+from typing import Final
+
+from shoalfs.mds.messages.records import Credentials
+from shoalfs.transport.base.ids import InodeId
+from shoalfs.transport.base.method import Message
+
+USAGE_XATTR: Final = b"system.shoal.usage"  # of directories; not listed, so that no program copies it
+LIMIT_MAX: Final = 1 << 62
+GRACE_MS_DEFAULT: Final = 7 * 86_400_000
+QUOTAS_LISTED_MAX: Final = 500  # in one reply
+
+
+class AccountKind(enum.IntEnum):
+    DIRECTORY = 0
+    USER = 1
+    GROUP = 2
+
+
+class Account(Message, frozen=True, order=True, gc=False):
+    """What has a usage, and may have a quota. ``id``: the directory's inode, the uid or the gid."""
+
+    kind: AccountKind
+    id: int
+
+
+class Usage(Message, frozen=True, gc=False):
+    """All that is below a directory, without itself; or all that a user or group owns. ``size_bytes``: the bytes that
+    files have, without holes and before redundancy. ``files``: everything but directories."""
+
+    size_bytes: int = 0
+    files: int = 0
+    directories: int = 0
+
+    @property
+    def inodes(self) -> int:
+        """What a limit on files counts."""
+        return self.files + self.directories
+
+
+class Limits(Message, frozen=True):
+    """None: no limit. Those on files count directories, too. A soft limit may be exceeded for ``grace_ms``, and then
+    holds as a hard one does, until the usage is within it again."""
+
+    size_bytes: int | None = None
+    files: int | None = None
+    soft_size_bytes: int | None = None
+    soft_files: int | None = None
+    grace_ms: int = GRACE_MS_DEFAULT
+
+
+class Quota(Message, frozen=True):
+    """``size_over_ns``, ``files_over_ns``: since when the usage is beyond the soft limit; None exactly if it is not.
+    ``overdraft_bytes``, ``overdraft_files``: what was accepted beyond the limits because programs had seen it succeed
+    (`mds/model/quota.py`)."""
+
+    limits: Limits
+    size_over_ns: int | None = None
+    files_over_ns: int | None = None
+    overdraft_bytes: int = 0
+    overdraft_files: int = 0
+
+
+class AccountStatus(Message, frozen=True):
+    account: Account
+    usage: Usage
+    quota: Quota | None = None
+
+
+class SetQuota(Message, frozen=True):
+    """Replace all limits of the account. They may be below its usage: then it can only shrink."""
+
+    account: Account
+    limits: Limits
+
+
+class RemoveQuota(Message, frozen=True):
+    """It need not have one."""
+
+    account: Account
+
+
+class CountOpen(Message, frozen=True):
+    """Count a removed file again, because it stays open. Only the leader proposes this."""
+
+    ino: InodeId
+
+
+class GetUsage(Message, frozen=True):
+    """``who`` needs permission to read the directory, or must be the user, or in the group."""
+
+    who: Credentials
+    account: Account
+
+
+class ListQuotas(Message, frozen=True):
+    """The accounts with a quota that come after ``after``, in their order."""
+
+    after: Account | None = None
+
+
+class QuotaListing(Message, frozen=True):
+    """``after``: where the next page begins; None: this is the last."""
+
+    items: tuple[AccountStatus, ...]
+    after: Account | None = None
