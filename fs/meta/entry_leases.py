@@ -74,6 +74,7 @@ class EntryLeases:
             except ShoalError as error:
                 log.debug("entries of directory %d are not leased for writing: %s", directory, error)
                 return
+            self._metadata.creates.has_quotas = reply.body.has_quotas
             self._keep(reply.body.granted)
             for ino in reply.body.granted:
                 cache.learn_write(asking, ino)

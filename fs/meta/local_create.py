@@ -60,6 +60,7 @@ class LocalCreates:
     ) -> None:
         self.steps = StepList()
         self.is_ordered = False  # other changes of names are made locally, too (`fs/meta/local_names.py`)
+        self.has_quotas = False  # as the leader has said with the last write lease
         self.new_files = PendingCreates(self._send, self._committed, self._refused)
         self._cache = cache
         self._handles = handles
@@ -317,6 +318,12 @@ class LocalCreates:
             self._native.take_closed()
             self._hurry_closes()
             await self.steps.told()
+
+    async def commit_closed(self) -> None:
+        """Commit all steps and closed files, wherever they are. Raises ShoalError."""
+        self._native.take_closed()
+        await self._closes.settle(tuple(self.new_files))
+        await self.tell_steps()
 
     def _hurry_closes(self) -> None:
         if self.steps.has_places:

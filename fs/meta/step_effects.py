@@ -40,7 +40,7 @@ def new_directory(parent: m.Inode, request: m.Mkdir, ino: InodeId, at_ns: int) -
     """:func:`~shoalfs.fs.meta.pending_creates.can_be_made` must hold for ``parent``; likewise for a symlink."""
     mode = stat.S_IFDIR | request.mode & (0o777 & ~request.umask | stat.S_ISVTX)
     inode = _new(parent, request.who, ino, mode, at_ns)
-    return replace(inode, nlink=2, parent=parent.ino, next_cookie=_FIRST_COOKIE)
+    return replace(inode, nlink=2, next_cookie=_FIRST_COOKIE)
 
 
 def new_symlink(parent: m.Inode, request: m.Symlink, ino: InodeId, at_ns: int) -> m.Inode:

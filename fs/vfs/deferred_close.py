@@ -37,14 +37,13 @@ from shoalfs.fs.data.pending_writes import Held
 from shoalfs.fs.meta.local_create import LocalCreates
 from shoalfs.transport.base.errors import ChunkNotReserved, LayoutConflict, PosixError, ShoalError, StaleReceipt
 from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import CHANGES_TOGETHER_MAX, CLOSE_MS, MIB
+from shoalfs.transport.base.limits import CHANGES_TOGETHER_MAX, CLOSE_MS, CLOSED_BYTES_MAX, MIB
 
 if TYPE_CHECKING:
     from shoalfs.mds.messages import Inode
 
 CLOSED_FILES_MAX: Final = 256  # of one mount, closed and not committed; further closes wait for the commit
 CLOSED_WAITING_BYTES_MAX: Final = 16 * MIB  # likewise; chunkservers with two cores store it in some tenths of a second
-CLOSED_BYTES_MAX: Final = MIB  # a larger file is committed before its close returns
 
 log = logging.getLogger("shoal.fs.closing")
 

@@ -58,6 +58,8 @@ class Xattrs:
             except KeyError:
                 self._metadata.offer_bare(ino)
                 raise PosixError(errno.ENODATA) from None
+        if name == m.USAGE_XATTR:
+            await self._metadata.creates.commit_closed()
         if _may_be_absent(name) and not (await self._metadata.getattr(ino)).xattr_bytes:
             self._metadata.offer_bare(ino)
             raise PosixError(errno.ENODATA)

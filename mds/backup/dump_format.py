@@ -24,7 +24,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 import xxhash
 
-from shoalfs.mds.messages import Extent, Inode, PlacementGroup, Pool, Target, Upkeep
+from shoalfs.mds.messages import Extent, Inode, PlacementGroup, Pool, Quota, Target, Upkeep, Usage
 from shoalfs.mds.model.store_format import FORMAT_VERSION, load_applied
 from shoalfs.mds.raft.incarnations import restored_ns
 from shoalfs.mds.store import keys, records
@@ -57,6 +57,7 @@ _KINDS: Final = (
     _Kind("dentry", b"D", ">Q", records.DENTRY, records.Dentry, named=True),
     _Kind("listing", b"E", ">QQ", records.LISTING, records.ListingRow),
     _Kind("group", b"G", ">H", records.GROUP, PlacementGroup),
+    _Kind("links", b"H", ">QQ", records.LINKS, records.Links),
     _Kind("inode", b"I", ">Q", records.INODE, Inode),
     _Kind("chunk", b"K", ">Q", records.CHUNK_USE, records.ChunkUse),
     _Kind("inline", b"L", ">Q"),
@@ -65,6 +66,8 @@ _KINDS: Final = (
     _Kind("trash", b"Q", ">Q", records.TRASH, records.TrashRow),
     _Kind("target", b"T", ">I", records.TARGET, Target),
     _Kind("target_uuid", b"U", ">16s"),
+    _Kind("usage", b"V", ">BQ", records.USAGE, Usage),
+    _Kind("quota", b"W", ">BQ", records.QUOTA, Quota),
     _Kind("extent", b"X", ">QQ", records.EXTENT, Extent),
     _Kind("garbage", b"Z", ">Q", records.GARBAGE, records.GarbageRow),
     _Kind("trash_time", b"q", ">QQ"),
@@ -243,4 +246,4 @@ def _refused(number: int, why: str) -> UserError:
     return UserError(f"load: line {number} of the dump: {why}")
 
 
-assert FORMAT_VERSION == 3, "a new format of the store may want a new version of the dump"
+assert FORMAT_VERSION == 4, "a new format of the store may want a new version of the dump"

@@ -86,7 +86,7 @@ def _fill(store: LmdbStore, source: BinaryIO, cluster_id: bytes, members: Member
         with store.write() as txn:
             for _, key, value in batch:
                 txn.put(key, value)
-    upgrade(store)
+    upgrade(store, lambda: store.checkpoint().write())
     with store.write() as txn:
         check_format(txn)
         _begin_anew(txn, header, members)

@@ -206,7 +206,7 @@ def _fill(store: LmdbStore, headers: Headers, pool: Pool, fragmented: Fragmented
         with store.write() as txn:
             for ino, laid in batch:
                 at = pool_of.get(chunk_pg(laid[0].chunk), pool.id)
-                lost = dentry.insert(txn, lost, b"#%d" % ino, _make_file(txn, ino, laid, at), 0)
+                lost = dentry.insert(txn, lost, b"#%d" % ino, _make_file(txn, lost.ino, ino, laid, at), 0)
             inodes.store(txn, lost)
     return Rebuilt(len(files), len(headers.said) + len(headers.pieces) - left_out, left_out)
 
@@ -253,7 +253,7 @@ def _make_lost_found(txn: Txn, headers: Headers, absent: int, last_ino: InodeId)
     return lost
 
 
-def _make_file(txn: Txn, ino: InodeId, laid: Iterable[Extent], pool: PoolId) -> Inode:
+def _make_file(txn: Txn, parent: InodeId, ino: InodeId, laid: Iterable[Extent], pool: PoolId) -> Inode:
     root = inodes.load(txn, InodeId(ROOT_INODE))
     made = msgspec.structs.replace(
         root,
@@ -266,7 +266,7 @@ def _make_file(txn: Txn, ino: InodeId, laid: Iterable[Extent], pool: PoolId) -> 
         data_version=SKIPPED,
         storage=Storage.EXTENTS,
         pool=pool,
-        parent=InodeId(0),
+        parent=parent,
         next_cookie=0,
     )
     edit = extents.Edit(txn, made, UNBOUNDED.rows_max)

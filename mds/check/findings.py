@@ -28,6 +28,7 @@ class Findings:
         self._found: list[Finding] = []
         self._damaged_keys: set[bytes] = set()
         self._left_off = 0
+        self.kinds: set[str] = set()  # of all findings so far
         self.damaged = 0  # how often a damaged record was read
 
     @property
@@ -45,6 +46,7 @@ class Findings:
 
     def add(self, kind: str, ino: InodeId, text: str, key: bytes = b"") -> None:
         """``key``: the row in question, if the inode alone does not identify it."""
+        self.kinds.add(kind)
         if len(self._found) >= FINDINGS_MAX:
             self._left_off += 1
         else:

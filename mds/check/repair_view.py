@@ -14,7 +14,9 @@ import msgspec
 
 from shoalfs.mds.check import cross_references
 from shoalfs.mds.check.findings import TICK_ROWS, Findings
-from shoalfs.mds.messages import Extent, Inode
+from shoalfs.mds.check.usage import shares
+from shoalfs.mds.messages import Account, Extent, Inode, Usage
+from shoalfs.mds.model.usage import ZERO, Shifts, Sums, added
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.transport.base.ids import ChunkId, InodeId
@@ -31,10 +33,11 @@ class Change:
     delete: list[bytes] = field(default_factory=list)
     nameless: list[InodeId] = field(default_factory=list)
     counters: dict[str, int] = field(default_factory=dict)
+    usage: list[tuple[Account, Usage]] = field(default_factory=list)
 
     @property
     def is_repair(self) -> bool:
-        return bool(self.put or self.delete or self.nameless or self.counters)
+        return bool(self.put or self.delete or self.nameless or self.counters or self.usage)
 
 
 def unrepaired(why: str) -> Change:
@@ -64,6 +67,8 @@ class View:
         self._names: dict[InodeId, list[Name]] = {}
         self._extents: dict[ChunkId, list[Extent]] = {}
         self._counted: Counter[str] | None = None
+        self._usage: Shifts = {}
+        self._usage_wanted: set[bytes] = set()
         self._inodes_wanted: set[InodeId] = set()
         self._chunks_wanted: set[ChunkId] = set()
         self._counting_wanted = False
@@ -89,6 +94,13 @@ class View:
             raise Unread
         return self._counted
 
+    def usage(self, key: bytes) -> Sums:
+        """What this row ``V`` should be, by the rows right below it. Raises Unread."""
+        if key not in self._usage:
+            self._usage_wanted.add(key)
+            raise Unread
+        return self._usage[key]
+
     def read(self) -> Iterator[None]:
         """Read what is needed, with pauses. Raises DamagedRecord."""
         if self._inodes_wanted:
@@ -109,6 +121,14 @@ class View:
                     yield
         if self._counting_wanted:
             self._counted = yield from cross_references.counted(self.txn, Findings())
+        if self._usage_wanted:
+            self._usage |= dict.fromkeys(self._usage_wanted, ZERO)
+            for share in shares(self.txn, Findings()):
+                if share is None:
+                    yield
+                elif share[0] in self._usage_wanted:
+                    self._usage[share[0]] = added(self._usage[share[0]], share[1])
+        self._usage_wanted.clear()
         self._inodes_wanted.clear()
         self._chunks_wanted.clear()
         self._counting_wanted = False

@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from itertools import islice
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
 import msgspec
@@ -20,6 +21,7 @@ from shoalfs.mds.cluster import map_store
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases import fair_share
+from shoalfs.mds.model import usage
 from shoalfs.mds.query import scans, trash
 from shoalfs.mds.redundancy import deletion_guard, map_planner, trash_reclaim
 from shoalfs.mds.store.txn import ReadTxn
@@ -28,6 +30,7 @@ from shoalfs.transport.base.limits import TRASH_LIST_MAX
 from shoalfs.transport.base.method import Message
 
 TRASH_YIELD_MS: Final = 5_000  # pause between two steps of this purge
+COUNT_OPEN_MS: Final = 3_000  # a removed file that is open for so long counts again; unused leases end before
 TRASH_TALLIED_MAX: Final = 500  # removed files whose sizes the leader adds up in one pass: 5 ms
 
 _REBALANCE_MS: Final = 5_000  # after a check of all groups that found nothing to move, the pause until the next
@@ -91,6 +94,7 @@ class BackgroundPlan:
         self.out_ms = out_ms
         self._closed_before: Sequence[InodeId] = ()  # orphans that no session had open in the last pass
         self._orphans_after = 0  # where the next pass goes on, so that open ones hide no others
+        self._open_since_ms: dict[InodeId, int] = {}  # of orphans, while there are quotas
         self._planner = map_planner.Planner()
         self._rebalance_at_ms = 0
         self._yield_at_ms = 0
@@ -187,13 +191,28 @@ class BackgroundPlan:
         now_ms = self._clock.now_ms()
         with self._store.read() as txn:
             orphans = scans.orphans(txn, _ORPHANS_PER_ROUND, self._orphans_after)
-        self._orphans_after = orphans[-1] if len(orphans) == _ORPHANS_PER_ROUND else 0
+        after, self._orphans_after = self._orphans_after, orphans[-1] if len(orphans) == _ORPHANS_PER_ROUND else 0
         # A file that was just created without a name counts as open a moment later, so only orphans seen twice are
         # removed.
         due = self._closed_before
         self._closed_before = [i for i in orphans if not self._state.sessions.may_be_open(i, now_ms)]
         for at in range(0, len(due), _REAPED_TOGETHER):
             yield from self._reap(due[at : at + _REAPED_TOGETHER])
+        yield from self._count_open(after, set(orphans).difference(self._closed_before))
+
+    def _count_open(self, after: int, opened: set[InodeId]) -> Steps:
+        """Count removed files again that stay open. ``opened``: those among the orphans of this pass, which began
+        behind ``after``."""
+        now_ms, before, last = self._clock.now_ms(), self._open_since_ms, self._orphans_after
+        self._open_since_ms = {ino: at_ms for ino, at_ms in before.items() if ino <= after or 0 < last < ino}
+        with self._store.read() as txn:
+            if not opened or not usage.has_quotas(txn):
+                return
+            self._open_since_ms |= {ino: before.get(ino, now_ms) for ino in opened}
+            old = [ino for ino in sorted(opened) if now_ms - self._open_since_ms[ino] >= COUNT_OPEN_MS]
+            due = list(islice(scans.not_held(txn, old), _REAPED_TOGETHER))
+        if due:
+            yield Proposal(m.Op.COUNT_OPEN, [m.CountOpen(ino) for ino in due])
 
     def _reap(self, seen: Sequence[InodeId]) -> Steps:
         """Those that are still orphans, and not open."""

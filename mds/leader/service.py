@@ -6,6 +6,7 @@ recorded in the same task step as the read to which it belongs, so that no unlin
 """
 
 import errno
+import time
 from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -18,15 +19,18 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store, placement, pool_usage
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.heartbeats import Heartbeats
+from shoalfs.mds.leader.quota_leases import QuotaLeases
 from shoalfs.mds.leader.senders import authorised
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leader.tier_service import TierService
 from shoalfs.mds.leases.coherence import Admission, Coherence
 from shoalfs.mds.locks.service import LockService
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.usage import has_quotas
 from shoalfs.mds.ops.namespace.note_reads import is_news
 from shoalfs.mds.query import reads, scans, trash
 from shoalfs.mds.query.stored_replies import StoredFetchedMany, StoredFoundMany, StoredListing, StoredMutated
+from shoalfs.mds.query.usage import get_usage, list_quotas, within_quotas
 from shoalfs.mds.raft.interfaces import ReplicatedLog
 from shoalfs.mds.redundancy.target_owners import check_registrations, check_reports
 from shoalfs.mds.store.lmdb_store import LmdbStore
@@ -76,6 +80,7 @@ class MdsService:
         self._state = state
         self._now_ms = now_ms
         self._heartbeats = Heartbeats(state, now_ms)
+        self._quotas = QuotaLeases(store.read, state, now_ms)
         self.counters: Counter[str] = Counter()
 
     def install(self, service: Service) -> None:
@@ -95,6 +100,8 @@ class MdsService:
             (m.RESOLVE, reads.resolve),
             (m.POOL_USERS, pool_usage.pool_users),
             (m.LIST_TRASH, trash.list_trash),
+            (m.GET_USAGE, get_usage),
+            (m.LIST_QUOTAS, list_quotas),
             (m.STATFS, self._statfs),
             (m.STATUS, self._status),
             (m.OPEN, self._open),
@@ -269,7 +276,7 @@ class MdsService:
     def _lease_free(self, txn: ReadTxn, request: m.LeaseFree) -> m.FreeLeased:
         if len(request.needed) + len(request.wanted) > m.LEASED_TOGETHER_MAX:
             raise PosixError(errno.EINVAL, f"at most {m.LEASED_TOGETHER_MAX} write leases are requested together")
-        return self._coherence.lease_free(request)
+        return self._quotas.lease_free(txn, request)
 
     async def _lease_write(self, call: Call, request: m.LeaseWrite, payload: memoryview) -> m.WriteLeased:
         """A file that the session has open, even if it has not reported that before; a directory counts as open from
@@ -281,11 +288,14 @@ class MdsService:
         coherence = self._coherence
         with self._store.read() as txn:
             directory = inodes.load(txn, request.ino).is_dir
+            if directory and self._quotas.refused(txn, request.session, (request.ino,)):
+                return m.WriteLeased(granted=False, has_quotas=True)
         answer = await coherence.lease_write(request.session, request.ino, directory=directory)
         await self._lead()
         if coherence.is_over:
             raise NotLeader  # the leadership that granted the lease has ended
-        return answer
+        with self._store.read() as txn:
+            return msgspec.structs.replace(answer, has_quotas=has_quotas(txn))
 
     async def _note_reads(self, call: Call, request: m.NoteReads, payload: memoryview) -> Nothing:
         """Returns when the access times are set. Several mounts read the same files, so known times are not
@@ -318,11 +328,12 @@ class MdsService:
         await answered.wait()
         if isinstance(answer, ShoalError):
             raise answer
+        await self._quotas.quotas_set(request.commands, answer.outcomes)
         return answer
 
     def _prompt_mutate(self, call: Call, request: m.Mutate, payload: memoryview, done: Done[Any]) -> bool:
         request = authorised(request, call.peer.role, call.connection.proved)
-        if not self._leads():
+        if not self._leads() or (not request.session and any(c.op == m.Op.SET_QUOTA for c in request.commands)):
             return False
         self._check_owner(call, request)
         admission = self._coherence.admit_now(request.session, request.commands, self._store.read)
@@ -376,6 +387,7 @@ class MdsService:
         for command, outcome in zip(request.commands, outcomes, strict=True):
             if not outcome.code:
                 self._remember(request.session, command, outcome)
+        self._quotas.applied(request.session, request.commands, outcomes)
         stored: tuple[msgspec.Raw, ...] = ()
         if directories:
             with self._store.read() as txn:
@@ -417,14 +429,14 @@ class MdsService:
 
     # --- operators ---------------------------------------------------------------------------------------------------
 
-    def _statfs(self, txn: ReadTxn, _: m.StatFs) -> m.FsStat:
+    def _statfs(self, txn: ReadTxn, request: m.StatFs) -> m.FsStat:
         usage: dict[TargetId, tuple[int, int]] = {}
         targets = self._state.map_index(txn).targets
         for target in targets:
             seen = self._state.targets.usage(target)
             if seen is not None:
                 usage[target] = (seen.capacity_bytes, seen.used_bytes)
-        return reads.statfs(txn, targets.values(), usage)
+        return within_quotas(txn, request.ino, reads.statfs(txn, targets.values(), usage), time.time_ns())
 
     def status_if_leading(self) -> m.MdsStatus | None:
         """The answer to STATUS without waiting, so also of a leader that is about to learn that it was replaced."""

@@ -255,7 +255,7 @@ class Coherence:
             await trio.sleep(_GRACE_LOOK_S)
         writer = self.table.writer(ino)
         if writer is not None and writer != session:
-            await self._write_back(writer, ino).wait()
+            await self.recall_write(writer, ino).wait()
 
     def may_write_at_once(self, session: SessionId, ino: InodeId) -> bool:
         """Grant the write lease, if that takes no recall."""
@@ -308,7 +308,7 @@ class Coherence:
             if not self.table.lease_write(session, ino):
                 log.warning("session %d has uncommitted writes to inode %d without a lease", session, ino)
 
-    def _write_back(self, writer: SessionId, ino: InodeId) -> trio.Event:
+    def recall_write(self, writer: SessionId, ino: InodeId) -> trio.Event:
         """Recall the write lease, unless that is under way; the event: it is done. The holder keeps nothing that is
         written after the recall, so later callers need no second one."""
         pending = self._writing_back.get(ino)
@@ -375,7 +375,7 @@ class Coherence:
 
     async def _wait_settled(self, change: Change) -> None:
         """Return when no other session caches what ``change`` touches, or keeps written bytes of it."""
-        pending = [self._write_back(writer, ino) for ino, writer in change.writers.items()]
+        pending = [self.recall_write(writer, ino) for ino, writer in change.writers.items()]
         if change.recalls:
             await self._wait_recalled(change)
         for event in pending:

@@ -1,5 +1,6 @@
 """Mutations of the cluster map, the maintenance settings, the trash and the garbage; metadata repairs."""
 
+from shoalfs.mds.messages.quotas import Account, Usage
 from shoalfs.mds.messages.records import ClusterMap, Pool, Target, TargetState
 from shoalfs.transport.base.ids import ChunkId, InodeId, PgId, TargetId
 from shoalfs.transport.base.method import Message
@@ -138,7 +139,8 @@ class Mend(Message, frozen=True):
 
     ``seen``: rows and their values then (None: no such row), including every row to be changed. ``mended``: how many
     repairs were applied before, so that a repeated request is refused. ``nameless``: inodes that get a name in
-    /lost+found. ``counters``: what to add to which counter.
+    /lost+found. ``counters``: what to add to which counter. ``usage``: what to add to the usage of an account, and
+    of the directories above it.
     """
 
     mended: int
@@ -147,6 +149,7 @@ class Mend(Message, frozen=True):
     delete: tuple[bytes, ...] = ()
     nameless: tuple[InodeId, ...] = ()
     counters: tuple[tuple[str, int], ...] = ()
+    usage: tuple[tuple[Account, Usage], ...] = ()
 
 
 class ChunkList(Message, frozen=True):

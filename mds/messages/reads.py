@@ -210,7 +210,9 @@ class XattrNames(Message, frozen=True):
 
 
 class StatFs(Message, frozen=True):
-    """The capacity of the root's pool, after its redundancy."""
+    """The capacity of the root's pool, after its redundancy; or that of the quotas of the directories above ``ino``."""
+
+    ino: InodeId = InodeId(0)
 
 
 class FsStat(Message, frozen=True):
@@ -218,6 +220,7 @@ class FsStat(Message, frozen=True):
     free_bytes: int
     inodes: int
     inodes_free: int
+    withheld_bytes: int = 0  # of a quota: not used, and yet not free, because an outer quota or the pool has less
 
 
 class GetMap(Message, frozen=True):

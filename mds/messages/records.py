@@ -55,7 +55,7 @@ class Inode(Message, frozen=True, gc=False):
     pool: PoolId = PoolId(1)  # where new chunks of this file (or of files made in this directory) go
     chunk_bytes: int = 0  # layout: the largest chunk; inherited from the parent directory at creation
     inline_bytes_max: int = 0  # layout: the file moves to chunks when it grows past this
-    parent: InodeId = InodeId(0)  # directories only: where `..` leads; the root is its own parent
+    parent: InodeId = InodeId(0)  # where `..` leads, from the root to itself; where a file counts (mds/model/links.py)
     next_cookie: int = 0  # directories only: the cookie of the next new entry
     xattr_bytes: int = 0  # sum of names and values of its extended attributes, without the two lists below
     acl: bytes = b""  # access control list; empty: the mode bits say it all. Format and invariants: mds/model/acl.py
@@ -63,6 +63,7 @@ class Inode(Message, frozen=True, gc=False):
     linkable: bool = False  # created without a name (O_TMPFILE), and may get one
     extents: int = 0  # number of rows X
     cut_off_bytes: int = NOT_CUT_OFF  # a truncation cut off the extents from here on: no read returns them
+    is_held: bool = False  # it has no name, and counts towards quotas all the same, because it is open
 
     @property
     def is_dir(self) -> bool:
@@ -99,7 +100,6 @@ def new_inode(
     nlink: int = 1,
     rdev: int = 0,
     size_bytes: int = 0,
-    parent: int = 0,
     next_cookie: int = 0,
     acl: bytes = b"",
     default_acl: bytes = b"",
@@ -124,7 +124,7 @@ def new_inode(
         pool=pool,
         chunk_bytes=directory.chunk_bytes,
         inline_bytes_max=directory.inline_bytes_max,
-        parent=InodeId(parent),
+        parent=directory.ino,
         next_cookie=next_cookie,
         acl=acl,
         default_acl=default_acl,

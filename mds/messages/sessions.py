@@ -143,10 +143,11 @@ class LeaseWrite(Message, frozen=True):
 
 class WriteLeased(Message, frozen=True):
     """``granted`` False: commit each write before write(2) returns. ``through_ms``: do so for that many milliseconds,
-    without another request."""
+    without another request. ``has_quotas``: some quota is set, so a step must not move usage between accounts."""
 
     granted: bool
     through_ms: int = 0
+    has_quotas: bool = False
 
 
 LEASED_TOGETHER_MAX: Final = 2_048
@@ -163,6 +164,7 @@ class LeaseFree(Message, frozen=True):
 
 class FreeLeased(Message, frozen=True):
     granted: tuple[InodeId, ...]
+    has_quotas: bool = False  # as in WriteLeased
 
 
 class WriteBack(Message, frozen=True):

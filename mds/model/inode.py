@@ -10,7 +10,7 @@ import stat
 import msgspec
 
 from shoalfs.mds.messages import Credentials, Inode, new_inode
-from shoalfs.mds.model import trash
+from shoalfs.mds.model import links, trash, usage
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn, Txn
 from shoalfs.transport.base.errors import BadMessage, PosixError
@@ -29,7 +29,10 @@ def load(txn: ReadTxn, ino: InodeId) -> Inode:
 
 
 def store(txn: Txn, inode: Inode) -> None:
-    records.INODE.store(txn, keys.inode(inode.ino), inode)
+    """Store the record, and change the usage of directories, owner and group by what differs from the one before."""
+    key = keys.inode(inode.ino)
+    usage.apply(txn, usage.shifts(txn, records.INODE.load(txn, key), inode), inode.ctime_ns)
+    records.INODE.store(txn, key, inode)
 
 
 def changed(inode: Inode, now_ns: int, **fields: object) -> Inode:
@@ -108,7 +111,6 @@ def make(
         nlink=2 if is_dir else 1,
         rdev=rdev,
         size_bytes=size_bytes,
-        parent=parent.ino if is_dir else 0,
         next_cookie=FIRST_COOKIE if is_dir else 0,
         acl=acl,
         default_acl=default_acl,
@@ -131,7 +133,8 @@ def pool_below(txn: ReadTxn, parent: Inode) -> PoolId:
 def unlinked(txn: Txn, inode: Inode, now_ns: int, parent: InodeId, name: bytes) -> Inode:
     """Remove the link ``name`` in ``parent`` (of a directory, all links), and store the inode. Without links, it goes
     to the trash, or becomes an orphan, which keeps its bytes until the last close."""
-    inode = changed(inode, now_ns, nlink=0 if inode.is_dir else inode.nlink - 1)
+    nlink = 0 if inode.is_dir else inode.nlink - 1
+    inode = changed(inode, now_ns, nlink=nlink, parent=links.move(txn, inode, lost=parent))
     assert inode.nlink >= 0, inode.ino
     store(txn, inode)
     if inode.nlink == 0 and not trash.keep(txn, inode, now_ns, parent, name):

@@ -23,7 +23,7 @@ from shoalfs.transport.base.limits import (
 )
 from shoalfs.transport.base.versions import NEWEST_VERSION, OLDEST_VERSION
 
-FORMAT_VERSION: Final = 3
+FORMAT_VERSION: Final = 4
 _NOTHING_APPLIED: Final = Applied(0, 0, 0)
 
 

@@ -11,6 +11,7 @@ An entry is a version byte, then msgpack. Each version adds something to the one
        leave a whiteout; a commit may have the time of the write; access times may be updated
 7      large pools get their placement groups in steps (:mod:`shoalfs.mds.cluster.new_groups`); changes of
        names that a mount has made already (STEPS)
+8      quotas
 ====== ====================================================================================================
 
 The last of these is written in a cluster of the first version (:mod:`shoalfs.transport.base.versions`). Each later
@@ -33,7 +34,7 @@ from shoalfs.transport.base.method import Message
 from shoalfs.transport.base.versions import FIRST_VERSION, NEWEST_VERSION
 
 _UNBOUNDED_VERSION: Final = b"\x01"
-_VERSION: Final = b"\x07"
+_VERSION: Final = b"\x08"
 _AHEAD: Final = _VERSION[0] - FIRST_VERSION  # by so much the number of an entry is above the version of its cluster
 _KNOWN_VERSIONS: Final = frozenset(bytes([number]) for number in range(1, NEWEST_VERSION + _AHEAD + 1))
 _TIME_MAX_NS: Final = (1 << 63) - 1

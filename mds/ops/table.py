@@ -22,6 +22,7 @@ from shoalfs.mds.messages import (
     CommitExtents,
     CommitInline,
     Committed,
+    CountOpen,
     Create,
     Created,
     CreatePool,
@@ -43,6 +44,7 @@ from shoalfs.mds.messages import (
     Reaped,
     RegisterTarget,
     RemovePool,
+    RemoveQuota,
     RemoveTarget,
     RemoveXattr,
     Rename,
@@ -54,6 +56,7 @@ from shoalfs.mds.messages import (
     SessionOpened,
     SetAttr,
     SetPool,
+    SetQuota,
     SetTarget,
     SetTargetState,
     SettleGroup,
@@ -104,6 +107,9 @@ from shoalfs.mds.ops.namespace.steps import steps
 from shoalfs.mds.ops.namespace.symlink import symlink
 from shoalfs.mds.ops.namespace.tmpfile import tmpfile
 from shoalfs.mds.ops.namespace.unlink import unlink
+from shoalfs.mds.ops.quota.count_open import count_open
+from shoalfs.mds.ops.quota.remove_quota import remove_quota
+from shoalfs.mds.ops.quota.set_quota import set_quota
 from shoalfs.mds.ops.session.end_session import end_session
 from shoalfs.mds.ops.session.open_session import open_session
 from shoalfs.mds.ops.session.reserve_chunks import reserve_chunks
@@ -185,4 +191,7 @@ OPERATIONS: Final[dict[Op, Row]] = {
     Op.PURGE_TRASH: Row(PurgeTrash, Nothing, purge_trash, OPERATORS, NEVER, write_set.nothing),
     Op.RESTORE_TRASH: Row(RestoreTrash, Entry, restore_trash, OPERATORS, NEVER, write_set.restore),
     Op.REMOVE_POOL: Row(RemovePool, MapChanged, remove_pool, OPERATORS, NEVER, write_set.nothing),
+    Op.SET_QUOTA: Row(SetQuota, Nothing, set_quota, OPERATORS, NEVER, write_set.nothing),
+    Op.REMOVE_QUOTA: Row(RemoveQuota, Nothing, remove_quota, OPERATORS, NEVER, write_set.nothing),
+    Op.COUNT_OPEN: Row(CountOpen, Nothing, count_open, LEADER_ONLY, NEVER, write_set.nothing),
 }

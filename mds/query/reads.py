@@ -16,6 +16,7 @@ from shoalfs.mds.cluster import map_store
 from shoalfs.mds.model import dentry, extents, inline, layout, permission, xattr
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.query import scans
+from shoalfs.mds.query import usage as usages
 from shoalfs.mds.query.stored_replies import (
     StoredEntry,
     StoredFetched,
@@ -265,6 +266,8 @@ def getxattr(txn: ReadTxn, request: m.GetXattr) -> m.XattrValue:
     """Raises ESTALE, ENODATA, EACCES, EOPNOTSUPP, ERANGE."""
     if request.name == _WHERE:
         return m.XattrValue(_where(txn, inodes.load(txn, request.ino)).encode())
+    if request.name == m.USAGE_XATTR:
+        return m.XattrValue(usages.as_xattr(txn, request.who, inodes.load(txn, request.ino)))
     xattr.check_name(request.name)
     inode = inodes.load(txn, request.ino)
     if request.name in inode.access_lists:

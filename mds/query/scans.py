@@ -1,6 +1,7 @@
 """What background work and heartbeats read of the store: counts, sessions, orphans, garbage, chunk classes. Pure."""
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from itertools import islice
 
 from shoalfs.mds import messages as m
@@ -33,6 +34,15 @@ def orphans(txn: ReadTxn, count: int, after: int = 0) -> list[InodeId]:
     """The first ``count`` inodes without a name whose numbers are above ``after``."""
     rows = txn.range(keys.orphan(InodeId(after)) + b"\0", keys.all_of(b"O")[1])
     return [InodeId(keys.first_field(key)) for key, _ in islice(rows, count)]
+
+
+def not_held(txn: ReadTxn, inos: Iterable[InodeId]) -> Iterator[InodeId]:
+    """Those of the inodes that are regular files, and are not held. Leaves out damaged ones, which fsck reports."""
+    for ino in inos:
+        with suppress(DamagedRecord):
+            inode = records.INODE.load(txn, keys.inode(ino))
+            if inode is not None and inode.is_file and not inode.is_held:
+                yield ino
 
 
 def is_orphan(txn: ReadTxn, ino: InodeId) -> bool:

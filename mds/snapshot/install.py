@@ -141,7 +141,7 @@ def reset_log(journal: Journal, index: int, term: int) -> None:
 def _look_into(store: LmdbStore) -> tuple[records.Format, records.Applied]:
     """The format record of a store, and the last entry applied to it. Closes the store."""
     try:
-        upgrade(store)
+        upgrade(store, lambda: store.checkpoint().write())
         with store.read() as txn:
             check_format(txn)
             return records.FORMAT.require(txn, keys.FORMAT), load_applied(txn)

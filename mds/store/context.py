@@ -1,5 +1,6 @@
 """What an operation knows besides its request."""
 
+import enum
 import errno
 from dataclasses import dataclass, field
 
@@ -11,6 +12,14 @@ from shoalfs.transport.base.limits import TIME_NS_MAX, TIME_NS_MIN
 from shoalfs.transport.base.versions import NEWEST_VERSION
 
 
+class Quotas(enum.Enum):
+    """How quotas apply to an operation (`mds/model/quota.py`)."""
+
+    STRICT = enum.auto()
+    PROMISED = enum.auto()  # a program has seen it succeed
+    CHECKED = enum.auto()  # it is a part of one that was checked as a whole
+
+
 @dataclass(frozen=True, slots=True)
 class Context:
     now_ns: int  # monotone over the whole log
@@ -20,6 +29,7 @@ class Context:
     is_full: bool = False
     is_of_today: bool = True  # False for entries of programs that do not know whiteouts and times of writes
     has_large_pools: bool = True  # False for entries of programs that make the groups of all pools by one rule
+    quotas: Quotas = Quotas.STRICT
 
     def written_ns(self, asked_ns: int | None) -> int | None:
         """When a program wrote what is committed, as the request says; None: now. Raises BadMessage."""

@@ -13,6 +13,9 @@ key   fields (bits)                  value
 ``X`` inode (64), file offset (64)   Extent
 ``C`` inode (64)                     empty: a truncation cut off extents that are not removed yet
 ``A`` inode (64), name               value of an extended attribute
+``H`` inode (64), directory (64)     Links: how many names a file with several has there
+``V`` kind (8), id (64)              Usage of a directory, a user or a group (never all zeros)
+``W`` kind (8), id (64)              Quota of the same
 ``O`` inode (64)                     empty: nlink is 0, the inode waits for its last close
 ``Q`` inode (64)                     TrashRow: nlink is 0, the inode is kept until its retention is over
 ``q`` time (64), inode (64)          empty: the same, oldest first
@@ -42,6 +45,7 @@ U64_MAX: Final = (1 << 64) - 1
 _U64: Final = struct.Struct(">cQ")
 _U64_U64: Final = struct.Struct(">cQQ")
 _U64_U16: Final = struct.Struct(">cQH")
+_U8_U64: Final = struct.Struct(">cBQ")
 _U32: Final = struct.Struct(">cI")
 _U16: Final = struct.Struct(">cH")
 
@@ -79,6 +83,18 @@ def cut_off(ino: InodeId) -> bytes:
 
 def xattr(ino: InodeId, name: bytes) -> bytes:
     return _U64.pack(b"A", ino) + name
+
+
+def links(ino: InodeId, directory: InodeId) -> bytes:
+    return _U64_U64.pack(b"H", ino, directory)
+
+
+def usage(kind: int, ident: int) -> bytes:
+    return _U8_U64.pack(b"V", kind, ident)
+
+
+def quota_beside(usage_key: bytes) -> bytes:
+    return b"W" + usage_key[1:]
 
 
 def orphan(ino: InodeId) -> bytes:
@@ -167,6 +183,11 @@ def first_field(key: bytes) -> int:
 def second_field(key: bytes) -> int:
     """The 64-bit field behind the first one."""
     return int.from_bytes(key[9:17], "big")
+
+
+def account_of(key: bytes) -> tuple[int, int]:
+    """The kind and the id in a ``V`` or ``W`` key."""
+    return key[1], int.from_bytes(key[2:10], "big")
 
 
 def name_of(key: bytes) -> bytes:

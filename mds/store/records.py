@@ -9,7 +9,7 @@ from typing import Final, Generic, TypeVar
 
 import msgspec
 
-from shoalfs.mds.messages import Extent, Inode, Outcome, PlacementGroup, Pool, Target, Upkeep
+from shoalfs.mds.messages import Extent, Inode, Outcome, PlacementGroup, Pool, Quota, Target, Upkeep, Usage
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.store.row_checksum import readable
 from shoalfs.mds.store.txn import ReadTxn, Txn
@@ -32,6 +32,12 @@ class Dentry(Message, frozen=True):
 class ListingRow(Message, frozen=True):
     name: bytes
     ino: InodeId
+
+
+class Links(Message, frozen=True):
+    """Invariant: ``names`` is at least 1."""
+
+    names: int
 
 
 class ChunkUse(Message, frozen=True):
@@ -113,6 +119,7 @@ class Counters(Message, frozen=True):
     trashed: int = 0  # rows Q
     merged_garbage: int = 0  # rows Z of chunks whose bytes are in other chunks now
     removed_garbage: int = 0  # rows Z of removed files that no operator has released since
+    quotas: int = 0  # rows W
 
 
 class Applied(Message, frozen=True):
@@ -176,6 +183,9 @@ POOL: Final = Codec(Pool)
 GROUP: Final = Codec(PlacementGroup)
 DENTRY: Final = Codec(Dentry)
 LISTING: Final = Codec(ListingRow)
+LINKS: Final = Codec(Links)
+USAGE: Final = Codec(Usage)
+QUOTA: Final = Codec(Quota)
 CHUNK_USE: Final = Codec(ChunkUse)
 GARBAGE: Final = Codec(GarbageRow)
 TRASH: Final = Codec(TrashRow)

@@ -107,6 +107,7 @@ READS_NOTED_MAX: Final = 256  # access times in one request; applying them takes
 CHUNK_RANGE_MAX: Final = 65_536  # chunk numbers reserved by one request
 NEW_FILES_MAX: Final = 1_024  # pending creates of one mount
 NEW_FILE_MS: Final = 1_000  # a new file that is still open is committed after this time
+CLOSED_BYTES_MAX: Final = MIB  # a larger new file is committed before its close returns
 CLOSE_MS: Final = 10  # new files that are closed within this time are committed together
 INODE_RANGE_MAX: Final = 4_096  # inode numbers reserved by one request
 INODE_RANGES_KEPT: Final = 2  # of a session: the one in use, and the one before, whose files may not be committed yet

@@ -1,7 +1,8 @@
 """ALLOCATE: make a file longer, or a range of it a hole, as fallocate(2).
 
 No space is reserved for later writes, because a chunk is written once, when its bytes exist. So close and fsync can
-still fail with ENOSPC. All modes clear set-id bits, as file_modified() does on Linux.
+still fail with ENOSPC or EDQUOT; only a range that would not fit into a quota now is refused. All modes clear set-id
+bits, as file_modified() does on Linux.
 """
 
 import errno
@@ -9,6 +10,7 @@ import errno
 from shoalfs.mds.messages import Allocate, AllocateMode, Committed
 from shoalfs.mds.model import extents, holes, killpriv
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.ops.data.commit_extents import check_quotas
 from shoalfs.mds.ops.data.commit_inline import load_file
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
@@ -43,6 +45,8 @@ def allocate(txn: Txn, context: Context, request: Allocate) -> Committed:
         if not fits:
             edit.uncover(FILE_SIZE_BYTES_MAX)
         fields = edit.settle(context.now_ns)
+    else:
+        inode = check_quotas(txn, context, inode, [(first, end)])
     written = inodes.content_changed(
         inode,
         context.now_ns,

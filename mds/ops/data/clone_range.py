@@ -1,7 +1,8 @@
 """CLONE_RANGE: share a range of one file with another, as FICLONERANGE of ioctl_ficlonerange(2), without its alignment.
 
 Chunks never change, so sharing one costs a row and a reference count. Holes are cloned as holes. Permission was checked
-when both files were opened. No receipts are needed, because the chunks are in the filesystem already.
+when both files were opened. No receipts are needed, because the chunks are in the filesystem already. Towards quotas
+the bytes count in each file that has them.
 """
 
 import errno
@@ -10,8 +11,9 @@ from itertools import islice
 import msgspec
 
 from shoalfs.mds.messages import Cloned, CloneRange, Extent, Inode, Storage
-from shoalfs.mds.model import extents, holes, inline, killpriv
+from shoalfs.mds.model import extents, holes, inline, killpriv, quota
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.ops.data.commit_extents import check_quotas
 from shoalfs.mds.ops.data.commit_inline import load_file
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
@@ -26,21 +28,23 @@ def clone_range(txn: Txn, context: Context, request: CloneRange) -> Cloned:
         return Cloned(target, 0)
     context.check_growth()
     if source.storage is Storage.INLINE:
-        fields = _clone_inline(txn, request, source, target, length)
+        target, fields = _clone_inline(txn, context, request, source, target, length)
     else:
         pieces, length = _pieces(txn, request, source, length)
         _check_chunks(txn, request, source, target, pieces, length)
+        written = [(piece.offset_bytes, piece.end_bytes) for piece in pieces]
+        target = check_quotas(txn, context, target, written, (request.offset_bytes, request.offset_bytes + length))
         fields, length = _clone_extents(txn, request, target, pieces, length, context)
     end = request.offset_bytes + length
-    written = inodes.content_changed(
+    cloned = inodes.content_changed(
         target,
         context.now_ns,
         size_bytes=max(target.size_bytes, end) if length else target.size_bytes,
         **fields,
         **killpriv.dropped(txn, target),
     )
-    inodes.store(txn, written)
-    return Cloned(written, length, again=length == 0)
+    inodes.store(txn, cloned)
+    return Cloned(cloned, length, again=length == 0)
 
 
 def _length(request: CloneRange, source: Inode) -> int:
@@ -56,8 +60,11 @@ def _length(request: CloneRange, source: Inode) -> int:
     return length
 
 
-def _clone_inline(txn: Txn, request: CloneRange, source: Inode, target: Inode, length: int) -> dict[str, int]:
-    """Copy bytes within the metadata. Raises LayoutConflict if the target has chunks or would need one."""
+def _clone_inline(
+    txn: Txn, context: Context, request: CloneRange, source: Inode, target: Inode, length: int
+) -> tuple[Inode, dict[str, int]]:
+    """Copy bytes within the metadata. Returns the target and its changed fields. Raises LayoutConflict if it has chunks
+    or would need one, EDQUOT."""
     end = request.offset_bytes + length
     if target.storage is not Storage.INLINE or end > min(target.inline_bytes_max, INLINE_BYTES_MAX):
         raise LayoutConflict("the bytes have to be put into a chunk")
@@ -66,8 +73,9 @@ def _clone_inline(txn: Txn, request: CloneRange, source: Inode, target: Inode, l
     before = inline.load(txn, target.ino)
     after = bytearray(before.ljust(end, b"\0"))
     after[request.offset_bytes : end] = piece.ljust(length, b"\0")
+    target = quota.check_bytes(txn, context, target, len(after), lambda: len(before))
     inline.store(txn, target.ino, before, bytes(after))
-    return {"used_bytes": len(after)}
+    return target, {"used_bytes": len(after)}
 
 
 def _pieces(txn: ReadTxn, request: CloneRange, source: Inode, length: int) -> tuple[list[Extent], int]:

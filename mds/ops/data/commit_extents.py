@@ -12,12 +12,12 @@ removed.
 import errno
 from collections import defaultdict
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import islice, pairwise
 
 import msgspec
 
 from shoalfs.mds.messages import CommitExtents, Committed, Extent, Inode, Pool, Receipt, Storage
-from shoalfs.mds.model import extents, inline, killpriv
+from shoalfs.mds.model import extents, inline, killpriv, quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.chunk_ranges import reserved_by
 from shoalfs.mds.ops.data.commit_inline import load_file
@@ -36,6 +36,9 @@ from shoalfs.transport.base.limits import (
     FILE_SIZE_BYTES_MAX,
 )
 
+Range = tuple[int, int]
+"""The first byte, and the one behind the last."""
+
 
 def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Committed:
     inode = load_file(txn, request.ino)
@@ -46,6 +49,7 @@ def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Commit
     _check_chunks(txn, context.session, request)
     if placed:
         context.check_more_bytes(inode)
+        inode = check_quotas(txn, context, inode, [(one.offset_bytes, one.end_bytes) for one in placed])
 
     edit = extents.Edit(txn, inode, context.bounds.rows_max)
     if placed and inode.storage is Storage.INLINE:
@@ -73,6 +77,38 @@ def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Commit
     inodes.store(txn, written)
     first_bytes = placed[0].offset_bytes if placed else base_bytes
     return Committed(written, first_bytes, inode.data_version, left, left_from_bytes)
+
+
+def check_quotas(
+    txn: Txn, context: Context, inode: Inode, written: Sequence[Range], hole: Range | None = None
+) -> Inode:
+    """As :func:`~shoalfs.mds.model.quota.check_bytes`, for these ranges of the file. ``hole``: a range around them that
+    is emptied first. Only as many old extents are taken into account as one command may remove."""
+    if not quota.applies(txn, context):
+        return inode
+    covered = _joined(written)
+    ranges = covered if hole is None else [hole]
+
+    def replaced_bytes() -> int:
+        if inode.storage is Storage.INLINE:
+            return inode.used_bytes
+        found = ((first, end, old) for first, end in ranges for old in extents.visible(txn, inode, first, end))
+        some = islice(found, context.bounds.rows_max)
+        return sum(min(end, old.end_bytes) - max(first, old.offset_bytes) for first, end, old in some)
+
+    written_bytes = sum(end - first for first, end in covered)
+    return quota.check_bytes(txn, context, inode, written_bytes, replaced_bytes)
+
+
+def _joined(written: Sequence[Range]) -> list[Range]:
+    """The same bytes, as ranges that are in order and apart."""
+    ranges: list[Range] = []
+    for first, end in sorted(written):
+        if ranges and first <= ranges[-1][1]:
+            ranges[-1] = ranges[-1][0], max(end, ranges[-1][1])
+        else:
+            ranges.append((first, end))
+    return ranges
 
 
 def check_replacement(

@@ -7,7 +7,7 @@ say which user wrote. A client that wants to set them after a write commits firs
 import errno
 
 from shoalfs.mds.messages import CommitInline, Committed, Inode, Storage
-from shoalfs.mds.model import inline, killpriv
+from shoalfs.mds.model import inline, killpriv, quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
@@ -24,6 +24,7 @@ def commit_inline(txn: Txn, context: Context, request: CommitInline) -> Committe
     after, size_bytes, first_bytes = _patched(request, inode, before)
     if len(after) > len(before):
         context.check_more_bytes(inode)
+        inode = quota.check_bytes(txn, context, inode, len(after), lambda: len(before))
     inline.store(txn, inode.ino, before, after)
     written = inodes.content_changed(
         inode,

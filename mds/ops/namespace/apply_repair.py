@@ -10,8 +10,8 @@ from typing import Any, Final
 
 import msgspec
 
-from shoalfs.mds.messages import Inode, Mend
-from shoalfs.mds.model import dentry
+from shoalfs.mds.messages import LIMIT_MAX, Account, AccountKind, Inode, Mend, Usage
+from shoalfs.mds.model import dentry, usage
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
@@ -24,6 +24,7 @@ from shoalfs.transport.base.method import Nothing
 _WRITTEN: Final[dict[bytes, records.Codec[Any] | None]] = {
     b"D": records.DENTRY,
     b"E": records.LISTING,
+    b"H": records.LINKS,
     b"I": records.INODE,
     b"K": records.CHUNK_USE,
     b"Z": records.GARBAGE,
@@ -35,7 +36,7 @@ _WRITTEN: Final[dict[bytes, records.Codec[Any] | None]] = {
     b"n": None,
     b"s": None,
 }
-_DELETED: Final = frozenset(bytes([byte]) for byte in b"DEKZzOQqLXCARNns")
+_DELETED: Final = frozenset(bytes([byte]) for byte in b"DEKZzOQqLXCARNnsHW")
 _COUNTED: Final = frozenset(
     {
         "inodes",
@@ -47,6 +48,7 @@ _COUNTED: Final = frozenset(
         "merged_garbage",
         "removed_garbage",
         "sessions",
+        "quotas",
         "next_ino",
         "next_session",
         "next_sequence",
@@ -76,11 +78,20 @@ def mend(txn: Txn, context: Context, request: Mend) -> Nothing:
         txn.put(key, value)
     if lost is None:
         inodes.store_counters(txn, changed)
-        return Nothing()
-    for ino in request.nameless:
-        lost = _give_name(txn, lost, ino, context.now_ns)
-    inodes.store(txn, lost)
+    else:
+        for ino in request.nameless:
+            lost = _give_name(txn, lost, ino, context.now_ns)
+        inodes.store(txn, lost)
+    for account, more in request.usage:
+        _correct(txn, account, more, context.now_ns)
     return Nothing()
+
+
+def _correct(txn: Txn, account: Account, more: Usage, now_ns: int) -> None:
+    """Add to the usage of the account, and of the directories above it."""
+    above = usage.upwards(txn, InodeId(account.id)) if account.kind is AccountKind.DIRECTORY else []
+    rows = above or [keys.usage(account.kind, account.id)]
+    usage.apply(txn, dict.fromkeys(rows, (more.size_bytes, more.files, more.directories)), now_ns)
 
 
 def _present(txn: Txn, key: bytes) -> bytes | None:
@@ -96,8 +107,10 @@ def _check_form(request: Mend) -> None:
     seen = {key for key, _ in request.seen}
     if not seen >= {*(key for key, _ in request.put), *request.delete, *map(_inode_key, request.nameless)}:
         raise BadMessage("a repair changes a row that it did not see")
-    if not seen and not request.counters:
+    if not seen and not request.counters and not request.usage:
         raise BadMessage("a repair of nothing")
+    if len(request.usage) > 1 or not all(_is_correction(*one) for one in request.usage):
+        raise BadMessage("a repair corrects the usage of one account at most, by numbers that can be stored")
     for key, value in request.put:
         if key[:1] not in _WRITTEN or not 9 <= len(key) <= 9 + 255:
             raise BadMessage(f"no repair writes rows {key[:1]!r}")
@@ -112,6 +125,10 @@ def _check_form(request: Mend) -> None:
         raise BadMessage("a repair deletes a row that no repair deletes")
     if any(name not in _COUNTED for name, _ in request.counters):
         raise BadMessage("a repair changes a counter that no repair changes")
+
+
+def _is_correction(account: Account, more: Usage) -> bool:
+    return 0 <= account.id <= keys.U64_MAX and all(abs(one) <= LIMIT_MAX for one in msgspec.structs.astuple(more))
 
 
 def _inode_key(ino: InodeId) -> bytes:
@@ -151,7 +168,5 @@ def _give_name(txn: Txn, lost: Inode, ino: InodeId, now_ns: int) -> Inode:
     """Returns /lost+found changed. The inode counts at least 1 link; the next check corrects the number."""
     inode = inodes.load(txn, ino)
     fields: dict[str, object] = {"nlink": max(inode.nlink, 2) if inode.is_dir else max(inode.nlink, 1)}
-    if inode.is_dir:
-        fields["parent"] = lost.ino
-    inode = inodes.store_changed(txn, inode, now_ns, **fields)
+    inode = inodes.store_changed(txn, inode, now_ns, parent=lost.ino, is_held=False, **fields)
     return dentry.insert(txn, lost, _name(inode), inode, now_ns)

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from shoalfs.mds.messages import CommitInline, Create, Created, Inode, NewAttributes, Patch, SetAttr
-from shoalfs.mds.model import dentry
+from shoalfs.mds.model import dentry, permission, quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.data.commit_extents import check_first, link_first
 from shoalfs.mds.ops.data.commit_inline import commit_inline
@@ -24,6 +24,7 @@ from shoalfs.transport.base.errors import BadMessage, LayoutConflict, PosixError
 from shoalfs.transport.base.limits import INLINE_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
 
 _PLAIN_BITS: Final = make_entry.PERMISSION_BITS & ~(stat.S_ISUID | stat.S_ISGID)
+_NO_ATTRIBUTES: Final = NewAttributes()
 
 
 def create(txn: Txn, context: Context, request: Create) -> Created:
@@ -44,6 +45,7 @@ def create(txn: Txn, context: Context, request: Create) -> Created:
         child = inodes.load(txn, found.ino)
         if _is_empty(child):
             check_first(txn, context.session, child.pool, request.extents, request.receipts)
+        context = _admitted(txn, context, request, parent, child)
         return Created(_complete(txn, context, request, child), created=True)
     if found is not None:
         if request.exclusive or request.ino:
@@ -53,6 +55,7 @@ def create(txn: Txn, context: Context, request: Create) -> Created:
         return Created(inodes.load(txn, found.ino), created=False)
     dentry.check_insert(who, parent, subdirectory=False)
     _check_number(txn, context, request, parent)
+    context = _admitted(txn, context, request, parent, None)
     mode = stat.S_IFREG | request.mode & make_entry.PERMISSION_BITS
     child = make_entry.make(txn, context, who, parent, request.name, mode, umask=request.umask, ino=request.ino)
     return Created(_complete(txn, context, request, child), created=True)
@@ -83,6 +86,24 @@ def _check_number(txn: ReadTxn, context: Context, request: Create, parent: Inode
     if len(request.data) > min(parent.inline_bytes_max, INLINE_BYTES_MAX):
         raise LayoutConflict("the file is too large for the metadata")
     check_first(txn, context.session, inodes.pool_below(txn, parent), request.extents, request.receipts)
+
+
+def _admitted(txn: Txn, context: Context, request: Create, parent: Inode, child: Inode | None) -> Context:
+    """Check the quotas for a file that was created locally, with its bytes and its last owner. ``child``: the file, if
+    it exists already. Returns the context for making it. Raises EDQUOT."""
+    if not request.ino or not quota.applies(txn, context):
+        return context
+    who, told = request.who, request.attributes or _NO_ATTRIBUTES
+    file = child or quota.new_file(parent, who.uid, permission.inherited(who, parent, stat.S_IFREG)[1])
+    size_bytes = len(request.data) + sum(extent.length_bytes for extent in request.extents)
+    after = msgspec.structs.replace(
+        file,
+        uid=file.uid if told.uid is None else told.uid,
+        gid=file.gid if told.gid is None else told.gid,
+        used_bytes=size_bytes if child is None or _is_empty(child) else child.used_bytes,
+    )
+    quota.check(txn, context, (child, after), is_promised=True)
+    return quota.checked(context)
 
 
 def _is_empty(child: Inode) -> bool:

@@ -3,7 +3,7 @@
 import errno
 
 from shoalfs.mds.messages import Entry, Link
-from shoalfs.mds.model import dentry
+from shoalfs.mds.model import dentry, links, quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.namespace import make_entry
 from shoalfs.mds.store.context import Context
@@ -22,9 +22,14 @@ def link(txn: Txn, context: Context, request: Link) -> Entry:
     if inode.nlink >= LINK_COUNT_MAX:
         raise PosixError(errno.EMLINK)
     context.check_growth()
+    counted_in = links.parent_after(txn, inode, gained=parent.ino)
+    linked = inodes.changed(
+        inode, context.now_ns, nlink=inode.nlink + 1, parent=counted_in, linkable=False, is_held=False
+    )
+    quota.check(txn, context, (inode, linked))
     if inode.nlink == 0:
         inodes.adopt_orphan(txn, inode)
-    inode = inodes.changed(inode, context.now_ns, nlink=inode.nlink + 1, linkable=False)
-    inodes.store(txn, inode)
-    inodes.store(txn, dentry.insert(txn, parent, request.new_name, inode, context.now_ns))
-    return Entry(inode)
+    links.move(txn, inode, gained=parent.ino)
+    inodes.store(txn, linked)
+    inodes.store(txn, dentry.insert(txn, parent, request.new_name, linked, context.now_ns))
+    return Entry(linked)

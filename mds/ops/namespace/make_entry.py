@@ -4,7 +4,7 @@ import errno
 import stat
 
 from shoalfs.mds.messages import Credentials, Inode
-from shoalfs.mds.model import acl, dentry, permission
+from shoalfs.mds.model import acl, dentry, permission, quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
@@ -74,6 +74,8 @@ def make_inode(
     if not ino:
         context.check_growth()
     mode, gid = permission.inherited(who, parent, stat.S_IFMT(mode) | mode & PERMISSION_BITS)
+    if quota.applies(txn, context):
+        quota.check(txn, context, (None, quota.new_file(parent, who.uid, gid)))
     access: acl.Acl = ()
     if not parent.default_acl or stat.S_ISLNK(mode):
         mode &= ~(umask & 0o777)

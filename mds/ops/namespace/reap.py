@@ -8,7 +8,7 @@ import errno
 import msgspec
 
 from shoalfs.mds.messages import Inode, Reap, Reaped
-from shoalfs.mds.model import extents, inline, trash
+from shoalfs.mds.model import extents, inline, trash, usage
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
@@ -35,6 +35,7 @@ def reap(txn: Txn, context: Context, request: Reap) -> Reaped:
         txn.delete(keys.inline(inode.ino))
     for key in [key for key, _ in txn.range(*keys.under(b"A", inode.ino))]:
         txn.delete(key)
+    usage.removed(txn, inode, context.now_ns)
     txn.delete(keys.orphan(inode.ino))
     txn.delete(keys.inode(inode.ino))
     counters = inodes.load_counters(txn)

@@ -8,8 +8,10 @@ import errno
 import stat
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from shoalfs.mds.messages import Credentials, Inode, Rename, Renamed, RenameFlags
-from shoalfs.mds.model import dentry, permission
+from shoalfs.mds.model import dentry, links, permission, quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.namespace import make_entry
 from shoalfs.mds.store.context import Context
@@ -64,6 +66,7 @@ def rename(txn: Txn, context: Context, request: Rename) -> Renamed:
     _check_permissions(request.who, old, new, exchange=exchange)
     if not exchange and new.inode is not None and new.inode.is_dir and new.inode.size_bytes:
         raise PosixError(errno.ENOTEMPTY)
+    _check_quotas(txn, context, old, new, exchange=exchange)
     if exchange:
         return _exchange(txn, old, new, context.now_ns)
     whiteout = None
@@ -123,13 +126,31 @@ def _check_permissions(who: Credentials, old: _Side, new: _Side, *, exchange: bo
         raise PosixError(errno.EMLINK)
 
 
+def _check_quotas(txn: Txn, context: Context, old: _Side, new: _Side, *, exchange: bool) -> None:
+    """Raises EDQUOT unless what is moved fits, in the place of what it replaces."""
+    if old.parent.ino == new.parent.ino or not quota.applies(txn, context):
+        return
+    pairs = [_moved(txn, old, new)]
+    if exchange:
+        pairs.append(_moved(txn, new, old))
+    elif new.inode is not None and (new.inode.is_dir or new.inode.nlink == 1):
+        pairs.append((new.inode, None))
+    quota.check(txn, context, *pairs)
+
+
+def _moved(txn: ReadTxn, source: _Side, target: _Side) -> quota.Pair:
+    assert source.inode is not None
+    parent = links.parent_after(txn, source.inode, lost=source.parent.ino, gained=target.parent.ino)
+    return source.inode, replace(source.inode, parent=parent)
+
+
 # --- effects ------------------------------------------------------------------------------------------------
 
 
 def _move(txn: Txn, old: _Side, new: _Side, now_ns: int, whiteout: Inode | None) -> Renamed:
     assert old.entry is not None
     assert old.inode is not None
-    moved = _with_parent(txn, old.inode, new.parent, now_ns)
+    moved = _with_parent(txn, old, new, now_ns)
     if whiteout is None:
         source = dentry.remove(txn, old.parent, old.name, old.entry, now_ns)
     else:
@@ -155,8 +176,8 @@ def _exchange(txn: Txn, old: _Side, new: _Side, now_ns: int) -> Renamed:
     assert old.inode is not None
     assert new.entry is not None
     assert new.inode is not None
-    moved = _with_parent(txn, old.inode, new.parent, now_ns)
-    other = _with_parent(txn, new.inode, old.parent, now_ns)
+    moved = _with_parent(txn, old, new, now_ns)
+    other = _with_parent(txn, new, old, now_ns)
     dentry.put_rows(txn, old.parent, old.name, other, old.entry.cookie)
     dentry.put_rows(txn, new.parent, new.name, moved, new.entry.cookie)
     if old.parent.ino == new.parent.ino:
@@ -168,8 +189,8 @@ def _exchange(txn: Txn, old: _Side, new: _Side, now_ns: int) -> Renamed:
     return Renamed(moved, other)
 
 
-def _with_parent(txn: Txn, inode: Inode, parent: Inode, now_ns: int) -> Inode:
-    """Store the inode after its move to ``parent``: its ctime changes and, for a directory, its ".."."""
-    inode = inodes.changed(inode, now_ns, parent=parent.ino if inode.is_dir else inode.parent)
-    inodes.store(txn, inode)
-    return inode
+def _with_parent(txn: Txn, source: _Side, target: _Side, now_ns: int) -> Inode:
+    """Store the inode of ``source`` after its move to ``target``: its ctime changes, and its parent."""
+    assert source.inode is not None
+    parent = links.move(txn, source.inode, lost=source.parent.ino, gained=target.parent.ino)
+    return inodes.store_changed(txn, source.inode, now_ns, parent=parent)

@@ -3,7 +3,7 @@
 import errno
 
 from shoalfs.mds.messages import ROOT_CREDENTIALS, Entry, RestoreTrash
-from shoalfs.mds.model import dentry, trash
+from shoalfs.mds.model import dentry, quota, trash
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.namespace import make_entry
 from shoalfs.mds.store.context import Context
@@ -13,7 +13,7 @@ from shoalfs.transport.base.errors import PosixError
 
 def restore_trash(txn: Txn, context: Context, request: RestoreTrash) -> Entry:
     """Raises ENOENT if the inode is not in the trash or its directory no longer exists, and what mkdir(2) raises for
-    the name."""
+    the name, and EDQUOT."""
     row = trash.row_of(txn, request.ino)
     if row is None:
         raise PosixError(errno.ENOENT, f"inode {request.ino} is not in the trash")
@@ -25,8 +25,9 @@ def restore_trash(txn: Txn, context: Context, request: RestoreTrash) -> Entry:
         if error.errno == errno.ESTALE:
             raise PosixError(errno.ENOENT, "the directory that it was in is gone") from error
         raise
+    restored = inodes.changed(inode, context.now_ns, nlink=2 if inode.is_dir else 1, parent=parent.ino)
+    quota.check(txn, context, (inode, restored))
     trash.take_out(txn, inode.ino, row)
-    fields = {"nlink": 2, "parent": parent.ino} if inode.is_dir else {"nlink": 1}
-    inode = inodes.store_changed(txn, inode, context.now_ns, **fields)
-    inodes.store(txn, dentry.insert(txn, parent, place[1], inode, context.now_ns))
-    return Entry(inode)
+    inodes.store(txn, restored)
+    inodes.store(txn, dentry.insert(txn, parent, place[1], restored, context.now_ns))
+    return Entry(restored)

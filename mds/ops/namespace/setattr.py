@@ -4,8 +4,10 @@ import errno
 import stat
 from typing import Any
 
+import msgspec
+
 from shoalfs.mds.messages import NOW, Entry, Inode, SetAttr, Storage
-from shoalfs.mds.model import acl, extents, inline, killpriv, permission
+from shoalfs.mds.model import acl, extents, inline, killpriv, permission, quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.namespace.make_entry import PERMISSION_BITS
 from shoalfs.mds.store.context import Context
@@ -22,16 +24,15 @@ def setattr_(txn: Txn, context: Context, request: SetAttr) -> Entry:
     _check_mode(request, inode)
     _check_times(request, inode)
     _check_size(request, inode)
-    fields: dict[str, Any] = {"mode": _mode_after(request, inode)}
+    owners = {name: number for name, number in (("uid", request.uid), ("gid", request.gid)) if number is not None}
+    if owners:
+        quota.check(txn, context, (inode, msgspec.structs.replace(inode, **owners)))
+    fields: dict[str, Any] = {"mode": _mode_after(request, inode), **owners}
     rewritten = (request.uid, request.gid, request.size_bytes) != (None, None, None) or _asks_nothing(request)
     if inode.is_file and rewritten:
         fields |= killpriv.without_capability(txn, inode)
     if request.mode is not None and inode.acl:
         fields["acl"] = acl.encode(acl.with_mode(acl.decode(inode.acl), request.mode))
-    if request.uid is not None:
-        fields["uid"] = request.uid
-    if request.gid is not None:
-        fields["gid"] = request.gid
     if request.size_bytes is None:
         fields |= _times_after(request, context.now_ns)
         inode = inodes.changed(inode, context.now_ns, **fields)

@@ -26,7 +26,7 @@ from shoalfs.mds.ops.namespace.rmdir import rmdir
 from shoalfs.mds.ops.namespace.setattr import setattr_
 from shoalfs.mds.ops.namespace.symlink import symlink
 from shoalfs.mds.ops.namespace.unlink import unlink
-from shoalfs.mds.store.context import Context
+from shoalfs.mds.store.context import Context, Quotas
 from shoalfs.mds.store.txn import ReadTxn, Txn
 from shoalfs.transport.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError, wire_code
 from shoalfs.transport.base.ids import InodeId
@@ -48,6 +48,7 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
     """Raises BadMessage if there are too many. The refusal of a step is an outcome in the reply."""
     if len(request.steps) > m.STEPS_TOGETHER_MAX:
         raise BadMessage(f"at most {m.STEPS_TOGETHER_MAX} steps travel together")
+    context = dataclasses.replace(context, quotas=Quotas.PROMISED)
     outcomes: list[m.Outcome] = []
     has_name: dict[InodeId, bool] = {}  # of each inode that was changed
     made: dict[InodeId, bool] = {}  # whether each is a directory

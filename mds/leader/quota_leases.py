@@ -1,0 +1,190 @@
+"""QuotaLeases: keeps write leases on directories away from where a quota is nearly used up.
+
+Under such a lease a mount creates files without asking, and its programs see them succeed. So the leader must be asked
+again before it has to refuse one. An account is **tight** if it has less room than one mount can have on its way.
+
+* A directory in a tight one is not leased for writing.
+* A lease does not say for which users it will be used. So a session that creates something for a tight user or group
+  gets no such lease at all: for BARRED_MS, and beyond that while the account is full.
+* Leases that were granted before are recalled when a quota is set, and with the first thing that is made under them.
+
+What arrives until then is accepted (`mds/model/quota.py`). A new leader finds all of this out again in the same way.
+"""
+
+import errno
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, suppress
+from typing import Final
+
+import msgspec
+import trio
+
+from shoalfs.mds import messages as m
+from shoalfs.mds.leader.state import LeaderState
+from shoalfs.mds.leases.coherence import Coherence
+from shoalfs.mds.model import quota, usage
+from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.transport.base.errors import DamagedRecord
+from shoalfs.transport.base.ids import InodeId, SessionId
+from shoalfs.transport.base.method import Message
+
+# More than a mount's steps, pending files and closed bytes, in Python and in the native extension.
+TIGHT_BYTES: Final = quota.OVERDRAFT_BYTES // 2
+TIGHT_FILES: Final = quota.OVERDRAFT_FILES // 2
+BARRED_MS: Final = 60_000
+
+_RECALLS_S: Final = 2.0  # how long SET_QUOTA waits for them: a dead mount must not make it fail
+_MAKING: Final = frozenset({m.Op.CREATE, m.Op.MKDIR, m.Op.SYMLINK, m.Op.MKNOD})
+
+
+class _Asked(Message, frozen=True):
+    """The beginning of the requests of all these."""
+
+    who: m.Credentials
+    parent: InodeId
+
+
+_asked: Final = msgspec.msgpack.Decoder(_Asked).decode
+_entry: Final = msgspec.msgpack.Decoder(m.Entry).decode  # and of their replies
+_stepped: Final = msgspec.msgpack.Decoder(m.Stepped).decode
+
+
+class _Room:
+    """Which accounts are tight in one view of the store, by the keys of their rows ``V``."""
+
+    def __init__(self, txn: ReadTxn) -> None:
+        self._txn = txn
+        self._now_ns = time.time_ns()
+        self._tight: dict[bytes, bool] = {}
+
+    def has_less(self, key: bytes, size_bytes: int, files: int) -> bool:
+        limited = usage.quota_of(self._txn, key)
+        if limited is None:
+            return False
+        room_bytes, room_files = quota.room(self._txn, key, limited, self._now_ns)
+        return (room_bytes is not None and room_bytes < size_bytes) or (room_files is not None and room_files < files)
+
+    def is_tight(self, key: bytes) -> bool:
+        if key not in self._tight:
+            self._tight[key] = self.has_less(key, TIGHT_BYTES, TIGHT_FILES)
+        return self._tight[key]
+
+    def is_tight_in(self, directory: InodeId) -> bool:
+        return any(map(self.is_tight, usage.upwards(self._txn, directory)))
+
+
+class QuotaLeases:
+    """``view`` opens a view of the store. All methods are for a node that leads."""
+
+    def __init__(
+        self, view: Callable[[], AbstractContextManager[ReadTxn]], state: LeaderState, now_ms: Callable[[], int]
+    ) -> None:
+        self._view = view
+        self._state = state
+        self._now_ms = now_ms
+        # For each session the tight users and groups for which it has created something, and when it last did.
+        self._barred: dict[SessionId, dict[bytes, int]] = {}
+
+    @property
+    def _coherence(self) -> Coherence:
+        assert self._state.coherence is not None
+        return self._state.coherence
+
+    # --- granting ----------------------------------------------------------------------------------------------------
+
+    def refused(self, txn: ReadTxn, session: SessionId, inos: Iterable[InodeId]) -> set[InodeId]:
+        """Those of the inodes that are directories, and whose write lease the session must not get."""
+        if not usage.has_quotas(txn):
+            return set()
+        found = (records.INODE.load(txn, keys.inode(ino)) for ino in inos if 0 < ino <= keys.U64_MAX)
+        directories = {inode.ino for inode in found if inode is not None and inode.is_dir}
+        room = _Room(txn)
+        return directories if self._is_barred(room, session) else set(filter(room.is_tight_in, directories))
+
+    def lease_free(self, txn: ReadTxn, request: m.LeaseFree) -> m.FreeLeased:
+        """As :meth:`Coherence.lease_free`, without what is :meth:`refused`."""
+        refused = self.refused(txn, request.session, (*request.needed, *request.wanted))
+        granted: tuple[InodeId, ...] = ()
+        if refused.isdisjoint(request.needed):
+            wanted = tuple(ino for ino in request.wanted if ino not in refused)
+            granted = self._coherence.lease_free(m.LeaseFree(request.session, request.needed, wanted)).granted
+        return m.FreeLeased(granted, usage.has_quotas(txn))
+
+    def _is_barred(self, room: _Room, session: SessionId) -> bool:
+        since_ms = self._now_ms() - BARRED_MS
+        left = {
+            key: at_ms
+            for key, at_ms in self._barred.pop(session, {}).items()
+            if (room.is_tight(key) if at_ms > since_ms else room.has_less(key, 1, 1))
+        }
+        if left:
+            self._barred[session] = left
+        return bool(left)
+
+    # --- recalling ---------------------------------------------------------------------------------------------------
+
+    def applied(self, session: SessionId, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]) -> None:
+        """These mutations were applied. If they have made something for a tight account, recall the session's leases
+        under which it could make more."""
+        if not any(command.op in _MAKING or command.op == m.Op.STEPS for command in commands):
+            return
+        with self._view() as txn, suppress(DamagedRecord):  # the next operation that needs the record reports it
+            if usage.has_quotas(txn):
+                self._look_at(txn, session, set(_made(txn, commands, outcomes)))
+
+    def _look_at(self, txn: ReadTxn, session: SessionId, made: set[tuple[InodeId, int, int]]) -> None:
+        room, table = _Room(txn), self._coherence.table
+        owners = {key for _, uid, gid in made for key in usage.of_owners(uid, gid) if room.is_tight(key)}
+        if owners:
+            if session not in self._barred:
+                self._barred = {one: why for one, why in self._barred.items() if self._state.sessions.knows(one)}
+            self._barred.setdefault(session, {}).update(dict.fromkeys(owners, self._now_ms()))
+        if owners or any(table.writer(parent) == session and room.is_tight_in(parent) for parent, _, _ in made):
+            for directory in table.written_directories(session):
+                if owners or room.is_tight_in(directory):
+                    self._coherence.recall_write(session, directory)
+
+    async def quotas_set(self, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]) -> None:
+        """Recall the leases that the quotas which these commands have set would not have allowed. With the first quota
+        these are all, because mounts learn that there are quotas with their next lease. Raises DamagedRecord."""
+        accounts = [
+            msgspec.msgpack.decode(command.body, type=m.SetQuota).account
+            for command, outcome in zip(commands, outcomes, strict=True)
+            if command.op == m.Op.SET_QUOTA and not outcome.code
+        ]
+        if not accounts:
+            return
+        with self._view() as txn:
+            room, coherence = _Room(txn), self._coherence
+            tight = {one.kind for one in accounts if room.is_tight(keys.usage(one.kind, one.id))}
+            is_first = records.COUNTERS.require(txn, keys.COUNTERS).quotas <= len(accounts)
+            takes_all = is_first or bool(tight - {m.AccountKind.DIRECTORY})
+            recalls = [
+                coherence.recall_write(session, directory)
+                for session in (coherence.table.sessions() if takes_all or tight else ())
+                for directory in coherence.table.written_directories(session)
+                if takes_all or room.is_tight_in(directory)
+            ]
+        with trio.move_on_after(_RECALLS_S):
+            for recalled in recalls:
+                await recalled.wait()
+
+
+def _made(
+    txn: ReadTxn, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]
+) -> Iterator[tuple[InodeId, int, int]]:
+    """Directory, owner and group of what the commands have made. For a create that a quota has refused: of what it
+    would have made."""
+    for command, outcome in zip(commands, outcomes, strict=True):
+        if command.op in _MAKING and not outcome.code:
+            inode = _entry(outcome.body).inode
+            yield inode.parent, inode.uid, inode.gid
+        elif command.op in _MAKING and outcome.code == errno.EDQUOT:
+            asked = _asked(command.body)
+            yield asked.parent, asked.who.uid, asked.who.gid
+        elif command.op == m.Op.STEPS and not outcome.code:
+            for ino, _ in _stepped(outcome.body).made:
+                if (found := records.INODE.load(txn, keys.inode(ino))) is not None:
+                    yield found.parent, found.uid, found.gid

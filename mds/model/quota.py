@@ -1,0 +1,140 @@
+"""Decides whether a change fits into the quotas of all accounts that it makes larger. Pure.
+
+What makes no account larger is never refused. Nobody is exempt, not even root: a commit does not say who wrote.
+
+**Promised** changes are those that a mount has made under a write lease, and that programs have seen succeed. The
+leader takes such leases away before a limit is reached (`mds/leader/quota_leases.py`). What is on its way then is
+accepted even beyond the limit, as an *overdraft*. That has a bound, so a client gains little by calling everything
+promised.
+
+The functions that check may write the overdraft. So an operation calls them last before its first write.
+"""
+
+import dataclasses
+import errno
+import stat
+from collections.abc import Callable
+from typing import Final
+
+from msgspec.structs import replace
+
+from shoalfs.mds.messages import Account, AccountKind, Inode, Quota
+from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model import trash, usage
+from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.context import Context, Quotas
+from shoalfs.mds.store.txn import ReadTxn, Txn
+from shoalfs.transport.base.errors import PosixError
+from shoalfs.transport.base.ids import InodeId
+from shoalfs.transport.base.limits import CLOSED_BYTES_MAX, MIB
+
+# Of one account, for each open session. All nodes must agree on them: they change only with the version of log entries.
+OVERDRAFT_BYTES: Final = 128 * MIB
+OVERDRAFT_FILES: Final = 8_192
+
+Pair = tuple[Inode | None, Inode | None]
+"""An inode as it is, and as it is to be. None: it does not exist."""
+
+
+def room(txn: ReadTxn, key: bytes, quota: Quota, now_ns: int) -> tuple[int | None, int | None]:
+    """How many more bytes and files the account with this row ``V`` may have; negative beyond a limit. None: no limit
+    holds now."""
+    used, limits = usage.load(txn, key), quota.limits
+    graced_ns = now_ns - limits.grace_ms * 1_000_000
+    size_bytes = _limit(limits.size_bytes, limits.soft_size_bytes, quota.size_over_ns, graced_ns)
+    files = _limit(limits.files, limits.soft_files, quota.files_over_ns, graced_ns)
+    return None if size_bytes is None else size_bytes - used.size_bytes, None if files is None else files - used.inodes
+
+
+def _limit(hard: int | None, soft: int | None, over_ns: int | None, graced_ns: int) -> int | None:
+    return soft if over_ns is not None and over_ns <= graced_ns else hard
+
+
+def applies(txn: ReadTxn, context: Context) -> bool:
+    """Whether anything has to be checked."""
+    return context.quotas is not Quotas.CHECKED and usage.has_quotas(txn)
+
+
+def check(txn: Txn, context: Context, *pairs: Pair, is_promised: bool = False) -> None:
+    """Raises EDQUOT unless all these changes together fit."""
+    if not applies(txn, context):
+        return
+    parts = [usage.shifts(txn, *pair) for pair in pairs]
+    is_promised = is_promised or context.quotas is Quotas.PROMISED
+    overdrawn: list[tuple[bytes, Quota]] = []
+    for key, quota, size_bytes, files in _beyond(txn, parts[0] if len(parts) == 1 else usage.joined(*parts), context):
+        size_bytes, files = quota.overdraft_bytes + size_bytes, quota.overdraft_files + files
+        sessions = records.COUNTERS.require(txn, keys.COUNTERS).sessions
+        if not is_promised or size_bytes > sessions * OVERDRAFT_BYTES or files > sessions * OVERDRAFT_FILES:
+            what = "size" if size_bytes > quota.overdraft_bytes else "files"
+            raise PosixError(errno.EDQUOT, f"the quota on the {what} of {usage.named(key)} is used up")
+        overdrawn.append((key, replace(quota, overdraft_bytes=size_bytes, overdraft_files=files)))
+    for key, quota in overdrawn:
+        records.QUOTA.store(txn, keys.quota_beside(key), quota)
+
+
+def _beyond(txn: ReadTxn, changes: usage.Shifts, context: Context) -> list[tuple[bytes, Quota, int, int]]:
+    """The accounts that these changes take beyond a limit, each with how many of the new bytes and files lie there."""
+    found = []
+    for key, (size_bytes, files, directories) in changes.items():
+        quota = usage.quota_of(txn, key)
+        if quota is not None:
+            room_bytes, room_files = room(txn, key, quota, context.now_ns)
+            excess = _excess(size_bytes, room_bytes), _excess(files + directories, room_files)
+            if any(excess):
+                found.append((key, quota, *excess))
+    return found
+
+
+def _excess(more: int, left: int | None) -> int:
+    return 0 if left is None else max(0, more - max(0, left))
+
+
+def checked(context: Context) -> Context:
+    """For the parts of an operation that was checked as a whole."""
+    return dataclasses.replace(context, quotas=Quotas.CHECKED)
+
+
+def new_file(parent: Inode, uid: int, gid: int) -> Inode:
+    """An inode that counts as a new one in ``parent`` would."""
+    return replace(parent, ino=InodeId(0), mode=stat.S_IFREG, nlink=1, uid=uid, gid=gid, parent=parent.ino)
+
+
+def check_bytes(
+    txn: Txn, context: Context, inode: Inode, written_bytes: int, replaced_bytes: Callable[[], int]
+) -> Inode:
+    """Raises EDQUOT unless so many bytes may be written to the file. ``replaced_bytes`` says how many of its present
+    ones go; it is called only if that matters. Returns the inode to go on with.
+
+    A file without a name is held from its first write on. One in the trash is not, because it would count long after
+    its last close; but it cannot grow beyond the room that is left.
+    """
+    if not applies(txn, context):
+        return inode
+    held = inode if inode.nlink else replace(inode, is_held=True)
+    after = replace(held, used_bytes=inode.used_bytes + written_bytes)
+    if _beyond(txn, usage.shifts(txn, inode, after), context):
+        after = replace(after, used_bytes=after.used_bytes - replaced_bytes())
+        check(txn, context, (inode, after), is_promised=_may_be_closed(txn, context, after))
+    return inode if not inode.nlink and trash.row_of(txn, inode.ino) is not None else held
+
+
+def _may_be_closed(txn: ReadTxn, context: Context, inode: Inode) -> bool:
+    """Whether these are the first bytes of a file that the session has created locally, and so few that close(2) may
+    have returned without waiting for them."""
+    if inode.data_version > 1 or inode.used_bytes > CLOSED_BYTES_MAX:
+        return False
+    row = records.SESSION.load(txn, keys.session(context.session))
+    return row is not None and any(first <= inode.ino < end for first, end in row.inodes)
+
+
+def key_of(txn: ReadTxn, account: Account) -> bytes:
+    """The key of the account's row ``V``. Raises EINVAL for an invalid id; for a directory ESTALE, ENOTDIR, and ENOENT
+    if it was removed."""
+    if account.kind is AccountKind.DIRECTORY:
+        directory = inodes.load(txn, InodeId(account.id))
+        if not directory.is_dir or not directory.nlink:
+            raise PosixError(errno.ENOENT if directory.is_dir else errno.ENOTDIR)
+    elif not inodes.is_id(account.id):
+        raise PosixError(errno.EINVAL, f"{account.id} is no id of a user or group")
+    return keys.usage(account.kind, account.id)

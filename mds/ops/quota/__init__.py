@@ -1,0 +1,1 @@
+"""Operations on quotas, and on what counts towards them."""

@@ -1,0 +1,38 @@
+"""SET_QUOTA: give a directory, a user or a group limits. Its usage is known already, so nothing is walked."""
+
+import errno
+
+import msgspec
+
+from shoalfs.mds.messages import LIMIT_MAX, Limits, Quota, SetQuota
+from shoalfs.mds.model import quota as quotas
+from shoalfs.mds.model import usage
+from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.context import Context
+from shoalfs.mds.store.txn import Txn
+from shoalfs.transport.base.errors import PosixError
+from shoalfs.transport.base.method import Nothing
+
+
+def set_quota(txn: Txn, context: Context, request: SetQuota) -> Nothing:
+    """A grace period that has begun goes on. Raises EINVAL, ESTALE, ENOTDIR, ENOENT."""
+    _check(request.limits)
+    key = quotas.key_of(txn, request.account)
+    before = usage.quota_of(txn, key)
+    quota = Quota(request.limits)
+    if before is None:
+        usage.count_quotas(txn, 1)
+    else:
+        quota = Quota(request.limits, before.size_over_ns, before.files_over_ns)
+    records.QUOTA.store(txn, keys.quota_beside(key), usage.brought_up(quota, usage.load(txn, key), context.now_ns))
+    return Nothing()
+
+
+def _check(limits: Limits) -> None:
+    pairs = ((limits.soft_size_bytes, limits.size_bytes), (limits.soft_files, limits.files))
+    if all(limit is None for pair in pairs for limit in pair):
+        raise PosixError(errno.EINVAL, "a quota has at least one limit")
+    if any(number is not None and not 0 <= number <= LIMIT_MAX for number in msgspec.structs.astuple(limits)):
+        raise PosixError(errno.EINVAL, f"a limit is a number from 0 to {LIMIT_MAX}")
+    if any(soft is not None and hard is not None and soft > hard for soft, hard in pairs):
+        raise PosixError(errno.EINVAL, "a soft limit cannot be above the hard one")

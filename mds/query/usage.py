@@ -1,0 +1,91 @@
+"""Reads of usage and quotas. Each takes a few rows, whatever is below a directory. Pure."""
+
+import errno
+from itertools import islice
+
+import msgspec
+
+from shoalfs.mds import messages as m
+from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model import permission, quota, usage
+from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.transport.base.errors import PosixError
+from shoalfs.transport.base.ids import InodeId
+
+
+def get_usage(txn: ReadTxn, request: m.GetUsage) -> m.AccountStatus:
+    """Raises EACCES, and as :func:`~shoalfs.mds.model.quota.key_of`."""
+    who, account = request.who, request.account
+    key = quota.key_of(txn, account)
+    if account.kind is m.AccountKind.DIRECTORY:
+        permission.check(who, inodes.load(txn, InodeId(account.id)), permission.READ)
+    else:
+        is_own = who.uid == account.id if account.kind is m.AccountKind.USER else permission.in_group(who, account.id)
+        if not is_own and who.uid != 0:
+            raise PosixError(errno.EACCES)
+    return m.AccountStatus(account, usage.load(txn, key), usage.quota_of(txn, key))
+
+
+def as_xattr(txn: ReadTxn, who: m.Credentials, inode: m.Inode) -> bytes:
+    """The value of USAGE_XATTR. Raises ENODATA unless the inode is a directory, EACCES."""
+    if not inode.is_dir:
+        raise PosixError(errno.ENODATA)
+    permission.check(who, inode, permission.READ)
+    used = usage.load(txn, usage.of_directory(inode.ino))
+    return b"size_bytes=%d files=%d directories=%d" % (used.size_bytes, used.files, used.directories)
+
+
+def list_quotas(txn: ReadTxn, request: m.ListQuotas) -> m.QuotaListing:
+    """Leaves out removed directories, which keep their quota as long as they can be restored. Raises EINVAL."""
+    first, end = keys.all_of(b"W")
+    if (after := request.after) is not None:
+        if not 0 <= after.id <= keys.U64_MAX:
+            raise PosixError(errno.EINVAL)
+        first = keys.quota_beside(keys.usage(after.kind, after.id)) + b"\0"
+    items = []
+    for key, value in islice(txn.range(first, end), m.QUOTAS_LISTED_MAX):
+        kind, number = keys.account_of(key)
+        used = usage.load(txn, keys.usage(kind, number))
+        items.append(m.AccountStatus(m.Account(m.AccountKind(kind), number), used, records.QUOTA.decode(key, value)))
+    after = items[-1].account if len(items) == m.QUOTAS_LISTED_MAX else None
+    return m.QuotaListing(tuple(item for item in items if _exists(txn, item.account)), after)
+
+
+def _exists(txn: ReadTxn, account: m.Account) -> bool:
+    if account.kind is not m.AccountKind.DIRECTORY:
+        return True
+    inode = records.INODE.load(txn, keys.inode(InodeId(account.id)))
+    return inode is not None and inode.nlink > 0
+
+
+def within_quotas(txn: ReadTxn, ino: InodeId, whole: m.FsStat, now_ns: int) -> m.FsStat:
+    """What statfs(2) says at this inode; ``whole``: where no quota applies. Size and use are those of the nearest
+    directory with a limit, a hard one if it has both. Free is the least that any directory above, or the pool, has
+    left."""
+    inode = records.INODE.load(txn, keys.inode(ino)) if 0 < ino <= keys.U64_MAX and usage.has_quotas(txn) else None
+    if inode is None:
+        return whole
+    found = whole
+    for key in reversed(usage.upwards(txn, ino if inode.is_dir else inode.parent)):
+        if (limited := usage.quota_of(txn, key)) is None:
+            continue
+        used, limits = usage.load(txn, key), limited.limits
+        room_bytes, room_files = quota.room(txn, key, limited, now_ns)
+        size_bytes = limits.soft_size_bytes if limits.size_bytes is None else limits.size_bytes
+        files = limits.soft_files if limits.files is None else limits.files
+        if size_bytes is not None:
+            unused = max(0, size_bytes - max(0, used.size_bytes))
+            free = _least(unused, found.free_bytes, room_bytes)
+            found = msgspec.structs.replace(
+                found, capacity_bytes=size_bytes, free_bytes=free, withheld_bytes=unused - free
+            )
+        if files is not None:
+            taken = min(max(0, used.inodes), files)
+            free = _least(files - taken, found.inodes_free, room_files)
+            found = msgspec.structs.replace(found, inodes=taken, inodes_free=free)
+    return found
+
+
+def _least(*amounts: int | None) -> int:
+    return max(0, min(amount for amount in amounts if amount is not None))
