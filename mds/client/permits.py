@@ -1,0 +1,49 @@
+"""Permits: what a narrowed client shows to chunkservers, as the leader has handed it out. Pure."""
+
+from bisect import bisect_right, insort
+from collections import OrderedDict
+from collections.abc import Sequence
+from typing import Final
+
+from shoalfs.mds import messages as m
+from shoalfs.mds.messages.grants import PermittedChunks
+from shoalfs.transport.base.ids import ChunkId, chunk_sequence
+
+PERMITS_KEPT_MAX: Final = 131_072  # 25 MiB. A read of a chunk whose permit was dropped fetches its extents again
+
+
+class Permits:
+    """Empty for a client that is not narrowed."""
+
+    def __init__(self) -> None:
+        self._of_chunks: OrderedDict[ChunkId, bytes] = OrderedDict()  # the one that came last at the end
+        self._of_ranges: list[tuple[int, int, bytes]] = []  # first and end of reserved sequence numbers, in order
+
+    def learn(self, reply: object) -> None:
+        """Keep the permits in a reply of the metadata service, if it has any."""
+        if isinstance(reply, m.ExtentMap):
+            self._keep(reply.extents, reply.permits)
+        elif isinstance(reply, m.FetchedMany):
+            for item in reply.items:
+                self._keep(item.extents, item.permits)
+        elif isinstance(reply, PermittedChunks) and reply.permit:
+            insort(self._of_ranges, (reply.first_sequence, reply.first_sequence + reply.count, reply.permit))
+
+    def of(self, chunk: ChunkId) -> bytes:
+        """Empty if there is none."""
+        if self._of_ranges:
+            sequence = chunk_sequence(chunk)
+            first, end, permit = self._of_ranges[bisect_right(self._of_ranges, (sequence + 1,)) - 1]
+            if first <= sequence < end:
+                return permit
+        return self._of_chunks.get(chunk, b"")
+
+    def of_all(self, chunks: Sequence[ChunkId]) -> tuple[bytes, ...]:
+        return tuple(map(self.of, chunks)) if self._of_ranges or self._of_chunks else ()
+
+    def _keep(self, extents: Sequence[m.Extent], permits: Sequence[bytes]) -> None:
+        for extent, permit in zip(extents, permits, strict=False):
+            self._of_chunks[extent.chunk] = permit
+            self._of_chunks.move_to_end(extent.chunk)
+        while len(self._of_chunks) > PERMITS_KEPT_MAX:
+            self._of_chunks.popitem(last=False)
