@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages.grants import MarkRealm
 from shoalfs.mds.model import trash
 from shoalfs.mds.model.step import names_of, request_of
 from shoalfs.mds.store import keys, records
@@ -125,6 +126,14 @@ def mend(txn: ReadTxn, request: m.Mend, found: WriteSet) -> None:
         if lost is not None:
             found.inodes.add(lost)
             found.directories.add(lost)
+
+
+def mark_realm(txn: ReadTxn, request: MarkRealm, found: WriteSet) -> None:
+    """The names count as changed, so that they lead to the same inodes when it is applied."""
+    found.names.update(request.names)
+    found.inodes.add(request.root)
+    for parent, name in request.names:
+        _add(found, _child(txn, parent, name))
 
 
 def nothing(_: ReadTxn, request: Any, found: WriteSet) -> None:
