@@ -25,6 +25,7 @@ import msgspec
 import xxhash
 
 from shoalfs.mds.messages import Extent, Inode, PlacementGroup, Pool, Quota, Target, Upkeep, Usage
+from shoalfs.mds.messages.grants import GrantPolicy, Grants
 from shoalfs.mds.model.store_format import FORMAT_VERSION, load_applied
 from shoalfs.mds.raft.incarnations import restored_ns
 from shoalfs.mds.store import keys, records
@@ -70,12 +71,14 @@ _KINDS: Final = (
     _Kind("quota", b"W", ">BQ", records.QUOTA, Quota),
     _Kind("extent", b"X", ">QQ", records.EXTENT, Extent),
     _Kind("garbage", b"Z", ">Q", records.GARBAGE, records.GarbageRow),
+    _Kind("grants", b"g", "", records.GRANTS, Grants, named=True),
     _Kind("trash_time", b"q", ">QQ"),
     _Kind("garbage_time", b"z", ">QQ"),
 )
 _SINGLE: Final = (
     _Kind("counters", keys.COUNTERS, "", records.COUNTERS, records.Counters),
     _Kind("format", keys.FORMAT, "", records.FORMAT, records.Format),
+    _Kind("grant_policy", keys.GRANT_POLICY, "", records.GRANT_POLICY, GrantPolicy),
     _Kind("map_epoch", keys.MAP_EPOCH, "", records.MAP_EPOCH, records.MapEpoch),
     _Kind("upkeep", keys.UPKEEP, "", records.UPKEEP, Upkeep),
 )

@@ -56,6 +56,8 @@ class Op(enum.IntEnum):
     SET_QUOTA = 70
     REMOVE_QUOTA = 71
     COUNT_OPEN = 72
+    CHANGE_GRANTS = 80
+    MARK_REALM = 81
 
 
 class Command(Message, frozen=True):

@@ -68,6 +68,7 @@ class Fetched(Message, frozen=True):
     data_bytes: int = 0
     extents: tuple[Extent, ...] = ()
     leased: bool = False
+    permits: tuple[bytes, ...] = ()  # as in ExtentMap
 
 
 class FetchedMany(Message, frozen=True):
@@ -167,6 +168,7 @@ class ExtentMap(Message, frozen=True):
     inode: Inode
     extents: tuple[Extent, ...]
     eof: bool  # the requested range has no further extent
+    permits: tuple[bytes, ...] = ()  # for a narrowed client, one for each extent: transport/base/permit.py
 
 
 class GetXattr(Message, frozen=True):

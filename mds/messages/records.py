@@ -64,6 +64,8 @@ class Inode(Message, frozen=True, gc=False):
     extents: int = 0  # number of rows X
     cut_off_bytes: int = NOT_CUT_OFF  # a truncation cut off the extents from here on: no read returns them
     is_held: bool = False  # it has no name, and counts towards quotas all the same, because it is open
+    realm: InodeId = InodeId(0)  # the nearest directory above, or this one, that can be granted: mds/model/realm.py
+    is_marked: bool = False  # the root of a realm only: all below it has its realm
 
     @property
     def is_dir(self) -> bool:
@@ -128,6 +130,7 @@ def new_inode(
         next_cookie=next_cookie,
         acl=acl,
         default_acl=default_acl,
+        realm=directory.realm,
     )
 
 

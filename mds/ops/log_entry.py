@@ -11,7 +11,7 @@ An entry is a version byte, then msgpack. Each version adds something to the one
        leave a whiteout; a commit may have the time of the write; access times may be updated
 7      large pools get their placement groups in steps (:mod:`shoalfs.mds.cluster.new_groups`); changes of
        names that a mount has made already (STEPS)
-8      quotas
+8      quotas; grants and realms; the roster has room of its own
 ====== ====================================================================================================
 
 The last of these is written in a cluster of the first version (:mod:`shoalfs.transport.base.versions`). Each later
@@ -64,6 +64,11 @@ def is_of_today(data: bytes) -> bool:
 def has_large_pools(data: bytes) -> bool:
     """Whether commands of this entry follow the rule for large pools that version 7 added."""
     return data[0] >= 7
+
+
+def has_grants(data: bytes) -> bool:
+    """Whether commands of this entry follow the rules that version 8 added."""
+    return data[0] >= 8
 
 
 _encoder = msgspec.msgpack.Encoder()

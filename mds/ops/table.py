@@ -72,7 +72,10 @@ from shoalfs.mds.messages import (
     Unlinked,
     Upkeep,
 )
+from shoalfs.mds.messages.grants import ChangeGrants, MarkRealm
 from shoalfs.mds.ops import write_set
+from shoalfs.mds.ops.access.change_grants import change_grants
+from shoalfs.mds.ops.access.mark_realm import mark_realm
 from shoalfs.mds.ops.cluster.change_group import change_group, settle_group
 from shoalfs.mds.ops.cluster.create_pool import create_pool
 from shoalfs.mds.ops.cluster.register_target import register_target
@@ -187,6 +190,8 @@ OPERATIONS: Final[dict[Op, Row]] = {
     Op.SET_UPKEEP: Row(Upkeep, Upkeep, set_upkeep, OPERATORS, NEVER, write_set.nothing),
     Op.CREATE_POOL: Row(CreatePool, PoolChanged, create_pool, OPERATORS, NEVER, write_set.nothing),
     Op.SET_POOL: Row(SetPool, PoolChanged, set_pool, OPERATORS, NEVER, write_set.nothing),
+    Op.CHANGE_GRANTS: Row(ChangeGrants, Nothing, change_grants, LEADER_ONLY, NEVER, write_set.nothing),
+    Op.MARK_REALM: Row(MarkRealm, Nothing, mark_realm, OPERATORS, NEVER, write_set.mark_realm),
     Op.MEND: Row(Mend, Nothing, mend, OPERATORS, NEVER, write_set.mend),
     Op.PURGE_TRASH: Row(PurgeTrash, Nothing, purge_trash, OPERATORS, NEVER, write_set.nothing),
     Op.RESTORE_TRASH: Row(RestoreTrash, Entry, restore_trash, OPERATORS, NEVER, write_set.restore),

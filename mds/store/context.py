@@ -29,6 +29,7 @@ class Context:
     is_full: bool = False
     is_of_today: bool = True  # False for entries of programs that do not know whiteouts and times of writes
     has_large_pools: bool = True  # False for entries of programs that make the groups of all pools by one rule
+    has_grants: bool = True  # False for entries of programs that know no grants
     quotas: Quotas = Quotas.STRICT
 
     def written_ns(self, asked_ns: int | None) -> int | None:

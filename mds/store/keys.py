@@ -31,8 +31,9 @@ key   fields (bits)                  value
 ``U`` uuid (128)                     target (32)
 ``P`` pool (32)                      Pool
 ``G`` group (16)                     PlacementGroup
+``g`` name of a certificate          Grants
 ``M`` name                           one row each: ``format``, ``map_epoch``, ``counters``, ``applied``,
-                                     ``members``, ``upkeep``
+                                     ``members``, ``upkeep``, ``grant_policy``
 ===== ============================== ========================================================================
 """
 
@@ -55,6 +56,7 @@ COUNTERS: Final = b"Mcounters"
 APPLIED: Final = b"Mapplied"
 MEMBERS: Final = b"Mmembers"
 UPKEEP: Final = b"Mupkeep"
+GRANT_POLICY: Final = b"Mgrant_policy"
 
 
 def dentry(parent: InodeId, name: bytes) -> bytes:
@@ -157,6 +159,10 @@ def pool(pool: PoolId) -> bytes:
 
 def group(group: PgId) -> bytes:
     return _U16.pack(b"G", group)
+
+
+def grants(name: str) -> bytes:
+    return b"g" + name.encode()
 
 
 # --- ranges -------------------------------------------------------------------------------------------------

@@ -10,6 +10,7 @@ from typing import Final, Generic, TypeVar
 import msgspec
 
 from shoalfs.mds.messages import Extent, Inode, Outcome, PlacementGroup, Pool, Quota, Target, Upkeep, Usage
+from shoalfs.mds.messages.grants import GrantPolicy, Grants
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.store.row_checksum import readable
 from shoalfs.mds.store.txn import ReadTxn, Txn
@@ -198,3 +199,5 @@ COUNTERS: Final = Codec(Counters)
 APPLIED: Final = Codec(Applied)
 MEMBERS: Final = Codec(Members)
 UPKEEP: Final = Codec(Upkeep)
+GRANTS: Final = Codec(Grants)
+GRANT_POLICY: Final = Codec(GrantPolicy)

@@ -3,7 +3,7 @@
 import errno
 
 from shoalfs.mds.messages import Entry, Link
-from shoalfs.mds.model import dentry, links, quota
+from shoalfs.mds.model import dentry, links, quota, realm
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.namespace import make_entry
 from shoalfs.mds.store.context import Context
@@ -17,6 +17,7 @@ def link(txn: Txn, context: Context, request: Link) -> Entry:
     parent = make_entry.check_new(txn, request.who, request.new_parent, request.new_name)
     if inode.is_dir:
         raise PosixError(errno.EPERM)
+    realm.check_same(inode, parent)
     if inode.nlink == 0 and not inode.linkable:
         raise PosixError(errno.ENOENT, "the file was removed")
     if inode.nlink >= LINK_COUNT_MAX:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from shoalfs.mds.messages import Credentials, Inode, Rename, Renamed, RenameFlags
-from shoalfs.mds.model import dentry, links, permission, quota
+from shoalfs.mds.model import dentry, links, permission, quota, realm
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.namespace import make_entry
 from shoalfs.mds.store.context import Context
@@ -53,6 +53,7 @@ def rename(txn: Txn, context: Context, request: Rename) -> Renamed:
     old = _side(txn, request.who, request.parent, request.name)
     no_replace = bool(flags & RenameFlags.NOREPLACE)
     new = _side(txn, request.who, request.new_parent, request.new_name, errno.EEXIST if no_replace else errno.EBUSY)
+    realm.check_same(old.parent, new.parent)
     if old.entry is None or old.inode is None:
         raise PosixError(errno.ENOENT)
     if new.inode is not None and no_replace:

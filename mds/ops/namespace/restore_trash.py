@@ -3,7 +3,7 @@
 import errno
 
 from shoalfs.mds.messages import ROOT_CREDENTIALS, Entry, RestoreTrash
-from shoalfs.mds.model import dentry, quota, trash
+from shoalfs.mds.model import dentry, quota, realm, trash
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.namespace import make_entry
 from shoalfs.mds.store.context import Context
@@ -25,7 +25,8 @@ def restore_trash(txn: Txn, context: Context, request: RestoreTrash) -> Entry:
         if error.errno == errno.ESTALE:
             raise PosixError(errno.ENOENT, "the directory that it was in is gone") from error
         raise
-    restored = inodes.changed(inode, context.now_ns, nlink=2 if inode.is_dir else 1, parent=parent.ino)
+    nlink = 2 if inode.is_dir else 1
+    restored = inodes.changed(inode, context.now_ns, nlink=nlink, parent=parent.ino, realm=realm.within(parent, inode))
     quota.check(txn, context, (inode, restored))
     trash.take_out(txn, inode.ino, row)
     inodes.store(txn, restored)

@@ -297,8 +297,8 @@ def test_an_unformatted_store_has_no_machine():
 
 
 def test_a_store_of_another_format_is_refused(md, monkeypatch):
-    monkeypatch.setattr(store_format, "FORMAT_VERSION", 4)
-    with pytest.raises(StorageFailed, match="format 3"):
+    monkeypatch.setattr(store_format, "FORMAT_VERSION", 5)
+    with pytest.raises(StorageFailed, match="format 4"):
         Machine(md.store, OnDamage.STOP)
 
 

@@ -89,7 +89,7 @@ def test_a_store_of_format_2_is_read_as_it_is(store):
     assert stored(store) == before
     with store.read() as txn:
         assert txn.get(key) == b"old" * 6_000
-        assert records.FORMAT.require(txn, keys.FORMAT).version == 3
+        assert records.FORMAT.require(txn, keys.FORMAT).version == 4
 
 
 def test_a_wish_for_another_format_of_new_files_does_not_hinder(tmp_path, monkeypatch):
