@@ -150,8 +150,9 @@ class Vfs:
             return False
         return True
 
-    async def statfs(self) -> m.FsStat:
-        return (await self._metadata.read(m.STATFS, m.StatFs())).body
+    async def statfs(self, ino: InodeId | None = None) -> m.FsStat:
+        """The space of the cluster, or what the quotas above ``ino`` leave of it."""
+        return (await self._metadata.read(m.STATFS, m.StatFs(ino or InodeId(0)))).body
 
     # --- directories -------------------------------------------------------------------------------------------------
 
