@@ -6,9 +6,12 @@ from typing import Final
 import trio
 
 from shoalfs.mds.messages import Target
+from shoalfs.transport.base.errors import ChunkCorrupt, ChunkMissing, NotAllowed
 from shoalfs.transport.base.ids import TargetId
 
 TARGET_AVOID_MS: Final = 5_000  # a target that failed is tried last for this long; then TARGET_DOWN_MS decides
+ANSWERS: Final = (ChunkMissing, ChunkCorrupt, NotAllowed)
+"""Errors of a target that works, so that asking again is of no use. NotAllowed: a narrowed client lacks the permit."""
 
 
 class FailedTargets:
