@@ -3,27 +3,21 @@
 import logging
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Final
 
-import msgspec
 import trio
 
 from shoalfs.mds.messages.roster import (
     GET_REVOKED,
     GET_ROSTER,
-    KINDS,
     REVOCATION_MS,
-    ROSTER_PREFIX,
-    Machine,
     Revocation,
     Revoked,
     Roster,
-    Token,
 )
-from shoalfs.mds.store import keys
-from shoalfs.mds.store.txn import ReadTxn, Store
+from shoalfs.mds.model.access import roster
+from shoalfs.mds.store.txn import Store
 from shoalfs.transport.base.errors import DamagedRecord
-from shoalfs.transport.base.ids import ROOT_INODE
 from shoalfs.transport.base.method import Nothing
 from shoalfs.transport.rpc.service import Call, Service
 
@@ -50,7 +44,7 @@ class RosterService:
     def _enforce(self) -> None:
         try:
             with self._store.read() as txn:
-                revocations = _records(txn, Revocation)
+                revocations = roster.records_of(txn, Revocation)
         except DamagedRecord as error:
             log.error("cannot read which certificates are revoked, those known so far stay refused: %s", error)
         else:
@@ -59,21 +53,9 @@ class RosterService:
     async def _get_roster(self, call: Call, request: Nothing, payload: memoryview) -> Roster:
         await self._leading()
         with self._store.read() as txn:
-            return Roster(int(time.time()), _records(txn, Token), _records(txn, Machine), _records(txn, Revocation))
+            return roster.load(txn, int(time.time()))
 
     async def _get_revoked(self, call: Call, request: Nothing, payload: memoryview) -> Revoked:
         await self._leading()
         with self._store.read() as txn:
-            return Revoked(Roster(0, revocations=_records(txn, Revocation)).revoked_peers)
-
-
-def _records(txn: ReadTxn, kind: Any) -> dict[str, Any]:
-    """By their ids. Raises DamagedRecord."""
-    first = keys.xattr(ROOT_INODE, ROSTER_PREFIX + KINDS[kind])
-    found = {}
-    for key, value in txn.range(first, first + b"\xff"):
-        try:
-            found[key.removeprefix(first).decode()] = msgspec.msgpack.decode(value, type=kind)
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise DamagedRecord(f"the record {keys.name_of(key)!r} of the roster does not decode", key) from error
-    return found
+            return Revoked(Roster(0, revocations=roster.records_of(txn, Revocation)).revoked_peers)

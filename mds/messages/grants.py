@@ -114,8 +114,8 @@ class GrantListing(Message, frozen=True):
 
 
 class MarkRealm(Message, frozen=True):
-    """One step in making ``root`` a realm (mds/model/realm.py). What ``names`` lead to gets the realm of its directory;
-    a file only if all its names are among them. ``is_last``: all below ``root`` is marked."""
+    """One step in making ``root`` a realm (mds/model/access/realm.py). What ``names`` lead to gets the realm of
+    its directory; a file only if all its names are among them. ``is_last``: all below ``root`` is marked."""
 
     root: InodeId
     names: Annotated[tuple[tuple[InodeId, bytes], ...], Meta(max_length=MARKED_TOGETHER_MAX)] = ()

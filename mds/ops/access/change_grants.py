@@ -18,8 +18,8 @@ from shoalfs.mds.messages.grants import (
     Grants,
     Withdraw,
 )
-from shoalfs.mds.model import grants
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.access import grants
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn

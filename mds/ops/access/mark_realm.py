@@ -1,4 +1,4 @@
-"""MARK_REALM: one step in making a directory the root of a realm (mds/model/realm.py).
+"""MARK_REALM: one step in making a directory the root of a realm (mds/model/access/realm.py).
 
 An operator's command walks the tree and sends the names. Whatever it sends, and whatever was renamed since, an inode
 only ever gets the realm of the directories that have all its names. Programs see no change.
@@ -11,8 +11,9 @@ import msgspec
 
 from shoalfs.mds.messages import Inode
 from shoalfs.mds.messages.grants import MarkRealm
-from shoalfs.mds.model import dentry, realm
+from shoalfs.mds.model import dentry
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.access import realm
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn

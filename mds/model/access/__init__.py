@@ -1,0 +1,1 @@
+"""Who may do what, as rows: grants, the realms of granted directories, and the roster of machines."""
