@@ -148,7 +148,7 @@ class MdsService:
         """As :meth:`_reader`, but without waiting, while the lease holds."""
 
         def answer(call: Call, request: Q, payload: memoryview, done: Done[Any]) -> bool:
-            if not self._leads():
+            if not self.leads():
                 return False
             session, concerned = _settled_before(request)
             for ino in concerned:
@@ -189,7 +189,7 @@ class MdsService:
         assert self._state.coherence is not None, "this node has led nothing yet"
         return self._state.coherence
 
-    def _leads(self) -> bool:
+    def leads(self) -> bool:
         """Whether this node may answer at once: it leads, its lease holds, and its memory is of this leadership."""
         return self._log.may_serve_reads() and self._state.term == self._log.term_as_leader()
 
@@ -333,7 +333,7 @@ class MdsService:
 
     def _prompt_mutate(self, call: Call, request: m.Mutate, payload: memoryview, done: Done[Any]) -> bool:
         request = authorised(request, call.peer.role, call.connection.proved)
-        if not self._leads() or (not request.session and any(c.op == m.Op.SET_QUOTA for c in request.commands)):
+        if not self.leads() or (not request.session and any(c.op == m.Op.SET_QUOTA for c in request.commands)):
             return False
         self._check_owner(call, request)
         admission = self._coherence.admit_now(request.session, request.commands, self._store.read)

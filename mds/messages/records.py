@@ -64,7 +64,9 @@ class Inode(Message, frozen=True, gc=False):
     extents: int = 0  # number of rows X
     cut_off_bytes: int = NOT_CUT_OFF  # a truncation cut off the extents from here on: no read returns them
     is_held: bool = False  # it has no name, and counts towards quotas all the same, because it is open
-    realm: InodeId = InodeId(0)  # the nearest directory above, or this one, that can be granted: mds/model/realm.py
+    realm: InodeId = InodeId(
+        0
+    )  # the nearest directory above, or this one, that can be granted: mds/model/access/realm.py
     is_marked: bool = False  # the root of a realm only: all below it has its realm
 
     @property

@@ -3,8 +3,9 @@
 import errno
 
 from shoalfs.mds.messages import Entry, Link
-from shoalfs.mds.model import dentry, links, quota, realm
+from shoalfs.mds.model import dentry, links, quota
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.access import realm
 from shoalfs.mds.ops.namespace import make_entry
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn

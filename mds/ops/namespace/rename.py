@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from shoalfs.mds.messages import Credentials, Inode, Rename, Renamed, RenameFlags
-from shoalfs.mds.model import dentry, links, permission, quota, realm
+from shoalfs.mds.model import dentry, links, permission, quota
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.access import realm
 from shoalfs.mds.ops.namespace import make_entry
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.records import Dentry

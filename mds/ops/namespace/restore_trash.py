@@ -3,8 +3,9 @@
 import errno
 
 from shoalfs.mds.messages import ROOT_CREDENTIALS, Entry, RestoreTrash
-from shoalfs.mds.model import dentry, quota, realm, trash
+from shoalfs.mds.model import dentry, quota, trash
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.access import realm
 from shoalfs.mds.ops.namespace import make_entry
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
