@@ -27,7 +27,7 @@ from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.messages import NOW, Credentials, Inode, SetAttr
 from shoalfs.transport.base.errors import PosixError
 from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import NAME_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
+from shoalfs.transport.base.limits import TIME_NS_MAX, TIME_NS_MIN
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -399,15 +399,12 @@ class Operations(pyfuse3.Operations):
 
     @_handler
     async def statfs(self, ctx: pyfuse3.RequestContext) -> pyfuse3.StatvfsData:
-        usage = await self._vfs.statfs()
+        """Without the native extension: the space at the root of the mount, wherever the program asks."""
+        found = wire.space(await self._vfs.statfs(self._ino(pyfuse3.ROOT_INODE)))
         stats = pyfuse3.StatvfsData()
-        stats.f_bsize = wire.BLOCK_SIZE_BYTES
-        stats.f_frsize = 4096
-        stats.f_blocks = usage.capacity_bytes // stats.f_frsize
-        stats.f_bfree = stats.f_bavail = usage.free_bytes // stats.f_frsize
-        stats.f_files = usage.inodes + usage.inodes_free
-        stats.f_ffree = stats.f_favail = usage.inodes_free
-        stats.f_namemax = NAME_BYTES_MAX
+        stats.f_blocks, stats.f_bfree, stats.f_bavail, stats.f_files, stats.f_ffree = found[:5]
+        stats.f_bsize, stats.f_namemax, stats.f_frsize = found[5:]
+        stats.f_favail = stats.f_ffree
         return stats
 
     @_handler

@@ -82,6 +82,7 @@ class NativeOps:
         self._timeouts = timeouts
         self._handlers: dict[int, Handler] = {
             Opcode.STATX: self._statx,
+            Opcode.STATFS: self._statfs,
             Opcode.SETXATTR: self._setxattr,
             Opcode.FALLOCATE: self._fallocate,
             Opcode.LSEEK: self._lseek,
@@ -179,6 +180,10 @@ class NativeOps:
             await self._known.before_open(inode)
         left_s = min(self._timeouts.attr_s, self._vfs.attributes.attributes_left_s(inode.ino))
         return wire.statx(self._vfs.attributes.view(inode), left_s)
+
+    async def _statfs(self, request: wire.Request) -> bytes:
+        """pyfuse3 does not say for which inode, and that decides which quotas apply."""
+        return wire.statfs(await self._vfs.statfs(self._ino(request.ino)))
 
     # --- directories -------------------------------------------------------------------------------------------------
 

@@ -78,6 +78,7 @@ class WriteLeases:
         try:
             with self.cache.asking() as asking:
                 answer = await self._ask(ino)
+                self.creates.has_quotas = answer.has_quotas
                 if self._handles.holders(ino):
                     self._handles.registered.add(ino)
                 if answer.granted:

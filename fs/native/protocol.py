@@ -8,8 +8,9 @@ import enum
 import struct
 from typing import Final, NamedTuple
 
-from shoalfs.mds.messages import Inode
+from shoalfs.mds.messages import FsStat, Inode
 from shoalfs.transport.base.errors import BadMessage
+from shoalfs.transport.base.limits import NAME_BYTES_MAX
 
 SECTOR_BYTES: Final = 512
 BLOCK_SIZE_BYTES: Final = 64 * 1024  # st_blksize: what stdio and cp read and write at a time
@@ -19,6 +20,7 @@ class Opcode(enum.IntEnum):
     """enum fuse_opcode, as far as it is spoken here."""
 
     SETATTR = 4
+    STATFS = 17
     SETXATTR = 21
     RELEASE = 18
     FLUSH = 25
@@ -67,6 +69,8 @@ def _unpack(layout: struct.Struct, body: bytes) -> tuple[int, ...]:
 # --- requests --------------------------------------------------------------------------------------------------------
 
 _FALLOCATE = struct.Struct("=QQQII")
+_STATFS = struct.Struct("=5Q3I28x")
+_FRAGMENT_BYTES = 4096  # f_frsize
 _LSEEK = struct.Struct("=QQII")
 _READ = struct.Struct("=QQI")
 _COPY = struct.Struct("=QQQQQQQ")
@@ -283,6 +287,19 @@ def statx(inode: Inode, attr_timeout_s: float) -> bytes:
 def entry_bytes(name: bytes) -> int:
     """How much of a reply to READDIRPLUS an entry takes: struct fuse_direntplus, the name, and up to the next eight."""
     return (_DIRENTPLUS_BYTES + len(name) + 7) & ~7
+
+
+def space(found: FsStat) -> tuple[int, int, int, int, int, int, int, int]:
+    """The fields of struct fuse_kstatfs, in its order."""
+    sizes_bytes = (found.capacity_bytes, found.free_bytes + found.withheld_bytes, found.free_bytes)
+    blocks, free, available = (size_bytes // _FRAGMENT_BYTES for size_bytes in sizes_bytes)
+    files = found.inodes + found.inodes_free
+    return blocks, free, available, files, found.inodes_free, BLOCK_SIZE_BYTES, NAME_BYTES_MAX, _FRAGMENT_BYTES
+
+
+def statfs(found: FsStat) -> bytes:
+    """The reply to STATFS."""
+    return _STATFS.pack(*space(found))
 
 
 def offset(offset_bytes: int) -> bytes:
