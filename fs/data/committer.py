@@ -32,6 +32,7 @@ import trio
 from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced
+from shoalfs.fs.chunks.refused_chunks import discarded_if_refused
 from shoalfs.fs.data import compaction_policy
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.extent_fetcher import ExtentFetcher
@@ -92,6 +93,7 @@ class Committer:
         self._in_flight: dict[Unit, trio.Event] = {}
         self._linked: tuple[int, int] | None = None  # where the last commit put its extents
         self._pieces = 0  # extents of the file at the last call of :meth:`ragged`
+        self._is_over_quota = False  # the last commit of extents was refused with EDQUOT
         self._has_no_room = False  # the last attempt to store written bytes failed for lack of free space
 
     @property
@@ -263,7 +265,23 @@ class Committer:
         if self._fits_inline(self._backlog.end_bytes):
             await self._commit_inline()
         else:
-            await self._commit_extents(units, durable=durable)
+            await self._commit_what_fits(units, durable=durable)
+
+    async def _commit_what_fits(self, units: tuple[Unit, ...], *, durable: bool) -> None:
+        """Once a quota has refused them together, one at a time, so that the file is short and not empty."""
+        if not self._is_over_quota:
+            try:
+                await self._commit_extents(units, durable=durable)
+            except PosixError as error:
+                if error.errno != errno.EDQUOT:
+                    raise
+            else:
+                return
+        self._is_over_quota = True
+        async with discarded_if_refused(self._metadata, units):
+            for unit in filter(self._backlog.has, units):
+                await self._commit_extents((unit,), durable=durable)
+        self._is_over_quota = False
 
     async def _commit_inline(self) -> None:
         units = self._backlog.units
@@ -309,7 +327,8 @@ class Committer:
                 inline_version=version if index == 0 else None,
                 durable=durable,
             )
-            await self._link(request)
+            async with discarded_if_refused(self._metadata, fill):
+                await self._link(request)
             self._backlog.drop(batch)
             self._remember(linked, durable=durable)
         if refusal is not None:
@@ -351,8 +370,9 @@ class Committer:
             inline_version=version,
             durable=durable,
         )
-        with self._landing():
-            landed = await self._link(request)
+        async with discarded_if_refused(self._metadata, linked):
+            with self._landing():
+                landed = await self._link(request)
         self._remember(linked, durable=durable)
         return base if promote else landed
 

@@ -127,6 +127,9 @@ class Backlog:
     def end_bytes(self) -> int:
         return self._visible.end
 
+    def has(self, unit: Unit) -> bool:
+        return unit in self._units
+
     def add(self, unit: Unit) -> None:
         """Add a unit, over all that are here."""
         self._units[unit] = None
