@@ -25,6 +25,7 @@ from shoalfs.fs.admin.connection import Operator
 from shoalfs.fs.cli.fsck import Report, open_check, read_check
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
+from shoalfs.mds.model import usage
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
@@ -66,6 +67,8 @@ def fill(store: LmdbStore, files: int) -> None:
             size = {"size_bytes": number, "next_cookie": directory.next_cookie + number, "nlink": 2}
             txn.put(keys.inode(above), records.INODE.encode(replace(directory, ino=above, **size)))
             ino += 1
+            small, large = replace(small, parent=above), replace(large, parent=above)
+            used_bytes = 0
             for i in range(number):
                 at = InodeId(ino + i)
                 _enter(txn, above, b"f%06d" % i, directory.next_cookie + i, at, small.mode)
@@ -85,6 +88,9 @@ def fill(store: LmdbStore, files: int) -> None:
                     txn.put(keys.extent(at, 0), records.EXTENT.encode(extent))
                     txn.put(keys.chunk_use(chunk), records.CHUNK_USE.encode(records.ChunkUse(1, 4096, _HASH)))
                 txn.put(keys.inode(at), records.INODE.encode(made))
+                used_bytes += made.used_bytes
+            sums = dict.fromkeys((*usage.of_owners(0, 0), usage.of_directory(ROOT_INODE)), (used_bytes, number, 1))
+            usage.apply(txn, sums | {usage.of_directory(above): (used_bytes, number, 0)}, 0)
             ino += number
     with store.write() as txn:
         grown = {"size_bytes": root.size_bytes + directories, "nlink": root.nlink + directories}

@@ -139,7 +139,7 @@ def _check_quotas(txn: ReadTxn, findings: Findings) -> Iterator[None]:
             if is_stray:
                 findings.add("wrong-quota", _NONE, f"{usage.named(key)} has a quota, and is not there", key)
             elif usage.brought_up(quota, used, 0) is not quota:
-                text = f"the grace period or the overdraft of {usage.named(key)} does not fit its usage"
+                text = f"the grace period of {usage.named(key)} does not fit its usage"
                 findings.add("wrong-quota", _inode_of(key), text, key)
         if number % TICK_ROWS == 0:
             yield

@@ -157,3 +157,7 @@ class ChunkList(Message, frozen=True):
     ones)."""
 
     chunks: tuple[ChunkId, ...]
+
+
+class DiscardChunks(ChunkList, frozen=True):
+    """Chunks that the session has stored, and will not commit."""

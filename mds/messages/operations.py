@@ -56,6 +56,7 @@ class Op(enum.IntEnum):
     SET_QUOTA = 70
     REMOVE_QUOTA = 71
     COUNT_OPEN = 72
+    DISCARD_CHUNKS = 73
     CHANGE_GRANTS = 80
     MARK_REALM = 81
 

@@ -7,7 +7,7 @@ from shoalfs.mds.messages.records import Credentials
 from shoalfs.transport.base.ids import InodeId
 from shoalfs.transport.base.method import Message
 
-USAGE_XATTR: Final = b"system.shoal.usage"  # of directories; not listed, so that no program copies it
+USAGE_XATTR: Final = b"system.shoal.usage"  # not listed, so that no program copies it
 LIMIT_MAX: Final = 1 << 62
 GRACE_MS_DEFAULT: Final = 7 * 86_400_000
 QUOTAS_LISTED_MAX: Final = 500  # in one reply
@@ -53,8 +53,8 @@ class Limits(Message, frozen=True):
 
 class Quota(Message, frozen=True):
     """``size_over_ns``, ``files_over_ns``: since when the usage is beyond the soft limit; None exactly if it is not.
-    ``overdraft_bytes``, ``overdraft_files``: what was accepted beyond the limits because programs had seen it succeed
-    (`mds/model/quota.py`)."""
+    ``overdraft_bytes``, ``overdraft_files``: what was accepted beyond the limits since the usage was last within them,
+    because programs had seen it succeed (`mds/model/quota.py`)."""
 
     limits: Limits
     size_over_ns: int | None = None

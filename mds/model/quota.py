@@ -62,32 +62,43 @@ def check(txn: Txn, context: Context, *pairs: Pair, is_promised: bool = False) -
     parts = [usage.shifts(txn, *pair) for pair in pairs]
     is_promised = is_promised or context.quotas is Quotas.PROMISED
     overdrawn: list[tuple[bytes, Quota]] = []
-    for key, quota, size_bytes, files in _beyond(txn, parts[0] if len(parts) == 1 else usage.joined(*parts), context):
-        size_bytes, files = quota.overdraft_bytes + size_bytes, quota.overdraft_files + files
+    for key, quota, what in _beyond(txn, parts[0] if len(parts) == 1 else usage.joined(*parts), context):
         sessions = records.COUNTERS.require(txn, keys.COUNTERS).sessions
-        if not is_promised or size_bytes > sessions * OVERDRAFT_BYTES or files > sessions * OVERDRAFT_FILES:
-            what = "size" if size_bytes > quota.overdraft_bytes else "files"
+        fits = (
+            quota.overdraft_bytes <= sessions * OVERDRAFT_BYTES and quota.overdraft_files <= sessions * OVERDRAFT_FILES
+        )
+        if not is_promised or not fits:
             raise PosixError(errno.EDQUOT, f"the quota on the {what} of {usage.named(key)} is used up")
-        overdrawn.append((key, replace(quota, overdraft_bytes=size_bytes, overdraft_files=files)))
+        overdrawn.append((key, quota))
     for key, quota in overdrawn:
         records.QUOTA.store(txn, keys.quota_beside(key), quota)
 
 
-def _beyond(txn: ReadTxn, changes: usage.Shifts, context: Context) -> list[tuple[bytes, Quota, int, int]]:
-    """The accounts that these changes take beyond a limit, each with how many of the new bytes and files lie there."""
+def _beyond(txn: ReadTxn, changes: usage.Shifts, context: Context) -> list[tuple[bytes, Quota, str]]:
+    """The accounts that these changes take beyond a limit, each with the overdraft that it would have, and a word for
+    that limit."""
     found = []
     for key, (size_bytes, files, directories) in changes.items():
         quota = usage.quota_of(txn, key)
-        if quota is not None:
-            room_bytes, room_files = room(txn, key, quota, context.now_ns)
-            excess = _excess(size_bytes, room_bytes), _excess(files + directories, room_files)
-            if any(excess):
-                found.append((key, quota, *excess))
+        if quota is None:
+            continue
+        room_bytes, room_files = room(txn, key, quota, context.now_ns)
+        is_large = room_bytes is not None and size_bytes > max(0, room_bytes)
+        if is_large or (room_files is not None and files + directories > max(0, room_files)):
+            overdrawn = replace(
+                quota,
+                overdraft_bytes=_overdraft(quota.overdraft_bytes, size_bytes, room_bytes),
+                overdraft_files=_overdraft(quota.overdraft_files, files + directories, room_files),
+            )
+            found.append((key, overdrawn, "size" if is_large else "files"))
     return found
 
 
-def _excess(more: int, left: int | None) -> int:
-    return 0 if left is None else max(0, more - max(0, left))
+def _overdraft(before: int, more: int, left: int | None) -> int:
+    """It begins anew whenever the account was within its limit."""
+    if left is None:
+        return 0
+    return max(0, more - left) if left >= 0 else before + max(0, more)
 
 
 def checked(context: Context) -> Context:

@@ -141,24 +141,18 @@ def apply(txn: Txn, changes: Shifts, now_ns: int) -> None:
 
 
 def brought_up(quota: Quota, usage: Usage, now_ns: int) -> Quota:
-    """The quota at this usage: a grace period begins or ends, and an overdraft is forgotten within all limits. The
-    same object if nothing changes."""
-    limits = quota.limits
-    size = _state(
-        usage.size_bytes, limits.size_bytes, limits.soft_size_bytes, quota.size_over_ns, quota.overdraft_bytes, now_ns
-    )
-    files = _state(usage.inodes, limits.files, limits.soft_files, quota.files_over_ns, quota.overdraft_files, now_ns)
-    if size == (quota.size_over_ns, quota.overdraft_bytes) and files == (quota.files_over_ns, quota.overdraft_files):
+    """The quota at this usage, at which a grace period may begin or end. The same object if nothing changes."""
+    size_ns = _over_since(usage.size_bytes, quota.limits.soft_size_bytes, quota.size_over_ns, now_ns)
+    files_ns = _over_since(usage.inodes, quota.limits.soft_files, quota.files_over_ns, now_ns)
+    if size_ns == quota.size_over_ns and files_ns == quota.files_over_ns:
         return quota
-    return Quota(limits, size[0], files[0], size[1], files[1])
+    return msgspec.structs.replace(quota, size_over_ns=size_ns, files_over_ns=files_ns)
 
 
-def _state(
-    used: int, hard: int | None, soft: int | None, over_ns: int | None, overdraft: int, now_ns: int
-) -> tuple[int | None, int]:
-    if soft is not None and used > soft:
-        return now_ns if over_ns is None else over_ns, overdraft
-    return None, overdraft if hard is not None and used > hard else 0
+def _over_since(used: int, soft: int | None, over_ns: int | None, now_ns: int) -> int | None:
+    if soft is None or used <= soft:
+        return None
+    return now_ns if over_ns is None else over_ns
 
 
 def drop_quota(txn: Txn, key: bytes) -> None:

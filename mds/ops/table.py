@@ -26,6 +26,7 @@ from shoalfs.mds.messages import (
     Create,
     Created,
     CreatePool,
+    DiscardChunks,
     EndSession,
     Entry,
     InodesReserved,
@@ -89,6 +90,7 @@ from shoalfs.mds.ops.data.allocate import allocate
 from shoalfs.mds.ops.data.clone_range import clone_range
 from shoalfs.mds.ops.data.commit_extents import commit_extents
 from shoalfs.mds.ops.data.commit_inline import commit_inline
+from shoalfs.mds.ops.data.discard_chunks import discard_chunks
 from shoalfs.mds.ops.data.drop_garbage import drop_garbage
 from shoalfs.mds.ops.data.merge_extents import merge_extents
 from shoalfs.mds.ops.data.trim import trim
@@ -177,6 +179,7 @@ OPERATIONS: Final[dict[Op, Row]] = {
     Op.ALLOCATE: Row(Allocate, Committed, allocate, CLIENTS, ALWAYS, write_set.inode),
     Op.CLONE_RANGE: Row(CloneRange, Cloned, clone_range, CLIENTS, ALWAYS, write_set.inode),
     Op.MERGE_EXTENTS: Row(MergeExtents, Committed, merge_extents, CLIENTS, ALWAYS, write_set.nothing),
+    Op.DISCARD_CHUNKS: Row(DiscardChunks, Nothing, discard_chunks, CLIENTS, ALWAYS, write_set.nothing),
     Op.REAP: Row(Reap, Reaped, reap, LEADER_ONLY, NEVER, write_set.nothing),
     Op.TRIM: Row(Trim, Trimmed, trim, LEADER_ONLY, NEVER, write_set.nothing),
     Op.REGISTER_TARGET: Row(RegisterTarget, TargetRegistered, register_target, CHUNKSERVERS, NEVER, write_set.nothing),

@@ -28,11 +28,11 @@ def get_usage(txn: ReadTxn, request: m.GetUsage) -> m.AccountStatus:
 
 
 def as_xattr(txn: ReadTxn, who: m.Credentials, inode: m.Inode) -> bytes:
-    """The value of USAGE_XATTR. Raises ENODATA unless the inode is a directory, EACCES."""
-    if not inode.is_dir:
-        raise PosixError(errno.ENODATA)
-    permission.check(who, inode, permission.READ)
-    used = usage.load(txn, usage.of_directory(inode.ino))
+    """The value of USAGE_XATTR. Raises EACCES."""
+    used = m.Usage(*usage.weight(inode))
+    if inode.is_dir:
+        permission.check(who, inode, permission.READ)
+        used = usage.load(txn, usage.of_directory(inode.ino))
     return b"size_bytes=%d files=%d directories=%d" % (used.size_bytes, used.files, used.directories)
 
 

@@ -3,13 +3,17 @@ finds nothing.
 
 The model is a tree of Python objects with POSIX's rules written down once more, shorter: what it lacks
 (times, cookies, chunks' counts) is covered by unit tests and by the namespace check after every step.
+It has no counters: it takes each step, adds up all usage from the tree, and goes back if a quota is exceeded.
 """
 
 import errno as E  # noqa: N812
 import stat
+from collections import defaultdict
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 import msgspec
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -17,6 +21,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from harness.metadata import ALICE, BOB, LAYOUT, ROOT, Metadata
 from shoalfs.mds import messages as m
 from shoalfs.mds.query import reads
+from shoalfs.mds.query.usage import get_usage
 from shoalfs.transport.base.errors import LayoutConflict, PosixError
 from shoalfs.transport.base.ids import ROOT_INODE
 
@@ -24,6 +29,8 @@ USERS = st.sampled_from([ROOT, ROOT, ALICE, BOB])
 ODD_NAMES = [b".", b"..", b"x/y", b"", b"n" * 256]
 NAMES = st.integers(0, 60).map(lambda i: ODD_NAMES[i - 56] if i >= 56 else b"abcd"[i % 4 : i % 4 + 1])
 MODES = st.sampled_from([0o755, 0o777, 0o700, 0o644, 0o1777, 0o2775, 0o111, 0o444, 0o6755])
+DIRECTORY, USER, GROUP = m.AccountKind
+OWNERS = [(USER, 0), (USER, 1000), (USER, 1001), (GROUP, 0), (GROUP, 1000), (GROUP, 1001), (GROUP, 2000)]
 WHERE = st.integers(0, 1 << 16)
 
 
@@ -43,6 +50,13 @@ class Node:
     chunked: bool = False
     linkable: bool = False
     xattrs: dict = field(default_factory=dict)
+    inline_bytes: int = 0  # stored in the inode, with the holes between them
+    held: bool = False  # it has no name, and counts
+    counts_in: "Node | None" = None  # once it has no name
+
+    @property
+    def used_bytes(self):
+        return sum(byte is not None for byte in self.data) if self.chunked else self.inline_bytes
 
     @property
     def is_dir(self):
@@ -103,6 +117,57 @@ class Model:
         self.root = Node(ROOT_INODE, stat.S_IFDIR, 0o777, 0, 0)
         self.root.parent = self.root
         self.nodes = [self.root]
+        self.limits = {}  # by account: bytes and files
+
+    def usage(self):
+        """By account: bytes, files and directories."""
+        found = defaultdict(lambda: (0, 0, 0))
+        for node in self.nodes:
+            if node is self.root or (node.removed and not node.held):
+                continue
+            homes = [one for one in self.nodes if node in one.entries.values()]
+            home = min(homes, key=lambda one: one.ino) if homes else node.counts_in
+            accounts = [(USER, node.uid), (GROUP, node.gid)]
+            for directory in above(home if home in self.nodes else None):
+                accounts.append((DIRECTORY, directory.ino))
+                if directory.removed:
+                    break
+            own = (0, 0, 1) if node.is_dir else (node.used_bytes, 1, 0)
+            for account in accounts:
+                found[account] = tuple(map(sum, zip(found[account], own, strict=True)))
+        return found
+
+    def check(self, before):
+        """No account has grown beyond a limit."""
+        after = self.usage()
+        for account, limits in self.limits.items():
+            amounts = [(usage[account][0], sum(usage[account][1:])) for usage in (before, after)]
+            for old, new, limit in zip(*amounts, limits, strict=True):
+                need(limit is None or new <= max(old, limit), E.EDQUOT)
+
+    @contextmanager
+    def within_quotas(self, *, undone=False):
+        """Undo the block if it exceeds a quota; ``undone``: in any case."""
+        nodes, before = list(self.nodes), self.usage()
+        fields = [{**vars(node), "entries": dict(node.entries), "data": list(node.data)} for node in nodes]
+        try:
+            yield
+            self.check(before)
+        except Refused:
+            undone = True
+            raise
+        finally:
+            if undone:
+                self.nodes = nodes
+                for node, saved in zip(nodes, fields, strict=True):
+                    vars(node).update(saved)
+
+    def lose_last_name(self, node, directory):
+        node.removed = True
+        node.counts_in = next((one for one in above(directory) if (DIRECTORY, one.ino) in self.limits), None)
+
+    def hold(self, node):
+        node.held = node.held or (node.removed and bool(self.limits))
 
     def make(self, who, directory, name, kind, mode, exclusive=True):
         found = enter(who, directory, name)
@@ -112,8 +177,9 @@ class Model:
             need(not dots and not found.is_dir, E.EISDIR)
             return found
         may_add(who, directory)
-        node = self.inherit(who, directory, kind, mode)
-        self.put(directory, name, node)
+        with self.within_quotas():
+            node = self.inherit(who, directory, kind, mode)
+            self.put(directory, name, node)
         return node
 
     def inherit(self, who, directory, kind, mode):
@@ -145,15 +211,19 @@ class Model:
         may_add(who, directory)
         need(not node.is_dir, E.EPERM)
         need(node.names or node.linkable, E.ENOENT)
-        node.removed = node.linkable = False
-        self.put(directory, name, node)
+        with self.within_quotas():
+            node.removed = node.linkable = node.held = False
+            self.put(directory, name, node)
 
     def tmpfile(self, who, directory, mode, linkable):
         need(directory.is_dir, E.ENOTDIR)
         need(may(who, directory, 1), E.EACCES)
         may_add(who, directory)
-        node = self.inherit(who, directory, stat.S_IFREG, mode)
-        node.removed, node.linkable = True, linkable
+        with self.within_quotas():
+            node = self.inherit(who, directory, stat.S_IFREG, mode)
+            node.linkable = linkable
+            self.lose_last_name(node, directory)
+            self.hold(node)
         return node
 
     def unlink(self, who, directory, name, as_dir):
@@ -164,7 +234,8 @@ class Model:
         may_take(who, directory, found, as_dir)
         need(not found.entries, E.ENOTEMPTY)
         self.drop(directory, name)
-        found.removed = found.names == 0
+        if not found.names:
+            self.lose_last_name(found, directory)
 
     def rename(self, who, old, name, new, new_name, flags):
         need(flags in (0, 1, 2), E.EINVAL)
@@ -187,15 +258,27 @@ class Model:
         if old is not new:
             need(not source.is_dir or may(who, source, 2), E.EACCES)
             need(flags != 2 or not target.is_dir or may(who, target, 2), E.EACCES)
+        need(flags == 2 or target is None or not target.entries, E.ENOTEMPTY)
+        if flags != 2 and target is not None and target.names > 1:
+            with self.within_quotas(undone=True):  # what stays under another name is not asked about
+                self.drop(old, name)
+                self.put(new, b"/beside", source)
+            self.move(old, name, new, new_name, flags)
+        else:
+            with self.within_quotas():
+                self.move(old, name, new, new_name, flags)
+
+    def move(self, old, name, new, new_name, flags):
+        source, target = old.entries[name], new.entries.get(new_name)
         if flags == 2:
             old.entries[name], new.entries[new_name] = target, source
             target.parent = old if target.is_dir else None
         else:
-            need(target is None or not target.entries, E.ENOTEMPTY)
             self.drop(old, name)
             if target is not None:
                 target.names -= 1
-                target.removed = target.names == 0
+                if not target.names:
+                    self.lose_last_name(target, new)
             new.entries[new_name] = source
             source.names += 1
         if source.is_dir:
@@ -213,8 +296,9 @@ class Model:
             need(gid in (None, node.gid, who.gid, *who.groups), E.EPERM)
         elif who.uid and who.uid != node.uid:  # bits that a chown to nobody in particular takes away are the owner's
             need(node.is_dir or not self.loses_set_id(node), E.EPERM)
-        node.uid = node.uid if uid is None else uid
-        node.gid = node.gid if gid is None else gid
+        with self.within_quotas():
+            node.uid = node.uid if uid is None else uid
+            node.gid = node.gid if gid is None else gid
         if not node.is_dir:
             self.lose_set_id(node)
 
@@ -229,6 +313,7 @@ class Model:
         need(node.kind == stat.S_IFREG, E.EINVAL)
         need(may(who, node, 2), E.EACCES)
         node.data = node.data[:size] + [None] * (size - len(node.data))
+        node.inline_bytes = min(node.inline_bytes, size)
         if who.uid:
             self.lose_set_id(node)
 
@@ -236,6 +321,21 @@ class Model:
         node.data += [None] * (offset - len(node.data))
         node.data[offset : offset + len(data)] = data
         self.lose_set_id(node)
+
+    def write_inline(self, node, offset, data):
+        with self.within_quotas():
+            if offset + len(data) > node.inline_bytes:
+                node.inline_bytes = offset + len(data)
+                self.hold(node)
+            self.write(node, offset, data)
+
+    def write_chunk(self, node, offset, data):
+        """The chunk replaces all inline bytes."""
+        with self.within_quotas():
+            if not node.chunked:
+                node.data, node.chunked = [None] * len(node.data), True
+            self.hold(node)
+            self.write(node, offset, data)
 
     def allocate(self, node, offset, length, mode):
         need(not node.is_dir, E.EISDIR)
@@ -245,6 +345,12 @@ class Model:
         if mode & 18:
             present = min(offset + length, len(node.data)) - offset
             node.data[offset : offset + length] = [None] * max(0, present)
+            if offset + length >= node.inline_bytes:
+                node.inline_bytes = min(node.inline_bytes, offset)
+        else:
+            with self.within_quotas(undone=True):
+                self.write_chunk(node, offset, [("anything", 0)] * length)
+            self.hold(node)
         if not mode & 1:
             node.data += [None] * (offset + length - len(node.data))
         self.lose_set_id(node)
@@ -263,8 +369,15 @@ class Model:
         elif any(piece) and not target.chunked:
             if inline_bytes and (at > 0 or inline_bytes > at + length):
                 raise LayoutConflict
-            target.chunked = True
-        self.write(target, at, piece)
+        with self.within_quotas():
+            if not source.chunked:
+                target.inline_bytes = max(target.inline_bytes, at + length)
+            elif any(piece):
+                target.chunked = True
+            elif at + length >= target.inline_bytes:
+                target.inline_bytes = min(target.inline_bytes, at)
+            self.hold(target)
+            self.write(target, at, piece)
         return length
 
 
@@ -408,14 +521,13 @@ class NamespaceMachine(RuleBasedStateMachine):
             return
         start = len(node.data) if append else offset
         conflict = node.chunked or start + len(data) > LAYOUT.inline_bytes_max
-        try:
-            answer = self.md.write_inline(node.ino, offset, data, append=append)
-        except LayoutConflict:
-            assert conflict
+        request = m.CommitInline(node.ino, (m.Patch(offset, data),), append)
+        if conflict:
+            with pytest.raises(LayoutConflict):
+                self.md.do(request)
             return
-        assert not conflict
-        assert answer.offset_bytes == start
-        self.model.write(node, start, [("inline", byte) for byte in data])
+        answer = self.both(lambda: self.model.write_inline(node, start, [("inline", byte) for byte in data]), request)
+        assert answer is None or answer.offset_bytes == start
 
     @rule(
         what=WHERE,
@@ -442,11 +554,11 @@ class NamespaceMachine(RuleBasedStateMachine):
                 raise AssertionError("inline bytes were replaced unseen")
             inode = self.md.read(reads.getattr_, m.GetAttr(node.ino)).inode
             options["inline_version"] = inode.data_version
-            node.data = [None] * len(node.data)
         start = offset + (len(node.data) if append else 0)
-        assert self.md.commit(node.ino, extent, append=append, **options).offset_bytes == start
-        node.chunked = True
-        self.model.write(node, start, [(chunk, lead + i) for i in range(length)])
+        request = m.CommitExtents(node.ino, (extent,), self.md.receipts(chunk), append=append, **options)
+        data = [(chunk, lead + i) for i in range(length)]
+        answer = self.both(lambda: self.model.write_chunk(node, start, data), request)
+        assert answer is None or answer.offset_bytes == start
 
     @rule(who=USERS, where=WHERE, mode=MODES, linkable=st.booleans())
     def tmpfile(self, who, where, mode, linkable):
@@ -492,6 +604,29 @@ class NamespaceMachine(RuleBasedStateMachine):
             # Nothing must still name it: a removed directory is nobody's parent, as it is empty.
             assert self.md.do(m.Reap(node.ino), session=0).done
             self.model.nodes.remove(node)
+            self.model.limits.pop((DIRECTORY, node.ino), None)
+
+    @rule(which=WHERE, more_bytes=st.none() | st.integers(-20, 150), more_files=st.none() | st.integers(-1, 4))
+    def quota(self, which, more_bytes, more_files):
+        """Near the present usage; without limits it is removed."""
+        directories = [(DIRECTORY, node.ino) for node in self.model.nodes if node.is_dir and not node.removed]
+        accounts = directories if which % 3 else OWNERS
+        account = accounts[which // 3 % len(accounts)]
+        size_bytes, *counts = self.model.usage()[account]
+        pairs = ((size_bytes, more_bytes), (sum(counts), more_files))
+        limits = [None if more is None else max(0, used + more) for used, more in pairs]
+        if limits == [None, None]:
+            self.md.do(m.RemoveQuota(m.Account(*account)), session=0)
+            self.model.limits.pop(account, None)
+        else:
+            self.md.do(m.SetQuota(m.Account(*account), m.Limits(*limits)), session=0)
+            self.model.limits[account] = limits
+
+    @rule(what=WHERE)
+    def count_open(self, what):
+        node = self.pick(what)
+        self.md.do(m.CountOpen(node.ino), session=0)
+        node.held = node.removed and node.kind == stat.S_IFREG
 
     @rule(where=WHERE)
     def begin_listing(self, where):
@@ -531,6 +666,15 @@ class NamespaceMachine(RuleBasedStateMachine):
             with self.md.store.read() as txn:
                 for node in self.model.nodes:
                     assert describe(txn, node) == expected_of(node)
+
+    @invariant()
+    def the_usage_is_that_of_the_tree(self):
+        if hasattr(self, "md"):
+            expected = self.model.usage()
+            directories = [(DIRECTORY, node.ino) for node in self.model.nodes if node.is_dir and not node.removed]
+            for account in (*directories, *OWNERS):
+                said = self.md.read(get_usage, m.GetUsage(ROOT, m.Account(*account))).usage
+                assert msgspec.structs.astuple(said) == expected[account], account
 
 
 def describe(txn, node):

@@ -17,6 +17,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.backup import dump_format, periodic, restore
 from shoalfs.mds.check.namespace import check
 from shoalfs.mds.client.leader_finder import LeaderFinder
+from shoalfs.mds.messages.grants import Allow, ChangeGrants, Grant
 from shoalfs.mds.messages.membership import Member
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.raft.membership import founders
@@ -43,6 +44,10 @@ def md():
     small = md.create(ODD_NAME, parent=directory).ino
     md.write_inline(small, 0, b"\0inline\xff")
     md.do(m.SetXattr(ROOT, small, b"user.\xfe", b"\xff\0"))
+    md.do(m.Link(ROOT, small, ROOT_INODE, b"second name"))
+    md.do(m.SetQuota(m.Account(m.AccountKind.DIRECTORY, directory), m.Limits(1 << 40, soft_files=0)), session=0)
+    md.do(m.SetQuota(m.Account(m.AccountKind.USER, 0), m.Limits(soft_size_bytes=1)), session=0)
+    md.do(ChangeGrants(Allow("node", Grant(b"/", ROOT_INODE)), key=bytes(32)), session=0)
     large = md.create(b"large").ino
     md.write(large, 0, 100)
     md.write(large, 0, 50)

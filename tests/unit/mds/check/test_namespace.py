@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from harness.damaged_metadata import FAULTS, World, replace
-from shoalfs.mds.check import cross_references, findings, namespace
+from shoalfs.mds.check import cross_references, findings, namespace, usage
 from shoalfs.mds.check.findings import Findings
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.records import Dentry
@@ -34,7 +34,7 @@ def test_each_fault_is_found(fault):
 def test_all_kinds_of_findings_are_tried():
     import inspect
 
-    source = "".join(inspect.getsource(module) for module in (namespace, cross_references))
+    source = "".join(inspect.getsource(module) for module in (namespace, cross_references, usage))
     import re
 
     kinds = set(re.findall(r'findings\.add\(\s*"([a-z-]+)"', source))

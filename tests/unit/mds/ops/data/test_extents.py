@@ -262,7 +262,7 @@ def older(md, extra=0):
     with md.store.write() as txn:
         for key, value in list(txn.range(*keys.all_of(b"I"))):
             fields = msgspec.msgpack.decode(value)
-            txn.put(key, msgspec.msgpack.encode(fields[:-2]))
+            txn.put(key, msgspec.msgpack.encode(fields[: m.Inode.__struct_fields__.index("extents")]))
         made = records.FORMAT.require(txn, keys.FORMAT)
         records.FORMAT.store(txn, keys.FORMAT, msgspec.structs.replace(made, version=1))
 
@@ -320,7 +320,7 @@ def test_what_is_empty_or_unknown_is_left_alone(monkeypatch):
     store = MemoryStore()
     upgrade(store)
     assert contents(store) == {}
-    monkeypatch.setattr(store_format, "FORMAT_VERSION", 4)
+    monkeypatch.setattr(store_format, "FORMAT_VERSION", 5)
     newer = Metadata().store
     before = contents(newer)
     upgrade(newer)

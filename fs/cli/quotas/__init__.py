@@ -1,0 +1,1 @@
+"""`shoal quota` and `shoal du`: limits and usage of directories, users and groups."""

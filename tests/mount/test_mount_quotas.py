@@ -1,0 +1,215 @@
+"""Quotas and usage as programs and operators meet them. The cluster is of this file alone: quotas of users, and the
+mere existence of any, would change what other tests see."""
+
+import errno
+import json
+import os
+import random
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.users import run_as
+from shoalfs.mds.leader.quota_leases import TIGHT_BYTES
+
+MIB = 1 << 20
+HUNG_S = 100.0
+
+
+@pytest.fixture(scope="module")
+def limited() -> Iterator[Cluster]:
+    require_fuse()
+    with Cluster() as cluster:
+        cluster.up()
+        yield cluster
+        cluster.down()
+
+
+@pytest.fixture
+def top(limited: Cluster) -> Iterator[Path]:
+    """An empty directory. Afterwards fsck counts everything again."""
+    with limited.unhung(HUNG_S):
+        directory = Path(tempfile.mkdtemp(dir=limited.point))
+        directory.chmod(0o777)
+        yield directory
+        limited.fsck()
+        shutil.rmtree(directory)
+
+
+def quota(cluster: Cluster, *arguments: object) -> str:
+    return cluster.run("quota", *arguments, "--state", cluster.state)
+
+
+def told(cluster: Cluster, *which: object) -> dict:
+    return json.loads(quota(cluster, "get", *which, "-o", "json"))
+
+
+def usage(path: Path) -> tuple[int, ...]:
+    """Bytes, files and directories."""
+    return tuple(int(field.partition(b"=")[2]) for field in os.getxattr(path, "system.shoal.usage").split())
+
+
+def refused():
+    return pytest.raises(OSError, match=rf"\[Errno {errno.EDQUOT}\]")
+
+
+def fill(directory: Path, most: int) -> int:
+    """Make small files until one is refused. Returns how many were not."""
+    for number in range(most):
+        try:
+            (directory / f"f{number}").write_bytes(b"%d" % number)
+        except OSError as error:
+            if error.errno != errno.EDQUOT:
+                raise
+            return number
+    raise AssertionError(f"{most} files were accepted")
+
+
+def test_writer_beyond_the_size_gets_edquot_and_the_file_has_what_fitted(limited, top):
+    quota(limited, "set", top, "--size", "10MiB")
+    data = random.Random(1).randbytes(30 * MIB)
+    with refused():
+        (top / "large").write_bytes(data)
+    kept = (limited.mount("second") / top.name / "large").read_bytes()
+    limited.umount("second")
+    assert 6 * MIB <= len(kept) <= 10 * MIB
+    assert kept == data[: len(kept)]
+    assert usage(top) == (len(kept), 1, 0)
+    (top / "large").unlink()
+    (top / "next").write_bytes(data[: 10 * MIB])  # at once, and to the last byte
+    with open(top / "next", "r+b") as file:
+        file.write(data[-5 * MIB :])  # takes no more room
+    with refused(), open(top / "next", "ab", buffering=0) as file:
+        file.write(b"x")
+        os.fsync(file.fileno())
+    assert told(limited, top)["state"] == "full"
+
+
+def test_small_limit_on_files_is_exact(limited, top):
+    quota(limited, "set", top, "--files", "50")
+    assert fill(top, 100) == 50
+    for make in (lambda: (top / "d").mkdir(), lambda: (top / "l").symlink_to("f0"), lambda: os.mkfifo(top / "p")):
+        with refused():
+            make()
+    quota(limited, "remove", top)
+    (top / "d").mkdir()
+
+
+def test_files_made_under_a_lease_up_to_the_limit_are_all_there(limited, top):
+    """The first files are made by the native extension, which has to stop in time."""
+    limit_bytes = TIGHT_BYTES + 4 * MIB
+    quota(limited, "set", top, "--size", limit_bytes)
+    written = {}
+    with refused():
+        for number in range(500):
+            data = bytes([number % 256]) * (16_384 if number < 300 else MIB)
+            (top / f"f{number}").write_bytes(data)
+            written[f"f{number}"] = data
+    assert limit_bytes - MIB < sum(map(len, written.values())) <= limit_bytes
+    there = limited.mount("second") / top.name
+    assert [name for name, data in written.items() if (there / name).read_bytes() != data] == []
+    limited.umount("second")
+
+
+def test_df_shows_the_nearest_size_and_the_least_rest(limited, top):
+    (top / "inner/deep").mkdir(parents=True)
+    quota(limited, "set", top, "--size", "8MiB", "--files", "1k")
+    quota(limited, "set", top / "inner", "--size", "6MiB")
+    (top / "inner/deep/a").write_bytes(bytes(MIB))
+    (top / "b").write_bytes(bytes(4 * MIB))
+    assert usage(top) == (5 * MIB, 2, 2)
+    shown = ["df", "-B1", "--output=size,used,avail,itotal,iused", top / "inner/deep"]
+    row = subprocess.run(shown, capture_output=True, text=True, check=True).stdout.splitlines()[1]
+    assert [int(number) for number in row.split()] == [6 * MIB, MIB, 3 * MIB, 1_000, 4]
+    with refused(), open(top / "inner/c", "wb") as file:
+        os.posix_fallocate(file.fileno(), 0, 4 * MIB)
+
+
+def test_tree_that_is_moved_leaves_both_right_and_is_refused_if_it_does_not_fit(limited, top):
+    for name in ("a/tree/sub", "b", "small"):
+        (top / name).mkdir(parents=True)
+    (top / "a/tree/sub/f").write_bytes(bytes(3 * MIB))
+    quota(limited, "set", top / "b", "--size", "4MiB")
+    quota(limited, "set", top / "small", "--size", "1MiB")
+    (top / "a/tree").rename(top / "b/tree")
+    with refused():
+        (top / "b/tree").rename(top / "small/tree")
+    rows = json.loads(limited.run("du", top / "a", top / "b", f"/{top.name}", "--state", limited.state, "-o", "json"))
+    found = [(row["size_bytes"], row["files"], row["directories"]) for row in rows]
+    assert found == [(0, 0, 0), (3 * MIB, 1, 2), (3 * MIB, 1, 5)]
+    (top / "b").rename(top / "a/renamed")
+    listed = {row["name"]: row["used_bytes"] for row in json.loads(quota(limited, "list", "-o", "json"))}
+    assert (listed[f"/{top.name}/a/renamed"], listed[f"/{top.name}/small"]) == (3 * MIB, 0)
+
+
+def test_user_is_limited_everywhere_and_others_are_not(limited, top):
+    uid = 61_234
+    quota(limited, "set", "--user", uid, "--files", "20")
+    here = os.open(top, os.O_RDONLY)  # the directories above the mount are not for other users
+
+    def work() -> list:
+        os.fchdir(here)
+        return [fill(Path(), 100), usage(Path())[1]]
+
+    try:
+        assert run_as(work, uid, uid) == [20, 20]
+    finally:
+        os.close(here)
+    (top / "of root").touch()
+    with refused():
+        os.chown(top / "of root", uid, -1)
+    assert told(limited, "--user", uid)["used_files"] == told(limited, "--group", uid)["used_files"] == 20
+    quota(limited, "remove", "--user", uid)
+
+
+def test_removed_file_that_stays_open_counts_until_it_is_closed(limited, top):
+    quota(limited, "set", top, "--size", "4MiB")
+    (top / "f").write_bytes(bytes(3 * MIB))
+    with open(top / "f", "rb"):
+        (top / "f").unlink()
+        wait_until(lambda: usage(top) == (3 * MIB, 1, 0), "the open file counts")
+        with refused(), tempfile.TemporaryFile(dir=top) as file:
+            file.write(bytes(2 * MIB))
+            file.flush()
+            os.fsync(file.fileno())
+    wait_until(lambda: usage(top) == (0, 0, 0), "the closed files count no more")
+
+
+def test_set_changes_only_the_limits_that_it_names(limited, top):
+    quota(limited, "set", top, "--size", "10TiB", "--files", "50M", "--soft", "8TiB", "--grace", "12h")
+    quota(limited, "set", f"/{top.name}", "--files", "none", "--soft-files", "0")
+    (top / "f").touch()
+    now = told(limited, top)
+    limits = [now[key] for key in ("limit_bytes", "limit_files", "soft_limit_bytes", "grace_ms", "state")]
+    assert limits == [10 << 40, None, 8 << 40, 12 * 3_600_000, "grace"]
+    quota(limited, "set", top, "--grace", "0")
+    with refused():
+        (top / "g").touch()
+    assert "expired" in quota(limited, "get", top)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        (("quota", "set", "/"), "no limit is given"),
+        (("quota", "set", "/", "--size", "much"), "--size: expected a size"),
+        (("quota", "set", "/", "--files", "1.5M"), "--files: expected a number"),
+        (("quota", "set", "/", "--size", "9" * 30), "too large"),
+        (("quota", "set", "/", "--size", "1MiB", "--soft", "2MiB"), "cannot be above the hard one"),
+        (("quota", "set", "/", "--size", "none"), "at least one limit"),
+        (("quota", "set", "/no/such", "--size", "1"), "No such file"),
+        (("quota", "get", "/", "--user", "0"), "name one of"),
+        (("quota", "get", "--group", "no such group"), "knows no such name"),
+        (("quota", "get", "--user", "9999999999"), "no id"),
+        (("du", "/no/such"), "No such file"),
+    ],
+)
+def test_mistake_is_one_line(limited, arguments, text):
+    done = shoal(*arguments, "--state", limited.state)
+    assert (done.returncode, done.stderr.count("\n")) == (2, 1), done.stderr
+    assert text in done.stderr

@@ -1,0 +1,165 @@
+"""Quotas and write leases over real services: what a program saw succeed is never refused later."""
+
+import errno
+import os
+
+import pytest
+import trio
+
+from harness.vfs_world import MDS, world
+from shoalfs.mds import messages as m
+from shoalfs.mds.client.leader_finder import LeaderFinder
+from shoalfs.mds.client.quotas import QuotaClient
+from shoalfs.mds.leader import quota_leases
+from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from shoalfs.transport.base.errors import PosixError
+from shoalfs.transport.base.ids import ROOT_INODE
+from shoalfs.transport.base.limits import MIB
+from shoalfs.transport.rpc.client_pool import open_network
+from shoalfs.transport.wire.session import Hello
+from unit.fs.meta.test_metadata_cache import leased
+
+ALICE = m.Credentials(1000, 1000, is_checked=True)
+OF_ALICE = m.Account(m.AccountKind.USER, ALICE.uid)
+MOST = 5_000
+
+
+@pytest.fixture
+async def cluster(tmp_path):
+    async with (
+        world(tmp_path, chunkservers=1, replicas=1) as running,
+        open_network(running.carriers, Hello(cluster_id=b"", role=m.ADMIN, name="test")) as network,
+    ):
+        running.leader = LeaderFinder(network, (MDS,), 30_000)
+        running.quotas = QuotaClient(running.leader)
+        yield running
+
+
+async def directory(client, name, parent=ROOT_INODE):
+    """Known to the leader when this returns."""
+    made = await client.vfs.mkdir(ROOT, parent, name, 0o777)
+    await client.metadata.creates.commit_closed()
+    return made.ino
+
+
+async def fill(client, parent, who=ROOT, stem=b"f"):
+    """Make files until one is refused. Returns the names of the others."""
+    names = []
+    for number in range(MOST):
+        name = b"%s%d" % (stem, number)
+        try:
+            _, handle, _ = await client.vfs.create(who, parent, name, 0o644, os.O_WRONLY | os.O_CREAT)
+        except PosixError as error:
+            if error.errno != errno.EDQUOT:
+                raise
+            return names
+        await client.vfs.files.write(handle, 0, name)
+        await client.close(handle)
+        names.append(name)
+        await trio.lowlevel.checkpoint()
+    raise AssertionError("nothing was refused")
+
+
+async def assert_all_there(cluster, parent, names):
+    async with cluster.client() as other:
+        assert [await other.read_file(name, parent) for name in names] == names
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+async def test_directory_far_from_its_limit_is_leased_and_one_near_it_is_not(cluster, ordered):
+    async with cluster.client(ordered_names=ordered) as one:
+        await leased(one)
+        far, near = await directory(one, b"far"), await directory(one, b"near")
+        await cluster.quotas.set(b"/far", m.Limits(files=1_000_000))
+        await cluster.quotas.set(b"/near", m.Limits(files=40))
+        await one.own(far)
+        below = await directory(one, b"below", near)
+        assert len(await fill(one, below)) == 39
+        assert not one.metadata.write_leases.keeps(below)
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+async def test_files_on_their_way_when_the_limit_is_reached_are_kept(cluster, monkeypatch, ordered):
+    """The lease is taken away too late here, as it is if many mounts fill one quota."""
+    monkeypatch.setattr(quota_leases, "TIGHT_FILES", -5)
+    async with cluster.client(ordered_names=ordered) as one:
+        await leased(one)
+        parent = await directory(one, b"d")
+        await one.own(parent)
+        await one.metadata.creates.commit_closed()
+        await cluster.quotas.set(b"/", m.Limits(files=1_000_000))
+        await one.own(parent)
+        limit = (await cluster.quotas.get(b"/d")).usage.inodes + 30
+        await cluster.quotas.set(b"/d", m.Limits(files=limit))
+        await one.own(parent)
+        names = await fill(one, parent)
+        await one.metadata.creates.commit_closed()
+        status = await cluster.quotas.get(b"/d")
+        assert status.usage.inodes - limit == status.quota.overdraft_files > 0
+        assert not one.metadata.names.losses.count
+    await assert_all_there(cluster, parent, names)
+
+
+async def test_quota_that_is_set_takes_the_leases_below_it(cluster):
+    async with cluster.client(ordered_names=True) as one:
+        await leased(one)
+        await cluster.quotas.set(b"/", m.Limits(files=1_000_000))
+        parent = await directory(one, b"d")
+        await one.own(parent)
+        await cluster.quotas.set(b"/d", m.Limits(files=1))
+        assert not one.metadata.write_leases.keeps(parent)
+        assert await fill(one, parent) == []
+
+
+async def test_user_near_the_limit_loses_a_lease_that_another_has_earned(cluster):
+    await cluster.quotas.set(OF_ALICE, m.Limits(files=3))
+    async with cluster.client(ordered_names=True) as one:
+        await leased(one)
+        parent = await directory(one, b"d")
+        await one.own(parent)
+        names = await fill(one, parent, ALICE)
+        await one.metadata.creates.commit_closed()
+        assert (await cluster.quotas.get(OF_ALICE)).usage.files == len(names) >= 3
+        await one.metadata.write_leases.ask_for(parent)
+        assert not one.metadata.write_leases.keeps(parent)
+        await cluster.quotas.remove(OF_ALICE)
+        await one.own(parent)
+    await assert_all_there(cluster, parent, names)
+
+
+async def test_rename_and_chown_under_leases_are_refused_at_the_call(cluster):
+    async with cluster.client(ordered_names=True) as one:
+        await leased(one)
+        source, target = await directory(one, b"source"), await directory(one, b"target")
+        ino, handle = await one.make(b"large", source)
+        await one.vfs.files.write(handle, 0, bytes(2 * MIB))
+        await one.close(handle)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(quota_leases, "TIGHT_BYTES", 0)
+            await cluster.quotas.set(b"/target", m.Limits(size_bytes=MIB))
+            await cluster.quotas.set(OF_ALICE, m.Limits(size_bytes=MIB))
+            await one.own(source)
+            await one.own(target)
+            await one.metadata.write_leases.ask_for(ino)
+            with pytest.raises(PosixError, match="quota on the size of user 1000"):
+                await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, uid=ALICE.uid))
+            with pytest.raises(PosixError, match="quota on the size of directory"):
+                await one.vfs.rename(ROOT, source, b"large", target, b"large", 0)
+
+
+async def test_refused_chunks_become_garbage_and_the_bytes_are_committed_once_there_is_room(cluster):
+    await cluster.quotas.set(b"/", m.Limits(size_bytes=5 * MIB))
+    data = os.urandom(12 * MIB)
+    async with cluster.client() as one:
+        await leased(one)
+        _, handle = await one.make(b"f")
+        await one.vfs.files.write(handle, 0, data)
+        with pytest.raises(PosixError, match="quota on the size"):
+            await one.vfs.files.fsync(handle)
+        assert (await cluster.quotas.get(b"/")).usage.size_bytes == 4 * MIB
+        assert (await cluster.leader.call(m.STATUS, m.GetStatus())).body.garbage_chunks >= 2
+        await cluster.quotas.set(b"/", m.Limits(size_bytes=12 * MIB))
+        await one.vfs.files.fsync(handle)
+        await one.close(handle)
+    async with cluster.client() as other:
+        assert await other.read_file(b"f") == data

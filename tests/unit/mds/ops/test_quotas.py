@@ -1,0 +1,244 @@
+"""Usage and quotas in the state machine. The namespace model has them in random histories; here are the rules that it
+does not know: time, the trash, promised changes, and the cost."""
+
+import errno
+
+import msgspec
+import pytest
+
+from harness.metadata import ALICE, ROOT, SECOND_NS, Metadata, contents
+from shoalfs.mds import messages as m
+from shoalfs.mds.model import quota
+from shoalfs.mds.query import usage as reads
+from shoalfs.mds.store import keys
+from shoalfs.mds.store.memory_store import MemoryTxn
+from shoalfs.transport.base.errors import PosixError
+from shoalfs.transport.base.ids import ROOT_INODE
+
+OF_ALICE = m.Account(m.AccountKind.USER, ALICE.uid)
+
+
+class Limited(Metadata):
+    def __init__(self):
+        super().__init__()
+        self.add_targets()
+        self.d = self.mkdir(b"d", mode=0o777).ino
+
+    def limit(self, which, **limits):
+        self.do(m.SetQuota(account(which), m.Limits(**limits)), session=0)
+
+    def status(self, which):
+        return self.read(reads.get_usage, m.GetUsage(ROOT, account(which)))
+
+    def used(self, which):
+        return msgspec.structs.astuple(self.status(which).usage)
+
+    def file(self, name, size_bytes, parent=None):
+        ino = self.create(name, parent=parent or self.d).ino
+        self.write(ino, 0, size_bytes)
+        return ino
+
+    def number(self):
+        return self.do(m.ReserveInodes(1)).first_ino
+
+    def local(self, name, data=b"", **fields):
+        """A file that the session has created under a lease."""
+        return self.do(m.Create(ROOT, self.d, name, 0o644, True, ino=self.number(), data=data, **fields)).inode.ino
+
+
+def account(which):
+    return which if isinstance(which, m.Account) else m.Account(m.AccountKind.DIRECTORY, which)
+
+
+def refused():
+    return pytest.raises(PosixError, check=lambda error: error.errno == errno.EDQUOT)
+
+
+@pytest.fixture
+def md():
+    md = Limited()
+    yield md
+    assert md.findings() == []
+
+
+def test_soft_limit_holds_after_its_grace_and_is_lifted_below_it(md):
+    md.limit(md.d, soft_size_bytes=100, size_bytes=300, grace_ms=60_000)
+    ino = md.file(b"f", 150)
+    began_ns = md.now_ns
+    md.write(ino, 150, 50)
+    md.limit(md.d, soft_size_bytes=120, size_bytes=300, grace_ms=60_000)
+    assert md.status(md.d).quota.size_over_ns == began_ns
+    md.now_ns += 60 * SECOND_NS
+    with refused():
+        md.write(ino, 200, 1)
+    md.write(ino, 0, 200)
+    md.create(b"empty", parent=md.d)
+    md.do(m.SetAttr(ROOT, ino, size_bytes=120))
+    md.write(ino, 120, 180)
+    assert md.status(md.d).quota.size_over_ns == md.now_ns
+
+
+def test_account_beyond_its_limit_can_shrink_and_be_rearranged(md):
+    sub = md.mkdir(b"sub", parent=md.d).ino
+    ino = md.file(b"f", 100)
+    md.limit(md.d, size_bytes=0, files=0)
+    md.do(m.Rename(ROOT, md.d, b"f", sub, b"g"))
+    md.do(m.Link(ROOT, ino, md.d, b"again"))
+    md.write(ino, 10, 80)
+    md.do(m.SetAttr(ROOT, ino, size_bytes=1 << 40))
+    md.do(m.Allocate(ino, 0, 60, m.AllocateMode.PUNCH_HOLE | m.AllocateMode.KEEP_SIZE))
+    assert md.used(md.d) == (40, 1, 1)
+
+
+def test_extents_of_one_commit_that_overlap_count_once(md):
+    md.limit(md.d, size_bytes=150)
+    ino = md.create(b"f", parent=md.d).ino
+    md.commit(ino, md.extent(md.chunk(), 0, 100), md.extent(md.chunk(), 50, 100), md.extent(md.chunk(), 20, 10))
+    assert md.used(md.d) == (150, 1, 0)
+
+
+def test_trash_does_not_count_and_a_restore_has_to_fit(md):
+    md.do(m.Upkeep(trash_retention_ms=10**9), session=0)
+    md.limit(md.d, size_bytes=100)
+    ino = md.file(b"f", 70)
+    md.do(m.Unlink(ROOT, md.d, b"f"))
+    md.write(ino, 70, 10)
+    with refused():
+        md.write(ino, 80, 21)
+    assert md.used(md.d) == (0, 0, 0)
+    md.file(b"g", 50)
+    with refused():
+        md.do(m.RestoreTrash(ino), session=0)
+    md.do(m.Unlink(ROOT, md.d, b"g"))
+    md.do(m.RestoreTrash(ino), session=0)
+    assert md.used(md.d) == (80, 1, 0)
+
+
+def test_removed_directory_keeps_its_quota_in_the_trash_and_loses_it_with_its_inode(md):
+    md.do(m.Upkeep(trash_retention_ms=10**9), session=0)
+    md.limit(md.d, files=5)
+    md.do(m.Rmdir(ROOT, ROOT_INODE, b"d"))
+    assert md.read(reads.list_quotas, m.ListQuotas()).items == ()
+    md.do(m.RestoreTrash(md.d), session=0)
+    assert md.status(md.d).quota.limits.files == 5
+    md.do(m.Rmdir(ROOT, ROOT_INODE, b"d"))
+    md.do(m.PurgeTrash((md.d,)), session=0)
+    md.do(m.Reap(md.d), session=0)
+    assert not [key for key in contents(md.store) if key[:1] in b"VW"]
+
+
+def test_open_file_counts_in_its_quota_after_its_directory_is_gone(md):
+    md.limit(md.d, size_bytes=100)
+    sub = md.mkdir(b"sub", parent=md.d).ino
+    ino = md.file(b"f", 60, sub)
+    md.do(m.Unlink(ROOT, sub, b"f"))
+    md.do(m.Rmdir(ROOT, md.d, b"sub"))
+    md.do(m.Reap(sub), session=0)
+    assert md.used(md.d) == (0, 0, 0)
+    with refused():
+        md.write(ino, 60, 41)
+    md.do(m.CountOpen(ino), session=0)
+    assert md.used(md.d) == (60, 1, 0)
+    md.do(m.Reap(ino), session=0)
+    assert md.used(md.d) == (0, 0, 0)
+
+
+def test_promised_files_are_accepted_beyond_the_limit_up_to_the_overdraft(md, monkeypatch):
+    monkeypatch.setattr(quota, "OVERDRAFT_FILES", 3)
+    monkeypatch.setattr(quota, "OVERDRAFT_BYTES", 10)
+    md.limit(md.d, files=1, size_bytes=5)
+    md.local(b"a", b"1234567")
+    empty = md.local(b"b")
+    md.write_inline(empty, 0, b"first")  # its close may have returned
+    with refused():
+        md.write_inline(empty, 5, b"x")
+    with refused():
+        md.local(b"c", b"1234")
+    step = m.Step(m.Op.MKDIR, msgspec.Raw(msgspec.msgpack.encode(m.Mkdir(ROOT, md.d, b"c", 0o755))), md.number())
+    assert [outcome.code for outcome in md.do(m.Steps((step,))).outcomes] == [0]
+    with refused():
+        md.create(b"asked for", parent=md.d)
+    md.local(b"e")
+    with refused():
+        md.local(b"f")
+    assert md.status(md.d).quota == m.Quota(m.Limits(5, 1), None, None, 7, 3)
+    for name in (b"a", b"b", b"e"):
+        md.do(m.Unlink(ROOT, md.d, name))
+    md.local(b"g", b"123456")
+    assert md.status(md.d).quota == m.Quota(m.Limits(5, 1), None, None, 1, 1)
+
+
+def test_promised_file_is_checked_for_its_last_owner_before_anything_is_written(md, monkeypatch):
+    monkeypatch.setattr(quota, "OVERDRAFT_BYTES", 0)
+    md.limit(OF_ALICE, size_bytes=3)
+    with refused():
+        md.local(b"f", b"1234", attributes=m.NewAttributes(uid=ALICE.uid))
+    md.local(b"f", b"123", attributes=m.NewAttributes(uid=ALICE.uid))
+    assert md.used(OF_ALICE) == (3, 1, 0)
+
+
+def test_only_unused_chunks_of_the_own_session_are_discarded(md):
+    ino = md.create(b"f").ino
+    linked, unused = md.chunk(), md.chunk()
+    md.commit(ino, md.extent(linked, 0, 10))
+    other = md.do(m.OpenSession(b"another session.", "tests"), session=0).session
+    md.do(m.DiscardChunks((unused,)), session=other)
+    assert not [key for key in contents(md.store) if key[:1] == b"Z"]
+    for _ in range(2):
+        md.do(m.DiscardChunks((linked, unused, unused, unused + 1_000)))
+    assert [key for key in contents(md.store) if key[:1] == b"Z"] == [keys.garbage(unused)]
+
+
+def test_setting_reading_and_moving_take_the_same_rows_for_any_size_of_tree(monkeypatch):
+    def rows_read(files):
+        md = Limited()
+        other = md.mkdir(b"other").ino
+        for number in range(files):
+            md.create(b"f", parent=md.mkdir(b"%d" % number, parent=md.d).ino)
+        read, get = [], MemoryTxn.get
+        with monkeypatch.context() as patch:
+            patch.setattr(MemoryTxn, "get", lambda txn, key: read.append(key) or get(txn, key))
+            patch.setattr(MemoryTxn, "range", None)
+            md.limit(other, files=1_000)
+            md.do(m.Rename(ROOT, ROOT_INODE, b"d", other, b"d"))
+            assert md.used(other) == (0, files, files + 1)
+        return len(read)
+
+    assert rows_read(2) == rows_read(50)
+
+
+def test_quotas_are_listed_in_pages(md, monkeypatch):
+    monkeypatch.setattr(m, "QUOTAS_LISTED_MAX", 2)
+    accounts = [account(md.d), OF_ALICE, m.Account(m.AccountKind.GROUP, 0)]
+    for one in accounts:
+        md.limit(one, files=9)
+    first = md.read(reads.list_quotas, m.ListQuotas())
+    second = md.read(reads.list_quotas, m.ListQuotas(first.after))
+    assert ([item.account for item in (*first.items, *second.items)], second.after) == (accounts, None)
+
+
+def test_usage_of_others_is_not_told(md):
+    closed = md.mkdir(b"closed", mode=0o711).ino
+    for which in (account(closed), m.Account(m.AccountKind.USER, 0), m.Account(m.AccountKind.GROUP, 0)):
+        with pytest.raises(PosixError, match="Permission denied"):
+            md.read(reads.get_usage, m.GetUsage(ALICE, which))
+    for which in (account(md.d), OF_ALICE, m.Account(m.AccountKind.GROUP, 2000)):
+        md.read(reads.get_usage, m.GetUsage(ALICE, which))
+
+
+@pytest.mark.parametrize(
+    ("which", "limits", "number"),
+    [
+        (ROOT_INODE, {}, errno.EINVAL),
+        (ROOT_INODE, {"files": -1}, errno.EINVAL),
+        (ROOT_INODE, {"size_bytes": 1 << 63}, errno.EINVAL),
+        (ROOT_INODE, {"files": 1, "soft_files": 2}, errno.EINVAL),
+        (m.Account(m.AccountKind.USER, -1), {"files": 1}, errno.EINVAL),
+        (-1, {"files": 1}, errno.ESTALE),
+        (3, {"files": 1}, errno.ENOTDIR),
+    ],
+)
+def test_invalid_quota_is_refused(md, which, limits, number):
+    assert md.create(b"f").ino == 3
+    with pytest.raises(PosixError, check=lambda error: error.errno == number):
+        md.limit(which, **limits)
