@@ -165,7 +165,7 @@ def _close(store: LmdbStore, kind: object, error: BaseException | None, trace: o
 
 def _prepare(store: LmdbStore, options: MdsOptions) -> bytes:
     """Create what does not exist yet, in the module's order. Returns the cluster's id."""
-    upgrade(store)
+    upgrade(store, lambda: store.checkpoint().write())
     cluster_id = _cluster_id(store, options)
     # Every node of a group formats its own store and must reach the same bytes, so the root has no date in a group.
     created_ns = 0 if options.members and len(options.members) > 1 else time.time_ns()
