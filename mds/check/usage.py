@@ -28,6 +28,7 @@ _UNSOUND: Final = frozenset(
         "dangling-dentry",
         "directory-cycle",
         "directory-with-two-names",
+        "inline-and-extents",
         "unreachable-inode",
         "wrong-inode-number",
         "wrong-links",

@@ -26,7 +26,7 @@ class Account(Message, frozen=True, order=True, gc=False):
     id: int
 
 
-class Usage(Message, frozen=True, gc=False):
+class Usage(Message, frozen=False, gc=False):  # type: ignore[misc]  # mds/model/usage.py adds to it in place
     """All that is below a directory, without itself; or all that a user or group owns. ``size_bytes``: the bytes that
     files have, without holes and before redundancy. ``files``: everything but directories."""
 

@@ -31,7 +31,7 @@ def load(txn: ReadTxn, ino: InodeId) -> Inode:
 def store(txn: Txn, inode: Inode) -> None:
     """Store the record, and change the usage of directories, owner and group by what differs from the one before."""
     key = keys.inode(inode.ino)
-    usage.apply(txn, usage.shifts(txn, records.INODE.load(txn, key), inode), inode.ctime_ns)
+    usage.count(txn, records.INODE.load(txn, key), inode, inode.ctime_ns)
     records.INODE.store(txn, key, inode)
 
 

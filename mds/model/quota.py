@@ -59,7 +59,7 @@ def check(txn: Txn, context: Context, *pairs: Pair, is_promised: bool = False) -
     """Raises EDQUOT unless all these changes together fit."""
     if not applies(txn, context):
         return
-    parts = [usage.shifts(txn, *pair) for pair in pairs]
+    parts = [usage.limited_shifts(txn, *pair) for pair in pairs]
     is_promised = is_promised or context.quotas is Quotas.PROMISED
     overdrawn: list[tuple[bytes, Quota]] = []
     for key, quota, what in _beyond(txn, parts[0] if len(parts) == 1 else usage.joined(*parts), context):
@@ -124,7 +124,7 @@ def check_bytes(
         return inode
     held = inode if inode.nlink else replace(inode, is_held=True)
     after = replace(held, used_bytes=inode.used_bytes + written_bytes)
-    if _beyond(txn, usage.shifts(txn, inode, after), context):
+    if _beyond(txn, usage.limited_shifts(txn, inode, after), context):
         after = replace(after, used_bytes=after.used_bytes - replaced_bytes())
         check(txn, context, (inode, after), is_promised=_may_be_closed(txn, context, after))
     return inode if not inode.nlink and trash.row_of(txn, inode.ino) is not None else held

@@ -4,27 +4,42 @@ An inode counts for its owner, for its group, and in its ``parent`` and each dir
 row for each level, and so does the move of a directory, which takes its own row's sums along. A row of zeros is not
 stored.
 
+The commands of a batch mostly change file after file in one place. The way up is gone for the first; the others add to
+its rows in memory, with the same result.
+
 An inode without a name counts only if it ``is_held``. A removed directory passes nothing on to those above it.
 """
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from shoalfs.mds.messages import AccountKind, Inode, Quota, Usage
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn, Txn
+from shoalfs.mds.store.write_batch import WriteBatch
 from shoalfs.transport.base.ids import ROOT_INODE, InodeId
 
 Sums = tuple[int, int, int]
 """The fields of a Usage, or how they change."""
 Shifts = dict[bytes, Sums]
 """How rows ``V`` change, by their keys."""
+Place = tuple[InodeId, int, int]
+"""The parent, owner and group of a file."""
 
 NOTHING: Final = Usage()
 ZERO: Final = (0, 0, 0)
 _DIRECTORY, _USER, _GROUP = map(int, AccountKind)
+_UNCHANGED: Final = ((InodeId(0), 0, 0), 0, 0)
+
+
+class _Known(NamedTuple):
+    """The unsaved rows of all accounts of a place, and the keys of those that have a quota, and a soft one."""
+
+    rows: list[Usage]
+    limited: list[bytes]
+    soft: list[bytes]
 
 
 def load(txn: ReadTxn, key: bytes) -> Usage:
@@ -80,21 +95,43 @@ def upwards(txn: ReadTxn, ino: InodeId) -> list[bytes]:
     return list(found)
 
 
-def shifts(txn: ReadTxn, before: Inode | None, after: Inode | None) -> Shifts:
-    """What changes if the record ``before`` becomes ``after``. None: there is no such record."""
-    if before is not None and not counts(before):
-        before = None
-    if after is not None and not counts(after):
-        after = None
-    if before is None or after is None:
-        inode, sign = (after, 1) if before is None else (before, -1)
-        return {} if inode is None else dict(_shares(txn, inode, sign))
-    if before.parent == after.parent and before.uid == after.uid and before.gid == after.gid:
-        more_bytes = after.used_bytes - before.used_bytes
-        if not more_bytes or after.is_dir:
-            return {}
-        return dict.fromkeys((*of_owners(after.uid, after.gid), *upwards(txn, after.parent)), (more_bytes, 0, 0))
-    return joined(dict(_shares(txn, before, -1)), dict(_shares(txn, after, 1)))
+def _in_place(before: Inode | None, after: Inode | None) -> tuple[Place, int, int] | None:
+    """For the usual change, of a file that is made, written or removed: where it counts, and by how many bytes and
+    files that changes. None for all others."""
+    if before is None or not counts(before):
+        if after is None or not counts(after):
+            return _UNCHANGED
+        return None if after.is_dir else ((after.parent, after.uid, after.gid), after.used_bytes, 1)
+    place = before.parent, before.uid, before.gid
+    if after is None or not counts(after):
+        return None if before.is_dir else (place, -before.used_bytes, -1)
+    if place != (after.parent, after.uid, after.gid):
+        return None
+    more_bytes = after.used_bytes - before.used_bytes
+    return (place, more_bytes, 0) if more_bytes and not after.is_dir else _UNCHANGED
+
+
+def _keys_of(txn: ReadTxn, place: Place) -> list[bytes]:
+    parent, uid, gid = place
+    return [*of_owners(uid, gid), *upwards(txn, parent)]
+
+
+def _shifts(txn: ReadTxn, before: Inode | None, after: Inode | None) -> Shifts:
+    signed = ((before, -1), (after, 1))
+    return joined(*(dict(_shares(txn, one, sign)) for one, sign in signed if one is not None and counts(one)))
+
+
+def limited_shifts(txn: ReadTxn, before: Inode | None, after: Inode | None) -> Shifts:
+    """What changes if the record ``before`` becomes ``after``; None: there is no such record. Accounts without a quota
+    may be left out."""
+    change = _in_place(before, after)
+    if change is None:
+        return _shifts(txn, before, after)
+    if change is _UNCHANGED:
+        return {}
+    place, size_bytes, files = change
+    known = _known(txn).get(place)
+    return dict.fromkeys(_keys_of(txn, place) if known is None else known.limited, (size_bytes, files, 0))
 
 
 def _shares(txn: ReadTxn, inode: Inode, sign: int) -> Iterator[tuple[bytes, Sums]]:
@@ -122,10 +159,49 @@ def added(one: Sums, other: Sums) -> Sums:
     return one[0] + other[0], one[1] + other[1], one[2] + other[2]
 
 
-def apply(txn: Txn, changes: Shifts, now_ns: int) -> None:
-    """Change the rows. Refuses nothing: `mds/model/quota.py` has decided before."""
-    if not changes:
+def count(txn: Txn, before: Inode | None, after: Inode | None, now_ns: int) -> None:
+    """The record ``before`` becomes ``after``. Refuses nothing: `mds/model/quota.py` has decided before."""
+    change = _in_place(before, after)
+    if change is _UNCHANGED:
         return
+    if change is None:
+        apply(txn, _shifts(txn, before, after), now_ns)
+        return
+    place, size_bytes, files = change
+    known = _known(txn).get(place)
+    if known is not None and (files >= 0 or all(row.files > 1 for row in known.rows)):
+        for row in known.rows:
+            row.size_bytes += size_bytes
+            row.files += files
+        for key in known.soft:
+            _bring_up(txn, key, now_ns)
+        return
+    changed = _keys_of(txn, place)
+    apply(txn, dict.fromkeys(changed, (size_bytes, files, 0)), now_ns)
+    _keep(txn, place, changed)
+
+
+def _keep(txn: ReadTxn, place: Place, changed: list[bytes]) -> None:
+    """Keep the rows that were just stored for the next change in this place."""
+    if not isinstance(txn, WriteBatch) or not all(key in txn.decoded for key in changed):
+        return
+    quotas = {key: quota for key in changed if (quota := quota_of(txn, key)) is not None} if has_quotas(txn) else {}
+    soft = [key for key, one in quotas.items() if (one.limits.soft_size_bytes, one.limits.soft_files) != (None, None)]
+    txn.derived[place] = _Known([txn.decoded[key] for key in changed], list(quotas), soft)
+
+
+def _known(txn: ReadTxn) -> dict[Place, _Known]:
+    return txn.derived if isinstance(txn, WriteBatch) else {}
+
+
+def forget(txn: Txn) -> None:
+    """Rows ``V``, quotas or the tree are about to change in another way than by :func:`count`."""
+    _known(txn).clear()
+
+
+def apply(txn: Txn, changes: Shifts, now_ns: int) -> None:
+    """Change these rows, and the grace periods of their quotas."""
+    forget(txn)
     is_limited = has_quotas(txn)
     for key, (size_bytes, files, directories) in changes.items():
         old = records.USAGE.load(txn, key) or NOTHING
@@ -134,10 +210,14 @@ def apply(txn: Txn, changes: Shifts, now_ns: int) -> None:
             records.USAGE.store(txn, key, new)
         else:
             txn.delete(key)
-        if is_limited and (quota := quota_of(txn, key)) is not None:
-            now = brought_up(quota, new, now_ns)
-            if now is not quota:
-                records.QUOTA.store(txn, keys.quota_beside(key), now)
+        if is_limited:
+            _bring_up(txn, key, now_ns)
+
+
+def _bring_up(txn: Txn, key: bytes, now_ns: int) -> None:
+    quota = quota_of(txn, key)
+    if quota is not None and (now := brought_up(quota, load(txn, key), now_ns)) is not quota:
+        records.QUOTA.store(txn, keys.quota_beside(key), now)
 
 
 def brought_up(quota: Quota, usage: Usage, now_ns: int) -> Quota:
@@ -157,18 +237,27 @@ def _over_since(used: int, soft: int | None, over_ns: int | None, now_ns: int) -
 
 def drop_quota(txn: Txn, key: bytes) -> None:
     """The account whose row ``V`` has this key need not have one."""
+    forget(txn)
     if txn.delete(keys.quota_beside(key)):
-        count_quotas(txn, -1)
+        _count_quotas(txn, -1)
 
 
-def count_quotas(txn: Txn, more: int) -> None:
+def put_quota(txn: Txn, key: bytes, quota: Quota, now_ns: int) -> None:
+    """Give the account whose row ``V`` has this key other limits."""
+    forget(txn)
+    if quota_of(txn, key) is None:
+        _count_quotas(txn, 1)
+    records.QUOTA.store(txn, keys.quota_beside(key), brought_up(quota, load(txn, key), now_ns))
+
+
+def _count_quotas(txn: Txn, more: int) -> None:
     counters = records.COUNTERS.require(txn, keys.COUNTERS)
     records.COUNTERS.store(txn, keys.COUNTERS, msgspec.structs.replace(counters, quotas=counters.quotas + more))
 
 
 def removed(txn: Txn, inode: Inode, now_ns: int) -> None:
     """The record of an inode without a name is deleted. A directory takes its rows along."""
-    apply(txn, shifts(txn, inode, None), now_ns)
+    count(txn, inode, None, now_ns)
     if inode.is_dir:
         txn.delete(of_directory(inode.ino))
         drop_quota(txn, of_directory(inode.ino))

@@ -19,7 +19,8 @@ class WriteBatch:
     """A Txn on top of another one. Call :meth:`flush` before that one is committed.
 
     Invariants: a record in ``decoded`` is the present value of its key, whatever ``_rows`` has. A key in ``_unsaved``
-    is in ``decoded`` or in ``_rows``.
+    is in ``decoded`` or in ``_rows``. ``derived`` is for callers that change unsaved records in place, and is emptied
+    when these are saved.
     """
 
     def __init__(self, below: Txn) -> None:
@@ -27,6 +28,7 @@ class WriteBatch:
         self._rows: dict[bytes, Any] = {}  # bytes, or _ABSENT
         self.decoded: dict[bytes, Any] = {}
         self._unsaved: dict[bytes, Callable[[Any], bytes] | None] = {}  # how a decoded record is encoded
+        self.derived: dict[Any, Any] = {}
         self.writes = 0  # to check that refused operations wrote nothing
 
     def get(self, key: bytes) -> bytes | None:
@@ -86,3 +88,4 @@ class WriteBatch:
             else:
                 below.put(key, value)
         self._unsaved.clear()
+        self.derived.clear()

@@ -84,7 +84,7 @@ def check_quotas(
 ) -> Inode:
     """As :func:`~shoalfs.mds.model.quota.check_bytes`, for these ranges of the file. ``hole``: a range around them that
     is emptied first. Only as many old extents are taken into account as one command may remove."""
-    if not quota.applies(txn, context):
+    if not written or not quota.applies(txn, context):
         return inode
     covered = _joined(written)
     ranges = covered if hole is None else [hole]

@@ -72,6 +72,7 @@ def mend(txn: Txn, context: Context, request: Mend) -> Nothing:
         **{name: max(0, getattr(counters, name) + delta) for name, delta in request.counters},
     )
     lost = _lost_found(txn, request, changed, context.now_ns)
+    usage.forget(txn)
     for key in request.delete:
         txn.delete(key)
     for key, value in request.put:

@@ -21,6 +21,6 @@ def count_open(txn: Txn, context: Context, request: CountOpen) -> Nothing:
         inode = inodes.load(txn, request.ino)
         if inode.is_file:
             held = msgspec.structs.replace(inode, is_held=True)
-            usage.apply(txn, usage.shifts(txn, inode, held), context.now_ns)
+            usage.count(txn, inode, held, context.now_ns)
             records.INODE.store(txn, keys.inode(inode.ino), held)
     return Nothing()

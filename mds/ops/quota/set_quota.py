@@ -7,7 +7,6 @@ import msgspec
 from shoalfs.mds.messages import LIMIT_MAX, Limits, Quota, SetQuota
 from shoalfs.mds.model import quota as quotas
 from shoalfs.mds.model import usage
-from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
 from shoalfs.transport.base.errors import PosixError
@@ -18,13 +17,8 @@ def set_quota(txn: Txn, context: Context, request: SetQuota) -> Nothing:
     """A grace period that has begun goes on. Raises EINVAL, ESTALE, ENOTDIR, ENOENT."""
     _check(request.limits)
     key = quotas.key_of(txn, request.account)
-    before = usage.quota_of(txn, key)
-    quota = Quota(request.limits)
-    if before is None:
-        usage.count_quotas(txn, 1)
-    else:
-        quota = Quota(request.limits, before.size_over_ns, before.files_over_ns)
-    records.QUOTA.store(txn, keys.quota_beside(key), usage.brought_up(quota, usage.load(txn, key), context.now_ns))
+    before = usage.quota_of(txn, key) or Quota(request.limits)
+    usage.put_quota(txn, key, Quota(request.limits, before.size_over_ns, before.files_over_ns), context.now_ns)
     return Nothing()
 
 

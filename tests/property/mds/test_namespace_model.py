@@ -366,9 +366,8 @@ class Model:
         if not source.chunked:
             if target.chunked or at + length > LAYOUT.inline_bytes_max:
                 raise LayoutConflict
-        elif any(piece) and not target.chunked:
-            if inline_bytes and (at > 0 or inline_bytes > at + length):
-                raise LayoutConflict
+        elif any(piece) and not target.chunked and inline_bytes and (at > 0 or inline_bytes > at + length):
+            raise LayoutConflict
         with self.within_quotas():
             if not source.chunked:
                 target.inline_bytes = max(target.inline_bytes, at + length)
@@ -376,7 +375,8 @@ class Model:
                 target.chunked = True
             elif at + length >= target.inline_bytes:
                 target.inline_bytes = min(target.inline_bytes, at)
-            self.hold(target)
+            if any(piece) or not source.chunked:
+                self.hold(target)
             self.write(target, at, piece)
         return length
 

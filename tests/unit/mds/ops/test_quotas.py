@@ -2,13 +2,15 @@
 does not know: time, the trash, promised changes, and the cost."""
 
 import errno
+import random
 
 import msgspec
 import pytest
 
-from harness.metadata import ALICE, ROOT, SECOND_NS, Metadata, contents
+from harness.metadata import ALICE, ROOT, SECOND_NS, Metadata, command, contents
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import quota
+from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.query import usage as reads
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.memory_store import MemoryTxn
@@ -242,3 +244,35 @@ def test_invalid_quota_is_refused(md, which, limits, number):
     assert md.create(b"f").ino == 3
     with pytest.raises(PosixError, check=lambda error: error.errno == number):
         md.limit(which, **limits)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_entries_have_the_same_result_however_they_are_batched(seed):
+    """Nodes batch them differently, and within a batch the sums are kept in memory."""
+    rng = random.Random(seed)
+    alone, together = Limited(), Limited()
+    directories, files, entries, outcomes = [ROOT_INODE, alone.d], [], [], []
+    for number in range(400):
+        name, parent, who = b"%d" % rng.randrange(12), rng.choice(directories[-2:]), rng.choice((ROOT, ROOT, ALICE))
+        limits = rng.choice((m.Limits(150, 12), m.Limits(soft_size_bytes=60, soft_files=5, grace_ms=9_000)))
+        which = rng.choice((OF_ALICE, account(parent), account(alone.d)))
+        choices = {
+            m.Create(who, parent, name, 0o666, False): 10,
+            m.CommitInline(rng.choice(files[-5:] or [0]), (m.Patch(0, bytes(rng.randrange(60))),)): 10,
+            m.Unlink(ROOT, parent, name): 5,
+            m.Mkdir(ROOT, parent, b"d" + name, 0o777): 0.5,
+            m.Rename(ROOT, rng.choice(directories), rng.choice((name, b"d" + name, b"d")), parent, b"d" + name): 3,
+            m.SetQuota(which, limits): 1,
+            m.RemoveQuota(which): 1,
+        }
+        (request,) = rng.choices(list(choices), list(choices.values()))
+        session = 0 if isinstance(request, m.SetQuota | m.RemoveQuota) else alone.session
+        data = encode_entry((100 + number) * SECOND_NS, [(session, command(request, seq=100 + number))])
+        outcomes.append(alone.apply(data))
+        entries.append((alone.machine.applied_index, 1, data))
+        if isinstance(request, m.Create | m.Mkdir) and not outcomes[-1][0].code:
+            made = msgspec.msgpack.decode(outcomes[-1][0].body, type=m.Entry).inode
+            (directories if made.is_dir else files).append(made.ino)
+    assert together.machine.apply(entries) == outcomes
+    assert contents(together.store) == contents(alone.store)
+    assert together.findings() == []
