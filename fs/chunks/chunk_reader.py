@@ -24,7 +24,7 @@ from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
 from shoalfs.fs.chunks.block_cache import BlockCache, PieceId, Run
 from shoalfs.fs.chunks.cold_reads import ColdReads
 from shoalfs.fs.chunks.degraded_read import DegradedReads, Piece, fragment
-from shoalfs.fs.chunks.failed_targets import FailedTargets
+from shoalfs.fs.chunks.failed_targets import ANSWERS, FailedTargets
 from shoalfs.fs.chunks.placement import Placement
 from shoalfs.mds.messages import OBJECT_STORE, Extent, Target
 from shoalfs.transport.base.errors import ChunkCorrupt, ChunkMissing, ShoalError, TargetDown, from_wire, wire_code
@@ -247,9 +247,7 @@ class ChunkReader:
             data, failures = await self._try_replicas(piece, blocks)
             if data is not None:
                 return data
-            silent = [
-                target for target, error in failures.items() if not isinstance(error, ChunkMissing | ChunkCorrupt)
-            ]
+            silent = [target for target, error in failures.items() if not isinstance(error, ANSWERS)]
             if silent:
                 await self._metadata.refresh_map()
             is_whole = piece.place is None  # a fragment is rebuilt instead of waited for
@@ -305,7 +303,7 @@ class ChunkReader:
     def _failed_at(self, target: Target, piece: Piece, error: ShoalError) -> None:
         self._note(error)
         self._bad.note(target.id, piece.chunk, error)
-        if not isinstance(error, ChunkMissing | ChunkCorrupt):
+        if not isinstance(error, ANSWERS):
             self._failed.add(target)
 
     @property

@@ -91,7 +91,7 @@ async def connect(
         ) as session,
     ):
         metadata.begin(session)
-        chunks = ChunkClient(network)
+        chunks = ChunkClient(network, session.permits)
         files = make_files(metadata, chunks)
         tables.append(files)
         if has_page_cache:

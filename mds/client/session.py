@@ -24,6 +24,7 @@ import trio
 
 from shoalfs.mds.client import map_updates
 from shoalfs.mds.client.leader_finder import PATIENCE_MS, LeaderFinder
+from shoalfs.mds.client.permits import Permits
 from shoalfs.mds.client.request_batcher import RequestBatcher
 from shoalfs.mds.locks.client import LockClient
 from shoalfs.mds.messages import (
@@ -32,7 +33,6 @@ from shoalfs.mds.messages import (
     MUTATE,
     RENEW,
     WRITE_BACK,
-    ChunksReserved,
     ClusterMap,
     Command,
     EndSession,
@@ -55,6 +55,7 @@ from shoalfs.mds.messages import (
     WriteBack,
     WrittenBack,
 )
+from shoalfs.mds.messages.grants import PermittedChunks
 from shoalfs.mds.raft.incarnations import SESSIONS_SKIPPED
 from shoalfs.transport.base.errors import SessionGone, ShoalError, from_wire
 from shoalfs.transport.base.ids import InodeId, SessionId
@@ -154,6 +155,7 @@ class MdsClient:
         self._previous = previous
         self._reopening = trio.Lock()
         self._reserving = trio.Lock()
+        self.permits = Permits()
         self.locks = LockClient(self, on_locks_lost)
         self._adopt(opened)
 
@@ -184,10 +186,12 @@ class MdsClient:
         ``patience_ms``; SessionGone if the session in the request has ended (a new one is open when this raises)."""
         session = self.session
         try:
-            return await self._leader.call(method, request)
+            reply = await self._leader.call(method, request)
         except SessionGone:
             await self._reopen(session)
             raise
+        self.permits.learn(reply.body)
+        return reply
 
     async def mutate(self, op: Op, request: Message, reply: type[M]) -> M:
         """As :meth:`change`, for one mutation and a caller that caches nothing. Raises ShoalError."""
@@ -256,7 +260,8 @@ class MdsClient:
         """The next chunk number that is reserved for this session. Raises as :meth:`mutate`."""
         async with self._reserving:
             if self._next_sequence == self._end_sequence:
-                got = await self.mutate(Op.RESERVE_CHUNKS, ReserveChunks(_RANGE), ChunksReserved)
+                got = await self.mutate(Op.RESERVE_CHUNKS, ReserveChunks(_RANGE), PermittedChunks)
+                self.permits.learn(got)
                 self._next_sequence = got.first_sequence
                 self._end_sequence = got.first_sequence + got.count
             self._next_sequence += 1
