@@ -20,6 +20,7 @@ from shoalfs.chunkserver import metrics
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.messages import ADD_TARGET
 from shoalfs.chunkserver.forwarder import Addresses, Forwarder
+from shoalfs.chunkserver.gate import Gate
 from shoalfs.chunkserver.heartbeat.agent import HeartbeatLoop
 from shoalfs.chunkserver.service import ChunkService
 from shoalfs.chunkserver.store.disk import RealDisk
@@ -96,6 +97,8 @@ async def run(
         service.rpc.add(ADD_TARGET, keeper.answer_add)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(leader.learn)
+            if options.listen.startswith("tcp:"):  # only there a client has a certificate
+                nursery.start_soon(Gate(leader, service.rpc).run)
             if options.machine is not None:
                 await nursery.start(follow_revocations, options.machine, leader, service.rpc)
             address = await nursery.start(serve, carriers, options.listen, service.rpc, hello)

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final, NamedTuple
 
+import msgspec
 import trio
 
 from shoalfs.chunkserver.client.chain import checked, error_of
@@ -41,6 +42,7 @@ from shoalfs.chunkserver.client.messages import (
     Wanted,
 )
 from shoalfs.chunkserver.client.put_batcher import Put, PutBatcher
+from shoalfs.mds.client.permits import Permits
 from shoalfs.mds.messages import OBJECT_STORE, CopyOrder, CopySource, Receipt, Target
 from shoalfs.transport.base.buffers import Payload
 from shoalfs.transport.base.checksum import block_hashes, chunk_hash, damaged_block, hashes_fit
@@ -87,9 +89,11 @@ class Fetched(NamedTuple):
 
 
 class ChunkClient:
-    """Every method may raise PeerUnreachable, DeadlineExceeded and TargetDown, besides the errors that it names."""
+    """Every method may raise PeerUnreachable, DeadlineExceeded and TargetDown, besides the errors that it names; and
+    NotAllowed if this client is narrowed, and ``permits`` has no valid one for the chunk."""
 
-    def __init__(self, network: Network) -> None:
+    def __init__(self, network: Network, permits: Permits | None = None) -> None:
+        self._permits = permits or Permits()
         self._network = network
         self._local: LocalReads | None = None
         self._batcher = PutBatcher(self._put_many)
@@ -138,7 +142,7 @@ class ChunkClient:
         ``durable``: the receipt comes when the chunk is on disk. Raises ChunkCorrupt (it changed on the way),
         ChunkConflict, TargetFull. If cancelled, it may be stored or not.
         """
-        request = PutChunk(target.id, chunk, ino, offset_bytes, chunk_hash, durable, fragment)
+        request = PutChunk(target.id, chunk, ino, offset_bytes, chunk_hash, durable, fragment, self._permits.of(chunk))
         buffers, result = buffers_of(payload), None
         if size_of(buffers) <= GET_MANY_CHUNK_BYTES_MAX and timeout_ms == REQUEST_TIMEOUT_MS_DEFAULT:
             result = await self._batcher.put(target, request, buffers)
@@ -170,6 +174,7 @@ class ChunkClient:
         The payload must not change meanwhile. Repeating the call is harmless. If cancelled, any of the targets
         may have the chunk.
         """
+        request = msgspec.structs.replace(request, permit=self._permits.of(request.chunk))
         reply = await self._call(target.address, PUT_CHAIN, request, payload)
         return checked(request, reply.body.links)
 
@@ -198,7 +203,7 @@ class ChunkClient:
                 return blocks[offset_bytes - start : end - start]
         if target.media == OBJECT_STORE:
             timeout_ms = max(timeout_ms, COLD_GET_TIMEOUT_MS)
-        request = GetChunk(target.id, chunk, offset_bytes, length_bytes)
+        request = GetChunk(target.id, chunk, offset_bytes, length_bytes, self._permits.of(chunk))
         body, payload = await self._call(target.address, GET, request, timeout_ms=timeout_ms)
         if body.offset_bytes != start or len(payload) != stop - start:
             raise ChunkCorrupt(f"target {target.id} answered with another range of chunk {chunk:#x}")
@@ -221,7 +226,8 @@ class ChunkClient:
         return [next(asked) if data is None else data for data in found]
 
     async def _ask_many(self, target: Target, wanted: Sequence[Wanted]) -> list[memoryview | ShoalError]:
-        request = GetChunks(target.id, tuple(one.chunk for one in wanted))
+        chunks = tuple(one.chunk for one in wanted)
+        request = GetChunks(target.id, chunks, self._permits.of_all(chunks))
         body, payload = await self._call(target.address, GET_MANY, request)
         if len(body.chunks) != len(wanted):
             raise ProtocolViolation(f"{target.address} answered for {len(body.chunks)} chunks of {len(wanted)}")
@@ -243,7 +249,7 @@ class ChunkClient:
     ) -> tuple[Receipt, ...]:
         """Sync these chunks. Returns durable receipts for those that the target has, in their order. Raises
         ChunkMissing if one is missing and the chunkserver is too old to answer for each."""
-        request = SyncChunks(target.id, tuple(chunks), skips_missing=True)
+        request = SyncChunks(target.id, tuple(chunks), skips_missing=True, permits=self._permits.of_all(chunks))
         reply = await self._call(target.address, SYNC, request, timeout_ms=timeout_ms)
         synced = {receipt.chunk for receipt in reply.body.receipts}
         _check_receipts(target, [chunk for chunk in chunks if chunk in synced], reply.body.receipts, durable=True)

@@ -24,7 +24,7 @@ from shoalfs.chunkserver.client.shared_segments import Read, Segment, SegmentId,
 from shoalfs.mds.messages import OBJECT_STORE, Target
 from shoalfs.transport.base.buffers import aligned, unfilled
 from shoalfs.transport.base.checksum import BLOCK_HASH_BYTES, block_count, damaged_block, hashes_fit
-from shoalfs.transport.base.errors import ChunkMissing, ProtocolViolation, UnknownMethod
+from shoalfs.transport.base.errors import ChunkMissing, NotAllowed, ProtocolViolation, UnknownMethod
 from shoalfs.transport.base.ids import ChunkId, TargetId
 from shoalfs.transport.base.limits import (
     BLOCK_BYTES,
@@ -189,6 +189,9 @@ class LocalReads:
         except UnknownMethod:
             self._refuse(target, "it is of an older release")
             return [None] * len(wanted)
+        except NotAllowed:
+            self._refuse(target, "this client is narrowed")
+            return [None] * len(wanted)
         if len(locations) != len(wanted):
             raise ProtocolViolation(f"{target.address} located {len(locations)} chunks of {len(wanted)}")
         return [None if at is None else self._known(target, one, at) for one, at in zip(wanted, locations, strict=True)]
@@ -210,7 +213,7 @@ class LocalReads:
                 fd = None if refusal else taker.take()
         except ChunkMissing:
             return  # its chunks were moved or deleted
-        except OSError as error:
+        except (OSError, NotAllowed) as error:
             refusal, fd = str(error), None
         if fd is None:
             self._refuse(target, refusal or "no descriptor came")

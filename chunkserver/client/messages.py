@@ -20,6 +20,7 @@ class PutChunk(Message, frozen=True):
     chunk_hash: bytes  # xxh3-128 over the xxh3-64 of each 64 KiB block of the payload
     durable: bool  # answer only when it is on disk
     fragment: Fragment | None = None  # set if this is a fragment; stored beside it
+    permit: bytes = b""  # of a narrowed client: transport/base/permit.py
 
 
 class ChunkStored(Message, frozen=True):
@@ -36,6 +37,7 @@ class PutChain(Message, frozen=True):
     offset_bytes: int
     chunk_hash: bytes
     durable: bool
+    permit: bytes = b""
 
 
 class ChainLink(Message, frozen=True):
@@ -71,6 +73,7 @@ class GetChunk(Message, frozen=True):
     chunk: ChunkId
     offset_bytes: int
     length_bytes: int
+    permit: bytes = b""
 
 
 class ChunkRead(Message, frozen=True):
@@ -98,6 +101,7 @@ class GetChunks(Message, frozen=True):
 
     target: TargetId
     chunks: tuple[ChunkId, ...]
+    permits: tuple[bytes, ...] = ()  # of a narrowed client, one for each chunk
 
 
 class FoundChunk(Message, frozen=True):
@@ -122,6 +126,7 @@ class SyncChunks(Message, frozen=True):
     target: TargetId
     chunks: tuple[ChunkId, ...]
     skips_missing: bool = False  # older chunkservers ignore it
+    permits: tuple[bytes, ...] = ()
 
 
 class ChunksSynced(Message, frozen=True):

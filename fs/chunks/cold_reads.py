@@ -11,7 +11,8 @@ from typing import Final, NamedTuple
 
 import trio
 
-from shoalfs.transport.base.errors import ChunkCorrupt, ChunkMissing, ShoalError, TargetDown
+from shoalfs.fs.chunks.failed_targets import ANSWERS
+from shoalfs.transport.base.errors import ChunkMissing, ShoalError, TargetDown
 from shoalfs.transport.base.ids import ChunkId, InodeId, TargetId
 from shoalfs.transport.base.limits import MIB, READAHEAD_BYTES_MIN
 
@@ -70,7 +71,7 @@ class ColdReads:
                 if data is not None:
                     self._outages.pop(target, None)
                     return data
-                passing = [one for one in failures.values() if not isinstance(one, ChunkMissing | ChunkCorrupt)]
+                passing = [one for one in failures.values() if not isinstance(one, ANSWERS)]
                 if not passing:
                     raise next(iter(failures.values()), ChunkMissing(f"no target may hold chunk {chunk:#x}"))
                 reason = str(passing[0])

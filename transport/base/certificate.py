@@ -64,6 +64,11 @@ def is_proof(peer: str) -> bool:
     return peer.startswith(_KIND)
 
 
+def name_of(peer: str) -> str:
+    """The name for people in a ``peer`` that comes from a certificate."""
+    return peer.removeprefix(_KIND).rpartition(" ")[0]
+
+
 def holders_differ(owner: str, who: str) -> bool:
     """Whether certificates prove both holders, and these differ."""
     return is_proof(owner) and is_proof(who) and owner != who

@@ -17,7 +17,7 @@ import msgspec
 import trio
 
 from shoalfs.transport.base.buffers import Buffer, Payload
-from shoalfs.transport.base.certificate import SERVER_ROLES
+from shoalfs.transport.base.certificate import RIGHTS, ROLE_URI, SERVER_ROLES, is_proof, name_of
 from shoalfs.transport.base.errors import (
     DeadlineExceeded,
     NotLeader,
@@ -83,6 +83,8 @@ class Connection:
         self._ended: str | None = None  # why it ended; set once
         self.heard_at = trio.current_time()  # when the peer last sent anything
         self.proved = ""  # the identity of the peer, see LinkInfo; known after `greet`
+        self.client_name = ""  # the name in its certificate, if that is for the role `client` and no other
+        self.lacks_role = False  # it has a certificate, which names no role
         self.number = next(_numbers)
         self.served = Timing()  # the requests of this peer, while the process times them
         self._refusals = Refusals()
@@ -239,6 +241,11 @@ class Connection:
         """Store the peer's identity. Raises Stranger if its certificate is revoked, or is not for its role."""
         info = self._link.info
         self.proved = info.peer
+        if is_proof(info.peer):
+            self.client_name = name_of(info.peer) if info.roles == RIGHTS["client"] else ""
+            self.lacks_role = info.roles is None
+        if self.lacks_role and self._service.needs_roles:
+            raise Stranger(f"{info.peer} names no role, and the cluster enforces roles: add URI:{ROLE_URI}ROLE to it")
         if info.peer in self._service.revoked:
             raise Stranger(f"{info.peer} was revoked: run `shoal cluster leave` on its machine, then join again")
         if info.roles is not None and self.peer.role not in info.roles:

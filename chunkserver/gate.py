@@ -1,0 +1,134 @@
+"""Gate: lets a narrowed client use only the chunks for which it shows a permit (transport/base/permit.py).
+
+The leader says which names are narrowed, and has the key. The gate asks it every second, and again before it refuses,
+so a new grant holds at once, and one that was withdrawn ends within a second. While no leader answers, what was heard
+last holds. Until the first answer no client that may be narrowed is served.
+
+A narrowed client gets no descriptors of segments, because they have the chunks of all. The first server of a chain
+checks for the others.
+"""
+
+import logging
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import zip_longest
+from typing import Any, Final
+
+import trio
+
+from shoalfs.chunkserver.client.messages import GET, GET_MANY, PUT, PUT_CHAIN, PUT_MANY, SYNC
+from shoalfs.mds.client.leader_finder import LeaderFinder
+from shoalfs.mds.messages import CLIENT
+from shoalfs.mds.messages.grants import GET_CHUNK_RULES, ChunkRules, GetChunkRules, GrantPolicy
+from shoalfs.mds.messages.roster import REVOCATION_MS
+from shoalfs.transport.base import permit
+from shoalfs.transport.base.errors import NotAllowed, ShoalError, TargetDown, UnknownMethod
+from shoalfs.transport.base.ids import ChunkId
+from shoalfs.transport.base.method import AnyMethod
+from shoalfs.transport.rpc.service import Call, Done, Handler, Prompt, Service
+
+log: Final = logging.getLogger("shoal.chunkserver.gate")
+
+_PAUSE_S: Final = 0.02  # between two questions to the leader, however many requests are refused
+_WAIT_S: Final = 2.0  # of a request for the leader's answer
+
+
+def _one(request: Any) -> Iterable[tuple[ChunkId, bytes]]:
+    return ((request.chunk, request.permit),)
+
+
+def _several(request: Any) -> Iterable[tuple[ChunkId, bytes]]:
+    return zip_longest(request.chunks, request.permits[: len(request.chunks)], fillvalue=b"")  # type: ignore[arg-type]
+
+
+SHOWN: Final[dict[AnyMethod, Callable[[Any], Iterable[tuple[ChunkId, bytes]]]]] = {
+    GET: _one,
+    PUT: _one,
+    PUT_CHAIN: _one,
+    GET_MANY: _several,
+    SYNC: _several,
+    PUT_MANY: lambda request: ((put.chunk, put.permit) for put in request.puts),
+}
+"""The methods that a narrowed client may call, and the chunks of a request with their permits."""
+_WRITING: Final = frozenset({PUT, PUT_CHAIN, PUT_MANY})
+
+
+class Gate:
+    """Create it when ``service`` has all its methods. :meth:`run` must be running."""
+
+    def __init__(self, leader: LeaderFinder, service: Service) -> None:
+        self._leader = leader
+        self._service = service
+        self._rules: ChunkRules | None = None
+        self._is_wanted = trio.Event()
+        self._next_answer = trio.Event()  # to a question that is not sent yet
+        for method in [one for one in service.methods.values() if CLIENT in one.roles]:
+            prompt = service.prompts.get(method.number)
+            service.replace(
+                method,
+                partial(self._handle, method, service.handler(method)),
+                None if prompt is None else partial(self._prompt, method, prompt),
+            )
+
+    async def run(self) -> None:
+        """Follow the leader's rules until cancelled."""
+        is_failing = False
+        while True:
+            answered, self._next_answer, self._is_wanted = self._next_answer, trio.Event(), trio.Event()
+            try:
+                await self._ask()
+            except ShoalError as error:
+                if not is_failing:
+                    log.warning("cannot follow which clients are narrowed, trying again: %s", error)
+                is_failing = True
+            else:
+                is_failing = False
+            answered.set()
+            await trio.sleep(_PAUSE_S)
+            with trio.move_on_after(REVOCATION_MS / 1000 - _PAUSE_S):
+                await self._is_wanted.wait()
+
+    async def _ask(self) -> None:
+        request = GetChunkRules() if self._rules is None else GetChunkRules(self._rules.policy.changes)
+        try:
+            self._rules = (await self._leader.call(GET_CHUNK_RULES, request)).body.rules or self._rules
+        except UnknownMethod:  # a leader of a release without grants
+            self._rules = self._rules or ChunkRules(GrantPolicy())
+        self._service.require_roles(self._rules is not None and self._rules.policy.is_enforced)
+
+    def _allows(self, method: AnyMethod, name: str, request: Any) -> bool:
+        rules = self._rules
+        if rules is None:
+            return False
+        serials = rules.narrowed.get(name)
+        if serials is None:
+            return not rules.policy.is_enforced or name in rules.unlimited
+        allows = partial(permit.allows, rules.policy.key, name, serials, writes=method in _WRITING)
+        return method in SHOWN and all(allows(shown, chunk) for chunk, shown in SHOWN[method](request))
+
+    async def _handle(
+        self, method: AnyMethod, handler: Handler[Any, Any], call: Call, request: Any, payload: memoryview
+    ) -> Any:
+        name = call.connection.client_name
+        if name and not self._allows(method, name, request):
+            self._is_wanted.set()
+            with trio.move_on_after(_WAIT_S):
+                await self._next_answer.wait()
+            if self._rules is None:
+                raise TargetDown("this chunkserver has not heard from the metadata service yet")
+            if not self._allows(method, name, request):
+                self._service.counters["permits_refused"] += 1
+                raise NotAllowed(f"{method.name}: {name} is narrowed, and has no permit for that")
+        return await handler(call, request, payload)
+
+    def _prompt(
+        self,
+        method: AnyMethod,
+        prompt: Prompt[Any, Any],
+        call: Call,
+        request: Any,
+        payload: memoryview,
+        done: Done[Any],
+    ) -> bool:
+        name = call.connection.client_name
+        return (not name or self._allows(method, name, request)) and prompt(call, request, payload, done)
