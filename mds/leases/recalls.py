@@ -109,7 +109,7 @@ class Recalls:
         )
         self.told += len(request.names) + len(request.inodes) + len(request.directories)
         reply = await self._call(session, INVALIDATE, request, RECALL_ATTEMPT_MS)
-        for ino in () if reply is None else reply.opens:
+        for ino in () if reply is None else what.inodes.intersection(reply.opens):  # others may be beyond its grants
             if not self._sessions.hold(session, ino):
                 log.warning("session %d has too many files open", session)
 

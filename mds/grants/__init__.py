@@ -1,0 +1,1 @@
+"""Narrowed clients: what their grants let them ask, and what they are told."""

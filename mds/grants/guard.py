@@ -1,0 +1,160 @@
+"""Guard: stands before every method that clients may call, and applies the grants of those that are narrowed.
+
+A client can be narrowed if its certificate is for the role `client` and no other: with another role its holder could
+say in a hello that it is something else. Its grants are read from the store for each request, so a change holds from
+the next one on. Other peers pay one comparison.
+"""
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final
+
+from shoalfs.mds import messages as m
+from shoalfs.mds.grants import commands, replies
+from shoalfs.mds.grants.reach import Narrowed, Reach
+from shoalfs.mds.grants.requests import FOR_ALL, RULES, Answered
+from shoalfs.mds.leases.session_table import SessionTable
+from shoalfs.mds.model.access import grants
+from shoalfs.mds.ops.session.open_session import SESSIONS_MAX
+from shoalfs.mds.store.txn import ReadTxn, Store
+from shoalfs.transport.base.errors import BadMessage, NotAllowed, SessionGone, ShoalError
+from shoalfs.transport.base.ids import SessionId
+from shoalfs.transport.base.limits import ENTRY_COMMANDS_MAX
+from shoalfs.transport.base.method import AnyMethod
+from shoalfs.transport.rpc.service import Call, Done, Handler, Prompt, Service
+
+_NOTHING_PROPOSED: Final = m.Mutated(0, ())
+
+Finish = Callable[[Any], Any]
+"""Makes what a handler returns into what the client is told."""
+
+
+class Guard:
+    """``leading`` returns when this node may answer; ``leads`` says whether it may now."""
+
+    def __init__(
+        self, store: Store, sessions: SessionTable, leading: Callable[[], Awaitable[None]], leads: Callable[[], bool]
+    ) -> None:
+        self._store = store
+        self._sessions = sessions
+        self._leading = leading
+        self._leads = leads
+        self._used: dict[SessionId, set[int]] = {}
+        self._known: dict[str, Narrowed | None] = {}  # as of ``_changes``
+        self._changes = 0
+
+    def install(self, service: Service) -> None:
+        """Call it when ``service`` has all methods for clients."""
+        for method in [one for one in service.methods.values() if m.CLIENT in one.roles and one not in FOR_ALL]:
+            prompt = service.prompts.get(method.number)
+            service.replace(
+                method,
+                partial(self._handle, method, service.handler(method)),
+                None if prompt is None else partial(self._prompt, method, prompt),
+            )
+
+    def used_by(self, session: SessionId) -> set[int]:
+        """The serials of the grants under which the session may have leases, locks or open files at this leader."""
+        return self._used.get(session, set())
+
+    async def _handle(
+        self, method: AnyMethod, handler: Handler[Any, Any], call: Call, request: Any, payload: memoryview
+    ) -> Any:
+        if not call.connection.client_name:
+            return await handler(call, request, payload)
+        await self._leading()
+        request, finish = self._admit(method, call, request)
+        return finish(request.reply if isinstance(request, Answered) else await handler(call, request, payload))
+
+    def _prompt(
+        self,
+        method: AnyMethod,
+        prompt: Prompt[Any, Any],
+        call: Call,
+        request: Any,
+        payload: memoryview,
+        done: Done[Any],
+    ) -> bool:
+        if not call.connection.client_name:
+            return prompt(call, request, payload, done)
+        if not self._leads():
+            return False
+        request, finish = self._admit(method, call, request)
+        if isinstance(request, Answered):
+            done(finish(request.reply))
+            return True
+
+        def finished(result: Any) -> None:
+            try:
+                result = result if isinstance(result, ShoalError) else finish(result)
+            except ShoalError as error:
+                result = error
+            done(result)
+
+        return prompt(call, request, payload, finished)
+
+    def _narrowed(self, txn: ReadTxn, name: str) -> Narrowed | None:
+        changes = grants.load_policy(txn).changes
+        if changes != self._changes:
+            self._known, self._changes = {}, changes
+        if name not in self._known:
+            held = grants.narrowing(txn, name)
+            self._known[name] = None if held is None else Narrowed(name, held)
+        return self._known[name]
+
+    def _admit(self, method: AnyMethod, call: Call, request: Any) -> tuple[Any, Finish]:
+        """The request to carry out, or :class:`Answered`. Raises the refusal."""
+        with self._store.read() as txn:
+            narrowed = self._narrowed(txn, call.connection.client_name)
+            if narrowed is None:
+                return request, _same
+            if method is not m.MUTATE and method not in RULES:
+                raise NotAllowed(f"{method.name} is not for a narrowed client")
+            session = getattr(request, "session", 0)
+            if session:
+                self._check_session(call, session)
+            reach = Reach(txn, narrowed)
+            if method is m.MUTATE:
+                admitted, finish = self._admit_commands(reach, request)
+            else:
+                admitted = RULES[method](reach, request)
+                is_unchanged = replies.is_unchanged(narrowed.maps_ids, method)
+                finish = _same if is_unchanged else partial(self._told, narrowed, method, admitted)
+        if session:
+            self._note_use(session, reach.used)
+        return admitted, finish
+
+    def _check_session(self, call: Call, session: SessionId) -> None:
+        if not self._sessions.accepts(session):
+            raise SessionGone
+        if not self._sessions.belongs(session, call.connection.proved):
+            raise NotAllowed(f"session {session} belongs to another client: open a session of your own")
+
+    def _note_use(self, session: SessionId, serials: set[int]) -> None:
+        if len(self._used) > 2 * SESSIONS_MAX:
+            self._used = {one: used for one, used in self._used.items() if self._sessions.knows(one)}
+        self._used.setdefault(session, set()).update(serials)
+
+    def _admit_commands(self, reach: Reach, request: m.Mutate) -> tuple[Any, Finish]:
+        if not 0 < len(request.commands) <= ENTRY_COMMANDS_MAX:
+            raise BadMessage(f"1 to {ENTRY_COMMANDS_MAX} commands travel together")
+        admitted = [commands.admitted(reach, request.session, command) for command in request.commands]
+        proposed = tuple(one for one in admitted if isinstance(one, m.Command))
+        narrowed = reach.narrowed
+
+        def finish(reply: Any) -> Any:
+            with self._store.read() as txn:
+                return replies.mutated(Reach(txn, narrowed), request.commands, admitted, reply)
+
+        return m.Mutate(request.session, proposed) if proposed else Answered(_NOTHING_PROPOSED), finish
+
+    def _told(self, narrowed: Narrowed, method: AnyMethod, request: Any, result: Any) -> Any:
+        reply, payload = result if isinstance(result, tuple) else (result, b"")
+        if isinstance(request, Answered) and not isinstance(reply, m.LookedUp | m.Listing | m.FoundMany):
+            return result  # it has no inode of a grant
+        with self._store.read() as txn:
+            return replies.told(Reach(txn, narrowed), method, request, reply), payload
+
+
+def _same(result: Any) -> Any:
+    return result

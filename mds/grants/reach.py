@@ -1,0 +1,86 @@
+"""Reach: which grant of a name covers an inode, in one view of the store. Pure.
+
+The grant of the nearest realm around the inode decides. An inode never leaves its realm while it has a name, so what
+holds when a request is admitted still holds when it is applied.
+"""
+
+import errno
+
+from shoalfs.mds import messages as m
+from shoalfs.mds.grants import ids
+from shoalfs.mds.messages.grants import Grant, Grants
+from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model import permission
+from shoalfs.mds.model.access import realm
+from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.transport.base.errors import PosixError
+from shoalfs.transport.base.ids import InodeId, SessionId
+
+
+class Narrowed:
+    """The grants of one name, indexed. ``maps_ids``: any of them does."""
+
+    def __init__(self, name: str, held: Grants) -> None:
+        self.name = name
+        self.by_root = {grant.root: grant for grant in held.grants}
+        self.maps_ids = any(grant.maps_ids for grant in held.grants)
+
+
+class Reach:
+    """``used``: the serials of the grants that have covered an inode so far."""
+
+    def __init__(self, txn: ReadTxn, narrowed: Narrowed) -> None:
+        self.txn = txn
+        self.narrowed = narrowed
+        self.used: set[int] = set()
+        self._of_realms: dict[InodeId, Grant | None] = {}
+
+    def find(self, ino: InodeId) -> m.Inode | None:
+        return records.INODE.load(self.txn, keys.inode(ino)) if 0 < ino <= keys.U64_MAX else None
+
+    def covering(self, inode: m.Inode | None) -> Grant | None:
+        if inode is None:
+            return None
+        if inode.realm not in self._of_realms:
+            by_root = self.narrowed.by_root
+            grant = next((by_root[root] for root in realm.enclosing(self.txn, inode.realm) if root in by_root), None)
+            self._of_realms[inode.realm] = grant
+            if grant is not None:
+                self.used.add(grant.serial)
+        return self._of_realms[inode.realm]
+
+    def require(self, ino: InodeId, *, writes: bool = False, needs: int = 0) -> Grant:
+        """The grant that covers the inode. Raises ESTALE, EACCES, and EROFS if the caller ``writes``.
+
+        ``needs``: permissions on a file for which the request names no user. If the grant maps ids, a user that it
+        maps must have them.
+        """
+        inode = inodes.load(self.txn, ino)
+        grant = self.covering(inode)
+        if grant is None:
+            raise self.refusal()
+        if writes and grant.read_only:
+            raise PosixError(errno.EROFS, f"the grant of {self.narrowed.name} is read-only")
+        if needs and grant.maps_ids and inode.is_file and not ids.anybody_may(grant, inode, needs):
+            raise PosixError(errno.EACCES)
+        return grant
+
+    def may_write(self, ino: InodeId) -> bool:
+        try:
+            self.require(ino, writes=True, needs=permission.WRITE)
+        except PosixError:
+            return False
+        return True
+
+    def is_unborn(self, session: SessionId, ino: InodeId) -> bool:
+        """Whether only this session can create the inode, and has not yet. It will be in a directory that the name may
+        write to. Any other number without an inode is refused, because it may have one by the time a command applies.
+        So is this one if ids are mapped, since it is not known by which grant."""
+        if self.narrowed.maps_ids or not 0 < session <= keys.U64_MAX or self.find(ino) is not None:
+            return False
+        row = records.SESSION.load(self.txn, keys.session(session))
+        return row is not None and any(first <= ino < end for first, end in row.inodes)
+
+    def refusal(self) -> PosixError:
+        return PosixError(errno.EACCES, f"no grant of {self.narrowed.name} covers it: see `shoal client list`")

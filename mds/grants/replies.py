@@ -1,0 +1,119 @@
+"""What the leader changes in a reply to a narrowed client: it adds permits, and maps ids back. Pure.
+
+Under a grant that maps ids no file is leased. A client opens leased files without asking, and its kernel would let
+root open all of them.
+"""
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from shoalfs.mds import messages as m
+from shoalfs.mds.grants import ids
+from shoalfs.mds.grants.reach import Reach
+from shoalfs.mds.messages.grants import Grant, PermittedChunks
+from shoalfs.mds.model.access.grants import load_policy
+from shoalfs.mds.ops.table import OPERATIONS
+from shoalfs.transport.base import permit
+from shoalfs.transport.base.ids import InodeId
+from shoalfs.transport.base.method import AnyMethod
+
+_WITH_PERMITS: Final = frozenset({m.GET_EXTENTS, m.FETCH_FILES})
+_LEASES: Final = ("leased", "write_leased")
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+def is_unchanged(maps_ids: bool, method: AnyMethod) -> bool:
+    """Whether :func:`told` may be left out."""
+    return not maps_ids and method not in _WITH_PERMITS
+
+
+def told(reach: Reach, method: AnyMethod, request: Any, reply: Any) -> Any:
+    """``reply`` may have records as they are stored. Not for MUTATE."""
+    reply = msgspec.msgpack.decode(_encode(reply), type=method.reply)
+    if isinstance(reply, m.ExtentMap):
+        reply = _with_permits(reach, reply)
+    elif isinstance(reply, m.FetchedMany):
+        reply = m.FetchedMany(tuple(_with_permits(reach, item) for item in reply.items))
+    if not reach.narrowed.maps_ids:
+        return reply
+    if isinstance(reply, m.Renewed):
+        return replace(reply, takes_steps=False)
+    if isinstance(reply, m.XattrValue):
+        return _with_list(reach, request.ino, request.name, reply)
+    if isinstance(reply, m.XattrValues):
+        pairs = zip(request.inos, reply.items, strict=False)
+        return m.XattrValues(tuple(_with_list(reach, ino, request.name, item) for ino, item in pairs))
+    if isinstance(reply, m.Listing):
+        files = (entry.inode.ino for entry in reply.entries if _is_mapped_file(reach, entry.inode))
+        reply = replace(reply, unleased=tuple({*reply.unleased, *files}))
+    return _shown(reach, reply, [])
+
+
+def mutated(reach: Reach, commands: Sequence[m.Command], admitted: Sequence[m.Command | m.Outcome], reply: Any) -> Any:
+    """The reply to all ``commands``. ``reply`` is that to those of ``admitted`` that were proposed."""
+    proposed = iter(zip(reply.outcomes, reply.leased or (False,) * len(reply.outcomes), strict=True))
+    outcomes, leases = [], []
+    for command, one in zip(commands, admitted, strict=True):
+        outcome, leased = (one, False) if isinstance(one, m.Outcome) else next(proposed)
+        files: list[InodeId] = []
+        outcomes.append(outcome if outcome.code else _outcome(reach, command, outcome, files))
+        leases.append(leased and not files)
+    directories = reply.directories
+    if reach.narrowed.maps_ids:
+        directories = _shown(reach, msgspec.msgpack.decode(_encode(directories), type=tuple[m.Inode, ...]), [])
+    return replace(reply, outcomes=tuple(outcomes), leased=tuple(leases), directories=directories)
+
+
+def _outcome(reach: Reach, command: m.Command, outcome: m.Outcome, files: list[InodeId]) -> m.Outcome:
+    if command.op != m.Op.RESERVE_CHUNKS and not reach.narrowed.maps_ids:
+        return outcome
+    try:
+        reply = msgspec.msgpack.decode(outcome.body, type=OPERATIONS[m.Op(command.op)].reply)
+    except (msgspec.DecodeError, ValueError):
+        return outcome  # of an earlier command with this slot and sequence number
+    if isinstance(reply, m.ChunksReserved):
+        signed = permit.of_range(load_policy(reach.txn).key, reach.narrowed.name, reply.first_sequence, reply.count)
+        reply = PermittedChunks(reply.first_sequence, reply.count, signed)
+    return replace(outcome, body=msgspec.Raw(_encode(_shown(reach, reply, files))))
+
+
+def _with_permits(reach: Reach, reply: Any) -> Any:
+    grant = reach.covering(reply.inode) if reply.extents else None
+    if grant is None:
+        return reply
+    key, name = load_policy(reach.txn).key, reach.narrowed.name
+    return replace(reply, permits=tuple(permit.of_chunk(key, name, grant.serial, one.chunk) for one in reply.extents))
+
+
+def _mapping(reach: Reach, inode: m.Inode | None) -> Grant | None:
+    grant = reach.covering(inode)
+    return grant if grant is not None and grant.maps_ids else None
+
+
+def _is_mapped_file(reach: Reach, inode: m.Inode) -> bool:
+    return inode.is_file and _mapping(reach, inode) is not None
+
+
+def _with_list(reach: Reach, ino: InodeId, name: bytes, found: Any) -> Any:
+    grant = _mapping(reach, reach.find(ino)) if name in m.ACL_NAMES else None
+    return found if grant is None else replace(found, value=ids.shown_list(grant, found.value))
+
+
+def _shown(reach: Reach, value: Any, files: list[InodeId]) -> Any:
+    """``value`` with the machine's ids in all its inodes. Adds to ``files`` those that must not be leased."""
+    if isinstance(value, m.Inode):
+        grant = _mapping(reach, value)
+        if grant is not None and value.is_file:
+            files.append(value.ino)
+        return value if grant is None else ids.shown(grant, value)
+    if isinstance(value, tuple):
+        return tuple(_shown(reach, item, files) for item in value)
+    if not isinstance(value, msgspec.Struct):
+        return value
+    fields = {name: _shown(reach, getattr(value, name), files) for name in value.__struct_fields__}
+    if fields.get("inode") is not None and _is_mapped_file(reach, fields["inode"]):
+        fields |= {name: False for name in _LEASES if name in fields}
+    return replace(value, **fields)

@@ -1,0 +1,188 @@
+"""What the leader does with each request of a narrowed client, before it is carried out. Pure.
+
+A rule returns the request to carry out, which may be a part of the one that came, or has its ids mapped. Or it returns
+the reply, as :class:`Answered`, or raises the refusal. A method without a rule is refused.
+"""
+
+import errno
+from collections.abc import Callable
+from itertools import takewhile
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from shoalfs.mds import messages as m
+from shoalfs.mds.grants import above, ids
+from shoalfs.mds.grants.reach import Reach
+from shoalfs.mds.messages.membership import WHO_LEADS
+from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.permission import READ, WRITE
+from shoalfs.mds.query.reads import LOOKUP_BATCH_MAX
+from shoalfs.transport.base.errors import PosixError
+from shoalfs.transport.base.ids import InodeId
+from shoalfs.transport.base.limits import FETCH_BATCH_MAX, READS_NOTED_MAX
+from shoalfs.transport.base.method import AnyMethod, Message
+
+_NO_INODE: Final = InodeId(0)
+
+
+class Answered(NamedTuple):
+    reply: Message
+
+
+def _as_caller(reach: Reach, ino: InodeId, request: Any, *, writes: bool = False, needs: int = 0) -> Any:
+    grant = reach.require(ino, writes=writes, needs=needs)
+    if grant.maps_ids and hasattr(request, "who"):
+        return replace(request, who=ids.caller(grant, request.who))
+    return request
+
+
+def _covered(reach: Reach, request: Any) -> Any:
+    return _as_caller(reach, request.ino, request)
+
+
+def _covered_or_above(reach: Reach, request: above.Request) -> Any:
+    inode = inodes.load(reach.txn, request.parent if isinstance(request, m.Lookup) else request.ino)
+    if reach.covering(inode) is None:
+        return Answered(above.answer(reach, inode, request))
+    goes_up = isinstance(request, m.Lookup) and request.name == b".." and inode.is_dir
+    if goes_up and (parent := above.parent_of(reach, inode)) is not None:
+        return Answered(parent)
+    return _as_caller(reach, inode.ino, request, writes=isinstance(request, m.Access) and bool(request.mask & WRITE))
+
+
+def _lookup_many(reach: Reach, request: m.LookupMany) -> Any:
+    """A reply may be shorter than its request. So this keeps the first names that one grant covers, or else answers
+    the first one alone."""
+    if not request.items:
+        return request
+    grant = reach.covering(reach.find(request.items[0][0]))
+    grants = {request.items[0][0]: grant}
+
+    def is_plain(item: tuple[InodeId, bytes]) -> bool:
+        if item[0] not in grants:
+            grants[item[0]] = reach.covering(reach.find(item[0]))
+        return grants[item[0]] is grant and (item[1] != b".." or item[0] not in reach.narrowed.by_root)
+
+    plain = tuple(takewhile(is_plain, request.items[:LOOKUP_BATCH_MAX])) if grant is not None else ()
+    if grant is not None and plain:
+        if grant.maps_ids:  # inline bytes come with an OPEN, which checks permissions
+            return replace(request, items=plain, who=ids.caller(grant, request.who), want_data=False)
+        return replace(request, items=plain)
+    try:
+        single = _covered_or_above(reach, m.Lookup(request.who, *request.items[0]))
+    except PosixError as error:
+        return Answered(m.FoundMany((m.Found(error.errno),), is_settled=True))
+    if isinstance(single, Answered):
+        assert isinstance(single.reply, m.LookedUp)
+        return Answered(m.FoundMany((m.Found(0, single.reply.inode),), is_settled=True))
+    return replace(request, items=request.items[:1], who=single.who)
+
+
+def _getxattr_many(reach: Reach, request: m.GetXattrMany) -> Any:
+    """As :func:`_lookup_many`."""
+    if not request.inos:
+        return request
+    grant = reach.covering(reach.find(request.inos[0]))
+    if grant is None:
+        return Answered(m.XattrValues((m.XattrFound(errno.EACCES),)))
+    inos = tuple(takewhile(lambda ino: reach.covering(reach.find(ino)) is grant, request.inos[:FETCH_BATCH_MAX]))
+    return _as_caller(reach, inos[0], replace(request, inos=inos))
+
+
+def _fetch_files(reach: Reach, request: m.FetchFiles) -> m.FetchFiles:
+    """The reply tells the client to request the others by themselves."""
+
+    def kept(ino: InodeId) -> InodeId:
+        grant = reach.covering(reach.find(ino))
+        return _NO_INODE if grant is None or grant.maps_ids else ino
+
+    return replace(request, inos=tuple(map(kept, request.inos[:FETCH_BATCH_MAX])))
+
+
+def _open(reach: Reach, request: m.Open) -> Any:
+    """The reply has the inline bytes, however the file is opened."""
+    request = _as_caller(reach, request.ino, request, writes=request.write, needs=READ)
+    if request.write:
+        reach.require(request.ino, needs=WRITE)
+    return request
+
+
+def _get_extents(reach: Reach, request: m.GetExtents) -> Any:
+    return _as_caller(reach, request.ino, request, needs=READ)
+
+
+def _lease_write(reach: Reach, request: m.LeaseWrite) -> Any:
+    """With a directory's lease a mount creates files by itself, and so decides on permissions and owners."""
+    grant = reach.require(request.ino)
+    if not inodes.load(reach.txn, request.ino).is_file and (grant.read_only or reach.narrowed.maps_ids):
+        return Answered(m.WriteLeased(granted=False))
+    return _as_caller(reach, request.ino, request, writes=True, needs=WRITE)
+
+
+def _lease_free(reach: Reach, request: m.LeaseFree) -> Any:
+    is_too_long = len(request.needed) + len(request.wanted) > m.LEASED_TOGETHER_MAX
+    if is_too_long or reach.narrowed.maps_ids or not all(map(reach.may_write, request.needed)):
+        return Answered(m.FreeLeased(()))
+    return replace(request, wanted=tuple(filter(reach.may_write, request.wanted)))
+
+
+def _renew(reach: Reach, request: m.Renew) -> m.Renew:
+    """What a session reports to a new leader."""
+    if request.opens is None:
+        return request
+    opens = (ino for ino in request.opens if reach.covering(reach.find(ino)) or reach.is_unborn(request.session, ino))
+    writes = (ino for ino in request.writes if reach.may_write(ino) or reach.is_unborn(request.session, ino))
+    return replace(request, opens=tuple(opens), writes=tuple(writes))
+
+
+def _may_lock(reach: Reach, request: m.SetLock | m.GetLock | m.TellLocks, lock: m.Lock) -> bool:
+    if lock.kind == m.LockKind.UNLOCK and isinstance(request, m.SetLock):
+        return True  # of its own locks only
+    return reach.covering(reach.find(lock.ino)) is not None or reach.is_unborn(request.session, lock.ino)
+
+
+def _lock(reach: Reach, request: m.SetLock | m.GetLock) -> Any:
+    if not _may_lock(reach, request, request.lock):
+        raise reach.refusal()
+    return request
+
+
+def _tell_locks(reach: Reach, request: m.TellLocks) -> m.TellLocks:
+    return replace(request, locks=tuple(lock for lock in request.locks if _may_lock(reach, request, lock)))
+
+
+def _note_reads(reach: Reach, request: m.NoteReads) -> m.NoteReads:
+    """Under a read-only grant access times stay, as on a read-only filesystem."""
+    grants = ((read, reach.covering(reach.find(read.ino))) for read in request.reads[:READS_NOTED_MAX])
+    return replace(request, reads=tuple(read for read, grant in grants if grant is not None and not grant.read_only))
+
+
+def _covered_ones(reach: Reach, request: m.CountReads | m.InodeList) -> Any:
+    if len(request.inos) > m.INODES_LISTED_MAX:
+        return request  # it is refused for that
+    return replace(request, inos=tuple(ino for ino in request.inos if reach.covering(reach.find(ino))))
+
+
+RULES: Final[dict[AnyMethod, Callable[[Reach, Any], Any]]] = {
+    **dict.fromkeys((m.LOOKUP, m.GETATTR, m.READDIR, m.ACCESS, m.GETXATTR, m.LISTXATTR), _covered_or_above),
+    m.READLINK: _covered,
+    m.LOOKUP_MANY: _lookup_many,
+    m.GETXATTR_MANY: _getxattr_many,
+    m.FETCH_FILES: _fetch_files,
+    m.OPEN: _open,
+    m.GET_EXTENTS: _get_extents,
+    m.LEASE_WRITE: _lease_write,
+    m.LEASE_FREE: _lease_free,
+    m.RENEW: _renew,
+    m.SET_LOCK: _lock,
+    m.GET_LOCK: _lock,
+    m.TELL_LOCKS: _tell_locks,
+    m.NOTE_READS: _note_reads,
+    m.COUNT_READS: _covered_ones,
+    m.FIND_WRITTEN: _covered_ones,
+}
+"""For MUTATE see :mod:`shoalfs.mds.grants.commands`."""
+
+FOR_ALL: Final = frozenset({WHO_LEADS, m.GET_MAP, m.STATFS, m.RELEASE, m.CANCEL_LOCK, m.REPORT_REPLICAS})
+"""They tell nothing of files, and change only what is the session's own. A reported replica is verified."""
