@@ -17,6 +17,7 @@ from shoalfs.chunkserver.cli import app as chunkserver_app
 from shoalfs.fs.cli import mount_helper, register, register_members
 from shoalfs.fs.cli.help import Sections
 from shoalfs.fs.machines.cli import app as cluster_app
+from shoalfs.fs.machines.grants_cli import app as client_app
 from shoalfs.mds.cli import app as mds_app
 from shoalfs.mds.cli import load_dump
 from shoalfs.transport.base import errors
@@ -51,6 +52,7 @@ app.command("load")(load_dump)
 app.add_typer(mds_app, name="mds")
 app.add_typer(chunkserver_app, name="chunkserver")
 app.add_typer(cluster_app, name="cluster")
+app.add_typer(client_app, name="client")
 register(app)
 register_members(mds_app)
 
