@@ -68,6 +68,7 @@ class Fetched(Message, frozen=True):
     data_bytes: int = 0
     extents: tuple[Extent, ...] = ()
     leased: bool = False
+    permits: tuple[bytes, ...] = ()  # as in ExtentMap
 
 
 class FetchedMany(Message, frozen=True):
@@ -167,6 +168,7 @@ class ExtentMap(Message, frozen=True):
     inode: Inode
     extents: tuple[Extent, ...]
     eof: bool  # the requested range has no further extent
+    permits: tuple[bytes, ...] = ()  # for a narrowed client, one for each extent: transport/base/permit.py
 
 
 class GetXattr(Message, frozen=True):
@@ -210,7 +212,9 @@ class XattrNames(Message, frozen=True):
 
 
 class StatFs(Message, frozen=True):
-    """The capacity of the root's pool, after its redundancy."""
+    """The capacity of the root's pool, after its redundancy; or that of the quotas of the directories above ``ino``."""
+
+    ino: InodeId = InodeId(0)
 
 
 class FsStat(Message, frozen=True):
@@ -218,6 +222,7 @@ class FsStat(Message, frozen=True):
     free_bytes: int
     inodes: int
     inodes_free: int
+    withheld_bytes: int = 0  # of a quota: not used, and yet not free, because an outer quota or the pool has less
 
 
 class GetMap(Message, frozen=True):
