@@ -125,7 +125,8 @@ class LocalNames:
         return removed
 
     async def rename(self, request: m.Rename) -> m.Renamed | None:
-        """Only the leader moves a directory to another parent, because only it can find loops."""
+        """Only the leader moves a directory to another parent, because only it can find loops; and a file if there
+        are quotas, because only it knows whether the file fits."""
         old, new = (request.parent, request.name), (request.new_parent, request.new_name)
         if not self._takes(request.who) or request.flags not in (0, m.RenameFlags.NOREPLACE):
             return None
@@ -134,7 +135,7 @@ class LocalNames:
         source, target, moved = self._held(request.parent), self._held(request.new_parent), self._held_at(old)
         if source is None or target is None or moved is None or not target.is_dir:
             return None
-        if moved.is_dir and source.ino != target.ino:
+        if (moved.is_dir or self._creates.has_quotas) and source.ino != target.ino:
             return None
         replaced = None
         if self._cache.name(*new) is not None:
@@ -177,6 +178,8 @@ class LocalNames:
         changed = effects.with_attributes(inode, request, at_ns)
         if changed is None:
             return None
+        if self._creates.has_quotas and (changed.uid, changed.gid) != (inode.uid, inode.gid):
+            return None  # only the leader knows whether it fits
         self._add(step_of(m.Op.SETATTR, request, ino, at_ns), (changed,), {})
         return self._creates.view(changed)
 

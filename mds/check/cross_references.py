@@ -13,6 +13,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
+from shoalfs.mds.check import usage
 from shoalfs.mds.check.external_sort import Buckets, Ranges
 from shoalfs.mds.check.findings import TICK_ROWS, Findings, NewFile
 from shoalfs.mds.store import keys, records
@@ -21,7 +22,7 @@ from shoalfs.transport.base.ids import ChunkId, InodeId, SessionId, chunk_sequen
 
 _NONE: Final = InodeId(0)  # for findings that belong to no inode
 _CHUNKS_PER_RANGE = 100_000
-_OWNED: Final = (b"D", b"E", b"L", b"X", b"C", b"A", b"O", b"Q")
+_OWNED: Final = (b"D", b"E", b"L", b"X", b"C", b"A", b"O", b"Q", b"H")
 
 
 def check(txn: ReadTxn, new_file: NewFile, findings: Findings) -> Iterator[None]:
@@ -31,6 +32,7 @@ def check(txn: ReadTxn, new_file: NewFile, findings: Findings) -> Iterator[None]
     yield from _check_trash(txn, findings)
     counts = yield from counted(txn, findings)
     _check_counters(txn, counts, findings)
+    yield from usage.check(txn, new_file, findings)
 
 
 # --- chunks ------------------------------------------------------------------------------------------------------
@@ -194,6 +196,7 @@ def counted(txn: ReadTxn, findings: Findings) -> Generator[None, None, Counter[s
     for key, _ in findings.rows(txn, *keys.all_of(b"S"), _NONE):
         seen["sessions"] += 1
         seen["next_session"] = 1 + keys.first_field(key)
+    seen["quotas"] = sum(1 for _ in findings.rows(txn, *keys.all_of(b"W"), _NONE))
     seen["next_sequence"] = 1
     upkeep = findings.load(records.UPKEEP, txn, keys.UPKEEP, _NONE)
     released_ns = upkeep.deletions_released_ns if upkeep else None

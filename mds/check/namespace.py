@@ -9,7 +9,7 @@ scratch file, then checks the inodes range by range. Time is linear in the numbe
 """
 
 import stat
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass
 from typing import Final
@@ -172,7 +172,7 @@ def _check_inode(
         _check_directory_links(txn, inode, parents, findings)
         yield from _check_entries(txn, inode, findings)
     else:
-        _check_names(inode, parents, findings)
+        _check_names(txn, inode, parents, findings)
     checked = _Checked(inode.ino, [])
     extents = _Extents(inode)
     for number, extent in enumerate(_extents(txn, inode, findings), 1):
@@ -207,11 +207,28 @@ def _check_orphan(txn: ReadTxn, inode: Inode, findings: Findings) -> None:
         findings.add("linked-orphan", inode.ino, f"it has {inode.nlink} links and an orphan row: it would be removed")
 
 
-def _check_names(inode: Inode, parents: list[InodeId], findings: Findings) -> None:
+def _check_names(txn: ReadTxn, inode: Inode, parents: list[InodeId], findings: Findings) -> None:
     if inode.nlink and not parents:
         findings.add("unreachable-inode", inode.ino, f"nlink {inode.nlink}, but no name leads to it")
     elif inode.nlink != len(parents):
         findings.add("wrong-nlink", inode.ino, f"nlink {inode.nlink}, but {len(parents)} names")
+    elif parents:
+        _check_where_counted(txn, inode, parents, findings)
+
+
+def _check_where_counted(txn: ReadTxn, inode: Inode, parents: list[InodeId], findings: Findings) -> None:
+    """The file's parent and its rows ``H`` are those of its names (`mds/model/links.py`)."""
+    damaged = findings.damaged
+    noted = {
+        keys.second_field(key): row.names
+        for key, value in findings.rows(txn, *keys.under(b"H", inode.ino))
+        if (row := findings.decoded(records.LINKS, key, value, inode.ino)) is not None
+    }
+    if inode.parent != min(parents) or inode.is_held:
+        how = "as a removed file" if inode.is_held else f"in {inode.parent}"
+        findings.add("wrong-links", inode.ino, f"it counts {how}, its first name is in {min(parents)}")
+    elif noted != (Counter(parents) if len(parents) > 1 else {}) and findings.damaged == damaged:
+        findings.add("wrong-links", inode.ino, f"its {len(parents)} names are not where they are noted")
 
 
 def _check_directory_links(txn: ReadTxn, inode: Inode, parents: list[InodeId], findings: Findings) -> None:

@@ -105,7 +105,7 @@ def _rebuilt(view: View, ino: InodeId) -> Inode | None:
         pool=root.pool if root else pools[0].id,
         chunk_bytes=root.chunk_bytes if root else CHUNK_BYTES_DEFAULT,
         inline_bytes_max=root.inline_bytes_max if root else 0,
-        parent=(names[0].parent if names else ROOT_INODE) if is_dir else InodeId(0),
+        parent=names[0].parent if names else ROOT_INODE,
         next_cookie=_next_cookie(entries, listed) if is_dir else 0,
         xattr_bytes=_xattr_bytes(view, ino),
         extents=len(linked),

@@ -10,8 +10,8 @@ The rules, the most important first:
    (:mod:`shoalfs.mds.ops.namespace.apply_repair`). So it can be planned while the filesystem is in use.
 
 Phases: 0 missing inodes and rows that lead nowhere, 1 the tree, 2 inodes without a name, 3 counts and sizes of an
-inode, 4 chunks and sessions, 5 counters. The check runs again in between, because one repair may make another one
-unnecessary: a restored name makes the file reachable.
+inode, 4 chunks, sessions, quotas and where files count, 5 counters and usage. The check runs again in between, because
+one repair may make another one unnecessary: a restored name makes the file reachable.
 
 docs/fsck.md lists the kinds of findings and their repairs.
 """
@@ -21,7 +21,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from shoalfs.mds.check import repair_inodes, repair_rows
+from shoalfs.mds.check import repair_inodes, repair_rows, repair_usage
 from shoalfs.mds.check.repair_view import Change, Unread, View, unrepaired
 from shoalfs.mds.messages import Finding, Mend, MendPlans, Plan, PlanMend
 from shoalfs.mds.model import inode as inodes
@@ -69,6 +69,7 @@ WAYS: Final[dict[str, _Way]] = {
     "bytes-past-size": _Way(3, repair_inodes.size),
     "bad-acl": _Way(3, repair_inodes.access_lists),
     "bytes-of-no-file": _Way(3, repair_inodes.bytes_of_no_file),
+    "wrong-links": _Way(4, repair_usage.links),
     "bad-extent": _FROM_COPY,
     "overlapping-extents": _FROM_COPY,
     "inline-and-extents": _FROM_COPY,
@@ -81,6 +82,8 @@ WAYS: Final[dict[str, _Way]] = {
     "wrong-nonce": _Way(4, repair_rows.nonce),
     "wrong-chunk-range": _Way(4, repair_rows.chunk_range),
     "wrong-counter": _Way(5, repair_rows.counter),
+    "wrong-usage": _Way(5, repair_usage.sums),
+    "wrong-quota": _Way(4, repair_usage.quota),
     "more-findings": _reported("they come with the next round"),
 }
 
@@ -133,5 +136,6 @@ def _plan(view: View, finding: Finding, mended: int) -> Plan:
         tuple(change.delete),
         tuple(change.nameless),
         tuple(change.counters.items()),
+        tuple(change.usage),
     )
     return Plan(change.text, way.phase, mend)
