@@ -137,6 +137,8 @@ class LocalNames:
             return None
         if (moved.is_dir or self._creates.has_quotas) and source.ino != target.ino:
             return None
+        if source.realm != target.realm:
+            return None  # the leader says EXDEV
         replaced = None
         if self._cache.name(*new) is not None:
             replaced = self._held_at(new)

@@ -14,6 +14,7 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from shoalfs.mds.check import usage
+from shoalfs.mds.check.access import check_grants
 from shoalfs.mds.check.external_sort import Buckets, Ranges
 from shoalfs.mds.check.findings import TICK_ROWS, Findings, NewFile
 from shoalfs.mds.store import keys, records
@@ -30,6 +31,7 @@ def check(txn: ReadTxn, new_file: NewFile, findings: Findings) -> Iterator[None]
     yield from _check_garbage(txn, findings)
     yield from _check_sessions(txn, findings)
     yield from _check_trash(txn, findings)
+    yield from check_grants(txn, findings)
     counts = yield from counted(txn, findings)
     _check_counters(txn, counts, findings)
     yield from usage.check(txn, new_file, findings)

@@ -14,7 +14,7 @@ from collections.abc import Generator, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from shoalfs.mds.check import cross_references
+from shoalfs.mds.check import access, cross_references
 from shoalfs.mds.check.external_sort import Buckets, Ranges
 from shoalfs.mds.check.findings import TICK_ROWS, Findings, NewFile
 from shoalfs.mds.messages import NOT_CUT_OFF, Extent, Inode, NamespaceChecked, Storage
@@ -168,6 +168,7 @@ def _check_inode(
     _check_orphan(txn, inode, findings)
     _check_xattrs(txn, inode, findings)
     _check_acls(inode, findings)
+    access.check_realm(txn, inode, parents, findings)
     if inode.is_dir:
         _check_directory_links(txn, inode, parents, findings)
         yield from _check_entries(txn, inode, findings)
@@ -337,13 +338,13 @@ def _check_xattrs(txn: ReadTxn, inode: Inode, findings: Findings) -> None:
 def _check_acls(inode: Inode, findings: Findings) -> None:
     """The lists are valid, the inode may have them, and the mode agrees with them."""
     try:
-        access, default = (acl.decode(data) if data else () for data in (inode.acl, inode.default_acl))
+        listed, default = (acl.decode(data) if data else () for data in (inode.acl, inode.default_acl))
     except PosixError:
         findings.add("bad-acl", inode.ino, "an access control list is no valid one")
         return
-    if inode.acl and (inode.is_symlink or acl.is_minimal(access)):
+    if inode.acl and (inode.is_symlink or acl.is_minimal(listed)):
         findings.add("bad-acl", inode.ino, "it has an access control list that it should not have")
-    elif access and acl.permission_bits(access) != inode.mode & 0o777:
+    elif listed and acl.permission_bits(listed) != inode.mode & 0o777:
         findings.add("bad-acl", inode.ino, f"mode {inode.mode:o} and access control list contradict each other")
     if default and not inode.is_dir:
         findings.add("bad-acl", inode.ino, "it has a default access control list and is no directory")

@@ -323,6 +323,18 @@ def nlink(view: View, finding: Finding) -> Change:
 
 
 @_of_inode
+def realm_of_names(view: View, inode: Inode) -> Change:
+    if inode.realm == inode.ino and inode.is_dir:
+        return gone()
+    directories = (view.inode(name.parent) for name in view.names(inode.ino))
+    realms = {directory.realm for directory in directories if directory is not None}
+    if len(realms) > 1:
+        return unrepaired("it has names inside and outside of a granted directory: replace some by copies")
+    realm = realms.pop() if realms else InodeId(0)
+    return view.set_inode("give it the realm of its directory", inode, realm=realm, is_marked=False)
+
+
+@_of_inode
 def directory_size(view: View, inode: Inode) -> Change:
     entries = sum(1 for _ in view.txn.range(*keys.under(b"D", inode.ino)))
     return view.set_inode(f"count {entries} entries", inode, size_bytes=entries)

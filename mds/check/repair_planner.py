@@ -68,6 +68,8 @@ WAYS: Final[dict[str, _Way]] = {
     "wrong-symlink-size": _Way(3, repair_inodes.symlink_size),
     "bytes-past-size": _Way(3, repair_inodes.size),
     "bad-acl": _Way(3, repair_inodes.access_lists),
+    "wrong-realm": _Way(3, repair_inodes.realm_of_names),
+    "wrong-grant": _reported("give it again with `shoal client allow`, or withdraw it with `shoal client revoke`"),
     "bytes-of-no-file": _Way(3, repair_inodes.bytes_of_no_file),
     "wrong-links": _Way(4, repair_usage.links),
     "bad-extent": _FROM_COPY,

@@ -42,8 +42,8 @@ class RosterClient:
             if error.errno == errno.ENOSPC:
                 raise PosixError(
                     errno.ENOSPC,
-                    "the roster has no room: revoke unused tokens, remove extended attributes of the root directory, "
-                    "or see with `shoal status` whether the metadata store is full",
+                    "the roster has no room: revoke unused tokens, or see with `shoal status` whether the metadata "
+                    "store is full",
                 ) from error
             if error.errno != errno.EEXIST:
                 raise

@@ -158,6 +158,17 @@ def _note_reads(reach: Reach, request: m.NoteReads) -> m.NoteReads:
     return replace(request, reads=tuple(read for read, grant in grants if grant is not None and not grant.read_only))
 
 
+def _statfs(reach: Reach, request: m.StatFs) -> m.StatFs:
+    return request if reach.covering(reach.find(request.ino)) else m.StatFs()
+
+
+def _get_usage(reach: Reach, request: m.GetUsage) -> Any:
+    """That of a user or a group is of the whole filesystem."""
+    if request.account.kind is not m.AccountKind.DIRECTORY:
+        raise reach.refusal()
+    return _as_caller(reach, InodeId(request.account.id), request)
+
+
 def _covered_ones(reach: Reach, request: m.CountReads | m.InodeList) -> Any:
     if len(request.inos) > m.INODES_LISTED_MAX:
         return request  # it is refused for that
@@ -179,10 +190,12 @@ RULES: Final[dict[AnyMethod, Callable[[Reach, Any], Any]]] = {
     m.GET_LOCK: _lock,
     m.TELL_LOCKS: _tell_locks,
     m.NOTE_READS: _note_reads,
+    m.STATFS: _statfs,
+    m.GET_USAGE: _get_usage,
     m.COUNT_READS: _covered_ones,
     m.FIND_WRITTEN: _covered_ones,
 }
 """For MUTATE see :mod:`shoalfs.mds.grants.commands`."""
 
-FOR_ALL: Final = frozenset({WHO_LEADS, m.GET_MAP, m.STATFS, m.RELEASE, m.CANCEL_LOCK, m.REPORT_REPLICAS})
+FOR_ALL: Final = frozenset({WHO_LEADS, m.GET_MAP, m.RELEASE, m.CANCEL_LOCK, m.REPORT_REPLICAS})
 """They tell nothing of files, and change only what is the session's own. A reported replica is verified."""

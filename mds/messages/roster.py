@@ -169,7 +169,7 @@ class Depart(Message, frozen=True):
     is_trial: bool
 
 
-GET_ROSTER: Final = Method(320, "roster.get", Nothing, Roster, roles=OPERATORS)
+GET_ROSTER: Final = Method(320, "roster.get", Nothing, Roster, roles=OPERATORS, has_long_reply=True)
 GET_REVOKED: Final = Method(321, "roster.revoked", Nothing, Revoked, roles=frozenset({CHUNKSERVER}))
 
 # On the port for enrolment, where callers show no certificate.

@@ -6,6 +6,7 @@ import msgspec
 
 from harness.metadata import ROOT, Metadata, bounded
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages.grants import Grant, GrantPolicy, Grants
 from shoalfs.mds.model import acl
 from shoalfs.mds.store import keys, records
 from shoalfs.transport.base.ids import ROOT_INODE, ChunkId, InodeId, SessionId
@@ -109,6 +110,16 @@ def cycle(w):
     w.inode(w.d, parent=w.sub)
 
 
+def outside_of_realm(w):
+    w.inode(w.d, realm=w.d, is_marked=True)
+    w.inode(w.sub, realm=w.d)
+
+
+def grant(w, root, changes):
+    w.put(keys.grants("gpu-7"), records.GRANTS.encode(Grants((Grant(b"/d", root, serial=1),))))
+    w.put(keys.GRANT_POLICY, records.GRANT_POLICY.encode(GrantPolicy(bytes(32), changes)))
+
+
 def extent_row(w, offset):
     return keys.extent(w.g, offset)
 
@@ -125,6 +136,11 @@ FAULTS = {
         "f",
     ),
     "default list of a file": (lambda w: w.inode(w.f, default_acl=NAMED_USER), {"bad-acl"}, "f"),
+    "realm of another directory": (lambda w: w.inode(w.f, realm=w.sub), {"wrong-realm"}, "f"),
+    "outside of its directory's realm": (outside_of_realm, {"wrong-realm"}, "f"),
+    "marked, and no realm's root": (lambda w: w.inode(w.sub, is_marked=True), {"wrong-realm"}, "sub"),
+    "grant of a directory that is no realm": (lambda w: grant(w, w.d, changes=1), {"wrong-grant"}, "d"),
+    "grant that the policy has not counted": (lambda w: grant(w, ROOT_INODE, changes=0), {"wrong-grant"}, None),
     "removed, but named": (lambda w: w.inode(w.sub, nlink=0), {"wrong-nlink", "orphan-not-listed"}, "sub"),
     "no name": (lambda w: w.inode(w.orphan, nlink=1), {"unreachable-inode", "linked-orphan"}, "orphan"),
     "no orphan row": (

@@ -51,6 +51,8 @@ def test_what_only_the_leader_proposes():
         m.Op.DROP_GARBAGE,
         m.Op.CHANGE_GROUP,
         m.Op.SETTLE_GROUP,
+        m.Op.CHANGE_GRANTS,
+        m.Op.COUNT_OPEN,
     }
 
 

@@ -1,6 +1,6 @@
 """The roster in the store: attributes of the root directory (mds/messages/roster.py). Pure."""
 
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -9,6 +9,23 @@ from shoalfs.mds.store import keys
 from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.transport.base.errors import DamagedRecord
 from shoalfs.transport.base.ids import ROOT_INODE
+from shoalfs.transport.base.limits import KIB
+
+ROSTER_BYTES_MAX: Final = 512 * KIB  # about 5,000 machines. As much again is kept for revocations
+
+
+def room_bytes(name: bytes) -> int | None:
+    """How large the roster may be with a record of this name; None if the attribute is not of the roster."""
+    if not name.startswith(ROSTER_PREFIX):
+        return None
+    return ROSTER_BYTES_MAX * (2 if name.startswith(ROSTER_PREFIX + KINDS[Revocation]) else 1)
+
+
+def size_bytes(txn: ReadTxn) -> int:
+    """Its share of the root's ``xattr_bytes``."""
+    first = keys.xattr(ROOT_INODE, ROSTER_PREFIX)
+    behind = first[:-1] + bytes([first[-1] + 1])
+    return sum(len(keys.name_of(key)) + len(value) for key, value in txn.range(first, behind))
 
 
 def load(txn: ReadTxn, now_s: int) -> Roster:

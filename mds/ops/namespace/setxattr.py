@@ -4,13 +4,15 @@ import errno
 from typing import Final
 
 from shoalfs.mds.cluster import map_store
-from shoalfs.mds.messages import ACL_NAMES, Entry, SetXattr, XattrFlags
+from shoalfs.mds.messages import ACL_NAMES, Entry, Inode, SetXattr, XattrFlags
 from shoalfs.mds.model import acl_xattr, layout, xattr
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.access import roster
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
 from shoalfs.transport.base.errors import PosixError
+from shoalfs.transport.base.ids import ROOT_INODE
 from shoalfs.transport.base.limits import KIB, XATTR_VALUE_BYTES_MAX
 
 XATTR_TOTAL_BYTES_MAX: Final = 64 * KIB + 255  # of one inode, names included: one value of the largest size fits
@@ -42,9 +44,19 @@ def setxattr(txn: Txn, context: Context, request: SetXattr) -> Entry:
         return Entry(inode)
     xattr_bytes = inode.xattr_bytes + len(request.value)
     xattr_bytes += len(request.name) if before is None else -len(before)
-    if xattr_bytes > XATTR_TOTAL_BYTES_MAX:
+    if xattr_bytes > XATTR_TOTAL_BYTES_MAX and not _fits_apart(txn, context, inode, request.name, xattr_bytes):
         raise PosixError(errno.ENOSPC)
     if xattr_bytes > inode.xattr_bytes:
         context.check_growth()
     txn.put(key, request.value)
     return Entry(inodes.store_changed(txn, inode, context.now_ns, xattr_bytes=xattr_bytes))
+
+
+def _fits_apart(txn: Txn, context: Context, inode: Inode, name: bytes, xattr_bytes: int) -> bool:
+    """The roster has room of its own beside the root's other attributes, which any client's root can set."""
+    if inode.ino != ROOT_INODE or not context.has_grants:
+        return False
+    roster_bytes, room_bytes = roster.size_bytes(txn), roster.room_bytes(name)
+    if room_bytes is None:
+        return xattr_bytes - roster_bytes <= XATTR_TOTAL_BYTES_MAX
+    return roster_bytes + xattr_bytes - inode.xattr_bytes <= room_bytes

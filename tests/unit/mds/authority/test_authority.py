@@ -16,13 +16,13 @@ from harness.scraping import own_host
 from shoalfs.mds import messages as m
 from shoalfs.mds import server
 from shoalfs.mds.authority.enrolment_service import _record_new
-from shoalfs.mds.authority.roster_service import _records
 from shoalfs.mds.client import enrolment, renewal
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.machine_upkeep import follow_revocations, with_upkeep
 from shoalfs.mds.client.roster import open_roster, single_error
 from shoalfs.mds.client.session import caches_nothing, open_session
 from shoalfs.mds.messages import roster as r
+from shoalfs.mds.model.access import roster as stored_roster
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.memory_store import MemoryStore
 from shoalfs.transport.base.certificate import machine_peer
@@ -332,19 +332,43 @@ async def test_name_of_a_machine_does_not_pass_for_an_address(tmp_path):
         nursery.cancel_scope.cancel()
 
 
-async def test_roster_holds_600_machines_and_then_says_that_it_is_full(tmp_path):
+async def test_roster_that_is_full_says_so_and_still_takes_revocations(tmp_path, monkeypatch):
+    monkeypatch.setattr(stored_roster, "ROSTER_BYTES_MAX", 80_000)
+
+    def machine(number):
+        return r.Machine(f"gpu-node-{number:04}", f"{number:024x}", "client", "", int(time.time()))
+
     async def add(number):
-        machine = r.Machine(f"gpu-node-{number:04}", f"{number:024x}", "client", "", int(time.time()))
-        await cluster.roster.put(f"{number:016x}", machine)
+        await cluster.roster.put(f"{number:016x}", machine(number))
 
     async with Founded(tmp_path).running() as cluster:
         async with trio.open_nursery() as nursery:
-            for number in range(600):
+            for number in range(800):
                 nursery.start_soon(add, number)
         with pytest.raises(PosixError, match="the roster has no room"):
-            for number in range(600, 800):
+            for number in range(800, 1_000):
                 await add(number)
-        assert len((await cluster.roster.read()).members) >= 600
+        for number in range(5):
+            await cluster.roster.revoke(machine(number))
+        assert len((await cluster.roster.read()).members) >= 795
+
+
+async def test_client_that_fills_the_roots_attributes_blocks_no_join_and_no_revocation(tmp_path):
+    async with Founded(tmp_path).running() as cluster:
+        first = await cluster.joined("first", "client")
+        async with cluster.network(first) as network, open_session(network, [cluster.node], "test") as session:
+            for size_bytes in (60_000, 2_000, 100, 0):
+                with pytest.raises(PosixError) as refused:
+                    for number in range(100):
+                        junk = m.SetXattr(ROOT, ROOT_INODE, b"user.%d.%d" % (size_bytes, number), bytes(size_bytes))
+                        await session.mutate(m.Op.SETXATTR, junk, m.Entry)
+                assert refused.value.errno == errno.ENOSPC
+        await cluster.joined("second", "client")
+        members = {one.name: one for one in (await cluster.roster.read()).members.values()}
+        await cluster.roster.revoke(members["first"])
+        names = {one.name for one in (await cluster.roster.read()).members.values()}
+        assert "second" in names
+        assert "first" not in names
 
 
 def test_obsolete_records_are_those_that_decide_nothing():
@@ -385,7 +409,7 @@ def test_records_that_clusters_have_stored_are_read():
     with MemoryStore().write() as txn:
         for name, value in stored.items():
             txn.put(keys.xattr(ROOT_INODE, name), value)
-        assert [_records(txn, kind) for kind in r.KINDS] == [
+        assert [stored_roster.records_of(txn, kind) for kind in r.KINDS] == [
             {"01": r.Token(b"\1\2", "client", 7)},
             {"02": r.Machine("b", "k", "storage", "h", 8)},
             {"k": r.Revocation("b")},
