@@ -38,7 +38,7 @@ def site():
                 client.write(f"{name}/trashed", b"removed")
                 client.symlink("small", f"{name}/link")
                 paths = {"dir": name} | {file: f"{name}/{file}" for file in ("small", "large", "trashed", "link")}
-                inos = {kind: client.stat(path, follow_symlinks=False).st_ino for kind, path in paths.items()}
+                inos = {kind: client.stat(path, follow_symlinks=False).ino for kind, path in paths.items()}
                 setattr(site, name, SimpleNamespace(**inos))
                 client.unlink(f"{name}/trashed")
         yield site
