@@ -25,6 +25,7 @@ from shoalfs.mds.backup.dump_server import DumpServer
 from shoalfs.mds.backup.periodic import BackupOptions
 from shoalfs.mds.check.worker_pool import CheckWorkers
 from shoalfs.mds.cluster.map_cache import MapCache
+from shoalfs.mds.grants.service import GrantService
 from shoalfs.mds.leader.background_jobs import BackgroundJobs
 from shoalfs.mds.leader.background_plan import BackgroundPlan, Clock
 from shoalfs.mds.leader.group_commit import GroupCommit
@@ -306,6 +307,7 @@ async def _live(
         service.add(PEER_BEFORE, raft.handle_older)
         service.add(OPEN_SNAPSHOT, snapshots.handle_open)
         service.add(READ_SNAPSHOT, snapshots.handle_read)
+        grants = GrantService(store, batcher, state, metadata, service)
         plan = _rounds(store, state, raft, options)
         duties = BackgroundJobs(plan, raft, batcher, state)
         stack.enter_context(REGISTRY.reading(partial(metrics.of_node, raft, store, batcher, metadata)))
@@ -314,6 +316,7 @@ async def _live(
         async with trio.open_nursery() as nursery:
             await nursery.start(raft.run)
             nursery.start_soon(metadata.run)
+            nursery.start_soon(grants.run)
             nursery.start_soon(batcher.run)
             nursery.start_soon(duties.run)
             nursery.start_soon(snapshots.run)

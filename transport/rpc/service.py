@@ -54,6 +54,7 @@ class Service:
         self.counters: Counter[str] = Counter()
         self.accepted: set[Connection] = set()
         self.revoked: frozenset[str] = frozenset()
+        self.needs_roles = False
         self._handlers: dict[int, Handler[Any, Any]] = {}
         self._prompts: dict[int, Prompt[Any, Any]] = {}
         self._methods: dict[int, AnyMethod] = {}
@@ -83,6 +84,19 @@ class Service:
         self._handlers[method.number] = handler
         if prompt is not None:
             self._prompts[method.number] = prompt
+
+    def replace(self, method: Method[Q, A], handler: Handler[Q, A], prompt: Prompt[Q, A] | None) -> None:
+        """As :meth:`add`, for a method that is answered already."""
+        del self._methods[method.number]
+        self._prompts.pop(method.number, None)
+        self.add(method, handler, prompt)
+
+    def require_roles(self, needs_roles: bool) -> None:
+        """From now on refuse certificates that name no role, and close their connections; or accept them again."""
+        self.needs_roles = needs_roles
+        for connection in self.accepted if needs_roles else ():
+            if connection.lacks_role:
+                connection.close("its certificate names no role")
 
     def revoke(self, peers: frozenset[str]) -> None:
         """From now on refuse exactly these proved identities, and close the connections that they have."""
