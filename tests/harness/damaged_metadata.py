@@ -7,7 +7,7 @@ import msgspec
 from harness.metadata import ROOT, Metadata, bounded
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import Grant, GrantPolicy, Grants
-from shoalfs.mds.model import acl
+from shoalfs.mds.model import acl, usage
 from shoalfs.mds.store import keys, records
 from shoalfs.transport.base.ids import ROOT_INODE, ChunkId, InodeId, SessionId
 
@@ -122,6 +122,24 @@ def grant(w, root, changes):
 
 def extent_row(w, offset):
     return keys.extent(w.g, offset)
+
+
+def linked(w):
+    """f has a name in d, and two in sub."""
+    for name in (b"one", b"two"):
+        w.do(m.Link(ROOT, w.f, w.sub, name))
+    return w
+
+
+def limited(w):
+    """d is beyond its soft limit. Returns the key of its quota."""
+    w.do(m.SetQuota(m.Account(m.AccountKind.DIRECTORY, w.d), m.Limits(soft_files=1)), session=0)
+    return keys.quota_beside(usage.of_directory(w.d))
+
+
+def quota_of_nothing(w):
+    w.put(keys.quota_beside(usage.of_directory(99)), records.QUOTA.encode(m.Quota(m.Limits(1))))
+    w.counters(quotas=1)
 
 
 FAULTS = {
@@ -340,6 +358,29 @@ FAULTS = {
         None,
     ),
     "stray attribute": (lambda w: w.put(keys.xattr(InodeId(99), b"user.x"), b""), {"stray-row"}, None),
+    "file counts elsewhere": (lambda w: w.inode(w.f, parent=w.sub), {"wrong-links"}, "f"),
+    "named file counts as removed": (lambda w: w.inode(w.f, is_held=True), {"wrong-links"}, "f"),
+    "hard link not noted": (lambda w: linked(w).delete(keys.links(w.f, w.sub)), {"wrong-links"}, "f"),
+    "hard link that is none": (
+        lambda w: w.put(keys.links(w.f, w.sub), records.LINKS.encode(records.Links(1))),
+        {"wrong-links"},
+        "f",
+    ),
+    "usage of a directory": (
+        lambda w: w.change(records.USAGE, usage.of_directory(w.d), size_bytes=-5),
+        {"wrong-usage"},
+        None,
+    ),
+    "usage gone": (lambda w: w.delete(usage.of_directory(ROOT_INODE)), {"wrong-usage"}, None),
+    "usage of nothing": (
+        lambda w: w.put(usage.of_directory(99), records.USAGE.encode(m.Usage(1, 1, 1))),
+        {"wrong-usage"},
+        None,
+    ),
+    "usage of a user": (lambda w: w.change(records.USAGE, usage.of_owners(0, 0)[0], files=9), {"wrong-usage"}, None),
+    "quota of nothing": (quota_of_nothing, {"wrong-quota"}, None),
+    "grace period not begun": (lambda w: w.change(records.QUOTA, limited(w), files_over_ns=None), {"wrong-quota"}, "d"),
+    "counter of quotas": (lambda w: (limited(w), w.counters(quotas=0)), {"wrong-counter"}, None),
     "counter": (lambda w: w.counters(inodes=1), {"wrong-counter"}, None),
     "counter of merged chunks": (lambda w: w.counters(merged_garbage=3), {"wrong-counter"}, None),
     "counter of removed chunks": (lambda w: w.counters(removed_garbage=3), {"wrong-counter"}, None),
