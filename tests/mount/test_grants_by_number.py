@@ -248,7 +248,7 @@ async def test_permit_is_of_one_name_and_ends_with_its_grant(site, name):
         await operator(site, grants.revoke, name, b"/team")
         assert await code(session, m.GET_EXTENTS, m.GetExtents(site.team.large, 0, 1)) == errno.EACCES
         with trio.fail_after(60):
-            while await is_served(session, target, c.GET, request):  # noqa: ASYNC110 - the chunkserver asks each second
+            while await is_served(session, target, c.GET, request):
                 await trio.sleep(0.1)
 
 

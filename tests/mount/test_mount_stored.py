@@ -1,6 +1,9 @@
 """What a released version stored opens with this one: everything is found, and everything goes on from there."""
 
+import errno
+import json
 import shutil
+import stat
 
 import pytest
 
@@ -28,6 +31,32 @@ def test_state_of_release_opens_whole(fresh: Cluster, release: str):
     with fresh.unhung(100.0):
         stored.assert_holds(after, fresh.point)
         fresh.fsck()
+    fresh.down()
+
+
+def test_state_from_before_quotas_is_counted_and_can_be_limited(fresh: Cluster):
+    manifest = stored.unpack("47af64e", fresh.root)
+    below = [told for name, told in manifest.items() if bytes.fromhex(name).startswith(b"./small/")]
+    fresh.up()
+    with fresh.unhung(100.0):
+        (found,) = json.loads(fresh.run("du", fresh.point / "small", "-o", "json"))
+        files = [told for told in below if stat.S_ISREG(told["mode"]) and told["nlink"] == 1]  # the other is in /
+        assert (found["size_bytes"], found["files"]) == (sum(told["size"] for told in files), len(files))
+        fresh.run("quota", "set", "/small", "--size", found["size_bytes"], "--state", fresh.state)
+        with pytest.raises(OSError, check=lambda error: error.errno == errno.EDQUOT):
+            (fresh.point / "small/deep/more").write_bytes(b"x")
+    fresh.down()
+
+
+def test_stored_quotas_hold(fresh: Cluster):
+    stored.unpack("store-4-log-8", fresh.root)
+    fresh.up()
+    with fresh.unhung(100.0):
+        rows = json.loads(fresh.run("quota", "list", "--state", fresh.state, "-o", "json"))
+        found = [(row["kind"], row["used_files"], row["state"]) for row in rows]
+        assert found == [("directory", 32, "full"), ("directory", 29, "grace"), ("user", 1, "ok"), ("group", 1, "ok")]
+        with pytest.raises(OSError, check=lambda error: error.errno == errno.EDQUOT):
+            (fresh.point / "limited/inner/more").touch()
     fresh.down()
 
 
