@@ -178,17 +178,27 @@ def _run(txn: WriteBatch, context: Context, command: Command) -> Outcome:
     slot = keys.slot(session, command.slot)
     recorded = records.RECORDED.load(txn, slot)
     if recorded is not None and command.seq <= recorded.seq:
-        return recorded.outcome if command.seq == recorded.seq else _outcome_of(StaleOperation())
+        return _repeated(recorded, command)
     if op is not None and OPERATIONS[op].session is NEVER:
         outcome = _outcome_of(NotAllowed("this operation is not for sessions"))
     else:
         outcome = _execute(txn, context, op, command.body)
     if op is Op.END_SESSION and outcome.code == 0 and txn.get(keys.session(session)) is None:
         return outcome  # the session has no slots any more
-    record = records.RECORDED.encode(Recorded(command.seq, outcome))
+    record = records.RECORDED.encode(Recorded(command.seq, outcome, op if op and context.has_grants else 0))
     assert len(record) <= OUTCOME_BYTES_MAX, (command.op, len(record))
     txn.put(slot, record)
     return outcome
+
+
+def _repeated(recorded: Recorded, command: Command) -> Outcome:
+    """The leader acts on an outcome as on one of the command's operation, so no other gets it. RESERVE_CHUNKS, on which
+    it does not act, may be sent to learn what became of a slot."""
+    if command.seq != recorded.seq:
+        return _outcome_of(StaleOperation())
+    if recorded.op and command.op not in (recorded.op, Op.RESERVE_CHUNKS):
+        return _outcome_of(BadMessage("this slot and sequence number were used for another operation"))
+    return recorded.outcome
 
 
 def _execute(txn: WriteBatch, context: Context, op: Op | None, body: msgspec.Raw) -> Outcome:

@@ -89,6 +89,7 @@ class SessionRow(Message, frozen=True):
 class Recorded(Message, frozen=True):
     seq: int
     outcome: Outcome
+    op: int = 0  # 0: an older release has recorded it
 
 
 class Format(Message, frozen=True):
