@@ -24,6 +24,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.coherence import Coherence
 from shoalfs.mds.model import quota, usage
+from shoalfs.mds.model.inode import is_id
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.transport.base.errors import DamagedRecord
@@ -182,8 +183,10 @@ def _made(
             inode = _entry(outcome.body).inode
             yield inode.parent, inode.uid, inode.gid
         elif command.op in _MAKING and outcome.code == errno.EDQUOT:
-            asked = _asked(command.body)
-            yield asked.parent, asked.who.uid, asked.who.gid
+            with suppress(msgspec.DecodeError):  # a repetition gets the first outcome, whatever its request is
+                asked = _asked(command.body)
+                if is_id(asked.who.uid) and is_id(asked.who.gid):
+                    yield asked.parent, asked.who.uid, asked.who.gid
         elif command.op == m.Op.STEPS and not outcome.code:
             for ino, _ in _stepped(outcome.body).made:
                 if (found := records.INODE.load(txn, keys.inode(ino))) is not None:

@@ -60,6 +60,8 @@ _LOST_MODE: Final = 0o040700
 def mend(txn: Txn, context: Context, request: Mend) -> Nothing:
     """Raises BadMessage, and EAGAIN if anything has changed since the repair was planned."""
     _check_form(request)
+    if len(request.usage) > 1 or not all(_is_correction(txn, *one) for one in request.usage):
+        raise BadMessage("a repair corrects the usage of one account at most, to numbers that can be stored")
     counters = inodes.load_counters(txn)
     if request.mended != counters.mended:
         raise PosixError(errno.EAGAIN, "other repairs were made meanwhile")
@@ -84,15 +86,15 @@ def mend(txn: Txn, context: Context, request: Mend) -> Nothing:
             lost = _give_name(txn, lost, ino, context.now_ns)
         inodes.store(txn, lost)
     for account, more in request.usage:
-        _correct(txn, account, more, context.now_ns)
+        usage.apply(txn, _correction(txn, account, more), context.now_ns)
     return Nothing()
 
 
-def _correct(txn: Txn, account: Account, more: Usage, now_ns: int) -> None:
-    """Add to the usage of the account, and of the directories above it."""
+def _correction(txn: Txn, account: Account, more: Usage) -> usage.Shifts:
+    """It concerns the account, and the directories above it."""
     above = usage.upwards(txn, InodeId(account.id)) if account.kind is AccountKind.DIRECTORY else []
     rows = above or [keys.usage(account.kind, account.id)]
-    usage.apply(txn, dict.fromkeys(rows, (more.size_bytes, more.files, more.directories)), now_ns)
+    return dict.fromkeys(rows, (more.size_bytes, more.files, more.directories))
 
 
 def _present(txn: Txn, key: bytes) -> bytes | None:
@@ -110,8 +112,6 @@ def _check_form(request: Mend) -> None:
         raise BadMessage("a repair changes a row that it did not see")
     if not seen and not request.counters and not request.usage:
         raise BadMessage("a repair of nothing")
-    if len(request.usage) > 1 or not all(_is_correction(*one) for one in request.usage):
-        raise BadMessage("a repair corrects the usage of one account at most, by numbers that can be stored")
     for key, value in request.put:
         if key[:1] not in _WRITTEN or not 9 <= len(key) <= 9 + 255:
             raise BadMessage(f"no repair writes rows {key[:1]!r}")
@@ -128,8 +128,12 @@ def _check_form(request: Mend) -> None:
         raise BadMessage("a repair changes a counter that no repair changes")
 
 
-def _is_correction(account: Account, more: Usage) -> bool:
-    return 0 <= account.id <= keys.U64_MAX and all(abs(one) <= LIMIT_MAX for one in msgspec.structs.astuple(more))
+def _is_correction(txn: Txn, account: Account, more: Usage) -> bool:
+    if not 0 <= account.id <= keys.U64_MAX:
+        return False
+    rows = _correction(txn, account, more).items()
+    after = (usage.added(msgspec.structs.astuple(usage.load(txn, key)), sums) for key, sums in rows)
+    return all(abs(number) <= LIMIT_MAX for sums in after for number in sums)
 
 
 def _inode_key(ino: InodeId) -> bytes:

@@ -9,12 +9,13 @@ import pytest
 
 from harness.metadata import ALICE, ROOT, SECOND_NS, Metadata, command, contents
 from shoalfs.mds import messages as m
+from shoalfs.mds.check.repair_planner import plan
 from shoalfs.mds.model import quota
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.query import usage as reads
-from shoalfs.mds.store import keys
+from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.memory_store import MemoryTxn
-from shoalfs.transport.base.errors import PosixError
+from shoalfs.transport.base.errors import BadMessage, PosixError
 from shoalfs.transport.base.ids import ROOT_INODE
 
 OF_ALICE = m.Account(m.AccountKind.USER, ALICE.uid)
@@ -276,3 +277,19 @@ def test_entries_have_the_same_result_however_they_are_batched(seed):
     assert together.machine.apply(entries) == outcomes
     assert contents(together.store) == contents(alone.store)
     assert together.findings() == []
+
+
+def test_repair_of_usage_stays_right_if_files_are_written_and_moved_after_it_was_planned(md):
+    sub = md.mkdir(b"sub", parent=md.d).ino
+    ino = md.file(b"f", 10, sub)
+    with md.store.write() as txn:
+        records.USAGE.store(txn, keys.usage(0, sub), m.Usage(77, 5, 0))
+    request = m.PlanMend(tuple(md.findings()))
+    (plans,) = md.read(lambda txn, asked: [page for page in plan(txn, asked) if page is not None], request)
+    for mended, one in enumerate(plans.plans):
+        md.write(ino, 10 + mended, 1)
+        md.do(m.Rename(ROOT, (md.d, ROOT_INODE)[mended], b"sub", (ROOT_INODE, md.d)[mended], b"sub"))
+        md.do(msgspec.structs.replace(one.mend, mended=mended), session=0)
+    assert (md.used(sub), md.used(ROOT_INODE)) == ((12, 1, 0), (12, 1, 2))
+    with pytest.raises(BadMessage):
+        md.do(m.Mend(2, (), usage=((account(sub), m.Usage(m.LIMIT_MAX)),)), session=0)
