@@ -1,6 +1,7 @@
 """What a step does to inodes, as the leader will do it (`mds/ops/namespace/`), and which steps are plain enough. Pure.
 
-Versions stay as they are: only the leader counts them.
+Versions stay as they are: only the leader counts them. So does the parent of a file with several names or none, which
+only quotas need.
 """
 
 import stat
@@ -64,7 +65,8 @@ def unlinked(inode: m.Inode, at_ns: int) -> m.Inode:
 def renamed(source: m.Inode, target: m.Inode, moved: m.Inode, replaced: m.Inode | None, at_ns: int) -> list[m.Inode]:
     """The moved inode, the replaced one if any, and the directories. A directory is only moved within its parent, and
     none is replaced."""
-    changed = [replace(moved, ctime_ns=at_ns), *(() if replaced is None else (unlinked(replaced, at_ns),))]
+    moved = replace(moved, ctime_ns=at_ns, parent=target.ino if moved.nlink == 1 else moved.parent)
+    changed = [moved, *(() if replaced is None else (unlinked(replaced, at_ns),))]
     more = int(replaced is None)
     if source.ino == target.ino:
         return [*changed, with_entries(source, at_ns, more - 1)]
