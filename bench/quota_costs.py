@@ -16,19 +16,21 @@ from unittest.mock import patch
 
 import msgspec
 from bench.metadata import Log
-from bench.namespace_check import fill
 
 from harness.cluster import Cluster
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.quota_leases import TIGHT_FILES
-from shoalfs.mds.model import usage
+from shoalfs.mds.model import dentry, usage
+from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.upgrade import upgrade
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.mds.store.write_batch import WriteBatch
 from shoalfs.transport.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.transport.base.limits import CHANGES_TOGETHER_MAX, INODE_RANGE_MAX
 
 _DATA = bytes(100)
+_PER_DIRECTORY = 1_000
 _ROUNDS = 3  # the least time counts
 _FAR = m.Limits(1 << 50, 1 << 40)
 
@@ -102,7 +104,7 @@ def du(files: int, *, upgrades: bool) -> None:
         cluster.up()
         cluster.down()
         store = LmdbStore.open(str(cluster.state / "data/mds-1/store"))
-        fill(store, files)
+        _fill(store, files)
         store.checkpoint().write()
         if upgrades:
             _upgrade(store, files)
@@ -118,6 +120,24 @@ def du(files: int, *, upgrades: bool) -> None:
         cluster.run("du", cluster.point)
         print(f"shoal du takes {time.monotonic() - began:.2f} s, without the start of Python")
         cluster.down()
+
+
+def _fill(store: LmdbStore, files: int) -> None:
+    """Empty files, by the functions that the operations use."""
+    for first in range(0, files, _PER_DIRECTORY):
+        with store.write() as txn:
+            batch = WriteBatch(txn)
+            directory = _make(batch, ROOT_INODE, first, 0o40755)
+            for number in range(first, min(first + _PER_DIRECTORY, files)):
+                _make(batch, directory, number, 0o100644)
+            batch.flush()
+
+
+def _make(batch: WriteBatch, ino: InodeId, number: int, mode: int) -> InodeId:
+    parent = inodes.load(batch, ino)
+    child = inodes.make(batch, parent, mode=mode, uid=0, gid=0, now_ns=0, rdev=0, size_bytes=0)
+    inodes.store(batch, dentry.insert(batch, parent, b"%09d" % number, child, 0))
+    return child.ino
 
 
 def _upgrade(store: LmdbStore, files: int) -> None:
