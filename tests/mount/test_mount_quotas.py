@@ -154,7 +154,8 @@ def test_user_is_limited_everywhere_and_others_are_not(limited, top):
 
     def work() -> list:
         os.fchdir(here)
-        return [fill(Path(), 100), usage(Path())[1]]
+        os.mkfifo("first")  # the leader makes it, and so knows this user before the mount asks for a lease
+        return [1 + fill(Path(), 100), usage(Path())[1]]
 
     try:
         assert run_as(work, uid, uid) == [20, 20]

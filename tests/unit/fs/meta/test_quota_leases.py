@@ -89,7 +89,7 @@ async def test_files_on_their_way_when_the_limit_is_reached_are_kept(cluster, mo
         await one.metadata.creates.commit_closed()
         await cluster.quotas.set(b"/", m.Limits(files=1_000_000))
         await one.own(parent)
-        limit = (await cluster.quotas.get(b"/d")).usage.inodes + 30
+        limit = (await cluster.quotas.get(b"/d")).usage.inodes + 200
         await cluster.quotas.set(b"/d", m.Limits(files=limit))
         await one.own(parent)
         names = await fill(one, parent)
