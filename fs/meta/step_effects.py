@@ -1,6 +1,7 @@
 """What a step does to inodes, as the leader will do it (`mds/ops/namespace/`), and which steps are plain enough. Pure.
 
-Versions stay as they are: only the leader counts them.
+Versions stay as they are: only the leader counts them. So does the parent of a file with several names or none, which
+only quotas need.
 """
 
 import stat
@@ -40,7 +41,7 @@ def new_directory(parent: m.Inode, request: m.Mkdir, ino: InodeId, at_ns: int) -
     """:func:`~shoalfs.fs.meta.pending_creates.can_be_made` must hold for ``parent``; likewise for a symlink."""
     mode = stat.S_IFDIR | request.mode & (0o777 & ~request.umask | stat.S_ISVTX)
     inode = _new(parent, request.who, ino, mode, at_ns)
-    return replace(inode, nlink=2, parent=parent.ino, next_cookie=_FIRST_COOKIE)
+    return replace(inode, nlink=2, next_cookie=_FIRST_COOKIE)
 
 
 def new_symlink(parent: m.Inode, request: m.Symlink, ino: InodeId, at_ns: int) -> m.Inode:
@@ -64,7 +65,8 @@ def unlinked(inode: m.Inode, at_ns: int) -> m.Inode:
 def renamed(source: m.Inode, target: m.Inode, moved: m.Inode, replaced: m.Inode | None, at_ns: int) -> list[m.Inode]:
     """The moved inode, the replaced one if any, and the directories. A directory is only moved within its parent, and
     none is replaced."""
-    changed = [replace(moved, ctime_ns=at_ns), *(() if replaced is None else (unlinked(replaced, at_ns),))]
+    moved = replace(moved, ctime_ns=at_ns, parent=target.ino if moved.nlink == 1 else moved.parent)
+    changed = [moved, *(() if replaced is None else (unlinked(replaced, at_ns),))]
     more = int(replaced is None)
     if source.ino == target.ino:
         return [*changed, with_entries(source, at_ns, more - 1)]

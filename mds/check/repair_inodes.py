@@ -105,7 +105,7 @@ def _rebuilt(view: View, ino: InodeId) -> Inode | None:
         pool=root.pool if root else pools[0].id,
         chunk_bytes=root.chunk_bytes if root else CHUNK_BYTES_DEFAULT,
         inline_bytes_max=root.inline_bytes_max if root else 0,
-        parent=(names[0].parent if names else ROOT_INODE) if is_dir else InodeId(0),
+        parent=names[0].parent if names else ROOT_INODE,
         next_cookie=_next_cookie(entries, listed) if is_dir else 0,
         xattr_bytes=_xattr_bytes(view, ino),
         extents=len(linked),
@@ -320,6 +320,18 @@ def nlink(view: View, finding: Finding) -> Change:
     below = [records.DENTRY.decode(*row) for row in view.txn.range(*keys.under(b"D", inode.ino))]
     links = 2 + sum(entry.kind == stat.S_IFDIR for entry in below)
     return view.set_inode(f"count {links} links", inode, nlink=links)
+
+
+@_of_inode
+def realm_of_names(view: View, inode: Inode) -> Change:
+    if inode.realm == inode.ino and inode.is_dir:
+        return gone()
+    directories = (view.inode(name.parent) for name in view.names(inode.ino))
+    realms = {directory.realm for directory in directories if directory is not None}
+    if len(realms) > 1:
+        return unrepaired("it has names inside and outside of a granted directory: replace some by copies")
+    realm = realms.pop() if realms else InodeId(0)
+    return view.set_inode("give it the realm of its directory", inode, realm=realm, is_marked=False)
 
 
 @_of_inode

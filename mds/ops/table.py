@@ -22,9 +22,11 @@ from shoalfs.mds.messages import (
     CommitExtents,
     CommitInline,
     Committed,
+    CountOpen,
     Create,
     Created,
     CreatePool,
+    DiscardChunks,
     EndSession,
     Entry,
     InodesReserved,
@@ -43,6 +45,7 @@ from shoalfs.mds.messages import (
     Reaped,
     RegisterTarget,
     RemovePool,
+    RemoveQuota,
     RemoveTarget,
     RemoveXattr,
     Rename,
@@ -54,6 +57,7 @@ from shoalfs.mds.messages import (
     SessionOpened,
     SetAttr,
     SetPool,
+    SetQuota,
     SetTarget,
     SetTargetState,
     SettleGroup,
@@ -69,7 +73,10 @@ from shoalfs.mds.messages import (
     Unlinked,
     Upkeep,
 )
+from shoalfs.mds.messages.grants import ChangeGrants, MarkRealm
 from shoalfs.mds.ops import write_set
+from shoalfs.mds.ops.access.change_grants import change_grants
+from shoalfs.mds.ops.access.mark_realm import mark_realm
 from shoalfs.mds.ops.cluster.change_group import change_group, settle_group
 from shoalfs.mds.ops.cluster.create_pool import create_pool
 from shoalfs.mds.ops.cluster.register_target import register_target
@@ -83,6 +90,7 @@ from shoalfs.mds.ops.data.allocate import allocate
 from shoalfs.mds.ops.data.clone_range import clone_range
 from shoalfs.mds.ops.data.commit_extents import commit_extents
 from shoalfs.mds.ops.data.commit_inline import commit_inline
+from shoalfs.mds.ops.data.discard_chunks import discard_chunks
 from shoalfs.mds.ops.data.drop_garbage import drop_garbage
 from shoalfs.mds.ops.data.merge_extents import merge_extents
 from shoalfs.mds.ops.data.trim import trim
@@ -104,6 +112,9 @@ from shoalfs.mds.ops.namespace.steps import steps
 from shoalfs.mds.ops.namespace.symlink import symlink
 from shoalfs.mds.ops.namespace.tmpfile import tmpfile
 from shoalfs.mds.ops.namespace.unlink import unlink
+from shoalfs.mds.ops.quota.count_open import count_open
+from shoalfs.mds.ops.quota.remove_quota import remove_quota
+from shoalfs.mds.ops.quota.set_quota import set_quota
 from shoalfs.mds.ops.session.end_session import end_session
 from shoalfs.mds.ops.session.open_session import open_session
 from shoalfs.mds.ops.session.reserve_chunks import reserve_chunks
@@ -112,6 +123,7 @@ from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
 from shoalfs.transport.base.method import Message, Nothing
+from shoalfs.transport.base.versions import Feature
 
 CHUNKSERVERS: Final = frozenset({CHUNKSERVER})
 LEADER_ONLY: Final = frozenset[str]()  # the leader proposes them itself
@@ -132,7 +144,7 @@ ALWAYS, NEVER, EITHER = Session
 @dataclass(frozen=True, slots=True)
 class Row:
     """One operation. ``senders``: the roles of peers that may send it. ``touches`` adds what it will change to a write
-    set."""
+    set. ``feature``: until it is switched on, the operation is as unknown as it is to older nodes."""
 
     request: type[Message]
     reply: type[Message]
@@ -140,6 +152,7 @@ class Row:
     senders: frozenset[str]
     session: Session
     touches: Callable[[ReadTxn, Any, WriteSet], None]
+    feature: Feature | None = None
 
 
 OPERATIONS: Final[dict[Op, Row]] = {
@@ -166,6 +179,7 @@ OPERATIONS: Final[dict[Op, Row]] = {
     Op.ALLOCATE: Row(Allocate, Committed, allocate, CLIENTS, ALWAYS, write_set.inode),
     Op.CLONE_RANGE: Row(CloneRange, Cloned, clone_range, CLIENTS, ALWAYS, write_set.inode),
     Op.MERGE_EXTENTS: Row(MergeExtents, Committed, merge_extents, CLIENTS, ALWAYS, write_set.nothing),
+    Op.DISCARD_CHUNKS: Row(DiscardChunks, Nothing, discard_chunks, CLIENTS, ALWAYS, write_set.nothing),
     Op.REAP: Row(Reap, Reaped, reap, LEADER_ONLY, NEVER, write_set.nothing),
     Op.TRIM: Row(Trim, Trimmed, trim, LEADER_ONLY, NEVER, write_set.nothing),
     Op.REGISTER_TARGET: Row(RegisterTarget, TargetRegistered, register_target, CHUNKSERVERS, NEVER, write_set.nothing),
@@ -179,8 +193,13 @@ OPERATIONS: Final[dict[Op, Row]] = {
     Op.SET_UPKEEP: Row(Upkeep, Upkeep, set_upkeep, OPERATORS, NEVER, write_set.nothing),
     Op.CREATE_POOL: Row(CreatePool, PoolChanged, create_pool, OPERATORS, NEVER, write_set.nothing),
     Op.SET_POOL: Row(SetPool, PoolChanged, set_pool, OPERATORS, NEVER, write_set.nothing),
+    Op.CHANGE_GRANTS: Row(ChangeGrants, Nothing, change_grants, LEADER_ONLY, NEVER, write_set.nothing),
+    Op.MARK_REALM: Row(MarkRealm, Nothing, mark_realm, OPERATORS, NEVER, write_set.mark_realm),
     Op.MEND: Row(Mend, Nothing, mend, OPERATORS, NEVER, write_set.mend),
     Op.PURGE_TRASH: Row(PurgeTrash, Nothing, purge_trash, OPERATORS, NEVER, write_set.nothing),
     Op.RESTORE_TRASH: Row(RestoreTrash, Entry, restore_trash, OPERATORS, NEVER, write_set.restore),
     Op.REMOVE_POOL: Row(RemovePool, MapChanged, remove_pool, OPERATORS, NEVER, write_set.nothing),
+    Op.SET_QUOTA: Row(SetQuota, Nothing, set_quota, OPERATORS, NEVER, write_set.nothing),
+    Op.REMOVE_QUOTA: Row(RemoveQuota, Nothing, remove_quota, OPERATORS, NEVER, write_set.nothing),
+    Op.COUNT_OPEN: Row(CountOpen, Nothing, count_open, LEADER_ONLY, NEVER, write_set.nothing),
 }

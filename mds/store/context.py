@@ -1,23 +1,36 @@
 """What an operation knows besides its request."""
 
+import enum
 import errno
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from shoalfs.mds.messages import Inode
 from shoalfs.mds.store.bounds import BOUNDS, Bounds
 from shoalfs.transport.base.errors import BadMessage, PosixError
 from shoalfs.transport.base.ids import SessionId
 from shoalfs.transport.base.limits import TIME_NS_MAX, TIME_NS_MIN
+from shoalfs.transport.base.versions import NEWEST_VERSION
+
+
+class Quotas(enum.Enum):
+    """How quotas apply to an operation (`mds/model/quota.py`)."""
+
+    STRICT = enum.auto()
+    PROMISED = enum.auto()  # a program has seen it succeed
+    CHECKED = enum.auto()  # it is a part of one that was checked as a whole
 
 
 @dataclass(frozen=True, slots=True)
 class Context:
     now_ns: int  # monotone over the whole log
     session: SessionId  # a live one; 0 for commands of the leader, a chunkserver or an operator
+    cluster_version: int = field(default=NEWEST_VERSION, kw_only=True)  # says which features are switched on
     bounds: Bounds = BOUNDS
     is_full: bool = False
     is_of_today: bool = True  # False for entries of programs that do not know whiteouts and times of writes
     has_large_pools: bool = True  # False for entries of programs that make the groups of all pools by one rule
+    has_grants: bool = True  # False for entries of programs that know no grants
+    quotas: Quotas = Quotas.STRICT
 
     def written_ns(self, asked_ns: int | None) -> int | None:
         """When a program wrote what is committed, as the request says; None: now. Raises BadMessage."""

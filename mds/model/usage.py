@@ -1,0 +1,263 @@
+"""The usage of directories, users and groups: one row ``V`` each, which every change of an inode keeps exact. Pure.
+
+An inode counts for its owner, for its group, and in its ``parent`` and each directory above that. So a change costs a
+row for each level, and so does the move of a directory, which takes its own row's sums along. A row of zeros is not
+stored.
+
+The commands of a batch mostly change file after file in one place. The way up is gone for the first; the others add to
+its rows in memory, with the same result.
+
+An inode without a name counts only if it ``is_held``. A removed directory passes nothing on to those above it.
+"""
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+import msgspec
+
+from shoalfs.mds.messages import AccountKind, Inode, Quota, Usage
+from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.txn import ReadTxn, Txn
+from shoalfs.mds.store.write_batch import WriteBatch
+from shoalfs.transport.base.ids import ROOT_INODE, InodeId
+
+Sums = tuple[int, int, int]
+"""The fields of a Usage, or how they change."""
+Shifts = dict[bytes, Sums]
+"""How rows ``V`` change, by their keys."""
+Place = tuple[InodeId, int, int]
+"""The parent, owner and group of a file."""
+
+NOTHING: Final = Usage()
+ZERO: Final = (0, 0, 0)
+_DIRECTORY, _USER, _GROUP = map(int, AccountKind)
+_UNCHANGED: Final = ((InodeId(0), 0, 0), 0, 0)
+
+
+class _Known(NamedTuple):
+    """The unsaved rows of all accounts of a place, and the keys of those that have a quota, and a soft one."""
+
+    rows: list[Usage]
+    limited: list[bytes]
+    soft: list[bytes]
+
+
+def load(txn: ReadTxn, key: bytes) -> Usage:
+    return records.USAGE.load(txn, key) or NOTHING
+
+
+def quota_of(txn: ReadTxn, key: bytes) -> Quota | None:
+    """The quota of the account whose row ``V`` has this key."""
+    return records.QUOTA.load(txn, keys.quota_beside(key))
+
+
+def has_quotas(txn: ReadTxn) -> bool:
+    return records.COUNTERS.require(txn, keys.COUNTERS).quotas > 0
+
+
+def counts(inode: Inode) -> bool:
+    return (inode.nlink > 0 or inode.is_held) and inode.ino != ROOT_INODE
+
+
+def weight(inode: Inode) -> Sums:
+    """What the inode itself adds to its accounts, if it counts."""
+    return (0, 0, 1) if inode.is_dir else (inode.used_bytes, 1, 0)
+
+
+def of_owners(uid: int, gid: int) -> tuple[bytes, bytes]:
+    return keys.usage(_USER, uid), keys.usage(_GROUP, gid)
+
+
+def of_directory(ino: int) -> bytes:
+    return keys.usage(_DIRECTORY, ino)
+
+
+def named(key: bytes) -> str:
+    """The account of a row ``V`` or ``W``, for people."""
+    kind, number = keys.account_of(key)
+    return f"{AccountKind(kind).name.lower()} {number}"
+
+
+def upwards(txn: ReadTxn, ino: InodeId) -> list[bytes]:
+    """The keys of the directory and of those above it, the nearest first. In a damaged tree: as far as the way goes."""
+    found: dict[bytes, None] = {}
+    while 0 < ino <= keys.U64_MAX:
+        key = keys.usage(_DIRECTORY, ino)
+        if ino == ROOT_INODE:
+            return [*found, key]
+        directory = records.INODE.load(txn, keys.inode(ino))
+        if directory is None or not directory.is_dir or key in found:
+            break
+        found[key] = None
+        if not directory.nlink:
+            break
+        ino = directory.parent
+    return list(found)
+
+
+def _in_place(before: Inode | None, after: Inode | None) -> tuple[Place, int, int] | None:
+    """For the usual change, of a file that is made, written or removed: where it counts, and by how many bytes and
+    files that changes. None for all others."""
+    if before is None or not counts(before):
+        if after is None or not counts(after):
+            return _UNCHANGED
+        return None if after.is_dir else ((after.parent, after.uid, after.gid), after.used_bytes, 1)
+    place = before.parent, before.uid, before.gid
+    if after is None or not counts(after):
+        return None if before.is_dir else (place, -before.used_bytes, -1)
+    if place != (after.parent, after.uid, after.gid):
+        return None
+    more_bytes = after.used_bytes - before.used_bytes
+    return (place, more_bytes, 0) if more_bytes and not after.is_dir else _UNCHANGED
+
+
+def _keys_of(txn: ReadTxn, place: Place) -> list[bytes]:
+    parent, uid, gid = place
+    return [*of_owners(uid, gid), *upwards(txn, parent)]
+
+
+def _shifts(txn: ReadTxn, before: Inode | None, after: Inode | None) -> Shifts:
+    signed = ((before, -1), (after, 1))
+    return joined(*(dict(_shares(txn, one, sign)) for one, sign in signed if one is not None and counts(one)))
+
+
+def limited_shifts(txn: ReadTxn, before: Inode | None, after: Inode | None) -> Shifts:
+    """What changes if the record ``before`` becomes ``after``; None: there is no such record. Accounts without a quota
+    may be left out."""
+    change = _in_place(before, after)
+    if change is None:
+        return _shifts(txn, before, after)
+    if change is _UNCHANGED:
+        return {}
+    place, size_bytes, files = change
+    known = _known(txn).get(place)
+    return dict.fromkeys(_keys_of(txn, place) if known is None else known.limited, (size_bytes, files, 0))
+
+
+def _shares(txn: ReadTxn, inode: Inode, sign: int) -> Iterator[tuple[bytes, Sums]]:
+    size_bytes, files, directories = weight(inode)
+    sums = (sign * size_bytes, sign * files, sign * directories)
+    for key in of_owners(inode.uid, inode.gid):
+        yield key, sums
+    if directories:
+        below = load(txn, of_directory(inode.ino))
+        sums = (sign * below.size_bytes, sign * below.files, sign * (below.directories + 1))
+    for key in upwards(txn, inode.parent):
+        yield key, sums
+
+
+def joined(*parts: Shifts) -> Shifts:
+    """All of them together, without the rows that stay as they are."""
+    total: Shifts = {}
+    for part in parts:
+        for key, sums in part.items():
+            total[key] = added(total.get(key, ZERO), sums)
+    return {key: sums for key, sums in total.items() if sums != ZERO}
+
+
+def added(one: Sums, other: Sums) -> Sums:
+    return one[0] + other[0], one[1] + other[1], one[2] + other[2]
+
+
+def count(txn: Txn, before: Inode | None, after: Inode | None, now_ns: int) -> None:
+    """The record ``before`` becomes ``after``. Refuses nothing: `mds/model/quota.py` has decided before."""
+    change = _in_place(before, after)
+    if change is _UNCHANGED:
+        return
+    if change is None:
+        apply(txn, _shifts(txn, before, after), now_ns)
+        return
+    place, size_bytes, files = change
+    known = _known(txn).get(place)
+    if known is not None and (files >= 0 or all(row.files > 1 for row in known.rows)):
+        for row in known.rows:
+            row.size_bytes += size_bytes
+            row.files += files
+        for key in known.soft:
+            _bring_up(txn, key, now_ns)
+        return
+    changed = _keys_of(txn, place)
+    apply(txn, dict.fromkeys(changed, (size_bytes, files, 0)), now_ns)
+    _keep(txn, place, changed)
+
+
+def _keep(txn: ReadTxn, place: Place, changed: list[bytes]) -> None:
+    """Keep the rows that were just stored for the next change in this place."""
+    if not isinstance(txn, WriteBatch) or not all(key in txn.decoded for key in changed):
+        return
+    quotas = {key: quota for key in changed if (quota := quota_of(txn, key)) is not None} if has_quotas(txn) else {}
+    soft = [key for key, one in quotas.items() if (one.limits.soft_size_bytes, one.limits.soft_files) != (None, None)]
+    txn.derived[place] = _Known([txn.decoded[key] for key in changed], list(quotas), soft)
+
+
+def _known(txn: ReadTxn) -> dict[Place, _Known]:
+    return txn.derived if isinstance(txn, WriteBatch) else {}
+
+
+def forget(txn: Txn) -> None:
+    """Rows ``V``, quotas or the tree are about to change in another way than by :func:`count`."""
+    _known(txn).clear()
+
+
+def apply(txn: Txn, changes: Shifts, now_ns: int) -> None:
+    """Change these rows, and the grace periods of their quotas."""
+    forget(txn)
+    is_limited = has_quotas(txn)
+    for key, (size_bytes, files, directories) in changes.items():
+        old = records.USAGE.load(txn, key) or NOTHING
+        new = Usage(old.size_bytes + size_bytes, old.files + files, old.directories + directories)
+        if new.files or new.directories or new.size_bytes:
+            records.USAGE.store(txn, key, new)
+        else:
+            txn.delete(key)
+        if is_limited:
+            _bring_up(txn, key, now_ns)
+
+
+def _bring_up(txn: Txn, key: bytes, now_ns: int) -> None:
+    quota = quota_of(txn, key)
+    if quota is not None and (now := brought_up(quota, load(txn, key), now_ns)) is not quota:
+        records.QUOTA.store(txn, keys.quota_beside(key), now)
+
+
+def brought_up(quota: Quota, usage: Usage, now_ns: int) -> Quota:
+    """The quota at this usage, at which a grace period may begin or end. The same object if nothing changes."""
+    size_ns = _over_since(usage.size_bytes, quota.limits.soft_size_bytes, quota.size_over_ns, now_ns)
+    files_ns = _over_since(usage.inodes, quota.limits.soft_files, quota.files_over_ns, now_ns)
+    if size_ns == quota.size_over_ns and files_ns == quota.files_over_ns:
+        return quota
+    return msgspec.structs.replace(quota, size_over_ns=size_ns, files_over_ns=files_ns)
+
+
+def _over_since(used: int, soft: int | None, over_ns: int | None, now_ns: int) -> int | None:
+    if soft is None or used <= soft:
+        return None
+    return now_ns if over_ns is None else over_ns
+
+
+def drop_quota(txn: Txn, key: bytes) -> None:
+    """The account whose row ``V`` has this key need not have one."""
+    forget(txn)
+    if txn.delete(keys.quota_beside(key)):
+        _count_quotas(txn, -1)
+
+
+def put_quota(txn: Txn, key: bytes, quota: Quota, now_ns: int) -> None:
+    """Give the account whose row ``V`` has this key other limits."""
+    forget(txn)
+    if quota_of(txn, key) is None:
+        _count_quotas(txn, 1)
+    records.QUOTA.store(txn, keys.quota_beside(key), brought_up(quota, load(txn, key), now_ns))
+
+
+def _count_quotas(txn: Txn, more: int) -> None:
+    counters = records.COUNTERS.require(txn, keys.COUNTERS)
+    records.COUNTERS.store(txn, keys.COUNTERS, msgspec.structs.replace(counters, quotas=counters.quotas + more))
+
+
+def removed(txn: Txn, inode: Inode, now_ns: int) -> None:
+    """The record of an inode without a name is deleted. A directory takes its rows along."""
+    count(txn, inode, None, now_ns)
+    if inode.is_dir:
+        txn.delete(of_directory(inode.ino))
+        drop_quota(txn, of_directory(inode.ino))
