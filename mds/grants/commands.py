@@ -24,7 +24,7 @@ from shoalfs.transport.base.ids import InodeId, SessionId
 from shoalfs.transport.base.limits import SLOTS_PER_SESSION
 
 CHANGED: Final[dict[type, tuple[str, ...]]] = {
-    **dict.fromkeys((m.OpenSession, m.EndSession, m.ReserveChunks, m.ReserveInodes, m.Steps), ()),
+    **dict.fromkeys((m.OpenSession, m.EndSession, m.ReserveChunks, m.DiscardChunks, m.ReserveInodes, m.Steps), ()),
     **dict.fromkeys((m.Create, m.Tmpfile, m.Mknod, m.Mkdir, m.Symlink, m.Unlink, m.Rmdir), ("parent",)),
     **dict.fromkeys((m.SetAttr, m.SetXattr, m.RemoveXattr), ("ino",)),
     **dict.fromkeys((m.CommitInline, m.CommitExtents, m.Allocate, m.MergeExtents, m.CloneRange), ("ino",)),
