@@ -1,8 +1,9 @@
 """Gate: lets a narrowed client use only the chunks for which it shows a permit (transport/base/permit.py).
 
 The leader says which names are narrowed, and has the key. The gate asks it every second, and again before it refuses,
-so a new grant holds at once, and one that was withdrawn ends within a second. While no leader answers, what was heard
-last holds. Until the first answer no client that may be narrowed is served.
+so a new grant holds at once. It also asks again after a change, which confirms it: the command that withdraws a grant
+waits for that. While no leader answers, what was heard last holds. Until the first answer no client that may be
+narrowed is served.
 
 A narrowed client gets no descriptors of segments, because they have the chunks of all. The first server of a chain
 checks for the others.
@@ -91,7 +92,9 @@ class Gate:
     async def _ask(self) -> None:
         request = GetChunkRules() if self._rules is None else GetChunkRules(self._rules.policy.changes)
         try:
-            self._rules = (await self._leader.call(GET_CHUNK_RULES, request)).body.rules or self._rules
+            if (changed := (await self._leader.call(GET_CHUNK_RULES, request)).body.rules) is not None:
+                self._rules = changed
+                self._is_wanted.set()
         except UnknownMethod:  # a leader of a release without grants
             self._rules = self._rules or ChunkRules(GrantPolicy())
         self._service.require_roles(self._rules is not None and self._rules.policy.is_enforced)

@@ -14,7 +14,7 @@ from shoalfs.fs.admin.output import Format, OutputOption, print_json, print_tabl
 from shoalfs.transport.base.errors import PosixError, UserError
 
 if TYPE_CHECKING:
-    from shoalfs.mds.messages.grants import Grant, GrantListing, IdRange
+    from shoalfs.mds.messages.grants import Grant, GrantListing, GrantsChanged, IdRange
 
 app = typer.Typer(help="Narrow machines to directories, to reading, or to some users.", rich_markup_mode=None)
 
@@ -60,7 +60,7 @@ def allow(
     users = _ranges("--uids", uids or [])
     groups = _ranges("--gids", gids) if gids else users
 
-    async def give(operator: Operator) -> int:
+    async def give(operator: Operator) -> "GrantsChanged":
         return await grants.allow(
             operator.leader,
             name,
@@ -96,7 +96,7 @@ def revoke(
     if forget and path is not None:
         raise UserError("--forget is for all grants of a name: leave out --path")
 
-    async def withdraw(operator: Operator) -> int:
+    async def withdraw(operator: Operator) -> "GrantsChanged":
         if path is None:
             return await grants.revoke(operator.leader, name, forgets=forget)
         held = await grants.grants_of(operator.leader, name)
@@ -119,7 +119,7 @@ def enforce(
     """From now on a client without a grant reaches nothing, and a certificate without a role is refused."""
     from shoalfs.mds.client import grants
 
-    async def switch(operator: Operator) -> int:
+    async def switch(operator: Operator) -> "GrantsChanged":
         return await grants.enforce(operator.leader, not off)
 
     _change(locate(mds, config, state), None, "enforce", switch, as_json or output is Format.JSON)
@@ -145,7 +145,7 @@ def list_grants(
 
 
 def _change(
-    reach: Reach, name: str | None, what: str, work: Callable[[Operator], Awaitable[int]], as_json: bool
+    reach: Reach, name: str | None, what: str, work: "Callable[[Operator], Awaitable[GrantsChanged]]", as_json: bool
 ) -> None:
     """Then print what holds now: for the name, or without one for all."""
     from shoalfs.mds.client import grants
@@ -154,28 +154,31 @@ def _change(
     if name is not None and not (0 < len(name) <= _NAME_CHARS_MAX and name.isprintable()):
         raise UserError(f"name {name[:70]!r}: expected 1 to {_NAME_CHARS_MAX} printable characters")
 
-    async def change(operator: Operator) -> tuple[int, GrantListing]:
+    async def change(operator: Operator) -> "tuple[GrantsChanged, GrantListing]":
         try:
-            ended = await work(operator)
+            changed = await work(operator)
         except PosixError as error:
             raise UserError(f"{what}: {error}") from error
         if name is None:
-            return ended, await grants.list_all(operator.leader)
+            return changed, await grants.list_all(operator.leader)
         page = (await operator.leader.call(LIST_GRANTS, ListGrants(name, 1))).body
-        return ended, GrantListing(
+        return changed, GrantListing(
             {one: held for one, held in page.names.items() if one == name}, True, page.is_enforced
         )
 
-    ended, listing = call(reach, change)
+    changed, listing = call(reach, change)
+    if changed.chunkservers_behind:
+        say(f"{changed.chunkservers_behind} chunkservers have not confirmed it yet; they follow when they can")
     if as_json:
-        print_json(_as_json(listing) | {"sessions_ended": ended})
+        counts = {"sessions_ended": changed.sessions_ended, "chunkservers_behind": changed.chunkservers_behind}
+        print_json(_as_json(listing) | counts)
         return
     if listing.names:
         _print(listing)
     if name not in listing.names:
         say(_others(listing))
-    if ended:
-        say(f"sessions ended: {ended}")
+    if changed.sessions_ended:
+        say(f"sessions ended: {changed.sessions_ended}")
 
 
 def _progress(path: str) -> Callable[[int], None]:

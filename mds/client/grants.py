@@ -18,6 +18,7 @@ from shoalfs.mds.messages.grants import (
     Grant,
     GrantListing,
     Grants,
+    GrantsChanged,
     IdRange,
     ListGrants,
     MarkRealm,
@@ -43,10 +44,9 @@ async def allow(
     uids: Sequence[IdRange] = (),
     gids: Sequence[IdRange] = (),
     progress: Progress = lambda names: None,
-) -> int:
-    """Give ``name`` the directory, or change its grant for it. Returns how many sessions that has ended. The first
-    grant of a directory walks all below it. Raises PosixError: ENOENT, ENOTDIR, and EXDEV if a file there has a hard
-    link outside."""
+) -> GrantsChanged:
+    """Give ``name`` the directory, or change its grant for it. The first grant of a directory walks all below it.
+    Raises PosixError: ENOENT, ENOTDIR, and EXDEV if a file there has a hard link outside."""
     path = normal(path)
     root = (await leader.call(m.RESOLVE, m.ResolvePath(path))).body.inode
     if not root.is_dir:
@@ -57,18 +57,18 @@ async def allow(
     return await _change(leader, ChangeGrants(allow=Allow(name, grant)))
 
 
-async def revoke(leader: LeaderFinder, name: str, path: bytes | None = None, *, forgets: bool = False) -> int:
+async def revoke(leader: LeaderFinder, name: str, path: bytes | None = None, *, forgets: bool = False) -> GrantsChanged:
     """Withdraw the grant of ``name`` that was given for ``path``, if it has one; None: all. The name stays narrowed,
-    unless it ``forgets`` the name. Returns how many sessions that has ended."""
+    unless it ``forgets`` the name."""
     held = await grants_of(leader, name)
     roots = tuple(one.root for one in (held or Grants()).grants if path is None or one.path == normal(path))
     if path is not None and not roots:
-        return 0
+        return GrantsChanged()
     return await _change(leader, ChangeGrants(withdraw=Withdraw(name, roots, forgets)))
 
 
-async def enforce(leader: LeaderFinder, is_enforced: bool) -> int:
-    """See :class:`GrantPolicy`. Returns how many sessions that has ended."""
+async def enforce(leader: LeaderFinder, is_enforced: bool) -> GrantsChanged:
+    """See :class:`GrantPolicy`."""
     return await _change(leader, ChangeGrants(enforce=is_enforced))
 
 
@@ -96,8 +96,8 @@ def normal(path: bytes) -> bytes:
     return b"/" + b"/".join(names)
 
 
-async def _change(leader: LeaderFinder, request: ChangeGrants) -> int:
-    return (await leader.call(CHANGE_GRANTS, request)).body.sessions_ended
+async def _change(leader: LeaderFinder, request: ChangeGrants) -> GrantsChanged:
+    return (await leader.call(CHANGE_GRANTS, request)).body
 
 
 # --- realms -----------------------------------------------------------------------------------------------------------

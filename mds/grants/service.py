@@ -41,11 +41,13 @@ from shoalfs.transport.base import certificate
 from shoalfs.transport.base.errors import DamagedRecord, PosixError, ShoalError, from_wire
 from shoalfs.transport.base.ids import SessionId
 from shoalfs.transport.base.limits import LISTING_BYTES_MAX
+from shoalfs.transport.rpc.server import Connection
 from shoalfs.transport.rpc.service import Call, Service
 
 log: Final = logging.getLogger("shoal.mds.grants")
 
-_DROP_S: Final = 2.0  # a change waits so long for clients to drop their caches; their sessions are fenced at once
+_SPREAD_S: Final = 2.5  # a change waits so long for chunkservers and clients; sessions are fenced at once
+_LOOK_S: Final = 0.02
 
 
 class GrantService:
@@ -60,6 +62,7 @@ class GrantService:
         self._leading = metadata.leading
         self._service = service
         self._turn = trio.Lock()
+        self._known_by: dict[Connection, int] = {}  # chunkservers, and the ``changes`` of the rules that they have
         self._guard = Guard(store, state.sessions, metadata.leading, metadata.leads)
         self._guard.install(service)
         service.add(CHANGE_GRANTS, self._change)
@@ -98,10 +101,18 @@ class GrantService:
                 raise from_wire(outcome.code, outcome.text)
             ended = [self._end(call, session) for session in self._concerned(before, begins_to_enforce)]
         log.info("%s has changed grants, which ends %d sessions", call.connection, len(ended))
-        with trio.move_on_after(_DROP_S):
+        with self._store.read() as txn:
+            only_adds = request.enforce is None and all(_only_adds(txn, *item) for item in before.items())
+            changes = 0 if only_adds else grants.load_policy(txn).changes  # chunkservers ask before they refuse
+        with trio.move_on_after(_SPREAD_S):
             for event in ended:
                 await event.wait()
-        return GrantsChanged(len(ended))
+            while self._behind(changes):  # noqa: ASYNC110 - they ask once a second
+                await trio.sleep(_LOOK_S)
+        return GrantsChanged(len(ended), self._behind(changes))
+
+    def _behind(self, changes: int) -> int:
+        return sum(max(known, 0) < changes for one, known in self._known_by.items() if one in self._service.accepted)
 
     def _check(self, txn: ReadTxn, request: ChangeGrants) -> None:
         """Raises PosixError for a change that would not hold, or would lock a server or an operator out."""
@@ -170,6 +181,9 @@ class GrantService:
 
     async def _chunk_rules(self, call: Call, request: GetChunkRules, payload: memoryview) -> ChunkRulesTold:
         await self._leading()
+        if call.connection not in self._known_by:
+            self._known_by = {one: known for one, known in self._known_by.items() if one in self._service.accepted}
+        self._known_by[call.connection] = request.known
         with self._store.read() as txn:
             policy = grants.load_policy(txn)
             if policy.changes == request.known:
@@ -185,6 +199,11 @@ class GrantService:
 
 def _named(request: ChangeGrants) -> set[str]:
     return {change.name for change in (request.allow, request.withdraw) if change is not None}
+
+
+def _only_adds(txn: ReadTxn, name: str, before: Grants | None) -> bool:
+    after = grants.narrowing(txn, name)
+    return after is None or (before is not None and set(before.grants) < set(after.grants))
 
 
 def _outdated(txn: ReadTxn, name: str, before: Grants | None, after: Grants | None) -> set[int]:

@@ -97,7 +97,10 @@ class ChangeGrants(Message, frozen=True):
 
 
 class GrantsChanged(Message, frozen=True):
+    """``chunkservers_behind``: how many that are connected have not confirmed in time that they know the change."""
+
     sessions_ended: int = 0
+    chunkservers_behind: int = 0
 
 
 class ListGrants(Message, frozen=True):

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-import trio
 
 from harness.certified import Certified
 from harness.metadata import OP_OF, command
@@ -19,7 +18,7 @@ from shoalfs.mds.client import grants, permits
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages.grants import IdRange
 from shoalfs.mds.ops.table import OPERATIONS
-from shoalfs.transport.base.errors import ChunkNotReserved, NotAllowed, PosixError, ShoalError
+from shoalfs.transport.base.errors import BadMessage, ChunkNotReserved, NotAllowed, PosixError, ShoalError
 from shoalfs.transport.base.ids import ROOT_INODE, chunk_id, chunk_pg
 
 ROOT = m.ROOT_CREDENTIALS
@@ -40,14 +39,20 @@ def site():
                 paths = {"dir": name} | {file: f"{name}/{file}" for file in ("small", "large", "trashed", "link")}
                 inos = {kind: client.stat(path, follow_symlinks=False).ino for kind, path in paths.items()}
                 setattr(site, name, SimpleNamespace(**inos))
+            site.allow("first", "/team")
+            for name in ("team", "other"):
                 client.unlink(f"{name}/trashed")
         yield site
         site.run("fsck")
 
 
 async def operator(site, function, *arguments, **options):
+    """Returns when all chunkservers have confirmed the change."""
     async with site.network("admin", m.ADMIN) as network:
-        return await function(LeaderFinder(network, [site.node], 30_000), *arguments, **options)
+        leader = LeaderFinder(network, [site.node], 30_000)
+        changed = await function(leader, *arguments, **options)
+        while changed.chunkservers_behind:
+            changed = await grants.enforce(leader, False)  # changes nothing, and waits again
 
 
 @pytest.fixture
@@ -247,9 +252,7 @@ async def test_permit_is_of_one_name_and_ends_with_its_grant(site, name):
         await operator(site, grants.allow, name, b"/other")
         await operator(site, grants.revoke, name, b"/team")
         assert await code(session, m.GET_EXTENTS, m.GetExtents(site.team.large, 0, 1)) == errno.EACCES
-        with trio.fail_after(60):
-            while await is_served(session, target, c.GET, request):  # noqa: ASYNC110 - the chunkserver asks each second
-                await trio.sleep(0.1)
+        assert not await is_served(session, target, c.GET, request)
 
 
 async def test_machine_with_mapped_ids_gets_no_bytes_that_its_users_may_not_read(site):
@@ -295,3 +298,14 @@ def test_client_fetches_permits_again_that_it_has_dropped(site, monkeypatch):
         assert client.read("other/large") == LARGE
         first.seek(199_000)
         assert first.read(100) == LARGE[199_000:199_100]
+
+
+async def test_outcome_of_one_operation_does_not_pass_for_that_of_another(site, name):
+    """Reserved inodes would be signed as chunks, and the leader would forget another's session."""
+    async with site.session("admin") as whole, site.session(name) as session:
+        codes = []
+        for request in (m.ReserveInodes(1), m.ReserveChunks(1), m.EndSession(whole.session)):
+            again = m.Mutate(session.session, (command(request, slot=1, seq=1),))
+            codes += [outcome.code for outcome in (await session.read(m.MUTATE, again)).body.outcomes]
+        assert codes == [0, BadMessage.code, BadMessage.code]
+        assert await code(whole, m.RELEASE, m.Release(whole.session, ())) == 0
