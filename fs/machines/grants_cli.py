@@ -21,6 +21,7 @@ app = typer.Typer(help="Narrow machines to directories, to reading, or to some u
 _RANGE: Final = re.compile(r"([0-9]{1,10})(?:-([0-9]{1,10}))?(?::([0-9]{1,10}))?")
 _NAME_CHARS_MAX: Final = 64
 _TELL_S: Final = 5.0
+_PATIENCE_MS: Final = 60_000  # the walk may have to wait until the session of a silent client has expired
 
 
 class Squash(enum.StrEnum):
@@ -149,14 +150,16 @@ def _change(
 ) -> None:
     """Then print what holds now: for the name, or without one for all."""
     from shoalfs.mds.client import grants
+    from shoalfs.mds.client.leader_finder import LeaderFinder
     from shoalfs.mds.messages.grants import LIST_GRANTS, GrantListing, ListGrants
 
     if name is not None and not (0 < len(name) <= _NAME_CHARS_MAX and name.isprintable()):
         raise UserError(f"name {name[:70]!r}: expected 1 to {_NAME_CHARS_MAX} printable characters")
 
     async def change(operator: Operator) -> "tuple[GrantsChanged, GrantListing]":
+        await operator.leader.call(LIST_GRANTS, ListGrants(count=1))  # fails fast if there is no leader
         try:
-            changed = await work(operator)
+            changed = await work(Operator(operator.network, LeaderFinder(operator.network, reach.mds, _PATIENCE_MS)))
         except PosixError as error:
             raise UserError(f"{what}: {error}") from error
         if name is None:

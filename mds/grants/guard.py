@@ -110,7 +110,7 @@ class Guard:
                 return request, _same
             if method is not m.MUTATE and method not in RULES:
                 raise NotAllowed(f"{method.name} is not for a narrowed client")
-            session = getattr(request, "session", 0)
+            session = SessionId(getattr(request, "session", 0))
             if session:
                 self._check_session(call, session)
             reach = Reach(txn, narrowed)
@@ -144,7 +144,7 @@ class Guard:
 
         def finish(reply: Any) -> Any:
             with self._store.read() as txn:
-                return replies.mutated(Reach(txn, narrowed), request.commands, admitted, reply)
+                return replies.mutated(Reach(txn, narrowed), request, admitted, reply)
 
         return m.Mutate(request.session, proposed) if proposed else Answered(_NOTHING_PROPOSED), finish
 

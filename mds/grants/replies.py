@@ -16,8 +16,9 @@ from shoalfs.mds.grants.reach import Reach
 from shoalfs.mds.messages.grants import Grant, PermittedChunks
 from shoalfs.mds.model.access.grants import load_policy
 from shoalfs.mds.ops.table import OPERATIONS
+from shoalfs.mds.store import keys, records
 from shoalfs.transport.base import permit
-from shoalfs.transport.base.ids import InodeId
+from shoalfs.transport.base.ids import InodeId, SessionId
 from shoalfs.transport.base.method import AnyMethod
 
 _WITH_PERMITS: Final = frozenset({m.GET_EXTENTS, m.FETCH_FILES})
@@ -52,14 +53,14 @@ def told(reach: Reach, method: AnyMethod, request: Any, reply: Any) -> Any:
     return _shown(reach, reply, [])
 
 
-def mutated(reach: Reach, commands: Sequence[m.Command], admitted: Sequence[m.Command | m.Outcome], reply: Any) -> Any:
-    """The reply to all ``commands``. ``reply`` is that to those of ``admitted`` that were proposed."""
+def mutated(reach: Reach, request: m.Mutate, admitted: Sequence[m.Command | m.Outcome], reply: Any) -> Any:
+    """The reply to all commands. ``reply`` is that to those of ``admitted`` that were proposed."""
     proposed = iter(zip(reply.outcomes, reply.leased or (False,) * len(reply.outcomes), strict=True))
     outcomes, leases = [], []
-    for command, one in zip(commands, admitted, strict=True):
+    for command, one in zip(request.commands, admitted, strict=True):
         outcome, leased = (one, False) if isinstance(one, m.Outcome) else next(proposed)
         files: list[InodeId] = []
-        outcomes.append(outcome if outcome.code else _outcome(reach, command, outcome, files))
+        outcomes.append(outcome if outcome.code else _outcome(reach, request.session, command, outcome, files))
         leases.append(leased and not files)
     directories = reply.directories
     if reach.narrowed.maps_ids:
@@ -67,7 +68,9 @@ def mutated(reach: Reach, commands: Sequence[m.Command], admitted: Sequence[m.Co
     return replace(reply, outcomes=tuple(outcomes), leased=tuple(leases), directories=directories)
 
 
-def _outcome(reach: Reach, command: m.Command, outcome: m.Outcome, files: list[InodeId]) -> m.Outcome:
+def _outcome(
+    reach: Reach, session: SessionId, command: m.Command, outcome: m.Outcome, files: list[InodeId]
+) -> m.Outcome:
     if command.op != m.Op.RESERVE_CHUNKS and not reach.narrowed.maps_ids:
         return outcome
     try:
@@ -75,9 +78,17 @@ def _outcome(reach: Reach, command: m.Command, outcome: m.Outcome, files: list[I
     except (msgspec.DecodeError, ValueError):
         return outcome  # of an earlier command with this slot and sequence number
     if isinstance(reply, m.ChunksReserved):
+        if not _is_reserved(reach, session, reply):
+            return outcome  # the same, with a reply of the same shape
         signed = permit.of_range(load_policy(reach.txn).key, reach.narrowed.name, reply.first_sequence, reply.count)
         reply = PermittedChunks(reply.first_sequence, reply.count, signed)
     return replace(outcome, body=msgspec.Raw(_encode(_shown(reach, reply, files))))
+
+
+def _is_reserved(reach: Reach, session: SessionId, reply: m.ChunksReserved) -> bool:
+    first = reply.first_sequence
+    row = records.RANGE.load(reach.txn, keys.chunk_range(first)) if 0 < first <= keys.U64_MAX else None
+    return row == records.RangeRow(session, reply.count)
 
 
 def _with_permits(reach: Reach, reply: Any) -> Any:

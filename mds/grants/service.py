@@ -7,7 +7,7 @@ ends the sessions that have used the grant. Their clients open new ones, under t
 import errno
 import logging
 import secrets
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 import trio
@@ -41,8 +41,10 @@ from shoalfs.transport.base import certificate
 from shoalfs.transport.base.errors import DamagedRecord, PosixError, ShoalError, from_wire
 from shoalfs.transport.base.ids import SessionId
 from shoalfs.transport.base.limits import LISTING_BYTES_MAX
-from shoalfs.transport.rpc.server import Connection
 from shoalfs.transport.rpc.service import Call, Service
+
+if TYPE_CHECKING:
+    from shoalfs.transport.rpc.server import Connection
 
 log: Final = logging.getLogger("shoal.mds.grants")
 

@@ -38,10 +38,9 @@ class Certified:
     """One metadata node and three chunkservers; chunks have two copies, and 256 KiB at most. The machine "admin" is an
     operator."""
 
-    def __init__(self, transport="tcp"):
+    def __init__(self):
         self.root = Path(tempfile.mkdtemp(prefix="shoal-"))
         self.root.chmod(0o711)
-        self._transport = transport
         self._port = next(_ports)
         self.node = f"tcp:{own_host()}:{self._port}"
         self._key = signing.new_key()
@@ -115,7 +114,7 @@ class Certified:
         (self.root / f"{name}.key").touch(0o600)
         (self.root / f"{name}.key").write_bytes(key)
         Path(self.config(name)).write_text(
-            f'[cluster]\nid = "{_CLUSTER.hex()}"\n[net]\ntransport = "{self._transport}"\n'
+            f'[cluster]\nid = "{_CLUSTER.hex()}"\n'
             f'[tls]\nca = "{self.root}/ca.pem"\ncert = "{self.root}/{name}.pem"\nkey = "{self.root}/{name}.key"\n'
             f'[mount]\nmds = ["{self.node}"]\n{tables}\n'
         )

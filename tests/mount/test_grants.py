@@ -288,7 +288,7 @@ def test_cluster_moves_over_by_enforce(site, top):
         with site.connect(forgotten, inside(top)) as client, site.connect(kept, inside(top)) as other:
             assert client.read("small") == b"team"
             site.run("client", "enforce")
-            assert code(client.read, "small") == errno.EACCES
+            wait_until(lambda: code(client.read, "small") == errno.EACCES, "it has dropped its cache")
             assert other.read("sub/large") == (top / "team/sub/large").read_bytes() == LARGE
         wait_until(lambda: "names no role" in site.attempt("session", "list", machine=plain).stderr, "it is refused")
     finally:

@@ -16,7 +16,7 @@ from shoalfs.chunkserver.client.chunk_client import hash_chunk
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import grants, permits
 from shoalfs.mds.client.leader_finder import LeaderFinder
-from shoalfs.mds.messages.grants import IdRange
+from shoalfs.mds.messages.grants import IdRange, PermittedChunks
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.transport.base.errors import BadMessage, ChunkNotReserved, NotAllowed, PosixError, ShoalError
 from shoalfs.transport.base.ids import ROOT_INODE, chunk_id, chunk_pg
@@ -303,9 +303,15 @@ def test_client_fetches_permits_again_that_it_has_dropped(site, monkeypatch):
 async def test_outcome_of_one_operation_does_not_pass_for_that_of_another(site, name):
     """Reserved inodes would be signed as chunks, and the leader would forget another's session."""
     async with site.session("admin") as whole, site.session(name) as session:
-        codes = []
-        for request in (m.ReserveInodes(1), m.ReserveChunks(1), m.EndSession(whole.session)):
+        outcomes = []
+        for request in (
+            m.ReserveInodes(1),
+            m.ReserveChunks(1),
+            m.EndSession(whole.session),
+            m.Tmpfile(ROOT, site.team.dir, 0, False),
+        ):
             again = m.Mutate(session.session, (command(request, slot=1, seq=1),))
-            codes += [outcome.code for outcome in (await session.read(m.MUTATE, again)).body.outcomes]
-        assert codes == [0, BadMessage.code, BadMessage.code]
+            outcomes += (await session.read(m.MUTATE, again)).body.outcomes
+        assert [outcome.code for outcome in outcomes] == [0, 0, BadMessage.code, BadMessage.code]
+        assert msgspec.msgpack.decode(outcomes[1].body, type=PermittedChunks).permit == b""
         assert await code(whole, m.RELEASE, m.Release(whole.session, ())) == 0
