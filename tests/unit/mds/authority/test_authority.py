@@ -16,7 +16,7 @@ from harness.scraping import own_host
 from shoalfs.mds import messages as m
 from shoalfs.mds import server
 from shoalfs.mds.authority.enrolment_service import _record_new
-from shoalfs.mds.client import enrolment, renewal
+from shoalfs.mds.client import enrolment, grants, renewal
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.machine_upkeep import follow_revocations, with_upkeep
 from shoalfs.mds.client.roster import open_roster, single_error
@@ -414,3 +414,17 @@ def test_records_that_clusters_have_stored_are_read():
             {"02": r.Machine("b", "k", "storage", "h", 8)},
             {"k": r.Revocation("b")},
         ]
+
+
+async def test_only_a_machine_that_has_joined_as_client_gets_grants(tmp_path):
+    async with Founded(tmp_path).running() as cluster:
+        await cluster.joined("disks", "storage")
+        client = await cluster.joined("train", "client")
+        async with cluster.network(cluster.founder, m.ADMIN) as network:
+            leader = LeaderFinder(network, [cluster.node], 30_000)
+            with pytest.raises(PosixError, match="no grant would bind it"):
+                await grants.allow(leader, "disks", b"/")
+            await grants.allow(leader, "train", b"/", read_only=True)
+        async with cluster.network(client) as network, open_session(network, [cluster.node], "test") as session:
+            with pytest.raises(PosixError, match="read-only"):
+                await session.mutate(m.Op.MKDIR, m.Mkdir(ROOT, ROOT_INODE, b"new", 0o755), m.Entry)

@@ -1,0 +1,97 @@
+"""The gate of a chunkserver, with real certificates and a scripted leader: over TLS, and over simulated verbs."""
+
+import time
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+
+import pytest
+
+from harness.verbs import SimulatedDevices, be_patient
+from shoalfs.chunkserver.client.messages import GET, ChunkRead, GetChunk
+from shoalfs.chunkserver.gate import Gate
+from shoalfs.mds.client.roster import single_error
+from shoalfs.mds.messages.grants import ChunkRules, ChunkRulesTold, GrantPolicy
+from shoalfs.transport.base import permit
+from shoalfs.transport.base.errors import NotAllowed, PeerUnreachable, TargetDown, UnknownMethod
+from shoalfs.transport.carriers import signing
+from shoalfs.transport.carriers.addresses import Carriers
+from shoalfs.transport.carriers.tcp import TcpCarrier
+from shoalfs.transport.carriers.tls import TlsPaths
+from shoalfs.transport.rdma import negotiation
+from shoalfs.transport.rdma.negotiation import Choice, Transport
+from shoalfs.transport.rdma.port_table import DevicePort, Gid, gid_of
+from shoalfs.transport.rpc.client_pool import open_network
+from shoalfs.transport.rpc.server import serve
+from shoalfs.transport.rpc.service import Service
+from shoalfs.transport.wire.session import Hello
+
+KEY = bytes(range(32))
+RULES = ChunkRules(GrantPolicy(KEY, 1), {"gpu": {1: False}})
+PERMIT = permit.of_chunk(KEY, "gpu", 1, 7)
+
+
+class Leader:
+    """``answer``: the rules, or an error."""
+
+    def __init__(self, answer):
+        self.answer = answer
+
+    async def call(self, method, request):
+        if isinstance(self.answer, Exception):
+            raise self.answer
+        return SimpleNamespace(
+            body=ChunkRulesTold(None if request.known == self.answer.policy.changes else self.answer)
+        )
+
+
+@pytest.fixture(params=[("tcp", "tls"), ("rdma", "verbs")], ids=["tls", "verbs"])
+async def gated(request, nursery, tmp_path, monkeypatch):
+    """Gives a function that reads a chunk as the client "gpu"."""
+    be_patient(monkeypatch)
+    monkeypatch.setattr(negotiation, "_is_loopback", lambda ip: False)
+    transport, carrier = request.param
+    port = DevicePort("rxe0", 1, "active", False, 5, 0, (Gid(0, gid_of("127.0.0.1"), True),))
+    choice = Choice(Transport(transport), SimulatedDevices(nursery, [port]))
+    authority_key, now_s = signing.new_key(), int(time.time())
+    authority = signing.new_authority(authority_key, "shoal", "00", now_s)
+
+    def carriers(name, role):
+        key = signing.new_key()
+        holder = signing.Holder(name, role, "127.0.0.1", signing.public_of(key))
+        texts = {"ca": authority, "pem": signing.issue(authority, authority_key, holder, now_s, 3_600), "key": key}
+        for kind, text in texts.items():
+            (tmp_path / f"{name}.{kind}").write_bytes(text)
+        return Carriers(TcpCarrier(TlsPaths(*(str(tmp_path / f"{name}.{kind}") for kind in texts)), choice))
+
+    async def served(call, request, payload):
+        assert call.connection.status.carrier == carrier
+        return ChunkRead(0, 1, b"")
+
+    @asynccontextmanager
+    async def gated(leader):
+        service = Service()
+        service.add(GET, served)
+        nursery.start_soon(Gate(leader, service).run)
+        place = carriers("disk", "storage"), "tcp:127.0.0.1:0"
+        address = await nursery.start(serve, *place, service, Hello(role="chunkserver"))
+        with single_error():
+            async with open_network(carriers("gpu", "client"), Hello(role="client")) as network:
+                yield lambda chunk, shown: network.call(address, GET, GetChunk(1, chunk, 0, 1, shown))
+
+    return gated
+
+
+async def test_gate_is_shut_until_it_has_heard_the_leader_and_then_keeps_its_rules(gated):
+    leader = Leader(PeerUnreachable("no leader"))
+    async with gated(leader) as get:
+        with pytest.raises(TargetDown):
+            await get(7, PERMIT)
+        for leader.answer in (RULES, PeerUnreachable("no leader"), UnknownMethod()):
+            await get(7, PERMIT)
+            with pytest.raises(NotAllowed, match="gpu is narrowed"):
+                await get(8, PERMIT)
+
+
+async def test_gate_is_open_under_a_leader_that_knows_no_grants(gated):
+    async with gated(Leader(UnknownMethod())) as get:
+        await get(8, b"")
