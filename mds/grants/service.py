@@ -7,6 +7,8 @@ ends the sessions that have used the grant. Their clients open new ones, under t
 import errno
 import logging
 import secrets
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -95,13 +97,7 @@ class GrantService:
                 self._check(txn, request)
                 before = {name: grants.narrowing(txn, name) for name in _named(request)}
                 begins_to_enforce = bool(request.enforce) and not grants.load_policy(txn).is_enforced
-            request = msgspec.structs.replace(request, key=secrets.token_bytes(PERMIT_KEY_BYTES))
-            command = m.Command(0, 0, m.Op.CHANGE_GRANTS, msgspec.Raw(msgspec.msgpack.encode(request)))
-            with trio.CancelScope(shield=True):  # sessions are ended also if the operator's command is gone
-                _, (outcome,) = await self._batcher.submit(SessionId(0), [command])
-            if outcome.code:
-                raise from_wire(outcome.code, outcome.text)
-            ended = [self._end(call, session) for session in self._concerned(before, begins_to_enforce)]
+            ended = await self._apply(call, request, partial(self._concerned, before, begins_to_enforce))
         log.info("%s has changed grants, which ends %d sessions", call.connection, len(ended))
         with self._store.read() as txn:
             only_adds = request.enforce is None and all(_only_adds(txn, *item) for item in before.items())
@@ -112,6 +108,36 @@ class GrantService:
             while self._behind(changes):  # noqa: ASYNC110 - they ask once a second
                 await trio.sleep(_LOOK_S)
         return GrantsChanged(len(ended), self._behind(changes))
+
+    async def _apply(
+        self, call: Call, request: ChangeGrants, concerned: Callable[[], list[SessionId]]
+    ) -> list[trio.Event]:
+        """The ``concerned`` sessions are fenced in the step in which the change is applied, also if this is cancelled.
+        Returns what :meth:`_end` does for each. Raises ShoalError."""
+        answered = trio.Event()
+        ended: list[trio.Event] = []
+        errors: list[ShoalError] = []
+
+        def failed(error: ShoalError) -> None:
+            errors.append(error)
+            answered.set()
+
+        def applied(index: int, outcomes: list[m.Outcome]) -> None:
+            try:
+                if outcomes[0].code:
+                    raise from_wire(outcomes[0].code, outcomes[0].text)
+                ended.extend(self._end(call, session) for session in concerned())
+            except ShoalError as error:
+                errors.append(error)
+            self._follow_policy()
+            answered.set()
+
+        body = msgspec.msgpack.encode(msgspec.structs.replace(request, key=secrets.token_bytes(PERMIT_KEY_BYTES)))
+        self._batcher.begin(SessionId(0), [m.Command(0, 0, m.Op.CHANGE_GRANTS, msgspec.Raw(body))], applied, failed)
+        await answered.wait()
+        if errors:
+            raise errors[0]
+        return ended
 
     def _behind(self, changes: int) -> int:
         return sum(max(known, 0) < changes for one, known in self._known_by.items() if one in self._service.accepted)
