@@ -167,8 +167,9 @@ class Certified:
         return "--config", self.config(name), "--state", self.root / f"{name}-state", "-o", options
 
     def umount(self, point):
-        assert shoal("umount", point).returncode == 0
-        assert self._processes[point.name].wait(COMMAND_S) == 0
+        """By a signal: after umount(2) a copy in the mount namespace of another test would keep the process."""
+        self._processes[point.name].terminate()
+        assert self._processes[point.name].wait(COMMAND_S) == 0, self.logs()
 
     # --- clients -----------------------------------------------------------------------------------------------------
 
