@@ -16,6 +16,7 @@ from typing import Final
 
 import trio
 
+from shoalfs.fs.base import fetch_ioctl
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.no_open import KnownFiles
@@ -89,6 +90,7 @@ class NativeOps:
             Opcode.COPY_FILE_RANGE: self._copy_file_range,
             Opcode.COPY_FILE_RANGE_64: self._copy_file_range_64,
             Opcode.TMPFILE: self._tmpfile,
+            Opcode.IOCTL: self._fetch,
         }
         if locks is not None:
             self._handlers |= {Opcode.GETLK: self._getlk, Opcode.SETLK: self._setlk, Opcode.SETLKW: self._setlkw}
@@ -237,6 +239,12 @@ class NativeOps:
         asked = wire.setxattr(request.body)
         await self._vfs.xattrs.set(self._who(request), self._ino(request.ino), *asked)
         return b""
+
+    async def _fetch(self, request: wire.Request) -> bytes:
+        """The only ioctl that the native extension passes on."""
+        paths = fetch_ioctl.paths_of(wire.ioctl_argument(request.body))
+        await self._vfs.fetch_named(self._who(request), self._ino(request.ino), paths)
+        return wire.IOCTL_DONE
 
     # --- locks -------------------------------------------------------------------------------------------------------
 

@@ -182,6 +182,24 @@ static bool begin_session(struct fuse_session *session, const struct fuse_buf *b
 
 /* --- requests ----------------------------------------------------------------------------------------------------- */
 
+/* As fs/base/fetch_ioctl.py has it, without the length. */
+#define FETCH_IOCTL 0x4000D501u
+#define IOCTL_LENGTH_BITS 0x3FFF0000u
+
+/* All ioctls but ours. Python up to 3.12 makes one in every open(), for isatty(3). */
+static bool deny_ioctl(const struct fuse_in_header *header, const void *body, size_t size)
+{
+    struct fuse_ioctl_in asked;
+
+    if (size >= sizeof asked) {
+        memcpy(&asked, body, sizeof asked);
+        if (asked.flags & FUSE_IOCTL_DIR && (asked.cmd & ~IOCTL_LENGTH_BITS) == FETCH_IOCTL)
+            return false;
+    }
+    send_reply(header->unique, ENOTTY, NULL, 0);
+    return true;
+}
+
 /* Answer a request that needs neither Python nor libfuse. False: it has to go there. */
 static bool answer_here(const void *message, size_t size)
 {
@@ -216,9 +234,8 @@ static bool answer_here(const void *message, size_t size)
         return made_here(&header, body, size) || attributes_here(&header, body, size);
     case FUSE_LISTXATTR:
         return attributes_here(&header, body, size);
-    case FUSE_IOCTL: /* isatty(3) of every open() of Python up to 3.12 */
-        send_reply(header.unique, ENOTTY, NULL, 0);
-        return true;
+    case FUSE_IOCTL:
+        return deny_ioctl(&header, body, size);
     default:
         return false;
     }

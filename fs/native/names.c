@@ -144,10 +144,8 @@ bool lookup_here(const struct fuse_in_header *header, const void *body, size_t s
     send_reply(header->unique, 0, &answer, sizeof answer);
     names.answered++;
     name->used = true;
-    if (kernel_keeps_names()) {
-        node_attributes_withdraw(name->node);
+    if (kernel_keeps_names())
         forget(name);
-    }
     return true;
 }
 

@@ -13,6 +13,7 @@ from shoalfs.transport.base.errors import BadMessage
 
 SECTOR_BYTES: Final = 512
 BLOCK_SIZE_BYTES: Final = 64 * 1024  # st_blksize: what stdio and cp read and write at a time
+IOCTL_DONE: Final = bytes(16)  # struct fuse_ioctl_out with the result 0
 
 
 class Opcode(enum.IntEnum):
@@ -26,6 +27,7 @@ class Opcode(enum.IntEnum):
     SETLK = 32
     SETLKW = 33
     INTERRUPT = 36
+    IOCTL = 39
     FALLOCATE = 43
     READDIRPLUS = 44
     LSEEK = 46
@@ -76,6 +78,7 @@ _LOCK = struct.Struct("=QQQQIIII")
 _SETATTR_VALID = struct.Struct("=I")
 _SETXATTR = struct.Struct("=II")
 _INTERRUPT = struct.Struct("=Q")
+_IOCTL = struct.Struct("=QIIQII")
 _WRITE = struct.Struct("=QQII")
 _WRITE_CACHE = 1
 _FLUSH = struct.Struct("=QIIQ")
@@ -177,6 +180,11 @@ def setxattr(body: bytes) -> SetXattr:
     if not end or len(value) < size:
         raise BadMessage(f"a FUSE request to set an attribute of {size} bytes brings {len(value)}")
     return SetXattr(name, value[:size], flags)
+
+
+def ioctl_argument(body: bytes) -> bytes:
+    size = _unpack(_IOCTL, body)[4]
+    return body[_IOCTL.size : _IOCTL.size + size]
 
 
 def interrupted(body: bytes) -> int:
