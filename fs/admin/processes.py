@@ -88,6 +88,18 @@ def stop(process: Identity, patience_s: float) -> bool:
     raise ShoalError(f"process {process.pid}: does not end: it waits in the kernel: cat /proc/{process.pid}/stack")
 
 
+def send(process: Identity, number: signal.Signals) -> bool:
+    """Send a signal. False if ``process`` has ended."""
+    try:
+        fd = _syscall(_PIDFD_OPEN, process.pid, 0)
+        try:
+            return is_running(process) and not _syscall(_PIDFD_SEND_SIGNAL, fd, number, 0, 0)
+        finally:
+            os.close(fd)
+    except ProcessLookupError:
+        return False
+
+
 def wait_end(process: Identity, timeout_s: float) -> bool:
     """Whether ``process`` has ended within ``timeout_s``."""
     try:

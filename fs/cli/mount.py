@@ -1,5 +1,6 @@
 """`shoal mount` and `shoal umount`."""
 
+import dataclasses
 import difflib
 import os
 from functools import partial
@@ -15,6 +16,7 @@ from shoalfs.fs.admin.stale_session import end_session
 from shoalfs.fs.admin.state_dir import StateDir
 from shoalfs.fs.cli.down import FLUSH_S
 from shoalfs.fs.fuse import mountinfo
+from shoalfs.fs.holder.status import is_upgrade
 from shoalfs.transport.base.errors import ShoalError, UserError
 from shoalfs.transport.process import daemon
 from shoalfs.transport.process.config import Config, MountTable, TlsTable
@@ -122,12 +124,14 @@ def mount(
         if config is None and "mount.names" not in overrides and (local := StateDir(state).cluster) is not None:
             overrides["mount.names"], options = local.names, f"{options},names={local.names}".lstrip(",")
         settings = Settings("mount", config, overrides)
-    mountpoint.make_ready(point, create=mkdir)
+    if not is_upgrade():
+        mountpoint.make_ready(point, create=mkdir)
+    arguments = _arguments(",".join(settings.config.mount.mds), point, options, config, state, wait_s)
     if background:
         tell_what_is_lost()
-        _in_background(",".join(settings.config.mount.mds), point, options, config, state, wait_s)
+        _in_background(arguments, point, StateDir(state), wait_s)
     else:
-        _serve(settings, point, StateDir(state), context.obj, wait_s)
+        _serve(settings, arguments, point, StateDir(state), context.obj, wait_s)
 
 
 def tell_what_is_lost() -> None:
@@ -248,10 +252,13 @@ def mount_options(config: Config, point: str, session_file_path: str = "", wait_
         subdir=table.subdir,
         session_file_path=session_file_path,
         start_ms=round(wait_s * 1000),
+        is_held=table.holder or is_upgrade(),
     )
 
 
-def _serve(settings: Settings, point: str, state: StateDir, readiness: daemon.Readiness, wait_s: float) -> None:
+def _serve(
+    settings: Settings, arguments: list[str], point: str, state: StateDir, readiness: daemon.Readiness, wait_s: float
+) -> None:
     from shoalfs.fs.fuse import mount as mounting
     from shoalfs.mds.client.machine_upkeep import with_upkeep
     from shoalfs.transport.carriers.addresses import Carriers
@@ -259,15 +266,25 @@ def _serve(settings: Settings, point: str, state: StateDir, readiness: daemon.Re
 
     reuse_large_buffers()
     config = settings.config
-    carriers = Carriers.standard(config.tls.paths, config.net.transport)
     options = mount_options(config, point, state.session_file(point), wait_s)
-    serve = partial(mounting.run, options, carriers, readiness.waiting)
+    inheritance = None
+    if options.is_held:
+        from shoalfs.fs.holder.process import hold
+
+        inheritance = hold(arguments, point, options.session_file_path, readiness)
+        if isinstance(inheritance, int):
+            raise typer.Exit(inheritance)  # this is the holder, and the mount has ended
+        if inheritance.takeovers:
+            options = dataclasses.replace(options, start_ms=mounting.START_MS)
+    carriers = Carriers.standard(config.tls.paths, config.net.transport)
+    serve = partial(mounting.run, options, carriers, readiness.waiting, inheritance)
     daemon.run(with_upkeep(serve, config.cluster.files), readiness, settings)
 
 
-def _in_background(source: str, point: str, options: str, config: str | None, state: str | None, wait_s: float) -> None:
-    """Start this command again without -d, in a session of its own, and wait until the mount responds. Its log is
-    beside those of the cluster in ``state``."""
+def _arguments(
+    source: str, point: str, options: str, config: str | None, state: str | None, wait_s: float
+) -> list[str]:
+    """This command without -d, for any working directory."""
     arguments = ["mount", "--wait", f"{wait_s:g}", source, point]
     if options:
         arguments += ["-o", options]
@@ -275,7 +292,13 @@ def _in_background(source: str, point: str, options: str, config: str | None, st
         arguments += ["--config", os.path.abspath(config)]
     if state is not None:
         arguments += ["--state", os.path.abspath(state)]
-    log_path = StateDir(state).mount_log(point)
+    return arguments
+
+
+def _in_background(arguments: list[str], point: str, state: StateDir, wait_s: float) -> None:
+    """Start the mount in a session of its own, and wait until it responds. Its log is beside those of the cluster in
+    ``state``."""
+    log_path = state.mount_log(point)
     os.makedirs(os.path.dirname(log_path), mode=0o700, exist_ok=True)
     starting = processes.Starting("mount", arguments, log_path)
     starting.wait_ready(wait_s + _ITSELF_S)

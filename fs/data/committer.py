@@ -84,6 +84,7 @@ class Committer:
         # Chunks of other files were linked since the last sync; their writers may not have synced them.
         self.cloned = False
         self.may_have_landed = False  # the last append has sent a commit that the metadata service did not refuse
+        self.is_landing = False  # the commit of an append is being sent
         self._metadata = metadata
         self._uploader = uploader
         self._contents = contents
@@ -276,12 +277,14 @@ class Committer:
     @contextmanager
     def _landing(self) -> Iterator[None]:
         """Encloses the commit of an append."""
-        self.may_have_landed = True
+        self.may_have_landed = self.is_landing = True
         try:
             yield
         except (PosixError, LayoutConflict, StaleReceipt, ChunkNotReserved):
             self.may_have_landed = False
             raise
+        finally:
+            self.is_landing = False
 
     async def _append_inline(self, view: memoryview) -> int:
         patches = (Patch(0, bytes(view)),)

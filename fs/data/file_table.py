@@ -36,7 +36,7 @@ INLINE_KEPT_BYTES_MAX: Final = 128 * MIB  # of small files, open or closed; beyo
 
 class FileTable:
     """``counters`` are for operators: see docs/data_path.md. ``is_open``: whether a file is open; such files are never
-    dropped."""
+    dropped. ``make`` makes the data of a file."""
 
     def __init__(
         self,
@@ -47,7 +47,9 @@ class FileTable:
         cache_bytes: int = READ_CACHE_BYTES_DEFAULT,
         replication: Replication = "fanout",
         is_open: Callable[[InodeId], bool] = lambda ino: False,
+        make: Callable[[Services, Inode], FileData] = FileData,
     ) -> None:
+        self._make = make
         self.counters: Counter[str] = Counter()
         self._write_back = WriteBack(dirty_bytes)
         self._prefetcher = Prefetcher(self.counters)
@@ -88,7 +90,7 @@ class FileTable:
         ``refresh``."""
         file = self._files.get(inode.ino)
         if file is None:
-            file = FileData(self._services, inode)
+            file = self._make(self._services, inode)
         self._keep(file)
         return file
 

@@ -106,6 +106,7 @@ class Operations(pyfuse3.Operations):
         self._reading = reading
         self._always = always
         self.begun = trio.Event()  # the kernel has sent INIT
+        self.init_body = b""  # of that request, if the native extension shows it
         self._keeps_names = keeps_names
         self._ino, self._node = root.inode, root.node
         self._known = known
@@ -117,6 +118,8 @@ class Operations(pyfuse3.Operations):
         self._timeouts = timeouts
 
     def init(self) -> None:
+        if (current := _current()) is not None:
+            self.init_body = current[3]
         self.begun.set()
 
     # --- packing -----------------------------------------------------------------------------------------------------

@@ -36,6 +36,7 @@ log = logging.getLogger("shoal.fs.kernel_cache")
 _NOTIFY: Final = struct.Struct("=IiQ")  # struct fuse_out_header of linux/fuse.h: length, code, 0 for "no request"
 _INVAL_INODE: Final = 2  # FUSE_NOTIFY_INVAL_INODE, with struct fuse_notify_inval_inode_out:
 _RANGE: Final = struct.Struct("=Qqq")  # inode, offset, length; offset -1: the attributes alone, length 0: to the end
+_RESEND: Final = 7  # FUSE_NOTIFY_RESEND
 _INC_EPOCH: Final = 8  # FUSE_NOTIFY_INC_EPOCH
 _PRUNE: Final = 9  # FUSE_NOTIFY_PRUNE, with struct fuse_notify_prune_out and the inodes:
 _PRUNED: Final = struct.Struct("=IIQ")  # the number of inodes, and unused fields
@@ -123,7 +124,7 @@ class KernelCache:
             return
         with trio.move_on_after(_REFUSING_S) as patience:
             while self._threads.borrowed_tokens:
-                _refuse_requests(fd)
+                refuse_requests(fd)
                 await trio.sleep(0.01)
         if patience.cancelled_caught:
             log.warning("the kernel still waits for pages that are locked by reads")
@@ -251,7 +252,15 @@ def _numbers(nodes: tuple[int, ...]) -> bytes:
     return struct.pack(f"={len(nodes)}Q", *nodes)
 
 
-def _refuse_requests(fd: int) -> None:
+def resend_requests(fd: int) -> None:
+    """Have the kernel send again all requests that were received and not answered, before any other."""
+    try:
+        os.write(fd, _NOTIFY.pack(_NOTIFY.size, _RESEND, 0))
+    except OSError as error:
+        log.debug("the kernel sends nothing again: %s", error)  # it was unmounted
+
+
+def refuse_requests(fd: int) -> None:
     """Answer every request that waits to be received with an error."""
     waiting = select.poll()
     waiting.register(fd, select.POLLIN)

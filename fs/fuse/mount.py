@@ -6,13 +6,14 @@ closed files, closes the session, and closes the connections. So each part lasts
 Cancelling keeps this order: once the filesystem is mounted, it only requests the unmount.
 
 A killed process skips all that. Bytes that were not flushed are lost, as documented. The next mount at the same point
-closes the session (`fs/fuse/previous_session.py`), or it ends after its TTL.
+closes the session (`fs/fuse/previous_session.py`), or it ends after its TTL. That is different under a holder
+(`fs/holder/process.py`): there the next process takes the mount over.
 """
 
 import logging
 import os
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -22,8 +23,9 @@ import trio
 
 from shoalfs.fs.base.interfaces import Chunks
 from shoalfs.fs.chunks.replication import Replication
+from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.data.file_table import FileTable
-from shoalfs.fs.fuse import metrics, mountinfo, request_loop
+from shoalfs.fs.fuse import metrics, mountinfo, request_loop, takeover
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.handlers import Operations
@@ -31,9 +33,10 @@ from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.fuse.previous_session import session_file
 from shoalfs.fs.fuse.profiler import Profiler
-from shoalfs.fs.fuse.raw_handlers import Handler, NativeOps
+from shoalfs.fs.fuse.raw_handlers import NativeOps
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
-from shoalfs.fs.fuse.root_inode import find_root
+from shoalfs.fs.fuse.root_inode import Root, find_root
+from shoalfs.fs.handover.succession import Inheritance, Mounted, Succession
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.vfs.connection import Cluster, Connection, connect
@@ -83,11 +86,12 @@ class MountOptions:
     subdir: str = ""  # the directory of the cluster that becomes the root of the mount; empty: the cluster's root
     session_file_path: str = ""  # see fs/fuse/previous_session.py; empty: the next mount cannot close this session
     start_ms: int = START_MS
+    is_held: bool = False  # a successor must be able to take over: nothing is acknowledged that only this process knows
 
     @property
     def untold(self) -> bool:
         """Whether the kernel reports no opens. Nothing is written or locked then, so nothing depends on them."""
-        return self.read_only and self.no_lock and loader.shim is not None
+        return self.read_only and self.no_lock and loader.shim is not None and not self.is_held
 
 
 def fuse_options(options: MountOptions) -> set[str]:
@@ -116,30 +120,30 @@ async def run(
     options: MountOptions,
     carriers: Carriers,
     tell: Callable[[str], None] = log.warning,
+    inheritance: Inheritance | None = None,
     *,
     task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Mount, serve until unmounted or cancelled, unmount. Reports when the filesystem can be used; ``tell`` gets what
-    the start waits for. Raises UserError if it cannot mount there, ShoalError if no metadata node responds in time.
+    the start waits for. ``inheritance``: from the holder, if ``options.is_held``. Raises UserError if it cannot mount
+    there, ShoalError if no metadata node responds in time.
 
     Cancelled: dirty bytes are committed first, for at most a minute.
     """
     name = f"{socket.gethostname()}:{os.getpid()}"
-    handles = OpenHandles() if loader.shim is None or options.untold else OpenHandles(native=loader.shim)
+    if inheritance is None:
+        held = None
+        handles = OpenHandles() if loader.shim is None or options.untold else OpenHandles(native=loader.shim)
+    else:
+        held = takeover.succeed(inheritance)
+        handles = held.handles
     kernel = KernelCache(handles.withdraw_attributes, reports_opens=not options.untold)
-    place = session_file(options.session_file_path) if options.session_file_path else nullcontext()
-
-    def make_files(metadata: MetadataCache, chunks: Chunks) -> FileTable:
-        return FileTable(
-            metadata,
-            chunks,
-            dirty_bytes=options.dirty_bytes,
-            cache_bytes=options.cache_bytes,
-            replication=options.replication,
-            is_open=(lambda ino: False) if options.untold else handles.is_held,
-        )
+    has_place = options.session_file_path and inheritance is None  # otherwise the holder has the file
+    place = session_file(options.session_file_path) if has_place else nullcontext(inheritance and inheritance.previous)
 
     async with _until_cancelled() as end:
+        if held is not None and held.mounted is not None:
+            end.defer()  # what the predecessor has left is committed first
         with place as previous:
             async with connect(
                 Cluster(options.metadata, options.cluster_id, carriers),
@@ -147,13 +151,28 @@ async def run(
                 f"{name}:{options.mountpoint}",
                 kernel,
                 handles,
-                make_files,
+                partial(_make_files, options, handles, held),
                 start_ms=options.start_ms,
                 on_start_failure=_teller(tell, options.start_ms),
                 previous=previous,
+                ledger=held and held.requests,
             ) as connection:
                 with REGISTRY.reading(partial(metrics.of_mount, connection, options.dirty_bytes)):
-                    await _serve(options, handles, connection, kernel, end, task_status)
+                    await _serve(_Mount(options, handles, kernel, held, end, task_status), connection)
+
+
+def _make_files(
+    options: MountOptions, handles: OpenHandles, held: Succession | None, metadata: MetadataCache, chunks: Chunks
+) -> FileTable:
+    return FileTable(
+        metadata,
+        chunks,
+        dirty_bytes=options.dirty_bytes,
+        cache_bytes=options.cache_bytes,
+        replication=options.replication,
+        is_open=(lambda ino: False) if options.untold else handles.is_held,
+        make=FileData if held is None else held.files.make,
+    )
 
 
 def _teller(tell: Callable[[str], None], start_ms: int) -> Callable[[ShoalError], None]:
@@ -198,15 +217,29 @@ async def _until_cancelled() -> AsyncIterator[_End]:
         nursery.cancel_scope.cancel()
 
 
-async def _serve(
-    options: MountOptions,
-    handles: OpenHandles,
-    connection: Connection,
-    kernel: KernelCache,
-    end: _End,
-    task_status: "trio.TaskStatus[None]",
-) -> None:
+@dataclass(frozen=True, slots=True)
+class _Mount:
+    """What all steps of serving need. ``held`` None: there is no holder."""
+
+    options: MountOptions
+    handles: OpenHandles
+    kernel: KernelCache
+    held: Succession | None
+    end: _End
+    task_status: "trio.TaskStatus[None]"
+
+    @property
+    def before(self) -> Mounted | None:
+        """None: this process mounts the filesystem."""
+        return self.held and self.held.mounted
+
+    def guarding(self) -> AbstractAsyncContextManager[None]:
+        return nullcontext() if self.held is None else self.held.guarding()
+
+
+async def _serve(mount: _Mount, connection: Connection) -> None:
     """Create the parts and run them; at the end, stop them in the order that the module describes."""
+    options, handles, kernel, held = mount.options, mount.handles, mount.kernel, mount.held
     pages = PageVersions(kernel.forget_pages) if options.untold else PageVersions()
     parts = Parts(
         connection.metadata,
@@ -216,6 +249,7 @@ async def _serve(
         pages=pages,
         durable_close=options.durable_close or options.sync,
         ordered_names=options.ordered_names,
+        creates_locally=held is None,
         native=None if options.untold else loader.shim,
         chunk_bytes_max=min(SCAN_CHUNK_BYTES_MAX, options.cache_bytes // 2),
         notes_reads=not (options.no_atime or options.read_only),
@@ -227,27 +261,27 @@ async def _serve(
         nursery.start_soon(parts.run)
         nursery.start_soon(kernel.run)
         try:
-            locks = FileLocks(connection.session.locks, vfs.files)
-            await _answer_kernel(options, parts, kernel, locks, handles, known, end, task_status)
+            async with mount.guarding():
+                if held is None:
+                    locks = FileLocks(connection.session.locks, vfs.files)
+                else:
+                    takeover.attach(held, kernel, keeps_names=bool(options.entry_timeout_ms))
+                    locks = held.restore(connection, parts, kernel, nursery)
+                root = await find_root(vfs, options.subdir) if mount.before is None else Root(mount.before.root)
+                operations, native = _handlers(mount, parts, root, locks, known)
+                Profiler(operations, {} if native is None else native.handlers, root, parts.cache, handles).offer()
+                await _answer_kernel(mount, root, operations, native)
         finally:
             with trio.move_on_after(_FLUSH_AT_END_S):
                 await parts.end()
         nursery.cancel_scope.cancel()
 
 
-async def _answer_kernel(
-    options: MountOptions,
-    parts: Parts,
-    kernel: KernelCache,
-    locks: FileLocks,
-    handles: OpenHandles,
-    known: KnownFiles | None,
-    end: _End,
-    task_status: "trio.TaskStatus[None]",
-) -> None:
-    """Answer requests of the kernel until the filesystem is unmounted, from outside or because of ``end``."""
-    vfs = parts.vfs
-    root = await find_root(vfs, options.subdir)
+def _handlers(
+    mount: _Mount, parts: Parts, root: Root, locks: FileLocks, known: KnownFiles | None
+) -> tuple[Operations, NativeOps | None]:
+    """The handlers for pyfuse3, and for the native extension if it is there."""
+    options, kernel, vfs = mount.options, mount.kernel, parts.vfs
     credentials = CredentialsCache(pyfuse3.get_sup_groups, trio.current_time)
     always = os.O_SYNC if options.sync else 0
     timeouts = Timeouts(options.entry_timeout_ms / 1000, options.attr_timeout_ms / 1000)
@@ -260,55 +294,71 @@ async def _answer_kernel(
         root,
         pages,
         timeouts,
-        MappedPages(handles, vfs.files.write),
+        MappedPages(mount.handles, vfs.files.write),
         known,
         kernel.reading,
         always=always,
     )
-    taken: AbstractAsyncContextManager[None] = nullcontext()
-    native: dict[int, Handler] = {}
-    if loader.shim is not None:
-        if known is not None:
-            loader.shim.refuse_opens()
-        shared = None if options.no_lock else locks
-        ranges = FileRanges(handles, vfs.statfs, vfs.attributes.getattr)
-        last = parts.end_native_creates
-        ops = (metrics.TimedNativeOps if REGISTRY.is_timing else NativeOps)(
-            loader.shim, vfs, shared, ranges, credentials, pages, timeouts, root, known, last=last, always=always
-        )
-        taken, native = ops.running(), ops.handlers
-    Profiler(operations, native, root, parts.cache, handles).offer()
-    end.defer()
-    ours = _begin(options, operations)
+    if loader.shim is None:
+        return operations, None
+    if known is not None:
+        loader.shim.refuse_opens()
+    shared = None if (mount.before or options).no_lock else locks
+    ranges = FileRanges(mount.handles, vfs.statfs, vfs.attributes.getattr)
+    last = parts.end_native_creates
+    native = (metrics.TimedNativeOps if REGISTRY.is_timing else NativeOps)(
+        loader.shim, vfs, shared, ranges, credentials, pages, timeouts, root, known, last=last, always=always
+    )
+    if mount.held is not None:
+        takeover.record_requests(mount.held, operations, native, vfs.listings)
+    return operations, native
+
+
+async def _answer_kernel(mount: _Mount, root: Root, operations: Operations, native: NativeOps | None) -> None:
+    """Answer requests of the kernel until the filesystem is unmounted, from outside or because of ``mount.end``."""
+    options, kernel, held, before = mount.options, mount.kernel, mount.held, mount.before
+    if REGISTRY.is_timing:
+        metrics.time_handlers(operations)
+    mount.end.defer()
+    resumed = None if held is None or before is None else takeover.Resumed(held, operations, fuse_options(options))
+    ours = _begin(options, operations) if before is None else before.device
     try:
-        descriptor = _fuse_descriptor()
+        descriptor = _fuse_descriptor() if resumed is None else resumed.descriptor
         request_loop.install(descriptor, loader.shim)
-        kernel.attach(descriptor, root.node)
-        handles.node_of = root.node
-        await _serve_kernel(options, kernel, ours, taken, operations.begun, end, task_status)
+        if resumed is None:
+            kernel.attach(descriptor, root.node)
+        mount.handles.node_of = root.node
+
+        async def begun() -> None:
+            await operations.begun.wait()
+            _allow_caching(options, kernel)
+            if resumed is not None:
+                resumed.switch()
+                return
+            await _complete_mount(options)
+            if held is not None:
+                takeover.began(held, Mounted(operations.init_body, ours, root.ino, options.no_lock), descriptor)
+            log.info("%s is mounted", options.mountpoint)
+
+        async with mount.guarding():
+            await _serve_kernel(mount, ours, nullcontext() if native is None else native.running(), begun)
     finally:
         with trio.CancelScope(shield=True):
             await kernel.detach()
-            pyfuse3.close(unmount=_is_on_top(options.mountpoint, ours))
+            pyfuse3.close(unmount=resumed is None and _is_on_top(options.mountpoint, ours))
             if _is_on_top(options.mountpoint, ours):  # libfuse leaves a mount whose connection was aborted
                 await _unmount(options.mountpoint, "-z")
 
 
 async def _serve_kernel(
-    options: MountOptions,
-    kernel: KernelCache,
-    ours: str,
-    taken: AbstractAsyncContextManager[None],
-    begun: trio.Event,
-    end: _End,
-    task_status: "trio.TaskStatus[None]",
+    mount: _Mount, ours: str, taken: AbstractAsyncContextManager[None], begun: Callable[[], Awaitable[None]]
 ) -> None:
-    """Serve until the filesystem is unmounted; at the ``end`` this unmounts it. ``begun``: the kernel has sent INIT.
+    """Serve until the filesystem is unmounted; at the end this unmounts it. ``begun`` returns when it can be used.
 
     No thread of this process may access the filesystem that it serves. SIGKILL does not end a thread that waits for an
     answer of its own mount. Then the process would not end either, and every access to the mount point would hang.
     """
-    mountpoint = options.mountpoint
+    mountpoint = mount.options.mountpoint
     async with trio.open_nursery() as nursery:
 
         async def serve() -> None:
@@ -318,7 +368,7 @@ async def _serve_kernel(
 
         async def unmount() -> None:
             """Unmount while requests are still answered, so that the kernel can write its pages."""
-            await end.asked.wait()
+            await mount.end.asked.wait()
             with trio.move_on_after(_FLUSH_AT_END_S):
                 if _is_on_top(mountpoint, ours):
                     await _unmount(mountpoint)
@@ -326,20 +376,20 @@ async def _serve_kernel(
 
         nursery.start_soon(serve)
         nursery.start_soon(unmount)
-        await begun.wait()
-        _allow_caching(options, kernel)
-        _set_read_ahead(mountpoint)
-        _tell_what_is_missing(mountpoint)
-        if options.no_symfollow:
-            await _forbid_symlinks(options)
-        log.info("%s is mounted", mountpoint)
-        task_status.started()
+        await begun()
+        mount.task_status.started()
+
+
+async def _complete_mount(options: MountOptions) -> None:
+    """What follows the kernel's INIT. Raises UserError."""
+    _set_read_ahead(options.mountpoint)
+    _tell_what_is_missing(options.mountpoint)
+    if options.no_symfollow:
+        await _forbid_symlinks(options)
 
 
 def _begin(options: MountOptions, operations: Operations) -> str:
     """Mount the filesystem. Returns its device (major:minor). Raises UserError."""
-    if REGISTRY.is_timing:
-        metrics.time_handlers(operations)
     try:
         pyfuse3.init(operations, options.mountpoint, fuse_options(options))
     except RuntimeError as error:

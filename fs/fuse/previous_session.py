@@ -43,6 +43,9 @@ class SessionFile:
         line = os.pread(fd, 64, 0)
         self.nonce = bytes.fromhex(line.decode()) if _LINE.fullmatch(line) else b""
 
+    def fileno(self) -> int:
+        return self._fd
+
     def close(self) -> None:
         os.close(self._fd)
 
@@ -67,13 +70,18 @@ class SessionFile:
 def session_file(path: str) -> Iterator[SessionFile | None]:
     """The saved session at ``path``, whose directory is created if it is missing, for as long as the block lasts. None:
     no session can be closed or saved, because the previous mount's process lives, or the file cannot be written."""
-    fd = _locked(path)
-    file = None if fd is None else SessionFile(path, fd)
+    file = locked_session_file(path)
     try:
         yield file
     finally:
         if file is not None:
             file.close()
+
+
+def locked_session_file(path: str) -> SessionFile | None:
+    """As :func:`session_file`, until it is closed."""
+    fd = _locked(path)
+    return None if fd is None else SessionFile(path, fd)
 
 
 def _locked(path: str) -> int | None:

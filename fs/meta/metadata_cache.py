@@ -61,6 +61,8 @@ class MetadataCache:
             self._gone, handles.all_gone, handles.withdraw_name, lambda ino: self._native.revoke(ino)
         )
         self.hits = 0  # requests answered from the cache
+        # The outcome of an operation that the process before this one had applied for the current request.
+        self.applied_before: Callable[[int], bytes | None] = lambda op: None
         self.unparsed = ListingsInFlight(handles.native)
         self._kernel = kernel
         self._handles = handles
@@ -315,6 +317,11 @@ class MetadataCache:
 
     async def mutate(self, op: m.Op, request: Message, reply: type[M]) -> M:
         """As :meth:`MdsClient.mutate`. The cache is corrected before this returns or raises."""
+        if (outcome := self.applied_before(op)) is not None:
+            answer = msgspec.msgpack.decode(outcome, type=reply)
+            found = effects(request, answer)  # others may have changed all that since, so nothing of it is cached
+            self.cache.drop(found.names, {*found.stale, *(inode.ino for inode in found.told)})
+            return answer
         with self.names.at_leader(request):
             await self.names.before(request)
             return await self._settled_and_applied(op, request, reply)

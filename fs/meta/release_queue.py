@@ -26,6 +26,7 @@ class ReleaseQueue:
 
     def __init__(self, metadata: Metadata) -> None:
         self._on_sent: Callable[[InodeId], None] = lambda ino: None
+        self._on_added = self._on_over = self._on_sent
         self._metadata = metadata
         # Invariant: an inode is in at most one of the two.
         self._pending: dict[InodeId, bool] = {}  # whether the leader is known to count it as open
@@ -37,11 +38,16 @@ class ReleaseQueue:
         """The last handle on ``ino`` is closed, or its write lease is given back. ``is_counted`` False: the leader may
         not count it as open. The queue is bounded by the number of inodes that were open or leased."""
         self._pending[ino] = is_counted
+        self._on_added(ino)
         self._work.set()
 
     def when_sent(self, on_sent: Callable[[InodeId], None]) -> None:
         """Call ``on_sent`` for each inode after its RELEASE was sent, whether or not it succeeded."""
         self._on_sent = on_sent
+
+    def watch(self, on_added: Callable[[InodeId], None], on_over: Callable[[InodeId], None]) -> None:
+        """Call these when an inode enters the queue, and when its RELEASE was sent and no other is queued."""
+        self._on_added, self._on_over = on_added, on_over
 
     def __contains__(self, ino: InodeId) -> bool:
         """Whether a release of the inode is queued or being sent."""
@@ -89,3 +95,5 @@ class ReleaseQueue:
                 self._sent.set()
             for ino in batch:
                 self._on_sent(ino)
+                if ino not in self._pending:
+                    self._on_over(ino)

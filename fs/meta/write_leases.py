@@ -67,6 +67,10 @@ class WriteLeases:
         file."""
         return ino in self.cache.writes
 
+    def inherit(self, ino: InodeId) -> None:
+        """The process that had the session before has left bytes of this file that it kept under a write lease."""
+        self._owed.add(ino)
+
     async def ask_for(self, ino: InodeId) -> None:
         """Request the write lease of a file that is open here, unless it was contended a moment ago; :meth:`keeps` says
         whether it was granted. Raises ShoalError."""
@@ -139,6 +143,7 @@ class WriteLeases:
     def closed(self, ino: InodeId) -> None:
         """The last handle on the file is closed."""
         self.cache.drop_write(ino)
+        self._owed.discard(ino)
         self._through_until.pop(ino, None)
 
     def lost(self) -> None:

@@ -18,6 +18,7 @@ _PARTS = (
     "entries.c",
     "fuse_shim.c",
     "granted.c",
+    "kept_opens.c",
     "lease_clock.c",
     "made_files.c",
     "makes.c",

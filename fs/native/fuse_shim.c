@@ -38,6 +38,7 @@
 #include "askers.h"
 #include "bare.h"
 #include "entries.h"
+#include "kept_opens.h"
 #include "lease_clock.h"
 #include "makes.h"
 #include "names.h"
@@ -364,6 +365,7 @@ static PyObject *detach(PyObject *self, PyObject *args)
     shim.last.len = 0;
     makes_end();
     opens_end();
+    kept_opens_end();
     names_end();
     lease_clock_end();
     bare_end();
@@ -474,6 +476,7 @@ PyMODINIT_FUNC PyInit__fuse_shim(void)
 {
     PyMethodDef *parts[] = {
         makes_methods, opens_methods, names_methods, lease_clock_methods, bare_methods, entries_methods, askers_methods,
+        kept_opens_methods,
     };
     PyObject *module;
 

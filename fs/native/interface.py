@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable, Sequence
+from mmap import mmap
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from shoalfs.mds import messages as m
@@ -151,6 +152,8 @@ class Shim(Tables, Creates, Protocol):
     def keep_names(self, entry_s: float, attr_s: float, /) -> None: ...
 
     def refuse_opens(self) -> None: ...
+
+    def keep_opens(self, memory: mmap, /) -> None: ...
 
     def opened(self) -> int: ...
 

@@ -6,6 +6,7 @@
 #include <stdint.h>
 #include <string.h>
 
+#include "kept_opens.h"
 #include "lease_clock.h"
 #include "opcodes.h"
 #include "open_table.h"
@@ -42,6 +43,11 @@ bool open_here(const struct fuse_in_header *header, const void *body, size_t siz
     memcpy(&asked, body, sizeof asked);
     if ((asked.flags & O_ACCMODE) != O_RDONLY || asked.flags & (O_TRUNC | O_APPEND | O_DIRECT | O_SYNC | O_DSYNC))
         return false;
+    if (opens_are_kept()) {
+        opened.fh = OPENED_HERE | header->unique;
+        if (header->unique & UNIQUE_RESENT || !keep_open(opened.fh, header->nodeid))
+            return false;
+    }
     opened.open_flags = entry->keep ? FOPEN_KEEP_CACHE : 0;
     if (!send_reply(header->unique, 0, &opened, sizeof opened)) { /* else nobody waits for it any more */
         entry->opens++;
@@ -52,6 +58,8 @@ bool open_here(const struct fuse_in_header *header, const void *body, size_t siz
             entry->opened_in = opens.round;
             opens.just_opened[opens.just_opened_count++] = entry->node;
         }
+    } else if (opens_are_kept()) {
+        drop_kept_open(opened.fh);
     }
     return true;
 }
@@ -68,6 +76,8 @@ bool close_here(const struct fuse_in_header *header, const void *body, size_t si
     if (!(handle & OPENED_HERE) || !entry->opens)
         return false;
     if (header->opcode == FUSE_RELEASE) {
+        if (opens_are_kept() && !drop_kept_open(handle))
+            return false; /* a predecessor has released it: it is none of the opens that are counted here */
         entry->opens--;
         opens.held--;
     }

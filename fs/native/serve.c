@@ -22,13 +22,28 @@ static struct {
     size_t size;
     size_t waiting; /* bytes of the request in memory that waits for pyfuse3; 0: none */
     bool failing;   /* reading fails: libfuse shall see it by itself, and end the session */
+    void *given;    /* the buffer that pyfuse3 got last */
     int wake;       /* an eventfd that was written to and not read yet; -1: none */
 } serving = {.fd = -1, .wake = -1};
+
+/*
+ * Have all pages of a buffer mapped. The kernel does not fault pages in for a process that is being killed, and fails the request
+ * that it was copying (fuse_copy_fill() in fs/fuse/dev.c): that one could not be sent again to a successor.
+ */
+static void *present(void *memory, size_t size)
+{
+    for (size_t at = 0; memory && at < size; at += 4096)
+        ((volatile char *)memory)[at] = 0;
+    if (memory)
+        ((volatile char *)memory)[size - 1] = 0;
+    return memory;
+}
 
 void serve_begin(int fd, size_t size, answer_function answer)
 {
     serve_end();
-    serving.memory = malloc(size);
+    serving.memory = present(malloc(size), size);
+    serving.given = NULL;
     serving.size = size;
     serving.fd = fd;
     serving.answer = answer;
@@ -95,7 +110,9 @@ ssize_t serve_receive(void **memory)
 
     if (!size || (!other && !(other = malloc(serving.size))))
         return -EINTR; /* nothing came; without memory it is tried again */
-    *memory = serving.memory;
+    if (other != serving.given)
+        present(other, serving.size);
+    *memory = serving.given = serving.memory;
     serving.memory = other;
     serving.waiting = 0;
     return (ssize_t)size;

@@ -4,7 +4,7 @@ Mounts and the Python client use it. The order at the end: the caller commits wh
 closed, then the connections.
 """
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -14,9 +14,11 @@ from shoalfs.fs.base.interfaces import Chunks, Kernel
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
+from shoalfs.mds.client.ledger import Ledger
 from shoalfs.mds.client.session import MdsClient, PreviousSession, open_session
 from shoalfs.mds.messages import CLIENT, INVALIDATE, LIST_WRITTEN, WRITE_BACK, InodeList
 from shoalfs.transport.base.errors import SessionGone, ShoalError
+from shoalfs.transport.base.method import A, Q
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.service import Call, Service
@@ -54,16 +56,17 @@ async def connect(
     start_ms: int,
     on_start_failure: Callable[[ShoalError], None] = lambda error: None,
     previous: PreviousSession | None = None,
+    ledger: Ledger | None = None,
     has_page_cache: bool = True,
 ) -> AsyncIterator[Connection]:
     """``name`` names the connections, ``label`` the session, both for operators. Raises ShoalError if no metadata node
-    responds within ``start_ms``; ``on_start_failure`` is called for each failed attempt. ``previous``: see
-    :func:`open_session`. ``has_page_cache``: the kernel caches what this client reads."""
+    responds within ``start_ms``; ``on_start_failure`` is called for each failed attempt. ``previous``, ``ledger``:
+    see :func:`open_session`. ``has_page_cache``: the kernel caches what this client reads."""
     metadata = MetadataCache(kernel, handles)
     service = Service()
-    service.add(INVALIDATE, metadata.handle_invalidate)
-    service.add(WRITE_BACK, metadata.write_leases.handle_write_back)
-    service.add(LIST_WRITTEN, partial(_list_written, handles))
+    service.add(INVALIDATE, _once_restored(ledger, metadata.handle_invalidate))
+    service.add(WRITE_BACK, _once_restored(ledger, metadata.write_leases.handle_write_back))
+    service.add(LIST_WRITTEN, _once_restored(ledger, partial(_list_written, handles)))
     tables: list[FileTable] = []  # that of this client, once its session is open
 
     def session_lost() -> None:
@@ -88,6 +91,7 @@ async def connect(
             start_ms=start_ms,
             on_start_failure=on_start_failure,
             previous=previous,
+            ledger=ledger,
         ) as session,
     ):
         metadata.begin(session)
@@ -98,6 +102,20 @@ async def connect(
             files.reads_into_page_cache()
         async with chunks.reading_locally(files.counters, has_page_cache=has_page_cache):
             yield Connection(metadata, files, session)
+
+
+def _once_restored(
+    ledger: Ledger | None, handler: Callable[[Call, Q, memoryview], Awaitable[A]]
+) -> Callable[[Call, Q, memoryview], Awaitable[A]]:
+    """A process that continues a session answers the leader only when it knows what the session has."""
+    if ledger is None:
+        return handler
+
+    async def handle(call: Call, request: Q, payload: memoryview) -> A:
+        await ledger.wait_restored()
+        return await handler(call, request, payload)
+
+    return handle
 
 
 async def _list_written(handles: OpenHandles, call: Call, request: InodeList, payload: memoryview) -> InodeList:

@@ -40,7 +40,7 @@ class Listing:
         self.ino = ino
         self.losses_seen = listings.metadata.names.losses.count  # see `fs/meta/lost_steps.py`
         self._listings = listings
-        self._who = who
+        self.who = who
         self._page = _NOTHING
         self._page_after = 0  # the cookie after which it begins
         self._ahead: _Ahead | None = None
@@ -68,7 +68,7 @@ class Listing:
         return await self._listings.metadata.readdir(self._request(cookie))
 
     def _request(self, cookie: int) -> m.ReadDir:
-        return m.ReadDir(self._who, self.ino, cookie, READDIR_ENTRIES_MAX)
+        return m.ReadDir(self.who, self.ino, cookie, READDIR_ENTRIES_MAX)
 
 
 class DirectoryStreams:
@@ -79,13 +79,19 @@ class DirectoryStreams:
         self._nursery: trio.Nursery | None = None
         self._fetching = 0  # at most _AHEAD_MAX
         self._open: dict[int, Listing] = {}
-        self._last = 0  # numbers increase and are never reused, as those of files (fs/meta/open_handles.py)
+        self.last_number = 0  # numbers increase and are never reused, as those of files (fs/meta/open_handles.py)
 
     def open(self, who: m.Credentials, ino: InodeId) -> int:
         """Returns the number of a new handle."""
-        self._last += 1
-        self._open[self._last] = Listing(self, who, ino)
-        return self._last
+        self.last_number += 1
+        self.adopt(self.last_number, who, ino)
+        return self.last_number
+
+    def adopt(self, number: int, who: m.Credentials, ino: InodeId) -> None:
+        self._open[number] = Listing(self, who, ino)
+
+    def __contains__(self, number: int) -> bool:
+        return number in self._open
 
     def get(self, number: int) -> Listing:
         return self._open[number]

@@ -46,7 +46,7 @@ class FileLocks:
         self._locks = locks
         self._files = files
         # The handles through which each owner has set fcntl locks since it last had none.
-        self._handles: defaultdict[tuple[InodeId, int], set[int]] = defaultdict(set)
+        self.handles: defaultdict[tuple[InodeId, int], set[int]] = defaultdict(set)
         # For each file, the last closes that are in progress. Invariant: no empty sets.
         self._closing: defaultdict[InodeId, set[trio.Event]] = defaultdict(set)
 
@@ -85,7 +85,7 @@ class FileLocks:
         await self._closed_before(lock.ino)
         self._files.check_lockable(handle)
         if not lock.flock:
-            self._handles[lock.ino, lock.owner].add(handle)
+            self.handles[lock.ino, lock.owner].add(handle)
         if wait:
             await self._locks.wait(lock)
         elif await self._locks.set(lock) is not None:
@@ -100,15 +100,15 @@ class FileLocks:
 
     async def closed(self, ino: InodeId, owner: int) -> None:
         """close(2) of a descriptor, after its commit: the owner's fcntl locks on the file end."""
-        self._handles.pop((ino, owner), None)
+        self.handles.pop((ino, owner), None)
         await self._unlock(ino, owner, flock=False)
 
     async def released(self, ino: InodeId, handle: int, flock_owner: int | None) -> None:
         """The last close of an open file: its flock ends, and so do locks that were set through it only."""
         if flock_owner is not None:
             await self._unlock(ino, flock_owner, flock=True)
-        for key in [key for key, handles in self._handles.items() if key[0] == ino and handles == {handle}]:
-            del self._handles[key]
+        for key in [key for key, handles in self.handles.items() if key[0] == ino and handles == {handle}]:
+            del self.handles[key]
             await self._unlock(*key, flock=False)
 
     async def _unlock(self, ino: InodeId, owner: int, *, flock: bool) -> None:

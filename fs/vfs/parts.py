@@ -31,7 +31,8 @@ log = logging.getLogger("shoal.fs.parts")
 class Parts:
     """``metadata`` must have begun its session. :meth:`run` must be running before the first request. ``notes_reads``:
     whether reads change access times; None: access times are not tracked. ``ordered_names``: changes of names may
-    return before they are on disk, unless closes may not."""
+    return before they are on disk, unless closes may not. ``creates_locally`` False: all files are created by the
+    leader."""
 
     def __init__(
         self,
@@ -43,6 +44,7 @@ class Parts:
         pages: PageVersions | None = None,
         durable_close: bool = False,
         ordered_names: bool = False,
+        creates_locally: bool = True,
         native: Creates | None = None,
         chunk_bytes_max: int = SCAN_CHUNK_BYTES_MAX,
         notes_reads: bool | None = None,
@@ -74,7 +76,7 @@ class Parts:
         self.vfs = Vfs(metadata, data_path, files, handles, self._scans, kernel)
         self._scans.serve(files)
         self._native_creates: NativeCreates | None = None
-        if native is None or durable_close:
+        if native is None or durable_close or not creates_locally:
             self._directories = DirectoryLeases(metadata, self.releases)
         else:
             self._native_creates = NativeCreates(native, metadata.creates, files, metadata.creates.session, handles)
@@ -85,11 +87,11 @@ class Parts:
                 files=data_path,
                 closes=files.closing,
                 releases=self.releases,
-                directories=self._directories,
+                directories=self._directories if creates_locally else ABSENT,
                 entries=self._entries,
                 native=self._native_creates or ABSENT,
                 scans=self._scans,
-                is_ordered=ordered_names and not durable_close,
+                is_ordered=ordered_names and creates_locally and not durable_close,
             )
         )
 

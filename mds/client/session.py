@@ -15,7 +15,7 @@ the whole TTL from the renewal's arrival, so no lease expires at the leader befo
 import logging
 import os
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Final, Protocol, TypeVar
 
@@ -24,6 +24,7 @@ import trio
 
 from shoalfs.mds.client import map_updates
 from shoalfs.mds.client.leader_finder import PATIENCE_MS, LeaderFinder
+from shoalfs.mds.client.ledger import Ledger, NoLedger
 from shoalfs.mds.client.request_batcher import RequestBatcher
 from shoalfs.mds.locks.client import LockClient
 from shoalfs.mds.messages import (
@@ -56,9 +57,15 @@ from shoalfs.mds.messages import (
     WrittenBack,
 )
 from shoalfs.mds.raft.incarnations import SESSIONS_SKIPPED
-from shoalfs.transport.base.errors import SessionGone, ShoalError, from_wire
+from shoalfs.transport.base.errors import SessionGone, ShoalError, from_wire, wire_code
 from shoalfs.transport.base.ids import InodeId, SessionId
-from shoalfs.transport.base.limits import CHANGES_TOGETHER_MAX, INODE_RANGE_MAX, LEASE_TTLS, SLOTS_PER_SESSION
+from shoalfs.transport.base.limits import (
+    CHANGES_TOGETHER_MAX,
+    INODE_RANGE_MAX,
+    LEASE_TTLS,
+    SESSION_TTL_MS,
+    SLOTS_PER_SESSION,
+)
 from shoalfs.transport.base.method import Message, Method, Nothing
 from shoalfs.transport.rpc.client_pool import Network
 from shoalfs.transport.rpc.server import Reply
@@ -108,9 +115,10 @@ def boot_time() -> float:
 class _Slots:
     """The (slot, sequence) pairs of one session. A slot serves one command at a time."""
 
-    def __init__(self) -> None:
+    def __init__(self, used: Mapping[int, int]) -> None:
+        self.inherited = dict(used)
         self._free = [slot for slot in range(SLOTS_PER_SESSION) if slot != _STEPS_SLOT]
-        self._seq = [0] * SLOTS_PER_SESSION
+        self._seq = [used.get(slot, 0) for slot in range(SLOTS_PER_SESSION)]
         self._room = trio.Semaphore(len(self._free))
 
     async def take(self) -> tuple[int, int]:
@@ -142,7 +150,9 @@ class MdsClient:
         take_used: Callable[[], tuple[InodeId, ...]],
         on_locks_lost: Callable[[Iterable[InodeId]], None],
         previous: PreviousSession,
+        ledger: Ledger,
     ) -> None:
+        self._ledger = ledger
         self._leader = leader
         self._mutations = RequestBatcher(leader)
         self._client = client
@@ -163,7 +173,7 @@ class MdsClient:
         self.leased_until = 0.0  # see the module's description; on boot_time()
         self.takes_steps = False  # whether the leader knows STEPS
         self._map = opened.map
-        self._slots = _Slots()
+        self._slots = _Slots(self._ledger.opened(opened.session))
         # Chunk numbers [next, end) are reserved for this session and not used yet; the same for inode numbers.
         self._next_sequence = self._end_sequence = 0
         self._next_ino = self._end_ino = 0
@@ -216,7 +226,11 @@ class MdsClient:
                 # While this waits for a slot, it waits only for calls that release theirs without it.
                 taken.append(await slots.take())
                 commands.append(Command(*taken[-1], op, msgspec.Raw(_encode(request))))
+            self._ledger.sending(session, commands)
             results = await self._mutations.carry_out(session, commands, settled)
+            for command, result in zip(commands, results, strict=True):
+                if not isinstance(result, ShoalError):
+                    self._ledger.answered(command, result.outcome)
         finally:
             for slot, _ in taken:
                 slots.give(slot)
@@ -231,6 +245,20 @@ class MdsClient:
         if any(isinstance(answer, SessionGone) for answer, _ in answers):
             await self._reopen(session)
         return answers, tuple(directories.values())
+
+    async def settle_inherited(self) -> None:
+        """Tell the ledger what became of the last commands of the process that had the session before. In the place of
+        each goes one that is refused: it returns the outcome if that was applied, and otherwise keeps it from being
+        applied later. Raises ShoalError."""
+        session, refused = self.session, msgspec.Raw(_encode(ReserveChunks(0)))
+        commands = [Command(slot, seq, Op.RESERVE_CHUNKS, refused) for slot, seq in self._slots.inherited.items()]
+        for command, result in zip(commands, await self._mutations.carry_out(session, commands), strict=True):
+            if isinstance(result, ShoalError) and not isinstance(result, SessionGone):
+                raise result
+            if isinstance(result, ShoalError) or result.outcome.code == wire_code(SessionGone()):
+                await self._reopen(session)
+                return
+            self._ledger.settled(command.slot, result.outcome)
 
     async def take_steps(
         self, number: int, steps: Sequence[Step]
@@ -298,6 +326,7 @@ class MdsClient:
         opens: tuple[InodeId, ...] | None = None
         writes: tuple[InodeId, ...] = ()
         term = 0
+        await self._ledger.wait_restored()
         while True:
             session, sent = self.session, boot_time()
             try:
@@ -360,7 +389,19 @@ async def _open_new(leader: LeaderFinder, client: str, previous: PreviousSession
         nonce
     )  # first: if this client is killed before the session exists, the next one opens and ends it
     opened = await _open(leader, client, nonce)
-    return msgspec.structs.replace(opened, map=map_updates.whole((await leader.call(GET_MAP, GetMap())).body))
+    return msgspec.structs.replace(opened, map=await _whole_map(leader))
+
+
+async def _whole_map(leader: LeaderFinder) -> ClusterMap:
+    return map_updates.whole((await leader.call(GET_MAP, GetMap())).body)
+
+
+async def _begin(leader: LeaderFinder, client: str, previous: PreviousSession, continued: SessionId) -> SessionOpened:
+    if continued:  # not by its nonce: a new leader would take it for one that has no locks to reclaim
+        return SessionOpened(continued, SESSION_TTL_MS, await _whole_map(leader))
+    if previous.nonce:
+        await _end_left(leader, client, previous.nonce)
+    return await _open_new(leader, client, previous)
 
 
 async def _end_left(leader: LeaderFinder, client: str, nonce: bytes) -> None:
@@ -420,9 +461,10 @@ async def open_session(
     on_start_failure: Callable[[ShoalError], None] = lambda error: None,
     patience_ms: int = PATIENCE_MS,
     previous: PreviousSession | None = None,
+    ledger: Ledger | None = None,
 ) -> AsyncIterator[MdsClient]:
     """Open a session, renew it while the block runs, and end it afterwards. First end the one that ``previous``
-    remembers.
+    remembers; or continue the one that ``ledger`` has.
 
     ``client`` names this client to operators. For a new leader, ``opens`` returns the open inodes, and ``writes`` those
     of them with written bytes kept under a write lease. ``on_lost`` is called when the session was lost;
@@ -433,13 +475,15 @@ async def open_session(
     Later calls have ``patience_ms``.
     """
     starting, previous = LeaderFinder(network, addresses, start_ms, on_start_failure), previous or NoPreviousSession()
-    if previous.nonce:
-        await _end_left(starting, client, previous.nonce)
-    opened = await _open_new(starting, client, previous)
+    ledger = ledger or NoLedger()
+    opened = await _begin(starting, client, previous, ledger.continued)
     leader = LeaderFinder(network, addresses, patience_ms)
-    stub = MdsClient(leader, client, opened, opens, writes, on_lost, on_new_leader, take_used, on_locks_lost, previous)
+    stub = MdsClient(
+        leader, client, opened, opens, writes, on_lost, on_new_leader, take_used, on_locks_lost, previous, ledger
+    )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(stub.run)
+        await stub.settle_inherited()
         try:
             yield stub
         finally:

@@ -78,6 +78,16 @@ class LockClient:
         """Whether the owner has, or may have, a lock on the file."""
         return self._table.holds(_ME, ino, owner, flock=flock) or (ino, owner, flock) in self._doubtful
 
+    def held(self, ino: InodeId, owner: int, *, flock: bool) -> tuple[Lock, ...]:
+        """The locks that the owner is known to have on the file."""
+        return tuple(self._table.owned(_ME, ino, owner, flock=flock))
+
+    def inherit(self, ino: InodeId, owner: int, locks: Iterable[Lock], *, flock: bool) -> None:
+        """Another process had this session before. The owner has these locks on the file, and may have got more."""
+        self._doubtful.add((ino, owner, flock))
+        for lock in locks:
+            self._table.set(_ME, lock)
+
     async def test(self, lock: Lock) -> Lock | None:
         """The lock that conflicts with this one. Raises ShoalError."""
         return (await self._ask(GET_LOCK, lambda: GetLock(self._client.session, self._term, lock))).conflict

@@ -74,6 +74,11 @@ class LockTable:
     def holds(self, session: SessionId, ino: InodeId, owner: int, *, flock: bool) -> bool:
         return any(held.owner == (session, owner) for held in self._held.get((ino, flock), ()))
 
+    def owned(self, session: SessionId, ino: InodeId, owner: int, *, flock: bool) -> Iterator[Lock]:
+        for held in self._held.get((ino, flock), ()):
+            if held.owner == (session, owner):
+                yield Lock(ino, flock, owner, held.start_bytes, held.end_bytes, int(held.kind), held.pid)
+
     def locks_of(self, session: SessionId) -> Iterator[Lock]:
         for (ino, flock), places in self._held.items():
             for held in places:

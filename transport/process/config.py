@@ -298,6 +298,9 @@ class MountTable(_Table, frozen=True, kw_only=True):
     no_lock: bool = False
     """flock and fcntl locks hold on this machine only. With `read_only` the metadata service is told of no open
     (docs/posix.md). As an option: `nolock`."""
+    holder: bool = False
+    """A second process keeps the mount, and replaces the one that serves it after a crash or for an upgrade: programs
+    see a pause (docs/holder.md). Needs Linux 6.9. Implies `names = "durable"`."""
     subdir: str = ""
     """A directory of the cluster that becomes the root of the mount. Empty: all of it."""
     metrics: HostPort = HostPort("")

@@ -56,9 +56,18 @@ class Readiness:
         os.set_inheritable(int(text), False)
         return cls(int(text), manager)
 
+    def redirect(self, fd: int) -> None:
+        """This is a forked child: from now on it reports to its parent alone, over ``fd``."""
+        self._close()
+        self._fd, self.manager, self.is_ready = fd, ServiceManager(), False
+
     def waiting(self, what: str) -> None:
         """Report that the start waits for something outside of this process."""
         log.warning("%s", what)
+        self.pass_on(what)
+
+    def pass_on(self, what: str) -> None:
+        """As :meth:`waiting`, for what a child has logged already."""
         self.manager.notify(STATUS=what)
         self._say(WAITING + _one_line(what))
 

@@ -29,6 +29,10 @@ class ServiceManager:
         is_watched = usec.isdecimal() and pid in ("", str(os.getpid()))
         return cls(address, int(usec) / 1e6 if is_watched else 0.0)
 
+    def environment(self) -> dict[str, str]:
+        """The variables again, for the program that this process executes."""
+        return {"NOTIFY_SOCKET": self._address, "WATCHDOG_USEC": str(round(self.watchdog_s * 1e6))}
+
     def notify(self, **values: object) -> None:
         """Send one message. Raises nothing: the first failure of a series is logged."""
         if not self._address:

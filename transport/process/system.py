@@ -1,6 +1,8 @@
-"""What processes ask of their machine: which boot this is, and locks on files."""
+"""What processes ask of their machine: which boot this is, locks on files, and files in memory."""
 
+import ctypes
 import fcntl
+import os
 from typing import Final
 
 _BOOT_ID: Final = "/proc/sys/kernel/random/boot_id"
@@ -10,6 +12,14 @@ def boot_id() -> str:
     """The id of this boot, new after each start of the machine. Raises OSError."""
     with open(_BOOT_ID, encoding="ascii") as file:
         return file.read().strip()
+
+
+def memory_file(name: str) -> int:
+    """As memfd_create(2) with MFD_CLOEXEC, for which conda's Pythons have no function. Raises OSError."""
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), 1)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
 
 
 def lock(descriptor: int) -> bool:

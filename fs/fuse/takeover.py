@@ -1,0 +1,149 @@
+"""The kernel's side of a takeover: libfuse begins a session that exists, and requests are recorded for a successor.
+
+The kernel sends INIT once, and libfuse serves nothing before it. So a successor gives libfuse a socket as its device
+("/dev/fd/N" as the mount point), on which the recorded INIT waits, and then puts /dev/fuse in its place.
+FUSE_NOTIFY_RESEND (Linux 6.9) moves what the predecessor had received and not answered to the head of the kernel's
+queue; such a request has its old number, with the highest bit set (fuse_resend() in fs/fuse/dev.c).
+"""
+
+import os
+import socket
+import struct
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from shoalfs.fs.fuse.binding import loader, pyfuse3
+from shoalfs.fs.fuse.handlers import Operations
+from shoalfs.fs.fuse.kernel_cache import KernelCache, resend_requests
+from shoalfs.fs.fuse.raw_handlers import Handler, NativeOps
+from shoalfs.fs.fuse.root_inode import Root
+from shoalfs.fs.handover.handles import OpenDirectory
+from shoalfs.fs.handover.requests import RESENT
+from shoalfs.fs.handover.succession import Inheritance, Mounted, Succession
+from shoalfs.fs.native import protocol as wire
+from shoalfs.fs.vfs.directory_stream import DirectoryStreams
+from shoalfs.transport.base.errors import UserError
+
+_HEADER: Final = struct.Struct("=IIQ24x")  # struct fuse_in_header: length, opcode, number
+_INIT: Final = 26  # FUSE_INIT
+_UPPER_FLAGS: Final = struct.Struct("=16xI")  # flags2 of struct fuse_init_in
+_HAS_RESEND: Final = 1 << (39 - 32)  # FUSE_HAS_RESEND
+# The handlers of pyfuse3 that change something or make a handle of a file.
+_RECORDED: Final = (
+    *("setattr", "mknod", "mkdir", "symlink", "link", "unlink", "rmdir", "rename"),
+    *("create", "open", "write", "setxattr", "removexattr"),
+)
+
+
+def check_extension() -> None:
+    """Raises UserError without the native extension: pyfuse3 shows neither INIT nor the number of a request."""
+    if loader.shim is None:
+        raise UserError(f"mount: -o holder: no native extension: {loader.why_missing}: {loader.how_to_get_it()}")
+
+
+def can_resend(init: bytes) -> bool:
+    """Whether the kernel that has sent this INIT knows FUSE_NOTIFY_RESEND."""
+    return len(init) >= _UPPER_FLAGS.size and bool(_UPPER_FLAGS.unpack_from(init)[0] & _HAS_RESEND)
+
+
+def succeed(inheritance: Inheritance) -> Succession:
+    assert loader.shim is not None, "the holder has checked that"
+    held = Succession(inheritance, loader.shim)
+    loader.shim.keep_opens(held.handles.natively.memory)
+    return held
+
+
+def began(held: Succession, mounted: Mounted, device: int) -> None:
+    """The first process has mounted. Raises UserError if no other could take over."""
+    if not can_resend(mounted.init):
+        raise UserError(
+            "mount: -o holder: this kernel cannot send requests again (FUSE_NOTIFY_RESEND): "
+            "use Linux 6.9 or later, or mount without the option"
+        )
+    held.began(mounted, device)
+
+
+def attach(held: Succession, kernel: KernelCache, *, keeps_names: bool) -> None:
+    """A successor gets recalls of what the kernel has cached before it serves."""
+    if held.mounted is not None:
+        assert held.inheritance.device is not None
+        kernel.attach(held.inheritance.device, Root(held.mounted.root).node)
+        if keeps_names:
+            kernel.allow_names()
+
+
+class Resumed:
+    """The session of libfuse in a successor. ``descriptor`` is its device."""
+
+    def __init__(self, held: Succession, operations: Operations, options: set[str]) -> None:
+        assert held.mounted is not None
+        assert held.inheritance.device is not None
+        self._device = held.inheritance.device
+        self._as_kernel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._as_kernel.send(_HEADER.pack(_HEADER.size + len(held.mounted.init), _INIT, 2) + held.mounted.init)
+        self.descriptor = theirs.detach()
+        pyfuse3.init(operations, f"/dev/fd/{self.descriptor}", options)
+
+    def switch(self) -> None:
+        """libfuse has answered INIT: serve the kernel from now on."""
+        resend_requests(self._device)
+        os.dup2(self._device, self.descriptor, inheritable=False)
+        self._as_kernel.close()
+
+
+def record_requests(held: Succession, operations: Operations, native: NativeOps, listings: DirectoryStreams) -> None:
+    """Wrap the handlers, so that they apply a request once and their handles are recorded. Nothing here waits after a
+    handler has returned: its reply is right in that step only."""
+    for name in _RECORDED:
+        setattr(operations, name, _once(held, getattr(operations, name)))
+    for opcode in (wire.Opcode.SETXATTR, wire.Opcode.TMPFILE):
+        native.handlers[opcode] = _natively_once(held, native.handlers[opcode])
+    open_directory, release = operations.opendir, operations.release
+
+    async def opendir(inode: int, ctx: pyfuse3.RequestContext) -> int:
+        unique = _unique()
+        held.comes_again(unique)
+        number = await open_directory(inode, ctx)
+        listing = listings.get(number)
+        held.handles.directories.put(number, OpenDirectory(unique & ~RESENT, listing.ino, listing.who))
+        held.handles.directories.commit()
+        return number
+
+    async def releasedir(fh: int) -> None:
+        held.release_directory(fh)
+
+    async def release_file(fh: int) -> None:
+        if held.handles.is_open(fh):
+            try:
+                await release(fh)
+            finally:
+                held.handles.released(fh)
+
+    for name, handler in {"opendir": opendir, "releasedir": releasedir, "release": release_file}.items():
+        setattr(operations, name, handler)
+
+
+def _unique() -> int:
+    """The number of the current request. Must be called before the first await."""
+    current = loader.shim and loader.shim.current()
+    assert current, "the native extension is gone"
+    return current[1]
+
+
+def _once(held: Succession, handler: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+    async def handle(*arguments: Any) -> Any:
+        unique = _unique()
+        held.comes_again(unique)
+        with held.requests.answering(unique):
+            return await handler(*arguments)
+
+    return handle
+
+
+def _natively_once(held: Succession, handler: Handler) -> Handler:
+    async def handle(request: wire.Request) -> bytes:
+        held.comes_again(request.unique)
+        with held.requests.answering(request.unique):
+            return await handler(request)
+
+    return handle

@@ -1,0 +1,1 @@
+"""What the process of a mount keeps outside of itself, and how its successor goes on from there."""

@@ -1,0 +1,146 @@
+"""KeptFiles: the files of a mount with all that a successor must know of their bytes.
+
+That is the written bytes (`fs/handover/journal.py`); that committed ones may not be on disk, which the next fsync has
+to see to; and that bytes were lost, which the file's programs have to be told. Appends are committed before they
+return: they have no offset, so a successor could not tell whether a commit of several had landed.
+"""
+
+import errno
+from collections.abc import Callable
+from functools import partial
+
+from shoalfs.fs.base.gather import settle_all
+from shoalfs.fs.data.file_data import FileData, Services
+from shoalfs.fs.data.file_table import FileTable
+from shoalfs.fs.handover import requests
+from shoalfs.fs.handover.handles import KeptHandles, Loss
+from shoalfs.fs.handover.journal import Journal
+from shoalfs.fs.handover.records import Records, Table
+from shoalfs.mds.messages import Inode, SetAttr
+from shoalfs.transport.base.buffers import Buffer
+from shoalfs.transport.base.errors import PosixError, ShoalError
+from shoalfs.transport.base.ids import InodeId
+from shoalfs.transport.base.limits import FLUSHES_IN_FLIGHT_MAX
+
+
+class KeptFiles:
+    """What the files share. Call :meth:`attach` before the first write."""
+
+    def __init__(self, records: Records, journal: Journal, ledger: requests.Requests, handles: KeptHandles) -> None:
+        self.unsynced = Table(records, "unsynced", InodeId, Inode)  # has all files of the journal, too
+        self.journal = journal
+        self.ledger = ledger
+        self.handles = handles
+
+    def attach(self, table: FileTable, has_write_lease: Callable[[InodeId], bool]) -> None:
+        self._table = table
+        self.has_write_lease = has_write_lease
+
+    def make(self, services: Services, inode: Inode) -> FileData:
+        return KeptFile(services, inode, self)
+
+    def restore(self) -> None:
+        """Take over the files of the predecessor, with their uncommitted bytes."""
+        for inode in self.unsynced.read().values():
+            file = self._table.file(inode)
+            assert isinstance(file, KeptFile)
+            file.restore()
+
+    async def make_room(self) -> None:
+        """Commit the files of the journal. Each records its own failure."""
+        files = [file for ino in self.journal.inodes if (file := self._table.find(ino)) and not file.is_refused]
+        for start in range(0, len(files), FLUSHES_IN_FLIGHT_MAX):
+            batch = files[start : start + FLUSHES_IN_FLIGHT_MAX]
+            await settle_all([partial(file.flush, durable=False) for file in batch])
+
+
+class KeptFile(FileData):
+    """See the module."""
+
+    def __init__(self, services: Services, inode: Inode, kept: KeptFiles) -> None:
+        super().__init__(services, inode)
+        self._kept = kept
+        self._is_recorded = False  # as unsynced
+
+    def restore(self) -> None:
+        self._is_recorded = True
+        self._doubt_durability()
+        for entry, data in list(self._kept.journal.read(self.ino)):
+            if data:
+                self._put(entry.offset_bytes, data, entry.written_ns)
+        self._recharge()
+
+    def _doubt_durability(self) -> None:
+        """Which chunks the predecessor has not synced is unknown, as for those of a clone: an fsync syncs all."""
+        self._committer.cloned = True
+
+    async def write(self, offset_bytes: int, data: Buffer) -> int:
+        """Without the write lease the caller commits the bytes before it replies."""
+        count = await super().write(offset_bytes, data)
+        kept = self._kept
+        if kept.has_write_lease(self.ino) and not kept.journal.add(self.ino, offset_bytes, data, self._written_ns):
+            await self.flush(durable=False)
+            await kept.make_room()
+        return count
+
+    def append_in_memory(self, data: Buffer) -> bool:
+        return False
+
+    async def append(self, data: Buffer, *, durable: bool = False) -> int:
+        """Returns -1 if a predecessor has appended the bytes."""
+        if self._kept.ledger.applied_before(requests.APPEND) is not None:
+            self._doubt_durability()
+            self._recharge()
+            return -1
+        await self.flush(durable=False)
+        requests.current().is_appending = lambda: self._committer.is_landing
+        return await super().append(data, durable=durable)
+
+    async def flush(self, *, durable: bool) -> None:
+        before = self._kept.journal.mark()
+        await super().flush(durable=durable)
+        self._kept.journal.remove(self.ino, before)
+
+    async def setattr(self, request: SetAttr) -> Inode:
+        """A successor must not commit bytes that the truncation has cut off, so they are committed before it."""
+        if request.size_bytes is not None and self.is_dirty and not self.is_refused:
+            try:
+                await self.flush(durable=False)
+            except ShoalError:
+                if not self.is_refused:
+                    raise  # otherwise there is no free space for them, and the truncation may be what helps
+        return await super().setattr(request)
+
+    def _cut(self, size_bytes: int) -> None:
+        self._kept.journal.cut(self.ino, size_bytes)
+        super()._cut(size_bytes)
+
+    def lose(self, error: ShoalError) -> None:
+        if self.is_dirty:
+            self._kept.handles.record_loss(self.ino, Loss.BYTES)
+        super().lose(error)
+
+    def break_off(self, error: Exception) -> PosixError:
+        self._kept.handles.record_loss(self.ino, Loss.BYTES)
+        return super().break_off(error)
+
+    def _recharge(self) -> None:
+        """Follows every change of what is uncommitted or unsynced."""
+        super()._recharge()
+        kept = self._kept
+        if not self.is_dirty:
+            kept.journal.remove(self.ino)
+        if self.needs_fsync == self._is_recorded:
+            return
+        self._is_recorded = self.needs_fsync
+        if not self._is_recorded:
+            kept.unsynced.remove(self.ino)
+            return
+        kept.unsynced.put(self.ino, self.committed_inode)
+        if not self.is_dirty:  # otherwise with the entry of the journal, or before the commit leaves
+            kept.unsynced.commit()
+
+
+def lost_before() -> PosixError:
+    """The error of a file whose bytes a predecessor has lost."""
+    return PosixError(errno.EIO, "uncommitted writes were lost before the takeover")

@@ -1,0 +1,132 @@
+"""KeptHandles: the open files and directories of a mount, recorded for a successor.
+
+A handle is recorded before the reply that names it, with the kernel's number of that request, and its record is removed
+before the reply to its release. If an open comes again whose handle is recorded, the kernel has never got that handle:
+it is released, and another is made.
+
+The native extension records the handles that it opens in an array of its own (`fs/native/kept_opens.h`).
+"""
+
+import enum
+import mmap
+import os
+import struct
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
+
+from shoalfs.fs.handover import requests
+from shoalfs.fs.handover.records import Records, Table
+from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle, OpenHandles
+from shoalfs.fs.native.interface import Tables
+from shoalfs.mds.messages import Credentials, Inode
+from shoalfs.transport.base.ids import InodeId
+
+_NATIVE: Final = struct.Struct("=QQ")  # struct kept_open: handle, inode
+_NATIVE_MAX: Final = 16_384  # if the place of a handle is taken, Python opens the file
+_NUMBERS_PER_PROCESS: Final = 1 << 40
+
+
+def first_number(takeovers: int) -> int:
+    """Each process of a mount has handle numbers of its own."""
+    return takeovers * _NUMBERS_PER_PROCESS + 1
+
+
+class Loss(enum.IntEnum):
+    """What the programs of an open file have lost. Their calls fail until all have closed it."""
+
+    LOCKS = 1
+    BYTES = 2
+
+
+class OpenFile(NamedTuple):
+    """``inode``: as it was at the open, so that a takeover needs no request for it."""
+
+    unique: int
+    inode: Inode
+    read: bool
+    write: bool
+    append: bool
+    sync: bool
+
+
+class OpenDirectory(NamedTuple):
+    """Its position needs no record: the kernel has the cookie, which is the metadata service's."""
+
+    unique: int
+    ino: InodeId
+    who: Credentials
+
+
+class NativeOpens:
+    """The array of the native extension, in the memfd ``fd``."""
+
+    def __init__(self, fd: int) -> None:
+        os.ftruncate(fd, _NATIVE_MAX * _NATIVE.size)
+        self.memory = mmap.mmap(fd, 0)
+
+    def read(self) -> dict[int, InodeId]:
+        return {number: InodeId(ino) for number, ino in _NATIVE.iter_unpack(self.memory) if number}
+
+    def has(self, number: int) -> bool:
+        return bool(_NATIVE.unpack_from(self.memory, self._place(number))[0] == number)
+
+    def remove(self, number: int) -> None:
+        _NATIVE.pack_into(self.memory, self._place(number), 0, 0)
+
+    def _place(self, number: int) -> int:
+        return (number >> 1) % _NATIVE_MAX * _NATIVE.size
+
+
+class KeptHandles(OpenHandles):
+    """``on_locks_lost`` gets the files on which locks were lost."""
+
+    def __init__(self, native: Tables, records: Records, opens_fd: int, takeovers: int) -> None:
+        super().__init__(native=native, _next=first_number(takeovers))
+        self.files = Table(records, "file", int, OpenFile)
+        self.directories = Table(records, "directory", int, OpenDirectory)
+        self.natively = NativeOpens(opens_fd)
+        self.on_locks_lost: Callable[[set[InodeId]], None] = lambda inos: None
+        self._loss_table = Table(records, "loss", InodeId, Loss)
+        self.losses = self._loss_table.read()
+
+    def add_file(self, handle: FileHandle) -> int:
+        number = super().add_file(handle)
+        unique, inode = requests.current().unique, handle.file.committed_inode
+        self.files.put(number, OpenFile(unique, inode, handle.read, handle.write, handle.append, handle.sync))
+        self.files.commit()
+        return number
+
+    def is_open(self, number: int) -> bool:
+        """False: a predecessor has released the handle, and was killed before its reply."""
+        return self.natively.has(number) if number >= OPENED_NATIVELY else self.has(number)
+
+    def released(self, number: int) -> None:
+        """Remove the record of a file's handle."""
+        if number >= OPENED_NATIVELY:
+            self.natively.remove(number)
+        else:
+            self.files.remove(number)
+        self.files.commit()
+
+    def record_loss(self, ino: InodeId, loss: Loss) -> None:
+        if self.holders(ino):
+            self.losses[ino] = max(loss, self.losses.get(ino, loss))
+            self._loss_table.put(ino, self.losses[ino])
+            self._loss_table.commit()
+
+    def forget_loss(self, ino: InodeId) -> None:
+        if self.losses.pop(ino, None) is not None:
+            self._loss_table.remove(ino)
+
+    def lose(self, inos: Iterable[InodeId]) -> None:
+        gone = set(inos)
+        super().lose(gone)
+        for ino in gone:
+            self.record_loss(ino, Loss.LOCKS)
+        self.on_locks_lost(gone)
+
+    def unhold(self, ino: InodeId) -> bool:
+        is_last = super().unhold(ino)
+        if is_last:
+            self.forget_loss(ino)
+        return is_last

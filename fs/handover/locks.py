@@ -1,0 +1,85 @@
+"""KeptLocks: the file locks of a mount, recorded for a successor.
+
+The leader keeps the locks while the session lasts, so no other client gets one during a takeover. The successor needs
+them to release them at a close, and to reclaim them from a new leader.
+
+An owner is recorded before it requests a lock, and until the leader has confirmed that it has none. A request that the
+kernel sends again is made again: an owner gets a lock that it has.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from shoalfs.fs.handover.records import Records, Table
+from shoalfs.fs.vfs.file_locks import FileLocks
+from shoalfs.fs.vfs.open_files import OpenFiles
+from shoalfs.mds.locks.client import LockClient
+from shoalfs.mds.messages import Lock, LockKind
+from shoalfs.transport.base.ids import InodeId
+
+_Owner = tuple[InodeId, int, bool]  # file, lock owner, whether of flock(2)
+
+
+class _Owned(NamedTuple):
+    locks: tuple[Lock, ...]
+    handles: tuple[int, ...]  # through which they were set
+
+
+class KeptLocks:
+    """Stands between ``file_locks`` and the session's locks."""
+
+    def __init__(self, records: Records, client: LockClient, files: OpenFiles) -> None:
+        self.file_locks = FileLocks(self, files)
+        self._client = client
+        self._table: Table[_Owner, _Owned] = Table(records, "lock", _Owner, _Owned)
+        self._owners: set[_Owner] = set()  # those with a record
+
+    def restore(self) -> None:
+        for (ino, owner, flock), owned in self._table.read().items():
+            self._owners.add((ino, owner, flock))
+            self._client.inherit(ino, owner, owned.locks, flock=flock)
+            if owned.handles:
+                self.file_locks.handles[ino, owner].update(owned.handles)
+
+    def lost(self, inos: set[InodeId]) -> None:
+        for owner in [owner for owner in self._owners if owner[0] in inos]:
+            self._owners.remove(owner)
+            self._table.remove(owner)
+        self._table.commit()
+
+    def holds(self, ino: InodeId, owner: int, *, flock: bool) -> bool:
+        return self._client.holds(ino, owner, flock=flock)
+
+    async def test(self, lock: Lock) -> Lock | None:
+        return await self._client.test(lock)
+
+    async def set(self, lock: Lock) -> Lock | None:
+        with self._changing(lock):
+            return await self._client.set(lock)
+
+    async def wait(self, lock: Lock) -> None:
+        with self._changing(lock):
+            await self._client.wait(lock)
+
+    @contextmanager
+    def _changing(self, lock: Lock) -> Iterator[None]:
+        owner = lock.ino, lock.owner, lock.flock
+        if lock.kind != LockKind.UNLOCK and owner not in self._owners:
+            self._record(owner)
+        try:
+            yield
+        finally:
+            if self.holds(lock.ino, lock.owner, flock=lock.flock):
+                self._record(owner)
+            elif owner in self._owners:
+                self._owners.remove(owner)
+                self._table.remove(owner)
+                self._table.commit()
+
+    def _record(self, key: _Owner) -> None:
+        ino, owner, flock = key
+        handles = () if flock else tuple(self.file_locks.handles.get((ino, owner), ()))
+        self._owners.add(key)
+        self._table.put(key, _Owned(self._client.held(ino, owner, flock=flock), handles))
+        self._table.commit()

@@ -1,0 +1,79 @@
+"""Records: a table in memory that outlives the process of a mount, because its holder keeps the descriptor.
+
+It is an LMDB in a memfd, so a commit is atomic whenever the process is killed. Nothing is synced: without the machine
+there is no mount to go on with. One process at a time uses it, and in that only the main thread.
+
+:meth:`Table.put` and :meth:`Table.remove` take effect with the next :meth:`Records.commit`, whoever calls it. The main
+rule: what a reply promises is committed before the reply.
+"""
+
+from collections.abc import Iterator
+from typing import Final, Generic, TypeVar
+
+import lmdb
+import msgspec
+
+FORMAT: Final = 1  # of all that a successor inherits; code with another one cannot take over
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+_MAP_BYTES: Final = 1 << 30  # address space; a million open files take a third of it
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class Records:
+    """``fd``: the memfd, which is empty for the first process."""
+
+    def __init__(self, fd: int) -> None:
+        self._environment = lmdb.open(
+            f"/proc/self/fd/{fd}", map_size=_MAP_BYTES, subdir=False, lock=False, sync=False, metasync=False
+        )
+        self._changes: dict[bytes, bytes | None] = {}
+
+    def change(self, key: bytes, value: bytes | None) -> None:
+        self._changes[key] = value
+
+    def commit(self) -> None:
+        if not self._changes:
+            return
+        with self._environment.begin(write=True) as txn:
+            for key, value in self._changes.items():
+                if value is None:
+                    txn.delete(key)
+                else:
+                    txn.put(key, value)
+        self._changes.clear()
+
+    def under(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """The committed rows whose keys begin so, without the prefix."""
+        with self._environment.begin() as txn:
+            cursor = txn.cursor()
+            for key, value in cursor if cursor.set_range(prefix) else ():
+                if not key.startswith(prefix):
+                    return
+                yield key[len(prefix) :], value
+
+    def close(self) -> None:
+        self._environment.close()
+
+
+class Table(Generic[K, V]):
+    """The rows of one kind."""
+
+    def __init__(self, records: Records, name: str, key_type: type[K], value_type: type[V]) -> None:
+        self.commit = records.commit
+        self._records = records
+        self._prefix = f"{name}/".encode()
+        self._key = msgspec.msgpack.Decoder(key_type).decode
+        self._value = msgspec.msgpack.Decoder(value_type).decode
+
+    def put(self, key: K, value: V) -> None:
+        self._records.change(self._prefix + _encode(key), _encode(value))
+
+    def remove(self, key: K) -> None:
+        self._records.change(self._prefix + _encode(key), None)
+
+    def read(self) -> dict[K, V]:
+        """All committed rows."""
+        return {self._key(key): self._value(value) for key, value in self._records.under(self._prefix)}

@@ -1,0 +1,159 @@
+"""Requests: applies each request of the kernel once, although the kernel sends it again to a successor.
+
+The metadata service applies a command once for each slot and sequence number of a session, and keeps its outcome. So
+before a command leaves, its slot, its sequence number and the kernel's number of the request are recorded. A successor
+continues the session, and first learns the outcome of the last command of each slot. When the kernel sends a request
+again whose command was applied, that outcome is the reply. A command that failed has changed nothing, and is made anew.
+
+Commits of bytes at an offset, fallocate and clones are made anew as well, as after a lost reply: they say what a range
+is to contain.
+"""
+
+import errno
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+import trio
+
+from shoalfs.fs.handover.records import Records, Table
+from shoalfs.mds.messages import Command, Op, Outcome
+from shoalfs.transport.base.errors import PosixError
+from shoalfs.transport.base.ids import SessionId
+
+RESENT: Final = 1 << 63  # FUSE_UNIQUE_RESEND of linux/fuse.h, in the number of a request
+APPEND: Final = 0  # in the place of an operation: the commit of an append, whichever operation that is
+_ONCE: Final = frozenset(
+    {
+        *(Op.CREATE, Op.TMPFILE, Op.MKNOD, Op.MKDIR, Op.SYMLINK, Op.LINK),
+        *(Op.UNLINK, Op.RMDIR, Op.RENAME, Op.SETATTR, Op.SETXATTR, Op.REMOVEXATTR),
+    }
+)
+
+
+class _Sent(NamedTuple):
+    """The last command of a slot. ``unique`` 0: no request of the kernel depends on its outcome."""
+
+    seq: int
+    unique: int
+    op: int
+
+
+@dataclass(slots=True)
+class Request:
+    """A request of the kernel in progress. ``is_appending``: whether the command that leaves now appends its bytes."""
+
+    unique: int
+    is_appending: Callable[[], bool] = bool
+    recorded: list[int] = field(default_factory=list)  # the operations whose outcomes are kept until the reply
+
+
+_current: ContextVar[Request | None] = ContextVar("request", default=None)
+
+
+def current() -> Request:
+    """The request for which this task works; one with the number 0 if there is none."""
+    return _current.get() or Request(0)
+
+
+class Requests:
+    """The :class:`~shoalfs.mds.client.ledger.Ledger` of a mount's session. ``is_lost``: the one that was to be
+    continued has ended."""
+
+    def __init__(self, records: Records) -> None:
+        self._sessions = Table(records, "session", int, int)
+        self._slots = Table(records, "slot", int, _Sent)
+        # The body of each outcome, until the reply. None: it can no longer be known.
+        self._outcomes: Table[tuple[int, int], tuple[bytes | None]]
+        self._outcomes = Table(records, "outcome", tuple[int, int], tuple[bytes | None])
+        self._session = self._sessions.read().get(0, 0)
+        self._sent = self._slots.read()
+        self._unsettled = dict(self._sent)
+        self._inherited = {key: body for key, (body,) in self._outcomes.read().items()}
+        self.continued = SessionId(self._session)
+        self.is_lost = False
+        self.restored = trio.Event()
+
+    # --- for the session ---------------------------------------------------------------------------------------------
+
+    def opened(self, session: SessionId) -> Mapping[int, int]:
+        if session != self._session:
+            self.is_lost = bool(self._session)
+            for sent in self._unsettled.values():
+                if (sent.unique, sent.op) not in self._inherited:
+                    self._inherit(sent, None)
+            for slot in self._sent:
+                self._slots.remove(slot)
+            self._session, self._sent, self._unsettled = session, {}, {}
+            self._sessions.put(0, session)
+            self._sessions.commit()
+        return {slot: sent.seq for slot, sent in self._sent.items()}
+
+    def settled(self, slot: int, outcome: Outcome) -> None:
+        sent = self._unsettled.pop(slot)
+        if not outcome.code:
+            self._inherit(sent, bytes(outcome.body))
+
+    def _inherit(self, sent: _Sent, body: bytes | None) -> None:
+        if sent.unique:
+            self._inherited[sent.unique, sent.op] = body
+            self._outcomes.put((sent.unique, sent.op), (body,))
+
+    async def wait_restored(self) -> None:
+        if not self.restored.is_set():
+            await self.restored.wait()
+
+    def sending(self, session: SessionId, commands: Sequence[Command]) -> None:
+        if session != self._session:
+            return  # they will be refused
+        request = current()
+        for command in commands:
+            op = APPEND if request.is_appending() else command.op
+            sent = _Sent(command.seq, request.unique if op == APPEND or op in _ONCE else 0, op)
+            self._sent[command.slot] = sent
+            self._slots.put(command.slot, sent)
+        self._slots.commit()
+
+    def answered(self, command: Command, outcome: Outcome) -> None:
+        """The outcome is committed with the next command of this slot at the latest; until then the service has it."""
+        sent = self._sent.get(command.slot)
+        request = current()
+        if sent is not None and sent.unique and sent.unique == request.unique and not outcome.code:
+            self._outcomes.put((sent.unique, sent.op), (bytes(outcome.body),))
+            request.recorded.append(sent.op)
+
+    # --- for the handlers --------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def answering(self, unique: int) -> Iterator[None]:
+        """Encloses the handler of a request. The reply must follow without an await or a commit of the records."""
+        request = Request(unique & ~RESENT)
+        token = _current.set(request)
+        try:
+            yield
+        finally:
+            _current.reset(token)
+            for op in request.recorded:
+                self._outcomes.remove((request.unique, op))
+
+    def applied_before(self, op: int) -> bytes | None:
+        """The outcome, if a predecessor has had this operation applied for the current request. Raises PosixError(EIO)
+        if that cannot be known."""
+        if not self._inherited:
+            return None
+        request = current()
+        if (request.unique, op) not in self._inherited:
+            return None
+        request.recorded.append(op)
+        body = self._inherited.pop((request.unique, op))
+        if body is None:
+            raise PosixError(errno.EIO, "the session ended during a takeover: the call may or may not be applied")
+        return body
+
+    def forget_inherited(self) -> None:
+        """No more requests will come again: the predecessor had answered those whose outcomes are left."""
+        for key in self._inherited:
+            self._outcomes.remove(key)
+        self._inherited.clear()

@@ -1,0 +1,260 @@
+"""Succession: all that one process of a held mount records, and the takeover of what its predecessor has recorded.
+
+The order of a takeover:
+
+1. The session is continued, and the outcomes of the commands that were on their way are settled.
+2. Handles, written bytes and locks are restored, in one step and without a request. Until then no recall is answered
+   and nothing is reported to a new leader: the answers would say that nothing is open or written.
+3. The kernel sends again what was not answered (`fs/fuse/takeover.py`).
+4. In the background the leader is told of each open file: which ones it knew is not recorded.
+"""
+
+import logging
+import os
+import socket
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
+from typing import Final, NamedTuple, NoReturn
+
+import trio
+
+from shoalfs.fs.base.interfaces import Kernel
+from shoalfs.fs.handover.files import KeptFiles, lost_before
+from shoalfs.fs.handover.handles import KeptHandles, Loss, first_number
+from shoalfs.fs.handover.journal import Journal
+from shoalfs.fs.handover.locks import KeptLocks
+from shoalfs.fs.handover.records import Records, Table
+from shoalfs.fs.handover.requests import RESENT, Requests
+from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle
+from shoalfs.fs.native.interface import Tables
+from shoalfs.fs.vfs.connection import Connection
+from shoalfs.fs.vfs.file_locks import FileLocks
+from shoalfs.fs.vfs.parts import Parts
+from shoalfs.mds.client.session import PreviousSession
+from shoalfs.transport.base.errors import SessionGone, ShoalError
+from shoalfs.transport.base.ids import InodeId
+from shoalfs.transport.process import system
+
+log = logging.getLogger("shoal.fs.handover")
+
+FAULT: Final = 70  # EX_SOFTWARE: the exit code of a process that leaves its mount to a successor because of a fault
+_RESENT_WITHIN_S: Final = 60.0  # requests that come again are the first in the kernel's queue
+_REPORTERS: Final = 8
+_OWN_NUMBERS: Final = OPENED_NATIVELY | 1 << 62  # of handles that keep a file open until the leader knows of it
+
+
+class Memory(NamedTuple):
+    """The memfds of a mount."""
+
+    records: int
+    journal: int
+    opens: int
+
+    @classmethod
+    def make(cls) -> "Memory":
+        return cls(*(system.memory_file(f"shoal-{name}") for name in cls._fields))
+
+
+@dataclass(frozen=True, slots=True)
+class Inheritance:
+    """What a process gets from its holder. ``device``: /dev/fuse of the mount; None for the first process, which
+    mounts, and sends it over the socket ``holder``. ``takeovers``: how many processes there were before."""
+
+    memory: Memory
+    device: int | None
+    holder: socket.socket
+    previous: PreviousSession
+    takeovers: int
+
+
+class Mounted(NamedTuple):
+    """What was settled with the kernel when it was mounted."""
+
+    init: bytes  # the body of FUSE_INIT
+    device: str  # major:minor
+    root: InodeId
+    no_lock: bool
+
+
+class Succession:
+    """See the module. ``mounted`` None: this is the first process."""
+
+    def __init__(self, inheritance: Inheritance, native: Tables) -> None:
+        self.inheritance = inheritance
+        self._records = records = Records(inheritance.memory.records)
+        self.requests = Requests(records)
+        self.handles = KeptHandles(native, records, inheritance.memory.opens, inheritance.takeovers)
+        self.files = KeptFiles(records, Journal(records, inheritance.memory.journal), self.requests, self.handles)
+        self._mounts = Table(records, "mount", int, Mounted)
+        self._closed = Table(records, "closed", InodeId, bool)  # files whose close the leader may not know of
+        self.mounted = self._mounts.read().get(0)
+        self._unclaimed: dict[int, Callable[[], None]] = {}  # releases each inherited handle, by its request
+        self._is_guarded = self.mounted is not None
+        self._inherited: list[InodeId] = []  # each is held once more, until the leader knows that it is open
+        self._nursery: trio.Nursery
+
+    def began(self, mounted: Mounted, device: int) -> None:
+        """The first process has mounted. From now on a successor can take over."""
+        self._mounts.put(0, mounted)
+        self._mounts.commit()
+        socket.send_fds(self.inheritance.holder, [b"device"], [device])
+        self._is_guarded = True
+
+    @asynccontextmanager
+    async def guarding(self) -> AsyncIterator[None]:
+        """Encloses the service. If anything fails, in the block or around it, the process ends at once. Unwinding
+        would answer requests with EIO, unmount and close the session; a successor does better."""
+
+        async def watch() -> None:
+            try:
+                await ended.wait()
+            except trio.Cancelled:
+                if self._is_guarded and not ended.is_set():
+                    _give_way(_failures_around())
+                block.cancel()
+                raise
+
+        ended, block = trio.Event(), trio.CancelScope(shield=True)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            try:
+                with block:
+                    yield
+            except Exception as error:
+                if self._is_guarded:
+                    _give_way([error])
+                raise
+            finally:
+                ended.set()
+
+    # --- the takeover ------------------------------------------------------------------------------------------------
+
+    def restore(self, connection: Connection, parts: Parts, kernel: Kernel, nursery: trio.Nursery) -> FileLocks:
+        """Step 2; step 4 runs in ``nursery``. Returns the locks of the mount."""
+        self._parts, self._table, self._nursery = parts, connection.files, nursery
+        metadata, handles, journal = connection.metadata, self.handles, self.files.journal
+        self.files.attach(connection.files, metadata.write_leases.keeps)
+        metadata.applied_before = self.requests.applied_before
+        parts.vfs.listings.last_number = first_number(self.inheritance.takeovers)
+        self.files.restore()
+        self._restore_handles(kernel)
+        self._inherited = list({*handles.open_inodes(), *journal.inodes})
+        for ino in self._inherited:
+            handles.hold(ino)
+        for ino in journal.inodes:
+            metadata.write_leases.inherit(ino)
+        self._restore_losses()
+        locks = KeptLocks(self._records, connection.session.locks, parts.vfs.files)
+        locks.restore()
+        handles.on_locks_lost = locks.lost
+        if self.requests.is_lost:
+            connection.files.lose_all(SessionGone())
+            connection.session.locks.session_lost()
+        self._follow_closes()
+        self.requests.restored.set()
+        if self.mounted is not None:
+            log.info("took over %d open files and %d written bytes", len(self._inherited), journal.used_bytes)
+            nursery.start_soon(self._finish)
+        return locks.file_locks
+
+    def _restore_handles(self, kernel: Kernel) -> None:
+        handles, vfs = self.handles, self._parts.vfs
+        for number, opened in handles.files.read().items():
+            file = self._table.file(opened.inode)
+            handles.hold(file.ino)
+            handles.adopt(number, FileHandle(file, opened.read, opened.write, opened.append, opened.sync))
+            self._unclaimed[opened.unique] = partial(self._release_file, number, file.ino)
+        for number, ino in handles.natively.read().items():
+            handles.hold(ino)
+            self._unclaimed[number & ~RESENT] = partial(self._release_file, number, ino)
+        for number, directory in handles.directories.read().items():
+            vfs.listings.adopt(number, directory.who, directory.ino)
+            self._unclaimed[directory.unique] = partial(self.release_directory, number)
+            kernel.forget_attributes(directory.ino)
+        for ino in handles.open_inodes():
+            kernel.forget_attributes(ino)  # the predecessor may have been about to invalidate its pages
+
+    def _restore_losses(self) -> None:
+        for ino, loss in list(self.handles.losses.items()):
+            file = self._table.find(ino)
+            if not self.handles.holders(ino):
+                self.handles.forget_loss(ino)
+            elif loss == Loss.BYTES and file is not None:
+                file.refuse(lost_before())
+            else:
+                self.handles.lose((ino,))
+
+    def _follow_closes(self) -> None:
+        """The leader keeps a removed file until it is told of its close. Records are committed with the release."""
+        releases = self._parts.releases
+        releases.watch(lambda ino: self._closed.put(ino, True), self._closed.remove)
+        for ino in self._closed.read():
+            if not self.handles.holders(ino):
+                releases.add(ino, is_counted=False)
+
+    async def _finish(self) -> None:
+        numbers = count(_OWN_NUMBERS)
+
+        async def report() -> None:
+            while self._inherited:
+                await self._report(next(numbers), self._inherited.pop())
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(_REPORTERS):
+                nursery.start_soon(report)
+        await trio.sleep(_RESENT_WITHIN_S)
+        self.requests.forget_inherited()
+        self._unclaimed.clear()
+
+    async def _report(self, number: int, ino: InodeId) -> None:
+        """Report a file as open, so that its last close is reported, too. It is held once more until then, as by a
+        program: if that is the last handle, its release commits the file."""
+        files = self._parts.vfs.files
+        try:
+            await files.register(ino)
+        except ShoalError as error:
+            log.warning("inode %d: cannot report it as open: %s", ino, error)
+        if (file := self._table.find(ino)) is not None:
+            self.handles.adopt(number, FileHandle(file, read=True, write=False, append=False, sync=False))
+        await files.release(number, ino)
+
+    # --- requests that come again ------------------------------------------------------------------------------------
+
+    def comes_again(self, unique: int) -> None:
+        """Release the handle that a predecessor has made for this request, if any."""
+        release = self._unclaimed.pop(unique & ~RESENT, None)
+        if release is not None:
+            release()
+
+    def _release_file(self, number: int, ino: InodeId) -> None:
+        self.handles.released(number)
+        self._nursery.start_soon(self._parts.vfs.files.release, number, ino)
+
+    def release_directory(self, number: int) -> None:
+        """Does nothing if a predecessor has released it."""
+        vfs = self._parts.vfs
+        if number in vfs.listings:
+            vfs.releasedir(number)
+            self.handles.directories.remove(number)
+            self.handles.directories.commit()
+
+
+def _failures_around() -> list[BaseException]:
+    """What has ended tasks of the nurseries around this one. Private in trio, which would raise it only after this task
+    has unwound; pyproject.toml allows only releases that have it here."""
+    failures: list[BaseException] = []
+    task = trio.lowlevel.current_task()
+    while task.parent_nursery is not None:
+        task = task.parent_nursery.parent_task
+        for nursery in task.child_nurseries:
+            failures += [error for error in nursery._pending_excs if not isinstance(error, trio.Cancelled)]
+    return failures
+
+
+def _give_way(failures: list[BaseException]) -> NoReturn:
+    for failure in failures:
+        log.critical("a fault ends this process, and a successor takes over", exc_info=failure)
+    os._exit(FAULT)

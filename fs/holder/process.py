@@ -1,0 +1,341 @@
+"""The holder's loop: it forks the server of a mount, and another one whenever that ends and the mount does not.
+
+The holder has /dev/fuse, the memory in which servers keep their records (`fs/handover`), and the lock of the session
+file. It talks to no cluster, answers no request, and has one thread. It has imported the whole program, so a successor
+begins within milliseconds, shares those pages with it, and is of the same release whatever was installed since.
+
+**A handover** (SIGUSR2) brings the installed release in. The holder first runs it as a trial, which reads the
+configuration and compares the format of the records. Then it executes it, with its descriptors open. The server works
+all that time; it gives way when the new holder is ready to fork.
+
+**Giving up** (`fs/holder/patience.py`) closes /dev/fuse: programs get ENOTCONN, as from any mount that was killed.
+"""
+
+import gc
+import logging
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from typing import IO, Final
+
+import msgspec
+
+from shoalfs.fs.admin import processes
+from shoalfs.fs.fuse import takeover
+from shoalfs.fs.fuse.kernel_cache import refuse_requests, resend_requests
+from shoalfs.fs.fuse.previous_session import SessionFile, locked_session_file
+from shoalfs.fs.handover.journal import Journal
+from shoalfs.fs.handover.records import FORMAT, Records
+from shoalfs.fs.handover.succession import Inheritance, Memory
+from shoalfs.fs.holder import status
+from shoalfs.fs.holder.patience import Patience
+from shoalfs.fs.holder.server import GAVE_WAY, GIVE_WAY, Server
+from shoalfs.mds.client.session import NoPreviousSession
+from shoalfs.transport.base.errors import ShoalError, UserError
+from shoalfs.transport.process.daemon import READY, WAITING, Readiness
+from shoalfs.transport.process.log_file import LogFile
+
+log = logging.getLogger("shoal.fs.holder")
+
+_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2, signal.SIGCHLD)
+_LOOK_S: Final = 0.2  # no signal tells that only the main thread of the server has ended
+_GIVE_WAY_S: Final = 1.0  # then the server is killed
+_TRIAL_S: Final = 60.0
+_REFUSING_S: Final = 10.0
+
+
+class _Trial(msgspec.Struct, frozen=True):
+    """The beginning of what is handed over, in every release."""
+
+    format: int
+    is_trial: bool
+
+
+class _Handed(_Trial, frozen=True):
+    """Descriptors and counters, for the program that the holder executes."""
+
+    memory: Memory
+    device: int
+    session_file: int | None
+    server: int
+    channel: int
+    takeovers: int
+    handovers: int
+
+
+def hold(arguments: list[str], point: str, session_file_path: str, readiness: Readiness) -> Inheritance | int:
+    """Become the holder of the mount that ``shoal`` makes with ``arguments``. Returns in each server that is forked,
+    with its inheritance; and in the holder at the end, with its exit code. Raises UserError, and ShoalError when it
+    gives up."""
+    takeover.check_extension()
+    text = os.environ.pop(status.UPGRADE, None)
+    if text is not None:
+        trial = msgspec.json.decode(text, type=_Trial)
+        if trial.format != FORMAT:
+            raise UserError(f"this release keeps records of format {FORMAT}, the mount of {trial.format}: mount again")
+        if trial.is_trial:
+            return 0
+    gc.collect()
+    gc.freeze()  # or a server's collector would copy all pages that it shares with the holder
+    holder = _Holder(arguments, point, session_file_path, readiness)
+    return holder.run(None if text is None else msgspec.json.decode(text, type=_Handed))
+
+
+class _Holder:
+    def __init__(self, arguments: list[str], point: str, session_file_path: str, readiness: Readiness) -> None:
+        self._command = [sys.executable, "-P", "-m", "shoalfs", *arguments]
+        self._point = point
+        self._session_file_path = session_file_path
+        self._readiness = readiness
+        self._log_file = LogFile()
+        self._patience = Patience()
+        self._device: int | None = None
+        self._server: Server
+        self._lingering: list[Server] = []  # ended, and not reaped yet
+        self._takeovers = self._handovers = 0
+        self._refusal = ""
+        self._trial: tuple[subprocess.Popen[bytes], IO[bytes], float] | None = None  # its output, and its deadline
+        self._kill_at: float | None = None  # the server was asked to give way
+        self._is_handing_over = self._is_stopping = False
+        self._signalled, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+
+    def run(self, handed: _Handed | None) -> Inheritance | int:
+        signal.set_wakeup_fd(self._wake, warn_on_full_buffer=False)
+        self._handlers = {number: signal.signal(number, lambda *_: None) for number in _SIGNALS}
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+        if handed is not None:
+            self._go_on(handed)
+        else:
+            self._memory = Memory.make()
+            self._previous = locked_session_file(self._session_file_path)  # until all its processes have ended
+            if (inheritance := self._fork()) is not None:
+                return inheritance
+        while True:
+            self._wait()
+            if not self._has_ended():
+                self._advance_handover()
+            elif self._server.exit_code == 0 or self._device is None:
+                return self._end()
+            elif (inheritance := self._replace()) is not None:
+                return inheritance
+
+    # --- servers -----------------------------------------------------------------------------------------------------
+
+    def _fork(self) -> Inheritance | None:
+        """Returns None in the holder."""
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+        try:
+            if pid := os.fork():
+                theirs.close()
+                self._server = Server(pid, ours)
+                self._tell()
+                return None
+            ours.close()
+            signal.set_wakeup_fd(-1)
+            os.close(self._signalled)
+            os.close(self._wake)
+            for number, handler in self._handlers.items():
+                signal.signal(number, handler)
+            signal.signal(GIVE_WAY, lambda *_: os._exit(GAVE_WAY))
+            self._readiness.redirect(os.dup(theirs.fileno()))
+            previous = self._previous or NoPreviousSession()
+            return Inheritance(self._memory, self._device, theirs, previous, self._takeovers)
+        finally:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+
+    def _wait(self) -> None:
+        """Wait for signals and for messages of the server, and act on them."""
+        waiting = select.poll()
+        waiting.register(self._signalled, select.POLLIN)
+        waiting.register(self._server.channel, select.POLLIN)
+        if any(events & select.POLLHUP for _, events in waiting.poll(_LOOK_S * 1000)):
+            time.sleep(0.002)  # the server is ending
+        if self._readiness.manager.watchdog_s:
+            self._readiness.manager.notify(WATCHDOG=1)
+        self._listen()
+        with suppress(BlockingIOError):
+            for number in os.read(self._signalled, 256):
+                self._heed(number)
+        self._lingering = [server for server in self._lingering if not server.is_reaped()]
+
+    def _listen(self) -> None:
+        for message, descriptors in self._server.messages():
+            if descriptors:
+                self._device = descriptors[0]
+            elif message == READY:
+                self._serves()
+            elif message.startswith(WAITING):
+                self._readiness.pass_on(message.removeprefix(WAITING).decode(errors="replace").strip())
+            else:
+                self._server.failure = message.decode(errors="replace").strip()
+
+    def _serves(self) -> None:
+        self._server.is_serving = True
+        if self._takeovers:
+            log.info("process %d serves %s", self._server.pid, self._point)
+        if self._is_handing_over:
+            self._is_handing_over, self._handovers = False, self._handovers + 1
+        self._tell()
+        self._readiness.ready()
+        if self._is_stopping:
+            self._server.send(signal.SIGTERM)
+
+    def _heed(self, number: int) -> None:
+        if number == signal.SIGUSR2:
+            self._begin_trial()
+        elif number == signal.SIGHUP and not sys.stderr.isatty():
+            with suppress(OSError):  # the server reports it
+                self._log_file.reopen()
+            if self._server.is_serving:
+                self._server.send(signal.SIGHUP)
+        elif number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            self._readiness.manager.notify(STOPPING=1, STATUS="shutting down")
+            if self._is_stopping:
+                self._server.send(signal.SIGKILL)
+                self._give_up("a second signal has ended it")
+            self._is_stopping = True
+            if self._server.is_serving or not self._takeovers:  # a successor has to commit what it inherits
+                self._server.send(signal.SIGTERM)
+
+    def _has_ended(self) -> bool:
+        server = self._server
+        if not server.is_reaped():
+            if server.has_main_thread():
+                return False
+            give_up = time.monotonic() + _LOOK_S  # its other threads end a moment later, unless one waits for a page
+            while not server.is_reaped() and time.monotonic() < give_up:
+                time.sleep(0.002)
+        self._listen()
+        return True
+
+    def _replace(self) -> Inheritance | None:
+        """Returns None in the holder. Raises ShoalError if it gives up."""
+        ended, was_asked, self._kill_at = self._server, self._kill_at is not None, None
+        ended.channel.close()
+        if not ended.is_reaped():
+            self._lingering.append(ended)
+        if not was_asked:
+            if why := self._patience.ended(time.monotonic(), has_served=ended.is_serving):
+                self._give_up(f"{why}; the last one {ended.end}")
+            log.error("process %d %s: a successor takes over %s", ended.pid, ended.end, self._point)
+            time.sleep(self._patience.pause_s)
+        self._takeovers += 1
+        return self._fork()
+
+    def _end(self) -> int:
+        """The mount has ended, or could not be made. The server has written why."""
+        status.remove(status.path_of(self._session_file_path), os.getpid())
+        server = self._server
+        if server.exit_code is None or server.exit_code < 0:
+            raise ShoalError(f"mount: {self._point}: its process {server.end} before it served: read the log")
+        if server.exit_code:
+            self._readiness.failed(server.failure)
+        return server.exit_code
+
+    def _give_up(self, why: str) -> None:
+        """Raises ShoalError. A thread that waits for a page keeps the connection, so requests are refused until all
+        servers are gone."""
+        status.remove(status.path_of(self._session_file_path), os.getpid())
+        give_up = time.monotonic() + _REFUSING_S
+        while not all(server.is_reaped() for server in (self._server, *self._lingering)) and time.monotonic() < give_up:
+            if self._device is not None:
+                resend_requests(self._device)
+                refuse_requests(self._device)
+            time.sleep(0.01)
+        lost_bytes = Journal(Records(self._memory.records), self._memory.journal).used_bytes
+        lost = f", and {lost_bytes} written bytes are lost" if lost_bytes else ""
+        raise ShoalError(f"mount: {self._point}: {why}: the mount is dead{lost}: read the log, then mount it again")
+
+    def _tell(self) -> None:
+        identity = processes.identity(os.getpid())
+        assert identity is not None
+        server = self._server
+        told = status.Status(
+            identity.pid, server.pid, self._takeovers, server.is_serving, identity, self._handovers, self._refusal
+        )
+        status.write(status.path_of(self._session_file_path), told)
+
+    # --- a handover --------------------------------------------------------------------------------------------------
+
+    def _begin_trial(self) -> None:
+        if self._trial is not None or self._is_handing_over:
+            return
+        environment = {**os.environ, status.UPGRADE: msgspec.json.encode(_Trial(FORMAT, is_trial=True)).decode()}
+        try:
+            output = tempfile.TemporaryFile()  # noqa: SIM115 - closed when the trial has ended
+            trial = subprocess.Popen(
+                self._command, env=environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output
+            )
+        except OSError as error:
+            self._refuse(f"{sys.executable}: {error.strerror}")
+        else:
+            self._trial = trial, output, time.monotonic() + _TRIAL_S
+
+    def _advance_handover(self) -> None:
+        if self._kill_at is not None and time.monotonic() > self._kill_at:
+            self._server.send(signal.SIGKILL)
+        if self._trial is None:
+            return
+        trial, output, deadline = self._trial
+        if trial.poll() is None and time.monotonic() > deadline:
+            trial.kill()
+        if trial.returncode is None or (not trial.returncode and not self._server.is_serving):
+            return
+        self._trial = None
+        with output:
+            output.seek(0)
+            lines = output.read().decode(errors="replace").splitlines()
+        if trial.returncode:
+            self._refuse(lines[-1].removeprefix("shoal: ") if lines else f"it ended with status {trial.returncode}")
+        elif self._is_stopping:
+            self._refuse("the mount is ending")
+        else:
+            self._execute()
+
+    def _refuse(self, why: str) -> None:
+        log.error("no handover, the installed release does not start: %s", why)
+        self._handovers, self._refusal = self._handovers + 1, why
+        self._tell()
+
+    def _execute(self) -> None:
+        """Returns only if that fails. Signals wait until the new program heeds them."""
+        assert self._device is not None, "a server serves"
+        file, channel = self._previous and self._previous.fileno(), self._server.channel.fileno()
+        counters = self._takeovers, self._handovers
+        handed = _Handed(FORMAT, False, self._memory, self._device, file, self._server.pid, channel, *counters)
+        environment = {**os.environ, **self._readiness.manager.environment()}
+        environment[status.UPGRADE] = msgspec.json.encode(handed).decode()
+        log.info("handing %s over to the installed release", self._point)
+        signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+        _set_inheritable(handed, inheritable=True)
+        try:
+            os.execve(sys.executable, self._command, environment)  # noqa: S606 - this program itself
+        except OSError as error:
+            _set_inheritable(handed, inheritable=False)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+            self._refuse(f"{sys.executable}: {error.strerror}")
+
+    def _go_on(self, handed: _Handed) -> None:
+        """This program was executed by the holder of the mount."""
+        _set_inheritable(handed, inheritable=False)
+        self._memory, self._device = handed.memory, handed.device
+        self._previous = None
+        if handed.session_file is not None:
+            self._previous = SessionFile(self._session_file_path, handed.session_file)
+        self._server = Server(handed.server, socket.socket(fileno=handed.channel), is_serving=True)
+        self._takeovers, self._handovers = handed.takeovers, handed.handovers
+        self._is_handing_over, self._kill_at = True, time.monotonic() + _GIVE_WAY_S
+        self._server.send(GIVE_WAY)
+
+
+def _set_inheritable(handed: _Handed, *, inheritable: bool) -> None:
+    for fd in (*handed.memory, handed.device, handed.session_file, handed.channel):
+        if fd is not None:
+            os.set_inheritable(fd, inheritable)

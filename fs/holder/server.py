@@ -1,0 +1,62 @@
+"""Server: the process that serves a held mount, as its holder sees it."""
+
+import os
+import signal
+import socket
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+from shoalfs.fs.admin import processes
+
+GIVE_WAY: Final = signal.SIGUSR2  # the server ends at once, but not inside a system call
+GAVE_WAY: Final = 75  # its exit code then
+_MESSAGE_BYTES_MAX: Final = 8_192
+
+
+class Server:
+    """A child of the holder. Over ``channel`` it sends /dev/fuse, and the lines of a
+    :class:`~shoalfs.transport.process.daemon.Readiness`."""
+
+    def __init__(self, pid: int, channel: socket.socket, *, is_serving: bool = False) -> None:
+        identity = processes.identity(pid)
+        assert identity is not None, "a child is there until it is reaped"
+        self.pid = pid
+        self.channel = channel
+        self.is_serving = is_serving
+        self.failure = ""  # its last line
+        self.exit_code: int | None = None  # once it is reaped; negative: the signal
+        self._identity = identity
+        channel.setblocking(False)
+
+    def messages(self) -> Iterator[tuple[bytes, list[int]]]:
+        """What it has sent since the last call, with descriptors."""
+        with suppress(BlockingIOError):
+            while (received := socket.recv_fds(self.channel, _MESSAGE_BYTES_MAX, 1))[0]:
+                for fd in received[1]:
+                    os.set_inheritable(fd, False)
+                yield received[0], received[1]
+
+    def send(self, number: signal.Signals) -> None:
+        if self.exit_code is None:
+            os.kill(self.pid, number)
+
+    def is_reaped(self) -> bool:
+        if self.exit_code is None:
+            pid, status = os.waitpid(self.pid, os.WNOHANG)
+            self.exit_code = os.waitstatus_to_exitcode(status) if pid else None
+        return self.exit_code is not None
+
+    def has_main_thread(self) -> bool:
+        """Only that thread answers requests and writes records. Another one may outlast it, even SIGKILL, while it
+        waits for a page whose READ has no answer: then the process can be reaped only after its successor serves."""
+        return processes.is_running(self._identity)
+
+    @property
+    def end(self) -> str:
+        """How it has ended, for people."""
+        if self.exit_code is None:
+            return "was killed"
+        if self.exit_code < 0:
+            return f"was ended by signal {-self.exit_code}"
+        return f"ended with status {self.exit_code}"

@@ -1,0 +1,63 @@
+"""What a holder tells about itself, in a file beside the session file of its mount."""
+
+import logging
+import os
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from shoalfs.fs.admin.processes import Identity
+
+log = logging.getLogger("shoal.fs.holder")
+
+UPGRADE: Final = "SHOAL_HOLDER"  # in the environment of the program that a holder executes: what it hands over
+
+
+class Status(msgspec.Struct, frozen=True):
+    """``holder`` and ``server`` are process ids. ``handovers``: how many were asked for and have ended; ``refusal``:
+    why the last one did not take place."""
+
+    holder: int
+    server: int
+    takeovers: int
+    serving: bool
+    identity: Identity  # of the holder
+    handovers: int = 0
+    refusal: str = ""
+
+
+def is_upgrade() -> bool:
+    """Whether a holder has started this program, for a mount that exists."""
+    return UPGRADE in os.environ
+
+
+def path_of(session_file_path: str) -> str:
+    return f"{session_file_path}.holder"
+
+
+def read(path: str) -> Status | None:
+    """None if there is none. Its holder may have been killed."""
+    try:
+        with open(path, "rb") as file:
+            return msgspec.json.decode(file.read(), type=Status)
+    except (FileNotFoundError, msgspec.DecodeError):
+        return None
+
+
+def write(path: str, status: Status) -> None:
+    """A failure is logged: the mount does not depend on the file."""
+    made = f"{path}.{status.holder}"
+    try:
+        with open(made, "wb") as file:
+            file.write(msgspec.json.encode(status))
+        os.replace(made, path)
+    except OSError as error:
+        log.warning("%s: cannot be written, `shoal handover` will not find this mount: %s", path, error.strerror)
+
+
+def remove(path: str, holder: int) -> None:
+    """Unless it is of a newer mount at the same point."""
+    with suppress(OSError):
+        if (status := read(path)) is not None and status.holder == holder:
+            os.unlink(path)

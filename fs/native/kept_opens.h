@@ -1,0 +1,29 @@
+/*
+ * The handles that were opened here, in memory that outlives the process: a successor has to know which files are open.
+ *
+ * The memory is an array of struct kept_open, which fs/handover/handles.py reads. A handle is made of the kernel's number of its
+ * OPEN, and has one place in the array. It is written before the reply to OPEN, and cleared before the reply to RELEASE.
+ */
+#pragma once
+
+#define PY_SSIZE_T_CLEAN
+#include <Python.h>
+
+#include <stdbool.h>
+#include <stdint.h>
+
+#define UNIQUE_RESENT ((uint64_t)1 << 63) /* FUSE_UNIQUE_RESEND of linux/fuse.h, which older headers lack */
+
+struct kept_open {
+    uint64_t handle; /* 0: the place is free */
+    uint64_t node;
+};
+
+bool opens_are_kept(void);
+bool keep_open(uint64_t handle, uint64_t node); /* false: its place is taken */
+bool drop_kept_open(uint64_t handle);           /* false: it is not there */
+
+/* The session ends. The lock is held. */
+void kept_opens_end(void);
+
+extern PyMethodDef kept_opens_methods[]; /* what Python calls */

@@ -1,0 +1,79 @@
+"""`shoal`, with servers of a held mount that die at chosen moments: ``dying_mount.py SWITCH mount ...``.
+
+What the file SWITCH contains at that moment decides:
+
+* ``reply``: before the reply to each request that changes something or opens a file, unless it has come again;
+* ``command``: as soon as the command of such a request has left;
+* ``start``: before a successor serves;
+* ``fault``: a task in the background raises, once.
+"""
+
+import os
+import signal
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import trio
+
+from shoalfs.__main__ import main
+from shoalfs.fs.data import writeback
+from shoalfs.fs.handover import requests
+from shoalfs.fs.handover.succession import Succession
+from shoalfs.fs.vfs.parts import Parts
+from shoalfs.mds.client.request_batcher import RequestBatcher
+
+SWITCH = Path(sys.argv[1])
+answering, restore, run, carry_out = (
+    requests.Requests.answering,
+    Succession.restore,
+    Parts.run,
+    RequestBatcher.carry_out,
+)
+first_time: set[int] = set()
+
+
+def die_at(moment: str) -> None:
+    if SWITCH.read_text() == moment:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+@contextmanager
+def answering_or_dying(self, unique):
+    if not unique & requests.RESENT:
+        first_time.add(unique)
+    with answering(self, unique):
+        yield
+        if unique in first_time:
+            die_at("reply")
+
+
+async def carry_out_or_die(self, *arguments):
+    if requests.current().unique not in first_time or SWITCH.read_text() != "command":
+        return await carry_out(self, *arguments)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(carry_out, self, *arguments)
+        for _ in range(requests.current().unique // 2 % 8):  # some have left by then, some have not
+            await trio.lowlevel.checkpoint()
+        return die_at("command")
+
+
+def restore_or_die(self, *arguments):
+    locks = restore(self, *arguments)
+    die_at("start")
+    return locks
+
+
+async def run_or_fail(self):
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(run, self)
+        while SWITCH.read_text() != "fault":
+            await trio.sleep(0.02)
+        SWITCH.write_text("")
+        raise ZeroDivisionError("made for the test")
+
+
+requests.Requests.answering, Succession.restore = answering_or_dying, restore_or_die
+Parts.run, RequestBatcher.carry_out = run_or_fail, carry_out_or_die
+writeback._PERIOD_S = 3_600.0  # no test depends on being quicker than write-back
+sys.exit(main(sys.argv[2:]))

@@ -1,0 +1,290 @@
+"""A mount with a holder outlives its server: programs see a pause, and nothing else."""
+
+import errno
+import fcntl
+import os
+import signal
+import struct
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from harness.cluster import Cluster, shoal, wait_until
+from harness.held import Held, kill_during_work
+from shoalfs.fs.admin import processes
+
+MIB = 1 << 20
+DYING = Path(__file__).parents[1] / "harness" / "dying_mount.py"
+
+pytestmark = pytest.mark.skipif(
+    tuple(map(int, os.uname().release.split("-")[0].split(".")[:2])) < (6, 9), reason="no FUSE_NOTIFY_RESEND"
+)
+
+
+@pytest.fixture
+def switch(tmp_path: Path) -> Path:
+    """See tests/harness/dying_mount.py."""
+    (tmp_path / "switch").touch()
+    return tmp_path / "switch"
+
+
+@pytest.fixture
+def held(cluster: Cluster, mnt: Path, switch: Path) -> Iterator[Held]:
+    """Its root is ``mnt``, which another mount shows."""
+    with Held(cluster, options=f"subdir=/{mnt.name}", program=(DYING, switch)) as mount:
+        yield mount
+
+
+@pytest.fixture
+def opened() -> Iterator:
+    """os.open, until the end of the test. Request it after the mount."""
+    with ExitStack() as stack:
+
+        def open_(path: Path, flags: int = os.O_RDWR | os.O_CREAT) -> int:
+            fd = os.open(path, flags)
+            stack.callback(close_anyhow, fd)
+            return fd
+
+        yield open_
+
+
+def close_anyhow(fd: int) -> None:
+    try:
+        os.close(fd)
+    except OSError as error:
+        assert error.errno in (errno.EIO, errno.ESTALE, errno.ENOTCONN)  # noqa: PT017 - only some tests break it
+
+
+def uncached(fd: int) -> bytes:
+    os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+    return os.pread(fd, 64 * MIB, 0)
+
+
+def is_locked(path: Path, call) -> bool:
+    with open(path, "r+b") as file:
+        try:
+            call(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
+def opens_of(held: Held) -> int:
+    """How many files the leader counts as open there."""
+    (session,) = (one for one in held.cluster.status()["sessions"] if one["client"].endswith(str(held.point)))
+    return session["opens"]
+
+
+def test_kills_during_a_writer_a_clone_and_a_loader_are_only_pauses(held: Held, tmp_path: Path):
+    kill_during_work(held, held.point, tmp_path, kills=8)
+    assert held.status.takeovers == 8
+
+
+@pytest.mark.long
+def test_fifty_kills_are_only_pauses(cluster: Cluster, mnt: Path, tmp_path: Path):
+    with Held(cluster) as held:
+        kill_during_work(held, held.point / mnt.name, tmp_path, kills=50)
+        assert held.status.takeovers == 50
+
+
+@pytest.mark.parametrize("moment", ["reply", "command"])
+def test_a_request_that_comes_again_is_applied_once(held: Held, mnt: Path, switch: Path, moment: str):
+    here = held.point
+    switch.write_text(moment)
+    os.mkdir(here / "d")
+    fd = os.open(here / "d/a", os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND)
+    for part in (b"one", bytes(100_000), b"two"):  # inline, leaving the inode, with extents
+        os.write(fd, part)
+    os.close(fd)
+    os.link(here / "d/a", here / "d/b")
+    os.symlink("a", here / "d/s")
+    os.mkfifo(here / "d/p")
+    os.rename(here / "d/b", here / "c")
+    os.setxattr(here / "c", "user.gone", b"1", os.XATTR_CREATE)
+    os.removexattr(here / "c", "user.gone")
+    os.chmod(here / "c", 0o640)
+    os.close(os.open(here / "c", os.O_RDONLY | os.O_NOATIME))
+    os.close(os.open(here, os.O_TMPFILE | os.O_WRONLY))
+    for name in "asp":
+        os.unlink(here / "d" / name)
+    os.rmdir(here / "d")
+    switch.write_text("")
+    assert held.status.takeovers >= 17
+    assert os.listdir(mnt) == ["c"]
+    assert (mnt / "c").read_bytes() == b"one" + bytes(100_000) + b"two"
+    assert ((mnt / "c").stat().st_nlink, (mnt / "c").stat().st_mode & 0o777) == (1, 0o640)
+    wait_until(lambda: opens_of(held) == 0, "handles that the kernel never got are released")
+
+
+def test_uncommitted_bytes_survive_and_other_mounts_get_them(held: Held, mnt: Path, opened):
+    small, large, data = opened(held.point / "small"), opened(held.point / "large"), os.urandom(40 * MIB)
+    os.write(large, data)  # more than the journal holds
+    os.write(small, b"old old")
+    os.pwrite(small, b"new", 0)
+    held.kill()
+    held.kill()
+    assert held.log.count("took over 2 open files") == 2
+    assert "and 0 written bytes" not in held.log
+    assert (uncached(small), uncached(large) == data) == (b"new old", True)
+    assert ((mnt / "small").read_bytes(), (mnt / "large").read_bytes() == data) == (b"new old", True)
+
+
+def test_committed_bytes_are_not_written_again_over_those_of_another_mount(held: Held, mnt: Path, opened):
+    fd = opened(held.point / "f")
+    os.write(fd, b"first")
+    (mnt / "f").write_bytes(b"later")
+    held.kill()
+    os.fsync(fd)
+    assert (mnt / "f").read_bytes() == uncached(fd) == b"later"
+
+
+def test_bytes_that_were_cut_off_do_not_return(held: Held, opened):
+    fd = opened(held.point / "f")
+    os.write(fd, b"0123456789")
+    os.ftruncate(fd, 4)
+    held.kill()
+    assert uncached(fd) == b"0123"
+
+
+def test_open_files_without_names_and_listings_go_on(held: Held, mnt: Path, opened):
+    data = os.urandom(100_000)
+    for number in range(700):
+        (mnt / f"{number:0100}").touch()
+    (mnt / "read").write_bytes(data)
+    for _ in range(20):  # the native extension opens it in the end
+        (held.point / "read").read_bytes()
+    read, written = opened(held.point / "read", os.O_RDONLY), opened(held.point / "written")
+    os.write(written, data)
+    os.unlink(held.point / "written")
+    with os.scandir(held.point) as listing:
+        names = [next(listing).name]
+        held.kill()
+        names += [entry.name for entry in listing]
+    assert sorted(names) == sorted(os.listdir(mnt))
+    os.unlink(mnt / "read")
+    held.kill()
+    assert uncached(read) == uncached(written) == data
+    wait_until(lambda: opens_of(held) == 2, "the leader counts both as open")
+
+
+def test_locks_are_kept_and_end_with_their_files(held: Held, mnt: Path):
+    def lock_description(file, _):
+        fcntl.fcntl(file, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_WRLCK, 0, 0, 0, 0))
+
+    calls = {"flock": fcntl.flock, "lockf": fcntl.lockf, "description": lock_description}
+    with ExitStack() as stack:
+        for name, call in calls.items():
+            call(stack.enter_context(open(held.point / name, "wb")), fcntl.LOCK_EX)
+        held.kill()
+        held.kill()
+        assert all(is_locked(mnt / name, call) for name, call in calls.items())
+    wait_until(lambda: not any(is_locked(mnt / name, call) for name, call in calls.items()), "the locks end")
+
+
+def test_a_program_that_waits_for_a_lock_goes_on_waiting(held: Held, mnt: Path):
+    with open(mnt / "f", "wb") as first:
+        fcntl.flock(first, fcntl.LOCK_EX)
+        waiter = subprocess.Popen(["flock", held.point / "f", "true"])
+        wait_until(lambda: opens_of(held) == 1, "it has opened the file")
+        held.kill()
+        assert waiter.poll() is None
+    assert waiter.wait(30) == 0
+
+
+def test_a_new_leader_during_the_takeover_is_told_of_locks_and_bytes(fresh: Cluster):
+    fresh.up()
+    # Another process has the file: a child of this one would close its copy, and wait for the mount.
+    script = "import fcntl, sys; f = open(sys.argv[1], 'wb', 0); fcntl.flock(f, 2); f.write(b'bytes'); print(); input()"
+    with Held(fresh) as held:
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with subprocess.Popen([sys.executable, "-u", "-c", script, held.point / "f"], **pipes) as program:
+            program.stdout.readline()
+            held.kill(meanwhile=lambda: (fresh.kill("mds"), fresh.up()))
+            assert (fresh.point / "f").read_bytes() == b"bytes"
+            assert is_locked(fresh.point / "f", fcntl.flock)
+            program.communicate(b"\n")
+        assert program.returncode == 0
+
+
+def test_a_fault_of_the_server_is_logged_and_only_a_pause(held: Held, switch: Path, opened):
+    fd = opened(held.point / "f")
+    os.write(fd, b"bytes")
+    switch.write_text("fault")
+    held.wait_serving(1)
+    assert uncached(fd) == b"bytes"
+    assert "ZeroDivisionError: made for the test" in held.log
+
+
+def test_a_loss_is_reported_also_by_the_next_successor(held: Held, mnt: Path, opened):
+    fd = opened(held.point / "f")
+    os.write(fd, b"bytes")
+    held.kill(meanwhile=held.end_session)
+    for _ in range(2):
+        with pytest.raises(OSError, match=r"Input/output|Stale"):
+            os.fsync(fd)
+        held.kill()
+    assert (mnt / "f").read_bytes() == b""
+
+
+def test_successors_that_keep_dying_end_in_an_error_and_a_dead_mount(held: Held, switch: Path, opened):
+    fd = opened(held.point / "f")
+    switch.write_text("start")
+    os.kill(held.status.server, signal.SIGKILL)
+    with pytest.raises(OSError, match=r"not connected|connection abort"):
+        os.fsync(fd)
+    assert processes.wait_end(held.holder, 30)
+    assert "10 processes in a row ended before they served it" in held.log.splitlines()[-1]
+    held.end_session()
+
+
+def test_a_handover_replaces_both_programs_and_keeps_all(held: Held, mnt: Path, opened):
+    fd, before = opened(held.point / "f"), held.status
+    fcntl.flock(fd, fcntl.LOCK_EX)
+    os.write(fd, b"bytes")
+    held.cluster.run("handover", held.point, "--state", held.cluster.state)
+    assert (held.status.holder, held.status.takeovers) == (before.holder, 1)
+    assert DYING.name not in Path(f"/proc/{held.status.server}/cmdline").read_text()
+    held.kill()
+    assert uncached(fd) == b"bytes"
+    assert is_locked(mnt / "f", fcntl.flock)
+
+
+def test_a_handover_to_what_does_not_start_changes_nothing(cluster: Cluster, tmp_path: Path):
+    config = tmp_path / "shoal.toml"
+    config.write_text(f'[mount]\nmds = ["{cluster.status()["leader_address"]}"]\n')
+    program = ("-c", f"import sys, shoalfs.__main__ as m; sys.exit(m.main([*sys.argv[1:], '--config', '{config}']))")
+    with Held(cluster, program=program) as held:
+        config.write_text("[mount]\nnonsense = 1\n")
+        done = shoal("handover", held.point, "--state", cluster.state)
+        assert (done.returncode, done.stderr.count("\n")) == (1, 1)
+        assert "the mount goes on unchanged" in done.stderr
+        assert "nonsense" in done.stderr
+        assert held.status.takeovers == 0
+        held.kill()
+
+
+def test_a_handover_without_a_holder_is_refused(cluster: Cluster):
+    done = shoal("handover", cluster.point, "--state", cluster.state)
+    assert done.returncode
+    assert "no holder runs for it" in done.stderr
+
+
+def test_sigterm_to_the_holder_commits_and_unmounts(cluster: Cluster, mnt: Path):
+    held = Held(cluster)
+    fd = os.open(held.point / mnt.name / "f", os.O_WRONLY | os.O_CREAT)
+    os.write(fd, b"bytes")
+    held.kill()
+    assert cluster.terminate("held") == 0
+    close_anyhow(fd)
+    assert not os.path.ismount(held.point)
+    assert (mnt / "f").read_bytes() == b"bytes"
+
+
+def test_a_mount_that_cannot_begin_fails_as_without_a_holder(cluster: Cluster, tmp_path: Path):
+    done = shoal("mount", "-d", tmp_path, "--state", cluster.state, "-o", "holder,subdir=/missing")
+    assert done.returncode == 1
+    assert "subdir=/missing" in done.stderr
