@@ -104,6 +104,10 @@ class BlockCache:
         while self.size_bytes > self.limit_bytes:
             self._evict(self._runs.popitem(last=False)[1])
 
+    def clear(self) -> None:
+        while self._runs:
+            self._evict(self._runs.popitem()[1])
+
     def _evict(self, run: Run) -> None:
         self.size_bytes -= len(run.data)
         self._unread_bytes.pop((run.chunk, run.first), None)

@@ -20,6 +20,7 @@ from shoalfs.chunkserver.client.messages import Wanted
 from shoalfs.fs.base.backoff import Backoff
 from shoalfs.fs.base.gather import all_of, settle_all
 from shoalfs.fs.base.interfaces import Chunks, Metadata
+from shoalfs.fs.base.memory import GETS_IN_FLIGHT_MAX
 from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
 from shoalfs.fs.chunks.block_cache import BlockCache, PieceId, Run
 from shoalfs.fs.chunks.cold_reads import ColdReads
@@ -39,7 +40,6 @@ from shoalfs.transport.base.limits import (
 )
 
 GET_BYTES_MAX: Final = CHUNK_BYTES_DEFAULT  # a request costs as much as moving a MiB; a mount reads less at a time
-GETS_IN_FLIGHT_MAX: Final = 32
 _BATCHES_IN_FLIGHT: Final = 3  # to one target: its disk reads one while it sends another, and a third is verified here
 
 _Block: TypeAlias = tuple[PieceId, int]
@@ -71,6 +71,10 @@ class ChunkReader:
         self._failed = FailedTargets()
         self._placement = Placement(metadata.map)
         self._rebuilder = DegradedReads(metadata, self.cache, self._failed, self._current, self._ask)
+
+    def limit_gets(self, count: int) -> None:
+        """Fetch at most so many ranges at a time from disks, and as many from object stores."""
+        self._slots.total_tokens = self.cold.slots.total_tokens = count
 
     def cached(self, extent: Extent, start: int, end: int) -> memoryview | None:
         """The bytes [start, end) of the file, which must lie in ``extent``, if they are in the cache in one run."""

@@ -252,6 +252,7 @@ def mount_options(config: Config, point: str, session_file_path: str = "", wait_
         subdir=table.subdir,
         session_file_path=session_file_path,
         start_ms=round(wait_s * 1000),
+        memory_bytes=int(table.memory or 0),
         is_held=table.holder or is_upgrade(),
     )
 
@@ -262,11 +263,11 @@ def _serve(
     from shoalfs.fs.fuse import mount as mounting
     from shoalfs.mds.client.machine_upkeep import with_upkeep
     from shoalfs.transport.carriers.addresses import Carriers
-    from shoalfs.transport.process.heap import reuse_large_buffers
+    from shoalfs.transport.process.heap import KEPT_BYTES, reuse_large_buffers
 
-    reuse_large_buffers()
     config = settings.config
     options = mount_options(config, point, state.session_file(point), wait_s)
+    reuse_large_buffers(min(KEPT_BYTES, options.memory_bytes // 32 or KEPT_BYTES))
     inheritance = None
     if options.is_held:
         from shoalfs.fs.holder.process import hold

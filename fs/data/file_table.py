@@ -5,8 +5,8 @@ or cached extents. So a file that is opened again finds what its last close left
 """
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -15,6 +15,7 @@ import trio
 
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.interfaces import Chunks, Metadata
+from shoalfs.fs.base.memory import GETS_IN_FLIGHT_MAX
 from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced
@@ -36,7 +37,8 @@ INLINE_KEPT_BYTES_MAX: Final = 128 * MIB  # of small files, open or closed; beyo
 
 class FileTable:
     """``counters`` are for operators: see docs/data_path.md. ``is_open``: whether a file is open; such files are never
-    dropped. ``make`` makes the data of a file."""
+    dropped. ``make`` makes the data of a file. ``gets``, ``share``: see
+    :class:`~shoalfs.fs.base.memory.Budget`."""
 
     def __init__(
         self,
@@ -48,7 +50,11 @@ class FileTable:
         replication: Replication = "fanout",
         is_open: Callable[[InodeId], bool] = lambda ino: False,
         make: Callable[[Services, Inode], FileData] = FileData,
+        gets: int = GETS_IN_FLIGHT_MAX,
+        share: float = 1.0,
     ) -> None:
+        self._gets = gets
+        self._share = share
         self._make = make
         self.counters: Counter[str] = Counter()
         self._write_back = WriteBack(dirty_bytes)
@@ -71,6 +77,23 @@ class FileTable:
             prefetch=self._prefetcher.ask,
             merge=self._merger.ask,
         )
+        self._services.reader.limit_gets(gets)
+
+    @contextmanager
+    def fetching_singly(self) -> Iterator[None]:
+        """While the block runs, readers wait for one another."""
+        self._services.reader.limit_gets(1)
+        try:
+            yield
+        finally:
+            self._services.reader.limit_gets(self._gets)
+
+    def drop_cached(self) -> None:
+        """Drop the read cache, and what is cached of the bytes of files that have nothing uncommitted."""
+        self._services.reader.cache.clear()
+        for file in self._files.values():
+            if not file.is_dirty:
+                file.forget()
 
     def reads_into_page_cache(self) -> None:
         """The kernel keeps what programs have read, so the read cache need not."""
@@ -208,7 +231,9 @@ class FileTable:
             self._crowded.set()
 
     def _has_too_many(self) -> bool:
-        return len(self._files) > FILES_KEPT_MAX or self._inline_bytes > INLINE_KEPT_BYTES_MAX
+        return (
+            len(self._files) > FILES_KEPT_MAX * self._share or self._inline_bytes > INLINE_KEPT_BYTES_MAX * self._share
+        )
 
     async def _forget_files(self) -> None:
         """Keep FILES_KEPT_MAX files and INLINE_KEPT_BYTES_MAX bytes of small ones, in addition to open files. A file is

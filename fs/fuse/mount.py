@@ -22,6 +22,7 @@ from typing import Final
 import trio
 
 from shoalfs.fs.base.interfaces import Chunks
+from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.chunks.replication import Replication
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.data.file_table import FileTable
@@ -36,13 +37,14 @@ from shoalfs.fs.fuse.profiler import Profiler
 from shoalfs.fs.fuse.raw_handlers import NativeOps
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
 from shoalfs.fs.fuse.root_inode import Root, find_root
-from shoalfs.fs.handover.succession import Inheritance, Mounted, Succession
+from shoalfs.fs.handover.succession import HELD_BYTES, Inheritance, Mounted, Succession
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.vfs.connection import Cluster, Connection, connect
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.file_ranges import FileRanges
 from shoalfs.fs.vfs.mapped_pages import MappedPages
+from shoalfs.fs.vfs.memory_guard import MemoryGuard
 from shoalfs.fs.vfs.page_versions import PageVersions
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.transport.base.errors import ShoalError, UserError
@@ -87,11 +89,19 @@ class MountOptions:
     session_file_path: str = ""  # see fs/fuse/previous_session.py; empty: the next mount cannot close this session
     start_ms: int = START_MS
     is_held: bool = False  # a successor must be able to take over: nothing is acknowledged that only this process knows
+    memory_bytes: int = 0  # the ceiling; 0: none
+
+    @property
+    def budget(self) -> Budget:
+        budget = Budget(self.dirty_bytes, self.cache_bytes)
+        outside_bytes = HELD_BYTES if self.is_held else 0
+        return budget.under(self.memory_bytes, outside_bytes=outside_bytes) if self.memory_bytes else budget
 
     @property
     def untold(self) -> bool:
-        """Whether the kernel reports no opens. Nothing is written or locked then, so nothing depends on them."""
-        return self.read_only and self.no_lock and loader.shim is not None and not self.is_held
+        """Whether the kernel reports no opens. Nothing is written or locked then, so nothing depends on them. The
+        mount then keeps a record of each file that the kernel knows, which has no bound and dies with the process."""
+        return self.read_only and self.no_lock and loader.shim is not None and not (self.is_held or self.memory_bytes)
 
 
 def fuse_options(options: MountOptions) -> set[str]:
@@ -157,18 +167,21 @@ async def run(
                 previous=previous,
                 ledger=held and held.requests,
             ) as connection:
-                with REGISTRY.reading(partial(metrics.of_mount, connection, options.dirty_bytes)):
+                with REGISTRY.reading(partial(metrics.of_mount, connection, options.budget.dirty_bytes)):
                     await _serve(_Mount(options, handles, kernel, held, end, task_status), connection)
 
 
 def _make_files(
     options: MountOptions, handles: OpenHandles, held: Succession | None, metadata: MetadataCache, chunks: Chunks
 ) -> FileTable:
+    budget = options.budget
     return FileTable(
         metadata,
         chunks,
-        dirty_bytes=options.dirty_bytes,
-        cache_bytes=options.cache_bytes,
+        dirty_bytes=budget.dirty_bytes,
+        cache_bytes=budget.cache_bytes,
+        gets=budget.gets,
+        share=budget.share,
         replication=options.replication,
         is_open=(lambda ino: False) if options.untold else handles.is_held,
         make=FileData if held is None else held.files.make,
@@ -240,7 +253,8 @@ class _Mount:
 async def _serve(mount: _Mount, connection: Connection) -> None:
     """Create the parts and run them; at the end, stop them in the order that the module describes."""
     options, handles, kernel, held = mount.options, mount.handles, mount.kernel, mount.held
-    pages = PageVersions(kernel.forget_pages) if options.untold else PageVersions()
+    budget = options.budget
+    pages = PageVersions(kernel.forget_pages) if options.untold else PageVersions(share=budget.share)
     parts = Parts(
         connection.metadata,
         connection.files,
@@ -251,7 +265,8 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
         ordered_names=options.ordered_names,
         creates_locally=held is None,
         native=None if options.untold else loader.shim,
-        chunk_bytes_max=min(SCAN_CHUNK_BYTES_MAX, options.cache_bytes // 2),
+        chunk_bytes_max=min(SCAN_CHUNK_BYTES_MAX, budget.cache_bytes // 2),
+        share=budget.share,
         notes_reads=not (options.no_atime or options.read_only),
     )
     vfs, known = parts.vfs, None
@@ -260,6 +275,8 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(parts.run)
         nursery.start_soon(kernel.run)
+        if budget.ceiling_bytes:
+            nursery.start_soon(MemoryGuard(budget.ceiling_bytes, connection.metadata, connection.files).run)
         try:
             async with mount.guarding():
                 if held is None:

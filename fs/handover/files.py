@@ -6,8 +6,10 @@ return: they have no offset, so a successor could not tell whether a commit of s
 """
 
 import errno
-from collections.abc import Callable
+import stat
 from functools import partial
+
+import msgspec
 
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.data.file_data import FileData, Services
@@ -16,6 +18,7 @@ from shoalfs.fs.handover import requests
 from shoalfs.fs.handover.handles import KeptHandles, Loss
 from shoalfs.fs.handover.journal import Journal
 from shoalfs.fs.handover.records import Records, Table
+from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.mds.messages import Inode, SetAttr
 from shoalfs.transport.base.buffers import Buffer
 from shoalfs.transport.base.errors import PosixError, ShoalError
@@ -32,9 +35,9 @@ class KeptFiles:
         self.ledger = ledger
         self.handles = handles
 
-    def attach(self, table: FileTable, has_write_lease: Callable[[InodeId], bool]) -> None:
+    def attach(self, table: FileTable, metadata: MetadataCache) -> None:
         self._table = table
-        self.has_write_lease = has_write_lease
+        self.metadata = metadata
 
     def make(self, services: Services, inode: Inode) -> FileData:
         return KeptFile(services, inode, self)
@@ -42,9 +45,15 @@ class KeptFiles:
     def restore(self) -> None:
         """Take over the files of the predecessor, with their uncommitted bytes."""
         for inode in self.unsynced.read().values():
-            file = self._table.file(inode)
-            assert isinstance(file, KeptFile)
-            file.restore()
+            self.inherited(inode).restore()
+
+    def inherited(self, recorded: Inode) -> "KeptFile":
+        """The file of which the predecessor has recorded these attributes, which may be old. They go without set-id
+        bits: a write would clear those by setting the whole old mode, and its commit clears them anyway."""
+        file = self._table.file(msgspec.structs.replace(recorded, mode=recorded.mode & ~(stat.S_ISUID | stat.S_ISGID)))
+        assert isinstance(file, KeptFile)
+        file.is_outdated = True
+        return file
 
     async def make_room(self) -> None:
         """Commit the files of the journal. Each records its own failure."""
@@ -61,6 +70,7 @@ class KeptFile(FileData):
         super().__init__(services, inode)
         self._kept = kept
         self._is_recorded = False  # as unsynced
+        self.is_outdated = False  # its attributes may be those of a record, whatever is leased
 
     def restore(self) -> None:
         self._is_recorded = True
@@ -74,11 +84,17 @@ class KeptFile(FileData):
         """Which chunks the predecessor has not synced is unknown, as for those of a clone: an fsync syncs all."""
         self._committer.cloned = True
 
+    async def read(self, offset_bytes: int, size_bytes: int) -> Buffer:
+        if self.is_outdated:
+            self.refresh(await self._kept.metadata.getattr(self.ino))
+            self.is_outdated = False
+        return await super().read(offset_bytes, size_bytes)
+
     async def write(self, offset_bytes: int, data: Buffer) -> int:
         """Without the write lease the caller commits the bytes before it replies."""
         count = await super().write(offset_bytes, data)
         kept = self._kept
-        if kept.has_write_lease(self.ino) and not kept.journal.add(self.ino, offset_bytes, data, self._written_ns):
+        if kept.metadata.write_leases.keeps(self.ino) and not kept.journal.add(self.ino, offset_bytes, data, self._written_ns):
             await self.flush(durable=False)
             await kept.make_room()
         return count

@@ -24,7 +24,7 @@ import trio
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.handover.files import KeptFiles, lost_before
 from shoalfs.fs.handover.handles import KeptHandles, Loss, first_number
-from shoalfs.fs.handover.journal import Journal
+from shoalfs.fs.handover.journal import JOURNAL_BYTES, Journal
 from shoalfs.fs.handover.locks import KeptLocks
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.requests import RESENT, Requests
@@ -36,11 +36,13 @@ from shoalfs.fs.vfs.parts import Parts
 from shoalfs.mds.client.session import PreviousSession
 from shoalfs.transport.base.errors import SessionGone, ShoalError
 from shoalfs.transport.base.ids import InodeId
+from shoalfs.transport.base.limits import MIB
 from shoalfs.transport.process import system
 
 log = logging.getLogger("shoal.fs.handover")
 
 FAULT: Final = 70  # EX_SOFTWARE: the exit code of a process that leaves its mount to a successor because of a fault
+HELD_BYTES: Final = JOURNAL_BYTES + 32 * MIB  # with the records, and the pages of the holder that a server has copied
 _RESENT_WITHIN_S: Final = 60.0  # requests that come again are the first in the kernel's queue
 _REPORTERS: Final = 8
 _OWN_NUMBERS: Final = OPENED_NATIVELY | 1 << 62  # of handles that keep a file open until the leader knows of it
@@ -136,7 +138,7 @@ class Succession:
         """Step 2; step 4 runs in ``nursery``. Returns the locks of the mount."""
         self._parts, self._table, self._nursery = parts, connection.files, nursery
         metadata, handles, journal = connection.metadata, self.handles, self.files.journal
-        self.files.attach(connection.files, metadata.write_leases.keeps)
+        self.files.attach(connection.files, metadata)
         metadata.applied_before = self.requests.applied_before
         parts.vfs.listings.last_number = first_number(self.inheritance.takeovers)
         self.files.restore()
@@ -163,7 +165,7 @@ class Succession:
     def _restore_handles(self, kernel: Kernel) -> None:
         handles, vfs = self.handles, self._parts.vfs
         for number, opened in handles.files.read().items():
-            file = self._table.file(opened.inode)
+            file = self.files.inherited(opened.inode)
             handles.hold(file.ino)
             handles.adopt(number, FileHandle(file, opened.read, opened.write, opened.append, opened.sync))
             self._unclaimed[opened.unique] = partial(self._release_file, number, file.ino)

@@ -10,6 +10,7 @@ an :class:`Asking` while it is in progress, and records what is invalidated mean
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import islice
 from types import MappingProxyType
 from typing import Final
 
@@ -22,6 +23,7 @@ Name = tuple[InodeId, bytes]
 NAMES_MAX: Final = 262_144  # about 60 MB; beyond, whole directories are dropped, the oldest first
 NAMES_FILLED_MAX: Final = 2_097_152  # about 450 MB, in addition, for directories under a write lease of this mount
 INODES_MAX: Final = 262_144  # twice what the leader grants: reached only if a leader does not keep its limit
+_TRIMMED_SHARE: Final = 64  # one in so many inodes is dropped at a time: finding the oldest of a dict takes long
 
 
 DOUBTFUL_MAX: Final = 1_024  # names in a directory that others changed; beyond, it is listed again
@@ -76,6 +78,9 @@ class LeaseCache:
         on_name_gone: Callable[[InodeId, bytes | None], None] = lambda directory, name: None,
         on_write_gone: Callable[[InodeId], None] = lambda ino: None,
     ) -> None:
+        self.share = 1.0  # of the bounds
+        # Called for an inode that is dropped for room: the kernel must not keep what no later invalidation would name.
+        self.on_trimmed: Callable[[InodeId], None] = lambda ino: None
         self._on_gone = on_gone
         self._on_name_gone = on_name_gone
         self._on_all_gone = on_all_gone
@@ -262,6 +267,13 @@ class LeaseCache:
         self._complete.clear()
         self._names_count = 0
 
+    def shrink(self) -> None:
+        """Drop the older half of the inodes and of the directories' names, because memory is short."""
+        self._drop_oldest(len(self._inodes) // 2)
+        directories = [directory for directory in self._names if directory not in self.filled]
+        for directory in directories[: -(-len(directories) // 2)]:
+            self._forget_names(directory)
+
     def _put_inode(self, inode: Inode) -> None:
         known = self._inodes.get(inode.ino)
         if known is None:
@@ -272,10 +284,16 @@ class LeaseCache:
                 self._on_gone(inode.ino)
 
     def _trim_inodes(self) -> None:
-        while len(self._inodes) > INODES_MAX:
-            oldest = next(iter(self._inodes))
-            del self._inodes[oldest]
-            self._on_gone(oldest)
+        count_max = int(INODES_MAX * self.share)
+        if len(self._inodes) > count_max:
+            self._drop_oldest(len(self._inodes) - count_max + count_max // _TRIMMED_SHARE)
+
+    def _drop_oldest(self, count: int) -> None:
+        """Except for inodes under a write lease, from which this mount answers alone."""
+        for ino in list(islice((ino for ino in self._inodes if ino not in self.writes), count)):
+            if self._inodes.pop(ino, None) is not None:
+                self._on_gone(ino)
+                self.on_trimmed(ino)
 
     def _put_name(
         self, directory: InodeId, names: dict[bytes, InodeId | None], name: bytes, ino: InodeId | None
@@ -294,16 +312,17 @@ class LeaseCache:
     def _make_room(self, besides: InodeId) -> None:
         """Drop the names of whole directories until the bounds hold. ``besides`` is dropped last, if it alone is too
         large."""
-        if self._names_count + len(self._names) <= NAMES_MAX:
+        names_max = NAMES_MAX * self.share
+        if self._names_count + len(self._names) <= names_max:
             return
         filled = {directory: len(self._names[directory]) for directory in self.filled if directory in self._names}
         filled_count = sum(filled.values())
-        while filled_count > NAMES_FILLED_MAX:
+        while filled_count > (NAMES_FILLED_MAX if self.share == 1 else names_max):
             largest = max(filled, key=lambda directory: filled[directory])
             filled_count -= filled.pop(largest)
             self._forget_names(largest)
         # Each directory counts as a name, because many are empty.
-        while self._names_count - filled_count + len(self._names) - len(filled) > NAMES_MAX:
+        while self._names_count - filled_count + len(self._names) - len(filled) > names_max:
             others = (each for each in self._names if each != besides and each not in filled)
             self._forget_names(next(others, besides))
 

@@ -60,6 +60,7 @@ class MetadataCache:
         self.cache = LeaseCache(
             self._gone, handles.all_gone, handles.withdraw_name, lambda ino: self._native.revoke(ino)
         )
+        self.cache.on_trimmed = kernel.forget_attributes
         self.hits = 0  # requests answered from the cache
         # The outcome of an operation that the process before this one had applied for the current request.
         self.applied_before: Callable[[int], bytes | None] = lambda op: None

@@ -18,7 +18,8 @@ class PageVersions:
     """The data version of the pages that the kernel may have of each inode. ``on_fallen_out`` is called for each inode
     whose entry is dropped because there are too many."""
 
-    def __init__(self, on_fallen_out: Callable[[InodeId], None] = lambda ino: None) -> None:
+    def __init__(self, on_fallen_out: Callable[[InodeId], None] = lambda ino: None, share: float = 1.0) -> None:
+        self._share = share  # of the bound
         self._on_fallen_out = on_fallen_out
         self._versions: OrderedDict[InodeId, int] = OrderedDict()
 
@@ -30,7 +31,7 @@ class PageVersions:
         """The kernel's pages are of this version now."""
         self._versions[ino] = data_version
         self._versions.move_to_end(ino)
-        if len(self._versions) > _ENTRIES_MAX:
+        if len(self._versions) > _ENTRIES_MAX * self._share:
             self._on_fallen_out(self._versions.popitem(last=False)[0])
 
     def read_at(self, ino: InodeId, data_version: int) -> None:

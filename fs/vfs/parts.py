@@ -32,7 +32,7 @@ class Parts:
     """``metadata`` must have begun its session. :meth:`run` must be running before the first request. ``notes_reads``:
     whether reads change access times; None: access times are not tracked. ``ordered_names``: changes of names may
     return before they are on disk, unless closes may not. ``creates_locally`` False: all files are created by the
-    leader."""
+    leader. ``share``: see :class:`~shoalfs.fs.base.memory.Budget`."""
 
     def __init__(
         self,
@@ -48,7 +48,9 @@ class Parts:
         native: Creates | None = None,
         chunk_bytes_max: int = SCAN_CHUNK_BYTES_MAX,
         notes_reads: bool | None = None,
+        share: float = 1.0,
     ) -> None:
+        metadata.cache.share = share
         self._metadata = metadata
         self.cache = metadata.cache
         self._data_path = data_path
@@ -58,6 +60,7 @@ class Parts:
             data_path.fetch_many,
             data_path.counters,
             chunk_bytes_max=chunk_bytes_max,
+            share=share,
         )
         access_times = None
         if notes_reads is not None:

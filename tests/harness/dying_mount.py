@@ -33,8 +33,16 @@ answering, restore, run, carry_out = (
 first_time: set[int] = set()
 
 
+def is_set(moment: str) -> bool:
+    return SWITCH.read_text() == moment
+
+
+def reset() -> None:
+    SWITCH.write_text("")
+
+
 def die_at(moment: str) -> None:
-    if SWITCH.read_text() == moment:
+    if is_set(moment):
         os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -49,7 +57,7 @@ def answering_or_dying(self, unique):
 
 
 async def carry_out_or_die(self, *arguments):
-    if requests.current().unique not in first_time or SWITCH.read_text() != "command":
+    if requests.current().unique not in first_time or not is_set("command"):
         return await carry_out(self, *arguments)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(carry_out, self, *arguments)
@@ -67,9 +75,9 @@ def restore_or_die(self, *arguments):
 async def run_or_fail(self):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(run, self)
-        while SWITCH.read_text() != "fault":
+        while not is_set("fault"):  # noqa: ASYNC110 - another process sets it
             await trio.sleep(0.02)
-        SWITCH.write_text("")
+        reset()
         raise ZeroDivisionError("made for the test")
 
 

@@ -10,6 +10,7 @@ import json
 import multiprocessing
 import os
 import random
+import re
 import shutil
 import signal
 import subprocess
@@ -17,6 +18,8 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+
+import pytest
 
 from harness.cluster import Cluster, wait_until
 from shoalfs.fs.admin import processes
@@ -27,6 +30,10 @@ from shoalfs.fs.holder import status
 
 SAMPLES = 200
 MIB = 1 << 20
+
+needs_resend = pytest.mark.skipif(
+    tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) < (6, 9), reason="no FUSE_NOTIFY_RESEND"
+)
 
 
 class Held:

@@ -2,11 +2,13 @@
 
 import errno
 import fcntl
+import mmap
 import os
 import signal
 import struct
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -14,15 +16,13 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster, shoal, wait_until
-from harness.held import Held, kill_during_work
+from harness.held import Held, kill_during_work, needs_resend
 from shoalfs.fs.admin import processes
 
 MIB = 1 << 20
 DYING = Path(__file__).parents[1] / "harness" / "dying_mount.py"
 
-pytestmark = pytest.mark.skipif(
-    tuple(map(int, os.uname().release.split("-")[0].split(".")[:2])) < (6, 9), reason="no FUSE_NOTIFY_RESEND"
-)
+pytestmark = needs_resend
 
 
 @pytest.fixture
@@ -56,7 +56,7 @@ def close_anyhow(fd: int) -> None:
     try:
         os.close(fd)
     except OSError as error:
-        assert error.errno in (errno.EIO, errno.ESTALE, errno.ENOTCONN)  # noqa: PT017 - only some tests break it
+        assert error.errno in (errno.EIO, errno.ESTALE, errno.ENOTCONN)
 
 
 def uncached(fd: int) -> bytes:
@@ -142,6 +142,18 @@ def test_committed_bytes_are_not_written_again_over_those_of_another_mount(held:
     assert (mnt / "f").read_bytes() == uncached(fd) == b"later"
 
 
+def test_a_mapping_reads_what_was_committed_since_the_open(held: Held, opened):
+    """A page fault asks for no attributes, so the successor must not believe the size that was recorded."""
+    fd, data = opened(held.point / "f"), os.urandom(100_000)
+    os.write(fd, data)
+    os.fsync(fd)
+    os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+    with mmap.mmap(fd, len(data)) as mapped:
+        held.kill()
+        time.sleep(0.2)  # the fault has shown once the successor had reported the file
+        assert mapped[:] == data
+
+
 def test_bytes_that_were_cut_off_do_not_return(held: Held, opened):
     fd = opened(held.point / "f")
     os.write(fd, b"0123456789")
@@ -203,7 +215,10 @@ def test_a_new_leader_during_the_takeover_is_told_of_locks_and_bytes(fresh: Clus
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         with subprocess.Popen([sys.executable, "-u", "-c", script, held.point / "f"], **pipes) as program:
             program.stdout.readline()
-            held.kill(meanwhile=lambda: (fresh.kill("mds"), fresh.up()))
+            fresh.kill("mds")
+            os.kill(held.status.server, signal.SIGKILL)
+            fresh.up()
+            held.wait_serving(1)
             assert (fresh.point / "f").read_bytes() == b"bytes"
             assert is_locked(fresh.point / "f", fcntl.flock)
             program.communicate(b"\n")

@@ -59,6 +59,9 @@ _FILE_BYTES_MAX: Final = 1 << 20  # a larger file is not a configuration
 _TCP: Final = re.compile(r"tcp:(\[[0-9A-Fa-f:.%]+\]|[^:\[\]/\s]+):(\d{1,5})")
 
 
+MOUNT_MEMORY_BYTES_MIN: Final = 256 << 20
+
+
 class ByteSize(int):
     """A number of bytes; in the file an integer or text such as "64KiB", "4 MiB", "1GiB".
 
@@ -274,6 +277,9 @@ class MountTable(_Table, frozen=True, kw_only=True):
     """Memory for written data that is not stored yet. Writers wait when it is full."""
     cache_bytes: ByteSize = ByteSize(READ_CACHE_BYTES_DEFAULT)
     """Memory for data that was read or read ahead."""
+    memory: ByteSize | None = None
+    """Ceiling for all memory of the mount, at least 256MiB: it lowers `dirty_bytes`, `cache_bytes` and the bounds of
+    all tables (docs/holder.md). Not set: none."""
     replication: Literal["fanout", "chain"] = "fanout"
     """`fanout`: the mount sends each copy of a chunk itself. `chain`: it sends one, and chunkservers pass it on, for
     mounts whose link is slower than those between the servers."""
@@ -305,6 +311,10 @@ class MountTable(_Table, frozen=True, kw_only=True):
     """A directory of the cluster that becomes the root of the mount. Empty: all of it."""
     metrics: HostPort = HostPort("")
     """Where it serves its metrics to anybody who asks: `"127.0.0.1:9742"` (docs/monitoring.md). Empty: nowhere."""
+
+    def __post_init__(self) -> None:
+        if self.memory is not None and self.memory < MOUNT_MEMORY_BYTES_MIN:
+            raise ValueError("memory: expected 256MiB or more")
 
 
 class TlsTable(_Table, frozen=True, kw_only=True):

@@ -1,0 +1,46 @@
+"""Budget: how a mount divides its memory. Pure.
+
+Each cache, buffer and table of a mount has a bound. Without a ceiling they add up to more than 1.5 GiB, which no
+workload reaches in all of them at once. With a ceiling each is lowered, so that their sum fits.
+"""
+
+from dataclasses import dataclass, replace
+from typing import Final
+
+from shoalfs.transport.base.limits import CHUNK_BYTES_DEFAULT, DIRTY_BYTES_DEFAULT, MIB, READ_CACHE_BYTES_DEFAULT
+
+GETS_IN_FLIGHT_MAX: Final = 32  # from disks, and as many from object stores; a chunk each at most
+
+_PROGRAM_BYTES: Final = 80 * MIB  # the interpreter with its modules and threads, and the buffers of connections
+# At their full bounds: names 60, inodes 160, files 64, their inline bytes 128, scans 90, versions of pages 30, and the
+# tables of the native extension 108.
+_TABLES_BYTES: Final = 640 * MIB
+# Of what the program leaves. The remaining quarter is for holes in the heap, replies on their way to the kernel,
+# fragments being encoded, and the kernel's own memory for the process.
+_DIRTY, _CACHE, _GETS, _TABLES = 0.15, 0.20, 0.10, 0.30
+
+
+@dataclass(frozen=True, slots=True)
+class Budget:
+    """``gets``: chunks that are being fetched at a time; further readers wait. ``share``: of the bounds of all tables.
+    ``ceiling_bytes`` 0: there is none."""
+
+    dirty_bytes: int = DIRTY_BYTES_DEFAULT
+    cache_bytes: int = READ_CACHE_BYTES_DEFAULT
+    gets: int = GETS_IN_FLIGHT_MAX
+    share: float = 1.0
+    ceiling_bytes: int = 0
+
+    def under(self, ceiling_bytes: int, *, outside_bytes: int = 0) -> "Budget":
+        """Lowered to fit the ceiling; nothing is raised. ``outside_bytes`` of it are used outside of this process."""
+        ceiling_bytes -= outside_bytes
+        free_bytes = ceiling_bytes - _PROGRAM_BYTES
+        assert free_bytes > 0, ceiling_bytes
+        return replace(
+            self,
+            dirty_bytes=min(self.dirty_bytes, int(free_bytes * _DIRTY)),
+            cache_bytes=min(self.cache_bytes, int(free_bytes * _CACHE)),
+            gets=min(self.gets, max(2, int(free_bytes * _GETS) // CHUNK_BYTES_DEFAULT)),
+            share=min(self.share, free_bytes * _TABLES / _TABLES_BYTES),
+            ceiling_bytes=ceiling_bytes,
+        )

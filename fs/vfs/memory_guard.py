@@ -1,0 +1,75 @@
+"""MemoryGuard: acts when a mount nears its ceiling in spite of its budget (`fs/base/memory.py`).
+
+The budget counts entries and assumes their usual size. Long names, large extent maps, many open files or holes in the
+heap can take more. So the guard reads what the process really has. Near the ceiling it drops what can be fetched again,
+gives free heap back, and lets one chunk at a time be fetched: readers wait, and nothing fails.
+"""
+
+import logging
+import os
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from shoalfs.fs.data.file_table import FileTable
+from shoalfs.fs.meta.metadata_cache import MetadataCache
+from shoalfs.transport.base.limits import MIB
+from shoalfs.transport.process import heap
+
+log = logging.getLogger("shoal.fs.memory")
+
+_HIGH: Final = 0.85  # of the ceiling: the guard acts
+_LOW: Final = 0.75  # it lets readers go again
+_LOOK_S: Final = 0.1
+_AGAIN_S: Final = 1.0  # between two drops: what is left after one is in use
+_TELL_S: Final = 600.0
+
+
+def resident_bytes() -> int:
+    """The memory of this process, with the pages of its program."""
+    with open("/proc/self/statm", "rb") as file:
+        return int(file.read().split()[1]) * os.sysconf("SC_PAGESIZE")
+
+
+class MemoryGuard:
+    """``used`` returns the bytes that count against ``ceiling_bytes``."""
+
+    def __init__(
+        self, ceiling_bytes: int, metadata: MetadataCache, files: FileTable, used: Callable[[], int] = resident_bytes
+    ) -> None:
+        self._ceiling_bytes = ceiling_bytes
+        self._metadata = metadata
+        self._files = files
+        self._used = used
+        self._tell_at = 0.0
+
+    async def run(self) -> None:
+        """Watch until cancelled."""
+        while True:
+            await trio.sleep(_LOOK_S)
+            if not self._is_above(_HIGH):
+                continue
+            heap.give_back()
+            if not self._is_above(_HIGH):
+                continue
+            with self._files.fetching_singly():
+                while self._is_above(_LOW):
+                    self._drop()
+                    await trio.sleep(_AGAIN_S)
+
+    def _is_above(self, share: float) -> bool:
+        return self._used() > share * self._ceiling_bytes
+
+    def _drop(self) -> None:
+        self._files.counters["memory_drops"] += 1
+        self._files.drop_cached()
+        self._metadata.cache.shrink()
+        heap.give_back()
+        if self._is_above(_HIGH) and trio.current_time() >= self._tell_at:
+            self._tell_at = trio.current_time() + _TELL_S
+            log.warning(
+                "%d MiB are in use without caches, of at most %d: reads are slowed down: raise mount.memory",
+                self._used() // MIB,
+                self._ceiling_bytes // MIB,
+            )

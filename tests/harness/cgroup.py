@@ -1,0 +1,70 @@
+"""A cgroup that limits memory, below the one of this process where the kernel allows that."""
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from harness.cluster import wait_until
+
+_ROOT = Path("/sys/fs/cgroup")
+
+
+class Cgroup:
+    def __init__(self, path: Path, *, is_v1: bool) -> None:
+        self.path, self._is_v1 = path, is_v1
+
+    def program(self) -> tuple[str, str]:
+        """Arguments of the interpreter: `shoal`, inside from before its first import."""
+        enter = f"import os, sys; open('{self.path}/cgroup.procs', 'w').write(str(os.getpid()))"
+        return "-c", f"{enter}; os.execv(sys.executable, [sys.executable, '-P', '-m', 'shoalfs', *sys.argv[1:]])"
+
+    def limit(self, size_bytes: int) -> None:
+        (self.path / ("memory.limit_in_bytes" if self._is_v1 else "memory.max")).write_text(str(size_bytes))
+        no_swap = self.path / ("memory.swappiness" if self._is_v1 else "memory.swap.max")
+        if no_swap.exists():
+            no_swap.write_text("0")
+
+    def _counters(self, name: str) -> dict[str, int]:
+        return {key: int(value) for key, value in map(str.split, (self.path / name).read_text().splitlines())}
+
+    @property
+    def kills(self) -> int:
+        """Processes that the kernel has killed for lack of memory."""
+        return self._counters("memory.oom_control" if self._is_v1 else "memory.events")["oom_kill"]
+
+    @property
+    def own_bytes(self) -> int:
+        """What the kernel cannot take back without swap."""
+        counters = self._counters("memory.stat")
+        return counters["rss" if self._is_v1 else "anon"] + counters["shmem"]
+
+
+def _parent() -> tuple[Path, bool] | None:
+    for line in Path("/proc/self/cgroup").read_text().splitlines():
+        _, controllers, own = line.split(":", 2)
+        if "memory" in controllers.split(","):
+            return _ROOT / "memory" / own.lstrip("/"), True
+        # Version 2 limits no children of a cgroup with processes: take the nearest above that limits its children.
+        for path in () if controllers else (_ROOT / own.lstrip("/"), *(_ROOT / own.lstrip("/")).parents):
+            control = path / "cgroup.subtree_control"
+            if control.exists() and "memory" in control.read_text().split():
+                return path, False
+    return None
+
+
+@contextmanager
+def limited(size_bytes: int) -> Iterator[Cgroup | None]:
+    """None where this process may make none. Its processes must have been ended when the block ends."""
+    found = _parent()
+    if found is None or not os.access(found[0], os.W_OK):
+        yield None
+        return
+    group = Cgroup(found[0] / f"shoal-test-{os.getpid()}", is_v1=found[1])
+    group.path.mkdir()
+    try:
+        group.limit(size_bytes)
+        yield group
+    finally:
+        wait_until(lambda: not (group.path / "cgroup.procs").read_text(), "the cgroup is empty")
+        group.path.rmdir()
