@@ -291,6 +291,7 @@ __attribute__((visibility("default"))) void fuse_session_process_buf(struct fuse
     PyGILState_Release(lock);
     if (!done)
         shim.process(session, buffer);
+    serve_take_back((void **)&buffer->mem); /* the caller's own, which it gives to fuse_session_receive_buf() next */
 }
 
 /*

@@ -22,7 +22,9 @@ static struct {
     size_t size;
     size_t waiting; /* bytes of the request in memory that waits for pyfuse3; 0: none */
     bool failing;   /* reading fails: libfuse shall see it by itself, and end the session */
-    void *given;    /* the buffer that pyfuse3 got last */
+    void *lent;     /* has the request that pyfuse3 received last, until that is processed */
+    void **lent_to; /* where pyfuse3 keeps it; NULL: none is lent */
+    void *spare;    /* NULL while one is lent */
     int wake;       /* an eventfd that was written to and not read yet; -1: none */
 } serving = {.fd = -1, .wake = -1};
 
@@ -43,7 +45,6 @@ void serve_begin(int fd, size_t size, answer_function answer)
 {
     serve_end();
     serving.memory = present(malloc(size), size);
-    serving.given = NULL;
     serving.size = size;
     serving.fd = fd;
     serving.answer = answer;
@@ -65,7 +66,9 @@ void serve_end(void)
 {
     refuse_waiting();
     free(serving.memory);
-    serving.memory = NULL;
+    free(serving.spare);
+    serving.memory = serving.spare = NULL;
+    serving.lent_to = NULL;
     serving.fd = -1;
     serving.waiting = 0;
     serving.failing = false;
@@ -105,17 +108,27 @@ enum serve_outcome serve_some(int limit)
 
 ssize_t serve_receive(void **memory)
 {
-    void *other = *memory;
+    void *other = serving.spare;
     size_t size = serving.waiting;
 
-    if (!size || (!other && !(other = malloc(serving.size))))
+    if (!size || (!other && !(other = present(malloc(serving.size), serving.size))))
         return -EINTR; /* nothing came; without memory it is tried again */
-    if (other != serving.given)
-        present(other, serving.size);
-    *memory = serving.given = serving.memory;
+    free(*memory);
+    *memory = serving.lent = serving.memory;
+    serving.lent_to = memory;
     serving.memory = other;
+    serving.spare = NULL;
     serving.waiting = 0;
     return (ssize_t)size;
+}
+
+void serve_take_back(void **memory)
+{
+    if (memory == serving.lent_to && *memory == serving.lent) {
+        serving.spare = serving.lent;
+        *memory = NULL;
+    }
+    serving.lent_to = NULL;
 }
 
 static double now_s(void)

@@ -23,8 +23,11 @@ void serve_end(void);
 /* Answer at most ``limit`` requests. SERVE_WAITING: one waits for serve_receive(). */
 enum serve_outcome serve_some(int limit);
 
-/* The request that waits, in ``*memory``, which was allocated with malloc() or is NULL and is exchanged. -EINTR: none. */
+/* The request that waits, in ``*memory``, which was allocated with malloc() or is NULL and is replaced. -EINTR: none. */
 ssize_t serve_receive(void **memory);
+/* The request in ``*memory`` is processed. If it was received here, that becomes NULL: pyfuse3 has a buffer for each of its
+ * workers, and a thousand of them would keep a MiB each. */
+void serve_take_back(void **memory);
 
 /* Whether requests are received here and not by libfuse. */
 bool serve_is_able(void);

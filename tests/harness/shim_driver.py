@@ -8,6 +8,7 @@ The parent runs it plainly and under AddressSanitizer. Prints "passed" at the en
 import ctypes
 import errno
 import importlib.util
+import mmap
 import os
 import random
 import select
@@ -105,6 +106,9 @@ class Session:
 
     def receive(self, buf: Buf) -> int:
         return self._library.fuse_session_receive_buf(self._session, ctypes.byref(buf))
+
+    def process_received(self, buf: Buf) -> None:
+        self._library.fuse_session_process_buf(self._session, ctypes.byref(buf))
 
     def answer(self) -> tuple[int, int, bytes]:
         raw = self.kernel.recv(1 << 18)
@@ -590,6 +594,26 @@ def check_table(shim, session: Session) -> None:
     assert shim.withdraw_all() == []
 
 
+def check_kept_opens(shim, session: Session) -> None:
+    """Handles are noted for a successor, which may get a request again that was answered but for the reply."""
+    taken, memory = [], mmap.mmap(-1, 4 * 16)
+    shim.install(lambda *request: taken.append(request[1]) or True, bytes([OPEN, RELEASE]), 0, 0)
+    shim.keep_opens(memory)
+    shim.offer(7, True)
+    first, second = opened(session, 2, 7)[0], opened(session, 4, 7)[0]
+    assert list(struct.iter_unpack("=QQ", memory)) == [(0, 0), (first, 7), (second, 7), (0, 0)]
+    session.ask(OPEN, 10, open_body())  # its place is taken
+    session.ask(OPEN, 6 | 1 << 63, open_body())  # it has come again
+    session.ask(RELEASE, 12, close_body(first))
+    assert session.answer() == (12, 0, b"")
+    session.ask(RELEASE, 14, close_body(first))
+    assert (taken, session.silent()) == ([10, 6 | 1 << 63, 14], True)
+    assert [handle for handle, _ in struct.iter_unpack("=QQ", memory)] == [0, 0, second, 0]
+    assert shim.withdraw(7) == 1
+    shim.detach()
+    memory.close()
+
+
 def check_serving(shim, session: Session) -> None:
     """Receiving: what is answered here never comes out."""
     buf = Buf(0, 0, None, -1, 0)
@@ -619,7 +643,11 @@ def check_serving(shim, session: Session) -> None:
     session.receive(buf)
     assert session.answer()[0] == 20
     assert shim.withdraw(7) == 5
-    ctypes.CDLL(None).free(ctypes.c_void_p(buf.mem))
+    session.send(FORGET, 24, bytes(8))
+    assert shim.serve(64) == 1
+    session.receive(buf)
+    session.process_received(buf)
+    assert buf.mem is None, "no worker keeps a buffer"
 
 
 def check_idling(shim, session: Session) -> None:
@@ -796,6 +824,7 @@ def main(path: str) -> None:
     session = begun(shim, library, take)
     check_idling(shim, session)
     shim.detach()
+    check_kept_opens(shim, begun(shim, library, take))
     session = begun(shim, library, take)
     session.send(FORGET, 30, bytes(8))
     assert shim.serve(64) == 1
