@@ -5,6 +5,7 @@ translated, in requests and in invalidations. Nothing above the directory can be
 kernel resolves ``..`` of a root itself. That is a convenience; it does not protect against the user who runs the mount.
 """
 
+import errno
 from dataclasses import dataclass
 from typing import Final
 
@@ -44,7 +45,8 @@ async def find_root(vfs: Vfs, subdir: str) -> Root:
                 raise UserError(f"mount: subdir={subdir}: not a directory in the cluster: name a directory")
             ino = inode.ino
     except PosixError as error:
-        raise UserError(
-            f"mount: subdir={subdir}: {error}: mount without subdir and make the directory first"
-        ) from error
+        remedy = "mount without subdir and make the directory first"
+        if error.errno == errno.EACCES:
+            remedy = "name a directory that this client may use"
+        raise UserError(f"mount: subdir={subdir}: {error}: {remedy}") from error
     return Root(ino)

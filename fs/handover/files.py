@@ -94,7 +94,9 @@ class KeptFile(FileData):
         """Without the write lease the caller commits the bytes before it replies."""
         count = await super().write(offset_bytes, data)
         kept = self._kept
-        if kept.metadata.write_leases.keeps(self.ino) and not kept.journal.add(self.ino, offset_bytes, data, self._written_ns):
+        if kept.metadata.write_leases.keeps(self.ino) and not kept.journal.add(
+            self.ino, offset_bytes, data, self._written_ns
+        ):
             await self.flush(durable=False)
             await kept.make_room()
         return count

@@ -157,6 +157,7 @@ class Succession:
             connection.session.locks.session_lost()
         self._follow_closes()
         self.requests.restored.set()
+        nursery.start_soon(self._miss_holder)
         if self.mounted is not None:
             log.info("took over %d open files and %d written bytes", len(self._inherited), journal.used_bytes)
             nursery.start_soon(self._finish)
@@ -196,6 +197,10 @@ class Succession:
         for ino in self._closed.read():
             if not self.handles.holders(ino):
                 releases.add(ino, is_counted=False)
+
+    async def _miss_holder(self) -> None:
+        await trio.lowlevel.wait_readable(self.inheritance.holder)  # it sends nothing
+        log.warning("the holder has ended: the mount goes on, but no longer outlives this process: mount it again")
 
     async def _finish(self) -> None:
         numbers = count(_OWN_NUMBERS)

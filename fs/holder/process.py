@@ -12,6 +12,7 @@ all that time; it gives way when the new holder is ready to fork.
 """
 
 import gc
+import importlib
 import logging
 import os
 import select
@@ -44,6 +45,7 @@ from shoalfs.transport.process.log_file import LogFile
 log = logging.getLogger("shoal.fs.holder")
 
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2, signal.SIGCHLD)
+_IMPORTED_LATE: Final = ("shoalfs.mds.client.renewal", "shoalfs.transport.process.metrics")  # by other mounts
 _LOOK_S: Final = 0.2  # no signal tells that only the main thread of the server has ended
 _GIVE_WAY_S: Final = 1.0  # then the server is killed
 _TRIAL_S: Final = 60.0
@@ -81,6 +83,8 @@ def hold(arguments: list[str], point: str, session_file_path: str, readiness: Re
             raise UserError(f"this release keeps records of format {FORMAT}, the mount of {trial.format}: mount again")
         if trial.is_trial:
             return 0
+    for name in _IMPORTED_LATE:
+        importlib.import_module(name)
     gc.collect()
     gc.freeze()  # or a server's collector would copy all pages that it shares with the holder
     holder = _Holder(arguments, point, session_file_path, readiness)

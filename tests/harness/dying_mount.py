@@ -75,7 +75,7 @@ def restore_or_die(self, *arguments):
 async def run_or_fail(self):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(run, self)
-        while not is_set("fault"):  # noqa: ASYNC110 - another process sets it
+        while not is_set("fault"):
             await trio.sleep(0.02)
         reset()
         raise ZeroDivisionError("made for the test")

@@ -22,7 +22,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster, wait_until
-from shoalfs.fs.admin import processes
+from shoalfs.fs.admin import mountpoint, processes
 from shoalfs.fs.admin.stale_session import end_session
 from shoalfs.fs.admin.state_dir import StateDir
 from shoalfs.fs.fuse import mountinfo
@@ -61,7 +61,9 @@ class Held:
         _ = self.status
         for process in (self.holder, *self._servers):
             processes.send(process, signal.SIGKILL)
-        self.cluster.hide(self.name).wait()
+        if mountinfo.mounted_at(str(self.point), mountinfo.mounts()) is not None:
+            mountpoint.unmount(str(self.point), lazy=True)
+        self.cluster._mounts.pop(self.name).wait()
 
     @property
     def status(self) -> status.Status | None:

@@ -256,6 +256,16 @@ def test_successors_that_keep_dying_end_in_an_error_and_a_dead_mount(held: Held,
     held.end_session()
 
 
+def test_the_mount_goes_on_without_its_holder(held: Held):
+    server = processes.identity(held.status.server)
+    os.kill(held.holder.pid, signal.SIGKILL)
+    wait_until(lambda: "the holder has ended" in held.log, "the server says so")
+    (held.point / "f").write_bytes(b"bytes")
+    assert processes.is_running(server)
+    held.cluster.run("umount", "-l", held.point)
+    assert processes.wait_end(server, 60)
+
+
 def test_a_handover_replaces_both_programs_and_keeps_all(held: Held, mnt: Path, opened):
     fd, before = opened(held.point / "f"), held.status
     fcntl.flock(fd, fcntl.LOCK_EX)

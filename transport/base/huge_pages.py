@@ -17,6 +17,7 @@ HUGE_PAGE_BYTES: Final = 2 * MIB
 KEPT_BYTES_MAX: Final = 64 * MIB  # of buffers of one size that are not in use
 SIZE_BYTES_MAX: Final = 8 * MIB  # so there are few sizes
 
+_kept_bytes_max: Final = [KEPT_BYTES_MAX]
 _unused: Final[dict[int, list[mmap.mmap]]] = {}  # by their number of huge pages; any thread appends and pops
 
 
@@ -36,6 +37,11 @@ def buffer(size_bytes: int, at_bytes: int) -> memoryview:
     return memoryview(owner).cast("B")[start : start + size_bytes]
 
 
+def keep_at_most(size_bytes: int) -> None:
+    """From now on keep less than KEPT_BYTES_MAX."""
+    _kept_bytes_max[0] = min(size_bytes, KEPT_BYTES_MAX)
+
+
 def _mapped(pages: int) -> mmap.mmap:
     mapping = mmap.mmap(-1, (pages + 3) * HUGE_PAGE_BYTES, flags=mmap.MAP_PRIVATE)
     with suppress(OSError):  # a kernel without transparent huge pages
@@ -50,5 +56,5 @@ def _first_huge(mapping: mmap.mmap) -> int:
 
 
 def _keep(pages: int, mapping: mmap.mmap) -> None:
-    if (len(_unused[pages]) + 1) * pages * HUGE_PAGE_BYTES <= KEPT_BYTES_MAX:
+    if (len(_unused[pages]) + 1) * pages * HUGE_PAGE_BYTES <= _kept_bytes_max[0]:
         _unused[pages].append(mapping)

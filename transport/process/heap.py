@@ -3,6 +3,7 @@
 import ctypes
 from typing import Final
 
+from shoalfs.transport.base import huge_pages
 from shoalfs.transport.base.limits import MIB
 
 KEPT_BYTES: Final = 64 * MIB
@@ -17,6 +18,7 @@ _SETTINGS: Final = {
 def reuse_large_buffers(kept_bytes: int = KEPT_BYTES) -> None:
     """Have glibc keep freed buffers for the next ones. It would return them to the kernel, and faulting their pages in
     again costs more than copying the bytes. Does nothing with other C libraries."""
+    huge_pages.keep_at_most(kept_bytes)
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:
         for parameter, value in {**_SETTINGS, _TRIM_THRESHOLD: kept_bytes}.items():

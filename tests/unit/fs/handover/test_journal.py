@@ -1,0 +1,85 @@
+"""What a successor finds of written bytes (fs/handover/journal.py)."""
+
+import os
+import random
+from collections.abc import Iterator
+
+import pytest
+
+from shoalfs.fs.handover.journal import Journal
+from shoalfs.fs.handover.records import Records, Table
+from shoalfs.fs.handover.succession import Memory
+
+SIZE_BYTES = 64 << 10
+
+
+class Process:
+    """One at a time uses the memory."""
+
+    def __init__(self) -> None:
+        self.memory = Memory.make()
+        self.records = Records(self.memory.records)
+        self.journal = Journal(self.records, self.memory.journal, SIZE_BYTES)
+
+    def succeed(self) -> None:
+        self.records.close()
+        self.records = Records(self.memory.records)
+        self.journal = Journal(self.records, self.memory.journal, SIZE_BYTES)
+
+    def writes(self) -> dict[int, list[tuple[int, bytes]]]:
+        read = self.journal.read
+        return {ino: [(entry.offset_bytes, data) for entry, data in read(ino)] for ino in self.journal.inodes}
+
+
+@pytest.fixture
+def process() -> Iterator[Process]:
+    made = Process()
+    yield made
+    made.records.close()
+    for fd in made.memory:
+        os.close(fd)
+
+
+def test_only_committed_records_survive(process):
+    table = Table(process.records, "a", int, str)
+    Table(process.records, "ab", int, str).put(1, "of another table")
+    table.put(1, "kept")
+    table.commit()
+    table.put(2, "lost")
+    table.remove(1)
+    process.succeed()
+    assert Table(process.records, "a", int, str).read() == {1: "kept"}
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_successor_finds_the_uncommitted_writes_in_their_order(process, seed):
+    chance, model, marks, refused = random.Random(seed), {}, [], 0
+    for step in range(1_000):
+        ino, choice = chance.randrange(1, 4), chance.random()
+        if choice < 0.5:
+            offset, data = chance.randrange(10_000), chance.randbytes(chance.randrange(1, 9_000))
+            if process.journal.add(ino, offset, data, 0):
+                model.setdefault(ino, []).append((step, offset, data))
+            else:
+                refused += 1
+                assert model, "an empty journal has room"
+        elif choice < 0.65:
+            marks.append((ino, step, process.journal.mark()))  # a commit begins
+        elif choice < 0.8 and marks:
+            ino, began, mark = marks.pop(chance.randrange(len(marks)))
+            process.journal.remove(ino, mark)
+            model[ino] = [write for write in model.get(ino, ()) if write[0] > began]
+        elif choice < 0.9:
+            process.journal.remove(ino)
+            model[ino] = []
+        elif choice < 0.95:
+            size = chance.randrange(15_000)
+            process.journal.cut(ino, size)
+            model[ino] = [(at, offset, data[: max(0, size - offset)]) for at, offset, data in model.get(ino, ())]
+        else:
+            process.succeed()
+            marks.clear()
+        model = {ino: writes for ino, writes in model.items() if writes}
+        assert process.writes() == {ino: [write[1:] for write in writes] for ino, writes in model.items()}
+    assert refused
+    assert os.fstat(process.memory.journal).st_size <= SIZE_BYTES

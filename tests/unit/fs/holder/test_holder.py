@@ -1,0 +1,47 @@
+"""When a holder takes its server for dead, and when it gives up (fs/holder)."""
+
+import signal
+import socket
+import subprocess
+import sys
+
+from harness.cluster import wait_until
+from shoalfs.fs.holder.patience import ENDS_MAX, FAILED_STARTS_MAX, Patience
+from shoalfs.fs.holder.server import Server
+
+
+def test_servers_that_serve_for_a_while_are_replaced_for_ever():
+    patience = Patience()
+    assert not any(patience.ended(4.0 * number, has_served=number % 3 == 0) for number in range(10_000))
+
+
+def test_successors_that_never_serve_end_the_patience():
+    patience = Patience()
+    assert not patience.ended(0.0, has_served=True)
+    assert not any(patience.ended(1.0, has_served=False) for _ in range(FAILED_STARTS_MAX - 1))
+    assert "in a row" in patience.ended(1.0, has_served=False)
+
+
+def test_successors_that_wait_in_vain_end_the_patience():
+    patience = Patience()
+    assert not patience.ended(1_000.0, has_served=True)
+    assert not patience.ended(1_299.0, has_served=False)
+    assert "for 300 s" in patience.ended(1_300.0, has_served=False)
+
+
+def test_a_request_that_kills_each_server_ends_the_patience():
+    patience = Patience()
+    assert not any(patience.ended(0.1 * number, has_served=True) for number in range(ENDS_MAX - 1))
+    assert "100 of its processes" in patience.ended(10.0, has_served=True)
+
+
+def test_a_server_without_its_main_thread_counts_as_ended_before_it_can_be_reaped():
+    script = "import ctypes as c, threading as t, time; t.Thread(target=time.sleep, args=(99,)).start(); "
+    ours, theirs = socket.socketpair()
+    with ours, theirs, subprocess.Popen([sys.executable, "-c", script + "c.CDLL(None).pthread_exit(0)"]) as child:
+        server = Server(child.pid, ours)
+        try:
+            wait_until(lambda: not server.has_main_thread(), "its main thread ends")
+            assert not server.is_reaped()
+        finally:
+            server.send(signal.SIGKILL)

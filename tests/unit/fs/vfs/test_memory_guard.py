@@ -1,0 +1,69 @@
+"""A mount under a ceiling: its budget (fs/base/memory.py), and what it does near the ceiling all the same."""
+
+import os
+
+import pytest
+import trio
+
+from harness.vfs_world import world
+from shoalfs.fs.base.memory import Budget
+from shoalfs.fs.vfs.memory_guard import MemoryGuard, resident_bytes
+from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from shoalfs.transport.base.ids import ROOT_INODE
+
+MIB = 1 << 20
+
+
+@pytest.fixture
+async def client(tmp_path):
+    async with world(tmp_path, chunkservers=1, replicas=1) as cluster, cluster.client() as one:
+        yield one
+
+
+@pytest.mark.parametrize("ceiling_mib", [256, 512, 1_024, 4_096])
+@pytest.mark.parametrize("outside_mib", [0, 64])
+def test_the_parts_of_a_budget_fit_the_ceiling(ceiling_mib, outside_mib):
+    budget = Budget().under(ceiling_mib * MIB, outside_bytes=outside_mib * MIB)
+    parts_mib = (budget.dirty_bytes + budget.cache_bytes) / MIB + 4 * budget.gets + 640 * budget.share
+    assert 80 + outside_mib + parts_mib < ceiling_mib
+
+
+def test_a_ceiling_raises_nothing():
+    small = Budget(dirty_bytes=MIB, cache_bytes=2 * MIB)
+    assert small.under(1 << 40) == Budget(MIB, 2 * MIB, ceiling_bytes=1 << 40)
+
+
+def test_the_resident_memory_is_that_of_this_process():
+    assert 10 * MIB < resident_bytes() < 1 << 40
+
+
+async def test_inodes_beyond_the_share_are_dropped_in_the_kernel_too(client):
+    """A new leader has those invalidated that are cached, so the kernel must keep no others."""
+    client.metadata.cache.share = 8 / 262_144
+    made = [(await client.vfs.mkdir(ROOT, ROOT_INODE, b"%d" % number, 0o755)).ino for number in range(20)]
+    assert len(client.metadata.cache) <= 8
+    assert set(made) <= {*client.metadata.cache.inodes(), *client.kernel.attributes}
+
+
+async def test_near_the_ceiling_caches_are_dropped_and_readers_wait_but_nothing_is_lost(client):
+    data, used, reader = os.urandom(9 * MIB), [0], client.data_path._services.reader
+    await client.write_file(b"read", data)
+    assert await client.read_file(b"read") == data
+    _, number = await client.make(b"dirty")
+    await client.vfs.files.write(number, 0, b"uncommitted")
+    assert reader.cache.size_bytes
+
+    async def until(condition):
+        while not condition():
+            await trio.sleep(0.01)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(MemoryGuard(100, client.metadata, client.data_path, lambda: used[0]).run)
+        used[0] = 90
+        await until(lambda: client.data_path.counters["memory_drops"])
+        assert (reader.cache.size_bytes, reader._slots.total_tokens) == (0, 1)
+        assert await client.read_file(b"read") == data
+        assert await client.vfs.files.read(number, 0, 100) == b"uncommitted"
+        used[0] = 70
+        await until(lambda: reader._slots.total_tokens == 32)
+        nursery.cancel_scope.cancel()
