@@ -14,7 +14,7 @@ from harness.cluster import Cluster
 from harness.held import Held, kill_during_work
 
 MIB = 1 << 20
-_FILES = 1_000
+_FILES = 400
 
 
 def main() -> None:
@@ -56,19 +56,24 @@ def _pause(cluster: Cluster, arguments: argparse.Namespace) -> None:
             print(f"  {name}: {told[name]['longest_s']:.3f} s")
 
 
+def _processor_s(pid: int) -> float:
+    return sum(int(task.read_text().split()[0]) for task in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
+
+
 def _price(cluster: Cluster, _: argparse.Namespace) -> None:
-    print(f"{'':28}{'no holder':>12}{'holder':>12}")
+    print("calls per second, and microseconds of the serving process for each: without a holder, with one")
     plain = cluster.mount("plain", "names=durable")
     with Held(cluster) as held:
-        for place in (plain / "a", held.point / "b"):
+        places = {plain / "a": cluster._mounts["plain"].pid, held.point / "b": held.status.server}
+        for place in places:
             place.mkdir()
         for what, count, work in _WORK:
-            rates = []
-            for place in (plain / "a", held.point / "b"):
-                began = time.monotonic()
+            line = f"{what:22}"
+            for place, pid in places.items():
+                began, used_s = time.monotonic(), _processor_s(pid)
                 work(place, count)
-                rates.append(count / (time.monotonic() - began))
-            print(f"{what:28}{rates[0]:12,.0f}{rates[1]:12,.0f}", flush=True)
+                line += f"{count / (time.monotonic() - began):10,.0f}{(_processor_s(pid) - used_s) / count * 1e6:8,.0f}"
+            print(line, flush=True)
     cluster.umount("plain")
 
 
@@ -100,12 +105,12 @@ def _read_small(place: Path, count: int) -> None:
 
 
 _WORK = (
-    ("write 1 MiB, per s", 512, _writes("large", MIB)),
-    ("read 1 MiB, per s", 512, _read_large),
-    ("write 4 KiB, per s", 10_000, _writes("small", 4_096)),
-    ("append 100 bytes, per s", 1_000, _writes("log", 100, "ab")),
-    ("create 4 KiB, per s", _FILES, _create),
-    ("open and read 4 KiB, per s", 20 * _FILES, _read_small),
+    ("write 1 MiB", 256, _writes("large", MIB)),
+    ("read 1 MiB", 256, _read_large),
+    ("write 4 KiB", 5_000, _writes("small", 4_096)),
+    ("append 100 bytes", 400, _writes("log", 100, "ab")),
+    ("create 4 KiB", _FILES, _create),
+    ("open and read 4 KiB", 20 * _FILES, _read_small),
 )
 
 

@@ -272,9 +272,10 @@ def _serve(
     if options.is_held:
         from shoalfs.fs.holder.process import hold
 
-        inheritance = hold(arguments, point, options.session_file_path, readiness)
-        if isinstance(inheritance, int):
-            raise typer.Exit(inheritance)  # this is the holder, and the mount has ended
+        outcome = hold(arguments, point, options.session_file_path, readiness)
+        if isinstance(outcome, int):
+            raise typer.Exit(outcome)  # this is the holder, and the mount has ended
+        inheritance = outcome
         if inheritance.takeovers:
             options = dataclasses.replace(options, start_ms=mounting.START_MS)
     carriers = Carriers.standard(config.tls.paths, config.net.transport)

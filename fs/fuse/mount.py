@@ -149,7 +149,7 @@ async def run(
         handles = held.handles
     kernel = KernelCache(handles.withdraw_attributes, reports_opens=not options.untold)
     has_place = options.session_file_path and inheritance is None  # otherwise the holder has the file
-    place = session_file(options.session_file_path) if has_place else nullcontext(inheritance and inheritance.previous)
+    place = session_file(options.session_file_path) if has_place else nullcontext()
 
     async with _until_cancelled() as end:
         if held is not None and held.mounted is not None:
@@ -164,8 +164,8 @@ async def run(
                 partial(_make_files, options, handles, held),
                 start_ms=options.start_ms,
                 on_start_failure=_teller(tell, options.start_ms),
-                previous=previous,
-                ledger=held and held.requests,
+                previous=previous if inheritance is None else inheritance.previous,
+                ledger=None if held is None else held.requests,
             ) as connection:
                 with REGISTRY.reading(partial(metrics.of_mount, connection, options.budget.dirty_bytes)):
                     await _serve(_Mount(options, handles, kernel, held, end, task_status), connection)
@@ -244,7 +244,7 @@ class _Mount:
     @property
     def before(self) -> Mounted | None:
         """None: this process mounts the filesystem."""
-        return self.held and self.held.mounted
+        return None if self.held is None else self.held.mounted
 
     def guarding(self) -> AbstractAsyncContextManager[None]:
         return nullcontext() if self.held is None else self.held.guarding()

@@ -30,7 +30,7 @@ class KeptFiles:
     """What the files share. Call :meth:`attach` before the first write."""
 
     def __init__(self, records: Records, journal: Journal, ledger: requests.Requests, handles: KeptHandles) -> None:
-        self.unsynced = Table(records, "unsynced", InodeId, Inode)  # has all files of the journal, too
+        self.unsynced = Table[InodeId, Inode](records, "unsynced", InodeId, Inode)  # has all files of the journal, too
         self.journal = journal
         self.ledger = ledger
         self.handles = handles

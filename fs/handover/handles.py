@@ -82,11 +82,11 @@ class KeptHandles(OpenHandles):
 
     def __init__(self, native: Tables, records: Records, opens_fd: int, takeovers: int) -> None:
         super().__init__(native=native, _next=first_number(takeovers))
-        self.files = Table(records, "file", int, OpenFile)
-        self.directories = Table(records, "directory", int, OpenDirectory)
+        self.files = Table[int, OpenFile](records, "file", int, OpenFile)
+        self.directories = Table[int, OpenDirectory](records, "directory", int, OpenDirectory)
         self.natively = NativeOpens(opens_fd)
         self.on_locks_lost: Callable[[set[InodeId]], None] = lambda inos: None
-        self._loss_table = Table(records, "loss", InodeId, Loss)
+        self._loss_table = Table[InodeId, Loss](records, "loss", InodeId, Loss)
         self.losses = self._loss_table.read()
 
     def add_file(self, handle: FileHandle) -> int:

@@ -35,7 +35,7 @@ class Journal:
     """``fd``: the memfd."""
 
     def __init__(self, records: Records, fd: int, size_bytes: int = JOURNAL_BYTES) -> None:
-        self._table = Table(records, "write", int, Entry)
+        self._table = Table[int, Entry](records, "write", int, Entry)
         self._fd = fd
         self._size_bytes = size_bytes
         self._entries: dict[InodeId, dict[int, Entry]] = {}  # Invariant: none is empty; each in the order of writing

@@ -7,18 +7,25 @@ An owner is recorded before it requests a lock, and until the leader has confirm
 kernel sends again is made again: an owner gets a lock that it has.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from shoalfs.fs.handover.records import Records, Table
-from shoalfs.fs.vfs.file_locks import FileLocks
+from shoalfs.fs.vfs.file_locks import FileLocks, Locks
 from shoalfs.fs.vfs.open_files import OpenFiles
-from shoalfs.mds.locks.client import LockClient
 from shoalfs.mds.messages import Lock, LockKind
 from shoalfs.transport.base.ids import InodeId
 
 _Owner = tuple[InodeId, int, bool]  # file, lock owner, whether of flock(2)
+
+
+class SessionLocks(Locks, Protocol):
+    """See :class:`~shoalfs.mds.locks.client.LockClient`."""
+
+    def held(self, ino: InodeId, owner: int, *, flock: bool) -> tuple[Lock, ...]: ...
+
+    def inherit(self, ino: InodeId, owner: int, locks: Iterable[Lock], *, flock: bool) -> None: ...
 
 
 class _Owned(NamedTuple):
@@ -29,10 +36,10 @@ class _Owned(NamedTuple):
 class KeptLocks:
     """Stands between ``file_locks`` and the session's locks."""
 
-    def __init__(self, records: Records, client: LockClient, files: OpenFiles) -> None:
+    def __init__(self, records: Records, client: SessionLocks, files: OpenFiles) -> None:
         self.file_locks = FileLocks(self, files)
         self._client = client
-        self._table: Table[_Owner, _Owned] = Table(records, "lock", _Owner, _Owned)
+        self._table = Table[_Owner, _Owned](records, "lock", _Owner, _Owned)
         self._owners: set[_Owner] = set()  # those with a record
 
     def restore(self) -> None:

@@ -8,7 +8,7 @@ rule: what a reply promises is committed before the reply.
 """
 
 from collections.abc import Iterator
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 import lmdb
 import msgspec
@@ -59,9 +59,9 @@ class Records:
 
 
 class Table(Generic[K, V]):
-    """The rows of one kind."""
+    """The rows of one kind. ``key_type`` and ``value_type`` are K and V, for decoding."""
 
-    def __init__(self, records: Records, name: str, key_type: type[K], value_type: type[V]) -> None:
+    def __init__(self, records: Records, name: str, key_type: Any, value_type: Any) -> None:
         self.commit = records.commit
         self._records = records
         self._prefix = f"{name}/".encode()

@@ -63,15 +63,14 @@ class Requests:
     continued has ended."""
 
     def __init__(self, records: Records) -> None:
-        self._sessions = Table(records, "session", int, int)
-        self._slots = Table(records, "slot", int, _Sent)
+        self._sessions = Table[int, int](records, "session", int, int)
+        self._slots = Table[int, _Sent](records, "slot", int, _Sent)
         # The body of each outcome, until the reply. None: it can no longer be known.
-        self._outcomes: Table[tuple[int, int], tuple[bytes | None]]
-        self._outcomes = Table(records, "outcome", tuple[int, int], tuple[bytes | None])
+        self._outcomes = Table[tuple[int, int], bytes | None](records, "outcome", tuple[int, int], bytes | None)
         self._session = self._sessions.read().get(0, 0)
         self._sent = self._slots.read()
         self._unsettled = dict(self._sent)
-        self._inherited = {key: body for key, (body,) in self._outcomes.read().items()}
+        self._inherited = self._outcomes.read()
         self.continued = SessionId(self._session)
         self.is_lost = False
         self.restored = trio.Event()
@@ -99,7 +98,7 @@ class Requests:
     def _inherit(self, sent: _Sent, body: bytes | None) -> None:
         if sent.unique:
             self._inherited[sent.unique, sent.op] = body
-            self._outcomes.put((sent.unique, sent.op), (body,))
+            self._outcomes.put((sent.unique, sent.op), body)
 
     async def wait_restored(self) -> None:
         if not self.restored.is_set():
@@ -121,7 +120,7 @@ class Requests:
         sent = self._sent.get(command.slot)
         request = current()
         if sent is not None and sent.unique and sent.unique == request.unique and not outcome.code:
-            self._outcomes.put((sent.unique, sent.op), (bytes(outcome.body),))
+            self._outcomes.put((sent.unique, sent.op), bytes(outcome.body))
             request.recorded.append(sent.op)
 
     # --- for the handlers --------------------------------------------------------------------------------------------

@@ -90,8 +90,10 @@ class Succession:
         self.requests = Requests(records)
         self.handles = KeptHandles(native, records, inheritance.memory.opens, inheritance.takeovers)
         self.files = KeptFiles(records, Journal(records, inheritance.memory.journal), self.requests, self.handles)
-        self._mounts = Table(records, "mount", int, Mounted)
-        self._closed = Table(records, "closed", InodeId, bool)  # files whose close the leader may not know of
+        self._mounts = Table[int, Mounted](records, "mount", int, Mounted)
+        self._closed = Table[InodeId, bool](
+            records, "closed", InodeId, bool
+        )  # files whose close the leader may not know of
         self.mounted = self._mounts.read().get(0)
         self._unclaimed: dict[int, Callable[[], None]] = {}  # releases each inherited handle, by its request
         self._is_guarded = self.mounted is not None

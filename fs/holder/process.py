@@ -311,8 +311,8 @@ class _Holder:
     def _execute(self) -> None:
         """Returns only if that fails. Signals wait until the new program heeds them."""
         assert self._device is not None, "a server serves"
-        file, channel = self._previous and self._previous.fileno(), self._server.channel.fileno()
-        counters = self._takeovers, self._handovers
+        file = None if self._previous is None else self._previous.fileno()
+        channel, counters = self._server.channel.fileno(), (self._takeovers, self._handovers)
         handed = _Handed(FORMAT, False, self._memory, self._device, file, self._server.pid, channel, *counters)
         environment = {**os.environ, **self._readiness.manager.environment()}
         environment[status.UPGRADE] = msgspec.json.encode(handed).decode()

@@ -26,7 +26,8 @@ class ReleaseQueue:
 
     def __init__(self, metadata: Metadata) -> None:
         self._on_sent: Callable[[InodeId], None] = lambda ino: None
-        self._on_added = self._on_over = self._on_sent
+        self._on_added: Callable[[InodeId], None] = lambda ino: None
+        self._on_over: Callable[[InodeId], None] = lambda ino: None
         self._metadata = metadata
         # Invariant: an inode is in at most one of the two.
         self._pending: dict[InodeId, bool] = {}  # whether the leader is known to count it as open

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
+from typing import TypeVar
 
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.fs.base.interfaces import Chunks, Kernel
@@ -18,11 +19,13 @@ from shoalfs.mds.client.ledger import Ledger
 from shoalfs.mds.client.session import MdsClient, PreviousSession, open_session
 from shoalfs.mds.messages import CLIENT, INVALIDATE, LIST_WRITTEN, WRITE_BACK, InodeList
 from shoalfs.transport.base.errors import SessionGone, ShoalError
-from shoalfs.transport.base.method import A, Q
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.service import Call, Service
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
+
+Q = TypeVar("Q")
+A = TypeVar("A")
 
 
 @dataclass(frozen=True, slots=True)
