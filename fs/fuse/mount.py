@@ -55,6 +55,7 @@ from shoalfs.transport.metrics.registry import REGISTRY
 log = logging.getLogger("shoal.fs.mount")
 
 FSTYPE: Final = "shoalfs"
+_LABEL_CHARS: Final = 400  # of the mount point in the name of its session, which has a limit
 START_MS: Final = 30_000  # how long a mount waits for a metadata service that does not respond
 _TELL_AFTER_S: Final = 0.5  # an election takes about as long, and is not reported
 _TOLD_MAX: Final = 8  # different reasons that are reported
@@ -113,6 +114,8 @@ def fuse_options(options: MountOptions) -> set[str]:
     if options.subdir.strip("/"):
         source += f",subdir=/{options.subdir.strip('/')}"  # `shoal info` and others read it from there
     source = source.replace("\\", "\\\\").replace(",", "\\,")  # libfuse splits at commas that are not escaped
+    # pyfuse3 takes ASCII only, and libfuse reads octal.
+    source = "".join(chr(byte) if byte < 128 else f"\\{byte:o}" for byte in os.fsencode(source))
     chosen |= {f"fsname={FSTYPE}:{source}", f"subtype={FSTYPE}"}
     chosen |= {"default_permissions", "nosuid", "nodev"}
     if options.no_atime:
@@ -158,7 +161,7 @@ async def run(
             async with connect(
                 Cluster(options.metadata, options.cluster_id, carriers),
                 name,
-                f"{name}:{options.mountpoint}",
+                f"{name}:{options.mountpoint[-_LABEL_CHARS:]}",
                 kernel,
                 handles,
                 partial(_make_files, options, handles, held),
