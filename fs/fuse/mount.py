@@ -341,7 +341,7 @@ async def _answer_kernel(mount: _Mount, root: Root, operations: Operations, nati
         metrics.time_handlers(operations)
     mount.end.defer()
     resumed = None if held is None or before is None else takeover.Resumed(held, operations, fuse_options(options))
-    ours = _begin(options, operations) if before is None else before.device
+    ours = _begin(options, operations) if resumed is None else resumed.ours
     try:
         descriptor = _fuse_descriptor() if resumed is None else resumed.descriptor
         request_loop.install(descriptor, loader.shim)

@@ -7,6 +7,7 @@ queue; such a request has its old number, with the highest bit set (fuse_resend(
 """
 
 import os
+import select
 import socket
 import struct
 from collections.abc import Awaitable, Callable
@@ -73,12 +74,16 @@ def attach(held: Succession, kernel: KernelCache, *, keeps_names: bool) -> None:
 
 
 class Resumed:
-    """The session of libfuse in a successor. ``descriptor`` is its device."""
+    """The session of libfuse in a successor. ``descriptor`` is its device. ``ours``: major:minor of the mount; empty if
+    it was unmounted meanwhile, because another mount may have that number by now."""
 
     def __init__(self, held: Succession, operations: Operations, options: set[str]) -> None:
         assert held.mounted is not None
         assert held.inheritance.device is not None
         self._device = held.inheritance.device
+        ended = select.poll()
+        ended.register(self._device, select.POLLERR)
+        self.ours = "" if ended.poll(0) else held.mounted.device
         self._as_kernel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._as_kernel.send(_HEADER.pack(_HEADER.size + len(held.mounted.init), _INIT, 2) + held.mounted.init)
         self.descriptor = theirs.detach()

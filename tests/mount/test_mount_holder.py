@@ -1,5 +1,6 @@
 """A mount with a holder outlives its server: programs see a pause, and nothing else."""
 
+import ctypes
 import errno
 import fcntl
 import mmap
@@ -254,6 +255,16 @@ def test_successors_that_keep_dying_end_in_an_error_and_a_dead_mount(held: Held,
     assert processes.wait_end(held.holder, 30)
     assert "10 processes in a row ended before they served it" in held.log.splitlines()[-1]
     held.end_session()
+
+
+def test_a_successor_closes_the_session_of_a_mount_that_was_unmounted_meanwhile(held: Held):
+    os.kill(held.holder.pid, signal.SIGSTOP)
+    os.kill(held.status.server, signal.SIGKILL)
+    assert ctypes.CDLL(None).umount2(bytes(held.point), 2) == 0  # MNT_DETACH; umount(8) might look at the mount
+    os.kill(held.holder.pid, signal.SIGCONT)
+    assert processes.wait_end(held.holder, 60)
+    assert held.log.count("a successor takes over") == 1
+    assert not [one for one in held.cluster.status()["sessions"] if one["client"].endswith(str(held.point))]
 
 
 def test_the_mount_goes_on_without_its_holder(held: Held):
