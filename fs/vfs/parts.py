@@ -56,11 +56,7 @@ class Parts:
         self._data_path = data_path
         self.releases = ReleaseQueue(metadata)
         self._scans = ScanPrefetch(
-            metadata,
-            data_path.fetch_many,
-            data_path.counters,
-            chunk_bytes_max=chunk_bytes_max,
-            share=share,
+            metadata, data_path.fetch_many, data_path.counters, chunk_bytes_max=chunk_bytes_max, share=share
         )
         access_times = None
         if notes_reads is not None:

@@ -42,83 +42,20 @@ from shoalfs.transport.base.limits import (
     TARGETS_PER_SERVER_MAX,
 )
 from shoalfs.transport.base.text import decode_text
+from shoalfs.transport.process.config_values import UNIX_PATH_BYTES_MAX as UNIX_PATH_BYTES_MAX
+from shoalfs.transport.process.config_values import Address as Address
+from shoalfs.transport.process.config_values import ByteSize as ByteSize
+from shoalfs.transport.process.config_values import HostPort as HostPort
 from shoalfs.transport.process.machine_files import MachineFiles
 
 if TYPE_CHECKING:
     from shoalfs.transport.carriers.tls import TlsPaths
 
 STORE_BYTES_MAX_MIN: Final = 64 * MIB
+MOUNT_MEMORY_BYTES_MIN: Final = 256 * MIB
 
-UNIX_PATH_BYTES_MAX: Final = 107
-"""sockaddr_un holds 108 bytes with the closing NUL; see unix(7)."""
-
-_UNITS: Final = {"": 1, "B": 1, "KIB": 1 << 10, "MIB": 1 << 20, "GIB": 1 << 30, "TIB": 1 << 40}
-_SIZE: Final = re.compile(r"(\d+)\s*([A-Za-z]*)")
 _CLUSTER_ID: Final = re.compile("[0-9A-Fa-f]{32}")
 _FILE_BYTES_MAX: Final = 1 << 20  # a larger file is not a configuration
-_TCP: Final = re.compile(r"tcp:(\[[0-9A-Fa-f:.%]+\]|[^:\[\]/\s]+):(\d{1,5})")
-
-
-MOUNT_MEMORY_BYTES_MIN: Final = 256 << 20
-
-
-class ByteSize(int):
-    """A number of bytes; in the file an integer or text such as "64KiB", "4 MiB", "1GiB".
-
-    This type is only for the configuration. Code that makes options from it converts it to ``int``, and an
-    :class:`Address` to ``str``, because messages carry only plain types.
-    """
-
-    @classmethod
-    def parse(cls, value: object) -> "ByteSize":
-        """Raises ValueError, which says what is expected, unless ``value`` is a size."""
-        if isinstance(value, int) and not isinstance(value, bool) and value >= 0:
-            return cls(value)
-        match = _SIZE.fullmatch(value.strip()) if isinstance(value, str) else None
-        if match is None or match[2].upper() not in _UNITS:
-            raise ValueError(f'expected a size like "64KiB", "4MiB" or a number of bytes, got {value!r}')
-        return cls(int(match[1]) * _UNITS[match[2].upper()])
-
-
-class Address(str):
-    """Where a service listens: "unix:/path/to.sock" or "tcp:host:port" ("tcp:[::1]:7400")."""
-
-    @classmethod
-    def parse(cls, value: object) -> "Address":
-        """Raises ValueError, which says what is expected, unless ``value`` is an address."""
-        text = value if isinstance(value, str) else ""
-        if text.startswith("unix:/"):
-            length = len(text.removeprefix("unix:").encode())
-            if length > UNIX_PATH_BYTES_MAX:
-                raise ValueError(
-                    f"socket path of {length} bytes, the kernel allows {UNIX_PATH_BYTES_MAX}: "
-                    "choose a directory with a shorter path"
-                )
-            return cls(text)
-        match = _TCP.fullmatch(text)
-        if match is None or int(match[2]) > 65_535:
-            raise ValueError(f'expected "unix:/path" or "tcp:host:port", got {value!r}')
-        return cls(text)
-
-
-class HostPort(str):
-    """Where HTTP is served: "127.0.0.1:9740" or "[::1]:9740". Empty: nowhere."""
-
-    @classmethod
-    def parse(cls, value: object) -> "HostPort":
-        """Raises ValueError, which says what is expected, unless ``value`` is one."""
-        match = _TCP.fullmatch(f"tcp:{value}") if isinstance(value, str) else None
-        if value != "" and (match is None or int(match[2]) > 65_535):
-            raise ValueError(f'expected "host:port" such as "127.0.0.1:9740", got {value!r}')
-        return cls(value)
-
-    @property
-    def host(self) -> str:
-        return self.rpartition(":")[0].strip("[]")
-
-    @property
-    def port(self) -> int:
-        return int(self.rpartition(":")[2])
 
 
 class _Table(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
