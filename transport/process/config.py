@@ -42,80 +42,20 @@ from shoalfs.transport.base.limits import (
     TARGETS_PER_SERVER_MAX,
 )
 from shoalfs.transport.base.text import decode_text
+from shoalfs.transport.process.config_values import UNIX_PATH_BYTES_MAX as UNIX_PATH_BYTES_MAX
+from shoalfs.transport.process.config_values import Address as Address
+from shoalfs.transport.process.config_values import ByteSize as ByteSize
+from shoalfs.transport.process.config_values import HostPort as HostPort
 from shoalfs.transport.process.machine_files import MachineFiles
 
 if TYPE_CHECKING:
     from shoalfs.transport.carriers.tls import TlsPaths
 
 STORE_BYTES_MAX_MIN: Final = 64 * MIB
+MOUNT_MEMORY_BYTES_MIN: Final = 256 * MIB
 
-UNIX_PATH_BYTES_MAX: Final = 107
-"""sockaddr_un holds 108 bytes with the closing NUL; see unix(7)."""
-
-_UNITS: Final = {"": 1, "B": 1, "KIB": 1 << 10, "MIB": 1 << 20, "GIB": 1 << 30, "TIB": 1 << 40}
-_SIZE: Final = re.compile(r"(\d+)\s*([A-Za-z]*)")
 _CLUSTER_ID: Final = re.compile("[0-9A-Fa-f]{32}")
 _FILE_BYTES_MAX: Final = 1 << 20  # a larger file is not a configuration
-_TCP: Final = re.compile(r"tcp:(\[[0-9A-Fa-f:.%]+\]|[^:\[\]/\s]+):(\d{1,5})")
-
-
-class ByteSize(int):
-    """A number of bytes; in the file an integer or text such as "64KiB", "4 MiB", "1GiB".
-
-    This type is only for the configuration. Code that makes options from it converts it to ``int``, and an
-    :class:`Address` to ``str``, because messages carry only plain types.
-    """
-
-    @classmethod
-    def parse(cls, value: object) -> "ByteSize":
-        """Raises ValueError, which says what is expected, unless ``value`` is a size."""
-        if isinstance(value, int) and not isinstance(value, bool) and value >= 0:
-            return cls(value)
-        match = _SIZE.fullmatch(value.strip()) if isinstance(value, str) else None
-        if match is None or match[2].upper() not in _UNITS:
-            raise ValueError(f'expected a size like "64KiB", "4MiB" or a number of bytes, got {value!r}')
-        return cls(int(match[1]) * _UNITS[match[2].upper()])
-
-
-class Address(str):
-    """Where a service listens: "unix:/path/to.sock" or "tcp:host:port" ("tcp:[::1]:7400")."""
-
-    @classmethod
-    def parse(cls, value: object) -> "Address":
-        """Raises ValueError, which says what is expected, unless ``value`` is an address."""
-        text = value if isinstance(value, str) else ""
-        if text.startswith("unix:/"):
-            length = len(text.removeprefix("unix:").encode())
-            if length > UNIX_PATH_BYTES_MAX:
-                raise ValueError(
-                    f"socket path of {length} bytes, the kernel allows {UNIX_PATH_BYTES_MAX}: "
-                    "choose a directory with a shorter path"
-                )
-            return cls(text)
-        match = _TCP.fullmatch(text)
-        if match is None or int(match[2]) > 65_535:
-            raise ValueError(f'expected "unix:/path" or "tcp:host:port", got {value!r}')
-        return cls(text)
-
-
-class HostPort(str):
-    """Where HTTP is served: "127.0.0.1:9740" or "[::1]:9740". Empty: nowhere."""
-
-    @classmethod
-    def parse(cls, value: object) -> "HostPort":
-        """Raises ValueError, which says what is expected, unless ``value`` is one."""
-        match = _TCP.fullmatch(f"tcp:{value}") if isinstance(value, str) else None
-        if value != "" and (match is None or int(match[2]) > 65_535):
-            raise ValueError(f'expected "host:port" such as "127.0.0.1:9740", got {value!r}')
-        return cls(value)
-
-    @property
-    def host(self) -> str:
-        return self.rpartition(":")[0].strip("[]")
-
-    @property
-    def port(self) -> int:
-        return int(self.rpartition(":")[2])
 
 
 class _Table(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -274,6 +214,9 @@ class MountTable(_Table, frozen=True, kw_only=True):
     """Memory for written data that is not stored yet. Writers wait when it is full."""
     cache_bytes: ByteSize = ByteSize(READ_CACHE_BYTES_DEFAULT)
     """Memory for data that was read or read ahead."""
+    memory: ByteSize | None = None
+    """Ceiling for all memory of the mount, at least 256MiB: it lowers `dirty_bytes`, `cache_bytes` and the bounds of
+    all tables (docs/holder.md). Not set: none."""
     replication: Literal["fanout", "chain"] = "fanout"
     """`fanout`: the mount sends each copy of a chunk itself. `chain`: it sends one, and chunkservers pass it on, for
     mounts whose link is slower than those between the servers."""
@@ -298,10 +241,17 @@ class MountTable(_Table, frozen=True, kw_only=True):
     no_lock: bool = False
     """flock and fcntl locks hold on this machine only. With `read_only` the metadata service is told of no open
     (docs/posix.md). As an option: `nolock`."""
+    holder: bool = False
+    """A second process keeps the mount, and replaces the one that serves it after a crash or for an upgrade: programs
+    see a pause (docs/holder.md). Needs Linux 6.9. Implies `names = "durable"`."""
     subdir: str = ""
     """A directory of the cluster that becomes the root of the mount. Empty: all of it."""
     metrics: HostPort = HostPort("")
     """Where it serves its metrics to anybody who asks: `"127.0.0.1:9742"` (docs/monitoring.md). Empty: nowhere."""
+
+    def __post_init__(self) -> None:
+        if self.memory is not None and self.memory < MOUNT_MEMORY_BYTES_MIN:
+            raise ValueError("memory: expected 256MiB or more")
 
 
 class TlsTable(_Table, frozen=True, kw_only=True):
