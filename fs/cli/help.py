@@ -15,7 +15,7 @@ SECTIONS: Final = {
     "Check and keep": ("fsck", "scrub", "trash", "dump", "load"),
     "Storage": ("target", "node", "pool", "rebalance", "gc"),
     "Hot and cold": ("tier", "warmup", "pin", "unpin"),
-    "Run servers": ("mds", "chunkserver", "s3", "config"),
+    "Run servers": ("mds", "chunkserver", "s3", "csi", "config"),
 }
 _TYPE: Final = re.compile(r" <([^>]*)>$")
 _CONTEXT: Final[Any] = typer.Context.__base__  # the context class of every command, which Typer does not export
