@@ -1,0 +1,172 @@
+"""The pods of `shoal csi manifest` on machines of their own, with a cluster that has TLS. The test is the kubelet."""
+
+import contextlib
+import fcntl
+import os
+import signal
+from pathlib import Path
+
+import pytest
+import yaml
+
+from harness.cluster import COMMAND_S, require_fuse, wait_until
+from harness.csi import SHARED, Socket, capability, refused
+from harness.hosts import Hosts, require_hosts
+from harness.machines import Machine, boot
+from harness.pods import KUBELET, Pod, start_kubelet
+from shoalfs.fs.csi import messages as m
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+
+EXAMPLES = Path(__file__).parents[2] / "docs/kubernetes"
+READERS = capability(m.Mode.MULTI_NODE_READER_ONLY, "nolock")
+
+
+def started(pod: Pod, socket: Socket) -> Socket:
+    pod.start()
+    wait_until(lambda: pod.process.poll() is not None or socket.answers(), "it answers", COMMAND_S)
+    assert pod.process.poll() is None, pod.log.read_text()
+    return socket
+
+
+class Node:
+    """A node of Kubernetes with the pods of the two DaemonSets."""
+
+    def __init__(self, machine: Machine, workloads: dict) -> None:
+        self.machine = machine
+        self.mounter, self.driver = Pod(machine, workloads["mounter"]), Pod(machine, workloads["node"])
+        self.start_mounter()
+        self.csi = started(self.driver, Socket(machine.path(f"{KUBELET}/plugins/csi.shoalfs/csi.sock")))
+        self.id = self.csi(m.NODE_INFO).node_id
+
+    def start_mounter(self) -> None:
+        started(self.mounter, Socket(self.machine.path(f"{self.mounter.volumes['state']}/mounter.sock")))
+
+    def join(self, server: Machine) -> None:
+        token = server.run("shoal cluster token create client").split()[-1]
+        done = self.mounter.execute("cluster", "join", "-", "--name", f"csi-{self.machine.name}", stdin=token)
+        assert done.returncode == 0, done.stderr
+
+    def staging(self, volume: str) -> str:
+        path = f"{KUBELET}/plugins/staged/{os.path.basename(volume)}"
+        with contextlib.suppress(FileExistsError):
+            os.makedirs(self.machine.path(path))
+        return path
+
+    def publish(self, volume: str, pod: str, wanted=SHARED, readonly: bool = False) -> Path:
+        """Returns where the host, and so the pod, has the volume."""
+        self.machine.path(f"{KUBELET}/pods/{pod}").mkdir(parents=True, exist_ok=True)
+        self.csi.publish(volume, self.staging(volume), f"{KUBELET}/pods/{pod}/mount", wanted, readonly)
+        return self.machine.path(f"{KUBELET}/pods/{pod}/mount")
+
+    def release(self, volume: str, *pods: str) -> None:
+        for pod in pods:
+            self.csi.unpublish(volume, f"{KUBELET}/pods/{pod}/mount")
+        self.csi.unstage(volume, self.staging(volume))
+
+
+class Kubernetes:
+    """Set up as docs/kubernetes.md says."""
+
+    def __init__(self, hosts: Hosts) -> None:
+        self.server, *machines = boot(hosts, "server", "one", "two")
+        self.server.run("mkdir /srv/disk2")
+        self.server.run("shoal cluster init --disk /srv/disk1 --disk /srv/disk2 --replicas 1")
+        self.server.run("shoal mount -d shoal: /mnt/shoal")
+        token = self.server.run("shoal cluster token create operator").split()[-1]
+        first = machines[0]
+        first.run(f"shoal cluster join {token} --name csi-controller")
+        files = (first.path("/etc/shoalfs/shoal.toml"), *first.path("/etc/shoalfs/shoal").iterdir())
+        self.secret = {file.name: file.read_bytes() for file in files}
+        first.run("rm -r /etc/shoalfs")
+        objects = yaml.safe_load_all(self.server.run("shoal csi manifest"))
+        workloads = {each["metadata"]["name"]: each for each in objects if "template" in each.get("spec", {})}
+        for machine in machines:
+            start_kubelet(machine)
+        pod = Pod(first, workloads["controller"], self.secret)
+        self.controller = started(pod, Socket(first.path(f"{pod.volumes['socket']}/csi.sock")))
+        self.nodes = [Node(machine, workloads) for machine in machines]
+        with refused("FAILED_PRECONDITION", "has not joined"):
+            self.nodes[0].csi.stage("/", self.nodes[0].staging("/early"))
+        for node in self.nodes:
+            node.join(self.server)
+
+    def stage(self, node: Node, volume: str, wanted=SHARED) -> None:
+        node.csi.stage(volume, node.staging(volume), wanted)
+
+    def release(self, node: Node, volume: str, *pods: str) -> None:
+        node.release(volume, *pods)
+
+
+@pytest.fixture(scope="module")
+def kubernetes():
+    require_hosts()
+    require_fuse()
+    with contextlib.closing(Hosts(3)) as hosts:
+        try:
+            yield Kubernetes(hosts)
+        finally:
+            for log in hosts.root.glob("host-*/pod-*.log"):
+                print(f"--- {log}\n{log.read_text()[-3000:]}")
+
+
+def test_pods_notice_nothing_when_the_driver_is_killed_or_the_mounter_is_deleted(kubernetes):
+    one, two = kubernetes.nodes
+    volume = kubernetes.controller.create("shared")
+    for node in (one, two):
+        kubernetes.stage(node, volume)
+    here, there = one.publish(volume, "a"), two.publish(volume, "b", readonly=True)
+    assert os.statvfs(there).f_flag & os.ST_RDONLY, "on the host, and not only in the driver's container"
+    with open(here / "log", "w", buffering=1) as log:
+        fcntl.flock(log, fcntl.LOCK_EX)
+        log.write("before\n")
+        one.driver.kill()
+        log.write("without a driver\n")
+        started(one.driver, one.csi)
+        one.mounter.signal(signal.SIGTERM)
+        wait_until(lambda: "drain the node" in one.mounter.log.read_text(), "the mounter says why it stays")
+        log.write("after\n")
+        with open(there / "log") as other, pytest.raises(BlockingIOError):
+            fcntl.flock(other, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    assert (one.publish(volume, "c") / "log").read_text() == "before\nwithout a driver\nafter\n"
+    assert one.mounter.process.poll() is None
+    kubernetes.release(one, volume, "a", "c")
+    assert one.mounter.process.wait(COMMAND_S) == 0
+    one.start_mounter()
+    assert (there / "log").read_text() == "before\nwithout a driver\nafter\n"
+    kubernetes.release(two, volume, "b")
+
+
+def test_after_the_mounter_is_killed_the_volume_is_abnormal_and_a_new_pod_works(kubernetes):
+    node, volume = kubernetes.nodes[1], kubernetes.controller.create("orphaned")
+    kubernetes.stage(node, volume)
+    with open(node.publish(volume, "old") / "file", "w") as file:
+        print("synced", file=file, flush=True)
+        os.fsync(file.fileno())
+    node.mounter.kill()
+    assert node.csi(m.STATS, volume, f"{KUBELET}/pods/old/mount").volume_condition.abnormal
+    with refused("UNAVAILABLE", "the mounter of this node"):
+        node.publish(volume, "new")
+    node.start_mounter()
+    assert (node.publish(volume, "new") / "file").read_text() == "synced\n"
+    kubernetes.release(node, volume, "old", "new")
+
+
+def test_the_example_warms_a_dataset_up(kubernetes):
+    server, node = kubernetes.server, kubernetes.nodes[0]
+    persistent, _, job = yaml.safe_load_all((EXAMPLES / "warmup.yaml").read_text())
+    volume = persistent["spec"]["csi"]["volumeHandle"]
+    server.run("shoal target set 1 --media ssd")
+    server.run("shoal target set 2 --media hdd")
+    server.run("shoal pool set default --media ssd")
+    server.run("shoal pool create cold --replicas 1 --media hdd")
+    server.run(f"mkdir -p /mnt/shoal{volume} && head -c 1M /dev/urandom >/mnt/shoal{volume}/shard")
+    server.run(f"shoal tier move /mnt/shoal{volume} cold -r")
+    assert server.attempt(f"shoal warmup --check /mnt/shoal{volume}").returncode == 1
+    kubernetes.stage(node, volume, READERS)
+    node.publish(volume, "job", READERS)
+    pod = Pod(node.machine, job, kubernetes.secret, {"warmup": f"{KUBELET}/pods/job/mount"})
+    pod.start()
+    assert pod.process.wait(COMMAND_S) == 0, pod.log.read_text()
+    server.run(f"shoal warmup --check /mnt/shoal{volume}")
+    kubernetes.release(node, volume, "job")
