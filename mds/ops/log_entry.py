@@ -11,12 +11,15 @@ An entry is a version byte, then msgpack. Each version adds something to the one
        leave a whiteout; a commit may have the time of the write; access times may be updated
 7      large pools get their placement groups in steps (:mod:`shoalfs.mds.cluster.new_groups`); changes of
        names that a mount has made already (STEPS)
+8      quotas; grants and realms; the roster has room of its own
 ====== ====================================================================================================
 
-Nodes write entries of the last version. A program that does not know a version must not apply such an entry, because it
-would reach another state. Older entries have the same result as in the programs that wrote them. The commands' bodies
-are the bytes that the clients sent. An empty entry is the no-op with which a leader begins its term; it is never
-encoded here.
+The last of these is written in a cluster of the first version (:mod:`shoalfs.transport.base.versions`). Each later
+version of the cluster has the next number, and the first entry with that number raises the cluster's version.
+
+A program that does not know a version must not apply such an entry, because it would reach another state. Older
+entries have the same result as in the programs that wrote them. The commands' bodies are the bytes that the clients
+sent. An empty entry is the no-op with which a leader begins its term; it is never encoded here.
 """
 
 from collections.abc import Sequence
@@ -28,10 +31,12 @@ from shoalfs.mds.messages import Command
 from shoalfs.transport.base.errors import StorageFailed
 from shoalfs.transport.base.ids import SessionId
 from shoalfs.transport.base.method import Message
+from shoalfs.transport.base.versions import FIRST_VERSION, NEWEST_VERSION
 
 _UNBOUNDED_VERSION: Final = b"\x01"
-_VERSION: Final = b"\x07"
-_KNOWN_VERSIONS: Final = frozenset({_UNBOUNDED_VERSION, b"\x02", b"\x03", b"\x04", b"\x05", b"\x06", _VERSION})
+_VERSION: Final = b"\x08"
+_AHEAD: Final = _VERSION[0] - FIRST_VERSION  # by so much the number of an entry is above the version of its cluster
+_KNOWN_VERSIONS: Final = frozenset(bytes([number]) for number in range(1, NEWEST_VERSION + _AHEAD + 1))
 _TIME_MAX_NS: Final = (1 << 63) - 1
 
 
@@ -39,6 +44,11 @@ class LogEntry(Message, frozen=True):
     now_ns: int
     commands: tuple[tuple[SessionId, Command], ...]
     is_full: bool = False
+
+
+def cluster_version_of(data: bytes) -> int:
+    """The version that the cluster has at least, from this entry on."""
+    return max(data[0] - _AHEAD, FIRST_VERSION)
 
 
 def is_bounded(data: bytes) -> bool:
@@ -56,14 +66,25 @@ def has_large_pools(data: bytes) -> bool:
     return data[0] >= 7
 
 
+def has_grants(data: bytes) -> bool:
+    """Whether commands of this entry follow the rules that version 8 added."""
+    return data[0] >= 8
+
+
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(LogEntry)
 
 
-def encode_entry(now_ns: int, commands: Sequence[tuple[SessionId, Command]], *, is_full: bool = False) -> bytes:
+def encode_entry(
+    now_ns: int,
+    commands: Sequence[tuple[SessionId, Command]],
+    *,
+    is_full: bool = False,
+    cluster_version: int = FIRST_VERSION,
+) -> bytes:
     """``now_ns`` is the leader's clock; applying the entry makes it monotone. ``is_full``: the leader's metadata store
     is full."""
-    return _VERSION + _encoder.encode((now_ns, commands, is_full))
+    return bytes([cluster_version + _AHEAD]) + _encoder.encode((now_ns, commands, is_full))
 
 
 def decode_entry(data: bytes) -> LogEntry:
@@ -71,7 +92,7 @@ def decode_entry(data: bytes) -> LogEntry:
     skipped a committed entry would differ from the others forever."""
     if bytes(data[:1]) not in _KNOWN_VERSIONS:
         raise StorageFailed(
-            f"a log entry has format {data[:1].hex() or 'nothing'}; this program reads {_VERSION.hex()}"
+            f"a log entry has format {data[:1].hex() or 'nothing'}; this program reads {max(_KNOWN_VERSIONS).hex()}"
         )
     try:
         entry = _decoder.decode(memoryview(data)[1:])

@@ -22,6 +22,7 @@ from shoalfs.mds.messages import (
     CommitExtents,
     CommitInline,
     Committed,
+    CountOpen,
     Create,
     Created,
     CreatePool,
@@ -43,6 +44,7 @@ from shoalfs.mds.messages import (
     Reaped,
     RegisterTarget,
     RemovePool,
+    RemoveQuota,
     RemoveTarget,
     RemoveXattr,
     Rename,
@@ -54,6 +56,7 @@ from shoalfs.mds.messages import (
     SessionOpened,
     SetAttr,
     SetPool,
+    SetQuota,
     SetTarget,
     SetTargetState,
     SettleGroup,
@@ -69,7 +72,10 @@ from shoalfs.mds.messages import (
     Unlinked,
     Upkeep,
 )
+from shoalfs.mds.messages.grants import ChangeGrants, MarkRealm
 from shoalfs.mds.ops import write_set
+from shoalfs.mds.ops.access.change_grants import change_grants
+from shoalfs.mds.ops.access.mark_realm import mark_realm
 from shoalfs.mds.ops.cluster.change_group import change_group, settle_group
 from shoalfs.mds.ops.cluster.create_pool import create_pool
 from shoalfs.mds.ops.cluster.register_target import register_target
@@ -104,6 +110,9 @@ from shoalfs.mds.ops.namespace.steps import steps
 from shoalfs.mds.ops.namespace.symlink import symlink
 from shoalfs.mds.ops.namespace.tmpfile import tmpfile
 from shoalfs.mds.ops.namespace.unlink import unlink
+from shoalfs.mds.ops.quota.count_open import count_open
+from shoalfs.mds.ops.quota.remove_quota import remove_quota
+from shoalfs.mds.ops.quota.set_quota import set_quota
 from shoalfs.mds.ops.session.end_session import end_session
 from shoalfs.mds.ops.session.open_session import open_session
 from shoalfs.mds.ops.session.reserve_chunks import reserve_chunks
@@ -112,6 +121,7 @@ from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
 from shoalfs.transport.base.method import Message, Nothing
+from shoalfs.transport.base.versions import Feature
 
 CHUNKSERVERS: Final = frozenset({CHUNKSERVER})
 LEADER_ONLY: Final = frozenset[str]()  # the leader proposes them itself
@@ -132,7 +142,7 @@ ALWAYS, NEVER, EITHER = Session
 @dataclass(frozen=True, slots=True)
 class Row:
     """One operation. ``senders``: the roles of peers that may send it. ``touches`` adds what it will change to a write
-    set."""
+    set. ``feature``: until it is switched on, the operation is as unknown as it is to older nodes."""
 
     request: type[Message]
     reply: type[Message]
@@ -140,6 +150,7 @@ class Row:
     senders: frozenset[str]
     session: Session
     touches: Callable[[ReadTxn, Any, WriteSet], None]
+    feature: Feature | None = None
 
 
 OPERATIONS: Final[dict[Op, Row]] = {
@@ -179,8 +190,13 @@ OPERATIONS: Final[dict[Op, Row]] = {
     Op.SET_UPKEEP: Row(Upkeep, Upkeep, set_upkeep, OPERATORS, NEVER, write_set.nothing),
     Op.CREATE_POOL: Row(CreatePool, PoolChanged, create_pool, OPERATORS, NEVER, write_set.nothing),
     Op.SET_POOL: Row(SetPool, PoolChanged, set_pool, OPERATORS, NEVER, write_set.nothing),
+    Op.CHANGE_GRANTS: Row(ChangeGrants, Nothing, change_grants, LEADER_ONLY, NEVER, write_set.nothing),
+    Op.MARK_REALM: Row(MarkRealm, Nothing, mark_realm, OPERATORS, NEVER, write_set.mark_realm),
     Op.MEND: Row(Mend, Nothing, mend, OPERATORS, NEVER, write_set.mend),
     Op.PURGE_TRASH: Row(PurgeTrash, Nothing, purge_trash, OPERATORS, NEVER, write_set.nothing),
     Op.RESTORE_TRASH: Row(RestoreTrash, Entry, restore_trash, OPERATORS, NEVER, write_set.restore),
     Op.REMOVE_POOL: Row(RemovePool, MapChanged, remove_pool, OPERATORS, NEVER, write_set.nothing),
+    Op.SET_QUOTA: Row(SetQuota, Nothing, set_quota, OPERATORS, NEVER, write_set.nothing),
+    Op.REMOVE_QUOTA: Row(RemoveQuota, Nothing, remove_quota, OPERATORS, NEVER, write_set.nothing),
+    Op.COUNT_OPEN: Row(CountOpen, Nothing, count_open, LEADER_ONLY, NEVER, write_set.nothing),
 }

@@ -9,13 +9,15 @@ from typing import Final, Generic, TypeVar
 
 import msgspec
 
-from shoalfs.mds.messages import Extent, Inode, Outcome, PlacementGroup, Pool, Target, Upkeep
+from shoalfs.mds.messages import Extent, Inode, Outcome, PlacementGroup, Pool, Quota, Target, Upkeep, Usage
+from shoalfs.mds.messages.grants import GrantPolicy, Grants
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.store.row_checksum import readable
 from shoalfs.mds.store.txn import ReadTxn, Txn
 from shoalfs.transport.base.errors import DamagedRecord
 from shoalfs.transport.base.ids import InodeId, SessionId
 from shoalfs.transport.base.method import Message
+from shoalfs.transport.base.versions import FIRST_VERSION
 
 T = TypeVar("T", bound=Message)
 
@@ -31,6 +33,12 @@ class Dentry(Message, frozen=True):
 class ListingRow(Message, frozen=True):
     name: bytes
     ino: InodeId
+
+
+class Links(Message, frozen=True):
+    """Invariant: ``names`` is at least 1."""
+
+    names: int
 
 
 class ChunkUse(Message, frozen=True):
@@ -84,10 +92,11 @@ class Recorded(Message, frozen=True):
 
 
 class Format(Message, frozen=True):
-    """Written once, when the filesystem is created."""
+    """``version``: of the store. ``cluster_version``: see :mod:`shoalfs.transport.base.versions`."""
 
     cluster_id: bytes
     version: int
+    cluster_version: int = FIRST_VERSION
 
 
 class MapEpoch(Message, frozen=True):
@@ -111,6 +120,7 @@ class Counters(Message, frozen=True):
     trashed: int = 0  # rows Q
     merged_garbage: int = 0  # rows Z of chunks whose bytes are in other chunks now
     removed_garbage: int = 0  # rows Z of removed files that no operator has released since
+    quotas: int = 0  # rows W
 
 
 class Applied(Message, frozen=True):
@@ -174,6 +184,9 @@ POOL: Final = Codec(Pool)
 GROUP: Final = Codec(PlacementGroup)
 DENTRY: Final = Codec(Dentry)
 LISTING: Final = Codec(ListingRow)
+LINKS: Final = Codec(Links)
+USAGE: Final = Codec(Usage)
+QUOTA: Final = Codec(Quota)
 CHUNK_USE: Final = Codec(ChunkUse)
 GARBAGE: Final = Codec(GarbageRow)
 TRASH: Final = Codec(TrashRow)
@@ -186,3 +199,5 @@ COUNTERS: Final = Codec(Counters)
 APPLIED: Final = Codec(Applied)
 MEMBERS: Final = Codec(Members)
 UPKEEP: Final = Codec(Upkeep)
+GRANTS: Final = Codec(Grants)
+GRANT_POLICY: Final = Codec(GrantPolicy)
