@@ -9,6 +9,7 @@ from shoalfs.fs.cli.mount import parse_options
 from shoalfs.fs.csi import messages as m
 from shoalfs.fs.csi import volume_ids
 from shoalfs.fs.csi.refusal import Code, Refusal, invalid
+from shoalfs.mds.messages.quotas import LIMIT_MAX
 from shoalfs.transport.base.errors import UserError
 from shoalfs.transport.base.limits import PATH_BYTES_MAX
 from shoalfs.transport.process.config import MountTable, load
@@ -105,7 +106,9 @@ def size_of(wanted: m.CapacityRange | None) -> int:
         raise invalid("capacity_range: a size is negative")
     if 0 < wanted.limit_bytes < wanted.required_bytes:
         raise Refusal(Code.OUT_OF_RANGE, "capacity_range: the limit is below the required size")
-    return wanted.required_bytes or wanted.limit_bytes or DEFAULT_BYTES
+    if wanted.required_bytes > LIMIT_MAX:
+        raise Refusal(Code.OUT_OF_RANGE, f"capacity_range: a volume has at most {LIMIT_MAX} bytes")
+    return wanted.required_bytes or min(wanted.limit_bytes, LIMIT_MAX) or DEFAULT_BYTES
 
 
 def fits(size_bytes: int, wanted: m.CapacityRange | None) -> bool:

@@ -6,11 +6,10 @@ Its handlers run in threads, and raise Refusal or what `fs/csi/refusal.py` turns
 import logging
 import os
 import threading
-from collections.abc import Awaitable, Callable
-from contextlib import aclosing
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, asynccontextmanager
 from typing import Final, TypeVar
 
-import msgspec
 import trio
 
 from shoalfs.fs.admin.operator_calls import ask_status
@@ -60,14 +59,14 @@ class Controller:
 
     async def run(self, *, task_status: "trio.TaskStatus[None]") -> None:
         """Remove the files of deleted volumes, until cancelled. Raises OSError if the cluster is away at the start."""
-        async with self._cluster.files() as files:
-            await Volumes(files, self._root).forget_unfinished()
+        async with self._volumes() as volumes:
+            await volumes.forget_unfinished()
         task_status.started()
         while True:
             self._has_deleted.clear()
             try:
-                async with self._cluster.files() as files:
-                    is_done = await Volumes(files, self._root).sweep()
+                async with self._volumes() as volumes:
+                    is_done = await volumes.sweep()
             except (OSError, ShoalError) as error:
                 log.warning("cannot remove the files of deleted volumes, trying again later: %s", error)
                 is_done = False
@@ -75,10 +74,15 @@ class Controller:
                 while not self._has_deleted.is_set():  # noqa: ASYNC110 - a thread sets it
                     await trio.sleep(_LOOK_S)
 
+    @asynccontextmanager
+    async def _volumes(self) -> AsyncIterator[Volumes]:
+        async with self._cluster.files() as files, self._cluster.operator() as operator:
+            yield Volumes(files, operator, self._root)
+
     def _with_volumes(self, work: Callable[[Volumes], Awaitable[T]]) -> T:
         async def connected() -> T:
-            async with self._cluster.files() as files:
-                return await work(Volumes(files, self._root))
+            async with self._volumes() as volumes:
+                return await work(volumes)
 
         return cluster.run(connected)
 
@@ -168,14 +172,13 @@ class Controller:
 
         async def work(volumes: Volumes) -> int:
             name = wanted.pool or await volumes.default_pool()
-            async with self._cluster.operator() as operator:
-                status = await ask_status(operator)
+            status = await ask_status(volumes.operator)
             pool = next((pool for pool in status.map.pools if pool.name == name), None)
             if pool is None:
                 return 0
             usable = {t.id for t in status.map.targets if pool.uses(t) and t.state is not TargetState.OUT}
             free_bytes = sum(max(0, u.capacity_bytes - u.used_bytes) for u in status.usage if u.target in usable)
-            return free_bytes * pool.data // pool.replicas
+            return min(free_bytes * pool.data // pool.replicas, await volumes.room_bytes())
 
         return m.Capacity(self._with_volumes(work))
 
@@ -194,7 +197,7 @@ class Controller:
             if record is None:
                 raise invalid(f"{volume_id}: this controller has not made it, and does not set its size")
             if record.size_bytes < size_bytes:
-                await volumes.write(volume_id, msgspec.structs.replace(record, size_bytes=size_bytes))
+                await volumes.resize(volume_id, size_bytes)
             return max(record.size_bytes, size_bytes)
 
         with self._turns.of(volume_id):

@@ -6,16 +6,18 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from shoalfs.fs.csi.refusal import invalid
+from shoalfs.mds.messages.quotas import LIMIT_MAX
 
 _OF_KUBERNETES: Final = "csi.storage.k8s.io/"  # names of the claim and the like, which the provisioner may add
 _Owner = Annotated[int, msgspec.Meta(ge=0, lt=2**32 - 1)]
 
 
 class Parameters(msgspec.Struct, frozen=True, rename="camel"):
-    """``pool`` empty: that of the directory of all volumes. ``mode``, ``uid``, ``gid``: of the volume's root; by
-    default a pod of any user can write there."""
+    """Stored as JSON: fields are only ever added. ``pool`` empty: that of the directory of all volumes. ``mode``,
+    ``uid``, ``gid``: of the volume's root; by default a pod of any user can write there."""
 
     pool: Annotated[str, msgspec.Meta(max_length=128)] = ""
+    files: Annotated[int, msgspec.Meta(gt=0, le=LIMIT_MAX)] | None = None
     mode: Annotated[str, msgspec.Meta(pattern=r"\A[0-7]{3,4}\Z")] = "0777"
     uid: _Owner = 0
     gid: _Owner = 0

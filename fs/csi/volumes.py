@@ -1,6 +1,6 @@
 """Volumes: the directories that the controller makes, all in one directory of the cluster.
 
-    ROOT/NAME               a volume; an extended attribute says how it was made
+    ROOT/NAME               a volume; its size is its quota, and an extended attribute has its parameters
     ROOT/.making/RANDOM     one that is being set up
     ROOT/.deleted/NAME.INO  one whose files are being removed
     ROOT/.retained/NAME.INO one that was deleted, and whose files stay
@@ -19,10 +19,14 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.fs.admin.connection import Operator
 from shoalfs.fs.api.client import AsyncClient
 from shoalfs.fs.api.status import FileStatus
 from shoalfs.fs.csi.parameters import Parameters
 from shoalfs.fs.csi.refusal import Code, Refusal, invalid, no_volume
+from shoalfs.mds.client.quotas import QuotaClient
+from shoalfs.mds.messages.quotas import LIMIT_MAX, Limits
+from shoalfs.transport.base.errors import PosixError
 
 log: Final = logging.getLogger("shoal.fs.csi")
 
@@ -34,17 +38,19 @@ _RETAINED: Final = ".retained"
 
 
 class Record(msgspec.Struct, frozen=True):
-    """Stored as JSON. Fields are only ever added."""
+    """``size_bytes`` 0: an operator has removed its quota."""
 
     parameters: Parameters
     size_bytes: int
 
 
 class Volumes:
-    """All methods raise OSError."""
+    """All methods raise OSError and ShoalError."""
 
-    def __init__(self, files: AsyncClient, root: str) -> None:
+    def __init__(self, files: AsyncClient, operator: Operator, root: str) -> None:
+        self.operator = operator
         self._files = files
+        self._quotas = QuotaClient(operator.leader)
         self._root = root
 
     async def directory(self, volume_id: str) -> FileStatus:
@@ -67,13 +73,18 @@ class Volumes:
 
     async def _record(self, path: str) -> Record | None:
         try:
-            return msgspec.json.decode(await self._files.get_xattr(path, _RECORD), type=Record)
+            made = msgspec.json.decode(await self._files.get_xattr(path, _RECORD), type=Parameters)
+            return Record(made, (await self._limits(path)).size_bytes or 0)
         except msgspec.DecodeError as error:
             log.warning("%s: the attribute %s is damaged, so this counts as no volume: %s", path, _RECORD, error)
-        except OSError as error:
+        except (OSError, PosixError) as error:
             if error.errno not in (errno.ENODATA, errno.ENOENT):
                 raise
         return None
+
+    async def _limits(self, path: str) -> Limits:
+        quota = (await self._quotas.get(os.fsencode(path))).quota
+        return Limits() if quota is None else quota.limits
 
     async def after(self, volume_id: str) -> AsyncGenerator[tuple[str, Record], None]:
         """The volumes with greater ids, in their order."""
@@ -124,10 +135,21 @@ class Volumes:
                 raise
         await self._files.chown(path, wanted.uid, wanted.gid)
         await self._files.chmod(path, int(wanted.mode, 8))
-        await self.write(path, record)
+        await self._quotas.set(os.fsencode(path), Limits(record.size_bytes, wanted.files))
+        await self._files.set_xattr(path, _RECORD, msgspec.json.encode(wanted))
 
-    async def write(self, path: str, record: Record) -> None:
-        await self._files.set_xattr(path, _RECORD, msgspec.json.encode(record))
+    async def resize(self, volume_id: str, size_bytes: int) -> None:
+        """Other limits, which an operator may have set, stay."""
+        limits = msgspec.structs.replace(await self._limits(volume_id), size_bytes=size_bytes)
+        await self._quotas.set(os.fsencode(volume_id), limits)
+
+    async def room_bytes(self) -> int:
+        """What a quota of the directory of all volumes leaves."""
+        if not await self._files.exists(self._root):
+            return LIMIT_MAX
+        status = await self._quotas.get(os.fsencode(self._root))
+        limit_bytes = None if status.quota is None else status.quota.limits.size_bytes
+        return LIMIT_MAX if limit_bytes is None else max(0, limit_bytes - status.usage.size_bytes)
 
     async def delete(self, volume_id: str, record: Record) -> None:
         """Take the volume away; :meth:`sweep` removes its files. Its new name differs from those of earlier volumes of

@@ -14,9 +14,11 @@ from shoalfs.__main__ import main
 from shoalfs.fs.api.client import AsyncClient
 from shoalfs.fs.csi import bind_mounts
 from shoalfs.fs.csi.node_records import NodeRecords
+from shoalfs.mds.client.quotas import QuotaClient
 
 CHANGES = {
     AsyncClient: ("mkdir", "rmdir", "unlink", "rename", "chown", "chmod", "set_xattr"),
+    QuotaClient: ("set",),
     NodeRecords: ("write",),
     bind_mounts: ("_call", "unmount"),
     subprocess.Popen: ("__init__",),  # the mount is still starting then

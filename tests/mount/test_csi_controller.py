@@ -12,8 +12,11 @@ import pytest
 
 from harness.cluster import shoal, wait_until
 from harness.csi import BLOCK, GIB, SHARED, Site, capability, refused, site_of
+from shoalfs.fs.admin import connection
 from shoalfs.fs.csi import encoding
 from shoalfs.fs.csi import messages as m
+from shoalfs.mds.client.quotas import QuotaClient
+from shoalfs.mds.messages.quotas import Limits
 from shoalfs.version import __version__
 
 _numbers = itertools.count()
@@ -143,6 +146,8 @@ def test_any_name_that_is_allowed_gets_a_volume_of_its_own_inside_the_root(site,
         ("INVALID_ARGUMENT", {"capacity_range": m.CapacityRange(-1)}),
         ("INVALID_ARGUMENT", {"capacity_range": m.CapacityRange(1, -1)}),
         ("OUT_OF_RANGE", {"capacity_range": m.CapacityRange(2, 1)}),
+        ("OUT_OF_RANGE", {"capacity_range": m.CapacityRange(2**63 - 1)}),
+        ("INVALID_ARGUMENT", {"parameters": {"files": "0"}}),
         ("INVALID_ARGUMENT", {"parameters": {"colour": "red"}}),
         ("INVALID_ARGUMENT", {"parameters": {"mode": "rwx"}}),
         ("INVALID_ARGUMENT", {"parameters": {"uid": "-1"}}),
@@ -301,6 +306,9 @@ def test_pools_trash_and_a_cluster_that_is_away(fresh):
         assert csi(m.CAPACITY, (), {"pool": "nowhere"}) == csi(m.CAPACITY, (BLOCK,)) == m.Capacity(0)
 
         volume_id = csi.create("data", pool="twice")
+        reach = connection.locate(None, None, str(fresh.state))
+        connection.call(reach, lambda operator: QuotaClient(operator.leader).set(site.root.encode(), Limits(99)))
+        assert csi(m.CAPACITY) == m.Capacity(99)
         assert os.getxattr(site.files(volume_id), "trusted.shoal.pool") == b"twice"
         (site.files(volume_id) / "model").write_text("weights")
         csi(m.DELETE, volume_id)

@@ -61,7 +61,7 @@ def test_create_and_expand_leave_the_whole_volume_or_none(site):
     csi, volume = driver.csi, f"{site.root}/data"
     csi.create("first")
     create = partial(csi.create, "data", mode="0750", uid="7")
-    for number, _ in enumerate(driver.at_each_change(create, least=5)):
+    for number, _ in enumerate(driver.at_each_change(create, least=6)):
         assert os.listdir(site.files(site.root) / ".making") == []
         assert (volume in csi.listed()) == site.files(volume).exists()
         assert create() == volume

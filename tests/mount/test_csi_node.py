@@ -15,6 +15,7 @@ from harness.csi import BLOCK, SHARED, capability, refused, site_of
 from shoalfs.fs.csi import bind_mounts
 from shoalfs.fs.csi import messages as m
 
+MIB = 1 << 20
 _numbers = itertools.count()
 
 
@@ -263,6 +264,34 @@ def test_statistics_have_bytes_inodes_and_a_condition(staged, csi, target):
         assert all(usage.total > 0 and usage.used >= 0 and 0 <= usage.available <= usage.total for usage in stats.usage)
         assert stats.volume_condition.message
         assert not stats.volume_condition.abnormal
+
+
+def test_a_volume_holds_its_size_and_grows_while_it_is_used(site, csi):
+    volume, point, target = csi.create("small", 4 * MIB, files="3"), site.staging(), site.target()
+
+    def write(name: str, size_bytes: int) -> None:
+        with open(target / name, "wb", buffering=0) as file:
+            file.write(bytes(size_bytes))
+            os.fsync(file.fileno())
+
+    def usage() -> tuple[m.Usage, ...]:
+        return csi(m.STATS, volume, str(target)).usage
+
+    csi.stage(volume, point)
+    csi.publish(volume, point, target)
+    write("first", MIB)
+    expected = (m.Usage(3 * MIB, 4 * MIB, MIB, m.Unit.BYTES), m.Usage(2, 3, 1, m.Unit.INODES))
+    wait_until(lambda: usage() == expected, "the statistics are those of the quota")
+    with pytest.raises(OSError, match=os.strerror(errno.EDQUOT)):
+        write("second", 8 * MIB)
+    csi(m.EXPAND, volume, m.CapacityRange(16 * MIB))
+    write("second", 8 * MIB)
+    assert [each.total for each in usage()] == [16 * MIB, 3]
+    write("third", 1)
+    with pytest.raises(OSError, match=os.strerror(errno.EDQUOT)):
+        write("fourth", 1)
+    csi.unpublish(volume, target)
+    csi.unstage(volume, point)
 
 
 def test_a_mount_that_has_ended_is_abnormal_and_the_next_pod_gets_a_new_one(site, csi, volume):
