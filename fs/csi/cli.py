@@ -75,7 +75,7 @@ def serve(
 
     where = Cluster(tuple(mds or ()), config, state)
     machine = None if role is Role.NODE and mounter else where.reach().machine
-    controller = None if role is Role.NODE else Controller(where, root)
+    controller = None if role is Role.NODE else Controller(where, root, gives_grants=machine is not None)
     node = None if role is Role.CONTROLLER else service.node_of(node_id, where, mounter or None)
     daemon.run(with_upkeep(partial(service.run_driver, path, name, controller, node), machine), context.obj)
 

@@ -19,7 +19,7 @@ from shoalfs.fs.csi.refusal import Code, Refusal
 
 T = TypeVar("T")
 
-_CALL_S: Final = 50.0  # below the time after which the manifest's sidecars give up
+CALL_S: Final = 50.0  # below the time after which the manifest's sidecars give up
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,13 +42,13 @@ class Cluster:
         return ungrouped(connection.connect(self.reach()))
 
 
-def run(work: Callable[[], Awaitable[T]]) -> T:
+def run(work: Callable[[], Awaitable[T]], timeout_s: float = CALL_S) -> T:
     """Run ``work`` in this thread, which must have no event loop. Raises what it raises, and Refusal if the cluster
     does not answer."""
 
     async def in_time() -> T:
-        with trio.move_on_after(_CALL_S):
+        with trio.move_on_after(timeout_s):
             return await work()
-        raise Refusal(Code.UNAVAILABLE, f"the cluster has not answered in {_CALL_S:g} s: see `shoal status`")
+        raise Refusal(Code.UNAVAILABLE, f"the cluster has not answered in {timeout_s:g} s: see `shoal status`")
 
     return trio.run(in_time)

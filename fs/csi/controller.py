@@ -4,6 +4,7 @@ Its handlers run in threads, and raise Refusal or what `fs/csi/refusal.py` turns
 """
 
 import logging
+import math
 import os
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -13,7 +14,7 @@ from typing import Final, TypeVar
 import trio
 
 from shoalfs.fs.admin.operator_calls import ask_status
-from shoalfs.fs.csi import checks, cluster, parameters, volume_ids
+from shoalfs.fs.csi import attachments, checks, cluster, parameters, volume_ids
 from shoalfs.fs.csi import messages as m
 from shoalfs.fs.csi.refusal import Code, Refusal, invalid
 from shoalfs.fs.csi.server import Route, route
@@ -33,14 +34,17 @@ _FEATURES: Final = (
     m.ControllerFeature.EXPAND_VOLUME,
     m.ControllerFeature.SINGLE_NODE_MULTI_WRITER,
 )
+_WITH_GRANTS: Final = (m.ControllerFeature.PUBLISH_UNPUBLISH_VOLUME, m.ControllerFeature.PUBLISH_READONLY)
 _LOOK_S: Final = 0.2
 _SWEEP_AGAIN_S: Final = 30.0
 
 
 class Controller:
-    """``root``: the directory of the cluster in which volumes are made."""
+    """``root``: the directory of the cluster in which volumes are made. ``gives_grants``: nodes prove their names, and
+    get each volume by a grant; otherwise they are trusted with everything."""
 
-    def __init__(self, where: cluster.Cluster, root: str) -> None:
+    def __init__(self, where: cluster.Cluster, root: str, *, gives_grants: bool) -> None:
+        self._gives_grants = gives_grants
         self._cluster = where
         self._root = root
         self._turns = Turns()
@@ -55,6 +59,7 @@ class Controller:
             route(m.LIST, self.list_volumes),
             route(m.CAPACITY, self.capacity),
             route(m.EXPAND, self.expand),
+            *((route(m.ATTACH, self.attach), route(m.DETACH, self.detach)) if self._gives_grants else ()),
         ]
 
     async def run(self, *, task_status: "trio.TaskStatus[None]") -> None:
@@ -70,7 +75,7 @@ class Controller:
             except (OSError, ShoalError) as error:
                 log.warning("cannot remove the files of deleted volumes, trying again later: %s", error)
                 is_done = False
-            with trio.move_on_after(float("inf") if is_done else _SWEEP_AGAIN_S):
+            with trio.move_on_after(math.inf if is_done else _SWEEP_AGAIN_S):
                 while not self._has_deleted.is_set():  # noqa: ASYNC110 - a thread sets it
                     await trio.sleep(_LOOK_S)
 
@@ -79,15 +84,16 @@ class Controller:
         async with self._cluster.files() as files, self._cluster.operator() as operator:
             yield Volumes(files, operator, self._root)
 
-    def _with_volumes(self, work: Callable[[Volumes], Awaitable[T]]) -> T:
+    def _with_volumes(self, work: Callable[[Volumes], Awaitable[T]], timeout_s: float = cluster.CALL_S) -> T:
         async def connected() -> T:
             async with self._volumes() as volumes:
                 return await work(volumes)
 
-        return cluster.run(connected)
+        return cluster.run(connected, timeout_s)
 
     def features(self, _request: m.Empty) -> m.Features:
-        return m.Features(tuple(m.Feature(m.Choice(feature)) for feature in _FEATURES))
+        features = (*_FEATURES, *_WITH_GRANTS) if self._gives_grants else _FEATURES
+        return m.Features(tuple(m.Feature(m.Choice(feature)) for feature in features))
 
     def create(self, request: m.CreateVolume) -> m.OneVolume:
         checks.required(name=request.name, volume_capabilities=request.volume_capabilities)
@@ -115,6 +121,7 @@ class Controller:
                     Code.FAILED_PRECONDITION,
                     f"{request.volume_id}: this controller has not made it, and leaves it: use the policy Retain",
                 )
+            await attachments.check_detached(volumes.operator, request.volume_id)
             await volumes.delete(request.volume_id, record)
 
         try:
@@ -125,6 +132,27 @@ class Controller:
                 raise
         finally:
             self._has_deleted.set()
+        return m.Empty()
+
+    def attach(self, request: m.AttachVolume) -> m.Attached:
+        checks.required(volume_id=request.volume_id, node_id=request.node_id)
+        use = checks.use_of(request.volume_capability)
+        volume_id, read_only = volume_ids.checked(request.volume_id), request.readonly or use.is_read_only
+
+        async def work(volumes: Volumes) -> None:
+            await volumes.directory(volume_id)
+            await attachments.attach(volumes.operator, volume_id, request.node_id, use.mode, read_only=read_only)
+
+        # The first grant of a directory walks all below it. That goes on when the caller gives up, for its next try.
+        with self._turns.of(volume_id):
+            self._with_volumes(work, math.inf)
+        return m.Attached({m.READ_ONLY: "true"} if read_only else {})
+
+    def detach(self, request: m.DetachVolume) -> m.Empty:
+        checks.required(volume_id=request.volume_id)
+        volume_id = request.volume_id
+        with self._turns.of(volume_id):
+            self._with_volumes(lambda volumes: attachments.detach(volumes.operator, volume_id, request.node_id))
         return m.Empty()
 
     def validate(self, request: m.ValidateVolume) -> m.Validated:

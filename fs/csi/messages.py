@@ -55,6 +55,7 @@ class Unit(enum.IntEnum):
 
 CONTROLLER_SERVICE: Final = 1
 ONLINE_EXPANSION: Final = 1
+READ_ONLY: Final = "readOnly"  # our key in a publish_context: the node may only read the volume
 
 
 # --- parts of several messages ---------------------------------------------------------------------------------------
@@ -133,6 +134,22 @@ class OneVolume(Message, frozen=True):
 
 class DeleteVolume(Message, frozen=True):
     volume_id: Annotated[str, 1] = ""
+
+
+class AttachVolume(Message, frozen=True):
+    volume_id: Annotated[str, 1] = ""
+    node_id: Annotated[str, 2] = ""
+    volume_capability: Annotated[VolumeCapability | None, 3] = None
+    readonly: Annotated[bool, 4] = False
+
+
+class Attached(Message, frozen=True):
+    publish_context: Annotated[dict[str, str], 1] = {}
+
+
+class DetachVolume(Message, frozen=True):
+    volume_id: Annotated[str, 1] = ""
+    node_id: Annotated[str, 2] = ""
 
 
 class ValidateVolume(Message, frozen=True):
@@ -227,6 +244,7 @@ class VolumeStats(Message, frozen=True):
 
 class NodeInfo(Message, frozen=True):
     node_id: Annotated[str, 1] = ""
+    max_volumes_per_node: Annotated[int, 2] = 0
 
 
 # --- the mounter: our own service ------------------------------------------------------------------------------------
@@ -262,6 +280,8 @@ PROBE: Final = Call(_IDENTITY, "Probe", Empty, Probed)
 CONTROLLER_FEATURES: Final = Call(_CONTROLLER, "ControllerGetCapabilities", Empty, Features)
 CREATE: Final = Call(_CONTROLLER, "CreateVolume", CreateVolume, OneVolume)
 DELETE: Final = Call(_CONTROLLER, "DeleteVolume", DeleteVolume, Empty)
+ATTACH: Final = Call(_CONTROLLER, "ControllerPublishVolume", AttachVolume, Attached)
+DETACH: Final = Call(_CONTROLLER, "ControllerUnpublishVolume", DetachVolume, Empty)
 VALIDATE: Final = Call(_CONTROLLER, "ValidateVolumeCapabilities", ValidateVolume, Validated)
 LIST: Final = Call(_CONTROLLER, "ListVolumes", ListVolumes, VolumePage)
 CAPACITY: Final = Call(_CONTROLLER, "GetCapacity", GetCapacity, Capacity)

@@ -17,12 +17,13 @@ from shoalfs.fs.csi.refusal import Code, Refusal, invalid
 from shoalfs.fs.csi.server import Route, route
 from shoalfs.fs.csi.turns import Turns
 from shoalfs.fs.fuse.mountinfo import Mount
+from shoalfs.mds.messages.grants import GRANTS_PER_NAME_MAX
 
-_READ_ONLY: Final = "ro"
 _TROUBLES: Final = {
     errno.ENOTCONN: "its mount has ended: start the pod again, and read the log of the node's mounter",
     errno.ENOENT: "its directory was removed from the cluster",
     errno.ESTALE: "its directory was removed from the cluster",
+    errno.EACCES: "this node has no grant for it any more: see `shoal client list`",
     None: f"its mount has not answered in {mounts.ANSWER_S:g} s: see `shoal status`",
 }
 
@@ -38,7 +39,7 @@ class Node:
         features = m.Features(tuple(m.Feature(m.Choice(feature)) for feature in m.NodeFeature))
         return [
             route(m.NODE_FEATURES, lambda _: features),
-            route(m.NODE_INFO, lambda _: m.NodeInfo(self._id)),
+            route(m.NODE_INFO, lambda _: m.NodeInfo(self._id, GRANTS_PER_NAME_MAX)),
             route(m.STAGE, self.stage),
             route(m.UNSTAGE, self.unstage),
             route(m.PUBLISH, self.publish),
@@ -51,7 +52,8 @@ class Node:
         point = checks.absolute("staging_target_path", request.staging_target_path)
         use = checks.use_of(request.volume_capability, Code.FAILED_PRECONDITION)
         volume_id = volume_ids.checked(request.volume_id)
-        wanted = Staged(point, use.mode, (*use.options, _READ_ONLY) if use.is_read_only else use.options)
+        read_only = use.is_read_only or m.READ_ONLY in request.publish_context
+        wanted = Staged(point, use.mode, (*use.options, "ro") if read_only else use.options)
         with self._turns.of(volume_id):
             record = self._records.read(volume_id)
             before = record.staged

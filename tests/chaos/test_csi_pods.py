@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from harness.cluster import COMMAND_S, require_fuse, wait_until
-from harness.csi import SHARED, Socket, capability, refused
+from harness.csi import BLOCK, SHARED, Socket, capability, refused
 from harness.hosts import Hosts, require_hosts
 from harness.machines import Machine, boot
 from harness.pods import KUBELET, Pod, start_kubelet
@@ -43,6 +43,7 @@ class Node:
         started(self.mounter, Socket(self.machine.path(f"{self.mounter.volumes['state']}/mounter.sock")))
 
     def join(self, server: Machine) -> None:
+        server.run(f"shoal client revoke csi-{self.machine.name}")
         token = server.run("shoal cluster token create client").split()[-1]
         done = self.mounter.execute("cluster", "join", "-", "--name", f"csi-{self.machine.name}", stdin=token)
         assert done.returncode == 0, done.stderr
@@ -91,11 +92,13 @@ class Kubernetes:
         for node in self.nodes:
             node.join(self.server)
 
-    def stage(self, node: Node, volume: str, wanted=SHARED) -> None:
-        node.csi.stage(volume, node.staging(volume), wanted)
+    def stage(self, node: Node, volume: str, wanted=SHARED, readonly: bool = False) -> None:
+        attached = self.controller(m.ATTACH, volume, node.id, wanted, readonly)
+        node.csi.stage(volume, node.staging(volume), wanted, attached.publish_context)
 
     def release(self, node: Node, volume: str, *pods: str) -> None:
         node.release(volume, *pods)
+        self.controller(m.DETACH, volume, node.id)
 
 
 @pytest.fixture(scope="module")
@@ -150,6 +153,71 @@ def test_after_the_mounter_is_killed_the_volume_is_abnormal_and_a_new_pod_works(
     node.start_mounter()
     assert (node.publish(volume, "new") / "file").read_text() == "synced\n"
     kubernetes.release(node, volume, "old", "new")
+
+
+def test_a_node_reaches_only_the_volumes_that_are_attached_to_it(kubernetes):
+    controller, (one, two) = kubernetes.controller, kubernetes.nodes
+    mine, other = controller.create("mine"), controller.create("other")
+
+    def assert_closed(node: Node, *paths: str) -> None:
+        for path in paths:
+            with refused("PERMISSION_DENIED"):
+                node.csi.stage(path, node.staging("/closed"))
+
+    assert_closed(one, mine, "/")
+    kubernetes.stage(one, mine)
+    kubernetes.stage(two, mine, readonly=True)
+    (one.publish(mine, "writer") / "file").write_text("mine")
+    assert (two.publish(mine, "reader") / "file").read_text() == "mine"
+    assert os.statvfs(two.publish(mine, "reader")).f_flag & os.ST_RDONLY
+    assert_closed(one, other)
+    by_hand = one.mounter.execute("mount", "-d", "--mkdir", f"shoal:{other}", "/mnt/other")
+    assert by_hand.returncode != 0
+    assert "no grant" in by_hand.stderr
+    assert os.listdir(f"/proc/{one.driver.first_process()}/root/etc/shoalfs") == [], "the driver has no keys"
+    kubernetes.release(one, mine, "writer")
+    assert_closed(one, mine)
+    assert (two.publish(mine, "reader") / "file").read_text() == "mine"
+    kubernetes.release(two, mine, "reader")
+
+
+def test_attaching_keeps_to_the_specification(kubernetes):
+    csi, (one, two) = kubernetes.controller, (node.id for node in kubernetes.nodes)
+    assert {2, 8} <= {feature.rpc.value for feature in csi(m.CONTROLLER_FEATURES).capabilities}
+    volume, alone = csi.create("attached"), capability(m.Mode.SINGLE_NODE_MULTI_WRITER)
+    for code, fields in [
+        ("INVALID_ARGUMENT", ("", one, SHARED)),
+        ("INVALID_ARGUMENT", (volume, "", SHARED)),
+        ("INVALID_ARGUMENT", (volume, one)),
+        ("INVALID_ARGUMENT", (volume, one, BLOCK)),
+        ("NOT_FOUND", ("/nowhere", one, SHARED)),
+        ("NOT_FOUND", (volume, "unknown", SHARED)),
+        ("NOT_FOUND", (volume, "server", SHARED)),
+    ]:
+        with refused(code):
+            csi(m.ATTACH, *fields)
+    with refused("INVALID_ARGUMENT"):
+        csi(m.DETACH, "", one)
+    assert csi(m.ATTACH, volume, one, alone) == csi(m.ATTACH, volume, one, alone)
+    with refused("ALREADY_EXISTS"):
+        csi(m.ATTACH, volume, one, alone, True)
+    for mode in (m.Mode.SINGLE_NODE_MULTI_WRITER, m.Mode.MULTI_NODE_SINGLE_WRITER):
+        with refused("FAILED_PRECONDITION", one):
+            csi(m.ATTACH, volume, two, capability(mode))
+    csi(m.ATTACH, volume, two, capability(m.Mode.MULTI_NODE_SINGLE_WRITER), True)
+    for fields in ((volume, one), (volume, one), (volume, "unknown" * 30), ("/nowhere", one), ("no path", one)):
+        csi(m.DETACH, *fields)
+    with refused("FAILED_PRECONDITION", two):
+        csi(m.DELETE, volume)
+    csi(m.ATTACH, volume, one, SHARED)
+    csi(m.DETACH, volume)
+    server = kubernetes.server
+    server.run("shoal trash retention 1d")
+    ino = server.run(f"cd /mnt/shoal{volume} && mkdir a && echo weights >a/file && stat -c %i .")
+    csi(m.DELETE, volume)
+    wait_until(lambda: not os.listdir(server.path("/mnt/shoal/kubernetes/.deleted")), "it is removed")
+    server.run(f"shoal trash restore /kubernetes/.deleted/attached.{ino} --to /rescued")
+    assert server.run("cat /mnt/shoal/rescued/a/file") == "weights", "also a volume that was granted comes back"
 
 
 def test_the_example_warms_a_dataset_up(kubernetes):

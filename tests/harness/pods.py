@@ -89,23 +89,23 @@ class Pod:
         self._machine.host.processes.append(process)
         return process
 
-    def _first_process(self) -> int:
+    def first_process(self) -> int:
         children = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children")
         wait_until(lambda: bool(children.read_text()), "the container has started")
         return int(children.read_text())
 
     def signal(self, number: int) -> None:
-        os.kill(self._first_process(), number)
+        os.kill(self.first_process(), number)
 
     def kill(self) -> None:
-        first = processes.identity(self._first_process())
+        first = processes.identity(self.first_process())
         self.signal(signal.SIGKILL)
         assert processes.wait_end(first, COMMAND_S)
         self.process.wait(COMMAND_S)
 
     def execute(self, *arguments: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         """`shoal` in the container, as by `kubectl exec`."""
-        enter = ["nsenter", f"--target={self._first_process()}", "--mount", "--net", "--uts", "--pid"]
+        enter = ["nsenter", f"--target={self.first_process()}", "--mount", "--net", "--uts", "--pid"]
         return subprocess.run(
             [*enter, *_SHOAL, *arguments],
             input=stdin,

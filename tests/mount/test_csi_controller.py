@@ -59,7 +59,9 @@ def test_every_role_has_the_same_identity_and_only_its_own_service(site, csi):
     assert all(name.endswith(".sock") for name in os.listdir(csi.path.parent))
 
 
-@pytest.mark.parametrize("method", ["CreateSnapshot", "ListSnapshots", "ControllerGetVolume", "ControllerModifyVolume"])
+@pytest.mark.parametrize(
+    "method", ["CreateSnapshot", "ListSnapshots", "ControllerPublishVolume", "ControllerGetVolume"]
+)
 def test_what_is_not_announced_is_unimplemented(csi, method):
     assert {feature.rpc.value for feature in csi(m.CONTROLLER_FEATURES).capabilities} == {1, 3, 4, 9, 13}
     with refused("UNIMPLEMENTED"):

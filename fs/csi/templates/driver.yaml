@@ -11,7 +11,7 @@ kind: CSIDriver
 metadata:
   name: "$name"
 spec:
-  attachRequired: false
+  attachRequired: true  # attaching gives the node its grant
   podInfoOnMount: false
   fsGroupPolicy: None  # otherwise the kubelet changes the group of every file when a pod starts
   volumeLifecycleModes: [Persistent]
@@ -55,6 +55,12 @@ rules:
   - apiGroups: [storage.k8s.io]
     resources: [storageclasses, csinodes, volumeattributesclasses]
     verbs: [get, list, watch]
+  - apiGroups: [storage.k8s.io]
+    resources: [volumeattachments]
+    verbs: [get, list, watch, patch]
+  - apiGroups: [storage.k8s.io]
+    resources: [volumeattachments/status]
+    verbs: [patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -83,7 +89,7 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: leader-election
 subjects:
   - {kind: ServiceAccount, name: controller, namespace: "$namespace"}
 ---
-# Makes, grows and deletes volumes. Running pods do not need it.
+# Makes, grows and deletes volumes, and grants them to nodes. Running pods do not need it.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -134,6 +140,11 @@ spec:
         - name: provisioner
           image: registry.k8s.io/sig-storage/csi-provisioner:v5.3.0
           args: [--csi-address=/run/csi/csi.sock, --leader-election, --timeout=60s, --worker-threads=8]
+          volumeMounts:
+            - {name: socket, mountPath: /run/csi}
+        - name: attacher
+          image: registry.k8s.io/sig-storage/csi-attacher:v4.9.0
+          args: [--csi-address=/run/csi/csi.sock, --leader-election, --timeout=60s]
           volumeMounts:
             - {name: socket, mountPath: /run/csi}
         - name: resizer

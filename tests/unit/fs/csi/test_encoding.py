@@ -43,6 +43,9 @@ KNOWN = [
     (m.DeleteVolume("/v"), fields("/v")),
     (m.ValidateVolume("/v", MAP, (USE,), MAP, MAP), fields("/v", MAP_BYTES, USE_BYTES, MAP_BYTES, None, MAP_BYTES)),
     (m.Validated(m.Confirmed(MAP, (USE,), MAP), "m"), fields(fields(MAP_BYTES, USE_BYTES, MAP_BYTES), "m")),
+    (m.AttachVolume("/v", "n", USE, True), fields("/v", "n", USE_BYTES, 1)),
+    (m.Attached(MAP), fields(MAP_BYTES)),
+    (m.DetachVolume("/v", "n"), fields("/v", "n")),
     (m.ListVolumes(3, "t"), fields(3, "t")),
     (m.VolumePage((m.OneVolume(m.Volume(7, "/v")),), "t"), fields(fields(fields(7, "/v")), "t")),
     (m.GetCapacity((USE,), MAP), fields(USE_BYTES, MAP_BYTES)),
@@ -56,7 +59,7 @@ KNOWN = [
     ),
     (m.VolumeAt("/v", "/t"), fields("/v", "/t")),
     (m.VolumeStats((m.Usage(3, 7, 4, 2),), m.Condition(True, "m")), fields(fields(3, 7, 4, 2), fields(1, "m"))),
-    (m.NodeInfo("n"), fields("n")),
+    (m.NodeInfo("n", 7), fields("n", 7)),
     (m.Mount("/v", "/s", ("ro",)), fields("/v", "/s", "ro")),
 ]
 
