@@ -31,7 +31,8 @@ log = logging.getLogger("shoal.fs.parts")
 class Parts:
     """``metadata`` must have begun its session. :meth:`run` must be running before the first request. ``notes_reads``:
     whether reads change access times; None: access times are not tracked. ``ordered_names``: changes of names may
-    return before they are on disk, unless closes may not."""
+    return before they are on disk, unless closes may not. ``creates_locally`` False: all files are created by the
+    leader. ``share``: see :class:`~shoalfs.fs.base.memory.Budget`."""
 
     def __init__(
         self,
@@ -43,11 +44,15 @@ class Parts:
         pages: PageVersions | None = None,
         durable_close: bool = False,
         ordered_names: bool = False,
+        creates_locally: bool = True,
         native: Creates | None = None,
         chunk_bytes_max: int = SCAN_CHUNK_BYTES_MAX,
         notes_reads: bool | None = None,
+        share: float = 1.0,
     ) -> None:
+        metadata.cache.share = share
         self._metadata = metadata
+        self.cache = metadata.cache
         self._data_path = data_path
         self.releases = ReleaseQueue(metadata)
         self._scans = ScanPrefetch(
@@ -55,6 +60,7 @@ class Parts:
             data_path.fetch_many,
             data_path.counters,
             chunk_bytes_max=chunk_bytes_max,
+            share=share,
         )
         access_times = None
         if notes_reads is not None:
@@ -73,7 +79,7 @@ class Parts:
         self.vfs = Vfs(metadata, data_path, files, handles, self._scans, kernel)
         self._scans.serve(files)
         self._native_creates: NativeCreates | None = None
-        if native is None or durable_close:
+        if native is None or durable_close or not creates_locally:
             self._directories = DirectoryLeases(metadata, self.releases)
         else:
             self._native_creates = NativeCreates(native, metadata.creates, files, metadata.creates.session, handles)
@@ -84,11 +90,11 @@ class Parts:
                 files=data_path,
                 closes=files.closing,
                 releases=self.releases,
-                directories=self._directories,
+                directories=self._directories if creates_locally else ABSENT,
                 entries=self._entries,
                 native=self._native_creates or ABSENT,
                 scans=self._scans,
-                is_ordered=ordered_names and not durable_close,
+                is_ordered=ordered_names and creates_locally and not durable_close,
             )
         )
 
