@@ -15,6 +15,7 @@ from shoalfs.transport.base.limits import PATH_BYTES_MAX
 from shoalfs.transport.process.config import MountTable, load
 
 DEFAULT_BYTES: Final = 1 << 30  # of a volume for which no size is asked
+NO_HOLDER: Final = "noholder"  # the one option that is for the mounter, and not for `shoal mount`
 _FLAGS_BYTES_MAX: Final = 4096
 _FS_TYPES: Final = ("", "shoalfs", "shoal", "fuse.shoalfs")
 _OURS: Final = ("mount.mds", "mount.subdir", "mount.allow_other", "mount.metrics", "tls.")
@@ -84,7 +85,8 @@ def mount_options(flags: tuple[str, ...]) -> tuple[tuple[str, ...], MountTable]:
     if sum(len(flag.encode()) for flag in flags) > _FLAGS_BYTES_MAX or any("\0" in flag for flag in flags):
         raise invalid(f"mountOptions: expected at most {_FLAGS_BYTES_MAX} bytes of text")
     options = tuple(filter(None, ",".join(flags).split(",")))
-    for option in options:
+    of_mount = [option for option in options if option != NO_HOLDER]
+    for option in of_mount:
         name = option.partition("=")[0][:50]
         try:
             settings = parse_options(option)
@@ -94,7 +96,7 @@ def mount_options(flags: tuple[str, ...]) -> tuple[tuple[str, ...], MountTable]:
         except UserError:
             raise invalid(f"mountOptions: {name}: unknown, or a wrong value: see the keys of [mount]") from None
     try:
-        return options, load(None, parse_options(",".join(options))).mount
+        return options, load(None, parse_options(",".join(of_mount))).mount
     except UserError as error:
         raise invalid(f"mountOptions: {error}") from None
 

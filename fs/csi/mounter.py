@@ -33,6 +33,7 @@ _TURN_S: Final = 30.0
 _END_S: Final = 60.0  # for an unmounted one to commit what it has
 _CALL_S: Final = 110.0  # the kubelet waits for 120 s
 _POLL_S: Final = 0.02
+_CANNOT_HOLD: Final = "-o holder:"  # in the message of a mount whose kernel is too old for a holder
 
 
 class Mounting(Protocol):
@@ -74,23 +75,34 @@ class Mounter:
 
     def mount(self, request: m.Mount) -> m.Empty:
         volume_id, point = volume_ids.checked(request.volume_id), checks.absolute("point", request.point)
-        options = ",".join((*checks.mount_options(request.options)[0], "allow_other", f"subdir={volume_id}"))
+        asked = checks.mount_options(request.options)[0]
+        options = ",".join((*(one for one in asked if one != checks.NO_HOLDER), "allow_other", f"subdir={volume_id}"))
         with self._turn(point) as lock:
             if mounts.of_volume(volume_id, point) is not None:
                 if not mounts.is_dead(point):
                     return m.Empty()
                 log.warning("%s: the mount of %s has ended: mounting it again", point, volume_id)
                 bind_mounts.unmount(point, lazy=True)
-            lock.truncate(0)
-            command = self._command(point, options)
-            status = subprocess.call(
-                command, stdin=subprocess.DEVNULL, stdout=lock, stderr=lock, cwd="/", start_new_session=True
-            )
-            if status != 0:
-                lock.seek(0)
-                said = lock.read().decode(errors="replace").strip().rpartition("\n")[2].removeprefix("shoal: ")
-                raise Refusal(Code.INTERNAL, said or f"shoal mount has ended with status {status}")
+            failure = self._start(point, options if checks.NO_HOLDER in asked else f"holder,{options}", lock)
+            if _CANNOT_HOLD in failure and "holder" not in asked:
+                log.warning("%s: this mount ends when its process does: %s", point, failure)
+                failure = self._start(point, options, lock)
+        if failure:
+            raise Refusal(Code.INTERNAL, failure)
         return m.Empty()
+
+    def _start(self, point: str, options: str, lock: BinaryIO) -> str:
+        """Why it has not mounted; empty if it has."""
+        lock.truncate(0)
+        command = self._command(point, options)
+        status = subprocess.call(
+            command, stdin=subprocess.DEVNULL, stdout=lock, stderr=lock, cwd="/", start_new_session=True
+        )
+        if status == 0:
+            return ""
+        lock.seek(0)
+        said = lock.read().decode(errors="replace").strip().rpartition("\n")[2].removeprefix("shoal: ")
+        return said or f"shoal mount has ended with status {status}"
 
     def _command(self, point: str, options: str) -> list[str]:
         where = self._cluster

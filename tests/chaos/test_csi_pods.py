@@ -2,7 +2,9 @@
 
 import contextlib
 import fcntl
+import json
 import os
+import random
 import signal
 from pathlib import Path
 
@@ -80,7 +82,8 @@ class Kubernetes:
         files = (first.path("/etc/shoalfs/shoal.toml"), *first.path("/etc/shoalfs/shoal").iterdir())
         self.secret = {file.name: file.read_bytes() for file in files}
         first.run("rm -r /etc/shoalfs")
-        objects = yaml.safe_load_all(self.server.run("shoal csi manifest"))
+        objects = list(yaml.safe_load_all(self.server.run("shoal csi manifest")))
+        self.mount_options = next(each["mountOptions"] for each in objects if each["kind"] == "StorageClass")
         workloads = {each["metadata"]["name"]: each for each in objects if "template" in each.get("spec", {})}
         for machine in machines:
             start_kubelet(machine)
@@ -138,6 +141,28 @@ def test_pods_notice_nothing_when_the_driver_is_killed_or_the_mounter_is_deleted
     one.start_mounter()
     assert (there / "log").read_text() == "before\nwithout a driver\nafter\n"
     kubernetes.release(two, volume, "b")
+
+
+def test_pods_go_on_when_the_process_of_their_mount_is_killed(kubernetes):
+    node, volume = kubernetes.nodes[0], kubernetes.controller.create("held")
+    kubernetes.stage(node, volume, capability(m.Mode.MULTI_NODE_MULTI_WRITER, *kubernetes.mount_options))
+    found = list(node.machine.path(node.mounter.volumes["state"]).glob("run/mount-held-*.holder"))
+    if not found:
+        kubernetes.release(node, volume)
+        assert "FUSE_NOTIFY_RESEND" in node.mounter.log.read_text()
+        pytest.skip("this kernel is too old for a holder")
+    data = random.Random(21).randbytes(6 << 20)
+    with open(node.publish(volume, "writer") / "file", "w+b", buffering=0) as file:
+        for _ in range(2):
+            file.write(data)
+            node.mounter.kill_inside(json.loads(found[0].read_text())["server"])
+            file.write(data)
+            os.fsync(file.fileno())
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        assert os.pread(file.fileno(), len(data), len(data)) == data
+    assert json.loads(found[0].read_text())["takeovers"] == 2
+    assert kubernetes.server.path(f"/mnt/shoal{volume}/file").read_bytes() == 4 * data
+    kubernetes.release(node, volume, "writer")
 
 
 def test_after_the_mounter_is_killed_the_volume_is_abnormal_and_a_new_pod_works(kubernetes):

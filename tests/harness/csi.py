@@ -145,17 +145,17 @@ class Site:
         self._mds = mountinfo.mounted_at(str(cluster.point), mountinfo.mounts()).mds
         self._drivers: list[Driver] = []
 
-    def driver(self, *options: object, name: str = "csi") -> Driver:
-        return self._process(name, "serve", "--root", self.root, "--node-id", "node-1", *options)
+    def driver(self, *options: object, name: str = "csi", env: dict[str, str] | None = None) -> Driver:
+        return self._process(name, "serve", "--root", self.root, "--node-id", "node-1", *options, env=env)
 
     def mounter(self) -> Driver:
         return self._process("mounter", "mounter", f"unix://{self.directory}/socket/mounter.sock")
 
-    def _process(self, name: str, *arguments: object) -> Driver:
+    def _process(self, name: str, *arguments: object, env: dict[str, str] | None = None) -> Driver:
         where = [f"--mds={address}" for address in self._mds]
         log = self.cluster.state / "log" / f"{self.directory.name}-{name}.log"
         self._drivers.append(
-            Driver(self.directory / "socket" / f"{name}.sock", log, *arguments, *where, "--state", self.state)
+            Driver(self.directory / "socket" / f"{name}.sock", log, *arguments, *where, "--state", self.state, env=env)
         )
         return self._drivers[-1]
 

@@ -103,6 +103,11 @@ class Pod:
         assert processes.wait_end(first, COMMAND_S)
         self.process.wait(COMMAND_S)
 
+    def kill_inside(self, pid: int) -> None:
+        """A process of the container, by the id that it has there."""
+        enter = ["nsenter", f"--target={self.first_process()}", "--pid"]
+        subprocess.run([*enter, "sh", "-c", f"kill -KILL {pid}"], check=True)
+
     def execute(self, *arguments: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         """`shoal` in the container, as by `kubectl exec`."""
         enter = ["nsenter", f"--target={self.first_process()}", "--mount", "--net", "--uts", "--pid"]

@@ -294,6 +294,17 @@ def test_a_volume_holds_its_size_and_grows_while_it_is_used(site, csi):
     csi.unstage(volume, point)
 
 
+def test_where_no_holder_can_run_a_volume_is_mounted_without_unless_it_asks_for_one(site, volume):
+    point = site.staging()
+    with site.driver("--role", "node", name="old", env={"SHOAL_WITHOUT_NATIVE": "1"}) as old:
+        with refused("INTERNAL", "-o holder:"):
+            old.stage(volume, point, capability(5, "holder"))
+        old.stage(volume, point)
+        assert "ends when its process does" in old.log.read_text()
+        (point / "file").touch()
+        old.unstage(volume, point)
+
+
 def test_a_mount_that_has_ended_is_abnormal_and_the_next_pod_gets_a_new_one(site, csi, volume):
     point, old, new = site.staging(), site.target(), site.target()
     csi.stage(volume, point)
@@ -333,7 +344,8 @@ def test_after_a_reboot_and_after_the_records_are_lost_all_goes_on(site, csi, vo
         bind_mounts.unmount(str(path), lazy=True)
     shutil.rmtree(target.parent)
     target = site.target()
-    csi.stage(volume, point, capability(5, "noatime"))
+    csi.stage(volume, point, capability(5, "noholder"))
+    assert len(site.mount_processes(point)) == 1
     csi.publish(volume, point, target)
     (record,) = set(site.state.glob("csi/*.json")) - before
     record.write_text("{")

@@ -23,6 +23,7 @@ metadata:
 provisioner: "$name"
 allowVolumeExpansion: true
 reclaimPolicy: Delete
+mountOptions: [memory=1GiB]  # of each volume on each node
 parameters:
   onDelete: trash
 ---
