@@ -72,8 +72,8 @@ class Controller:
             try:
                 async with self._volumes() as volumes:
                     is_done = await volumes.sweep()
-            except (OSError, ShoalError) as error:
-                log.warning("cannot remove the files of deleted volumes, trying again later: %s", error)
+            except* (OSError, ShoalError) as errors:
+                log.warning("cannot remove the files of deleted volumes, trying again later: %s", errors.exceptions[0])
                 is_done = False
             with trio.move_on_after(math.inf if is_done else _SWEEP_AGAIN_S):
                 while not self._has_deleted.is_set():  # noqa: ASYNC110 - a thread sets it

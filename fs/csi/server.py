@@ -50,8 +50,8 @@ def route(call: Call[Request, Reply], handler: Callable[[Request], Reply]) -> Ro
 
 @asynccontextmanager
 async def serving(path: str, routes: Iterable[Route]) -> AsyncIterator[None]:
-    """Serve at the socket ``path`` while the block runs. Calls that are under way then get some seconds to end. Raises
-    UserError, OSError."""
+    """Serve at the socket ``path`` while the block runs. Calls that are under way then are finished, and answered
+    if that takes some seconds at most. Raises UserError, OSError."""
     _check_free(path)
     room = threading.Semaphore(_CALLS_MAX)
     threads = ThreadPoolExecutor(_CALLS_MAX + _SPARE_THREADS, "csi")
@@ -72,6 +72,7 @@ async def serving(path: str, routes: Iterable[Route]) -> AsyncIterator[None]:
     finally:
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(server.stop(_GRACE_S).wait)
+            await trio.to_thread.run_sync(threads.shutdown)
 
 
 def _target(path: str) -> str:

@@ -44,15 +44,16 @@ async def run_mounter(path: str, where: Cluster, *, task_status: "trio.TaskStatu
     """Serve until cancelled, and then until the last volume is unstaged: when this process ends, its container does,
     with all mounts."""
     mounter = Mounter(where)
-    async with server.serving(path, mounter.routes()):
-        task_status.started()
-        try:
+    try:
+        async with server.serving(path, mounter.routes()):
+            task_status.started()
             await trio.sleep_forever()
-        finally:
-            with trio.CancelScope(shield=True):
-                told = 0
-                while count := len(await trio.to_thread.run_sync(mounter.in_use)):
-                    if count != told:
-                        log.warning("serving on until the last volume is unstaged, %d now: drain the node", count)
-                        told = count
-                    await trio.sleep(_LOOK_S)
+    except trio.Cancelled:
+        with trio.CancelScope(shield=True):
+            # Only while no call is served is "none" certain: one that is under way may be about to mount.
+            while points := await trio.to_thread.run_sync(mounter.in_use):
+                async with server.serving(path, mounter.routes()):
+                    log.warning("serving on until the last of %d volumes is unstaged: drain the node", len(points))
+                    while await trio.to_thread.run_sync(mounter.in_use):  # noqa: ASYNC110 - nothing tells of it
+                        await trio.sleep(_LOOK_S)
+        raise
