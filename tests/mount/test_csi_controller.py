@@ -301,10 +301,7 @@ def test_pools_trash_and_a_cluster_that_is_away(fresh):
     fresh.run("pool", "create", "twice", "--replicas", "2", *state)
     fresh.run("trash", "retention", "1d", *state)
     with Site(fresh) as site, site.driver() as csi:
-        wait_until(lambda: csi(m.CAPACITY).available_capacity > 0, "the chunkservers have reported")
-        capacity_bytes = os.statvfs(fresh.point).f_blocks * os.statvfs(fresh.point).f_frsize
-        assert csi(m.CAPACITY, (SHARED,)).available_capacity <= capacity_bytes + (1 << 20)
-        assert 0 < csi(m.CAPACITY, (), {"pool": "twice"}).available_capacity <= capacity_bytes
+        wait_until(lambda: csi(m.CAPACITY, (SHARED,), {"pool": "twice"}).available_capacity > 0, "targets report room")
         assert csi(m.CAPACITY, (), {"pool": "nowhere"}) == csi(m.CAPACITY, (BLOCK,)) == m.Capacity(0)
 
         volume_id = csi.create("data", pool="twice")

@@ -3,6 +3,7 @@
 import itertools
 import os
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -91,7 +92,8 @@ def test_delete_is_finished_by_the_successor_without_being_asked(site):
     for number in range(20):
         (site.files(volume) / f"{number}").mkdir()
     driver.arm(10)
-    csi(m.DELETE, volume)
+    with suppress(grpc.RpcError):  # it may die before its answer has left
+        csi(m.DELETE, volume)
     assert csi.process.wait(COMMAND_S) == -9
     assert os.listdir(deleted)
     driver.start()

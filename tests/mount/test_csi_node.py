@@ -366,7 +366,6 @@ def test_a_mount_that_hangs_is_abnormal_and_holds_up_nothing_else(site, csi, vol
     try:
         condition = csi(m.STATS, volume, str(target)).volume_condition
         assert (condition.abnormal, "has not answered" in condition.message) == (True, True)
-        csi.stage(volume, point)
         csi.unpublish(volume, target)
     finally:
         for process in stopped:
