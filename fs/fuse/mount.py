@@ -55,6 +55,7 @@ from shoalfs.transport.metrics.registry import REGISTRY
 log = logging.getLogger("shoal.fs.mount")
 
 FSTYPE: Final = "shoalfs"
+_LABEL_CHARS: Final = 400  # of the mount point in the name of its session, which has a limit
 START_MS: Final = 30_000  # how long a mount waits for a metadata service that does not respond
 _TELL_AFTER_S: Final = 0.5  # an election takes about as long, and is not reported
 _TOLD_MAX: Final = 8  # different reasons that are reported
@@ -113,6 +114,8 @@ def fuse_options(options: MountOptions) -> set[str]:
     if options.subdir.strip("/"):
         source += f",subdir=/{options.subdir.strip('/')}"  # `shoal info` and others read it from there
     source = source.replace("\\", "\\\\").replace(",", "\\,")  # libfuse splits at commas that are not escaped
+    # pyfuse3 takes ASCII only, and libfuse reads octal.
+    source = "".join(chr(byte) if byte < 128 else f"\\{byte:o}" for byte in os.fsencode(source))
     chosen |= {f"fsname={FSTYPE}:{source}", f"subtype={FSTYPE}"}
     chosen |= {"default_permissions", "nosuid", "nodev"}
     if options.no_atime:
@@ -149,7 +152,7 @@ async def run(
         handles = held.handles
     kernel = KernelCache(handles.withdraw_attributes, reports_opens=not options.untold)
     has_place = options.session_file_path and inheritance is None  # otherwise the holder has the file
-    place = session_file(options.session_file_path) if has_place else nullcontext(inheritance and inheritance.previous)
+    place = session_file(options.session_file_path) if has_place else nullcontext()
 
     async with _until_cancelled() as end:
         if held is not None and held.mounted is not None:
@@ -158,14 +161,14 @@ async def run(
             async with connect(
                 Cluster(options.metadata, options.cluster_id, carriers),
                 name,
-                f"{name}:{options.mountpoint}",
+                f"{name}:{options.mountpoint[-_LABEL_CHARS:]}",
                 kernel,
                 handles,
                 partial(_make_files, options, handles, held),
                 start_ms=options.start_ms,
                 on_start_failure=_teller(tell, options.start_ms),
-                previous=previous,
-                ledger=held and held.requests,
+                previous=previous if inheritance is None else inheritance.previous,
+                ledger=None if held is None else held.requests,
             ) as connection:
                 with REGISTRY.reading(partial(metrics.of_mount, connection, options.budget.dirty_bytes)):
                     await _serve(_Mount(options, handles, kernel, held, end, task_status), connection)
@@ -244,7 +247,7 @@ class _Mount:
     @property
     def before(self) -> Mounted | None:
         """None: this process mounts the filesystem."""
-        return self.held and self.held.mounted
+        return None if self.held is None else self.held.mounted
 
     def guarding(self) -> AbstractAsyncContextManager[None]:
         return nullcontext() if self.held is None else self.held.guarding()
@@ -338,7 +341,7 @@ async def _answer_kernel(mount: _Mount, root: Root, operations: Operations, nati
         metrics.time_handlers(operations)
     mount.end.defer()
     resumed = None if held is None or before is None else takeover.Resumed(held, operations, fuse_options(options))
-    ours = _begin(options, operations) if before is None else before.device
+    ours = _begin(options, operations) if resumed is None else resumed.ours
     try:
         descriptor = _fuse_descriptor() if resumed is None else resumed.descriptor
         request_loop.install(descriptor, loader.shim)

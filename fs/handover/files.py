@@ -30,7 +30,7 @@ class KeptFiles:
     """What the files share. Call :meth:`attach` before the first write."""
 
     def __init__(self, records: Records, journal: Journal, ledger: requests.Requests, handles: KeptHandles) -> None:
-        self.unsynced = Table(records, "unsynced", InodeId, Inode)  # has all files of the journal, too
+        self.unsynced = Table[InodeId, Inode](records, "unsynced", InodeId, Inode)  # has all files of the journal, too
         self.journal = journal
         self.ledger = ledger
         self.handles = handles
@@ -94,7 +94,9 @@ class KeptFile(FileData):
         """Without the write lease the caller commits the bytes before it replies."""
         count = await super().write(offset_bytes, data)
         kept = self._kept
-        if kept.metadata.write_leases.keeps(self.ino) and not kept.journal.add(self.ino, offset_bytes, data, self._written_ns):
+        if kept.metadata.write_leases.keeps(self.ino) and not kept.journal.add(
+            self.ino, offset_bytes, data, self._written_ns
+        ):
             await self.flush(durable=False)
             await kept.make_room()
         return count

@@ -12,6 +12,7 @@ all that time; it gives way when the new holder is ready to fork.
 """
 
 import gc
+import importlib
 import logging
 import os
 import select
@@ -44,6 +45,7 @@ from shoalfs.transport.process.log_file import LogFile
 log = logging.getLogger("shoal.fs.holder")
 
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2, signal.SIGCHLD)
+_IMPORTED_LATE: Final = ("shoalfs.mds.client.renewal", "shoalfs.transport.process.metrics")  # by other mounts
 _LOOK_S: Final = 0.2  # no signal tells that only the main thread of the server has ended
 _GIVE_WAY_S: Final = 1.0  # then the server is killed
 _TRIAL_S: Final = 60.0
@@ -81,6 +83,8 @@ def hold(arguments: list[str], point: str, session_file_path: str, readiness: Re
             raise UserError(f"this release keeps records of format {FORMAT}, the mount of {trial.format}: mount again")
         if trial.is_trial:
             return 0
+    for name in _IMPORTED_LATE:
+        importlib.import_module(name)
     gc.collect()
     gc.freeze()  # or a server's collector would copy all pages that it shares with the holder
     holder = _Holder(arguments, point, session_file_path, readiness)
@@ -307,8 +311,8 @@ class _Holder:
     def _execute(self) -> None:
         """Returns only if that fails. Signals wait until the new program heeds them."""
         assert self._device is not None, "a server serves"
-        file, channel = self._previous and self._previous.fileno(), self._server.channel.fileno()
-        counters = self._takeovers, self._handovers
+        file = None if self._previous is None else self._previous.fileno()
+        channel, counters = self._server.channel.fileno(), (self._takeovers, self._handovers)
         handed = _Handed(FORMAT, False, self._memory, self._device, file, self._server.pid, channel, *counters)
         environment = {**os.environ, **self._readiness.manager.environment()}
         environment[status.UPGRADE] = msgspec.json.encode(handed).decode()
