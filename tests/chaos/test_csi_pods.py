@@ -146,21 +146,29 @@ def test_pods_notice_nothing_when_the_driver_is_killed_or_the_mounter_is_deleted
 def test_pods_go_on_when_the_process_of_their_mount_is_killed(kubernetes):
     node, volume = kubernetes.nodes[0], kubernetes.controller.create("held")
     kubernetes.stage(node, volume, capability(m.Mode.MULTI_NODE_MULTI_WRITER, *kubernetes.mount_options))
-    found = list(node.machine.path(node.mounter.volumes["state"]).glob("run/mount-held-*.holder"))
-    if not found:
+    if "FUSE_NOTIFY_RESEND" in node.mounter.log.read_text():
         kubernetes.release(node, volume)
-        assert "FUSE_NOTIFY_RESEND" in node.mounter.log.read_text()
         pytest.skip("this kernel is too old for a holder")
+
+    def server_after(takeovers: int) -> int:
+        def told() -> list[int]:
+            files = node.machine.path(node.mounter.volumes["state"]).glob("run/mount-held-*.holder")
+            statuses = [json.loads(file.read_text()) for file in files]
+            return [each["server"] for each in statuses if each["serving"] and each["takeovers"] == takeovers]
+
+        wait_until(lambda: bool(told()), f"it serves after {takeovers} takeovers")
+        return told()[0]
+
     data = random.Random(21).randbytes(6 << 20)
     with open(node.publish(volume, "writer") / "file", "w+b", buffering=0) as file:
-        for _ in range(2):
+        for takeovers in range(2):
             file.write(data)
-            node.mounter.kill_inside(json.loads(found[0].read_text())["server"])
+            node.mounter.kill_inside(server_after(takeovers))
             file.write(data)
             os.fsync(file.fileno())
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
         assert os.pread(file.fileno(), len(data), len(data)) == data
-    assert json.loads(found[0].read_text())["takeovers"] == 2
+    assert server_after(2)
     assert kubernetes.server.path(f"/mnt/shoal{volume}/file").read_bytes() == 4 * data
     kubernetes.release(node, volume, "writer")
 

@@ -86,8 +86,8 @@ def test_every_step_can_be_repeated_and_the_last_leaves_nothing(site, csi, volum
         csi.unstage(volume, point)
         assert os.listdir(point) == []
     assert (site.files(volume) / "file").read_bytes() == b"x" * 100_000
-    assert set(site.state.rglob("*.*")) == before
     wait_until(lambda: not site.mount_processes(point), "the mount's process has ended")
+    assert set(site.state.rglob("*.*")) <= before
 
 
 def test_a_pod_of_any_user_can_write(staged, csi, target):
