@@ -21,6 +21,7 @@ from shoalfs.transport.base.limits import (
     INLINE_BYTES_DEFAULT,
     INLINE_BYTES_MAX,
 )
+from shoalfs.transport.base.versions import NEWEST_VERSION, OLDEST_VERSION
 
 FORMAT_VERSION: Final = 3
 _NOTHING_APPLIED: Final = Applied(0, 0, 0)
@@ -60,7 +61,7 @@ def format_store(
             raise WrongCluster(f"this store belongs to cluster {before.cluster_id.hex()}")
         return
     with store.write() as txn:
-        records.FORMAT.store(txn, keys.FORMAT, records.Format(cluster_id, FORMAT_VERSION))
+        records.FORMAT.store(txn, keys.FORMAT, records.Format(cluster_id, FORMAT_VERSION, NEWEST_VERSION))
         for pool in pools:
             records.POOL.store(txn, keys.pool(pool.id), pool)
         map_store.store_epoch(txn, 1)
@@ -102,6 +103,16 @@ def check_format(txn: ReadTxn) -> None:
         raise StorageFailed("the metadata store is empty: it was never formatted")
     if made.version != FORMAT_VERSION:
         raise StorageFailed(f"the metadata store has format {made.version}, this program reads {FORMAT_VERSION}")
+    if made.cluster_version > NEWEST_VERSION:
+        raise StorageFailed(
+            f"the cluster was upgraded to version {made.cluster_version}, and this release knows {NEWEST_VERSION} at "
+            "most: install the release of the other nodes"
+        )
+    if made.cluster_version < OLDEST_VERSION:
+        raise StorageFailed(
+            f"the cluster has version {made.cluster_version}, and this release needs {OLDEST_VERSION} at least: go "
+            "back to the release before, and run `shoal cluster upgrade finish`"
+        )
 
 
 def load_applied(txn: ReadTxn) -> Applied:

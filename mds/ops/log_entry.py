@@ -13,10 +13,12 @@ An entry is a version byte, then msgpack. Each version adds something to the one
        names that a mount has made already (STEPS)
 ====== ====================================================================================================
 
-Nodes write entries of the last version. A program that does not know a version must not apply such an entry, because it
-would reach another state. Older entries have the same result as in the programs that wrote them. The commands' bodies
-are the bytes that the clients sent. An empty entry is the no-op with which a leader begins its term; it is never
-encoded here.
+The last of these is written in a cluster of the first version (:mod:`shoalfs.transport.base.versions`). Each later
+version of the cluster has the next number, and the first entry with that number raises the cluster's version.
+
+A program that does not know a version must not apply such an entry, because it would reach another state. Older
+entries have the same result as in the programs that wrote them. The commands' bodies are the bytes that the clients
+sent. An empty entry is the no-op with which a leader begins its term; it is never encoded here.
 """
 
 from collections.abc import Sequence
@@ -28,10 +30,12 @@ from shoalfs.mds.messages import Command
 from shoalfs.transport.base.errors import StorageFailed
 from shoalfs.transport.base.ids import SessionId
 from shoalfs.transport.base.method import Message
+from shoalfs.transport.base.versions import FIRST_VERSION, NEWEST_VERSION
 
 _UNBOUNDED_VERSION: Final = b"\x01"
 _VERSION: Final = b"\x07"
-_KNOWN_VERSIONS: Final = frozenset({_UNBOUNDED_VERSION, b"\x02", b"\x03", b"\x04", b"\x05", b"\x06", _VERSION})
+_AHEAD: Final = _VERSION[0] - FIRST_VERSION  # by so much the number of an entry is above the version of its cluster
+_KNOWN_VERSIONS: Final = frozenset(bytes([number]) for number in range(1, NEWEST_VERSION + _AHEAD + 1))
 _TIME_MAX_NS: Final = (1 << 63) - 1
 
 
@@ -39,6 +43,11 @@ class LogEntry(Message, frozen=True):
     now_ns: int
     commands: tuple[tuple[SessionId, Command], ...]
     is_full: bool = False
+
+
+def cluster_version_of(data: bytes) -> int:
+    """The version that the cluster has at least, from this entry on."""
+    return max(data[0] - _AHEAD, FIRST_VERSION)
 
 
 def is_bounded(data: bytes) -> bool:
@@ -60,10 +69,16 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(LogEntry)
 
 
-def encode_entry(now_ns: int, commands: Sequence[tuple[SessionId, Command]], *, is_full: bool = False) -> bytes:
+def encode_entry(
+    now_ns: int,
+    commands: Sequence[tuple[SessionId, Command]],
+    *,
+    is_full: bool = False,
+    cluster_version: int = FIRST_VERSION,
+) -> bytes:
     """``now_ns`` is the leader's clock; applying the entry makes it monotone. ``is_full``: the leader's metadata store
     is full."""
-    return _VERSION + _encoder.encode((now_ns, commands, is_full))
+    return bytes([cluster_version + _AHEAD]) + _encoder.encode((now_ns, commands, is_full))
 
 
 def decode_entry(data: bytes) -> LogEntry:
@@ -71,7 +86,7 @@ def decode_entry(data: bytes) -> LogEntry:
     skipped a committed entry would differ from the others forever."""
     if bytes(data[:1]) not in _KNOWN_VERSIONS:
         raise StorageFailed(
-            f"a log entry has format {data[:1].hex() or 'nothing'}; this program reads {_VERSION.hex()}"
+            f"a log entry has format {data[:1].hex() or 'nothing'}; this program reads {max(_KNOWN_VERSIONS).hex()}"
         )
     try:
         entry = _decoder.decode(memoryview(data)[1:])

@@ -21,7 +21,7 @@ import msgspec
 from shoalfs.mds.messages import Command, Op, Outcome
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.model.store_format import check_format, load_applied
-from shoalfs.mds.ops.log_entry import decode_entry, has_large_pools, is_bounded, is_of_today
+from shoalfs.mds.ops.log_entry import cluster_version_of, decode_entry, has_large_pools, is_bounded, is_of_today
 from shoalfs.mds.ops.table import ALWAYS, NEVER, OPERATIONS
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import BOUNDS, UNBOUNDED
@@ -41,6 +41,7 @@ from shoalfs.transport.base.errors import (
 from shoalfs.transport.base.limits import ERROR_TEXT_BYTES_MAX, OUTCOME_BYTES_MAX, SLOTS_PER_SESSION
 
 _OPS: Final = {int(op): op for op in Op}
+_FEATURES: Final = {int(op): row.feature for op, row in OPERATIONS.items() if row.feature is not None}
 _DECODERS: Final = {op: msgspec.msgpack.Decoder(row.request) for op, row in OPERATIONS.items()}
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -71,6 +72,7 @@ class Machine:
             check_format(txn)
             self._applied = load_applied(txn)
             self._members = records.MEMBERS.load(txn, keys.MEMBERS)
+            self._format = records.FORMAT.require(txn, keys.FORMAT)
 
     @property
     def applied_index(self) -> int:
@@ -79,6 +81,10 @@ class Machine:
     @property
     def members(self) -> Members | None:
         return self._members
+
+    @property
+    def cluster_version(self) -> int:
+        return self._format.cluster_version
 
     def durable_index(self) -> int:
         return self._store.durable_applied()
@@ -105,7 +111,7 @@ class Machine:
         members: Members | None,
         refused: Mapping[tuple[int, int], DamagedRecord],
     ) -> list[list[Outcome]]:
-        applied = self._applied
+        applied, made = self._applied, self._format
         outcomes: list[list[Outcome]] = []
         with self._store.write() as txn:
             batch = WriteBatch(txn)
@@ -114,6 +120,9 @@ class Machine:
                 now_ns, entry_outcomes = applied.now_ns, []
                 if data:
                     entry = decode_entry(data)
+                    if cluster_version_of(data) > made.cluster_version:
+                        made = msgspec.structs.replace(made, cluster_version=cluster_version_of(data))
+                        records.FORMAT.store(batch, keys.FORMAT, made)
                     now_ns = max(now_ns, entry.now_ns)
                     bounds = BOUNDS if is_bounded(data) else UNBOUNDED
                     is_today, large_pools = is_of_today(data), has_large_pools(data)
@@ -124,7 +133,10 @@ class Machine:
                             continue
                         try:
                             batch.between_commands()
-                            context = Context(now_ns, session, bounds, entry.is_full, is_today, large_pools)
+                            context = Context(
+                                now_ns, session, bounds, entry.is_full, is_today, large_pools,
+                                cluster_version=made.cluster_version,
+                            )  # fmt: skip
                             entry_outcomes.append(_run(batch, context, command))
                         except DamagedRecord as error:
                             raise _DamagedCommandError(place, error) from error
@@ -134,7 +146,7 @@ class Machine:
             records.APPLIED.store(txn, keys.APPLIED, applied)
             if members is not None:
                 records.MEMBERS.store(txn, keys.MEMBERS, members)
-        self._applied = applied
+        self._applied, self._format = applied, made
         self._members = members or self._members
         return outcomes
 
@@ -146,6 +158,8 @@ def _run(txn: WriteBatch, context: Context, command: Command) -> Outcome:
     """Apply a command, or return its outcome if it was applied already. Raises DamagedRecord."""
     session = context.session
     op = _OPS.get(command.op)
+    if command.op in _FEATURES and not _FEATURES[command.op].is_in(context.cluster_version):
+        op = None
     if session == 0:
         if op is None or OPERATIONS[op].session is ALWAYS:
             return _outcome_of(NotAllowed("this operation needs a session"))

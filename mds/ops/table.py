@@ -112,6 +112,7 @@ from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
 from shoalfs.transport.base.method import Message, Nothing
+from shoalfs.transport.base.versions import Feature
 
 CHUNKSERVERS: Final = frozenset({CHUNKSERVER})
 LEADER_ONLY: Final = frozenset[str]()  # the leader proposes them itself
@@ -132,7 +133,7 @@ ALWAYS, NEVER, EITHER = Session
 @dataclass(frozen=True, slots=True)
 class Row:
     """One operation. ``senders``: the roles of peers that may send it. ``touches`` adds what it will change to a write
-    set."""
+    set. ``feature``: until it is switched on, the operation is as unknown as it is to older nodes."""
 
     request: type[Message]
     reply: type[Message]
@@ -140,6 +141,7 @@ class Row:
     senders: frozenset[str]
     session: Session
     touches: Callable[[ReadTxn, Any, WriteSet], None]
+    feature: Feature | None = None
 
 
 OPERATIONS: Final[dict[Op, Row]] = {

@@ -1,19 +1,21 @@
 """What an operation knows besides its request."""
 
 import errno
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from shoalfs.mds.messages import Inode
 from shoalfs.mds.store.bounds import BOUNDS, Bounds
 from shoalfs.transport.base.errors import BadMessage, PosixError
 from shoalfs.transport.base.ids import SessionId
 from shoalfs.transport.base.limits import TIME_NS_MAX, TIME_NS_MIN
+from shoalfs.transport.base.versions import NEWEST_VERSION
 
 
 @dataclass(frozen=True, slots=True)
 class Context:
     now_ns: int  # monotone over the whole log
     session: SessionId  # a live one; 0 for commands of the leader, a chunkserver or an operator
+    cluster_version: int = field(default=NEWEST_VERSION, kw_only=True)  # says which features are switched on
     bounds: Bounds = BOUNDS
     is_full: bool = False
     is_of_today: bool = True  # False for entries of programs that do not know whiteouts and times of writes

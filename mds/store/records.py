@@ -16,6 +16,7 @@ from shoalfs.mds.store.txn import ReadTxn, Txn
 from shoalfs.transport.base.errors import DamagedRecord
 from shoalfs.transport.base.ids import InodeId, SessionId
 from shoalfs.transport.base.method import Message
+from shoalfs.transport.base.versions import FIRST_VERSION
 
 T = TypeVar("T", bound=Message)
 
@@ -84,10 +85,11 @@ class Recorded(Message, frozen=True):
 
 
 class Format(Message, frozen=True):
-    """Written once, when the filesystem is created."""
+    """``version``: of the store. ``cluster_version``: see :mod:`shoalfs.transport.base.versions`."""
 
     cluster_id: bytes
     version: int
+    cluster_version: int = FIRST_VERSION
 
 
 class MapEpoch(Message, frozen=True):
