@@ -30,6 +30,7 @@ from shoalfs.mds.leader.background_plan import BackgroundPlan, Clock
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.service import MdsService
 from shoalfs.mds.leader.state import LeaderState
+from shoalfs.mds.leader.upgrades import Upgrades
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.messages import MDS, Pool
 from shoalfs.mds.messages.membership import Member, Members
@@ -66,6 +67,7 @@ from shoalfs.transport.base.limits import (
     STORE_BYTES_MAX_DEFAULT,
     TARGET_OUT_MS_DEFAULT,
 )
+from shoalfs.transport.base.versions import FEATURES
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.metrics.registry import REGISTRY
 from shoalfs.transport.process.config import Config
@@ -205,8 +207,10 @@ def _layout(options: MdsOptions) -> Layout:
 
 
 def _founding(options: MdsOptions, cluster_id: bytes) -> Members:
-    """The founders of a new filesystem, with the incarnation that follows from its settings."""
+    """The founders of a new filesystem, with the incarnation that follows from its settings. Founders with other
+    features would begin at another version of the cluster, so they do not form a group."""
     content = [cluster_id, *(msgspec.msgpack.encode(part) for part in (_pool(options), _layout(options)))]
+    content += [feature.name.encode() for feature in FEATURES]
     return founding(founders_of(options), content, secrets.token_bytes(16))
 
 
@@ -240,7 +244,8 @@ def _as_configured(members: Members, cluster_id: bytes, options: MdsOptions) -> 
     if members.incarnation not in (b"", configured.incarnation):
         raise UserError(
             f"mds: {options.data_dir}: begun for nodes {members.described()}, or with another replicas, min_ack, "
-            "chunk_bytes or inline_bytes than [mds] has; nothing was founded yet: remove the directory and start again"
+            "chunk_bytes or inline_bytes than [mds] has, or by another release; nothing was founded yet: remove the "
+            "directory and start again"
         )
     return configured
 
@@ -292,7 +297,7 @@ async def _live(
         machine = Machine(map_rows, OnDamage.REFUSE)
         snapshots = SnapshotSource(store)
         raft = _raft_node(store, journal, machine, network, snapshots, options)
-        batcher = GroupCommit(raft, raft.time_ns, lambda: store.room().is_full)
+        batcher = GroupCommit(raft, raft.time_ns, lambda: store.room().is_full, lambda: machine.cluster_version)
         state = _leader_state(options)
         metadata = MdsService(store, raft, batcher, state, _now_ms)
         metadata.install(service)
@@ -313,6 +318,7 @@ async def _live(
             stack.enter_context(options.settings.followed_by(partial(_take_reloaded, state, plan)))
         async with trio.open_nursery() as nursery:
             await nursery.start(raft.run)
+            await nursery.start(Upgrades(store, machine, raft, state, network, service, metadata.leading).run)
             nursery.start_soon(metadata.run)
             nursery.start_soon(batcher.run)
             nursery.start_soon(duties.run)

@@ -3,12 +3,14 @@
 import enum
 import socket
 import sys
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from shoalfs.fs.admin.connection import ConfigOption
-from shoalfs.fs.admin.output import Format, OutputOption, print_line, print_rows, say
+from shoalfs.fs.admin.connection import ConfigOption, MdsOption, call, locate
+from shoalfs.fs.admin.connection import StateOption as UpStateOption
+from shoalfs.fs.admin.output import Format, OutputOption, print_json, print_line, print_rows, say
 from shoalfs.fs.admin.readable import date
 from shoalfs.fs.admin.state_dir import StateDir
 from shoalfs.transport.base.errors import UserError
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
 app = typer.Typer(help="Found a cluster; let machines join and leave it.", rich_markup_mode=None)
 token_app = typer.Typer(help="Tokens: each lets one machine join.", rich_markup_mode=None)
 cert_app = typer.Typer(help="The machines' certificates. They are renewed by themselves.", rich_markup_mode=None)
+upgrade_app = typer.Typer(help="Change to a new release while the cluster is used.", rich_markup_mode=None)
 
 _PORT: Final = 7400
 _TOKEN_LIFE: Final = "24h"  # noqa: S105 - a duration
@@ -194,6 +197,7 @@ def stop(config: ConfigOption = None, state: StateOption = None) -> None:
 
 app.add_typer(token_app, name="token")
 app.add_typer(cert_app, name="cert")
+app.add_typer(upgrade_app, name="upgrade")
 
 
 @token_app.command("create")
@@ -274,6 +278,27 @@ def revoke_certificate(node: MachineArgument, config: ConfigOption = None, state
 
     trio.run(operating.revoke_certificate, _existing(config, state), node)
     say(f"the certificate of {node} was revoked")
+
+
+@upgrade_app.command("status")
+def upgrade_status(
+    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: UpStateOption = None
+) -> None:
+    """Show the version of the cluster and of its servers and clients, and what `finish` still waits for."""
+    from shoalfs.fs.machines import upgrading
+
+    told = upgrading.as_json(call(locate(mds, config, state), partial(upgrading.ask, finish=False)))
+    (print_json if output is Format.JSON else upgrading.show)(told)
+
+
+@upgrade_app.command("finish")
+def finish_upgrade(mds: MdsOption = None, config: ConfigOption = None, state: UpStateOption = None) -> None:
+    """Switch on the features of the new release. Refused until all servers and clients run it. Afterwards none can go
+    back."""
+    from shoalfs.fs.machines import upgrading
+
+    found = call(locate(mds, config, state), partial(upgrading.ask, finish=True))
+    say(f"the cluster has version {found.cluster_version}, with all its features")
 
 
 def _existing(config: str | None, state: str | None) -> "Installation":

@@ -27,6 +27,7 @@ from shoalfs.transport.base.limits import (
     ENTRY_COMMANDS_MAX,
     PROPOSALS_QUEUED_MAX,
 )
+from shoalfs.transport.base.versions import FIRST_VERSION
 
 ENTRIES_IN_FLIGHT_MAX: Final = 2
 REGISTRATIONS_QUEUED_MAX: Final = 256  # answered in two seconds or so; a server that waits longer asks again
@@ -99,11 +100,16 @@ class GroupCommit:
     """Turns commands into entries. ``run`` must be running for commands to be answered."""
 
     def __init__(
-        self, log: ReplicatedLog, now_ns: Callable[[], int], is_full: Callable[[], bool] = lambda: False
+        self,
+        log: ReplicatedLog,
+        now_ns: Callable[[], int],
+        is_full: Callable[[], bool] = lambda: False,
+        cluster_version: Callable[[], int] = lambda: FIRST_VERSION,
     ) -> None:
         self._log = log
         self._now_ns = now_ns
         self._is_full = is_full  # whether this node's store is; decides for all nodes while it leads
+        self._cluster_version = cluster_version
         self._queue: deque[_Waiting] = deque()
         self._registrations: deque[_Waiting] = deque()
         self._work = trio.lowlevel.ParkingLot()
@@ -198,7 +204,8 @@ class GroupCommit:
                 w.submission.fail(NotLeader())
             if not batch:
                 return
-        entry = encode_entry(self._now_ns(), [(w.session, w.command) for w in batch], is_full=self._is_full())
+        commands = [(w.session, w.command) for w in batch]
+        entry = encode_entry(self._now_ns(), commands, is_full=self._is_full(), cluster_version=self._cluster_version())
         assert len(entry) <= ENTRY_BYTES_MAX, len(entry)
         try:
             index, outcomes = await self._log.propose(entry)

@@ -5,6 +5,7 @@ from collections import Counter
 from contextlib import closing
 from typing import Final, Never
 
+import msgspec
 import trio
 
 from shoalfs.transport.base.errors import PeerUnreachable, ProtocolViolation, ShoalError
@@ -51,7 +52,8 @@ async def serve(
                     link.close()
                     continue
                 counters["connections"] += 1
-                connection = Connection(link, hello, service, room, dialler=False)
+                offered = msgspec.structs.replace(hello, version=max(hello.version, service.oldest_version))
+                connection = Connection(link, offered, service, room, dialler=False)
                 nursery.start_soon(_serve_connection, connection, link.name, service)
 
 

@@ -15,6 +15,7 @@ from shoalfs.transport.base.buffers import Payload
 from shoalfs.transport.base.errors import ShoalError
 from shoalfs.transport.base.limits import LINKS_TOLD_MAX
 from shoalfs.transport.base.method import A, AnyMethod, Method, Q
+from shoalfs.transport.base.versions import OLDEST_VERSION
 from shoalfs.transport.metrics.families import Family, counter, gauge
 from shoalfs.transport.rpc import activity
 from shoalfs.transport.wire.link_status import ACTIVITY, LINKS, Activity, GetActivity, GetLinks, Links
@@ -48,12 +49,13 @@ method's handler has to do it. A ShoalError that it raises is the answer."""
 class Service:
     """The methods that this side answers; LINKS and ACTIVITY always. ``counters`` are for operators: connections,
     requests, frames_bad and others. ``accepted`` are the open connections that peers have dialled. ``revoked``:
-    proved identities (see LinkInfo) that are refused."""
+    proved identities (see LinkInfo) that are refused. ``oldest_version``: so are peers that speak nothing as new."""
 
     def __init__(self) -> None:
         self.counters: Counter[str] = Counter()
         self.accepted: set[Connection] = set()
         self.revoked: frozenset[str] = frozenset()
+        self.oldest_version = OLDEST_VERSION
         self._handlers: dict[int, Handler[Any, Any]] = {}
         self._prompts: dict[int, Prompt[Any, Any]] = {}
         self._methods: dict[int, AnyMethod] = {}
@@ -90,6 +92,13 @@ class Service:
         for connection in self.accepted:
             if connection.proved in peers:
                 connection.close("its certificate was revoked")
+
+    def require(self, version: int) -> None:
+        """From now on refuse peers that do not speak this version, and close the connections that they have."""
+        self.oldest_version = version
+        for connection in self.accepted:
+            if connection.peer.version < version:
+                connection.close(f"the cluster was upgraded to version {version}")
 
     def handler(self, method: AnyMethod) -> Handler[Any, Any]:
         return self._handlers[method.number]

@@ -50,10 +50,11 @@ from shoalfs.transport.base.limits import (
     REQUEST_TIMEOUT_MS_MAX,
 )
 from shoalfs.transport.base.method import AnyMethod, Message
+from shoalfs.transport.base.versions import NEWEST_VERSION, OLDEST_VERSION
 from shoalfs.transport.wire.frame import Frame, Header, Kind, encode_head
 from shoalfs.version import __version__
 
-PROTOCOL_VERSION: Final = 5
+PROTOCOL_VERSION: Final = OLDEST_VERSION  # what a hello offers at least
 
 
 class Hello(Message, frozen=True):
@@ -63,6 +64,9 @@ class Hello(Message, frozen=True):
     "client", "chunkserver", "mds" or "admin"; ``name`` is for people. ``credits`` is how many requests the receiver of
     this hello may have outstanding at its sender. ``no_verbs`` says why a dialler that may use verbs does not; else it
     is empty. ``release`` is the sender's release of shoalfs, empty before 0.2.0.
+
+    The sender speaks the versions from ``version`` to ``newest``, which is 0 if it is of a release that speaks one
+    only. In the hello that a session keeps of its peer, ``version`` is the one that both have agreed on.
     """
 
     version: int = PROTOCOL_VERSION
@@ -72,6 +76,7 @@ class Hello(Message, frozen=True):
     credits: int = CREDITS_DEFAULT
     no_verbs: str = ""
     release: str = ""
+    newest: int = 0
 
 
 class State(enum.Enum):
@@ -148,8 +153,9 @@ def _decode(kind: type[Any], control: bytes) -> Any:
         raise BadMessage(f"{kind.__name__}: {error}") from None
 
 
-def _speaks(version: int, release: str) -> str:
-    return f"{version} (shoalfs {release or 'before 0.2.0'})"
+def _speaks(hello: Hello) -> str:
+    versions = f"{hello.version} to {hello.newest}" if hello.newest > hello.version else hello.version
+    return f"{versions} (shoalfs {hello.release or 'before 0.2.0'})"
 
 
 class Session:
@@ -160,7 +166,8 @@ class Session:
         assert len(hello.cluster_id) in (0, 16), hello.cluster_id
         self.state = State.GREETING
         self.peer = hello  # until the peer's own hello has come
-        self._hello = hello
+        newest = max(hello.version, hello.newest or NEWEST_VERSION)
+        self._hello = msgspec.structs.replace(hello, release=__version__, newest=newest)
         self._methods = methods
         self._dialler = dialler
         self._last_id = 0
@@ -182,7 +189,7 @@ class Session:
     # --- sending: each returns the bytes that precede the payload ---
     def greeting(self, no_verbs: str = "") -> bytes:
         """The hello of this side."""
-        hello = msgspec.structs.replace(self._hello, no_verbs=no_verbs[:LINK_REASON_CHARS_MAX], release=__version__)
+        hello = msgspec.structs.replace(self._hello, no_verbs=no_verbs[:LINK_REASON_CHARS_MAX])
         return encode_head(Kind.HELLO, _encode(hello))
 
     def request(
@@ -288,17 +295,15 @@ class Session:
             peer: Hello = _decode(Hello, frame.control)
         except BadMessage as error:
             raise ProtocolViolation(str(error)) from None
-        if peer.version != self._hello.version:
-            raise VersionMismatch(
-                self._differ(
-                    "speaks protocol", _speaks(peer.version, peer.release), _speaks(self._hello.version, __version__)
-                )
-            )
+        newest = max(peer.version, peer.newest)
+        agreed = min(newest, self._hello.newest)
+        if agreed < max(peer.version, self._hello.version):
+            raise VersionMismatch(self._differ("speaks protocol", _speaks(peer), _speaks(self._hello)))
         if len(peer.cluster_id) not in (0, 16) or not 0 < peer.credits <= CREDITS_MAX:
             raise ProtocolViolation("a malformed hello")
         if peer.cluster_id and self._hello.cluster_id and peer.cluster_id != self._hello.cluster_id:
             raise WrongCluster(self._differ("is of cluster", peer.cluster_id.hex(), self._hello.cluster_id.hex()))
-        self.peer = peer
+        self.peer = msgspec.structs.replace(peer, version=agreed, newest=newest)
         self.state = State.OPEN
         return Greeted(b"" if self._dialler else self.greeting())
 

@@ -135,8 +135,31 @@ def test_another_version_is_refused_by_name():
         receive(Session(Hello(), {}, dialler=False), Session(Hello(version=new), {}, dialler=True).greeting())
 
 
+@pytest.mark.parametrize(
+    ("caller", "server", "agreed"),
+    [((5, 5), (5, 6), 5), ((5, 6), (5, 5), 5), ((5, 6), (5, 6), 6), ((5, 7), (6, 6), 6), ((6, 8), (5, 7), 7)],
+)
+def test_both_sides_agree_on_the_newest_version_that_both_speak(caller, server, agreed):
+    one, two = pair(Hello(caller[0], newest=caller[1]), Hello(server[0], newest=server[1]))
+    assert (one.peer.version, two.peer.version) == (agreed, agreed)
+    assert (one.peer.newest, two.peer.newest) == (server[1], caller[1])
+
+
+def test_versions_without_one_in_common_are_refused_with_both_ranges():
+    with pytest.raises(VersionMismatch, match=r"server speaks protocol 7 to 8 .* speaks protocol 5 to 6"):
+        pair(Hello(5, newest=6), Hello(7, newest=8))
+
+
+def test_a_release_that_names_one_version_speaks_that_one_and_is_answered_with_it():
+    hello = encode_head(Kind.HELLO, msgspec.msgpack.encode(msgspec.structs.astuple(Hello(5))[:7]))
+    server = Session(Hello(5, newest=6), {}, dialler=False)
+    answer = receive(server, hello).answer
+    assert (server.peer.version, server.peer.newest) == (5, 5)
+    assert msgspec.msgpack.decode(answer[len(encode_head(Kind.HELLO, b"")) :])[0] == 5
+
+
 def test_a_release_that_does_not_tell_its_name_is_an_old_one():
-    fields = msgspec.structs.astuple(Hello(version=PROTOCOL_VERSION - 1))[:-1]
+    fields = msgspec.structs.astuple(Hello(version=PROTOCOL_VERSION - 1))[:6]
     hello = encode_head(Kind.HELLO, msgspec.msgpack.encode(fields))
     with pytest.raises(VersionMismatch, match=r"shoalfs before 0\.2\.0"):
         receive(Session(Hello(), {}, dialler=False), hello)
