@@ -30,7 +30,8 @@ from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.fuse.previous_session import session_file
-from shoalfs.fs.fuse.raw_handlers import NativeOps
+from shoalfs.fs.fuse.profiler import Profiler
+from shoalfs.fs.fuse.raw_handlers import Handler, NativeOps
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
 from shoalfs.fs.fuse.root_inode import find_root
 from shoalfs.fs.meta.metadata_cache import MetadataCache
@@ -265,6 +266,7 @@ async def _answer_kernel(
         always=always,
     )
     taken: AbstractAsyncContextManager[None] = nullcontext()
+    native: dict[int, Handler] = {}
     if loader.shim is not None:
         if known is not None:
             loader.shim.refuse_opens()
@@ -274,7 +276,8 @@ async def _answer_kernel(
         ops = (metrics.TimedNativeOps if REGISTRY.is_timing else NativeOps)(
             loader.shim, vfs, shared, ranges, credentials, pages, timeouts, root, known, last=last, always=always
         )
-        taken = ops.running()
+        taken, native = ops.running(), ops.handlers
+    Profiler(operations, native, root, parts.cache, handles).offer()
     end.defer()
     ours = _begin(options, operations)
     try:

@@ -99,6 +99,11 @@ class NativeOps:
         # would not know whether they were applied.
         self._waiting: dict[int, trio.CancelScope] = {}
 
+    @property
+    def handlers(self) -> dict[int, Handler]:
+        """By opcode. They may be replaced at any time."""
+        return self._handlers
+
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Accept requests while the block runs. Those that are open at its end are answered with EIO, also if it is

@@ -48,6 +48,7 @@ class Parts:
         notes_reads: bool | None = None,
     ) -> None:
         self._metadata = metadata
+        self.cache = metadata.cache
         self._data_path = data_path
         self.releases = ReleaseQueue(metadata)
         self._scans = ScanPrefetch(
