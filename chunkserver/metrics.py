@@ -5,8 +5,15 @@ from typing import Final
 
 from shoalfs.chunkserver.target.target_manager import TargetSet
 from shoalfs.transport.metrics.families import Family, counter, gauge, histogram
+from shoalfs.transport.metrics.timings import Timing
 
 _SHOWN_CALLS: Final = ("read", "write", "fdatasync")  # each takes 15 series for each target
+
+
+def disk_timings(targets: TargetSet) -> list[Timing]:
+    """Of the reads, writes and syncs of all targets."""
+    timings = [target.watch.timings for target in targets.living.values()]
+    return [of[call] for of in timings for call in _SHOWN_CALLS if call in of]
 
 
 def of_targets(targets: TargetSet) -> Iterator[Family]:

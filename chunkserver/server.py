@@ -38,8 +38,10 @@ from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tcp import is_everywhere
 from shoalfs.transport.metrics.registry import REGISTRY
 from shoalfs.transport.process.machine_files import MachineFiles
+from shoalfs.transport.rpc.activity import disk_time
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve
+from shoalfs.transport.wire.link_status import DISK_TIME
 from shoalfs.transport.wire.session import Hello
 
 HEARTBEAT_PATIENCE_MS: Final = 3_000  # a heartbeat searches for the leader for this long; half of TARGET_DOWN_MS
@@ -94,6 +96,7 @@ async def run(
         leader = LeaderFinder(network, options.mds, HEARTBEAT_PATIENCE_MS)
         service = ChunkService(options.node, keeper.targets, Forwarder(network, Addresses(leader)), options.local_reads)
         service.rpc.add(ADD_TARGET, keeper.answer_add)
+        service.rpc.add(DISK_TIME, partial(disk_time, partial(metrics.disk_timings, keeper.targets)))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(leader.learn)
             if options.machine is not None:

@@ -1,16 +1,18 @@
-"""What a server tells `shoal top`: sums, of which the command takes differences."""
+"""What a server tells `shoal top` and `shoal profile`: sums, of which the commands take differences."""
 
 import os
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Final
 
+from shoalfs.transport.base.method import Nothing
 from shoalfs.transport.metrics.registry import REGISTRY
 from shoalfs.transport.metrics.timings import Timing
 from shoalfs.transport.wire.link_status import ACTIVITY, Activity, Traffic
 
 if TYPE_CHECKING:
     from shoalfs.transport.rpc.connection import Connection
+    from shoalfs.transport.rpc.service import Call
 
 _RUN: Final = os.urandom(8)  # a process id is the same after each start in a container
 _NAME_CHARS_MAX: Final = 100  # so that CONNECTIONS_MAX peers fit one frame
@@ -29,6 +31,14 @@ def report(asking: "Connection", accepted: Collection["Connection"]) -> Activity
         total=_traffic([timing for method, timing in REGISTRY.served.items() if method != ACTIVITY.name]),
         peers={one.number: (one.peer.name[:_NAME_CHARS_MAX], _traffic([one.served])) for one in connections},
     )
+
+
+async def disk_time(
+    timings: Callable[[], list[Timing]], call: "Call", request: Nothing, payload: memoryview
+) -> Traffic:
+    """The handler of DISK_TIME, once it is given the ``timings`` of the server's disks."""
+    REGISTRY.time_for(call.connection)
+    return _traffic(timings())
 
 
 def _traffic(timings: list[Timing]) -> Traffic:

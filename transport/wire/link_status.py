@@ -6,7 +6,7 @@ own, and the dialler's from the hello. For `shoal top` it reports what each has 
 
 from typing import Final
 
-from shoalfs.transport.base.method import Message, Method
+from shoalfs.transport.base.method import Message, Method, Nothing
 
 
 class GetLinks(Message, frozen=True):
@@ -63,4 +63,6 @@ class Activity(Message, frozen=True):
 
 
 ACTIVITY: Final = Method(21, "net.activity", GetActivity, Activity, roles=frozenset({"admin"}))
+DISK_TIME: Final = Method(382, "net.disk_time", Nothing, Traffic, roles=frozenset({"admin", "client"}))
+"""The calls of a server to its disks. As for ACTIVITY, they are counted while a connection that has asked is open."""
 LINKS: Final = Method(20, "net.links", GetLinks, Links, roles=frozenset({"admin"}))
