@@ -73,9 +73,11 @@ from shoalfs.transport.metrics.registry import REGISTRY
 from shoalfs.transport.process.config import Config
 from shoalfs.transport.process.machine_files import MachineFiles
 from shoalfs.transport.process.settings import Settings
+from shoalfs.transport.rpc.activity import disk_time
 from shoalfs.transport.rpc.client_pool import Network, open_network
 from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.rpc.service import Service
+from shoalfs.transport.wire.link_status import DISK_TIME
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
 
 log = logging.getLogger("shoal.mds.server")
@@ -307,6 +309,7 @@ async def _live(
         dumps.install(service, metadata.leading)
         inspections = CheckWorkers(store, Path(options.data_dir, STORE), Path(options.data_dir, CHECKING))
         inspections.install(service, metadata.leading)
+        service.add(DISK_TIME, partial(disk_time, lambda: [raft.syncs]))
         service.add(PEER, raft.handle_peer)
         service.add(PEER_BEFORE, raft.handle_older)
         service.add(OPEN_SNAPSHOT, snapshots.handle_open)
@@ -318,7 +321,6 @@ async def _live(
             stack.enter_context(options.settings.followed_by(partial(_take_reloaded, state, plan)))
         async with trio.open_nursery() as nursery:
             await nursery.start(raft.run)
-            await nursery.start(Upgrades(store, machine, raft, state, network, service, metadata.leading).run)
             nursery.start_soon(metadata.run)
             nursery.start_soon(batcher.run)
             nursery.start_soon(duties.run)
@@ -327,6 +329,7 @@ async def _live(
             nursery.start_soon(inspections.run)
             nursery.start_soon(periodic.run, store, options.backup)
             nursery.start_soon(checkpoints.run, store, journal)
+            await nursery.start(Upgrades(store, machine, raft, state, network, service, metadata.leading).run)
             if options.machine is not None:
                 await nursery.start(_be_authority, options, hello, carriers, store, raft, service, metadata)
             address: str = await nursery.start(serve, carriers, options.listen, service, hello)

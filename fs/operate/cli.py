@@ -1,4 +1,4 @@
-"""`shoal config`, `shoal top` and `shoal debug`. Each imports its work when it is called."""
+"""`shoal config`, `shoal top`, `shoal profile` and `shoal debug`. Each imports its work when it is called."""
 
 import os
 import time
@@ -7,11 +7,13 @@ from typing import Annotated
 
 import typer
 
-from shoalfs.fs.admin import joined
+from shoalfs.fs.admin import joined, mountpoint
 from shoalfs.fs.admin.connection import ConfigOption, MdsOption, StateOption, call, locate
 from shoalfs.fs.admin.output import Format, OutputOption, print_json, print_line, say
 from shoalfs.fs.admin.readable import size
 from shoalfs.fs.admin.state_dir import StateDir
+from shoalfs.fs.fuse import mountinfo
+from shoalfs.transport.base.errors import UserError
 
 config_app = typer.Typer(help="Show and check the configuration.", rich_markup_mode=None)
 debug_app = typer.Typer(help="Collect what a report of a fault needs.", rich_markup_mode=None)
@@ -84,6 +86,29 @@ def top(
     if not interval_s > 0:  # nan passes every bound
         raise typer.BadParameter("expected a number", param_hint="--interval")
     call(locate(mds, config, state), partial(viewing.run, interval_s, count, output))
+
+
+def profile(
+    mnt: Annotated[str, typer.Argument(metavar="MNT", help="A mount on this machine, or a path in it.")],
+    seconds: Annotated[
+        float, typer.Option("--seconds", metavar="S", min=0.1, max=86_400, help="How long; Ctrl-C ends it earlier.")
+    ] = 10.0,
+    output: OutputOption = Format.TABLE,
+    config: ConfigOption = None,
+) -> None:
+    """Show where the time of a mount goes: kernel, metadata, data and disks, by request, and the slowest files."""
+    import trio
+
+    from shoalfs.fs.operate import profile as profiling
+
+    if not seconds > 0:  # nan passes every bound
+        raise typer.BadParameter("expected a number", param_hint="--seconds")
+    mount = mountinfo.mount_of(mountpoint.absolute(mnt), mountinfo.mounts())
+    if mount is None or not mount.is_shoal:
+        raise UserError(f"{mnt}: not in a mount of shoalfs: `findmnt -t fuse.shoalfs` lists them")
+    on_begin = partial(say, f"profiling {mount.point} for {seconds:g} s, or until Ctrl-C")
+    told = trio.run(profiling.run, mount, locate(None, config, None, mount), seconds, on_begin)
+    (print_json if output is Format.JSON else profiling.show)(told)
 
 
 @debug_app.command()

@@ -52,10 +52,10 @@ class Service:
     proved identities (see LinkInfo) that are refused. ``oldest_version``: so are peers that speak nothing as new."""
 
     def __init__(self) -> None:
+        self.oldest_version = OLDEST_VERSION
         self.counters: Counter[str] = Counter()
         self.accepted: set[Connection] = set()
         self.revoked: frozenset[str] = frozenset()
-        self.oldest_version = OLDEST_VERSION
         self._handlers: dict[int, Handler[Any, Any]] = {}
         self._prompts: dict[int, Prompt[Any, Any]] = {}
         self._methods: dict[int, AnyMethod] = {}
