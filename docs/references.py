@@ -23,10 +23,13 @@ from shoalfs.fs.admin.connections import Server
 from shoalfs.fs.admin.fsck_findings import Finding
 from shoalfs.fs.admin.host_checks import Line, Mark
 from shoalfs.fs.admin.readable import duration, size
+from shoalfs.fs.base.profile import Profile, Spent
 from shoalfs.fs.cli import doctor, fsck, gc, info, pool, raft, repair, s3, scrub, session, status, targets, trash
 from shoalfs.fs.cli.help import SECTIONS
-from shoalfs.fs.machines import operating
-from shoalfs.fs.operate import config_check, origins, rates
+from shoalfs.fs.fuse.mountinfo import Mount
+from shoalfs.fs.machines import operating, upgrading
+from shoalfs.fs.machines.join_token import JoinToken
+from shoalfs.fs.operate import config_check, origins, profile, rates
 from shoalfs.fs.s3.keys import AccessKey
 from shoalfs.fs.tiers import cli as tier
 from shoalfs.fs.tiers import policy_cli
@@ -34,7 +37,9 @@ from shoalfs.fs.tiers.policy import Policy
 from shoalfs.mds.messages import ClusterMap, Extent, Inode, MdsStatus, Trashed
 from shoalfs.mds.messages.membership import GroupStatus
 from shoalfs.mds.messages.roster import Machine, Roster, Token
+from shoalfs.mds.messages.upgrades import Process, Versions
 from shoalfs.transport.base.ids import ChunkId, InodeId, PgId, TargetId, chunk_id
+from shoalfs.transport.base.versions import Feature
 from shoalfs.transport.process import config
 from shoalfs.transport.wire.link_status import Activity, Links
 
@@ -58,8 +63,9 @@ _COMMANDS_HEAD: Final = """\
 
 An error is one line on stderr: what, where, what to do next. Stdout has data only.
 
-**JSON**, with `-o json`: keys are only ever added. Their ends say the unit (`_bytes`, `_ms`, `_ns` since 1970). What is
-not known is `null`. Beside a name that is not UTF-8 stand its exact bytes, under its key with `_base64` behind it.
+**JSON**, with `-o json` or `--json`: keys are only ever added. Their ends say the unit (`_bytes`, `_ms`, `_ns` since
+1970). What is not known is `null`. Beside a name that is not UTF-8 stand its exact bytes, under its key with `_base64`
+behind it.
 
 ## Options of all commands
 
@@ -140,7 +146,7 @@ def _command(name: str, command: Any, common: Mapping[str, Any]) -> Iterator[str
         places = [_written(p) for p in own if p.param_type_name == "argument"]
         text = command.callback.__doc__ if below else command.help
         yield f"### {' '.join([name, *places])}\n\n{_paragraph(text)}\n\n"
-        shared = [f"`{p.opts[0]}`" for p in command.params if p.help in common]
+        shared = [f"`{p.opts[0]}`" for p in command.params if p.help in common and p.opts != ["--json"]]
         if own:
             yield _options(own) + "\n"
         if shared:
@@ -207,6 +213,8 @@ def example(kind: Any) -> Any:
             return kind.cls(**made | ({"chunk": _CHUNK} if "chunk" in made else {}))
         case msgspec.inspect.VarTupleType():
             return (example(kind.item_type),)
+        case msgspec.inspect.ListType():
+            return [example(kind.item_type)]
         case msgspec.inspect.TupleType():
             return tuple(example(item) for item in kind.item_types)
         case msgspec.inspect.DictType():
@@ -251,6 +259,20 @@ def _top() -> object:
     return rates.between(*(rates.Sample({server: one, other: one}, (session,)) for one in (before, now)))
 
 
+def _profile() -> object:
+    told = profile.as_json(Mount("", "/", "/mnt", "", ""), _of(Profile), {"name": _of(Spent)}, "text")
+    return told | {"parts": told["parts"][-1:]}  # the first has no number of requests
+
+
+def _upgrade() -> object:
+    processes = (Process("mds", "1", "text", 2), Process("mds", "2", "text", 1))
+    return upgrading.as_json(Versions(1, (Feature("name", 2),), processes))
+
+
+def _new_tokens() -> object:
+    return operating.new_token_rows([JoinToken(("tcp:host:1",), bytes(32), bytes(16), "client", 1)])
+
+
 def _info() -> object:
     inode = msgspec.structs.replace(_of(Inode), mode=0o100644, ino=InodeId(1))
     return info.as_json("path", info.Held(inode, (_of(Extent),), _of(ClusterMap)))
@@ -260,8 +282,12 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
     "shoal status": _status,
     "shoal info": _info,
     "shoal top": _top,
+    "shoal profile": _profile,
     "shoal config show": lambda: origins.describe(None, {}),
     "shoal config check": lambda: config_check.as_json(["text"]),
+    "shoal cluster add-metadata": _new_tokens,
+    "shoal cluster token create": _new_tokens,
+    "shoal cluster upgrade status": _upgrade,
     "shoal cluster token list": lambda: operating.token_rows(Roster(0, tokens={"id": _of(Token)})),
     "shoal cluster cert list": lambda: operating.certificate_rows(
         Roster(0, machines={"id": msgspec.structs.replace(_of(Machine), role="client")})
@@ -273,6 +299,7 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
     "shoal fsck repair": lambda: repair.Outcome(True, [repair.Step(_finding(), "text", "repaired")]).as_json(),
     "shoal scrub status": lambda: scrub.describe(_of(MdsStatus)),
     "shoal trash list": lambda: [trash.as_json(_of(Trashed))],
+    "shoal trash retention": lambda: trash.retention_as_json(1),
     "shoal s3 key create": lambda: s3.as_json(_of(AccessKey), "text"),
     "shoal s3 key list": lambda: [s3.as_json(_of(AccessKey))],
     "shoal target list": lambda: targets.describe(_of(MdsStatus)),

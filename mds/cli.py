@@ -9,6 +9,7 @@ import typer
 from shoalfs.transport.base.errors import UserError
 from shoalfs.transport.process import daemon
 from shoalfs.transport.process.config import Address, Config, load
+from shoalfs.transport.process.progress import metered
 from shoalfs.transport.process.settings import Settings
 
 if TYPE_CHECKING:
@@ -126,8 +127,8 @@ def rebuild(
     found = making.Headers()
     for name in headers:
         try:
-            with open(name, "rb") as file:
-                making.read(found, file, name)
+            with open(name, "rb") as file, metered(f"reading {name}", file) as counted:
+                making.read(found, counted, name)
         except OSError as error:
             raise UserError(f"rebuild: {name}: {error.strerror}") from error
     pool = Pool(PoolId(1), "default", options.replicas, options.min_ack)
@@ -161,7 +162,9 @@ def load_dump(
         except OSError as error:
             raise UserError(f"load: {source}: {error.strerror}") from error
         members = founders_of(options)
-        header = load_into(file, Path(options.data_dir), options.cluster_id, members)
+        header = load_into(
+            stack.enter_context(metered("loading", file)), Path(options.data_dir), options.cluster_id, members
+        )
     typer.echo(f"{options.data_dir} holds the metadata of cluster {header.cluster_id} as of entry {header.index}")
     if len(members.members) == 1:
         typer.echo(

@@ -1,4 +1,4 @@
-"""Prints tables for people and JSON for programs on stdout, and progress on stderr, only at a terminal.
+"""Prints tables for people and JSON for programs on stdout, and steps on stderr.
 
 rich omits colours by itself when NO_COLOR is set or the output is no terminal.
 
@@ -19,10 +19,10 @@ import typer
 
 from shoalfs.fs.admin.readable import cell
 from shoalfs.transport.base.printable import printable
+from shoalfs.transport.process.progress import progress as progress
 
 if TYPE_CHECKING:  # rich takes a tenth of a second to load: only commands that print need it
     from rich.console import Console
-    from rich.progress import Progress
 
 
 _UNKNOWN = ("-", "?")
@@ -35,6 +35,29 @@ class Format(enum.StrEnum):
 
 
 OutputOption = Annotated[Format, typer.Option("-o", "--output", help="Print a table or JSON.")]
+
+
+def add_json_flag(root: Any) -> None:
+    """Give `--json` to each command below ``root`` that has an :data:`OutputOption`."""
+
+    def chosen(context: typer.Context, is_given: bool) -> None:
+        if is_given:
+            context.default_map = {"output": Format.JSON}
+
+    option = typer.Option("--json", help="The same as -o json.", callback=chosen, is_eager=True, expose_value=False)
+
+    def model(as_json: bool = False) -> None:
+        """Typer makes options only from functions."""
+
+    model.__annotations__["as_json"] = Annotated[bool, option]
+    maker = typer.Typer(add_completion=False)
+    maker.command()(model)
+    (flag,) = typer.main.get_command(maker).params
+    commands = [root]
+    for command in commands:
+        commands += getattr(command, "commands", {}).values()
+        if any("--output" in parameter.opts for parameter in command.params):
+            command.params.append(flag)
 
 
 def console() -> "Console":
@@ -101,20 +124,6 @@ def print_rows(output: Format, rows: Sequence[Mapping[str, Any]], titles: Mappin
         print_json(rows)
     else:
         print_table(tuple(titles.values()), [[cell(key, row[key]) for key in titles] for row in rows])
-
-
-def progress() -> "Progress":
-    """A progress display on stderr; it shows nothing unless stderr is a terminal."""
-    from rich.console import Console
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
-
-    columns: list[Any] = [
-        TextColumn("{task.description}"),
-        BarColumn(),
-        MofNCompleteColumn(),
-        TimeElapsedColumn(),
-    ]
-    return Progress(*columns, console=Console(stderr=True), disable=not sys.stderr.isatty(), transient=True)
 
 
 def say(line: str) -> None:

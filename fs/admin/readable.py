@@ -7,24 +7,9 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from shoalfs.transport.base.units import duration, size
 
-def size(size_bytes: int) -> str:
-    """ "1.5 GiB": three digits that people read."""
-    value = float(size_bytes)
-    for unit in ("B", "KiB", "MiB", "GiB", "TiB"):
-        if value < 1024 or unit == "TiB":
-            break
-        value /= 1024
-    return f"{value:.0f} {unit}" if unit == "B" or value >= 100 else f"{value:.1f} {unit}"
-
-
-def duration(ms: int) -> str:
-    """ "45 s", "12 min", "3 h", "4 days"."""
-    if ms < 120_000:
-        return f"{ms // 1000} s"
-    if ms < 7_200_000:
-        return f"{ms // 60_000} min"
-    return f"{ms // 3_600_000} h" if ms < 172_800_000 else f"{ms // 86_400_000} days"
+__all__ = ["ago", "cell", "date", "duration", "size"]
 
 
 def ago(ms: int) -> str:
@@ -39,6 +24,8 @@ def date(at_ns: int) -> str:
 
 _BY_UNIT: Final[Mapping[str, Callable[[Any], str]]] = {
     "_bytes": size,
+    "_bytes_per_s": lambda rate: f"{size(rate)}/s",
+    "_eta_s": lambda seconds: duration(1000 * seconds),
     "_ms_ago": ago,
     "_ms": lambda ms: f"{ms} ms",
     "_ns": date,

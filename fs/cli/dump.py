@@ -11,6 +11,7 @@ from shoalfs.fs.admin.output import say
 from shoalfs.fs.admin.readable import size
 from shoalfs.transport.base.errors import UserError
 from shoalfs.transport.process.new_file import new_file
+from shoalfs.transport.process.progress import BYTES, Meter
 
 
 def dump(
@@ -42,11 +43,12 @@ async def fetch(operator: Operator, into: BinaryIO) -> int:
     from shoalfs.mds.messages import OPEN_DUMP, READ_DUMP, OpenDump, ReadDump
 
     number = (await operator.leader.call(OPEN_DUMP, OpenDump())).body.number
-    offset, eof = 0, False
-    while not eof:
-        reply = await operator.leader.call(READ_DUMP, ReadDump(number, offset))
-        into.write(reply.payload)
-        offset += len(reply.payload)
-        eof = reply.body.eof
+    eof = False
+    with Meter("dumping", BYTES) as meter:  # its size is known only at its end
+        while not eof:
+            reply = await operator.leader.call(READ_DUMP, ReadDump(number, meter.done))
+            into.write(reply.payload)
+            meter.advance(len(reply.payload))
+            eof = reply.body.eof
     into.flush()
-    return offset
+    return meter.done

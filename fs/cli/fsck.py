@@ -17,7 +17,7 @@ import msgspec
 import typer
 
 from shoalfs.fs.admin.connection import ConfigOption, MdsOption, Operator, StateOption, call, locate
-from shoalfs.fs.admin.output import Format, OutputOption, print_json, print_line, progress
+from shoalfs.fs.admin.output import Format, OutputOption, print_json, print_line
 from shoalfs.fs.admin.readable import size
 from shoalfs.transport.base.errors import PosixError, ShoalError, UserError
 from shoalfs.transport.base.limits import (
@@ -26,6 +26,7 @@ from shoalfs.transport.base.limits import (
     INSPECTION_LEASE_MS,
     REQUEST_TIMEOUT_MS_MAX,
 )
+from shoalfs.transport.process.progress import Meter
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
@@ -95,7 +96,6 @@ def fsck(
             "--grace", min=0, metavar="S", help="Seconds before a chunk that no file uses counts as a finding."
         ),
     ] = GARBAGE_GRACE_MS_DEFAULT // 1000,
-    as_json: Annotated[bool, typer.Option("--json", help="The same as -o json.")] = False,
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,
@@ -105,7 +105,7 @@ def fsck(
     if context.invoked_subcommand is not None:
         return
     report = call(locate(mds, config, state), partial(check, deep=deep, grace_ms=grace_s * 1000))
-    if as_json or output is Format.JSON:
+    if output is Format.JSON:
         print_json(report.as_json())
     else:
         for found in report.findings:
@@ -140,11 +140,10 @@ async def _check(operator: Operator, *, deep: bool, grace_ms: int) -> Report:
     from shoalfs.mds.messages import GET_MAP, STATUS, GetMap, GetStatus
 
     report = Report()
-    with progress() as shown:
-        inodes = (await operator.leader.call(STATUS, GetStatus())).body.inodes
-        map_ = (await operator.leader.call(GET_MAP, GetMap())).body
-        files = shown.add_task("inodes", total=inodes)
-        targets = _Targets(operator, map_, report)
+    status = (await operator.leader.call(STATUS, GetStatus())).body
+    map_ = (await operator.leader.call(GET_MAP, GetMap())).body
+    targets = _Targets(operator, map_, report)
+    with Meter("checking files (1 of 2)", "inodes", status.inodes) as meter:
         number = await open_check(operator)
         async with _kept(operator, number):
             async for page in read_check(operator, number):
@@ -152,12 +151,12 @@ async def _check(operator: Operator, *, deep: bool, grace_ms: int) -> Report:
                 for ino, offset_bytes in page.unlisted:
                     async for more in _extents(operator, ino, offset_bytes):
                         await _check_page(operator, targets, more, report, deep=deep)
-                shown.update(files, completed=report.inodes, total=max(inodes, report.inodes))
-        stored = shown.add_task("targets", total=len(map_.targets))
+                        meter.advance(0)
+                meter.advance(page.inodes)
+    with Meter("checking targets (2 of 2)", "chunks", sum(usage.chunks for usage in status.usage)) as meter:
         for target in map_.targets:
-            await _check_target(operator, targets, target, report, grace_ms)
+            await _check_target(operator, targets, target, report, grace_ms, meter)
             await _check_bucket(targets, target, report, grace_ms)
-            shown.advance(stored)
     wanted = {found.ino for found in report.findings if found.ino}
     if wanted:
         report.findings = with_paths(report.findings, await _find_paths(operator, wanted))
@@ -301,7 +300,9 @@ async def _verify(
             answers[Replica(target, chunk)] = answer
 
 
-async def _check_target(operator: Operator, targets: _Targets, target: "Target", report: Report, grace_ms: int) -> None:
+async def _check_target(
+    operator: Operator, targets: _Targets, target: "Target", report: Report, grace_ms: int, meter: Meter
+) -> None:
     """Report the chunks on one target that the metadata do not know."""
     from shoalfs.chunkserver.client.messages import LIST, ListChunks
     from shoalfs.fs.admin.fsck_findings import unknown_chunks
@@ -318,6 +319,7 @@ async def _check_target(operator: Operator, targets: _Targets, target: "Target",
         report.add(findings)
         report.young_unknown_chunks += young
         report.chunks_listed += len(page.chunks)
+        meter.advance(len(page.chunks))
         after, eof = page.chunks[-1].chunk, page.eof
 
 

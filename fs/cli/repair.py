@@ -20,6 +20,7 @@ from shoalfs.fs.admin.output import Format, OutputOption, print_json, print_line
 from shoalfs.fs.cli.fsck import ATTEMPT_MS, anew, check
 from shoalfs.transport.base.errors import UserError
 from shoalfs.transport.base.limits import BAD_REPLICAS_MAX, GARBAGE_GRACE_MS_DEFAULT, PLANS_MAX
+from shoalfs.transport.process.progress import Meter
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -138,15 +139,17 @@ async def _apply(operator: Operator, pairs: "Sequence[tuple[Finding, Plan]]") ->
 
     steps: list[Step] = []
     done = 0
-    for finding, plan in pairs:
-        assert plan.mend is not None, plan
-        try:
-            await mutate(operator, Op.MEND, msgspec.structs.replace(plan.mend, mended=plan.mend.mended + done))
-        except UserError as refused:
-            steps.append(Step(finding, plan.text, f"refused: {refused}"))
-        else:
-            done += 1
-            steps.append(Step(finding, plan.text, "repaired"))
+    with Meter("repairing", "findings", len(pairs)) as meter:
+        for finding, plan in pairs:
+            assert plan.mend is not None, plan
+            try:
+                await mutate(operator, Op.MEND, msgspec.structs.replace(plan.mend, mended=plan.mend.mended + done))
+            except UserError as refused:
+                steps.append(Step(finding, plan.text, f"refused: {refused}"))
+            else:
+                done += 1
+                steps.append(Step(finding, plan.text, "repaired"))
+            meter.advance(1)
     return steps
 
 

@@ -12,7 +12,7 @@ from shoalfs.fs.admin import certificates, connections
 from shoalfs.fs.admin.connection import ConfigOption, MdsOption, Operator, StateOption, call, locate, own_name
 from shoalfs.fs.admin.diagnosis import full_pools, full_targets, is_missed, is_out, notes, stuck_groups, targets_away
 from shoalfs.fs.admin.output import Format, OutputOption, console, print_json, print_line, print_rows
-from shoalfs.fs.admin.readable import size
+from shoalfs.fs.admin.readable import duration, size
 from shoalfs.fs.admin.risks import risks
 from shoalfs.fs.cli.pool import describe as describe_pools
 from shoalfs.fs.cli.session import as_rows
@@ -311,8 +311,10 @@ def redundancy(found: "MdsStatus") -> str:
         parts.append(f"{repair.moving_chunks} of them where groups move to")
     if repair.groups_moving:
         parts.append(f"{repair.groups_moving} groups moving")
-    if repair.missing_chunks:
-        left = "no estimate yet" if repair.eta_s is None else f"about {repair.eta_s} s left"
+    if repair.uncompared_bytes:
+        parts.append(f"about {size(repair.uncompared_bytes)} more to follow")
+    if repair.missing_chunks or repair.uncompared_bytes:
+        left = "no estimate yet" if repair.eta_s is None else f"about {duration(1000 * repair.eta_s)} left"
         parts.append(f"{size(repair.bytes_per_s)}/s, {left}")
     if repair.checked_percent < 100:
         parts.append(f"{repair.checked_percent} % of the targets compared, there may be more")

@@ -1,8 +1,8 @@
 """`shoal target`, `shoal node` and `shoal rebalance`: control which disks the cluster uses.
 
-Requests are checked where they are applied. A command for which data has to move returns at once; `shoal target list`
-and `shoal status` show the progress. `shoal target add` sends its request to the chunkserver, because only that can
-access the directory.
+Requests are checked where they are applied. A command for which data has to move returns at once, unless it has
+`--wait`; `shoal status` shows the progress. `shoal target add` sends its request to the chunkserver, because only that
+can access the directory.
 """
 
 import os
@@ -15,7 +15,7 @@ import typer
 
 from shoalfs.fs.admin.connection import ConfigOption, MdsOption, Operator, Reach, StateOption, call, locate
 from shoalfs.fs.admin.diagnosis import stuck_groups
-from shoalfs.fs.admin.operator_calls import ask_status, mutate
+from shoalfs.fs.admin.operator_calls import ask_status, mutate, wait_drained
 from shoalfs.fs.admin.output import Format, OutputOption, print_json, print_rows, say
 from shoalfs.fs.admin.readable import size
 from shoalfs.fs.admin.state_dir import StateDir
@@ -37,6 +37,7 @@ TargetArgument = Annotated[
     typer.Argument(metavar="TARGET", min=1, max=TARGET_ID_MAX, help="Number of the target, from `shoal target list`."),
 ]
 NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="Name of the chunkserver, from `shoal node list`.")]
+WaitOption = Annotated[bool, typer.Option("--wait", help="Show the progress, and return when all data has moved.")]
 
 
 @target_app.callback()
@@ -161,11 +162,15 @@ def set_target(
 
 @target_app.command("drain")
 def drain_target(
-    target: TargetArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
+    target: TargetArgument,
+    wait: WaitOption = False,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
 ) -> None:
     """Drain a target: move all its data to other targets. It serves reads until then and accepts no new data."""
     reach = locate(mds, config, state)
-    _say_draining(reach, _change(reach, lambda t: t.id == target, f"target {target}", "DRAINING"))
+    _follow_draining(reach, _change(reach, lambda t: t.id == target, f"target {target}", "DRAINING"), wait=wait)
 
 
 @target_app.command("resume")
@@ -231,11 +236,15 @@ async def _counters(node: str, operator: Operator) -> dict[str, int]:
 
 @node_app.command("drain")
 def drain_node(
-    node: NodeArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
+    node: NodeArgument,
+    wait: WaitOption = False,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
 ) -> None:
     """Drain all targets of a chunkserver."""
     reach = locate(mds, config, state)
-    _say_draining(reach, _change(reach, lambda t: t.node == node, f"node {node}", "DRAINING"))
+    _follow_draining(reach, _change(reach, lambda t: t.node == node, f"node {node}", "DRAINING"), wait=wait)
 
 
 @node_app.command("resume")
@@ -291,7 +300,8 @@ def pause(mds: MdsOption = None, config: ConfigOption = None, state: StateOption
 def rebalance_status(
     output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
 ) -> None:
-    """Show how many placement groups move, and how full the fullest and the emptiest target are."""
+    """Show how many placement groups move, how long they will take, and how full the fullest and the emptiest target
+    are. More groups follow until these two are about even."""
     said = balance(call(locate(mds, config, state), ask_status))
     if output is Format.JSON:
         print_json(said)
@@ -307,6 +317,9 @@ def balance(found: "MdsStatus") -> dict[str, Any]:
         "groups_moving": found.repair.groups_moving,
         "fullest_percent": max(fills, default=None),
         "emptiest_percent": min(fills, default=None),
+        "left_bytes": found.repair.missing_bytes + found.repair.uncompared_bytes,
+        "bytes_per_s": found.repair.bytes_per_s,
+        "eta_s": found.repair.eta_s,
     }
 
 
@@ -336,6 +349,9 @@ _COLUMNS: Final = {
 _REBALANCE_COLUMNS: Final = {
     "paused": "paused",
     "groups_moving": "groups moving",
+    "left_bytes": "to copy",
+    "bytes_per_s": "rate",
+    "eta_s": "time left",
     "fullest_percent": "fullest",
     "emptiest_percent": "emptiest",
 }
@@ -402,14 +418,19 @@ def by_node(targets: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
     ]
 
 
-def _say_draining(reach: Reach, targets: "Sequence[Target]") -> None:
+def _follow_draining(reach: Reach, targets: "Sequence[Target]", *, wait: bool) -> None:
     numbers = ", ".join(str(target.id) for target in targets)
-    say(f"draining target {numbers}: done when `shoal target list` shows 0 groups and 0 leaving; then remove it")
+    if not wait:
+        say(f"draining target {numbers}: done when `shoal target list` shows 0 groups and 0 leaving; then remove it")
     found = call(reach, ask_status)
     chosen = {target.id for target in targets}
     for target in found.map.targets:
         if target.id in chosen and target.draining:
             say(f"target {target.id} is down: what it has is copied from others as far as they have it, else start it")
+    if wait:
+        call(reach, lambda operator: wait_drained(operator, chosen, f"target {numbers}"))
+        say(f"target {numbers} is empty, and can be removed")
+        return
     for reason in stuck_groups(found, chosen):
         say(reason)
 

@@ -13,6 +13,7 @@ from shoalfs.fs.admin.operator_calls import ask_status, mutate
 from shoalfs.fs.admin.output import Format, OutputOption, print_json, print_line, print_table, say
 from shoalfs.transport.base.errors import PosixError, UserError
 from shoalfs.transport.base.limits import TRASH_LIST_MAX
+from shoalfs.transport.process.progress import Meter
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -89,6 +90,7 @@ def retention(
     duration: Annotated[
         str | None, typer.Argument(help="Such as 7d, 12h, 30m or 90s; 0: do not keep removed files.")
     ] = None,
+    output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
@@ -101,7 +103,16 @@ def retention(
         request = Upkeep(trash_retention_ms=duration_ms(duration))
         call(reach, lambda operator: mutate(operator, Op.SET_UPKEEP, request))
     kept_ms = call(reach, ask_status).upkeep.trash_retention_ms or 0
-    print_line(f"removed files are kept for {readable.duration(kept_ms)}" if kept_ms else "removed files are not kept")
+    if output is Format.JSON:
+        print_json(retention_as_json(kept_ms))
+    elif kept_ms:
+        print_line(f"removed files are kept for {readable.duration(kept_ms)}")
+    else:
+        print_line("removed files are not kept")
+
+
+def retention_as_json(kept_ms: int) -> dict[str, int]:
+    return {"retention_ms": kept_ms}
 
 
 def duration_ms(text: str) -> int:
@@ -157,17 +168,19 @@ async def restore_path(operator: Operator, *, path: bytes, to: bytes | None) -> 
     done: list[bytes] = []
     back: set[InodeId] = set()
     above = {item.inode.ino: item for item in items}
-    for item in found:
-        first = item is found[0]
-        for parent in _parents_in_trash(item, above, back) if to is None or not first else ():
-            await _restored(operator, RestoreTrash(parent.inode.ino), parent.path)
-            back.add(parent.inode.ino)
-            done.append(parent.path)
-        if item.inode.ino not in back:
-            request = RestoreTrash(item.inode.ino, *(place if first else ()))
-            await _restored(operator, request, to if first and to is not None else item.path)
-            back.add(item.inode.ino)
-            done.append(item.path)
+    with Meter("restoring", "files", len(found)) as meter:
+        for item in found:
+            first = item is found[0]
+            for parent in _parents_in_trash(item, above, back) if to is None or not first else ():
+                await _restored(operator, RestoreTrash(parent.inode.ino), parent.path)
+                back.add(parent.inode.ino)
+                done.append(parent.path)
+            if item.inode.ino not in back:
+                request = RestoreTrash(item.inode.ino, *(place if first else ()))
+                await _restored(operator, request, to if first and to is not None else item.path)
+                back.add(item.inode.ino)
+                done.append(item.path)
+            meter.advance(1)
     return done
 
 

@@ -128,7 +128,7 @@ def join(
 
 
 @app.command("add-metadata")
-def add_metadata(config: ConfigOption = None, state: StateOption = None) -> None:
+def add_metadata(output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None) -> None:
     """Print a command for each machine that it takes to survive one more failure: to get 3 metadata nodes, or 5. Run
     each on a new machine, or on one that has joined as storage."""
     import trio
@@ -139,7 +139,7 @@ def add_metadata(config: ConfigOption = None, state: StateOption = None) -> None
     nodes = len(trio.run(operating.look, place)[1].raft.members)
     missing = 1 + nodes % 2
     say(f"for {nodes + missing} metadata nodes, of which {(nodes + missing) // 2} may fail, run each on one machine:")
-    _print_joins(place, Role.METADATA, _TOKEN_LIFE, missing)
+    _print_joins(place, Role.METADATA, _TOKEN_LIFE, missing, output)
 
 
 @app.command()
@@ -206,11 +206,12 @@ def create_token(
         Role, typer.Argument(metavar="ROLE", help="metadata, storage, client, or operator: a client with all commands.")
     ],
     life: Annotated[str, typer.Option(metavar="TIME", help="How long it can be used.")] = _TOKEN_LIFE,
+    output: OutputOption = Format.TABLE,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
     """Print the command with which one machine joins. It is a secret, and is shown only now."""
-    _print_joins(_existing(config, state), role, life, 1)
+    _print_joins(_existing(config, state), role, life, 1, output)
 
 
 @token_app.command("list")
@@ -333,10 +334,14 @@ def _seconds(option: str, text: str, least_s: int) -> int:
     return found_s
 
 
-def _print_joins(place: "Installation", role: Role, life: str, count: int) -> None:
+def _print_joins(place: "Installation", role: Role, life: str, count: int, output: Format = Format.TABLE) -> None:
     import trio
 
     from shoalfs.fs.machines import operating
 
-    for token in trio.run(operating.create_tokens, place, role.value, _seconds("--life", life, 1), count):
+    tokens = trio.run(operating.create_tokens, place, role.value, _seconds("--life", life, 1), count)
+    if output is Format.JSON:
+        print_json(operating.new_token_rows(tokens))
+        return
+    for token in tokens:
         print_line(f"shoal cluster join {token}")

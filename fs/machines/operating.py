@@ -5,11 +5,8 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
-import trio
-
 from shoalfs.fs.admin.connection import Operator, connect, locate, own_name
-from shoalfs.fs.admin.diagnosis import stuck_groups
-from shoalfs.fs.admin.operator_calls import ask_status, mutate
+from shoalfs.fs.admin.operator_calls import ask_status, mutate, wait_drained
 from shoalfs.fs.admin.output import say
 from shoalfs.fs.machines.installation import Installation
 from shoalfs.fs.machines.join_token import JoinToken
@@ -18,13 +15,11 @@ from shoalfs.mds.client.enrolment import host_of
 from shoalfs.mds.client.roster import RosterClient, open_roster, single_error
 from shoalfs.mds.messages.membership import LEAVE, Leave
 from shoalfs.mds.messages.roster import GET_ROSTER, SECRET_BYTES, Machine, Roster, Token, digest_of, token_id
-from shoalfs.transport.base.errors import ShoalError, UserError
+from shoalfs.transport.base.errors import UserError
 from shoalfs.transport.base.ids import NodeId
 from shoalfs.transport.base.method import Nothing
 from shoalfs.transport.carriers import signing
 
-_POLL_S: Final = 0.5
-_TELL_S: Final = 5.0
 _NS: Final = 1_000_000_000
 
 
@@ -62,6 +57,14 @@ async def create_tokens(place: Installation, role: str, life_s: int, count: int 
             await client.put(token_id(digest_of(secret)), Token(digest_of(secret), role, expires_s))
             made.append(JoinToken(nodes, fingerprint, secret, role, expires_s))
     return made
+
+
+def new_token_rows(tokens: Sequence[JoinToken]) -> list[dict[str, Any]]:
+    """As :func:`token_rows`, with the secret ``token``. Keys are only ever added."""
+    return [
+        {"id": token_id(digest_of(one.secret)), "role": one.role, "expires_ns": one.expires_s * _NS, "token": str(one)}
+        for one in tokens
+    ]
 
 
 def token_rows(roster: Roster) -> list[dict[str, Any]]:
@@ -175,19 +178,7 @@ async def _drain(operator: Operator, name: str, map_: m.ClusterMap) -> None:
     for target in own:
         if not target.leaves:
             await mutate(operator, m.Op.SET_TARGET_STATE, m.SetTargetState(target.id, m.TargetState.DRAINING))
-    numbers, tell_at = {target.id for target in own}, trio.current_time() + _TELL_S
-    while numbers:
-        status = await ask_status(operator)
-        held = sum(bool(numbers.intersection(group.holders)) for group in status.map.groups)
-        if not held:
-            break
-        if stuck := stuck_groups(status, numbers):
-            raise ShoalError(f"{stuck[0]}; then repeat the command")
-        if trio.current_time() >= tell_at:
-            left = "" if status.repair.eta_s is None else f", about {status.repair.eta_s} s left"
-            say(f"{held} placement groups are still to leave {name}{left}; this goes on after Ctrl-C")
-            tell_at += _TELL_S
-        await trio.sleep(_POLL_S)
+    await wait_drained(operator, {target.id for target in own}, name)
     for target in own:
         await mutate(operator, m.Op.REMOVE_TARGET, m.RemoveTarget(target.id))
         say(f"target {target.id} is empty, and was removed")

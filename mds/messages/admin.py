@@ -58,6 +58,7 @@ class RepairStatus(Message, frozen=True):
     checked_percent: int = 100  # share of the targets' inventories that was compared since the map changed
     full_targets: tuple[TargetId, ...] = ()  # targets without free space for their missing copies
     moving_chunks: int = 0  # of the missing copies, those of chunks with full redundancy thanks to outgoing targets
+    uncompared_bytes: int = 0  # what moves have to copy besides: the leader lists only some thousand missing copies
 
 
 class ScrubStatus(Message, frozen=True):

@@ -115,6 +115,12 @@ class _View:
             return iter(())
         return filterfalse(self.has_seen, map(index.groups.__getitem__, index.member_of(target)))
 
+    def compared_bytes(self, group: PlacementGroup) -> int:
+        """How far the comparison of a group has come that was not seen yet."""
+        if self.groups.detour is not None and self.groups.detour.group == group.id:
+            return self.groups.detour.swept_bytes[group.id]
+        return self.sweep_bytes[group.id] if self.began_epoch >= group.epoch else 0
+
     def add(self, chunk: ChunkId, lack: Lack) -> None:
         if chunk not in self.lacks:
             self.lacks[chunk] = lack
@@ -420,6 +426,8 @@ class ReReplication:
         since_ms = now_ms - self._recent[0][0] if self._recent else 0
         bytes_per_s = sum(size for _, size in self._recent) * 1000 // max(1_000, since_ms)
         missing_bytes = sum(lack.chunk_bytes for lack in lacks.values())
+        uncompared_bytes = sum(map(self._uncompared_bytes, index.moving.values())) + self._waiting_bytes(index)
+        left_bytes = missing_bytes + uncompared_bytes
         checked = [self._checked(index, target) for target in index.targets if index.member_of(target)]
         full = {
             target
@@ -436,11 +444,25 @@ class ReReplication:
             copied_chunks=self.copied_chunks,
             copied_bytes=self.copied_bytes,
             bytes_per_s=bytes_per_s,
-            eta_s=0 if not lacks else missing_bytes // bytes_per_s + 1 if bytes_per_s else None,
+            eta_s=0 if not lacks and not left_bytes else left_bytes // bytes_per_s + 1 if bytes_per_s else None,
             checked_percent=int(100 * sum(checked) / len(checked)) if checked else 100,
             full_targets=tuple(sorted(full)),
             moving_chunks=sum(left[chunk].spare > index.pool_of(chunk_pg(chunk)).parity for _, chunk in lacks),
+            uncompared_bytes=uncompared_bytes,
         )
+
+    def _waiting_bytes(self, index: MapIndex) -> int:
+        """Of the groups that wait for their turn to leave a target, while others move."""
+        leaving = [target.id for target in index.targets.values() if target.leaves] if index.moving else []
+        return sum(self.group_bytes.get(group, 0) for target in leaving for group in index.member_of(target))
+
+    def _uncompared_bytes(self, group: PlacementGroup) -> int:
+        """What the new members of a moving group lack and have not listed. They are those whose comparison is furthest
+        behind, because it pauses for copies."""
+        total_bytes = self.group_bytes.get(group.id, 0)
+        views = [self._views.get(target) or _View(0) for target in group.targets]
+        rests = [max(0, total_bytes - view.compared_bytes(group)) for view in views if not view.has_seen(group)]
+        return sum(sorted(rests, reverse=True)[: len(group.leaving)])
 
     def _checked(self, index: MapIndex, target: TargetId) -> float:
         """How much of the target's groups was compared since they have their present members, from 0 to 1."""

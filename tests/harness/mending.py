@@ -22,7 +22,7 @@ _READS = {
     m.LIST_TRASH: trash.list_trash,
     m.RESOLVE: reads.resolve,
     m.READDIR: reads.readdir,
-    m.STATUS: lambda txn, _: SimpleNamespace(inodes=0),
+    m.STATUS: lambda txn, _: SimpleNamespace(inodes=0, usage=()),
     m.GET_EXTENTS: lambda txn, request: reads.get_extents(txn, request)[0],
 }
 

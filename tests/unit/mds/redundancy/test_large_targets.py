@@ -95,3 +95,26 @@ def test_many_targets_share_what_the_leader_remembers_as_missing():
         large.report(target)
     missing = large.repairs.status(large.cluster.index(), large.cluster.now_ms, lambda _: True).missing_chunks
     assert re_replication.LACKS_SHARED <= missing <= re_replication.LACKS_SHARED + 48 * COPIES_ORDERED_MAX
+
+
+def test_time_left_counts_what_is_not_listed_yet_and_groups_that_wait(large, monkeypatch):
+    monkeypatch.setattr(re_replication, "LACKS_PER_TARGET_MAX", 10)
+    for target in large.disks:
+        large.report(target, 1 << 20)
+    group, staying, new = large.move_last_group()
+    group_bytes = PER_GROUP * files.CHUNK_BYTES
+
+    def status():
+        return large.repairs.status(large.cluster.index(), large.cluster.now_ms, lambda _: True)
+
+    assert (status().missing_bytes, status().uncompared_bytes, status().eta_s) == (0, group_bytes, None)
+    for target in group.targets:
+        large.report(target, 1 << 20)
+    assert (status().missing_chunks, status().uncompared_bytes) == (10, group_bytes - 10 * files.CHUNK_BYTES)
+    large.report(new, copied=tuple(files.chunks_of(group.id, group.id, PER_GROUP * group.id)[:10]))
+    assert status().missing_bytes + status().uncompared_bytes == group_bytes - 10 * files.CHUNK_BYTES
+    assert status().eta_s == 10, "ten chunks in a second, and ninety are left"
+
+    before_bytes = status().uncompared_bytes
+    large.cluster.apply(Proposal(m.Op.SET_TARGET_STATE, [m.SetTargetState(staying, m.TargetState.DRAINING)]))
+    assert status().uncompared_bytes == before_bytes + len(large.cluster.index().member_of(staying)) * group_bytes
