@@ -23,6 +23,7 @@ from shoalfs.transport.wire.link import Link, LinkInfo, unsent_part
 
 log: Final = logging.getLogger("shoal.transport.tls")
 _PORTION_BYTES: Final = 256 * KIB  # plain text that is encrypted and sent at a time; the same is received at a time
+_WRONG_NAME: Final = (62, 64)  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,4 +291,6 @@ class TlsLink:
 
     def _refused(self, error: ssl.SSLError) -> ShoalError:
         detail = getattr(error, "verify_message", "") or error.reason or str(error)
+        if getattr(error, "verify_code", None) in _WRONG_NAME:
+            return NotAllowed(f"{self.name}: {detail.rstrip('.')}: use a name or address that its certificate has")
         return NotAllowed(f"{self.name}: {detail}: both sides need certificates that the other's tls.ca has signed")

@@ -270,6 +270,7 @@ async def test_a_server_with_a_certificate_for_another_host(certificates):
     met = await first_bytes(certificates["elsewhere"], certificates["good"])
     assert isinstance(met["client"], NotAllowed)
     assert "192.0.2.7" in str(met["client"]) or "mismatch" in str(met["client"])
+    assert str(met["client"]).endswith("use a name or address that its certificate has")
 
 
 async def test_a_client_without_a_certificate(certificates, monkeypatch):
