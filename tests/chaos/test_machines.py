@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from harness import next_release
 from harness.cluster import require_fuse, wait_until
 from harness.hosts import Hosts, require_hosts
 from harness.machines import Machine, boot
@@ -76,7 +77,7 @@ def known_nodes(machine: Machine) -> set[str]:
     return set(machine.path(f"{KEYS}/nodes").read_text().split())
 
 
-def test_cluster_is_founded_loses_its_first_machine_and_is_left(make_machines):
+def test_cluster_is_founded_loses_its_first_machine_and_is_left(make_machines, tmp_path):
     a, b, c, d, e, train1 = machines = make_machines("a", "b", "c", "d", "e", "train1")
     files = Files()
 
@@ -111,7 +112,8 @@ def test_cluster_is_founded_loses_its_first_machine_and_is_left(make_machines):
     b.run("shoal cluster remove a")
     (join_again,) = b.run("shoal cluster add-metadata").splitlines()
     d.run(join_again)
-    e.run(b.run("shoal cluster token create storage") + " --disk /srv/disk1")
+    (made,) = b.json("shoal cluster token create storage")
+    e.run(f"shoal cluster join {made['token']} --disk /srv/disk1")
     assert b.json("shoal cluster token list") == []
     before = train1.path(f"{KEYS}/host.pem").read_bytes()
     train1.run("shoal cluster cert renew")
@@ -127,9 +129,8 @@ def test_cluster_is_founded_loses_its_first_machine_and_is_left(make_machines):
     assert [row["is_voter"] for row in b.json("shoal raft status")] == [True] * 3
 
     disk_is_replaced(b, c)
-    c.run("shoal cluster stop")
-    c.run("shoal cluster start")
-    wait_healthy(b)
+    client_profiles_its_mount(train1)
+    cluster_is_upgraded(next_release.install(tmp_path), files, b, (c, d, e), train1)
     b.run("shoal fsck --deep")
 
     # Leaving.
@@ -233,15 +234,41 @@ def remount_changes_flags_only(client: Machine) -> None:
 
 
 def disk_is_replaced(operator: Machine, server: Machine) -> None:
-    def target() -> dict:
-        return next(row for row in operator.json("shoal target list") if row["id"] == 3)
-
-    assert target()["node"] == server.name
+    assert next(row for row in operator.json("shoal target list") if row["id"] == 3)["node"] == server.name
     server.run("install -d -m 700 /srv/disk2/shoal")
     operator.run("shoal target add c /srv/disk2/shoal")
-    operator.run("shoal target drain 3")
-    eventually(lambda: (row := target())["groups"] + row["leaving"] == 0, "the old disk is empty")
+    operator.run("shoal target drain 3 --wait")
     operator.run("shoal target remove 3")
+
+
+def client_profiles_its_mount(client: Machine) -> None:
+    told = client.json("shoal profile /mnt/shoal --seconds 0.1")
+    assert told["trouble"] == ""
+    assert {row["name"] for row in told["disks"]} == {"the metadata leader", "b", "c", "d", "e"}
+
+
+def cluster_is_upgraded(
+    release: str, files: Files, operator: Machine, servers: tuple[Machine, ...], client: Machine
+) -> None:
+    """tests/chaos/test_upgrades.py does this under load, and goes back, too."""
+    operator.run("shoal dump /srv/before-upgrade")
+    for server in (*servers, operator):
+        if server is operator:
+            server.run("shoal umount /mnt/shoal")
+        server.run("shoal cluster stop")
+        server.release = release
+        server.run("shoal cluster start")
+        wait_healthy(operator)
+        files.write(client)
+    operator.run("shoal mount -d shoal: /mnt/shoal")
+    operator.refuses("shoal cluster upgrade finish", "client train1:")
+    client.run("shoal umount /mnt/shoal")
+    client.release = release
+    client.run("mount -a")
+    eventually(lambda: operator.json("shoal cluster upgrade status")["state"] == "ready", "all run the new release")
+    operator.run("shoal cluster upgrade finish")
+    assert next_release.uses_feature(client.path("/mnt/shoal/fifo"))
+    files.verify(client)
 
 
 def dump_is_restored(first: Machine, *others: Machine) -> None:
@@ -299,6 +326,28 @@ def test_cluster_of_one_machine_grows_and_renews_its_certificates_by_itself(make
     files.write(server)
     files.verify(laptop)
     eventually(lambda: "are lost with" not in str(laptop.json("shoal status")), "both machines have each chunk")
+
+
+def test_status_and_doctor_name_a_wrong_clock_name_and_authority(make_machines):
+    a, other = make_machines("a", "other")
+    for machine in (a, other):
+        machine.run("shoal cluster init")
+    a.run(f"echo {a.host.address} alias >/etc/hosts")
+    a.path("/srv/other.pem").write_bytes(other.path(f"{KEYS}/ca.pem").read_bytes())
+
+    def by_hand(name: str, host: str, ca: str) -> str:
+        tls = f'[tls]\nca = "{ca}"\ncert = "{KEYS}/host.pem"\nkey = "{KEYS}/host.key"\n'
+        a.path(f"/srv/{name}.toml").write_text(f'{tls}[mount]\nmds = ["tcp:{host}:7400"]\n')
+        return f"shoal {{}} --config /srv/{name}.toml"
+
+    for line, why in (
+        ("faketime -f +2h shoal {}", "the clock of this machine is 7"),
+        (by_hand("name", "alias", f"{KEYS}/ca.pem"), "not valid for 'alias': use a name"),
+        (by_hand("authority", a.host.address, "/srv/other.pem"), "that the other's tls.ca has signed"),
+    ):
+        for command in ("status", "doctor"):
+            done = a.attempt(line.format(command))
+            assert (done.returncode, why in done.stdout + done.stderr) == (1, True), done
 
 
 def test_with_systemd_the_servers_are_units_of_their_own_user(make_machines):

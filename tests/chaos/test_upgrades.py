@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 OLD, NEW = NEWEST_VERSION, NEWEST_VERSION + 1
 PATIENCE_S = 90.0
-THIS_RELEASE: dict[str, str] = {}
+THIS_RELEASE = ""
 
 
 class Rolling:
@@ -57,11 +57,10 @@ class Rolling:
             before = self.report()["counts"].get("fsyncs", 0)
             wait_until(lambda: self.report()["counts"].get("fsyncs", 0) > before, "blocks are synced", PATIENCE_S)
 
-    def command(self, release: dict[str, str], *arguments: object) -> subprocess.CompletedProcess[str]:
-        arguments = (*arguments, "--state", self.cluster.state)
-        return next_release.shoal(release, *arguments) if release else shoal(*arguments)
+    def command(self, release: str, *arguments: object) -> subprocess.CompletedProcess[str]:
+        return shoal(*arguments, "--state", self.cluster.state, release=release)
 
-    def start(self, release: dict[str, str]) -> None:
+    def start(self, release: str) -> None:
         """Whatever does not run."""
         done = self.command(release, "up", self.cluster.point, "-d")
         assert done.returncode == 0, done.stderr
@@ -70,18 +69,18 @@ class Rolling:
         (record,) = (record for record in self.cluster.records() if record.name == name)
         assert processes.stop(record.process, PATIENCE_S)
 
-    def replace(self, name: str, release: dict[str, str]) -> None:
+    def replace(self, name: str, release: str) -> None:
         self.stop(name)
         self.start(release)
         wait_until(lambda: self.cluster.status()["health"] == "healthy", "the cluster is healthy", PATIENCE_S)
         self.both_work()
 
-    def lead(self, node: int, release: dict[str, str] = THIS_RELEASE) -> None:
+    def lead(self, node: int, release: str = THIS_RELEASE) -> None:
         wait_until(
             lambda: self.command(release, "mds", "transfer-leader", node).returncode == 0, f"{node} leads", PATIENCE_S
         )
 
-    def status(self, release: dict[str, str] = THIS_RELEASE) -> dict:
+    def status(self, release: str = THIS_RELEASE) -> dict:
         done = self.command(release, "cluster", "upgrade", "status", "-o", "json")
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout)

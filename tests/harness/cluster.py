@@ -47,10 +47,12 @@ def require_fuse() -> None:
         (pytest.fail if os.environ.get("CI") else pytest.skip)(f"NO MOUNT IS TESTED HERE: {missing}")
 
 
-def shoal(*arguments: object, netns: str = "", timeout_s: float = COMMAND_S) -> subprocess.CompletedProcess[str]:
+def shoal(
+    *arguments: object, netns: str = "", release: str = "", timeout_s: float = COMMAND_S
+) -> subprocess.CompletedProcess[str]:
     """Run one command, in the network ``netns`` if one is named; returns its exit code and what it printed."""
     env = {name: value for name, value in os.environ.items() if not name.startswith("SHOAL_")}
-    return run_command(arguments, env=env, netns=netns, timeout_s=timeout_s)
+    return run_command(arguments, env=env, netns=netns, release=release, timeout_s=timeout_s)
 
 
 def wait_until(condition: Callable[[], bool], what: str, timeout_s: float = 30.0) -> None:

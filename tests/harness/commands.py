@@ -31,15 +31,17 @@ REQUEST_BYTES_MAX = 128 * 1024
 
 
 class Commands:
-    """The process that forks, seen from the one that asks. Calls of several threads may overlap."""
+    """The process that forks, seen from the one that asks. Calls of several threads may overlap. ``release``: the
+    directory with another release's package; empty: this one."""
 
-    def __init__(self) -> None:
+    def __init__(self, release: str = "") -> None:
         self.pid = os.getpid()
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             self._process = subprocess.Popen(
                 [sys.executable, __file__, str(theirs.fileno())],
                 cwd="/",
+                env={**os.environ, "PYTHONPATH": release} if release else None,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
@@ -97,22 +99,28 @@ def _read_all(descriptors: list[int], timeout_s: float, arguments: Sequence[str]
     return list(parts.values())
 
 
-_commands: Commands | None = None
+_commands: dict[str, Commands] = {}  # by release
 _making = threading.Lock()
 
 
 def run_command(
-    arguments: Sequence[object], *, env: dict[str, str], netns: str = "", beside_pid: int = 0, timeout_s: float
+    arguments: Sequence[object],
+    *,
+    env: dict[str, str],
+    netns: str = "",
+    beside_pid: int = 0,
+    release: str = "",
+    timeout_s: float,
 ) -> subprocess.CompletedProcess[str]:
     """:meth:`Commands.run`, by a process of our own: a fork of us, which may be another user, has another one. It runs
     in the network ``netns``, or with the network, host name and mounts of the process ``beside_pid``."""
     namespaces = [f"/run/netns/{netns}"] if netns else []
     namespaces += [f"/proc/{beside_pid}/ns/{kind}" for kind in ("net", "uts", "mnt") if beside_pid]
-    global _commands
     with _making:
-        if _commands is None or _commands.pid != os.getpid():
-            _commands = Commands()
-    return _commands.run([*map(str, arguments)], env=env, namespaces=namespaces, timeout_s=timeout_s)
+        if release not in _commands or _commands[release].pid != os.getpid():
+            _commands[release] = Commands(release)
+    env = {**env, "PYTHONPATH": release} if release else env  # for the processes that it starts
+    return _commands[release].run([*map(str, arguments)], env=env, namespaces=namespaces, timeout_s=timeout_s)
 
 
 # --- the process that forks ------------------------------------------------------------------------------------------

@@ -43,12 +43,14 @@ exec sleep {_LIFE_S}
 
 
 class Machine:
-    """``typed``: the lines that it has run, with TOKEN in place of each token."""
+    """``typed``: the lines that it has run, with TOKEN in place of each token. ``release``: see next_release.py; empty:
+    this one is installed."""
 
     def __init__(self, hosts: Hosts, host: Host, name: str) -> None:
         self.host = host
         self.name = name
         self.typed: set[str] = set()
+        self.release = ""
         log = hosts.root / f"{name}.log"
         self._holder = host.start(["unshare", "--uts", "sh", "-c", _BOOT, "sh", host.root, name], log)
         wait_until(lambda: (host.root / "booted").exists() or self._holder.poll() is not None, f"{name} has booted")
@@ -63,8 +65,11 @@ class Machine:
         self.typed.add(" ".join("TOKEN" if word.startswith("shoal1-") else word for word in line.split()))
         env = {name: value for name, value in os.environ.items() if not name.startswith(("SHOAL_", "XDG_"))}
         env |= {"PATH": f"/run/bin:{os.path.dirname(sys.executable)}:{env['PATH']}", "HOME": "/srv"}
+        env |= {"PYTHONPATH": self.release} if self.release else {}
         if re.fullmatch(r"shoal [\w /:.-]+", line):  # needs no shell, and so no new interpreter
-            return run_command(line.split()[1:], env=env, beside_pid=self._holder.pid, timeout_s=_COMMAND_S)
+            return run_command(
+                line.split()[1:], env=env, beside_pid=self._holder.pid, release=self.release, timeout_s=_COMMAND_S
+            )
         enter = ["nsenter", f"--target={self._holder.pid}", "--mount", "--net", "--uts"]
         return subprocess.run(
             [*enter, "sh", "-c", line],

@@ -7,12 +7,9 @@ same command, if it were used too early.
 import os
 import shutil
 import stat
-import subprocess
-import sys
 from pathlib import Path
 
 import shoalfs
-from harness.cluster import COMMAND_S
 
 RELEASE = f"{shoalfs.__version__}+next"
 FEATURE = "sticky-fifos"
@@ -35,19 +32,12 @@ def mknod(txn, context, request, before=mknod):
 }
 
 
-def install(directory: Path) -> dict[str, str]:
-    """Returns the variables of the environment with which Python runs that release."""
+def install(directory: Path) -> str:
+    """Returns the ``release`` for commands: Python runs it if this is in PYTHONPATH."""
     package = shutil.copytree(Path(shoalfs.__file__).parent, directory / "shoalfs")
     for module, lines in _ADDED.items():
         (package / module).write_text(f"{(package / module).read_text()}\n{lines}\n")
-    return {"PYTHONPATH": str(directory)}
-
-
-def shoal(release: dict[str, str], *arguments: object) -> subprocess.CompletedProcess[str]:
-    """Run a command of the release that :func:`install` has returned."""
-    env = {name: value for name, value in os.environ.items() if not name.startswith("SHOAL_")} | release
-    command = [sys.executable, "-P", "-m", "shoalfs", *map(str, arguments)]
-    return subprocess.run(command, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=COMMAND_S)
+    return str(directory)
 
 
 def uses_feature(fifo: Path) -> bool:
