@@ -120,8 +120,8 @@ class PeerMessage(Message, frozen=True):
 
 _MEMBERS_ONLY: Final = frozenset({"mds"})
 PEER: Final = Method(303, "raft.peer", PeerMessage, Nothing, APPEND_BYTES_MAX, 0, _MEMBERS_ONLY)
-"""Each release that makes other rows of the same entries gives this another number. Members of both would end with two
-filesystems, so they must not accept each other's messages."""
+"""Releases before 0.2.0 make other rows of the same entries, so their members and these must not accept each other's
+messages. Later ones keep this number, and change rows by a feature (:mod:`shoalfs.transport.base.versions`)."""
 PEER_BEFORE: Final = Method(300, "raft.peer_before_0_2", PeerMessage, Nothing, APPEND_BYTES_MAX, 0, _MEMBERS_ONLY)
 """The method of releases before 0.2.0."""
 
