@@ -23,7 +23,7 @@ from shoalfs.transport.rpc.client_pool import Network, open_network
 from shoalfs.transport.wire.link_status import DISK_TIME, Traffic
 from shoalfs.transport.wire.session import Hello
 
-_ASK_MS: Final = 2_000
+_ASK_MS: Final = 10_000
 _REMEDIES: Final = {
     errno.EPERM: "only root and the user who mounted it may profile it: use sudo",
     errno.EBUSY: "too many profiles of it are running: wait until one has ended",

@@ -261,7 +261,8 @@ def cluster_is_upgraded(
         wait_healthy(operator)
         files.write(client)
     operator.run("shoal mount -d shoal: /mnt/shoal")
-    operator.refuses("shoal cluster upgrade finish", "client train1:")
+    eventually(lambda: len(operator.json("shoal cluster upgrade status")["obstacles"]) == 1, "only a client is old")
+    operator.refuses("shoal cluster upgrade finish", "the cluster stays at version")
     client.run("shoal umount /mnt/shoal")
     client.release = release
     client.run("mount -a")

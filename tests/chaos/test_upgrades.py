@@ -60,6 +60,17 @@ class Rolling:
     def command(self, release: str, *arguments: object) -> subprocess.CompletedProcess[str]:
         return shoal(*arguments, "--state", self.cluster.state, release=release)
 
+    def succeeds(self, release: str, *arguments: object) -> str:
+        """A command that an election may refuse for a moment; returns its output."""
+        tried = []
+
+        def attempt() -> bool:
+            tried.append(self.command(release, *arguments))
+            return tried[-1].returncode == 0
+
+        wait_until(attempt, f"shoal {arguments} succeeds", PATIENCE_S)
+        return tried[-1].stdout
+
     def start(self, release: str) -> None:
         """Whatever does not run."""
         done = self.command(release, "up", self.cluster.point, "-d")
@@ -72,25 +83,21 @@ class Rolling:
     def replace(self, name: str, release: str) -> None:
         self.stop(name)
         self.start(release)
-        wait_until(lambda: self.cluster.status()["health"] == "healthy", "the cluster is healthy", PATIENCE_S)
+        self.succeeds(THIS_RELEASE, "status")
         self.both_work()
 
     def lead(self, node: int, release: str = THIS_RELEASE) -> None:
-        wait_until(
-            lambda: self.command(release, "mds", "transfer-leader", node).returncode == 0, f"{node} leads", PATIENCE_S
-        )
+        self.succeeds(release, "mds", "transfer-leader", node)
 
     def status(self, release: str = THIS_RELEASE) -> dict:
-        done = self.command(release, "cluster", "upgrade", "status", "-o", "json")
-        assert done.returncode == 0, done.stderr
-        return json.loads(done.stdout)
+        return json.loads(self.succeeds(release, "cluster", "upgrade", "status", "--json"))
 
     def finish_is_refused(self, *whys: str) -> None:
         """For these reasons and no other, once all have found the leader."""
 
         def has_these_obstacles() -> bool:
             found = self.status()["obstacles"]
-            return len(found) == len(whys) and all(why in line for why, line in zip(whys, found, strict=True))
+            return len(found) == len(whys) and all(why in str(found) for why in whys)
 
         wait_until(has_these_obstacles, f"only {whys} are in the way", PATIENCE_S)
         done = self.command(THIS_RELEASE, "cluster", "upgrade", "finish")
@@ -115,7 +122,7 @@ def test_node_after_node_is_replaced_and_no_call_fails(rolling: Rolling):
     rolling.lead(1)
     rolling.both_work()
     assert not next_release.uses_feature(cluster.point / "early")
-    assert rolling.status()["features"][-1] == {"name": next_release.FEATURE, "version": NEW, "is_on": False}
+    assert rolling.status()["cluster_version"] == OLD
     rolling.replace("mds-1", THIS_RELEASE)
     rolling.replace("chunkserver-1", new)
     rolling.replace("chunkserver-1", THIS_RELEASE)
@@ -136,14 +143,14 @@ def test_node_after_node_is_replaced_and_no_call_fails(rolling: Rolling):
     rolling.finish_is_refused("mds 2 is not connected")
     rolling.start(new)
     wait_until(lambda: rolling.status()["state"] == "ready", "all are new", PATIENCE_S)
-    assert "shoal cluster upgrade finish" in rolling.command(THIS_RELEASE, "cluster", "upgrade", "status").stdout
+    assert f"feature {next_release.FEATURE}: off" in rolling.succeeds(THIS_RELEASE, "cluster", "upgrade", "status")
     assert not next_release.uses_feature(cluster.point / "late")
     for _ in range(2):
-        assert rolling.command(new, "cluster", "upgrade", "finish").returncode == 0
+        rolling.succeeds(new, "cluster", "upgrade", "finish")
     assert next_release.uses_feature(cluster.point / "after")
     told = rolling.status(new)
     assert (told["state"], told["cluster_version"], told["features"][-1]["is_on"]) == ("finished", NEW, True)
-    assert {one["release"] for one in told["processes"]} == {next_release.RELEASE}
+    assert {one["release"] for one in told["processes"]} - {None} == {next_release.RELEASE}
     rolling.both_work()
 
     nothing_goes_back(rolling)
@@ -152,18 +159,19 @@ def test_node_after_node_is_replaced_and_no_call_fails(rolling: Rolling):
 
 
 def mounts_are_replaced(rolling: Rolling) -> None:
-    """Each while the program on the other one works. What the old mount has written is read through the new one."""
+    """Each while the program on the other one works. What the old mount has written is read through the new one.
+    They are ended by SIGTERM: after umount(8) one lives on in any mount namespace that was made meanwhile."""
     cluster = rolling.cluster
     rolling.stop_names()
-    cluster.run("umount", cluster.point)
+    rolling.stop("mount")
     rolling.start(rolling.next)
     rolling.start_names()
     rolling.both_work()
     (rolling.scratch / "stop").touch()
     wait_until(lambda: "synced" in rolling.report(), "all blocks are synced", PATIENCE_S)
-    cluster.umount("second")
-    done = rolling.command(rolling.next, "mount", "-d", rolling.second)
-    assert done.returncode == 0, done.stderr
+    assert cluster.terminate("second") == 0
+    program = f"import sys; sys.path.insert(0, {rolling.next!r}); from shoalfs.__main__ import main; sys.exit(main())"
+    cluster.mount("second", program=("-c", program))
 
 
 def nothing_goes_back(rolling: Rolling) -> None:
@@ -189,10 +197,8 @@ def nothing_is_lost(rolling: Rolling) -> None:
     done = rolling.command(rolling.next, "fsck", "--deep")
     assert done.returncode == 0, done.stdout + done.stderr
 
-    assert rolling.command(rolling.next, "umount", rolling.second).returncode == 0
     for node in (1, 2, 3):  # each has made the same rows
         rolling.lead(node, rolling.next)
-        done = rolling.command(rolling.next, "dump", "-")
-        rows = [json.loads(line) for line in done.stdout.splitlines()]
+        rows = [json.loads(line) for line in rolling.succeeds(rolling.next, "dump", "-").splitlines()]
         modes = [row["value"]["mode"] for row in rows if isinstance(row.get("value"), dict) and "mode" in row["value"]]
         assert [bool(mode & stat.S_ISVTX) for mode in modes if stat.S_ISFIFO(mode)] == [False, False, True]

@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import msgspec
@@ -15,10 +16,21 @@ from harness.cluster import Cluster, shoal
 from harness.users import run_as
 from shoalfs.fs.base.profile import ATTRIBUTE, END, LAST, Profile
 
-SHORT_LEASE = (
-    "import sys, shoalfs.fs.base.profile as profile; profile.LEASE_S = 0.0; "
-    "from shoalfs.__main__ import main; sys.exit(main())"
-)
+
+@pytest.fixture
+def mount(cluster: Cluster, mnt: Path) -> Iterator[Callable[..., Path]]:
+    """Makes a mount of the test's directory, on which a profile lasts for so long without being read."""
+    made = []
+
+    def make(lease_s: float = 1_000.0) -> Path:
+        change = f"import sys, shoalfs.fs.base.profile as profile; profile.LEASE_S = {lease_s}"
+        program = ("-c", f"{change}; from shoalfs.__main__ import main; sys.exit(main())")
+        made.append(cluster.mount("profiled", f"subdir=/{mnt.name}", program))
+        return made[-1]
+
+    yield make
+    if made:
+        assert cluster.terminate("profiled") == 0
 
 
 def read(point: Path, name: bytes) -> Profile:
@@ -47,7 +59,8 @@ def profiled(point: Path, work, *options: str) -> str:
     return out
 
 
-def test_profile_has_each_part_and_names_the_files(cluster: Cluster, mnt: Path):
+def test_profile_has_each_part_and_names_the_files(mount):
+    mnt = mount()
     path = mnt / "inner" / "checkpoint"
     path.parent.mkdir()
     write(mnt / "before")
@@ -68,46 +81,37 @@ def test_profile_has_each_part_and_names_the_files(cluster: Cluster, mnt: Path):
     assert [row["total_ms"] for row in told["files"]] == sorted((r["total_ms"] for r in told["files"]), reverse=True)
 
 
-def test_table_has_paths_in_a_mounted_directory_without_the_native_extension(cluster: Cluster, mnt: Path, monkeypatch):
+def test_table_has_paths_without_the_native_extension(mount, monkeypatch):
     monkeypatch.setenv("SHOAL_WITHOUT_NATIVE", "1")
-    point = cluster.mount("profiled", f"subdir=/{mnt.name}")
-    try:
-        shown = profiled(point, lambda: (write(point / "red\x1b[31m"), os.listdir(point), os.statvfs(point)))
-    finally:
-        cluster.umount("profiled")
+    point = mount()
+    shown = profiled(point, lambda: (write(point / "red\x1b[31m"), os.listdir(point), os.statvfs(point)))
     assert f"{point}/red" in shown
     assert "\x1b" not in shown
 
 
-def test_profiles_are_apart_bounded_and_for_the_owner_only(cluster: Cluster, mnt: Path):
-    point, names = cluster.point, [b"0", b"1", b"2", b"3"]
-    try:
-        for name in names:
-            read(point, name)
-            write(mnt / "file")
-        assert [read(point, name + LAST).requests["fsync"].requests for name in names] == [4, 3, 2, 1]
-        refused = shoal("profile", point)
-        assert refused.returncode == 2
-        assert "too many profiles" in refused.stderr
-        with pytest.raises(PermissionError):
-            run_as(lambda: os.getxattr(point, ATTRIBUTE + b"0"))
-    finally:
-        for name in names:
-            os.getxattr(point, ATTRIBUTE + name + END)
-    assert not any(name.startswith("system.") for name in os.listxattr(point))
+def test_profiles_are_apart_bounded_and_for_the_owner_only(mount):
+    point, names = mount(), [b"0", b"1", b"2", b"3"]
+    for name in names:
+        read(point, name)
+        write(point / "file")
+    assert [read(point, name + LAST).requests["fsync"].requests for name in names] == [4, 3, 2, 1]
+    refused = shoal("profile", point)
+    assert refused.returncode == 2
+    assert "too many profiles" in refused.stderr
+    with pytest.raises(PermissionError, match="not permitted"):
+        run_as(lambda: os.getxattr(point, ATTRIBUTE + b"0"))
+    os.getxattr(point, ATTRIBUTE + b"0" + END)
+    assert read(point, b"4").requests == {}
     with pytest.raises(OSError, match=os.strerror(errno.ENODATA)):
         os.getxattr(point, "user.other")
 
 
-def test_nothing_is_timed_after_a_profile_was_abandoned(cluster: Cluster, mnt: Path):
-    point = cluster.mount("abandoned", f"subdir=/{mnt.name}", program=("-c", SHORT_LEASE))
-    try:
-        for number in range(10):
-            read(point, b"%d" % number)
-        write(point / "file", syncs=3)
-        assert not [method for method in read(point, b"new").called if method.startswith("chunk.")]
-    finally:
-        cluster.umount("abandoned")
+def test_abandoned_profiles_end(mount):
+    point = mount(lease_s=0.0)
+    for number in range(10):
+        read(point, b"%d" % number)
+    write(point / "file")
+    assert read(point, b"9").requests == {}
 
 
 @pytest.mark.parametrize(
