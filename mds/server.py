@@ -31,6 +31,7 @@ from shoalfs.mds.leader.background_plan import BackgroundPlan, Clock
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.service import MdsService
 from shoalfs.mds.leader.state import LeaderState
+from shoalfs.mds.leader.upgrades import Upgrades
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.messages import MDS, Pool
 from shoalfs.mds.messages.membership import Member, Members
@@ -67,14 +68,17 @@ from shoalfs.transport.base.limits import (
     STORE_BYTES_MAX_DEFAULT,
     TARGET_OUT_MS_DEFAULT,
 )
+from shoalfs.transport.base.versions import FEATURES
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.metrics.registry import REGISTRY
 from shoalfs.transport.process.config import Config
 from shoalfs.transport.process.machine_files import MachineFiles
 from shoalfs.transport.process.settings import Settings
+from shoalfs.transport.rpc.activity import disk_time
 from shoalfs.transport.rpc.client_pool import Network, open_network
 from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.rpc.service import Service
+from shoalfs.transport.wire.link_status import DISK_TIME
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
 
 log = logging.getLogger("shoal.mds.server")
@@ -206,8 +210,10 @@ def _layout(options: MdsOptions) -> Layout:
 
 
 def _founding(options: MdsOptions, cluster_id: bytes) -> Members:
-    """The founders of a new filesystem, with the incarnation that follows from its settings."""
+    """The founders of a new filesystem, with the incarnation that follows from its settings. Founders with other
+    features would begin at another version of the cluster, so they do not form a group."""
     content = [cluster_id, *(msgspec.msgpack.encode(part) for part in (_pool(options), _layout(options)))]
+    content += [feature.name.encode() for feature in FEATURES]
     return founding(founders_of(options), content, secrets.token_bytes(16))
 
 
@@ -241,7 +247,8 @@ def _as_configured(members: Members, cluster_id: bytes, options: MdsOptions) -> 
     if members.incarnation not in (b"", configured.incarnation):
         raise UserError(
             f"mds: {options.data_dir}: begun for nodes {members.described()}, or with another replicas, min_ack, "
-            "chunk_bytes or inline_bytes than [mds] has; nothing was founded yet: remove the directory and start again"
+            "chunk_bytes or inline_bytes than [mds] has, or by another release; nothing was founded yet: remove the "
+            "directory and start again"
         )
     return configured
 
@@ -293,7 +300,7 @@ async def _live(
         machine = Machine(map_rows, OnDamage.REFUSE)
         snapshots = SnapshotSource(store)
         raft = _raft_node(store, journal, machine, network, snapshots, options)
-        batcher = GroupCommit(raft, raft.time_ns, lambda: store.room().is_full)
+        batcher = GroupCommit(raft, raft.time_ns, lambda: store.room().is_full, lambda: machine.cluster_version)
         state = _leader_state(options)
         metadata = MdsService(store, raft, batcher, state, _now_ms)
         metadata.install(service)
@@ -303,6 +310,7 @@ async def _live(
         dumps.install(service, metadata.leading)
         inspections = CheckWorkers(store, Path(options.data_dir, STORE), Path(options.data_dir, CHECKING))
         inspections.install(service, metadata.leading)
+        service.add(DISK_TIME, partial(disk_time, lambda: [raft.syncs]))
         service.add(PEER, raft.handle_peer)
         service.add(PEER_BEFORE, raft.handle_older)
         service.add(OPEN_SNAPSHOT, snapshots.handle_open)
@@ -324,6 +332,7 @@ async def _live(
             nursery.start_soon(inspections.run)
             nursery.start_soon(periodic.run, store, options.backup)
             nursery.start_soon(checkpoints.run, store, journal)
+            await nursery.start(Upgrades(store, machine, raft, state, network, service, metadata.leading).run)
             if options.machine is not None:
                 await nursery.start(_be_authority, options, hello, carriers, store, raft, service, metadata)
             address: str = await nursery.start(serve, carriers, options.listen, service, hello)

@@ -3,12 +3,14 @@
 import enum
 import socket
 import sys
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from shoalfs.fs.admin.connection import ConfigOption
-from shoalfs.fs.admin.output import Format, OutputOption, print_line, print_rows, say
+from shoalfs.fs.admin.connection import ConfigOption, MdsOption, call, locate
+from shoalfs.fs.admin.connection import StateOption as UpStateOption
+from shoalfs.fs.admin.output import Format, OutputOption, print_json, print_line, print_rows, say
 from shoalfs.fs.admin.readable import date
 from shoalfs.fs.admin.state_dir import StateDir
 from shoalfs.transport.base.errors import UserError
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
 app = typer.Typer(help="Found a cluster; let machines join and leave it.", rich_markup_mode=None)
 token_app = typer.Typer(help="Tokens: each lets one machine join.", rich_markup_mode=None)
 cert_app = typer.Typer(help="The machines' certificates. They are renewed by themselves.", rich_markup_mode=None)
+upgrade_app = typer.Typer(help="Change to a new release while the cluster is used.", rich_markup_mode=None)
 
 _PORT: Final = 7400
 _TOKEN_LIFE: Final = "24h"  # noqa: S105 - a duration
@@ -125,7 +128,7 @@ def join(
 
 
 @app.command("add-metadata")
-def add_metadata(config: ConfigOption = None, state: StateOption = None) -> None:
+def add_metadata(output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None) -> None:
     """Print a command for each machine that it takes to survive one more failure: to get 3 metadata nodes, or 5. Run
     each on a new machine, or on one that has joined as storage."""
     import trio
@@ -136,7 +139,7 @@ def add_metadata(config: ConfigOption = None, state: StateOption = None) -> None
     nodes = len(trio.run(operating.look, place)[1].raft.members)
     missing = 1 + nodes % 2
     say(f"for {nodes + missing} metadata nodes, of which {(nodes + missing) // 2} may fail, run each on one machine:")
-    _print_joins(place, Role.METADATA, _TOKEN_LIFE, missing)
+    _print_joins(place, Role.METADATA, _TOKEN_LIFE, missing, output)
 
 
 @app.command()
@@ -194,6 +197,7 @@ def stop(config: ConfigOption = None, state: StateOption = None) -> None:
 
 app.add_typer(token_app, name="token")
 app.add_typer(cert_app, name="cert")
+app.add_typer(upgrade_app, name="upgrade")
 
 
 @token_app.command("create")
@@ -202,11 +206,12 @@ def create_token(
         Role, typer.Argument(metavar="ROLE", help="metadata, storage, client, or operator: a client with all commands.")
     ],
     life: Annotated[str, typer.Option(metavar="TIME", help="How long it can be used.")] = _TOKEN_LIFE,
+    output: OutputOption = Format.TABLE,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
     """Print the command with which one machine joins. It is a secret, and is shown only now."""
-    _print_joins(_existing(config, state), role, life, 1)
+    _print_joins(_existing(config, state), role, life, 1, output)
 
 
 @token_app.command("list")
@@ -276,6 +281,27 @@ def revoke_certificate(node: MachineArgument, config: ConfigOption = None, state
     say(f"the certificate of {node} was revoked")
 
 
+@upgrade_app.command("status")
+def upgrade_status(
+    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: UpStateOption = None
+) -> None:
+    """Show the version of the cluster and of its servers and clients, and what `finish` still waits for."""
+    from shoalfs.fs.machines import upgrading
+
+    told = upgrading.as_json(call(locate(mds, config, state), partial(upgrading.ask, finish=False)))
+    (print_json if output is Format.JSON else upgrading.show)(told)
+
+
+@upgrade_app.command("finish")
+def finish_upgrade(mds: MdsOption = None, config: ConfigOption = None, state: UpStateOption = None) -> None:
+    """Switch on the features of the new release. Refused until all servers and clients run it. Afterwards none can go
+    back."""
+    from shoalfs.fs.machines import upgrading
+
+    found = call(locate(mds, config, state), partial(upgrading.ask, finish=True))
+    say(f"the cluster has version {found.cluster_version}, with all its features")
+
+
 def _existing(config: str | None, state: str | None) -> "Installation":
     from shoalfs.fs.machines.installation import Installation
 
@@ -308,10 +334,14 @@ def _seconds(option: str, text: str, least_s: int) -> int:
     return found_s
 
 
-def _print_joins(place: "Installation", role: Role, life: str, count: int) -> None:
+def _print_joins(place: "Installation", role: Role, life: str, count: int, output: Format = Format.TABLE) -> None:
     import trio
 
     from shoalfs.fs.machines import operating
 
-    for token in trio.run(operating.create_tokens, place, role.value, _seconds("--life", life, 1), count):
+    tokens = trio.run(operating.create_tokens, place, role.value, _seconds("--life", life, 1), count)
+    if output is Format.JSON:
+        print_json(operating.new_token_rows(tokens))
+        return
+    for token in tokens:
         print_line(f"shoal cluster join {token}")
