@@ -27,6 +27,8 @@ from shoalfs.fs.cli import (
     trash,
     up,
 )
+from shoalfs.fs.cli.quotas import du, quota
+from shoalfs.fs.holder import cli as holder
 from shoalfs.fs.operate import cli as operate
 from shoalfs.fs.tiers import cli as tier
 
@@ -38,14 +40,18 @@ def register(app: typer.Typer) -> None:
     app.command("status")(status.status)
     app.command("doctor")(doctor.doctor)
     app.command("top")(operate.top)
+    app.command("profile")(operate.profile)
     app.add_typer(operate.config_app, name="config")
     app.add_typer(operate.debug_app, name="debug")
     app.command("info")(info.info)
+    app.command("du")(du.du)
+    app.add_typer(quota.app, name="quota")
     fsck.app.command("repair")(repair.repair)
     app.add_typer(fsck.app, name="fsck")
     app.command("dump")(dump.dump)
     app.command("mount")(mount.mount)
     app.command("umount")(mount.umount)
+    app.command("handover")(holder.handover)
     app.command("install-mount-helper")(install_helper.install_mount_helper)
     app.add_typer(s3.app, name="s3")
     app.add_typer(raft.app, name="raft")

@@ -8,12 +8,14 @@ from typing import Any, Final
 import typer
 from typer.core import TyperGroup
 
+from shoalfs.fs.admin.output import add_json_flag
+
 SECTIONS: Final = {
-    "Use": ("up", "down", "mount", "umount", "install-mount-helper"),
-    "Several machines": ("cluster",),
-    "Look": ("status", "top", "info", "doctor", "session", "raft", "debug"),
+    "Use": ("up", "down", "mount", "umount", "handover", "install-mount-helper"),
+    "Several machines": ("cluster", "client"),
+    "Look": ("status", "top", "profile", "info", "du", "doctor", "session", "raft", "debug"),
     "Check and keep": ("fsck", "scrub", "trash", "dump", "load"),
-    "Storage": ("target", "node", "pool", "rebalance", "gc"),
+    "Storage": ("target", "node", "pool", "quota", "rebalance", "gc"),
     "Hot and cold": ("tier", "warmup", "pin", "unpin"),
     "Run servers": ("mds", "chunkserver", "s3", "csi", "config"),
 }
@@ -23,6 +25,10 @@ _CONTEXT: Final[Any] = typer.Context.__base__  # the context class of every comm
 
 class Sections(TyperGroup):
     """The group of all commands."""
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        add_json_flag(self)
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         left = [name for name in self.list_commands(ctx) if not any(name in names for names in SECTIONS.values())]

@@ -16,6 +16,7 @@ import typer
 from shoalfs.chunkserver.cli import app as chunkserver_app
 from shoalfs.fs.cli import mount_helper, register, register_members
 from shoalfs.fs.cli.help import Sections
+from shoalfs.fs.csi.cli import app as csi_app
 from shoalfs.fs.machines.cli import app as cluster_app
 from shoalfs.fs.machines.grants_cli import app as client_app
 from shoalfs.mds.cli import app as mds_app
@@ -29,7 +30,7 @@ from shoalfs.version import __version__
 
 _DEBUG: Final = "SHOAL_DEBUG"
 _LEVELS: Final = ("debug", "info", "warning", "error")
-_SERVERS: Final = ("mds", "chunkserver", "mount", "s3")  # what they log is of interest without being asked for
+_SERVERS: Final = ("mds", "chunkserver", "mount", "s3", "csi")  # what they log is of interest without being asked for
 _INTERRUPTED: Final = 130  # 128 + SIGINT, as shells have it
 
 _NEXT: Final[dict[type[errors.ShoalError], str]] = {
@@ -53,6 +54,7 @@ app.add_typer(mds_app, name="mds")
 app.add_typer(chunkserver_app, name="chunkserver")
 app.add_typer(cluster_app, name="cluster")
 app.add_typer(client_app, name="client")
+app.add_typer(csi_app, name="csi")
 register(app)
 register_members(mds_app)
 
