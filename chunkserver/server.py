@@ -21,7 +21,7 @@ from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.messages import ADD_TARGET
 from shoalfs.chunkserver.forwarder import Addresses, Forwarder
 from shoalfs.chunkserver.gate import Gate
-from shoalfs.chunkserver.heartbeat.agent import HeartbeatLoop
+from shoalfs.chunkserver.heartbeat.agent import HeartbeatLoop, tell_of_absent
 from shoalfs.chunkserver.service import ChunkService
 from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.io_watchdog import Watch, in_time
@@ -34,7 +34,7 @@ from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.machine_upkeep import follow_revocations
 from shoalfs.mds.messages import CHUNKSERVER, GET_MAP, GetMap
 from shoalfs.transport.base.errors import PeerUnreachable, TargetDown, UserError
-from shoalfs.transport.base.limits import DISK_CALL_MS_MAX, TARGETS_PER_SERVER_MAX
+from shoalfs.transport.base.limits import DISK_CALL_MS_MAX, OPEN_PATIENCE_MS, TARGETS_PER_SERVER_MAX
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tcp import is_everywhere
 from shoalfs.transport.metrics.registry import REGISTRY
@@ -93,8 +93,11 @@ async def run(
     added = None if options.added_path is None else AddedTargets(disk, options.added_path)
     places = TargetLocations(disk, None if options.added_path is None else f"{options.added_path}.places", options.node)
     async with open_keeper(disk, cluster_id, added, places, limit) as keeper, open_network(carriers, hello) as network:
-        await keeper.open_configured(options.targets)
         leader = LeaderFinder(network, options.mds, HEARTBEAT_PATIENCE_MS)
+        async with trio.open_nursery() as opening:  # if all disks take long, they are still not replaced
+            opening.start_soon(tell_of_absent, leader, options.node, keeper.targets, OPEN_PATIENCE_MS)
+            await keeper.open_configured(options.targets)
+            opening.cancel_scope.cancel()
         service = ChunkService(options.node, keeper.targets, Forwarder(network, Addresses(leader)), options.local_reads)
         service.rpc.add(ADD_TARGET, keeper.answer_add)
         service.rpc.add(DISK_TIME, partial(disk_time, partial(metrics.disk_timings, keeper.targets)))

@@ -139,6 +139,7 @@ class BackgroundPlan:
                 index=self._state.map_index(txn),
                 repairs=self._state.repairs,
                 answers=lambda target: self._state.targets.answers(target, now_ms),
+                is_opening=lambda target: self._state.targets.is_opening(target, now_ms),
                 now_ns=self._clock.now_ns(),
                 out_ms=self.out_ms,
                 led_ms=self._state.targets.led_ms(now_ms),

@@ -57,6 +57,7 @@ class View:
     out_ms: int
     led_ms: int
     rebalance: bool
+    is_opening: Answers = lambda _: False
 
     @cached_property
     def absences(self) -> tuple[m.Absence, ...]:
@@ -72,6 +73,8 @@ class View:
             kept = ""
             if len(down) * 2 > len(present):
                 kept = f"{len(down)} of {len(present)} targets are down, which may be the network"
+            elif self.is_opening(target.id):
+                kept = "its server is opening it"
             elif target.media == m.OBJECT_STORE:
                 kept = "it is an object store, which keeps everything while it is away"
             elif not _is_replaceable(self.index, target.id, usable):

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from shoalfs.mds.cluster.map_index import MapIndex
-from shoalfs.mds.messages import ScrubReport, Target, TargetReport, TargetState
+from shoalfs.mds.messages import ABSENCE_TOLD_MS, BEING_OPENED, ScrubReport, Target, TargetReport, TargetState
 from shoalfs.transport.base.ids import ChunkId, TargetId, chunk_pg
 from shoalfs.transport.base.limits import HEARTBEAT_MS, ORDERS_PER_HEARTBEAT_MAX, TARGET_DOWN_MS
 
@@ -69,6 +69,8 @@ class TargetTable:
         """A target has registered. Its first heartbeat may come seconds later, when its server has registered
         others."""
         self._registered_ms[target] = now_ms
+        if target in self._usage and self._usage[target].failed:
+            del self._usage[target]  # else it would be declared down for what is over
 
     def report(self, report: TargetReport, now_ms: int) -> None:
         before = self._usage.get(report.target)
@@ -84,6 +86,11 @@ class TargetTable:
         """Whether the target has sent a heartbeat recently, and is in service."""
         usage = self._usage.get(target)
         return usage is not None and not usage.failed and now_ms - usage.seen_ms <= TARGET_DOWN_MS
+
+    def is_opening(self, target: TargetId, now_ms: int) -> bool:
+        """Whether its server has said lately that it is opening the target."""
+        usage = self._usage.get(target)
+        return usage is not None and usage.failed == BEING_OPENED and now_ms - usage.seen_ms <= 4 * ABSENCE_TOLD_MS
 
     def rates(self, target: TargetId, now_ms: int) -> tuple[int, int]:
         """Reads and writes per second; none of a target that does not answer."""

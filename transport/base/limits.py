@@ -56,7 +56,6 @@ RDMA_MESSAGE_BYTES: Final = 4 * KIB  # a receive buffer: the header and the mess
 RDMA_BULK_SLOTS: Final = 8  # per direction; 2 MiB under way fill 100 Gbit/s at a round trip of 160 us
 RDMA_BULK_SLOT_BYTES: Final = 256 * KIB  # each costs 15 us of Python, which is no limit below 16 GB/s
 RDMA_SIGNAL_EVERY: Final = 8  # sends per signalled completion
-RDMA_CONNECTIONS_MAX: Final = 128  # per process; each takes 4.5 MiB of registered memory; further peers use TCP
 LINKS_TOLD_MAX: Final = 1_000  # connections in one answer; the name and reason of each take 600 bytes at most
 LINK_REASON_CHARS_MAX: Final = 200
 LISTEN_BACKLOG: Final = 1_024

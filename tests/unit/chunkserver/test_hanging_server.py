@@ -245,6 +245,22 @@ async def test_a_target_that_opens_late_is_served_then(tmp_path, monkeypatch):
         await use(cluster, HUNG, 10)
 
 
+async def test_targets_are_reported_while_all_are_being_opened(tmp_path, monkeypatch):
+    monkeypatch.setattr(server, "OPEN_PATIENCE_MS", 0)
+    monkeypatch.setattr(agent, "ABSENCE_TOLD_MS", 50)
+    options = {"added_path": str(tmp_path / "cs.toml.targets"), "disk_call_ms_max": 60_000}
+    async with shaky(tmp_path, monkeypatch) as cluster:
+        await cluster.stop_server()
+        await cluster.start_server(**options)  # it notes where its targets are
+        await cluster.stop_server()
+        cluster.mds.heard.clear()
+        cluster.disk.hang("fdatasync")
+        cluster.nursery.start_soon(lambda: cluster.start_server(**options))
+        await cluster.until(lambda: len({r.target for _, r in cluster.mds.heard if r.failed == m.BEING_OPENED}) == 2)
+        cluster.disk.come_back()
+        await cluster.until(lambda: not cluster.mds.of(HUNG)[-1][1].failed)
+
+
 async def test_start_without_a_target_that_opens_fails_in_time(tmp_path, monkeypatch):
     async with shaky(tmp_path, monkeypatch) as cluster:
         await cluster.stop_server()

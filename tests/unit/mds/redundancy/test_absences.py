@@ -1,10 +1,13 @@
 """Which targets are down, when others take their place, and why they do not."""
 
+from dataclasses import replace
+
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import TargetState
 from shoalfs.mds.redundancy import map_planner
 from shoalfs.mds.redundancy.re_replication import ReReplication
+from shoalfs.mds.redundancy.target_table import TargetTable
 
 UP, DOWN, OUT, DRAINING = TargetState.UP, TargetState.DOWN, TargetState.OUT, TargetState.DRAINING
 OUT_MS = 600_000
@@ -32,6 +35,20 @@ def test_who_is_down_is_replaced_in_time():
     ((_, request, text),) = map_planner.Planner().changes(view(UP, UP, DOWN, now_s=640))
     assert request == m.SetTargetState(3, OUT)
     assert text == "target 3 on n3 was down for 600 s and is out: it is replaced"
+
+
+def test_target_is_not_replaced_for_as_long_as_its_server_is_opening_it():
+    table = TargetTable()
+    table.report(m.TargetReport(3, 1, 1000, 0, 0, failed=m.BEING_OPENED), 0)
+
+    def changes(now_ms):
+        seen = replace(view(UP, UP, DOWN, now_s=10_000), is_opening=lambda target: table.is_opening(target, now_ms))
+        return [request for _, request, _ in map_planner.Planner().changes(seen)]
+
+    assert changes(2 * m.ABSENCE_TOLD_MS) == []
+    assert changes(5 * m.ABSENCE_TOLD_MS) == [m.SetTargetState(3, OUT)], "its server has fallen silent"
+    table.registered(3, 1_000)
+    assert 3 not in table.lost(view(UP, UP, UP).index.targets.values(), 1_001), "it is open, and has not reported yet"
 
 
 def test_nobody_is_replaced_while_most_are_down():
