@@ -34,6 +34,7 @@ COUNT_OPEN_MS: Final = 3_000  # a removed file that is open for so long counts a
 TRASH_TALLIED_MAX: Final = 500  # removed files whose sizes the leader adds up in one pass: 5 ms
 
 _REBALANCE_MS: Final = 5_000  # after a check of all groups that found nothing to move, the pause until the next
+# It is a millisecond for each group if that is longer: a check takes a two-hundredth of that.
 _ORPHANS_PER_ROUND: Final = 4_000
 _REAPED_TOGETHER: Final = 200  # in one entry, so that clients and Raft get their turns
 _RELIEVED_PER_ROUND: Final = 4  # sessions, of each a sixteenth of its share of leases
@@ -149,7 +150,7 @@ class BackgroundPlan:
         changes = self._planner.changes(view)
         # After moves, the next ones are looked for as soon as these have ended.
         if view.rebalance and not (self._planner.is_rebalancing or changes or view.index.moving):
-            self._rebalance_at_ms = now_ms + _REBALANCE_MS
+            self._rebalance_at_ms = now_ms + max(_REBALANCE_MS, len(view.index.groups))
         # All changes of a kind go together, because the leader has to read the map again for each epoch.
         for op in dict.fromkeys(change.op for change in changes):
             same = [change for change in changes if change.op is op]

@@ -37,7 +37,7 @@ from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.transport.base.buffers import Payload
 from shoalfs.transport.base.errors import NotAllowed, NotLeader, PosixError, SessionGone, ShoalError
-from shoalfs.transport.base.ids import InodeId, SessionId, TargetId
+from shoalfs.transport.base.ids import InodeId, SessionId
 from shoalfs.transport.base.limits import READS_NOTED_MAX
 from shoalfs.transport.base.method import Method, Nothing
 from shoalfs.transport.rpc.service import Call, Done, Prompt, Service
@@ -430,13 +430,9 @@ class MdsService:
     # --- operators ---------------------------------------------------------------------------------------------------
 
     def _statfs(self, txn: ReadTxn, request: m.StatFs) -> m.FsStat:
-        usage: dict[TargetId, tuple[int, int]] = {}
-        targets = self._state.map_index(txn).targets
-        for target in targets:
-            seen = self._state.targets.usage(target)
-            if seen is not None:
-                usage[target] = (seen.capacity_bytes, seen.used_bytes)
-        return within_quotas(txn, request.ino, reads.statfs(txn, targets.values(), usage), time.time_ns())
+        index = self._state.map_index(txn)
+        whole = reads.statfs(txn, lambda pool: self._state.targets.space(index, pool, self._now_ms()))
+        return within_quotas(txn, request.ino, whole, time.time_ns())
 
     def status_if_leading(self) -> m.MdsStatus | None:
         """The answer to STATUS without waiting, so also of a leader that is about to learn that it was replaced."""

@@ -5,7 +5,7 @@ LISTING_BYTES_MAX or the method's payload limit, and the client requests the nex
 """
 
 import errno
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Final
 
@@ -28,7 +28,7 @@ from shoalfs.mds.query.stored_replies import (
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.transport.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId, TargetId, chunk_pg
+from shoalfs.transport.base.ids import ROOT_INODE, InodeId, chunk_pg
 from shoalfs.transport.base.limits import (
     FETCH_BATCH_MAX,
     FILE_SIZE_BYTES_MAX,
@@ -326,17 +326,10 @@ def map_epoch(txn: ReadTxn) -> int:
     return map_store.load_epoch(txn)
 
 
-def statfs(txn: ReadTxn, targets: Iterable[m.Target], usage: Mapping[TargetId, tuple[int, int]]) -> m.FsStat:
-    """Space in the root's pool on these ``targets``. ``usage``: (capacity, used) as last reported. A target that is out
-    does not count; one that has not reported yet counts as full."""
+def statfs(txn: ReadTxn, space_of: Callable[[m.Pool], tuple[int, int]]) -> m.FsStat:
+    """Space in the root's pool. ``space_of``: capacity and free bytes of a pool's targets."""
     pool = records.POOL.require(txn, keys.pool(inodes.load(txn, ROOT_INODE).pool))
-    capacity_bytes = free_bytes = 0
-    for target in targets:
-        if target.state is m.TargetState.OUT or not pool.uses(target):
-            continue
-        capacity, used = usage.get(target.id, (target.capacity_bytes, target.capacity_bytes))
-        capacity_bytes += capacity
-        free_bytes += max(0, capacity - used)
+    capacity_bytes, free_bytes = space_of(pool)
     count = scans.counts(txn).inodes
     fits = (pool.data * capacity_bytes // pool.replicas, pool.data * free_bytes // pool.replicas)
     return m.FsStat(*fits, count, INODES_MAX - count)

@@ -209,9 +209,7 @@ class Planner:
                 continue
             members = placement.resized(roster, group, pool)
             rosters.moved(group.targets, members)
-            text = (
-                f"group {number} goes from {list(group.targets)} to {list(members)}: it is to have {pool.redundancy}"
-            )
+            text = f"group {number} goes from {list(group.targets)} to {list(members)}: it is to have {pool.redundancy}"
             yield Change(m.Op.CHANGE_GROUP, m.ChangeGroup(number, group.epoch, members), text)
             steps, found, moving = steps + max(0, lacking) * roster.usable, found + 1, moving + (lacking < 0)
             if steps >= REPLACED_STEPS or found == CHANGES_PER_ROUND_MAX:

@@ -18,12 +18,11 @@ Two rules make the result reliable:
 If this leader dies, nothing is lost for good: the next one sweeps again.
 """
 
-import re
 from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from itertools import filterfalse, repeat
+from itertools import filterfalse
 from typing import Final, NamedTuple
 
 import msgspec
@@ -58,7 +57,6 @@ LACK_CERTAIN_MS: Final = 2_000  # a chunk that is missing for this long was not 
 COPY_SOURCES_PER_ORDER: Final = 12  # on average, where fragments are rebuilt, so that a reply fits one message
 COPY_RETRY_MS_MIN: Final = 1_000  # a failed copy is ordered again after this; the pause doubles up to COPY_RETRY_MS_MAX
 
-_HASH: Final = re.compile(b".{16}", re.DOTALL)  # the quickest way to cut bytes into pieces
 _NEVER = -1
 _SPEED_WINDOW_MS = 30_000
 
@@ -203,13 +201,13 @@ class ReReplication:
         if report.inventory_after == 0:
             view.began_epoch = report.map_epoch
             view.sweep_bytes.clear()
-        through, in_use = self._compare(txn, index, view, report, now_ms)
+        through, unused = self._compare(txn, index, view, report, now_ms)
         view.expected = through
         if through >= keys.U64_MAX:
             view.expected, view.swept_epoch = 0, view.began_epoch
             view.groups.forget_through(view.swept_epoch)
             self.group_bytes.update((group, view.sweep_bytes[group]) for group in index.member_of(report.target))
-        return [chunk for chunk in filterfalse(in_use.__contains__, report.inventory) if chunk <= through]
+        return unused
 
     def _compare_detour(self, txn: ReadTxn, index: MapIndex, view: _View, report: TargetReport, now_ms: int) -> None:
         detour = view.groups.detour
@@ -222,30 +220,30 @@ class ReReplication:
 
     def _compare(
         self, txn: ReadTxn, index: MapIndex, view: _View, report: TargetReport, now_ms: int
-    ) -> tuple[int, set[ChunkId]]:
+    ) -> tuple[int, list[ChunkId]]:
         """Find the missing copies in one part of an inventory. Returns up to where it was compared, which may be less
-        than the part covers, and the chunks in use in the target's groups there."""
-        hashes = report.inventory_hashes
-        here = dict(zip(report.inventory, _HASH.findall(hashes) if hashes else repeat(b""), strict=False))
-        in_use: set[ChunkId] = set()
+        than the part covers, and the target's chunks there that are not in use in its groups."""
+        inventory, compared = used_chunks.Inventory(report), 0
         # In the first sweep of a target, a chunk that its inventory lacks was hardly stored just now.
         since_ms = now_ms - LACK_CERTAIN_MS if next(view.unseen(index, report.target), None) else now_ms
         lacks_max = self._lacks_max(report.target, view)
         before = report.inventory_after
         for run in used_chunks.runs(txn, index, report):
-            if len(in_use) >= INVENTORY_ROWS_MAX or len(view.lacks) >= lacks_max:
-                return before, in_use
-            count = len(run.chunks)
-            if view.lacking[run.group] or list(map(here.get, run.chunks)) != run.hashes:
+            if compared >= INVENTORY_ROWS_MAX or len(view.lacks) >= lacks_max:
+                return before, inventory.unused(before)
+            count, here = len(run.chunks), inventory.differing(run)
+            if here is None and view.lacking[run.group]:
+                here = dict(zip(run.chunks, run.hashes, strict=True))
+            if here is not None:
                 count = view.note_lacks(run, here, since_ms, lacks_max)
                 self._lack_counts[report.target] = len(view.lacks)
-            in_use.update(run.chunks[:count])
+            compared += count
             view.sweep_bytes[run.group] += sum(run.lengths[:count])
             assert count, "there was room for one more missing copy"
             before = run.chunks[count - 1]
             if count < len(run.chunks):
-                return before, in_use
-        return report.inventory_through, in_use
+                return before, inventory.unused(before)
+        return report.inventory_through, inventory.unused(report.inventory_through)
 
     def _lacks_max(self, target: TargetId, view: _View) -> int:
         """What others leave of LACKS_SHARED, and enough for its orders. Copies that have failed do not count, so that
@@ -439,7 +437,7 @@ class ReReplication:
             missing_bytes=missing_bytes,
             last_copies=copies[1],
             lost_chunks=copies[0],
-            groups_moving=len(index.moving),
+            groups_moving=len(index.moving) + index.resizing,
             targets_syncing=sum(t.state is TargetState.SYNCING for t in index.map.targets),
             copied_chunks=self.copied_chunks,
             copied_bytes=self.copied_bytes,

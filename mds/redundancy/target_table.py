@@ -10,11 +10,12 @@ from dataclasses import dataclass
 from itertools import islice
 
 from shoalfs.mds.cluster.map_index import MapIndex
-from shoalfs.mds.messages import ABSENCE_TOLD_MS, BEING_OPENED, ScrubReport, Target, TargetReport, TargetState
-from shoalfs.transport.base.ids import ChunkId, TargetId, chunk_pg
+from shoalfs.mds.messages import ABSENCE_TOLD_MS, BEING_OPENED, Pool, ScrubReport, Target, TargetReport, TargetState
+from shoalfs.transport.base.ids import ChunkId, PoolId, TargetId, chunk_pg
 from shoalfs.transport.base.limits import HEARTBEAT_MS, ORDERS_PER_HEARTBEAT_MAX, TARGET_DOWN_MS
 
 GARBAGE_WINDOW_MAX = 10_000  # chunks whose deletion is ordered and not yet confirmed by all their targets
+_SUMMED_PER_MS = 4  # targets: a sum over all is used for so long that making it takes a hundredth of the time
 _RATE_MAX = 1 << 32  # whatever targets report, sums of their rates fit a message
 
 
@@ -54,11 +55,13 @@ class TargetTable:
         self._usage: dict[TargetId, Usage] = {}
         self._since_ms = 0
         self._registered_ms: dict[TargetId, int] = {}  # with this leader
+        self._spaces: dict[PoolId, tuple[int, int, tuple[int, int]]] = {}  # of which epoch, until when
 
     def lead(self, now_ms: int) -> None:
         """Leadership begins: no target counts as lost yet."""
         self._usage.clear()
         self._registered_ms.clear()
+        self._spaces.clear()
         self._since_ms = now_ms
 
     def led_ms(self, now_ms: int) -> int:
@@ -81,6 +84,22 @@ class TargetTable:
 
     def usage(self, target: TargetId) -> Usage | None:
         return self._usage.get(target)
+
+    def space(self, index: MapIndex, pool: Pool, now_ms: int) -> tuple[int, int]:
+        """Capacity and free bytes of the targets that the pool uses, at most a heartbeat old. A target that is out does
+        not count; one that has not reported yet counts as full."""
+        known = self._spaces.get(pool.id)
+        if known is not None and known[0] == index.epoch and now_ms < known[1]:
+            return known[2]
+        capacity_bytes = free_bytes = 0
+        for target in index.targets.values():
+            if target.state is not TargetState.OUT and pool.uses(target):
+                usage = self._usage.get(target.id)
+                capacity_bytes += (usage or target).capacity_bytes
+                free_bytes += max(0, usage.capacity_bytes - usage.used_bytes) if usage else 0
+        until_ms = now_ms + min(HEARTBEAT_MS, len(index.targets) // _SUMMED_PER_MS)
+        self._spaces[pool.id] = index.epoch, until_ms, (capacity_bytes, free_bytes)
+        return capacity_bytes, free_bytes
 
     def answers(self, target: TargetId, now_ms: int) -> bool:
         """Whether the target has sent a heartbeat recently, and is in service."""

@@ -3,10 +3,11 @@
 Nearly all runs equal the target's inventory, and are compared as a whole, at a fraction of the cost of each chunk.
 """
 
+import re
 import struct
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from itertools import islice, repeat
 from typing import Final, NamedTuple
 
 from shoalfs.mds.cluster.map_index import MapIndex
@@ -16,6 +17,8 @@ from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.transport.base.ids import CHUNK_SEQUENCE_BITS, ChunkId, PgId
 
 _RUN_CHUNKS_MAX: Final = 128
+_HASH_BYTES: Final = 16
+_HASH: Final = re.compile(b".{%d}" % _HASH_BYTES, re.DOTALL)  # the quickest way to cut bytes into pieces
 
 
 class Run(NamedTuple):
@@ -25,6 +28,30 @@ class Run(NamedTuple):
     chunks: Sequence[ChunkId]
     lengths: Sequence[int]
     hashes: Sequence[bytes]
+
+
+class Inventory:
+    """A part of an inventory, gone through along with the runs."""
+
+    def __init__(self, report: TargetReport) -> None:
+        self._chunks, self._hashes = report.inventory, report.inventory_hashes
+        self._at = 0
+        self._unused: list[ChunkId] = []
+
+    def differing(self, run: Run) -> dict[ChunkId, bytes] | None:
+        """None if the target has exactly the run. Else what it has within the run's range, with the hashes."""
+        start = bisect_left(self._chunks, run.chunks[0], self._at)
+        self._unused += self._chunks[self._at : start]
+        self._at = bisect_right(self._chunks, run.chunks[-1], start)
+        listed, hashes = self._chunks[start : self._at], self._hashes[_HASH_BYTES * start : _HASH_BYTES * self._at]
+        if listed == run.chunks and hashes == b"".join(run.hashes):
+            return None
+        self._unused += sorted(set(listed).difference(run.chunks))
+        return dict(zip(listed, _HASH.findall(hashes) if hashes else repeat(b""), strict=False))
+
+    def unused(self, through: int) -> list[ChunkId]:
+        """Those up to this id that were in no run."""
+        return [chunk for chunk in (*self._unused, *self._chunks[self._at :]) if chunk <= through]
 
 
 def runs(txn: ReadTxn, index: MapIndex, report: TargetReport) -> Iterator[Run]:

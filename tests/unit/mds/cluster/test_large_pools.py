@@ -105,3 +105,43 @@ def test_entries_of_older_releases_make_the_groups_that_they_made_then():
     request = m.RegisterTarget(disks[60].uuid, disks[60].node, disks[60].address, CAPACITY)
     cluster.machine.apply([(1, 1, b"\x06" + encode_entry(1, [(0, command(request))])[1:])])
     assert [group.targets for group in cluster.map().groups[-len(wanted) :]] == [group.targets for group in wanted]
+
+
+def test_a_pool_of_thousands_of_disks_gets_other_replicas_in_short_steps():
+    disks = targets(2_400, racks=10)
+    cluster = InventedCluster(disks, groups(disks))
+    cluster.beat()
+    with Steps() as setting:
+        cluster.apply(Proposal(m.Op.SET_POOL, [m.SetPool("default", replicas=4)]))
+    with Steps() as one_pass:
+        assert cluster.decide(cluster.rounds.change_map())
+    assert max(setting.count, one_pass.count) < STEPS_MAX
+    assert 0 < cluster.index().resizing < len(cluster.index().groups)
+
+
+def test_the_groups_of_a_large_pool_grow_and_shrink_until_all_have_its_replicas():
+    disks = targets(72)
+    cluster = InventedCluster(disks, groups(disks))
+    before = cluster.index().groups
+
+    def refusal(request):
+        entry = encode_entry(1, [(0, command(request))])
+        return cluster.machine.apply([(cluster.machine.applied_index + 1, 1, entry)])[0][0].text
+
+    assert "raise the replicas first" in refusal(m.SetPool("default", replicas=4, min_ack=4))
+    assert not refusal(m.SetPool("default", replicas=4))
+    assert "raise the replicas first" in refusal(m.SetPool("default", min_ack=4))
+    assert cluster.beats.repair_status(cluster.index()).groups_moving == len(before)
+    cluster.rest(200)
+    grown = cluster.index().groups
+    assert {number: group.targets[:3] for number, group in grown.items()} == {n: g.targets for n, g in before.items()}
+    assert all(len({disks[target - 1].node for target in group.targets}) == 4 for group in grown.values())
+    assert not refusal(m.SetPool("default", min_ack=4))
+
+    assert not refusal(m.SetPool("default", replicas=2))
+    cluster.decide(cluster.rounds.change_map())
+    assert all(set(group.holders) == set(grown[n].targets) for n, group in cluster.index().groups.items())
+    cluster.rest(200)
+    index = cluster.index()
+    assert (index.sizes_in(1), index.moving, index.resizing) == ({2: len(before)}, {}, 0)
+    assert MapIndex(index.map).__dict__.items() <= index.__dict__.items()

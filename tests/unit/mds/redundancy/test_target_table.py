@@ -1,5 +1,6 @@
 """Silence, failure and deletion orders of targets."""
 
+from harness.invented import CAPACITY, InventedCluster, groups, targets
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import ClusterMap, PlacementGroup, Pool, Target, TargetReport, TargetState
 from shoalfs.mds.redundancy.target_table import GarbageWindow, TargetTable
@@ -88,3 +89,16 @@ def test_load_is_the_rate_between_heartbeats_and_none_after_a_restart_or_silence
         rates.append(table.rates(ONE, now_ms))
     assert rates == [(0, 0), (100, 50), (100, 50), (0, 0), (10, 5)]
     assert (table.reads_per_s(4_000), table.reads_per_s(4_001 + TARGET_DOWN_MS)) == (10, 0)
+
+
+def test_df_in_a_large_cluster_adds_up_all_targets_once_in_a_while():
+    disks = targets(400)
+    cluster = InventedCluster(disks, groups(disks))
+    cluster.beat()
+    table, index = cluster.state.targets, cluster.index()
+    assert table.space(index, index.pools[1], 0) == (400 * CAPACITY, 400 * CAPACITY)
+    table.report(TargetReport(1, 1, CAPACITY, CAPACITY, 0), 0)
+    assert table.space(index, index.pools[1], 99) == (400 * CAPACITY, 400 * CAPACITY)
+    assert table.space(index, index.pools[1], 100) == (400 * CAPACITY, 399 * CAPACITY)
+    cluster.set_states(TargetState.OUT, 2)
+    assert table.space(cluster.index(), index.pools[1], 100) == (399 * CAPACITY, 398 * CAPACITY)

@@ -8,9 +8,11 @@ import pytest
 from harness.metadata import ROOT, Metadata
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
+from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.cluster.placement import PGS_PER_TARGET
 from shoalfs.mds.messages import TargetState
 from shoalfs.mds.query import reads, scans
+from shoalfs.mds.redundancy.target_table import TargetTable
 from shoalfs.transport.base.errors import (
     BadMessage,
     NotAllowed,
@@ -276,15 +278,20 @@ def test_statfs(md):
     register(md, 1)
     register(md, 2)
     register(md, 3)
-    usage = {TargetId(1): (1000, 400), TargetId(2): (1000, 1200)}
-    stat = md.read(lambda txn, usage: reads.statfs(txn, md.map().targets, usage), usage)
+    table = TargetTable()
+    table.report(m.TargetReport(TargetId(1), 1, 1000, 400, 0), 0)
+    table.report(m.TargetReport(TargetId(2), 1, 1000, 1200, 0), 0)
+
+    def statfs():
+        return md.read(reads.statfs, lambda pool: table.space(MapIndex(md.map()), pool, 0))
+
+    stat = statfs()
     assert (stat.capacity_bytes, stat.free_bytes) == ((1000 + 1000 + 100) // 2, 300)
     assert stat.inodes == 1
     md.do(m.SetTarget(TargetId(2), "object"), session=0)
-    stat = md.read(lambda txn, usage: reads.statfs(txn, md.map().targets, usage), usage)
-    assert stat.capacity_bytes == (1000 + 100) // 2, "no file of the root begins in an object store"
+    assert statfs().capacity_bytes == (1000 + 100) // 2, "no file of the root begins in an object store"
     state(md, 1, TargetState.OUT)
-    assert md.read(lambda txn, usage: reads.statfs(txn, md.map().targets, usage), usage).free_bytes == 0
+    assert statfs().free_bytes == 0
 
 
 # --- groups -------------------------------------------------------------------------------------------------
