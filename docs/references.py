@@ -113,6 +113,7 @@ directories that are made in it from then on.
 | `SHOAL_CONFIG`, `SHOAL_STATE` | as `--config` and `--state` |
 | `SHOAL_CONFIG_DIR` | where clusters that were joined are kept, instead of `/etc/shoalfs` and `~/.config/shoalfs` |
 | `SHOAL_LOG_LEVEL`, `SHOAL_LOG_FORMAT`, `SHOAL_DEBUG` | as `--log-level`, `--log-format` and `--debug` |
+| `CSI_ENDPOINT` | as `--endpoint` of `shoal csi serve` |
 | `SHOAL_WITHOUT_NATIVE` | 1: the mount does without its native extension |
 | `NO_COLOR` | tables without colours |
 """
