@@ -134,6 +134,11 @@ class Job(Program):
         self.world = world
         self._followed = b""
 
+    async def run(self) -> None:
+        """At its end it closes the log: one that has lost bytes fails while anybody on the mount has it open."""
+        await super().run()
+        await self._start_again()
+
     async def _step(self) -> None:
         draw = self.chance.random()
         if draw < 0.25:
