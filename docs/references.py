@@ -26,15 +26,17 @@ from shoalfs.fs.admin.readable import duration, size
 from shoalfs.fs.base.profile import Profile, Spent
 from shoalfs.fs.cli import doctor, fsck, gc, info, pool, raft, repair, s3, scrub, session, status, targets, trash
 from shoalfs.fs.cli.help import SECTIONS
+from shoalfs.fs.cli.quotas import du, quota
 from shoalfs.fs.fuse.mountinfo import Mount
-from shoalfs.fs.machines import operating, upgrading
+from shoalfs.fs.machines import grants_cli, operating, upgrading
 from shoalfs.fs.machines.join_token import JoinToken
 from shoalfs.fs.operate import config_check, origins, profile, rates
 from shoalfs.fs.s3.keys import AccessKey
 from shoalfs.fs.tiers import cli as tier
 from shoalfs.fs.tiers import policy_cli
 from shoalfs.fs.tiers.policy import Policy
-from shoalfs.mds.messages import ClusterMap, Extent, Inode, MdsStatus, Trashed
+from shoalfs.mds.messages import AccountStatus, ClusterMap, Extent, Inode, MdsStatus, Trashed
+from shoalfs.mds.messages.grants import GrantListing, GrantsChanged
 from shoalfs.mds.messages.membership import GroupStatus
 from shoalfs.mds.messages.roster import Machine, Roster, Token
 from shoalfs.mds.messages.upgrades import Process, Versions
@@ -293,6 +295,14 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
     "shoal cluster cert list": lambda: operating.certificate_rows(
         Roster(0, machines={"id": msgspec.structs.replace(_of(Machine), role="client")})
     ),
+    "shoal client list": lambda: grants_cli.as_json(_of(GrantListing)),
+    **dict.fromkeys(
+        ("shoal client allow", "shoal client revoke", "shoal client enforce"),
+        lambda: grants_cli.change_as_json(_of(GrantListing), _of(GrantsChanged)),
+    ),
+    "shoal du": lambda: [du.as_json("path", b"size_bytes=1 files=1 directories=1")],
+    "shoal quota get": lambda: quota.as_json("text", _of(AccountStatus), 0),
+    "shoal quota list": lambda: [quota.as_json("text", _of(AccountStatus), 0)],
     "shoal doctor": lambda: [doctor.as_json(Line(Mark.OK, "topic", "text", "next"))],
     "shoal session list": lambda: session.as_rows(_of(MdsStatus)),
     "shoal raft status": lambda: raft.describe({1: _of(GroupStatus)}),

@@ -30,7 +30,6 @@ class Squash(enum.StrEnum):
 
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The machine's name in its certificate.")]
-JsonOption = Annotated[bool, typer.Option("--json", help="The same as `-o json`.")]
 
 
 @app.command()
@@ -49,7 +48,6 @@ def allow(
         list[str] | None, typer.Option(metavar="FIRST-LAST:TO", help="The same for groups; default: as --uids.")
     ] = None,
     output: OutputOption = Format.TABLE,
-    as_json: JsonOption = False,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
@@ -73,7 +71,7 @@ def allow(
             progress=_progress(path),
         )
 
-    _change(locate(mds, config, state), name, f"--path {path}", give, as_json or output is Format.JSON)
+    _change(locate(mds, config, state), name, f"--path {path}", give, output)
 
 
 @app.command()
@@ -86,7 +84,6 @@ def revoke(
         bool, typer.Option("--forget", help="Remove the name, too: it is then like one that never had a grant.")
     ] = False,
     output: OutputOption = Format.TABLE,
-    as_json: JsonOption = False,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
@@ -105,14 +102,13 @@ def revoke(
             raise UserError(f"{name} has no grant for {path}: see `shoal client list`")
         return await grants.revoke(operator.leader, name, os.fsencode(path))
 
-    _change(locate(mds, config, state), name, "revoke", withdraw, as_json or output is Format.JSON)
+    _change(locate(mds, config, state), name, "revoke", withdraw, output)
 
 
 @app.command()
 def enforce(
     off: Annotated[bool, typer.Option("--off", help="Clients without a grant reach everything again.")] = False,
     output: OutputOption = Format.TABLE,
-    as_json: JsonOption = False,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
@@ -123,13 +119,12 @@ def enforce(
     async def switch(operator: Operator) -> "GrantsChanged":
         return await grants.enforce(operator.leader, not off)
 
-    _change(locate(mds, config, state), None, "enforce", switch, as_json or output is Format.JSON)
+    _change(locate(mds, config, state), None, "enforce", switch, output)
 
 
 @app.command("list")
 def list_grants(
     output: OutputOption = Format.TABLE,
-    as_json: JsonOption = False,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
@@ -138,15 +133,15 @@ def list_grants(
     from shoalfs.mds.client import grants
 
     listing = call(locate(mds, config, state), lambda operator: grants.list_all(operator.leader))
-    if as_json or output is Format.JSON:
-        print_json(_as_json(listing))
+    if output is Format.JSON:
+        print_json(as_json(listing))
     else:
         _print(listing)
         say(_others(listing))
 
 
 def _change(
-    reach: Reach, name: str | None, what: str, work: "Callable[[Operator], Awaitable[GrantsChanged]]", as_json: bool
+    reach: Reach, name: str | None, what: str, work: "Callable[[Operator], Awaitable[GrantsChanged]]", output: Format
 ) -> None:
     """Then print what holds now: for the name, or without one for all."""
     from shoalfs.mds.client import grants
@@ -172,9 +167,8 @@ def _change(
     changed, listing = call(reach, change)
     if changed.chunkservers_behind:
         say(f"{changed.chunkservers_behind} chunkservers have not confirmed it yet; they follow when they can")
-    if as_json:
-        counts = {"sessions_ended": changed.sessions_ended, "chunkservers_behind": changed.chunkservers_behind}
-        print_json(_as_json(listing) | counts)
+    if output is Format.JSON:
+        print_json(change_as_json(listing, changed))
         return
     if listing.names:
         _print(listing)
@@ -225,7 +219,12 @@ def _grant_as_json(grant: "Grant") -> dict[str, Any]:
     }
 
 
-def _as_json(listing: "GrantListing") -> dict[str, Any]:
+def change_as_json(listing: "GrantListing", changed: "GrantsChanged") -> dict[str, Any]:
+    counts = {"sessions_ended": changed.sessions_ended, "chunkservers_behind": changed.chunkservers_behind}
+    return as_json(listing) | counts
+
+
+def as_json(listing: "GrantListing") -> dict[str, Any]:
     """Keys are only ever added."""
     clients = [
         {"name": name, "grants": [_grant_as_json(grant) for grant in held.grants]}

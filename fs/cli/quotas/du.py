@@ -28,9 +28,13 @@ def du(
     for path in paths:
         chosen = at_path(path)
         value = call(locate(mds, config, state), partial(_ask, path=path)) if chosen.mount is None else _read(path)
-        fields = (field.partition("=") for field in value.decode().split())
-        rows.append({"path": path} | {name: int(number) for name, _, number in fields})
+        rows.append(as_json(path, value))
     print_rows(output, rows, _TITLES)
+
+
+def as_json(path: str, attribute: bytes) -> dict[str, str | int]:
+    fields = (field.partition("=") for field in attribute.decode().split())
+    return {"path": path, **{name: int(number) for name, _, number in fields}}
 
 
 def _read(path: str) -> bytes:
