@@ -6,6 +6,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from importlib.util import find_spec
 from pathlib import Path
 
 from harness import pressure
@@ -50,9 +51,10 @@ def _pause(cluster: Cluster, arguments: argparse.Namespace) -> None:
         print(f"a kill, idle: {_longest_request_s(held.point, held.kill):.3f} s")
         handover = ("handover", held.point, "--state", cluster.state)
         print(f"a handover, idle: {_longest_request_s(held.point, lambda: cluster.run(*handover)):.3f} s")
-        told = kill_during_work(held, held.point, Path(scratch), arguments.kills)
+        loader = "torch" if find_spec("torch") else "loader"
+        told = kill_during_work(held, held.point, Path(scratch), arguments.kills, loader=loader)
         print(f"{arguments.kills} kills during {told['clone']['rounds']} clones, longest call:")
-        for name in ("writer", "loader"):
+        for name in ("writer", loader):
             print(f"  {name}: {told[name]['longest_s']:.3f} s")
 
 

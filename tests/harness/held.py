@@ -6,6 +6,7 @@ the first error or wrong byte, and prints its rounds and the longest time that o
 
 import dataclasses
 import fcntl
+import importlib
 import json
 import multiprocessing
 import os
@@ -104,9 +105,12 @@ class Held:
         self.wait_serving(before.takeovers + 1)
 
 
-def kill_during_work(held: Held, directory: Path, scratch: Path, kills: int, seed: int = 1) -> dict[str, dict]:
-    """Run all workloads in ``directory``, and kill the server so often. Returns what each has printed."""
-    stop, chance = scratch / "stop", random.Random(seed)
+def kill_during_work(
+    held: Held, directory: Path, scratch: Path, kills: int, seed: int = 1, loader: str = "loader"
+) -> dict[str, dict]:
+    """Run the workloads in ``directory``, and kill the server so often. Returns what each has printed. ``loader``
+    "torch": a DataLoader of PyTorch."""
+    stop, chance, names = scratch / "stop", random.Random(seed), ("writer", "clone", loader)
     _make_repository(scratch / "origin")
     (directory / "samples").mkdir()
     for number in range(SAMPLES):
@@ -116,7 +120,7 @@ def kill_during_work(held: Held, directory: Path, scratch: Path, kills: int, see
         name: subprocess.Popen(
             [sys.executable, "-m", "harness.held", name, directory, stop], stdout=subprocess.PIPE, env=environment
         )
-        for name in WORKLOADS
+        for name in names
     }
     try:
         for process in running.values():
@@ -129,7 +133,7 @@ def kill_during_work(held: Held, directory: Path, scratch: Path, kills: int, see
     finally:
         for process in running.values():
             process.kill()
-    assert {name: process.returncode for name, process in running.items()} == dict.fromkeys(WORKLOADS, 0)
+    assert {name: process.returncode for name, process in running.items()} == dict.fromkeys(names, 0)
     return {name: json.loads(text) for name, text in printed.items()}
 
 
@@ -220,10 +224,25 @@ def _loader(directory: Path, scratch: Path) -> Iterator[bool]:
             yield True
 
 
-WORKLOADS = {"writer": _writer, "clone": _clone, "loader": _loader}
+def _data_loader(directory: Path, scratch: Path) -> Iterator[bool]:
+    from torch.utils.data import DataLoader
+
+    paths = [entry.path for entry in os.scandir(directory / "samples")]
+    options = {"shuffle": True, "num_workers": 2, "persistent_workers": True}
+    loader = DataLoader(paths, 4, collate_fn=lambda batch: all(map(_load, batch)), **options)
+    while True:
+        for is_right in loader:
+            assert is_right
+            yield False
+        yield True
+
+
+WORKLOADS = {"writer": _writer, "clone": _clone, "loader": _loader, "torch": _data_loader}
 
 
 def main(name: str, directory: str, stop: str) -> None:
+    if name == "torch":
+        importlib.import_module("torch.utils.data")  # takes seconds, which are no pause
     rounds, longest_s, last = 0, 0.0, time.monotonic()
     print(flush=True)
     for is_round in WORKLOADS[name](Path(directory), Path(stop).parent):
