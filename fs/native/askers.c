@@ -4,7 +4,6 @@
 #include <stdint.h>
 
 #include "node_table.h"
-#include "opcodes.h"
 
 struct asker {
     uint64_t thread; /* as the kernel calls it */
@@ -18,7 +17,7 @@ void asker_heard(const struct fuse_in_header *header)
 {
     struct asker *asker;
 
-    if (askers.count && opcode_is_waited_for(header->opcode) && (asker = node_table_find(&askers, header->pid)))
+    if (askers.count && (asker = node_table_find(&askers, header->pid)))
         asker->asked = ++moment;
 }
 

@@ -11,7 +11,7 @@
 
 #define ASKERS_MAX 4096 /* threads; with one more all are removed, as if none had sent a request */
 
-/* Call for every request. */
+/* Call for every request that is waited for (requests.h). */
 void asker_heard(const struct fuse_in_header *header);
 
 /* The session ends. */

@@ -11,28 +11,7 @@ import sysconfig
 from pathlib import Path
 
 MODULE = "_fuse_shim"
-_PARTS = (
-    "askers.c",
-    "bare.c",
-    "concerned.c",
-    "entries.c",
-    "fuse_shim.c",
-    "granted.c",
-    "kept_opens.c",
-    "lease_clock.c",
-    "made_files.c",
-    "makes.c",
-    "name_table.c",
-    "names.c",
-    "node_attributes.c",
-    "node_table.c",
-    "opcodes.c",
-    "open_table.c",
-    "opens.c",
-    "reply.c",
-    "serve.c",
-)
-SOURCES = tuple(Path(__file__).with_name(name) for name in _PARTS)
+SOURCES = tuple(sorted(Path(__file__).parent.glob("*.c")))
 
 
 def compile_shim(directory: Path, extra: tuple[str, ...] = ()) -> Path:

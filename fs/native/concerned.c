@@ -3,18 +3,7 @@
 #include <string.h>
 
 #include "granted.h"
-
-enum { TMPFILE = 51, STATX = 52, COPY_FILE_RANGE_64 = 53 }; /* of headers newer than some */
-
-static const char *behind(const void *body, size_t *size, size_t fixed)
-{
-    if (*size < fixed) {
-        *size = 0;
-        return body;
-    }
-    *size -= fixed;
-    return (const char *)body + fixed;
-}
+#include "requests.h"
 
 /* The request may bring this name into the directory. */
 static void may_appear(struct grant *grant, const char *bytes, size_t size)
@@ -42,11 +31,10 @@ static bool about_name(struct grant *grant, const char *bytes, size_t size, bool
     return true;
 }
 
-/* Renaming: both directories may have files here, and so may a directory that is replaced. */
-static void note_rename(uint32_t opcode, const void *body, size_t size)
+/* ``names``: both, behind the fixed part of the request, which is ``body``. */
+static void note_rename(const void *body, const char *names, size_t size)
 {
-    size_t fixed = opcode == FUSE_RENAME ? sizeof(struct fuse_rename_in) : sizeof(struct fuse_rename2_in);
-    const char *names = behind(body, &size, fixed), *end = memchr(names, 0, size);
+    const char *end = memchr(names, 0, size);
     uint64_t directory;
 
     if (!end)
@@ -58,75 +46,34 @@ static void note_rename(uint32_t opcode, const void *body, size_t size)
 bool concerned(const struct made_files *files, const struct fuse_in_header *header, const void *body, size_t size,
                uint64_t *node)
 {
+    const struct request_kind *kind = request_kind(header->opcode);
     struct grant *grant = granted_find(header->nodeid);
+    bool is_made = made_files_find(files, header->nodeid);
+    size_t name_at = kind->name_at < size ? kind->name_at : size;
+    const char *name = (const char *)body + name_at;
 
     *node = header->nodeid;
-    if (header->opcode == FUSE_FORGET || header->opcode == FUSE_BATCH_FORGET || header->opcode == FUSE_INTERRUPT)
+    switch (kind->concerns) {
+    case NO_FILE:
         return false;
-    if (made_files_find(files, header->nodeid)) {
-        if (header->opcode == FUSE_COPY_FILE_RANGE || header->opcode == COPY_FILE_RANGE_64)
-            *node = ALL_FILES; /* the other file may be one as well */
-        return true;
-    }
-    switch (header->opcode) {
-    case FUSE_LOOKUP:
-    case FUSE_UNLINK:
-        return about_name(grant, body, size, false, node);
-    case FUSE_SYMLINK:
-        return about_name(grant, body, size, true, node);
-    case FUSE_CREATE:
-        body = behind(body, &size, sizeof(struct fuse_create_in));
-        return about_name(grant, body, size, true, node);
-    case FUSE_MKNOD:
-        body = behind(body, &size, sizeof(struct fuse_mknod_in));
-        return about_name(grant, body, size, true, node);
-    case FUSE_MKDIR:
-        body = behind(body, &size, sizeof(struct fuse_mkdir_in));
-        return about_name(grant, body, size, true, node);
-    case FUSE_SETATTR:
-    case FUSE_SETXATTR:
-    case FUSE_REMOVEXATTR:
+    case ITS_FILE:
+        return is_made;
+    case ITS_NAME:
+    case ITS_NEW_NAME:
+        return is_made || about_name(grant, name, size - name_at, kind->concerns == ITS_NEW_NAME, node);
+    case ITS_RIGHTS:
         if (grant)
             grant->over = true; /* it may become one in which Python makes no files either */
-        return grant;
-    case FUSE_GETATTR:
-    case STATX:
-    case FUSE_READDIR:
-    case FUSE_READDIRPLUS:
-    case FUSE_FSYNCDIR:
-        return grant;
-    case FUSE_INIT:
-    case FUSE_STATFS:
-    case FUSE_OPENDIR:
-    case FUSE_RELEASEDIR:
-    case FUSE_ACCESS:
-    case FUSE_GETXATTR:
-    case FUSE_LISTXATTR:
-    case FUSE_READLINK:
-    case TMPFILE: /* it gets a name by LINK */
-    case FUSE_OPEN: /* from here on: of a file that is not here */
-    case FUSE_READ:
-    case FUSE_WRITE:
-    case FUSE_FLUSH:
-    case FUSE_RELEASE:
-    case FUSE_FSYNC:
-    case FUSE_FALLOCATE:
-    case FUSE_LSEEK:
-    case FUSE_IOCTL:
-    case FUSE_POLL:
-    case FUSE_GETLK:
-    case FUSE_SETLK:
-    case FUSE_SETLKW:
-        return false;
-    case FUSE_LINK:
-        body = behind(body, &size, sizeof(struct fuse_link_in));
-        may_appear(grant, body, size);
+        return is_made || grant;
+    case ITS_DIRECTORY:
+        return is_made || grant;
+    case A_LINK:
+        may_appear(grant, name, size - name_at);
         break;
-    case FUSE_RENAME:
-    case FUSE_RENAME2:
-        note_rename(header->opcode, body, size);
+    case A_RENAME: /* both directories may have files here, and so may a directory that is replaced */
+        note_rename(body, name, size - name_at);
         break;
-    default:
+    case EVERY_FILE:
         break;
     }
     *node = ALL_FILES;

@@ -2,11 +2,9 @@
  * In front of libfuse: what pyfuse3 has no handlers for, and what it does not show of a request.
  *
  * This extension is loaded with RTLD_GLOBAL before pyfuse3, so pyfuse3's calls of fuse_session_process_buf() come here
- * first. Looking up, opening, reading, flushing and closing a file that Python has offered (names.h, opens.h), making one where
- * Python has granted it (makes.h), and asking for attributes that an inode does not have (bare.h), is answered here. A request
- * whose operation code was asked for (install) goes to a Python function as raw bytes and is answered with reply(); every other
- * goes on to libfuse untouched. libfuse's reply to INIT is taken on its way to the kernel, and gets the flags that not every
- * release of libfuse has names for; from then on requests are received here (serve.h), not by libfuse.
+ * first. What the table of requests has an answerer for (requests.h) is answered here if it can be. A request whose operation
+ * code was asked for (install) goes to a Python function as raw bytes and is answered with reply(); every other goes on to
+ * libfuse untouched. From INIT on (handshake.h) requests are received here (serve.h), not by libfuse.
  *
  * Of libfuse only what all its releases from 3.10 on have alike is used, so that one source serves all distributions.
  *
@@ -22,28 +20,24 @@
 
 #include <dlfcn.h>
 #include <errno.h>
-#include <fcntl.h>
+#include <linux/fuse.h>
 #include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>
-#include <sys/socket.h>
-#include <sys/uio.h>
-#include <unistd.h>
-
-#define FUSE_USE_VERSION 35
-#include <fuse_lowlevel.h>
-#include <linux/fuse.h>
 
 #include "askers.h"
 #include "bare.h"
 #include "entries.h"
+#include "handshake.h"
 #include "kept_opens.h"
 #include "lease_clock.h"
+#include "made_handover.h"
 #include "makes.h"
 #include "names.h"
 #include "opens.h"
 #include "reply.h"
+#include "requests.h"
 #include "serve.h"
 
 #define OPCODES 128
@@ -52,7 +46,6 @@
 #define BEFORE_DATA 4096                /* room for the headers of a WRITE, as libfuse has it */
 #define WRITE_MAX_LEAST (128 * 1024)    /* below, some other request could be the longest */
 
-typedef void (*process_function)(struct fuse_session *, const struct fuse_buf *);
 typedef int (*receive_function)(struct fuse_session *, struct fuse_buf *);
 
 static struct {
@@ -61,185 +54,26 @@ static struct {
     PyObject *take;           /* owned; NULL: nothing is taken */
     bool taken[OPCODES];
     int fd; /* the session's descriptor, owned by libfuse; -1 before INIT and after detach() */
-
-    uint64_t offered;     /* flags that the kernel knows */
-    uint64_t wanted;      /* flags to be added to the reply */
-    uint64_t granted;     /* those of them that were */
-    uint16_t background;  /* max_background of the reply; 0: as it is */
+    struct handshake terms;
 
     struct fuse_in_header last; /* the request that was given to libfuse last; len 0: none */
     unsigned char body[BODY_KEPT];
     size_t body_size;
 } shim = {.fd = -1};
 
-static bool answer_here(const void *message, size_t size);
-
-/* --- the first request -------------------------------------------------------------------------------------------- */
-
-#define REPLY_MOST 4096 /* longer than any reply to INIT */
-
-/* The upper half of the flags has no name in the headers of older distributions. */
-#define FLAGS2_ASKED 16        /* offset in struct fuse_init_in */
-#define FLAGS2_ANSWERED 32     /* in struct fuse_init_out */
-#define UPPER_HALF (1U << 30)  /* FUSE_INIT_EXT: there is one */
-
-/* The flags of an INIT, of which ``size`` bytes are there. */
-static uint64_t flags_asked(const char *body, size_t size)
-{
-    uint32_t lower = 0, upper = 0;
-
-    if (size >= offsetof(struct fuse_init_in, flags) + sizeof lower)
-        memcpy(&lower, body + offsetof(struct fuse_init_in, flags), sizeof lower);
-    if (lower & UPPER_HALF && size >= FLAGS2_ASKED + sizeof upper)
-        memcpy(&upper, body + FLAGS2_ASKED, sizeof upper);
-    return (uint64_t)upper << 32 | lower;
-}
-
-static void add_upper_half(struct fuse_init_out *body, uint32_t flags)
-{
-    uint32_t upper;
-
-    memcpy(&upper, (char *)body + FLAGS2_ANSWERED, sizeof upper);
-    upper = (body->flags & UPPER_HALF ? upper : 0) | flags;
-    memcpy((char *)body + FLAGS2_ANSWERED, &upper, sizeof upper);
-    body->flags |= UPPER_HALF;
-}
-
-/* Add to libfuse's reply to INIT, of which ``size`` bytes are there. One that says no, or is of another age, stays as it is. */
-static void edit_init(unsigned char *reply, size_t size)
-{
-    struct fuse_out_header header;
-    struct fuse_init_out body = {0};
-    size_t kept = size - sizeof header < sizeof body ? size - sizeof header : sizeof body;
-
-    memcpy(&header, reply, sizeof header);
-    if (header.error || kept < offsetof(struct fuse_init_out, max_write) + sizeof body.max_write)
-        return;
-    memcpy(&body, reply + sizeof header, kept);
-    shim.granted = shim.wanted & shim.offered;
-    if (kept < FLAGS2_ANSWERED + sizeof body.flags)
-        shim.granted &= UINT32_MAX;
-    body.flags |= (uint32_t)shim.granted;
-    if (shim.granted >> 32)
-        add_upper_half(&body, (uint32_t)(shim.granted >> 32));
-    if (shim.background) {
-        body.max_background = shim.background;
-        body.congestion_threshold = shim.background / 4 * 3;
-    }
-    if (body.max_write >= WRITE_MAX_LEAST)
-        serve_begin(shim.fd, body.max_write + BEFORE_DATA, answer_here);
-    memcpy(reply + sizeof header, &body, kept);
-}
-
-/* Hand on what libfuse has said to INIT. Other messages are notices about what the kernel knows, which is nothing yet. */
-static void hand_on(int from, uint64_t unique)
-{
-    unsigned char reply[REPLY_MOST];
-    struct fuse_out_header header;
-    ssize_t size;
-
-    while ((size = recv(from, reply, sizeof reply, MSG_DONTWAIT)) >= (ssize_t)sizeof header) {
-        memcpy(&header, reply, sizeof header);
-        if (header.unique != unique)
-            continue;
-        edit_init(reply, (size_t)size);
-        (void)!write(shim.fd, reply, (size_t)size); /* if it fails, so does all that follows */
-    }
-}
-
-/*
- * libfuse carries out INIT, and says its answer to a socket that stands in the place of the session's descriptor for that
- * moment. (What libfuse has for it, fuse_session_custom_io(), is missing before 3.14 and different from 3.17 on.)
- * False: there are no descriptors to spare, and nothing is taken in this session. The lock is held.
- */
+/* INIT. False: nothing is taken in this session. The lock is held. */
 static bool begin_session(struct fuse_session *session, const struct fuse_buf *buffer)
 {
-    const struct fuse_in_header *header = buffer->mem;
-    const char *body = (const char *)(header + 1);
-    int fd = fuse_session_fd(session);
-    int ends[2], device = fcntl(fd, F_DUPFD_CLOEXEC, 0);
-
-    if (device < 0 || socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0, ends)) {
+    if (!shake_hands(&shim.terms, shim.process, session, buffer)) {
         PyErr_SetFromErrno(PyExc_OSError);
         PyErr_WriteUnraisable(shim.take);
-        if (device >= 0)
-            close(device);
         return false;
     }
-    shim.fd = fd;
-    reply_over(fd);
-    shim.granted = 0;
-    shim.offered = flags_asked(body, buffer->size - sizeof *header);
-    dup3(ends[1], fd, O_CLOEXEC);
-    shim.process(session, buffer);
-    dup3(device, fd, O_CLOEXEC);
-    fcntl(fd, F_SETFL, fcntl(fd, F_GETFL) | O_NONBLOCK);
-    hand_on(ends[0], header->unique);
-    close(device);
-    close(ends[0]);
-    close(ends[1]);
+    shim.fd = fuse_session_fd(session);
+    reply_over(shim.fd);
+    if (shim.terms.write_max >= WRITE_MAX_LEAST)
+        serve_begin(shim.fd, shim.terms.write_max + BEFORE_DATA, answer_here);
     return true;
-}
-
-/* --- requests ----------------------------------------------------------------------------------------------------- */
-
-/* As fs/base/fetch_ioctl.py has it, without the length. */
-#define FETCH_IOCTL 0x4000D501u
-#define IOCTL_LENGTH_BITS 0x3FFF0000u
-
-/* All ioctls but ours. Python up to 3.12 makes one in every open(), for isatty(3). */
-static bool deny_ioctl(const struct fuse_in_header *header, const void *body, size_t size)
-{
-    struct fuse_ioctl_in asked;
-
-    if (size >= sizeof asked) {
-        memcpy(&asked, body, sizeof asked);
-        if (asked.flags & FUSE_IOCTL_DIR && (asked.cmd & ~IOCTL_LENGTH_BITS) == FETCH_IOCTL)
-            return false;
-    }
-    send_reply(header->unique, ENOTTY, NULL, 0);
-    return true;
-}
-
-/* Answer a request that needs neither Python nor libfuse. False: it has to go there. */
-static bool answer_here(const void *message, size_t size)
-{
-    struct fuse_in_header header;
-    const char *body = (const char *)message + sizeof header;
-
-    if (size < sizeof header || shim.fd < 0)
-        return false;
-    memcpy(&header, message, sizeof header);
-    size -= sizeof header;
-    asker_heard(&header);
-    if (refuse_here(&header))
-        return true;
-    switch (header.opcode) {
-    case FUSE_LOOKUP:
-        return lookup_here(&header, body, size) || deny_here(&header, body, size);
-    case FUSE_CREATE:
-        return make_here(&header, body, size);
-    case FUSE_OPEN:
-        return open_here(&header, body, size);
-    case FUSE_FLUSH:
-    case FUSE_RELEASE:
-        return close_here(&header, body, size) || made_here(&header, body, size);
-    case FUSE_GETATTR:
-        return made_here(&header, body, size) || stat_here(&header);
-    case FUSE_WRITE:
-    case FUSE_SETATTR:
-        return made_here(&header, body, size);
-    case FUSE_READ:
-        return read_here(&header, body, size);
-    case FUSE_GETXATTR:
-        return made_here(&header, body, size) || attributes_here(&header, body, size);
-    case FUSE_LISTXATTR:
-        return attributes_here(&header, body, size);
-    case FUSE_IOCTL:
-        return deny_ioctl(&header, body, size);
-    default:
-        return false;
-    }
 }
 
 /* Ask Python. True: it will be answered by reply(), or has been here. The lock is held. */
@@ -280,10 +114,10 @@ __attribute__((visibility("default"))) void fuse_session_process_buf(struct fuse
         memcpy(shim.body, body, shim.body_size);
         if (header.opcode == FUSE_INIT)
             done = begin_session(session, buffer);
-        else if (answer_here(buffer->mem, buffer->size))
+        else if (shim.fd >= 0 && answer_here(buffer->mem, buffer->size))
             done = true;
         else {
-            makes_give(&header, body, size);
+            hand_over_concerned(&header, body, size);
             if (header.opcode < OPCODES && shim.taken[header.opcode] && shim.take && shim.fd >= 0)
                 done = offer(&header, body, size);
         }
@@ -348,8 +182,8 @@ static PyObject *install(PyObject *self, PyObject *args)
     Py_INCREF(take);
     Py_XSETREF(shim.take, take);
     memcpy(shim.taken, taken, sizeof taken);
-    shim.wanted = flags;
-    shim.background = background;
+    shim.terms.wanted = flags;
+    shim.terms.background = background;
     Py_RETURN_NONE;
 }
 
@@ -362,9 +196,10 @@ static PyObject *detach(PyObject *self, PyObject *args)
     serve_end();
     shim.fd = -1;
     reply_over(-1);
-    shim.granted = 0;
+    shim.terms.granted = 0;
     shim.last.len = 0;
     makes_end();
+    made_handover_end();
     opens_end();
     kept_opens_end();
     names_end();
@@ -422,7 +257,7 @@ static PyObject *granted(PyObject *self, PyObject *args)
     (void)args;
     if (shim.fd < 0)
         Py_RETURN_NONE;
-    return PyLong_FromUnsignedLongLong(shim.granted);
+    return PyLong_FromUnsignedLongLong(shim.terms.granted);
 }
 
 PyDoc_STRVAR(serve_doc, "serve(limit) -> int\n\n"
@@ -476,8 +311,15 @@ static struct PyModuleDef definition = {
 PyMODINIT_FUNC PyInit__fuse_shim(void)
 {
     PyMethodDef *parts[] = {
-        makes_methods, opens_methods, names_methods, lease_clock_methods, bare_methods, entries_methods, askers_methods,
+        askers_methods,
+        bare_methods,
+        entries_methods,
         kept_opens_methods,
+        lease_clock_methods,
+        made_handover_methods,
+        makes_methods,
+        names_methods,
+        opens_methods,
     };
     PyObject *module;
 

@@ -14,7 +14,7 @@ may keep the name and the attributes while leases last."""
 
 
 class Made(NamedTuple):
-    """A file that the native extension made: the fields of `take_made` in `fs/native/makes.c`."""
+    """A file that the native extension made: the fields of `take_made` in `fs/native/made_handover.c`."""
 
     parent_node: int
     name: bytes
@@ -98,7 +98,7 @@ class Threads(Protocol):
 
 
 class Creates(Protocol):
-    """``makes.c``."""
+    """``makes.c`` and ``made_handover.c``."""
 
     def on_made(self, take: Callable[[int, bool], None], /) -> None: ...
 

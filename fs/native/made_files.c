@@ -1,15 +1,18 @@
+#define _GNU_SOURCE
 #include "made_files.h"
 
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
+#include <time.h>
 
+#define BLOCK_SIZE 65536 /* st_blksize, as fs/native/protocol.py has it */
 #define SLOT(node) ((node) & (MADE_FILES_MAX - 1))
 
-void made_files_begin(struct made_files *files)
-{
-    TAILQ_INIT(&files->open);
-    TAILQ_INIT(&files->closed);
-}
+struct made_files made_files = {
+    .open = TAILQ_HEAD_INITIALIZER(made_files.open),
+    .closed = TAILQ_HEAD_INITIALIZER(made_files.closed),
+};
 
 bool made_files_has_room(const struct made_files *files, uint64_t node)
 {
@@ -74,4 +77,56 @@ void made_files_remove(struct made_files *files, struct made_file *file)
     files->bytes -= file->room;
     free(file->data);
     free(file);
+}
+
+/* --- attributes --------------------------------------------------------------------------------------------------- */
+
+int64_t present_ns(void)
+{
+    struct timespec now;
+
+    clock_gettime(CLOCK_REALTIME, &now);
+    return (int64_t)now.tv_sec * 1000000000 + now.tv_nsec;
+}
+
+static void set_time(int64_t time_ns, uint64_t *seconds, uint32_t *nanoseconds)
+{
+    int64_t rest = (time_ns % NS + NS) % NS;
+
+    *seconds = (uint64_t)((time_ns - rest) / NS);
+    *nanoseconds = (uint32_t)rest;
+}
+
+static int64_t later(int64_t one_ns, int64_t other_ns)
+{
+    return one_ns > other_ns ? one_ns : other_ns;
+}
+
+int64_t made_file_atime_ns(const struct made_file *file)
+{
+    return file->set & FATTR_ATIME ? file->set_atime_ns : file->made_ns;
+}
+
+int64_t made_file_mtime_ns(const struct made_file *file)
+{
+    return file->set & FATTR_MTIME ? file->set_mtime_ns : later(file->made_ns, file->written_ns);
+}
+
+int64_t made_file_ctime_ns(const struct made_file *file)
+{
+    return later(file->changed_ns, later(file->made_ns, file->written_ns));
+}
+
+void made_file_describe(const struct made_file *file, struct fuse_attr *attr)
+{
+    attr->ino = file->node;
+    attr->size = file->size;
+    set_time(made_file_atime_ns(file), &attr->atime, &attr->atimensec);
+    set_time(made_file_mtime_ns(file), &attr->mtime, &attr->mtimensec);
+    set_time(made_file_ctime_ns(file), &attr->ctime, &attr->ctimensec);
+    attr->mode = S_IFREG | (file->set & FATTR_MODE ? file->set_mode : file->mode & ~file->umask);
+    attr->nlink = 1;
+    attr->uid = file->set & FATTR_UID ? file->set_uid : file->uid;
+    attr->gid = file->set & FATTR_GID ? file->set_gid : file->gid;
+    attr->blksize = BLOCK_SIZE;
 }

@@ -2,11 +2,13 @@
  * found by its inode number. */
 #pragma once
 
+#include <linux/fuse.h>
 #include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <sys/queue.h>
 
+#define NS 1000000000LL
 #define MADE_FILES_MAX 256 /* a power of two */
 #define MADE_BYTES_MAX (256 * 1024)         /* of one file; a longer one is Python's */
 #define MADE_BYTES_ALL_MAX (16 * 1024 * 1024)
@@ -40,7 +42,7 @@ struct made_files {
     size_t bytes;
 };
 
-void made_files_begin(struct made_files *files);
+extern struct made_files made_files; /* the only ones */
 
 /* Whether one with this number has room. Numbers that follow one another have, until there are MADE_FILES_MAX. */
 bool made_files_has_room(const struct made_files *files, uint64_t node);
@@ -58,3 +60,12 @@ void made_files_close(struct made_files *files, struct made_file *file);
 
 /* Takes it out, and frees it. */
 void made_files_remove(struct made_files *files, struct made_file *file);
+
+/* CLOCK_REALTIME. */
+int64_t present_ns(void);
+
+/* What programs see of it. */
+void made_file_describe(const struct made_file *file, struct fuse_attr *attr);
+int64_t made_file_atime_ns(const struct made_file *file);
+int64_t made_file_mtime_ns(const struct made_file *file);
+int64_t made_file_ctime_ns(const struct made_file *file);

@@ -3,9 +3,9 @@
  *
  * Python grants such a directory together with every name that exists in it or may exist: any other name does not. So LOOKUP
  * of other names is answered here, and CREATE takes one of the inode numbers that Python has provided. Sequential writes and
- * the close are handled here too, until Python takes the file over (fs/vfs/native_creates.py): shortly after the close, when
- * the file stays open for long, and before any other request that concerns it. From then on Python handles the file as if
- * it had created it.
+ * the close are handled here too (made_requests.h), until Python takes the file over (made_handover.h): shortly after the
+ * close, when the file stays open for long, and before any other request that concerns it. From then on Python handles the
+ * file as if it had created it.
  *
  * Invariant: Python never carries out a request that concerns a file in this table. concerned() finds these files, and Python
  * takes them over before it sees the request.
@@ -20,18 +20,11 @@
 #include <stddef.h>
 #include <stdint.h>
 
-/* LOOKUP of a name that does not exist. Returns false if Python has to answer the request; so do the next two. */
+/* LOOKUP of a name that does not exist. Returns false if Python has to answer the request; so does the next. */
 bool deny_here(const struct fuse_in_header *header, const void *body, size_t size);
 
 /* CREATE. */
 bool make_here(const struct fuse_in_header *header, const void *body, size_t size);
-
-/* WRITE, FLUSH, RELEASE, GETATTR, SETATTR and GETXATTR of a file in this table, and GETATTR of a granted directory. */
-bool made_here(const struct fuse_in_header *header, const void *body, size_t size);
-
-/* Call before a request goes to Python: Python takes over every file here that the request concerns. The caller holds the
- * interpreter's lock. */
-void makes_give(const struct fuse_in_header *header, const void *body, size_t size);
 
 /* The session ends. Python has taken over all files before. */
 void makes_end(void);

@@ -22,7 +22,7 @@
 
 /* Return false if Python has to answer the request. */
 bool lookup_here(const struct fuse_in_header *header, const void *body, size_t size);
-bool stat_here(const struct fuse_in_header *header);
+bool stat_here(const struct fuse_in_header *header, const void *body, size_t size);
 
 /* Where the name leads has changed: a file was made here. */
 void names_forget(uint64_t parent, const char *bytes, size_t length);

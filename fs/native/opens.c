@@ -8,9 +8,9 @@
 
 #include "kept_opens.h"
 #include "lease_clock.h"
-#include "opcodes.h"
 #include "open_table.h"
 #include "reply.h"
+#include "requests.h"
 
 #define OPENED_HERE ((uint64_t)1 << 63) /* set in the handle of every file that was opened here; fs/meta/open_handles.py */
 
@@ -113,7 +113,7 @@ bool refuse_here(const struct fuse_in_header *header)
         return false;
     if (header->opcode == FUSE_OPEN || header->opcode == FUSE_FLUSH)
         send_reply(header->unique, ENOSYS, NULL, 0);
-    else if (opcode_changes(header->opcode)) /* mount(8) has made it writable: a remount does not ask us */
+    else if (request_kind(header->opcode)->changes) /* mount(8) has made it writable: a remount does not ask us */
         send_reply(header->unique, EROFS, NULL, 0);
     else
         return false;

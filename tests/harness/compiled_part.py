@@ -50,7 +50,7 @@ class Grant:
 
 @dataclass
 class MadeFile:
-    """The fields are those of `take_made` in fs/native/makes.c."""
+    """The fields are those of `take_made` in fs/native/made_handover.c."""
 
     parent: int
     name: bytes

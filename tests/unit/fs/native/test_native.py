@@ -1,24 +1,29 @@
-"""The native extension, alone: driven through a socket, plainly and under AddressSanitizer."""
+"""The native extension, alone: driven through a socket, plainly and under sanitizers."""
 
+import json
 import os
 import subprocess
 import sys
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 
-from harness import shim_driver
+from harness import shim_driver, shim_fuzz
+from harness import shim_driver_makes as kernel
 from shoalfs.fs.native import loader
-from shoalfs.fs.native.compile import compile_shim
+from shoalfs.fs.native.compile import SOURCES, compile_shim
+
+FILE_LINES_MAX = 400
 
 
 def build(directory: Path, *extra: str) -> Path:
     return compile_shim(directory, ("-Werror", *extra))
 
 
-def drive(path: Path, **environment: str) -> str:
+def drive(driver: ModuleType, *arguments: object, **environment: str) -> str:
     done = subprocess.run(
-        [sys.executable, "-m", shim_driver.__name__, str(path)],
+        [sys.executable, "-m", driver.__name__, *map(str, arguments)],
         env=os.environ | environment | {"PYTHONPATH": str(Path(shim_driver.__file__).parents[1])},
         capture_output=True,
         text=True,
@@ -34,11 +39,13 @@ def test_it_is_built_here():
 
 
 def test_requests_and_replies(tmp_path: Path):
-    assert drive(build(tmp_path)) == "passed\n"
+    assert drive(shim_driver, build(tmp_path)) == "passed\n"
 
 
-def test_requests_and_replies_under_address_sanitizer(tmp_path: Path):
-    library = build(tmp_path, "-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-O1")
+@pytest.fixture(scope="module")
+def sanitized(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, str]]:
+    """The extension with AddressSanitizer and UndefinedBehaviorSanitizer, and the environment that it needs."""
+    library = build(tmp_path_factory.mktemp("sanitized"), "-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-O1")
     runtime = subprocess.run(["gcc", "-print-file-name=libasan.so"], capture_output=True, text=True, check=True)
     preload = runtime.stdout.strip()
     if not os.path.isabs(preload):
@@ -46,7 +53,25 @@ def test_requests_and_replies_under_address_sanitizer(tmp_path: Path):
     # Leaks are not looked for: the interpreter does not free everything at its end. Its own allocator would hide reads
     # beyond the end of a small request.
     options = {"PYTHONMALLOC": "malloc", "ASAN_OPTIONS": "detect_leaks=0:verify_asan_link_order=0"}
-    assert drive(library, LD_PRELOAD=preload, **options) == "passed\n"
+    return library, {"LD_PRELOAD": preload, **options}
+
+
+def test_requests_and_replies_under_sanitizers(sanitized: tuple[Path, dict[str, str]]):
+    library, environment = sanitized
+    assert drive(shim_driver, library, **environment) == "passed\n"
+
+
+def test_spoiled_requests_under_sanitizers(sanitized: tuple[Path, dict[str, str]]):
+    library, environment = sanitized
+    answered = json.loads(drive(shim_fuzz, library, 1, 30_000, **environment))
+    names = "LOOKUP GETATTR SETATTR OPEN READ WRITE FLUSH RELEASE GETXATTR LISTXATTR CREATE"
+    seldom = [name for name in names.split() if answered.get(str(getattr(kernel, name)), 0) < 20]
+    assert not seldom, "the fuzzer does not reach what answers these"
+
+
+@pytest.mark.parametrize("source", SOURCES, ids=lambda source: source.name)
+def test_a_file_is_one_idea(source: Path):
+    assert source.read_text().count("\n") <= FILE_LINES_MAX
 
 
 def test_without_it_nothing_is_loaded():

@@ -1,0 +1,23 @@
+/*
+ * Gives the files that were made here to Python (makes.h): those that it asks for, and those that a request concerns.
+ */
+#pragma once
+
+#define PY_SSIZE_T_CLEAN
+#include <Python.h>
+
+#include <linux/fuse.h>
+#include <stdbool.h>
+#include <stddef.h>
+
+/* Whether Python has said who takes them. Before that nothing may be made. */
+bool made_files_have_taker(void);
+
+/* Call before a request goes to Python: Python takes over every file here that the request concerns. The caller holds the
+ * interpreter's lock. */
+void hand_over_concerned(const struct fuse_in_header *header, const void *body, size_t size);
+
+/* The session ends. Python has taken over all files before. */
+void made_handover_end(void);
+
+extern PyMethodDef made_handover_methods[]; /* what Python calls */
