@@ -8,7 +8,8 @@ sees it, and the next parked worker becomes the reader.
 
 If the native extension is there, it receives the requests (fs/native/serve.h). Those that it can answer itself never
 get here. While trio is idle, the extension waits for the kernel and for trio's events in one system call, so such an
-answer does not cost a turn of the event loop either.
+answer does not cost a turn of the event loop either. Nor does a request for Python, if no other task can run: then the
+reader waits in the same way, without returning to the event loop.
 
 :func:`install` replaces a private name of pyfuse3, and checks that it exists; therefore pyproject.toml pins the exact
 version. One rule: a worker for which ``wait`` returns True must receive exactly one request next.
@@ -28,6 +29,7 @@ _FAIRNESS: Final = 64  # requests after which other tasks get a turn even if mor
 _UNABLE: Final = -1  # results of the native extension's serve(), besides 0 and 1
 _WAITING: Final = 1
 _MORE: Final = 2
+_LINGER_S_MAX: Final = 1.0
 
 
 class Source(Protocol):
@@ -74,7 +76,12 @@ class CompiledPart(trio.abc.Instrument):
         self._plain = Descriptor(fd)
         # Readable when there is a request for Python while trio sleeps.
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        self._events = _epoll_of_trio()
+        # Private in trio; pyproject.toml allows only releases that have these here.
+        runner = trio._core._run.GLOBAL_RUN_CONTEXT.runner
+        self._events: int = runner.io_manager._epoll.fileno()
+        self._next_deadline = runner.deadlines.next_deadline
+        self._now_s = runner.clock.current_time
+        self._runnable: set[trio.lowlevel.Task] = set()  # trio's own queue lacks those of the present turn
         self._able = False
 
     def is_there(self) -> bool | None:
@@ -82,7 +89,9 @@ class CompiledPart(trio.abc.Instrument):
         self._able = outcome != _UNABLE
         if not self._able:
             return self._plain.is_there()
-        return None if outcome == _MORE else bool(outcome)
+        if outcome or self._runnable:
+            return None if outcome == _MORE else bool(outcome)
+        return self._shim.linger(self._events, min(self._next_deadline() - self._now_s(), _LINGER_S_MAX))
 
     def has_received(self) -> bool:
         return self._able and self._shim.serve(0) == _WAITING
@@ -93,6 +102,12 @@ class CompiledPart(trio.abc.Instrument):
         else:
             await self._plain.wait()
 
+    def task_scheduled(self, task: trio.lowlevel.Task) -> None:
+        self._runnable.add(task)
+
+    def before_task_step(self, task: trio.lowlevel.Task) -> None:
+        self._runnable.discard(task)
+
     def before_io_wait(self, timeout: float) -> None:
         """Trio is about to sleep."""
         if self._able:
@@ -100,12 +115,6 @@ class CompiledPart(trio.abc.Instrument):
 
     def after_run(self) -> None:
         os.close(self._wake)
-
-
-def _epoll_of_trio() -> int:
-    """Private in trio; pyproject.toml allows only releases that have it here."""
-    manager = trio._core._run.GLOBAL_RUN_CONTEXT.runner.io_manager
-    return manager._epoll.fileno()
 
 
 class _HandOver(trio.abc.Instrument):

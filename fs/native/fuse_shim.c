@@ -293,6 +293,25 @@ static PyObject *idle(PyObject *self, PyObject *args)
     Py_RETURN_NONE;
 }
 
+PyDoc_STRVAR(linger_doc, "linger(events, timeout_s) -> bool\n\n"
+                         "As idle(), inside of a task. True: a request is there for pyfuse3 to receive. False: the event "
+                         "loop has something to do.");
+
+static PyObject *linger(PyObject *self, PyObject *args)
+{
+    int events;
+    double timeout_s;
+    bool is_there;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "id", &events, &timeout_s))
+        return NULL;
+    Py_BEGIN_ALLOW_THREADS
+    is_there = serve_linger(events, timeout_s);
+    Py_END_ALLOW_THREADS
+    return PyBool_FromLong(is_there);
+}
+
 static PyMethodDef methods[] = {
     {"install", install, METH_VARARGS, install_doc},
     {"detach", detach, METH_NOARGS, detach_doc},
@@ -301,6 +320,7 @@ static PyMethodDef methods[] = {
     {"granted", granted, METH_NOARGS, granted_doc},
     {"serve", serve, METH_VARARGS, serve_doc},
     {"idle", idle, METH_VARARGS, idle_doc},
+    {"linger", linger, METH_VARARGS, linger_doc},
     {NULL, NULL, 0, NULL},
 };
 

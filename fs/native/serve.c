@@ -147,9 +147,9 @@ static void wake_trio(int wake)
         serving.wake = wake;
 }
 
-enum { FROM_KERNEL, FROM_EVENTS, FROM_CLOCK };
+enum waker { FROM_KERNEL, FROM_EVENTS, FROM_CLOCK };
 
-static int sleep_for_both(int events, double left_s)
+static enum waker sleep_for_both(int events, double left_s)
 {
     struct pollfd both[2] = {{.fd = serving.fd, .events = POLLIN}, {.fd = events, .events = POLLIN}};
     struct timespec left = {.tv_sec = (time_t)left_s, .tv_nsec = (long)((left_s - (double)(time_t)left_s) * 1e9)};
@@ -159,38 +159,38 @@ static int sleep_for_both(int events, double left_s)
     return both[1].revents ? FROM_EVENTS : FROM_KERNEL;
 }
 
-void serve_idle(int events, int wake, double timeout_s)
+/* Answers requests until one is for Python (FROM_KERNEL), ``events`` is readable, or the time has passed. */
+static enum waker serve_until(int events, double timeout_s)
 {
-    int wake_before = serving.wake;
-    double until = timeout_s > 0 ? now_s() + timeout_s : 0;
+    double until = now_s() + timeout_s, left = timeout_s;
 
-    if (!serve_is_able() || serving.waiting || wake_before >= 0)
-        return; /* somebody was woken already and has not come yet, or all workers are busy */
     for (;;) {
-        enum serve_outcome outcome = serve_some(BATCH);
-        double left;
+        enum waker waker = sleep_for_both(events, left);
 
-        if (outcome == SERVE_WAITING)
-            break;
-        if (timeout_s <= 0) {
-            if (outcome == SERVE_MORE)
-                break;
-            return;
-        }
+        if (waker != FROM_KERNEL)
+            return waker;
+        if (serve_some(BATCH) == SERVE_WAITING)
+            return FROM_KERNEL;
         left = until - now_s();
         if (left <= 0)
-            break;
-        if (outcome == SERVE_MORE) {
-            struct pollfd one = {.fd = events, .events = POLLIN};
-            if (poll(&one, 1, 0))
-                return;
-        } else {
-            int what = sleep_for_both(events, left);
-            if (what == FROM_EVENTS)
-                return;
-            if (what == FROM_CLOCK)
-                break;
-        }
+            return FROM_CLOCK;
     }
-    wake_trio(wake);
+}
+
+bool serve_linger(int events, double timeout_s)
+{
+    return serve_is_able() && (serving.waiting || (timeout_s > 0 && serve_until(events, timeout_s) == FROM_KERNEL));
+}
+
+void serve_idle(int events, int wake, double timeout_s)
+{
+    enum serve_outcome outcome;
+
+    if (!serve_is_able() || serving.waiting || serving.wake >= 0)
+        return; /* somebody was woken already and has not come yet, or all workers are busy */
+    outcome = serve_some(BATCH);
+    if (timeout_s <= 0 && outcome == SERVE_EMPTY)
+        return;
+    if (timeout_s <= 0 || outcome == SERVE_WAITING || serve_until(events, timeout_s) != FROM_EVENTS)
+        wake_trio(wake);
 }
