@@ -99,13 +99,13 @@ class ChunkClient:
         self._batcher = PutBatcher(self._put_many)
 
     @asynccontextmanager
-    async def reading_locally(self, counters: Counter[str], *, has_page_cache: bool) -> AsyncIterator[None]:
+    async def reading_locally(self, counters: Counter[str], *, has_page_cache: bool) -> AsyncIterator[LocalReads]:
         """Inside the ``with`` block, chunks on disks of this machine are read from there: see :class:`LocalReads`."""
         async with trio.open_nursery() as nursery:
             self._local = LocalReads(self._call, counters, has_page_cache=has_page_cache)
             nursery.start_soon(self._local.run)
             try:
-                yield
+                yield self._local
             finally:
                 self._local = None
                 nursery.cancel_scope.cancel()

@@ -20,7 +20,7 @@ import trio
 
 from shoalfs.chunkserver.client.local_messages import LOCATE, OPEN_SEGMENT, LocateChunks, Location, OpenSegment
 from shoalfs.chunkserver.client.messages import Wanted
-from shoalfs.chunkserver.client.shared_segments import Read, Segment, SegmentId, SharedSegments
+from shoalfs.chunkserver.client.shared_segments import Borrower, Read, Segment, SegmentId, SharedSegments
 from shoalfs.mds.messages import OBJECT_STORE, Target
 from shoalfs.transport.base.buffers import aligned, unfilled
 from shoalfs.transport.base.checksum import BLOCK_HASH_BYTES, block_count, damaged_block, hashes_fit
@@ -109,7 +109,7 @@ class LocalReads:
 
     async def get(self, target: Target, wanted: Wanted, start: int, stop: int) -> memoryview | None:
         """The verified bytes [start, stop) of a chunk, which are whole blocks. None: ask the chunkserver."""
-        if not self._may_try(target) or stop - start > CHUNK_BYTES_DEFAULT:
+        if not self.may_try(target) or stop - start > CHUNK_BYTES_DEFAULT:
             return None
         key, is_little = (target.id, wanted), stop - start <= GET_MANY_CHUNK_BYTES_MAX
         if is_little and key not in self._chunks:  # one GET is cheaper, unless more reads follow
@@ -137,7 +137,7 @@ class LocalReads:
 
     async def get_many(self, target: Target, wanted: Sequence[Wanted]) -> list[memoryview | None]:
         """Small chunks whole and verified, in their order, each in memory of its own. None: ask the chunkserver."""
-        if len(wanted) < TOGETHER_MIN or not self._may_try(target):
+        if len(wanted) < TOGETHER_MIN or not self.may_try(target):
             return [None] * len(wanted)
         located = await self._locate(target, wanted)
         for which in {known.segment for known in located if known is not None}:
@@ -152,7 +152,25 @@ class LocalReads:
             return [None] * len(wanted)
         return [None if blocks is None else self._verified(blocks) for blocks in each]
 
-    def _may_try(self, target: Target) -> bool:
+    def lend_to(self, borrower: Borrower | None) -> None:
+        """As :meth:`SharedSegments.lend_to`."""
+        self._segments.lend_to(borrower)
+
+    async def places(self, target: Target, wanted: Sequence[Wanted]) -> list[tuple[SegmentId, Location]] | None:
+        """Where these chunks lie, at most GET_MANY_CHUNKS_MAX, in segments that were just opened. None: not all of them
+        can be read here."""
+        if not self.may_try(target):
+            return None
+        located = [known for known in await self._locate(target, wanted) if known is not None]
+        if len(located) < len(wanted):
+            return None
+        for which in {known.segment for known in located}:
+            if await self._segment(target, which) is None:
+                return None
+        return [(known.segment, known.location) for known in located]
+
+    def may_try(self, target: Target) -> bool:
+        """False: the target is known to give no descriptors to this client."""
         epoch, until_s = self._refused.get(target.id, (0, 0.0))
         is_refused = epoch == target.epoch and trio.current_time() < until_s
         return not is_refused and target.media != OBJECT_STORE and not target.address.startswith("memory:")
@@ -201,7 +219,7 @@ class LocalReads:
         return _Known(SegmentId(target.id, at.segment, direct), at, wanted.chunk_bytes)
 
     async def _segment(self, target: Target, which: SegmentId) -> Segment | None:
-        if self._segments.find(which) is None and self._segments.has_room and self._may_try(target):
+        if self._segments.find(which) is None and self._segments.has_room and self.may_try(target):
             await self._once(which, partial(self._open, target, which))
         return self._segments.find(which)
 

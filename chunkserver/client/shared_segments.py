@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple, Never
+from typing import Final, NamedTuple, Never, Protocol
 from weakref import WeakSet
 
 import outcome
@@ -27,6 +27,19 @@ class SegmentId(NamedTuple):
     target: TargetId
     number: int
     direct: bool  # read past the page cache
+
+    @property
+    def key(self) -> int:
+        """64 bits, not all zero. If two segments have the same, reads of one of them find wrong hashes."""
+        return hash(self) % (1 << 63) + 1
+
+
+class Borrower(Protocol):
+    """Reads segments by itself, from duplicates of the descriptors."""
+
+    def lend_segment(self, key: int, fd: int, /) -> None: ...
+
+    def recall_segments(self) -> None: ...
 
 
 @dataclass(slots=True, eq=False)
@@ -67,8 +80,18 @@ class SharedSegments:
         self._kept: dict[SegmentId, Segment] = {}
         self._open: set[Segment] = set()  # also those that are only open for their readers
         self._reads = 0
+        self._borrower: Borrower | None = None
         self._came = trio.Event()
         _all.add(self)
+
+    def lend_to(self, borrower: Borrower | None) -> None:
+        """It has all segments for as long as they are kept here. None: nobody has."""
+        if self._borrower is not None:
+            self._borrower.recall_segments()
+        self._borrower = borrower
+        if borrower is not None:
+            for which, segment in self._kept.items():
+                borrower.lend_segment(which.key, segment.fd)
 
     def find(self, which: SegmentId) -> Segment | None:
         return self._kept.get(which)
@@ -85,6 +108,8 @@ class SharedSegments:
         assert which not in self._kept
         segment = self._kept[which] = Segment(fd, which.direct)
         self._open.add(segment)
+        if self._borrower is not None:
+            self._borrower.lend_segment(which.key, fd)
         self._came.set()
 
     async def read(self, reads: Sequence[Read]) -> None:
@@ -122,6 +147,8 @@ class SharedSegments:
             self._give_up()
 
     def _give_up(self) -> None:
+        if self._borrower is not None:
+            self._borrower.recall_segments()  # first: only the last close of a file can wait for the disk
         for segment in self._kept.values():
             segment.is_kept = False
         self._kept.clear()

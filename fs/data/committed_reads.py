@@ -58,10 +58,15 @@ class CommittedReads:
         log.error("inode %d, bytes %d to %d cannot be read: %s", self._contents.inode.ino, start, end, failure)
         raise PosixError(errno.EIO, str(failure))
 
+    async def extents(self, start: int, end: int) -> list[Extent]:
+        """The extents in this range, cut to it; all are of the version that is known when this returns. Raises
+        ShoalError."""
+        found = await self._fetcher.committed(start, end)
+        return [] if isinstance(found, bytes) else extents_of(found)
+
     async def only_extent(self, start: int, end: int) -> Extent | None:
         """The extent that is exactly these bytes, if one has them all. Raises ShoalError."""
-        found = await self._fetcher.committed(start, end)
-        extents = [] if isinstance(found, bytes) else extents_of(found)
+        extents = await self.extents(start, end)
         return extents[0] if extents and extents[0].length_bytes == end - start else None
 
     async def cold_window_bytes(self, start: int, end: int) -> int:

@@ -119,6 +119,10 @@ class FileData(FileView):
             pieces += found
         return join(offset_bytes, end, pieces)
 
+    @property
+    def is_lost(self) -> bool:
+        return self._lost is not None
+
     async def _read_ahead(self, start: int, end: int) -> None:
         cold_bytes = await self.committed.cold_window_bytes(start, end)
         ahead = self._readahead.advance(start, end - start, cold_bytes)

@@ -41,6 +41,7 @@ _INC_EPOCH: Final = 8  # FUSE_NOTIFY_INC_EPOCH
 _PRUNE: Final = 9  # FUSE_NOTIFY_PRUNE, with struct fuse_notify_prune_out and the inodes:
 _PRUNED: Final = struct.Struct("=IIQ")  # the number of inodes, and unused fields
 _PAGES_S: Final = 1.0
+_LOOK_S: Final = 0.002
 _THREADS: Final = 16  # that drop pages; each may wait for one file that is being read
 _PRUNED_AT_ONCE: Final = 64  # inodes
 _REQUEST: Final = struct.Struct("=IIQ")  # the beginning of struct fuse_in_header: length, opcode, number
@@ -87,6 +88,7 @@ class KernelCache:
         self._on_forgetting = on_forgetting
         self._reports_opens = reports_opens
         self.keeps_names = False
+        self.is_read_natively: Callable[[InodeId], bool] = lambda ino: False  # a READ is in progress there
         self._fd = -1  # Invariant: if not -1, it is the /dev/fuse of this mount, and open
         self._threads = trio.CapacityLimiter(_THREADS + 1)  # one more for pruning
         # Inodes whose pages are to be dropped, with an event for the end. At most one thread handles an inode: several
@@ -204,6 +206,8 @@ class KernelCache:
             dropped = self._stale.pop(ino)
             self._dropping.add(ino)
             try:
+                while self.is_read_natively(ino):  # noqa: ASYNC110 - its threads wake no task
+                    await trio.sleep(_LOOK_S)
                 for read in tuple(self._reads.get(ino, ())):
                     await read.wait_end()
                 await self._in_thread(self._forget, self._node_of(ino), 0)

@@ -65,11 +65,13 @@ class TimedNativeOps(NativeOps):
 def of_mount(connection: Connection, dirty_limit_bytes: int) -> Iterator[Family]:
     metadata, files, shim = connection.metadata, connection.files, loader.shim
     yield from timed("mount_request", "requests of the kernel", _requests, "op")
-    native = {}
+    native, native_bytes = {}, 0
     if shim is not None:
         native = {"open": shim.opened(), "lookup": shim.looked_up(), "create": shim.made(), "xattr": shim.found_bare()}
+        native["read"], native_bytes, _ = shim.read_counts()
     yield counter("mount_native_answers", "Requests that the native extension has answered.", native, "op")
-    yield counter("mount_read_bytes", "Bytes of the reads that Python handles.", _requests["read"].sent_bytes)
+    read_bytes = _requests["read"].sent_bytes + native_bytes
+    yield counter("mount_read_bytes", "Bytes of reads, but for small files that the extension answers.", read_bytes)
     yield counter("mount_written_bytes", "Bytes of the writes that Python handles.", _requests["write"].received_bytes)
     hits = {"metadata": metadata.hits, "scanned_files": files.counters["scanned_used"]}
     yield counter("mount_cache_hits", "Answers from the memory of the mount.", hits, "cache")

@@ -31,6 +31,8 @@ from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.kernel_cache import KernelCache
+from shoalfs.fs.fuse.mapped_files import MappedFiles
+from shoalfs.fs.fuse.native_reads import NativeReads
 from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.fuse.previous_session import session_file
 from shoalfs.fs.fuse.profiler import Profiler
@@ -150,7 +152,7 @@ async def run(
     else:
         held = takeover.succeed(inheritance)
         handles = held.handles
-    kernel = KernelCache(handles.withdraw_attributes, reports_opens=not options.untold)
+    kernel = KernelCache(handles.forgetting, reports_opens=not options.untold)
     has_place = options.session_file_path and inheritance is None  # otherwise the holder has the file
     place = session_file(options.session_file_path) if has_place else nullcontext()
 
@@ -290,11 +292,22 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
                 root = await find_root(vfs, options.subdir) if mount.before is None else Root(mount.before.root)
                 operations, native = _handlers(mount, parts, root, locks, known)
                 Profiler(operations, {} if native is None else native.handlers, root, parts.cache, handles).offer()
-                await _answer_kernel(mount, root, operations, native)
+                async with _reading_natively(mount, connection, pages):
+                    await _answer_kernel(mount, root, operations, native)
         finally:
             with trio.move_on_after(_FLUSH_AT_END_S):
                 await parts.end()
         nursery.cancel_scope.cancel()
+
+
+def _reading_natively(mount: _Mount, connection: Connection, pages: PageVersions) -> AbstractAsyncContextManager[None]:
+    options = mount.options
+    if loader.shim is None:
+        return nullcontext()
+    reads = NativeReads(loader.shim, connection, mount.handles, mount.kernel, pages if options.untold else None)
+    # The page cache that it fills would count against the ceiling.
+    mapped = None if options.memory_bytes else MappedFiles(options.mountpoint, connection, mount.handles)
+    return reads.running(options.budget, mapped)
 
 
 def _handlers(

@@ -46,7 +46,9 @@ class _Totals:
     @classmethod
     def now(cls) -> "_Totals":
         shim = loader.shim
-        native = 0 if shim is None else shim.opened() + shim.looked_up() + shim.made() + shim.found_bare()
+        native = 0
+        if shim is not None:
+            native = shim.opened() + shim.looked_up() + shim.made() + shim.found_bare() + shim.read_counts()[0]
         called = {method: (sum(timing.counts), timing.total_s) for method, timing in REGISTRY.called.items()}
         return cls(monotonic(), resource.getrusage(resource.RUSAGE_SELF), native, called)
 

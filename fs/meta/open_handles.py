@@ -15,6 +15,7 @@ from typing import Final
 
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.native.interface import NothingNative, Shown, Tables
+from shoalfs.fs.native.read_interface import NoPieces, Withdrawals
 from shoalfs.transport.base.ids import InodeId
 from shoalfs.transport.base.limits import NAME_BYTES_MAX
 
@@ -42,6 +43,7 @@ class OpenHandles:
 
     native: Tables = field(default_factory=NothingNative)
     node_of: Callable[[InodeId], int] = int  # the kernel's number of an inode
+    pieces: Withdrawals = field(default_factory=NoPieces)  # of files that are read natively: fs/fuse/native_reads.py
     _next: int = 1
     _files: dict[int, FileHandle] = field(default_factory=dict)
     # Handles on each open inode, except for those that were opened natively and not withdrawn. Invariant: no zero
@@ -99,6 +101,11 @@ class OpenHandles:
     def withdraw_attributes(self, ino: InodeId) -> None:
         self.native.withdraw_attributes(self.node_of(ino))
 
+    def forgetting(self, ino: InodeId) -> None:
+        """The kernel's pages and attributes of the inode are about to be invalidated."""
+        self.withdraw_attributes(ino)
+        self.pieces.withdraw_pieces(ino)
+
     def offer_bare(self, inos: Sequence[InodeId]) -> None:
         """These inodes are leased, and have no extended attribute and no access control list. The native extension
         answers requests for these attributes until :meth:`gone`."""
@@ -107,12 +114,14 @@ class OpenHandles:
     def gone(self, ino: InodeId) -> None:
         """The inode is no longer cached, or was replaced by another version."""
         self.native.withdraw_bare(ino)
+        self.pieces.withdraw_pieces(ino)
         self.withdraw_attributes(ino)
         self.withdraw(ino)
 
     def all_gone(self) -> None:
         """No inode is cached any more."""
         self.native.withdraw_all_bare()
+        self.pieces.withdraw_all_pieces()
         self.native.withdraw_all_names()
         self.withdraw_all()
 
@@ -197,6 +206,12 @@ class OpenHandles:
         for handle in self._files.values():
             if handle.file.ino in gone:
                 handle.lost = True
+        for ino in gone:
+            self.pieces.withdraw_pieces(ino)
+
+    def is_only_read(self, ino: InodeId) -> bool:
+        """Whether no handle can write to the file, and each may read it. Its pieces are withdrawn when that ends."""
+        return ino not in self._lost and ino not in self.open_for_writing()
 
     def pop_file(self, number: int) -> FileHandle:
         return self._files.pop(number)
@@ -204,6 +219,7 @@ class OpenHandles:
     def _put(self, number: int, handle: FileHandle) -> None:
         if handle.write:
             self.withdraw_attributes(handle.file.ino)
+            self.pieces.withdraw_pieces(handle.file.ino)
         self._files[number] = handle
 
     def _number(self) -> int:

@@ -36,6 +36,7 @@
 #include "makes.h"
 #include "names.h"
 #include "opens.h"
+#include "reads.h"
 #include "reply.h"
 #include "requests.h"
 #include "serve.h"
@@ -194,6 +195,7 @@ static PyObject *detach(PyObject *self, PyObject *args)
     (void)self;
     (void)args;
     serve_end();
+    reads_end();
     shim.fd = -1;
     reply_over(-1);
     shim.terms.granted = 0;
@@ -340,6 +342,7 @@ PyMODINIT_FUNC PyInit__fuse_shim(void)
         makes_methods,
         names_methods,
         opens_methods,
+        reads_methods,
     };
     PyObject *module;
 

@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from mmap import mmap
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
+from shoalfs.fs.native.read_interface import Reads
 from shoalfs.mds import messages as m
 from shoalfs.transport.base.ids import InodeId
 
@@ -125,7 +126,7 @@ class Tables(Opens, Names, Bare, Threads, Protocol):
     def believe_until(self, boottime_s: float, /) -> None: ...
 
 
-class Shim(Tables, Creates, Protocol):
+class Shim(Tables, Creates, Reads, Protocol):
     """All of it, with what ``fuse_shim.c`` and ``entries.c`` have."""
 
     def install(

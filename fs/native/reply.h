@@ -3,9 +3,15 @@
 
 #include <stddef.h>
 #include <stdint.h>
+#include <sys/uio.h>
+
+#define REPLY_PARTS_MAX 4
 
 /* Use this descriptor from now on; libfuse owns it. -1: there is no session. */
 void reply_over(int fd);
 
 /* Reply to a request; each gets one reply. Returns 0 or an errno; ENOENT: the kernel does not wait for it any more. */
 int send_reply(uint64_t unique, int error, const void *body, size_t size);
+
+/* As send_reply() without an error, of a body in at most REPLY_PARTS_MAX parts. */
+int send_parts(uint64_t unique, const struct iovec *body, size_t count);

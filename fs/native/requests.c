@@ -10,6 +10,7 @@
 #include "makes.h"
 #include "names.h"
 #include "opens.h"
+#include "reads.h"
 #include "reply.h"
 
 enum { TMPFILE = 51, STATX = 52, COPY_FILE_RANGE_64 = 53 }; /* of headers newer than some */
@@ -50,7 +51,7 @@ static const struct request_kind kinds[] = {
     [FUSE_RENAME]          = {{0},                       .concerns = A_RENAME, NAME_BEHIND(fuse_rename_in), CHANGES},
     [FUSE_LINK]            = {{0},                       .concerns = A_LINK, NAME_BEHIND(fuse_link_in), CHANGES},
     [FUSE_OPEN]            = {{open_here},               .concerns = ITS_FILE, WAITED_FOR},
-    [FUSE_READ]            = {{read_here},               .concerns = ITS_FILE},
+    [FUSE_READ]            = {{read_here, read_from_disk}, .concerns = ITS_FILE},
     [FUSE_WRITE]           = {{write_made},              .concerns = ITS_FILE, CHANGES},
     [FUSE_STATFS]          = {{0},                       .concerns = ITS_FILE},
     [FUSE_RELEASE]         = {{close_here, close_made},  .concerns = ITS_FILE},

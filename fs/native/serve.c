@@ -1,4 +1,5 @@
 #define _GNU_SOURCE
+#include "reads.h" /* first: it has Python.h */
 #include "serve.h"
 
 #include <errno.h>
@@ -93,7 +94,8 @@ enum serve_outcome serve_some(int limit)
 
         if (serving.waiting || serving.failing)
             return SERVE_WAITING;
-        count = read(serving.fd, serving.memory, serving.size);
+        if (!(count = (ssize_t)read_returned(serving.memory)))
+            count = read(serving.fd, serving.memory, serving.size);
         if (count > 0) {
             if (!serving.answer(serving.memory, (size_t)count))
                 serving.waiting = (size_t)count;

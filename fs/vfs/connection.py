@@ -11,6 +11,7 @@ from functools import partial
 from typing import TypeVar
 
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
+from shoalfs.chunkserver.client.local_reads import LocalReads
 from shoalfs.fs.base.interfaces import Chunks, Kernel
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.metadata_cache import MetadataCache
@@ -35,6 +36,7 @@ class Connection:
     metadata: MetadataCache
     files: FileTable
     session: MdsClient
+    local: LocalReads
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,8 +105,8 @@ async def connect(
         tables.append(files)
         if has_page_cache:
             files.reads_into_page_cache()
-        async with chunks.reading_locally(files.counters, has_page_cache=has_page_cache):
-            yield Connection(metadata, files, session)
+        async with chunks.reading_locally(files.counters, has_page_cache=has_page_cache) as local:
+            yield Connection(metadata, files, session, local)
 
 
 def _once_restored(

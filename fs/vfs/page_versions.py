@@ -21,6 +21,7 @@ class PageVersions:
     def __init__(self, on_fallen_out: Callable[[InodeId], None] = lambda ino: None, share: float = 1.0) -> None:
         self._share = share  # of the bound
         self._on_fallen_out = on_fallen_out
+        self.on_spoiled: Callable[[InodeId], None] = lambda ino: None
         self._versions: OrderedDict[InodeId, int] = OrderedDict()
 
     def still_good(self, inode: Inode) -> bool:
@@ -45,3 +46,4 @@ class PageVersions:
     def spoiled(self, ino: InodeId) -> None:
         """Another client changed the file while it was open here: the pages are of different versions."""
         self._versions.pop(ino, None)
+        self.on_spoiled(ino)

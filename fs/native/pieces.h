@@ -1,0 +1,55 @@
+/*
+ * Pieces of files that lie in segments on this machine, and how they are read: in whole blocks, each verified against the
+ * hash that the metadata has of its chunk (transport/base/checksum.py). Any thread may call these functions.
+ */
+#pragma once
+
+#include <stdatomic.h>
+#include <stdbool.h>
+#include <stddef.h>
+#include <stdint.h>
+
+#define PAGE_BYTES 4096
+#define BLOCK_BYTES 65536
+#define CHUNK_BYTES_MAX (64u << 20)
+
+/* The fields of `Piece` in fs/native/read_interface.py. There is no padding, so two can be compared as bytes. */
+struct place {
+    uint64_t offset, length; /* in the file */
+    uint64_t chunk_offset, chunk_bytes;
+    unsigned char chunk_hash[16];
+    uint64_t segment;                    /* its key among those that were lent */
+    uint64_t position;                   /* of the chunk's record in the segment */
+    uint64_t hashes_offset, data_offset; /* in the record */
+};
+
+struct piece {
+    struct place at;
+    atomic_uint users;
+    atomic_bool is_bad;     /* a read of it has failed */
+    atomic_int hashes_are;  /* see pieces.c */
+    unsigned char hashes[]; /* of all blocks of the chunk */
+};
+
+struct segment {
+    int fd;
+    atomic_uint users;
+};
+
+/* Take xxHash from this shared library, once, before anything is read. False: it has none. */
+bool hash_with(const char *library);
+
+/* With one user. NULL: there is no memory, or no record can lie there. */
+struct piece *piece_new(const struct place *at);
+void piece_release(struct piece *piece);
+
+/* With one user, and a descriptor of its own, which the last user closes. NULL: there is none to spare. */
+struct segment *segment_new(int fd);
+void segment_release(struct segment *segment);
+
+/* How much of a buffer piece_read() fills for so many bytes, at most. */
+size_t piece_room(size_t length);
+
+/* Returns where in ``buffer``, which begins a page, these bytes of the file are, verified. They must lie in the piece.
+ * NULL: they cannot be read, or are others. Waits for the disk. */
+const char *piece_read(struct piece *piece, const struct segment *segment, uint64_t offset, size_t length, char *buffer);

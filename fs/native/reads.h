@@ -1,0 +1,27 @@
+/*
+ * Answers READ of large files from the disks of this machine (docs/native.md, "Reads of large files").
+ *
+ * Python offers where the pieces of a file lie, and withdraws them before the file changes or its lease ends. It lends the
+ * descriptors of segments, for a while. A READ whose bytes are all in offered pieces of lent segments goes to a thread
+ * (readers.h); any other goes to Python.
+ */
+#pragma once
+
+#define PY_SSIZE_T_CLEAN
+#include <Python.h>
+
+#include <linux/fuse.h>
+#include <stdbool.h>
+#include <stddef.h>
+
+/* Returns false if Python has to answer the request. */
+bool read_from_disk(const struct fuse_in_header *header, const void *body, size_t size);
+
+/* Writes a READ that the threads have returned to ``message``, which has room for any request, as if the kernel sent it again.
+ * Returns its size; 0: there is none. */
+size_t read_returned(void *message);
+
+/* The session ends. Call this while replies can still be sent. */
+void reads_end(void);
+
+extern PyMethodDef reads_methods[]; /* what Python calls */
