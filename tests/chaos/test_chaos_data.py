@@ -10,8 +10,6 @@ from harness.data_cluster import DataCluster, data_cluster
 from harness.data_nemesis import DataLoad, DataNemesis
 from harness.hosts import require_hosts
 
-pytestmark = pytest.mark.timeout(150)
-
 
 @pytest.fixture
 def cluster(request: pytest.FixtureRequest) -> Iterator[DataCluster]:

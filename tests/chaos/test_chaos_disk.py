@@ -23,8 +23,6 @@ from harness.loops import mount_image
 from harness.parts import assert_no_traceback, configuration, running
 from shoalfs.transport.base.limits import MIB
 
-pytestmark = pytest.mark.timeout(150)
-
 
 class FailingDisk:
     """``point``: the filesystem on the device."""

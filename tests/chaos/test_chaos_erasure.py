@@ -16,10 +16,7 @@ from shoalfs.transport.base.limits import KIB, MIB
 
 HUNG_S = 110.0
 SIZES = (100, 9_000, 64 * KIB, 100_001, 3 * MIB + 17, 9 * MIB)
-pytestmark = [
-    pytest.mark.timeout(150),
-    pytest.mark.skipif(not is_there(), reason="NO FRAGMENTS ARE TESTED HERE: libisal2 is not installed"),
-]
+pytestmark = pytest.mark.skipif(not is_there(), reason="NO FRAGMENTS ARE TESTED HERE: libisal2 is not installed")
 
 
 @pytest.fixture

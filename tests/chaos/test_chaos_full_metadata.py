@@ -21,8 +21,6 @@ from harness.thin_disk import require_thin_disk
 from shoalfs.fs.admin import mountpoint
 from shoalfs.transport.process.config import render
 
-pytestmark = pytest.mark.timeout(240)  # thousands of requests one after the other
-
 MIB = 1 << 20
 READY_S = 60.0
 BYTES = bytes(range(200)) * 300

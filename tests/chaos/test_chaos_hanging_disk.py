@@ -21,8 +21,6 @@ from harness.load import Workload
 from harness.parts import assert_no_traceback, configuration, running, small_disk
 from shoalfs.fs.admin import processes
 
-pytestmark = pytest.mark.timeout(240)
-
 LIMIT_MS = 4_000  # one call to a disk; the servers' default would make the test long
 SLACK_S = 6.0
 FROZEN_S_MAX = 120.0

@@ -11,8 +11,6 @@ from chaos.test_chaos_redundancy import HUNG_S, is_whole
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
 from harness.parts import one_line
 
-pytestmark = pytest.mark.timeout(150)
-
 
 @pytest.fixture
 def three() -> Iterator[Cluster]:

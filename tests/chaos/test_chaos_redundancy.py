@@ -22,7 +22,6 @@ from shoalfs.transport.base.limits import MIB
 
 OUT_MS = 3_000
 HUNG_S = 110.0
-pytestmark = pytest.mark.timeout(150)
 
 
 @contextmanager

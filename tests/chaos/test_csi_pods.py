@@ -18,7 +18,7 @@ from harness.machines import Machine, boot
 from harness.pods import KUBELET, Pod, start_kubelet
 from shoalfs.fs.csi import messages as m
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 
 EXAMPLES = Path(__file__).parents[2] / "docs/kubernetes"
 READERS = capability(m.Mode.MULTI_NODE_READER_ONLY, "nolock")

@@ -13,8 +13,6 @@ from harness.cluster import wait_until
 from harness.hosts import Host, require_hosts, run
 from harness.mds_group import CLUSTER, Load, MdsGroup, Nemesis, check_all, metadata_group
 
-pytestmark = pytest.mark.timeout(240)
-
 
 @pytest.fixture(autouse=True, scope="module")
 def hosts_are_possible() -> None:

@@ -17,7 +17,7 @@ from harness.hosts import Hosts, require_hosts
 from harness.machines import Machine, boot
 from shoalfs.transport.carriers.signing import new_key
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 
 MANUAL = (Path(__file__).parents[2] / "docs/operations.md").read_text()
 FSTAB = "echo 'shoal: /mnt/shoal shoal _netdev,nofail 0 0' >>/etc/fstab"

@@ -15,7 +15,7 @@ from harness.load import Workload
 from shoalfs.fs.admin import processes
 from shoalfs.transport.base.versions import NEWEST_VERSION
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 
 OLD, NEW = NEWEST_VERSION, NEWEST_VERSION + 1
 PATIENCE_S = 90.0

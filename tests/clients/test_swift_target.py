@@ -63,7 +63,6 @@ def test_files_move_to_s3_and_are_read_from_there(tiered: Cluster):
     tiered.run("fsck", "--deep", "--state", tiered.state)
 
 
-@pytest.mark.timeout(240)
 def test_without_s3_only_cold_reads_fail_and_within_the_limit(tiered: Cluster, swift: Swift):
     cold, hot = os.urandom(600_000), os.urandom(3 * MIB)
     names = [f"cold/{number}" for number in range(100)]

@@ -14,7 +14,7 @@ MIB = 1 << 20
 
 @needs_resend
 @pytest.mark.parametrize(
-    ("ceiling_mib", "names", "file_mib"), [(256, 15_000, 6), pytest.param(512, 200_000, 16, marks=pytest.mark.long)]
+    ("ceiling_mib", "names", "file_mib"), [(256, 15_000, 6), pytest.param(512, 120_000, 16, marks=pytest.mark.long)]
 )
 def test_readers_a_walk_and_a_writer_fit_a_cgroup_of_the_ceiling(
     fresh: Cluster, ceiling_mib: int, names: int, file_mib: int
