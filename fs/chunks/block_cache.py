@@ -57,7 +57,7 @@ class BlockCache:
         return run.block(block)
 
     def span(self, chunk: PieceId, start: int, end: int, *, keep: bool = False) -> memoryview | None:
-        """The bytes [start, end), if one run contains them. ``keep``: they will be needed again."""
+        """The bytes [start, end), if one run contains them. ``keep``: this does not count as reading them."""
         run = self._by_block.get((chunk, start // BLOCK_BYTES))
         if run is None:
             return None
@@ -66,18 +66,25 @@ class BlockCache:
             return None
         # A run that was read whole at once is in the kernel's page cache from then on: it is evicted first.
         self._runs.move_to_end((chunk, run.first), last=keep or start > base or end - base < len(run.data))
-        if not keep and self.spent_runs_max is not None:
-            self._spend((chunk, run.first), end - start, self.spent_runs_max)
+        if not keep:
+            self._spend((chunk, run.first), end - start)
         return run.data[start - base : end - base]
 
-    def _spend(self, key: tuple[PieceId, int], size_bytes: int, runs_max: int) -> None:
-        if key not in self._unread_bytes:
+    def were_read(self, chunk: PieceId, start: int, end: int) -> None:
+        """Count the bytes [start, end) as read, in whichever runs they are."""
+        while start < end and (run := self._by_block.get((chunk, start // BLOCK_BYTES))) is not None:
+            stop = min(end, run.blocks.stop * BLOCK_BYTES)
+            self._spend((chunk, run.first), stop - start)
+            start = stop
+
+    def _spend(self, key: tuple[PieceId, int], size_bytes: int) -> None:
+        if self.spent_runs_max is None or key not in self._unread_bytes:
             return
         self._unread_bytes[key] -= size_bytes
         if self._unread_bytes[key] <= 0:
             del self._unread_bytes[key]
             self._spent[key] = None
-            if len(self._spent) > runs_max:
+            if len(self._spent) > self.spent_runs_max:
                 self._evict(self._runs.pop(next(iter(self._spent))))
 
     def whole(self, chunk: PieceId, length_bytes: int) -> bytes | None:

@@ -86,6 +86,12 @@ class ChunkReader:
     async def read(self, extent: Extent) -> list[memoryview]:
         """The bytes of the extent, in order, as read-only views. Raises a replica's error if no replica has them
         intact. If this is cancelled, other readers that wait for the same bytes fetch them again."""
+        views = await self.fetch(extent)
+        self.cache.were_read(extent.chunk, extent.chunk_offset_bytes, extent.chunk_offset_bytes + extent.length_bytes)
+        return views
+
+    async def fetch(self, extent: Extent) -> list[memoryview]:
+        """As :meth:`read`, for bytes that will be read later."""
         start, end = extent.chunk_offset_bytes, extent.chunk_offset_bytes + extent.length_bytes
         if extent.fragments:
             return await self._read_fragments(extent, start, end)

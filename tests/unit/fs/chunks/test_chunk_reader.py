@@ -306,3 +306,15 @@ def test_a_stream_that_the_kernel_has_pushes_nothing_out_of_the_cache() -> None:
         assert all(cache.span(chunk, at, at + mib) for at in (0, mib))
     assert [chunk for chunk in range(50) if (chunk, 0) in cache] == [1, 48, 49]
     assert cache.size_bytes == 6 * mib
+
+
+async def test_a_stream_that_waits_for_each_chunk_pushes_nothing_out_either(autojump_clock) -> None:
+    """A reader is always faster than an object store."""
+    world = World()
+    mount = world.mount()
+    file, data = await stored(world, mount, 12 * MIB)
+    cache = file.committed._reader.cache
+    cache.spent_runs_max = 2
+    for at in reversed(range(0, len(data), MIB)):  # backwards, so that nothing is read ahead
+        assert bytes(await file.read(at, MIB)) == data[at : at + MIB]
+    assert cache.size_bytes == 2 * MIB
