@@ -45,7 +45,7 @@ bool made_files_write(struct made_files *files, struct made_file *file, const vo
 {
     size_t end = file->size + size;
 
-    if (end > MADE_BYTES_MAX)
+    if (!size || end > MADE_BYTES_MAX)
         return false;
     if (end > file->room) {
         size_t wanted = file->room ? 2 * end : end; /* most files come in one piece */

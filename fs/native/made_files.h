@@ -53,7 +53,7 @@ struct made_file *made_files_add(struct made_files *files, uint64_t node, const 
 /* NULL if it is not here. */
 struct made_file *made_files_find(const struct made_files *files, uint64_t node);
 
-/* Puts the bytes behind those that it has. False: too many, or no memory; nothing has changed. */
+/* Puts the bytes behind those that it has. False: none, too many, or no memory; nothing has changed. */
 bool made_files_write(struct made_files *files, struct made_file *file, const void *data, size_t size);
 
 void made_files_close(struct made_files *files, struct made_file *file);

@@ -54,9 +54,9 @@ bool write_made(const struct fuse_in_header *header, const void *body, size_t si
     return true;
 }
 
-static bool can_count(uint64_t seconds)
+static bool can_count(uint64_t seconds, uint32_t nanoseconds)
 {
-    return (int64_t)seconds >= TIME_S_MIN && (int64_t)seconds < TIME_S_MAX;
+    return (int64_t)seconds >= TIME_S_MIN && (int64_t)seconds < TIME_S_MAX && nanoseconds < NS;
 }
 
 /* What the leader will let whoever made the file set (mds/ops/namespace/create.py), and no time that is the leader's to say. */
@@ -73,7 +73,7 @@ static bool may_set(const struct fuse_in_header *header, const struct made_file 
     if (file->uid && ((asked->valid & FATTR_UID && asked->uid != file->uid) ||
                       (asked->valid & FATTR_GID && asked->gid != file->gid)))
         return false;
-    return can_count(asked->atime) && can_count(asked->mtime);
+    return can_count(asked->atime, asked->atimensec) && can_count(asked->mtime, asked->mtimensec);
 }
 
 bool set_made(const struct fuse_in_header *header, const void *body, size_t size)
