@@ -110,6 +110,10 @@ class DirectoryLeases:
         took_s = trio.current_time() - self._last_creates[0]
         return _MADE / max(took_s, _SHORTEST_S) if took_s <= _WITHIN_S else 0.0
 
+    def changed_attributes(self) -> None:
+        """A program sets attributes, where a step could. That needs no directory, but counts for the rate."""
+        self._last_creates.append(trio.current_time())
+
     def owns(self, directory: InodeId) -> bool:
         """Whether the lease of the directory is requested, or will be released, here."""
         return directory in self._own or directory in self._asking
@@ -251,7 +255,8 @@ class DirectoryLeases:
         fails, the next check tries again."""
         self._metadata.cache.drop_write(directory)
         try:
-            await self._metadata.new_files.commit_all_in(directory)
+            if self._metadata.new_files.has_in(directory):
+                await self._metadata.new_files.commit_all_in(directory)
         except ShoalError as error:
             log.warning("cannot commit pending creates in directory %d: %s", directory, error)
             return

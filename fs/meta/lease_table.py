@@ -202,6 +202,24 @@ class LeaseCache:
             self._put_name(directory, names, name, ino)
             self._make_room(directory)
 
+    def own_name(self, directory: InodeId, name: bytes, ino: InodeId | None) -> None:
+        """As :meth:`moved_name`, of a change without a request. Replies in progress are older than it."""
+        for asking in self._asking:
+            asking.names.add((directory, name))
+        names = self._names.get(directory)
+        if names is not None:
+            self._put_name(directory, names, name, ino)
+            self._make_room(directory)
+
+    def born(self, inode: Inode) -> None:
+        """This mount has made the inode without a request: it has the write lease, and a directory has no names."""
+        ino = inode.ino
+        self._inodes[ino] = inode
+        self.writes.add(ino)
+        if inode.is_dir:
+            self._names[ino], self._complete[ino] = {}, set()
+        self._trim_inodes()
+
     def learn_all(self, asking: Asking, directory: InodeId) -> None:
         """All names of the directory were listed under leases, and cached, by the requests of ``asking``."""
         names = self._names.get(directory)

@@ -95,6 +95,7 @@ class LocalCreates:
         await self._directories.before_create(request.parent)
         if not self._may_make(request):
             return None
+        await self.steps.few_files()
         await self.prepare()
         self._native.take(request.parent)  # keeps the order in which files were created
         if not self._may_make(request):
@@ -255,20 +256,22 @@ class LocalCreates:
             names += [name for parent, name in self._changing if parent == directory]
         return names
 
-    def viewed(self, directory: InodeId) -> m.Inode | None:
-        """As :meth:`view`, if the directory is cached, but without what the native extension has created."""
-        inode = self._cache.inode(directory) if self._left_s() else None
-        return None if inode is None else self._with_new(inode)
-
     def view(self, inode: m.Inode) -> m.Inode:
         """The attributes with the effects of steps and, in a directory, of the files that were created locally."""
-        if inode.is_dir:
-            self._native.take(inode.ino)
-        return self._with_new(inode)
+        if not inode.is_dir:
+            return self.steps.shown(inode)
+        self._native.take(inode.ino)
+        if (leased := self.under_lease(inode.ino)) is not None:
+            self._native.describe(leased)
+        return self.with_own_changes(inode)
 
-    def _with_new(self, inode: m.Inode) -> m.Inode:
-        is_ours = inode.ino in self._cache.writes  # otherwise other clients may add names that are unknown here
-        return self.new_files.view(self.steps.shown(inode), self._cache.count_in(inode.ino) if is_ours else None)
+    def with_own_changes(self, directory: m.Inode) -> m.Inode:
+        """As :meth:`view`, without what the native extension has created."""
+        shown = self.steps.shown(directory)
+        if not self.new_files.has_in(shown.ino):
+            return shown
+        is_ours = shown.ino in self._cache.writes  # otherwise other clients may add names that are unknown here
+        return self.new_files.view(shown, self._cache.count_in(shown.ino) if is_ours else None)
 
     @contextmanager
     def changing(self, requests: Sequence[Message]) -> Iterator[None]:

@@ -29,7 +29,7 @@ from shoalfs.fs.meta.step_list import step_of
 from shoalfs.mds import messages as m
 from shoalfs.transport.base.errors import ShoalError
 from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import LINK_COUNT_MAX
+from shoalfs.transport.base.limits import INLINE_BYTES_MAX, LINK_COUNT_MAX
 from shoalfs.transport.base.method import Message
 
 log = logging.getLogger("shoal.fs.names")
@@ -95,15 +95,33 @@ class LocalNames:
             op, inode = m.Op.SYMLINK, effects.new_symlink(parent, request, ino, at_ns)
         changed = (inode, effects.with_entries(parent, at_ns, 1, inode.is_dir))
         self._add(step_of(op, request, ino, at_ns), changed, {name: ino})
-        with self._cache.asking() as asking:
-            self._cache.learn_inode(asking, inode)
-            self._cache.learn_write(asking, ino)
-            if inode.is_dir:
-                self._cache.learn_all(asking, ino)
+        self._cache.born(inode)
         if inode.is_dir:
             self._directories.born(ino)
         else:
             self._entries.born(ino)
+        return inode
+
+    def make_closed(self, request: m.Create) -> m.Inode | None:
+        """A file that the native extension has created, and that was closed there, with its number, bytes and times.
+        None: it has to become a pending file, whose commit may be refused for a while and repeated."""
+        creates, cache, ino = self._creates, self._cache, request.ino
+        if not (creates.is_ordered and creates.session.takes_steps) or creates.has_quotas:
+            return None
+        parent = self._changeable(request.parent)
+        if parent is None or not self._steps.has_room_for_files or not self._entries.has_room:
+            return None
+        if len(request.data) > min(parent.inline_bytes_max, INLINE_BYTES_MAX):
+            return None
+        assert request.attributes is not None
+        at_ns = max(parent.ctime_ns, request.attributes.ctime_ns or 0)
+        inode = effects.new_file(parent, request, at_ns)
+        self._steps.add(step_of(m.Op.CREATE, request, ino, at_ns), (inode, effects.with_entries(parent, at_ns, 1)))
+        creates.new_files.dated(parent.ino)
+        cache.own_name(parent.ino, request.name, ino)
+        cache.born(inode)
+        self._entries.born(ino)
+        self._directories.made(parent.ino)
         return inode
 
     # --- removing and renaming ---------------------------------------------------------------------------------------
@@ -132,7 +150,8 @@ class LocalNames:
             return None
         if not effects.is_name(request.new_name) or not await self._lease((old, new)):
             return None
-        source, target, moved = self._held(request.parent), self._held(request.new_parent), self._held_at(old)
+        source, moved = self._held(request.parent), self._held_at(old)
+        target = source if request.new_parent == request.parent else self._held(request.new_parent)
         if source is None or target is None or moved is None or not target.is_dir:
             return None
         if (moved.is_dir or self._creates.has_quotas) and source.ino != target.ino:
@@ -152,26 +171,32 @@ class LocalNames:
 
     async def _lease(self, names: Sequence[Name]) -> bool:
         """Request the write leases that a change of these names needs. False: they would be of no use."""
-        for directory, _ in names:
+        directories = dict.fromkeys([directory for directory, _ in names])
+        for directory in directories:
             await self._directories.before_change(directory)
         found = [self._cache.name(*name) for name in names]
         inos = [InodeId(ino) for ino in found if isinstance(ino, int)]
         if not isinstance(found[0], int) or len(inos) + found.count(None) < len(found):
             return False
-        if not all(map(self._is_at_rest, inos)):
-            return False
-        needed = {ino for ino in (*inos, *(directory for directory, _ in names)) if ino not in self._cache.writes}
-        if needed:
+        if needed := {*inos, *directories} - self._cache.writes:
+            if not all(map(self._is_at_rest, inos)):
+                return False
             await self._entries.ask(needed, names[0][0])
         return True
 
     # --- attributes --------------------------------------------------------------------------------------------------
 
-    def set_attributes(self, request: m.SetAttr) -> m.Inode | None:
+    async def set_attributes(self, request: m.SetAttr) -> m.Inode | None:
         """The inode with its new attributes."""
         ino = request.ino
-        if ino not in self._cache.writes or not self._takes(request.who):
+        if request.size_bytes is not None or not self._takes(request.who):
             return None
+        if ino not in self._cache.writes:
+            self._directories.changed_attributes()
+            if (known := self._cache.inode(ino)) is not None and self._is_at_rest(ino):
+                await self._entries.ask((ino,), known.parent)
+            if ino not in self._cache.writes:
+                return None
         self._native.revoke(ino)  # it decides by the old ones who may create files
         inode = self._held(ino)
         if inode is None or not all(map(self._steps.has_place, self._creates.new_files.made_in(ino))):
@@ -194,6 +219,10 @@ class LocalNames:
         """The inode as the steps so far have left it, if another step may change it. The size of a directory is without
         its pending files."""
         self._native.take(ino)
+        return self._changeable(ino)
+
+    def _changeable(self, ino: InodeId) -> m.Inode | None:
+        """As :meth:`_held`, without what the native extension has created in it."""
         inode = self._creates.under_lease(ino)
         if inode is None or ino in self._at_leader or not self._steps.has_room:
             return None
@@ -212,22 +241,20 @@ class LocalNames:
         self._native.take_closed()  # they were closed before this call, so they get their places before it
         self._steps.add(step, changed)
         self.made += 1
-        self._cache.drop(names, [inode.ino for inode in changed if not inode.nlink])
-        asking = self._cache.ask()
         for (directory, name), ino in names.items():
-            self._cache.moved_name(asking, directory, name, ino)
+            self._cache.own_name(directory, name, ino)
             if ino is not None:
                 self._native.may_exist(directory, name)
-        self._cache.answered(asking)
         for inode in changed:
             self._handles.gone(inode.ino)
-            self._native.changed(inode.ino)
-            self._creates.new_files.dated(inode.ino)
             if not inode.nlink:
+                self._cache.drop(inodes=(inode.ino,))
                 self._cache.drop_write(inode.ino)
+            elif inode.is_dir:
+                self._creates.new_files.dated(inode.ino)
+                self._native.describe(inode)  # the kernel asks for them next
         for directory in {directory for directory, _ in names}:
             self._directories.stepped_in(directory)
-            self._native.take(directory)  # the kernel asks for its attributes next
 
     # --- calls that go to the leader ---------------------------------------------------------------------------------
 

@@ -44,6 +44,9 @@ class Directories(Protocol):
     def stepped_in(self, directory: InodeId, /) -> None:
         """A step has changed names in the directory."""
 
+    def changed_attributes(self) -> None:
+        """A program sets attributes, where a step could."""
+
     def born(self, directory: InodeId, /) -> None:
         """A step has made the directory, with its write lease."""
 
@@ -75,6 +78,9 @@ class NativeCreates(Protocol):
 
     def take(self, directory: InodeId, /) -> None:
         """Take over what it has created in the directory."""
+
+    def describe(self, directory: m.Inode, /) -> None:
+        """The directory is leased with these attributes, and :meth:`take` was called."""
 
     def take_closed(self) -> None:
         """Take over the files that are closed, wherever they are."""
@@ -124,6 +130,8 @@ class Absent:
 
     def stepped_in(self, directory: InodeId, /) -> None: ...
 
+    def changed_attributes(self) -> None: ...
+
     def born(self, ino: InodeId, /) -> None: ...
 
     async def ask(self, needed: Collection[InodeId], directory: InodeId, /) -> None: ...
@@ -135,6 +143,8 @@ class Absent:
     async def before_change(self, directory: InodeId, /) -> None: ...
 
     def take(self, directory: InodeId, /) -> None: ...
+
+    def describe(self, directory: m.Inode, /) -> None: ...
 
     def take_closed(self) -> None: ...
 

@@ -48,6 +48,25 @@ def new_symlink(parent: m.Inode, request: m.Symlink, ino: InodeId, at_ns: int) -
     return replace(_new(parent, request.who, ino, stat.S_IFLNK | 0o777, at_ns), size_bytes=len(request.target))
 
 
+def new_file(parent: m.Inode, request: m.Create, at_ns: int) -> m.Inode:
+    """``request`` has the number, the bytes and all three times. Bytes raise the data version, and by that the mount
+    knows that those which it has kept are still the file's."""
+    told, who, size_bytes = request.attributes, request.who, len(request.data)
+    assert told is not None
+    bits = request.mode & ~request.umask if told.mode is None else told.mode
+    return replace(
+        _new(parent, who, request.ino, stat.S_IFREG | bits, at_ns),
+        uid=who.uid if told.uid is None else told.uid,
+        gid=who.gid if told.gid is None else told.gid,
+        size_bytes=size_bytes,
+        used_bytes=size_bytes,
+        atime_ns=told.atime_ns,
+        mtime_ns=told.mtime_ns,
+        ctime_ns=told.ctime_ns,
+        data_version=2 if size_bytes else 1,
+    )
+
+
 def _new(parent: m.Inode, who: m.Credentials, ino: InodeId, mode: int, at_ns: int) -> m.Inode:
     return m.new_inode(parent, ino=ino, mode=mode, uid=who.uid, gid=who.gid, now_ns=at_ns, pool=parent.pool)
 

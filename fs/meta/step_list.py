@@ -18,7 +18,7 @@ or will with the step that makes the inode; unless a recall has waited in vain, 
 import errno
 import logging
 import math
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
@@ -30,16 +30,19 @@ from shoalfs.fs.meta.pending_creates import is_final
 from shoalfs.mds import messages as m
 from shoalfs.transport.base.errors import NotAllowed, PosixError, ShoalError, from_wire
 from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import CLOSE_MS, COMMAND_BYTES_MAX, COMMAND_OVERHEAD_BYTES, NEW_FILE_MS
+from shoalfs.transport.base.limits import CLOSE_MS, COMMAND_BYTES_MAX, COMMAND_OVERHEAD_BYTES, MIB, NEW_FILE_MS
 from shoalfs.transport.base.method import Message
 
 STEPS_MAX: Final = 2_048  # of one mount; beyond, calls go to the leader, and wait for the list first
+FILE_STEPS_MAX: Final = 512  # of these may be files; creates wait at half of it, further files become pending
+FILE_STEPS_BYTES_MAX: Final = 8 * MIB  # likewise
 
 log = logging.getLogger("shoal.fs.steps")
 
 _PAUSE_S: Final = CLOSE_MS / 1000
 _HELD_UP_S: Final = NEW_FILE_MS / 1000
 _AGAIN_S: Final = 1.0  # after the leader was not reached
+_MAKING: Final = (m.Op.CREATE, m.Op.MKDIR, m.Op.SYMLINK)
 _created: Final = msgspec.msgpack.Decoder(m.Created).decode
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -92,11 +95,12 @@ class StepList:
 
     def __init__(self) -> None:
         self._entries: OrderedDict[int, _Step | _Place] = OrderedDict()  # by numbers that rise
-        self._last = self._last_step = 0  # of these numbers
+        self._last = self._last_step = 0  # of these numbers; the second is not that of a file
         self._places: dict[InodeId, int] = {}
         self.steps = 0  # how many of the entries are steps
+        self._files = self._files_bytes = 0  # of those, the ones that create a file
         # The inodes that steps change: by how many, and as the last one has left them. Invariant: the same keys.
-        self._changed: Counter[InodeId] = Counter()
+        self._changed: dict[InodeId, int] = {}
         self._shown: dict[InodeId, m.Inode] = {}
         self._batch: _Batch | None = None  # that was sent and has no reply yet
         self.batches = 0
@@ -138,7 +142,7 @@ class StepList:
     def makes_below(self, ino: int) -> bool:
         """Whether a step makes an inode with a lower number."""
         steps = (entry.step for entry in self._entries.values() if isinstance(entry, _Step))
-        return any(step.op in (m.Op.MKDIR, m.Op.SYMLINK) and step.ino < ino for step in steps)
+        return any(step.op in _MAKING and step.ino < ino for step in steps)
 
     # --- steps -------------------------------------------------------------------------------------------------------
 
@@ -146,16 +150,35 @@ class StepList:
     def has_room(self) -> bool:
         return self.steps < STEPS_MAX and not self._has_ended
 
+    @property
+    def has_room_for_files(self) -> bool:
+        return self._files < FILE_STEPS_MAX and self._files_bytes < FILE_STEPS_BYTES_MAX
+
+    @property
+    def has_many_files(self) -> bool:
+        """Whether programs should wait before they create more."""
+        return 2 * self._files >= FILE_STEPS_MAX or 2 * self._files_bytes >= FILE_STEPS_BYTES_MAX
+
     def add(self, step: m.Step, changed: Sequence[m.Inode]) -> None:
         """Append a step, with all inodes that it changes as they are afterwards."""
-        self._last_step = self._append(_Step(step, tuple(inode.ino for inode in changed)))
+        number = self._append(_Step(step, tuple([inode.ino for inode in changed])))
+        if step.op == m.Op.CREATE:
+            self._files += 1
+            self._files_bytes += len(step.body)
+        else:
+            self._last_step = number
         for inode in changed:
-            self._changed[inode.ino] += 1
+            self._changed[inode.ino] = self._changed.get(inode.ino, 0) + 1
             self._shown[inode.ino] = inode
         self.steps += 1
-        if self.steps >= m.STEPS_TOGETHER_MAX:
+        if self.steps >= m.STEPS_TOGETHER_MAX or self._files_bytes >= COMMAND_BYTES_MAX:
             self._hurry.set()
         self._work.set()
+
+    def hurry(self) -> None:
+        """Send the next batch now."""
+        if self.steps:
+            self._hurry.set()
 
     def _append(self, entry: _Step | _Place) -> int:
         self._last += 1
@@ -168,6 +191,9 @@ class StepList:
             del self._places[entry.ino]
             return
         self.steps -= 1
+        if entry.step.op == m.Op.CREATE:
+            self._files -= 1
+            self._files_bytes -= len(entry.step.body)
         for ino in entry.inodes:
             self._changed[ino] -= 1
             if not self._changed[ino]:
@@ -188,7 +214,7 @@ class StepList:
         return ino in self._places
 
     def has_steps_behind(self, ino: InodeId) -> bool:
-        """Whether steps came after the place of the new file."""
+        """Whether steps that may not overtake it came after the place of the new file."""
         return self._places.get(ino, math.inf) < self._last_step
 
     def place(self, ino: InodeId) -> None:
@@ -245,6 +271,11 @@ class StepList:
         last = self._last
         await self._until(lambda: next(iter(self._entries), math.inf) > last)
 
+    async def few_files(self) -> None:
+        """Wait while :attr:`has_many_files`. Raises as :meth:`told`."""
+        if self.has_many_files:
+            await self._until(lambda: not self.has_many_files)
+
     async def _until(self, is_done: Callable[[], bool]) -> None:
         failure = self._failure
         self._waiting += 1
@@ -298,14 +329,14 @@ class StepList:
         size_bytes, is_held_up, now_s = 2 * COMMAND_OVERHEAD_BYTES, False, trio.current_time()
         for number, entry in self._entries.items():
             if isinstance(entry, _Step):
-                if is_held_up:
+                if is_held_up and entry.step.op != m.Op.CREATE:
                     break
                 ready: _Step | _Filling = entry
             elif entry.filling is not None:
                 ready = entry.filling
             else:
                 is_held_up = True
-                if entry.due_s <= now_s:
+                if entry.due_s <= now_s and (self._waiting or number < self._last_step):
                     entry.due_s = math.inf
                     nursery.start_soon(self._fill_empty, entry)
                 continue

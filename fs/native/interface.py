@@ -12,6 +12,8 @@ Shown: TypeAlias = tuple[bytes, m.Inode, int, bool, bool]
 """An entry as the kernel is told of it: the name, the inode as programs here see it, the cookie, and whether the kernel
 may keep the name and the attributes while leases last."""
 
+_NOTHING_SET = (None,) * 6
+
 
 class Made(NamedTuple):
     """A file that the native extension made: the fields of `take_made` in `fs/native/made_handover.c`."""
@@ -43,6 +45,21 @@ class Made(NamedTuple):
             umask=self.umask,
             attributes=None if self.attributes is None else m.NewAttributes(*self.attributes),
         )
+
+    def whole_request(self, parent: InodeId) -> m.Create:
+        """As :meth:`request`, of a closed file: with its number, its bytes, and the times that programs have seen."""
+        mode, uid, gid, atime_ns, mtime_ns, ctime_ns = self.attributes or _NOTHING_SET
+        written_ns = max(self.made_ns, self.written_ns)
+        told = m.NewAttributes(
+            mode,
+            uid,
+            gid,
+            self.made_ns if atime_ns is None else atime_ns,
+            written_ns if mtime_ns is None else mtime_ns,
+            written_ns if ctime_ns is None else ctime_ns,
+        )
+        who = m.Credentials(self.uid, self.gid, ())
+        return m.Create(who, parent, self.name, self.mode, True, self.umask, self.ino, self.data, attributes=told)
 
 
 class Opens(Protocol):

@@ -240,13 +240,16 @@ def _device(rdev: int) -> tuple[int, int]:
 
 def attributes(inode: Inode) -> bytes:
     """struct fuse_attr."""
-    times = (inode.atime_ns, inode.mtime_ns, inode.ctime_ns)
     return _ATTRIBUTES.pack(
         inode.ino,
         inode.size_bytes,
         -(-inode.used_bytes // SECTOR_BYTES),
-        *((time // _NS) & _U64 for time in times),
-        *(time % _NS for time in times),
+        inode.atime_ns // _NS & _U64,
+        inode.mtime_ns // _NS & _U64,
+        inode.ctime_ns // _NS & _U64,
+        inode.atime_ns % _NS,
+        inode.mtime_ns % _NS,
+        inode.ctime_ns % _NS,
         inode.mode,
         inode.nlink,
         inode.uid,

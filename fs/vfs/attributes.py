@@ -57,7 +57,7 @@ class Attributes:
         changed = self.set_here(request)
         if changed is not None:
             return changed
-        changed = self._metadata.names.set_attributes(request)
+        changed = await self._metadata.names.set_attributes(request)
         if changed is not None:
             return self.seen(changed)
         file = self._data_path.find(request.ino)
@@ -84,7 +84,7 @@ class Attributes:
     def attributes_left_s(self, ino: InodeId) -> float:
         """How long the kernel may cache the attributes that it gets now: while they are leased. It may not cache them
         while this mount has uncommitted bytes, whose times are unknown, or while the kernel may have old pages."""
-        if self._metadata.known(ino) is None or self._kernel.is_forgetting(ino):
+        if self._metadata.cache.inode(ino) is None or self._kernel.is_forgetting(ino):
             return 0.0
         file = self._data_path.find(ino)
         return 0.0 if file is not None and file.is_dirty else self._metadata.left_s()

@@ -19,13 +19,14 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from shoalfs.fs.base.request_errors import errno_of
-from shoalfs.fs.meta.local_create import LocalCreates
+from shoalfs.fs.data.file_table import FileTable
+from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.pending_creates import can_be_made
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import Creates, Made
 from shoalfs.fs.vfs.open_files import OpenFiles
-from shoalfs.mds.client.session import MdsClient
+from shoalfs.fs.vfs.page_versions import PageVersions
 from shoalfs.transport.base.errors import ShoalError
 from shoalfs.transport.base.ids import InodeId
 from shoalfs.transport.base.limits import CLOSE_MS, NEW_FILE_MS
@@ -49,12 +50,21 @@ class NativeCreates:
     """:meth:`run` must be running. `fs/native/makes.c` bounds the number of directories and files."""
 
     def __init__(
-        self, native: Creates, creates: LocalCreates, files: OpenFiles, session: MdsClient, handles: OpenHandles
+        self,
+        native: Creates,
+        metadata: MetadataCache,
+        files: OpenFiles,
+        data_path: FileTable,
+        pages: PageVersions,
+        handles: OpenHandles,
     ) -> None:
         self._native = native
-        self._creates = creates
+        self._creates = metadata.creates
+        self._names = metadata.names
         self._files = files
-        self._session = session
+        self._data_path = data_path
+        self._pages = pages
+        self._session = metadata.creates.session
         self._handles = handles
         # By node: directories in which the native extension creates files, as they were when that began. Invariant: all
         # its files are in these directories.
@@ -74,9 +84,15 @@ class NativeCreates:
                 if self._files.closing.is_failing:
                     self.revoke(None)  # a close has to return the error
                 else:
-                    self._adopt(
-                        self._native.take_closed(self._files.closing.room, time.time_ns() - _OPEN_NS), hurry=True
-                    )
+                    self._take_due()
+
+    def _take_due(self) -> None:
+        """Commit closed files, as far as earlier ones have left room, and take over those that stay open."""
+        closing, steps = self._files.closing, self._creates.steps
+        if due := self._native.take_closed(0 if steps.has_many_files else closing.room, time.time_ns() - _OPEN_NS):
+            self._adopt(due)
+            closing.hurry()
+            steps.hurry()
 
     # --- where -------------------------------------------------------------------------------------------------------
 
@@ -86,19 +102,19 @@ class NativeCreates:
         files later, need not know the groups of the creator. If there is no room, a directory whose lease ``is_new``
         takes the place of the one that was not used for longest."""
         node = self._handles.node_of(directory)
-        if node in self._granted or self._files.closing.is_failing:
+        is_full = len(self._granted) == _GRANTS_MAX
+        if node in self._granted or (is_full and not is_new) or self._files.closing.is_failing:
             return
         inode = self._creates.may_make_in(directory)
         if inode is None or inode.size_bytes > _ENTRIES_MAX or not can_be_made(inode, 0, self._session.map):
             return
-        if len(self._granted) == _GRANTS_MAX:
-            if not is_new:
-                return
+        if is_full:
             self.revoke(next(iter(self._granted.values())).ino)
         names = self._creates.names_in(directory)
         owner = inode.uid if inode.mode & _OWNER_MAKES == _OWNER_MAKES else _NO_USER
         if names is not None and self._native.make_in(node, names, owner):
             self._granted[node] = inode
+            self.describe(inode)
             self._work.set()
 
     def may_exist(self, directory: InodeId, name: bytes) -> None:
@@ -138,19 +154,23 @@ class NativeCreates:
     # --- taking over -------------------------------------------------------------------------------------------------
 
     def take(self, directory: InodeId) -> None:
-        """Take over what was created in the directory, and give its new attributes to the native extension, which uses
-        them until :meth:`changed`."""
+        """Take over what was created in the directory."""
         node = self._handles.node_of(directory)
         if node in self._granted:
             self._granted[node] = self._granted.pop(node)
             self._take_node(node)
-            known = self._creates.viewed(directory)
-            self._native.describe(node, None if known is None else wire.attributes(known))
+
+    def describe(self, directory: "m.Inode") -> None:
+        """The directory is leased with these attributes, and :meth:`take` was called. The native extension uses them,
+        with the pending files, until :meth:`changed`."""
+        node = self._handles.node_of(directory.ino)
+        if node in self._granted:
+            self._native.describe(node, wire.attributes(self._creates.with_own_changes(directory)))
 
     def take_closed(self) -> None:
         """Take over the files that are closed, wherever they are."""
-        if self._granted:
-            self._adopt(self._native.take_closed(sys.maxsize, 0), hurry=False)
+        if self._granted and (closed := self._native.take_closed(sys.maxsize, 0)):
+            self._adopt(closed)
 
     def changed(self, ino: InodeId) -> None:
         """The inode is no longer cached, or was replaced by another version."""
@@ -168,17 +188,24 @@ class NativeCreates:
 
     def _take_node(self, node: int) -> None:
         """Take over a file, those of a directory, or (0) all."""
-        self._adopt(self._native.take_made(node), hurry=False)
+        if made := self._native.take_made(node):
+            self._adopt(made)
 
-    def _adopt(self, files: list[tuple[Any, ...]], *, hurry: bool) -> None:
+    def _adopt(self, files: list[tuple[Any, ...]]) -> None:
         for one in files:
             made = Made(*one)
             try:
-                self._files.adopt_made(made, self._creates.adopt(self._granted[made.parent_node], made))
+                self._adopt_one(made, self._granted[made.parent_node])
             except Exception as error:
                 # An exception would make the native extension end the process, and all other uncommitted data would be
                 # lost.
                 errno_of("taking over a new file", f"inode {made.ino}", error)
                 log.error("inode %d, created in directory %d, is lost", made.ino, made.parent_node)
-        if files and hurry:
-            self._files.closing.hurry()
+
+    def _adopt_one(self, made: Made, directory: "m.Inode") -> None:
+        inode = self._names.make_closed(made.whole_request(directory.ino)) if made.is_closed else None
+        if inode is None:
+            self._files.adopt_made(made, self._creates.adopt(directory, made))
+        else:
+            self._data_path.file(inode).refresh(inode, made.data)  # programs often read what they have just written
+            self._pages.valid_at(inode.ino, inode.data_version)

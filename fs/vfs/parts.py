@@ -58,6 +58,7 @@ class Parts:
         self._scans = ScanPrefetch(
             metadata, data_path.fetch_many, data_path.counters, chunk_bytes_max=chunk_bytes_max, share=share
         )
+        pages = PageVersions() if pages is None else pages
         access_times = None
         if notes_reads is not None:
             access_times = AccessTimes(metadata, data_path, handles, kernel, notes=notes_reads)
@@ -67,7 +68,7 @@ class Parts:
             handles,
             self.releases,
             self._scans,
-            PageVersions() if pages is None else pages,
+            pages,
             kernel,
             durable_close=durable_close,
             access_times=access_times,
@@ -78,7 +79,7 @@ class Parts:
         if native is None or durable_close or not creates_locally:
             self._directories = DirectoryLeases(metadata, self.releases)
         else:
-            self._native_creates = NativeCreates(native, metadata.creates, files, metadata.creates.session, handles)
+            self._native_creates = NativeCreates(native, metadata, files, data_path, pages, handles)
             self._directories = DirectoryLeases(metadata, self.releases, self._native_creates.grant)
         self._entries = EntryLeases(metadata, handles, self.releases, self._directories)
         metadata.attach(

@@ -650,6 +650,19 @@ def check_serving(shim, session: Session) -> None:
     assert buf.mem is None, "no worker keeps a buffer"
 
 
+def _check_lingering(shim, session: Session, buf: Buf, events: int, other: int) -> None:
+    """Inside of a task. ``other``: an eventfd among the events."""
+    assert [shim.linger(events, timeout_s) for timeout_s in (-1.0, 0.0, 0.01)] == [False] * 3
+    shim.offer(7, True)
+    session.send(OPEN, 300, open_body())
+    session.send(READ, 302, bytes(40))
+    os.eventfd_write(other, 1)
+    assert shim.linger(events, 60.0) is False, "the event loop comes first"
+    os.eventfd_read(other)
+    assert [shim.linger(events, 60.0) for _ in range(2)] == [True, True]
+    assert (session.answer()[0], session.receive(buf), shim.withdraw(7)) == (300, HEADER.size + 40, 1)
+
+
 def check_idling(shim, session: Session) -> None:
     """In the place of an event loop that sleeps."""
     buf = Buf(0, 0, None, -1, 0)
@@ -708,6 +721,8 @@ def check_idling(shim, session: Session) -> None:
     assert shim.serve(64) == 0
     assert [session.answer()[0] for _ in range(70)] == [100 + 2 * n for n in range(70)]
     assert shim.withdraw(7) == 73
+    _check_lingering(shim, session, buf, events.fileno(), other)
+    assert woken() == []
     session.kernel.close()
     shim.idle(events.fileno(), wake, 60.0)
     assert woken() == [wake], "the session ends"

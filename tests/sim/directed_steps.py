@@ -48,6 +48,14 @@ def _has_steps(changer: Changer, count: int) -> None:
     assert changer.mount.metadata.steps.steps == count
 
 
+async def _file_as_step(changer: Changer, directory: Node, name: bytes) -> Node:
+    await trio.sleep(0.3)  # until the native extension has the directory, and inode numbers
+    file = await changer.create(directory, name, b"data")
+    changer.mount.compiled.give()
+    assert file.ino in changer.mount.metadata.steps
+    return file
+
+
 def _hold_back(changer: Changer) -> trio.Event:
     """The batches of the mount stay on their way until the event is set. All else goes through."""
     session, go = changer.mount.session, trio.Event()
@@ -100,9 +108,18 @@ async def a_look_into_a_new_directory(world: StepWorld) -> None:
 
 
 @directed
+async def a_look_at_a_file_that_is_a_step(world: StepWorld) -> None:
+    changer, looker, top = await _begin(world)
+    file = await _file_as_step(changer, top, b"a")
+    await looker.look(changer.tree, top, b"a")
+    await changer.chmod(file)
+    await looker.stat(changer.tree, file)
+
+
+@directed
 async def a_file_that_another_mount_has_cached_is_removed(world: StepWorld) -> None:
     changer, looker, top = await _begin(world)
-    file = await changer.create(top, b"a")
+    file = await changer.create(top, b"a", LARGE)
     await changer.sync()
     await trio.sleep(0.2)
     await looker.look(changer.tree, top, b"a")
@@ -152,10 +169,25 @@ async def steps_between_closed_files(world: StepWorld) -> None:
 
 
 @directed
+async def a_file_takes_a_name_that_a_step_behind_a_slow_file_has_freed(world: StepWorld) -> None:
+    changer, _, top = await _begin(world)
+    await changer.symlink(top, b"b")
+    await changer.sync()
+    await changer.create(top, b"a", LARGE)
+    await changer.remove(top, b"b")
+    changer.mount.compiled.granted[top.ino].names.discard(b"b")  # as after a new grant
+    await changer.create(top, b"b", b"data")
+    try:
+        await changer.sync()
+    except PosixError as error:
+        raise Broken(f"nothing broke, and yet: {error}") from error
+
+
+@directed
 async def a_file_is_renamed_to_a_name_that_a_later_step_has_freed(world: StepWorld) -> None:
     changer, _, top = await _begin(world)
     await changer.symlink(top, b"b")
-    await changer.create(top, b"a", b"data")
+    await changer.create(top, b"a", LARGE)
     await changer.remove(top, b"b")
     try:
         await changer.rename(top, b"a", top, b"b")
@@ -220,6 +252,33 @@ async def the_leader_changes_amid_steps(world: StepWorld) -> None:
     await looker.look(changer.tree, top, b"a")
     await looker.look(changer.tree, inner, b"b")
     await changer.sync()
+
+
+@directed
+async def the_leader_changes_while_a_file_is_a_step(world: StepWorld) -> None:
+    changer, looker, top = await _begin(world)
+    file = await _file_as_step(changer, top, b"a")
+    await world.replace_leader()
+    await looker.look(changer.tree, top, b"a")
+    await looker.stat(changer.tree, file)
+    await changer.sync()
+
+
+@directed
+async def a_file_comes_after_another_mount_has_taken_its_name(world: StepWorld) -> None:
+    changer, _, top = await _begin(world)
+    go = _hold_back(changer)
+    await _file_as_step(changer, top, b"a")
+    await changer.mkdir(top, b"b")
+    changer.tree.is_over = True  # it has a second writer
+    newer = await world.mounts[1].programs.symlink(top.ino, b"a", b"newer")
+    go.set()
+    await trio.sleep(0.2)
+    if (found := {ino for ino, _ in world.stored(top.ino).values()}) != {newer}:
+        raise Broken(f"{found} are there, and not {newer} alone")
+    if await changer.mount.programs.lookup(top.ino, b"a") != newer:
+        raise Broken("the mount shows what was refused")
+    await _fails("the first fsync of the directory", changer.mount.programs.fsyncdir(top.ino))
 
 
 @directed

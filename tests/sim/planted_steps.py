@@ -82,6 +82,14 @@ def the_lease_of_the_directory_is_enough(patch: Patch) -> None:
     patch.setattr(LocalCreates, "under_lease", under_lease)
 
 
+@found_by(histories.a_look_at_a_file_that_is_a_step)
+def a_file_does_not_count_as_a_change_of_its_directory(patch: Patch) -> None:
+    real = StepList.add
+    patch.setattr(
+        StepList, "add", lambda self, step, changed: real(self, step, changed[: 1 if step.op == m.Op.CREATE else None])
+    )
+
+
 @found_by(histories.a_removed_file_is_looked_at_by_its_number)
 def a_recall_of_a_file_does_not_wait_for_steps(patch: Patch) -> None:
     patch.setattr(StepList, "__contains__", lambda self, ino: ino in self._shown and self._shown[ino].is_dir)

@@ -45,7 +45,9 @@ def test_requests_and_replies(tmp_path: Path):
 @pytest.fixture(scope="module")
 def sanitized(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, str]]:
     """The extension with AddressSanitizer and UndefinedBehaviorSanitizer, and the environment that it needs."""
-    library = build(tmp_path_factory.mktemp("sanitized"), "-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-O1")
+    library = build(
+        tmp_path_factory.mktemp("sanitized"), "-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-O1"
+    )
     runtime = subprocess.run(["gcc", "-print-file-name=libasan.so"], capture_output=True, text=True, check=True)
     preload = runtime.stdout.strip()
     if not os.path.isabs(preload):

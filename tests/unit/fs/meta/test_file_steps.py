@@ -1,0 +1,141 @@
+"""Small files that were made and closed in the native extension are steps. Faults: tests/sim/step_world.py."""
+
+import os
+
+import msgspec
+import pytest
+import trio
+
+from shoalfs.fs.meta import step_list
+from shoalfs.mds import messages as m
+from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from shoalfs.transport.base.limits import INLINE_BYTES_DEFAULT
+from unit.fs.meta.test_directory_leases import changes, opens_are
+from unit.fs.meta.test_local_names import alone, cluster, sync  # noqa: F401
+from unit.fs.meta.test_write_leases import counted
+from unit.fs.vfs.test_native_creates import granted, make
+
+
+@pytest.fixture
+async def mount(cluster):  # noqa: F811
+    async with alone(cluster) as (one, top):
+        await granted(one, top)
+        await sync(one)
+        yield one, top
+
+
+def taken(client, directory, name, data=b"data", attributes=None):
+    """A file that was closed in the native extension, and that Python has taken over."""
+    made = make(client, directory, name, data)
+    made.attributes = attributes
+    client.compiled.give()
+    return made.node
+
+
+@pytest.mark.parametrize("attributes", [None, (0o600, 7, 8, 5, 6, None)], ids=["plain", "with attributes"])
+@pytest.mark.parametrize("data", [b"", b"data", bytes(INLINE_BYTES_DEFAULT)], ids=["empty", "short", "longest"])
+async def test_programs_have_seen_what_the_leader_then_has(mount, data, attributes):
+    one, top = mount
+    sent = counted(one)
+    ino = taken(one, top, b"f", data, attributes)
+    assert ino not in one.metadata.new_files
+    here = [await one.vfs.attributes.getattr(each) for each in (ino, top)]
+    await sync(one)
+    assert changes(sent) == [m.Op.STEPS]
+    for seen in here:
+        there = (await one.session.read(m.GETATTR, m.GetAttr(seen.ino))).body.inode
+        counted_there = dict.fromkeys(("version", "next_cookie", *["data_version"] * seen.is_dir), 0)
+        assert msgspec.structs.replace(seen, **counted_there) == msgspec.structs.replace(there, **counted_there)
+
+
+async def test_it_is_read_again_from_memory_before_and_after_its_commit(mount):
+    one, top = mount
+    ino = taken(one, top, b"f")
+    for _ in range(2):
+        sent = counted(one)
+        number, caching = await one.vfs.files.open(ROOT, ino, os.O_RDONLY)
+        assert (caching.keep, await one.vfs.files.read(number, 0, 10)) == (True, b"data")
+        await one.close(number)
+        assert "mds.open" not in sent
+        await sync(one)
+
+
+@pytest.mark.parametrize("flags", [os.O_APPEND, os.O_TRUNC, 0], ids=["appended", "truncated", "overwritten"])
+@pytest.mark.parametrize("more", [b"more!", b"m" * 100_000], ids=["inline", "a chunk"])
+async def test_it_is_written_again_before_its_commit(cluster, mount, flags, more):  # noqa: F811
+    one, top = mount
+    number, _ = await one.vfs.files.open(ROOT, taken(one, top, b"f"), os.O_WRONLY | flags)
+    await one.vfs.files.write(number, 0, more)
+    await one.close(number)
+    async with cluster.client() as two:
+        assert await two.read_file(b"f", top) == b"data" * (flags == os.O_APPEND) + more
+
+
+async def test_it_outlives_its_name_while_it_is_open(mount):
+    one, top = mount
+    number, _ = await one.vfs.files.open(ROOT, taken(one, top, b"f"), os.O_RDWR)
+    await one.vfs.unlink(ROOT, top, b"f")
+    one.data_path.drop_cached()
+    assert await one.vfs.files.read(number, 0, 10) == b"data"
+
+
+async def test_further_calls_on_it_are_steps_and_its_lease_is_given_back(cluster, mount, monkeypatch):  # noqa: F811
+    one, top = mount
+    sent = counted(one)
+    ino = taken(one, top, b"temporary")
+    taken(one, top, b"gone")
+    await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, mode=0o600))
+    await one.vfs.rename(ROOT, top, b"temporary", top, b"f", 0)
+    await one.vfs.unlink(ROOT, top, b"gone")
+    assert not changes(sent)
+    await sync(one)
+    assert await one.read_file(b"f", top) == b"data"
+    monkeypatch.setattr("shoalfs.fs.meta.directory_leases._IDLE_S", 0.0)
+    entries = one.metadata.names._entries
+    entries._until_s.update(dict.fromkeys(entries._until_s, 0.0))
+    await opens_are(cluster, one, 0)
+
+
+@pytest.mark.parametrize("why", ["too long", "quotas", "an older leader", "many files", "many bytes"])
+async def test_others_become_pending_files(cluster, mount, why, monkeypatch):  # noqa: F811
+    one, top = mount
+    assert taken(one, top, b"first") in one.metadata.steps
+    data = bytes(INLINE_BYTES_DEFAULT + (why == "too long"))
+    one.metadata.creates.has_quotas = why == "quotas"
+    one.session.takes_steps = why != "an older leader"
+    if why.startswith("many"):
+        monkeypatch.setattr(step_list, "FILE_STEPS_MAX" if why == "many files" else "FILE_STEPS_BYTES_MAX", 1)
+    assert taken(one, top, b"f", data) in one.metadata.new_files
+    async with cluster.client() as two:
+        assert await two.read_file(b"f", top) == data
+
+
+async def test_it_overtakes_a_file_whose_chunks_hang_and_leaves_that_whole(mount, monkeypatch):
+    one, top = mount
+    monkeypatch.setattr(step_list, "_HELD_UP_S", 0.0)
+    uploader, stored = one.data_path._services.uploader, trio.Event()
+    real = uploader.store
+
+    async def late(*arguments, **options):
+        await stored.wait()
+        return await real(*arguments, **options)
+
+    uploader.store = late
+    slow, small = taken(one, top, b"slow", bytes(100_000)), taken(one, top, b"small")
+    one.metadata.steps.hurry()
+    with trio.fail_after(30):
+        while small in one.metadata.steps:
+            await trio.sleep(0.01)
+    assert slow in one.metadata.new_files
+    assert one.metadata.new_files.can_fill(slow), "it was not created empty"
+    stored.set()
+
+
+async def test_its_number_is_used_before_the_leader_forgets_the_range(mount):
+    one, top = mount
+    taken(one, top, b"f")
+    for _ in range(3):
+        one.session.take_inode_numbers(1 << 20)
+        await one.metadata.creates.prepare()
+    await sync(one)
+    assert await one.read_file(b"f", top) == b"data"
