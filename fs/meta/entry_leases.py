@@ -1,9 +1,9 @@
 """EntryLeases: write leases on files that are not open, so that they can be removed or renamed without a request.
 
 A step changes the inode behind a name, too, and other mounts may have cached it. So a mount that is busy changing names
-requests the write leases that one call needs, together with those of as many other entries of the directory as it is
-likely to use. It gets those that no other mount caches: nothing is recalled. `rm -r` sends one such request for each
-directory. Each lease is released _HELD_S later, or as soon as it is out of use then.
+or attributes requests the write leases that one call needs, together with those of as many other entries of the
+directory as it is likely to use. It gets those that no other mount caches: nothing is recalled. `rm -r` sends one such
+request for each directory. Each lease is released _HELD_S later, or as soon as it is out of use then.
 """
 
 import logging

@@ -1,4 +1,4 @@
-"""LocalNames: mkdir, symlink, unlink, rmdir, rename and changes of attributes without a request to the leader.
+"""LocalNames: mkdir, symlink, unlink, rmdir, rename, changes of attributes and small files without a request.
 
 A call becomes a step (`fs/meta/step_list.py`) if this mount holds all that decides its outcome, and no other client can
 see its effect without a recall: the write lease and the attributes of each inode that it changes, and where its names
@@ -50,7 +50,7 @@ class LocalNames:
         drop_everything: Callable[[], None],
     ) -> None:
         self.losses = LostSteps()
-        self.made = 0  # steps
+        self.made = 0  # steps, without new files
         self._cache = cache
         self._handles = handles
         self._kernel = kernel

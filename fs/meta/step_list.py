@@ -1,12 +1,12 @@
 """StepList: what this mount has changed under write leases and the leader has yet to apply, in the order of the calls.
 
-A **step** is a mkdir, symlink, unlink, rmdir, rename or change of attributes whose call has returned
-(`fs/meta/local_names.py`). A new file (`fs/meta/pending_creates.py`) has a **place** between the steps from its close
-on. The place is filled with the request that creates the file once its content is ready.
+A **step** is a mkdir, symlink, unlink, rmdir, rename or change of attributes whose call has returned, or a small new
+file that is closed (`fs/meta/local_names.py`). A pending file (`fs/meta/pending_creates.py`) has a **place** between
+the steps from its close on. The place is filled with the request that creates the file once its content is ready.
 
 The list is sent from its beginning, one batch at a time, CLOSE_MS after the one before or as soon as a task waits.
 
-* No step overtakes anything, and nothing overtakes a step. New files may overtake each other.
+* No step overtakes anything, and nothing overtakes a step. Only new files, of both kinds, may overtake each other.
 * A batch without a reply is sent again as it is, under the same number, until there is one: it is applied once.
 * A place that holds up others for NEW_FILE_MS, because chunkservers do not answer, is filled with the empty file.
 * With a step or file that the leader refuses, all later steps are lost, as if the mount had died there.

@@ -1,8 +1,8 @@
 """NativeCreates: lets the native extension create files in some directories (`fs/native/makes.h`), and takes them over.
 
 In a directory under a write lease of this mount, programs create, write and close files without any Python code. The
-mount takes over such files CLOSE_MS after their close, many at a time. From then on they are like all other pending
-files (`fs/meta/pending_creates.py`).
+mount takes over such files CLOSE_MS after their close, many at a time. Each becomes a step, if it can
+(`fs/meta/local_names.py`), or else a pending file (`fs/meta/pending_creates.py`).
 
 **Code that reads what was created here, or changes who may create files, must first call** :meth:`NativeCreates.take`
 **or** :meth:`NativeCreates.revoke`. For requests of the kernel the native extension does so, as it knows what they
@@ -47,7 +47,7 @@ _NO_USER: Final = 0xFFFF_FFFF  # (uid_t) -1, which means "no change" to chown(2)
 
 
 class NativeCreates:
-    """:meth:`run` must be running. `fs/native/makes.c` bounds the number of directories and files."""
+    """:meth:`run` must be running. The native extension bounds the number of directories and files."""
 
     def __init__(
         self,
@@ -92,7 +92,8 @@ class NativeCreates:
         if due := self._native.take_closed(0 if steps.has_many_files else closing.room, time.time_ns() - _OPEN_NS):
             self._adopt(due)
             closing.hurry()
-            steps.hurry()
+            if not steps.has_places:  # else the list is sent when they are filled
+                steps.hurry()
 
     # --- where -------------------------------------------------------------------------------------------------------
 

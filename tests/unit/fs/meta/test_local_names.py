@@ -195,6 +195,23 @@ async def test_a_tree_of_another_mount_is_removed_with_one_request_for_each_dire
         assert not await listed(one, top)
 
 
+async def test_attributes_of_many_files_are_set_with_one_request_for_their_leases(cluster):
+    async with cluster.client() as maker:
+        await leased(maker)
+        top = (await maker.vfs.mkdir(ROOT, ROOT_INODE, b"tree", 0o755)).ino
+        files = [await at_rest(maker, b"%d" % number, top) for number in range(12)]
+    async with alone(cluster) as (one, _), cluster.client() as two:
+        await leased(two)
+        await two.vfs.attributes.getattr(files[-1])
+        await listed(one, top)
+        one.metadata._directories.changes_per_s = lambda: 100.0
+        sent = counted(one)
+        for ino in files:
+            await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, mode=0o600))
+        assert (sent.count("mds.lease_free"), changes(sent)) == (1, [m.Op.STEPS, m.Op.SETATTR]), "one is cached"
+        assert {(await two.vfs.attributes.getattr(ino)).mode & 0o777 for ino in files} == {0o600}
+
+
 async def test_a_file_that_is_open_here_or_elsewhere_outlives_its_name(cluster):
     async with alone(cluster) as (one, top), cluster.client() as two:
         await leased(two)
