@@ -9,7 +9,7 @@ from types import ModuleType
 
 import pytest
 
-from harness import shim_driver, shim_fuzz
+from harness import shim_driver, shim_driver_reads, shim_fuzz
 from harness import shim_driver_makes as kernel
 from shoalfs.fs.native import loader
 from shoalfs.fs.native.compile import SOURCES, compile_shim
@@ -61,6 +61,11 @@ def sanitized(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str,
 def test_requests_and_replies_under_sanitizers(sanitized: tuple[Path, dict[str, str]]):
     library, environment = sanitized
     assert drive(shim_driver, library, **environment) == "passed\n"
+
+
+def test_reads_of_segments_under_sanitizers(sanitized: tuple[Path, dict[str, str]], tmp_path: Path):
+    library, environment = sanitized
+    assert drive(shim_driver_reads, library, tmp_path, **environment) == "passed\n"
 
 
 def test_spoiled_requests_under_sanitizers(sanitized: tuple[Path, dict[str, str]]):

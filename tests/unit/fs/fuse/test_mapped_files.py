@@ -1,0 +1,53 @@
+"""When a file counts as being loaded, and whether it fits."""
+
+import random
+from pathlib import Path
+
+import pytest
+
+from shoalfs.fs.fuse.load_file import room_bytes
+from shoalfs.fs.fuse.mapped_files import Faults
+
+MIB = 1 << 20
+GIB = 1 << 30
+
+
+def after(reads: list[tuple[int, int]]) -> Faults:
+    faults = Faults()
+    for read in reads:
+        faults.note(*read)
+    return faults
+
+
+def tensors(count: int) -> list[tuple[int, int]]:
+    return [((4 * piece + n) * MIB, MIB) for piece in random.Random(1).sample(range(256), count) for n in range(4)]
+
+
+def test_tensors_in_any_order_are_a_load_once_they_are_a_share_of_the_file():
+    assert not after(tensors(7)).is_loading(GIB)
+    assert after(tensors(8)).is_loading(GIB)
+    assert not after(tensors(8)).is_loading(2 * GIB)
+
+
+def test_small_reads_at_random_and_reading_in_order_are_none():
+    chance = random.Random(1)
+    assert not after([(chance.randrange(GIB), 4096) for _ in range(100_000)]).is_loading(GIB)
+    assert not after([(n * MIB, MIB) for n in range(1024)]).is_loading(GIB)
+
+
+@pytest.mark.parametrize(
+    ("own", "limits", "expected"),
+    [
+        ("0::/", {}, 8 * GIB),
+        ("0::/a/b", {"a/b/memory.max": "max", "a/memory.max": GIB}, GIB),
+        ("0::/a/b", {"a/b/memory.high": MIB, "a/memory.max": GIB, "c/memory.max": 1}, MIB),
+        ("0::/", {"memory.max": GIB}, GIB),
+        ("3:cpu:/c\n2:memory:/a", {"memory/a/memory.limit_in_bytes": GIB, "c/memory.max": 1}, GIB),
+    ],
+)
+def test_room_is_the_least_of_free_memory_and_all_limits(tmp_path: Path, own: str, limits: dict, expected: int):
+    files = {"proc/meminfo": f"MemFree: 1 kB\nMemAvailable: {8 * MIB} kB", "proc/self/cgroup": own}
+    for name, text in (files | {f"cgroup/{name}": limit for name, limit in limits.items()}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert room_bytes(f"{tmp_path}/proc", f"{tmp_path}/cgroup") == expected
