@@ -66,6 +66,7 @@ class NativeReads:
     ) -> None:
         self._native = native
         self._metadata, self._files, self._local = connection.metadata, connection.files, connection.local
+        self._session = connection.session
         self._handles = handles
         self._kernel = kernel
         self._pages = pages
@@ -162,6 +163,7 @@ class NativeReads:
         inode = self._unchanging(ino)
         if not pieces or inode is None or inode.data_version != version:
             return False
+        self._native.believe_until(self._session.leased_until)  # nobody else says so on a mount without opens
         if self._native.offer_pieces(ino, inode.size_bytes, start, end, pieces):
             return True
         if trio.current_time() >= self._emptied_s + _FULL_S:  # most may be of files that are no longer read

@@ -48,8 +48,9 @@ def until_native(fd: int) -> None:
 
 @contextmanager
 def mounted(cluster: Cluster, options: str = "", program=("-m", "shoalfs")) -> Iterator[Path]:
+    root = cluster.mount("reads", f"metrics={METRICS},{options}", program)
     try:
-        yield cluster.mount("reads", f"metrics={METRICS},{options}", program)
+        yield root
     finally:
         cluster.umount("reads")
 
@@ -69,7 +70,7 @@ def here(cluster: Cluster, mnt: Path) -> Iterator[Path]:
         yield root / mnt.name
 
 
-@pytest.mark.parametrize("options", ["", "ro,nolock", "memory=256M"])
+@pytest.mark.parametrize("options", ["", "ro,nolock", "memory=256MiB"])
 def test_reads_have_the_bytes_of_the_last_change_elsewhere(cluster: Cluster, mnt: Path, content: bytes, options: str):
     chance, expected = random.Random(1), bytearray(content)
     with (
