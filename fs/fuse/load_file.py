@@ -8,6 +8,7 @@ mount can be unmounted meanwhile.
 """
 
 import ctypes
+import errno
 import os
 import sys
 
@@ -93,10 +94,8 @@ def load(mountpoint: str, device: int, ino: int, thread: int) -> int:
 def main(mountpoint: str, device: str, ino: str, thread: str) -> int:
     try:
         return load(mountpoint, os.makedev(*map(int, device.split(":"))), int(ino), int(thread))
-    except PermissionError:
-        return NOT_ALLOWED
-    except OSError:  # the program that maps the file meets it too, and the mount logs it
-        return FAILED
+    except OSError as error:  # if it is of the file, the program that maps it meets it too, and the mount logs it
+        return NOT_ALLOWED if error.errno in (errno.EPERM, errno.ENOSYS) else FAILED
 
 
 if __name__ == "__main__":

@@ -10,7 +10,8 @@ This is only a hint: fetched data is used only if the inode is leased, with the 
 nothing here needs an invalidation.
 
 **Waste is bounded.** The window of a directory begins small, and grows while fetched files are used. If few are used,
-it takes twice as many misses until the next window. Files that were fetched and not opened have at most SCAN_BYTES_MAX
+it takes twice as many misses until the next window. In a shuffled epoch small windows look unused, so a sixteenth of
+the directory's files, all missed, counts as proof. Files that were fetched and not opened have at most SCAN_BYTES_MAX
 bytes: beyond, new files only replace those that are older than a minute. Chunks are in the read cache, where those that
 were fetched and not opened take at most SCAN_CHUNK_BYTES_MAX. Chunks that were offered to the native extension stay in
 memory as long, even if the cache has evicted them.
@@ -45,6 +46,8 @@ _MISSES_MAX: Final = 1 << 16  # however little is used
 _WINDOW_MIN: Final = 64
 _WINDOW_MAX: Final = 4_096
 _USED_SHARE: Final = 8  # if at least one in so many files of a window was opened, the next may be larger
+_EPOCH_SHARE: Final = 16  # if one in so many files of a directory was missed, all are taken to be read
+_EPOCH_FILES_MIN: Final = 256
 _OLD_S: Final = 60.0
 _LOOK_S: Final = 0.005  # at 10,000 files a second that is less than half of the smallest window
 _LOOK_MAX_S: Final = 0.1
@@ -66,6 +69,7 @@ class _Directory:
     window: int = _WINDOW_MIN
     threshold: int = _FILES_MISSED
     missed: int = 0
+    all_missed: int = 0  # since the last window that was as large as can be
     fetched: int = 0  # in the last window
     used: int = 0  # of these
     chunk_bytes_mean: int = 0  # the mean size of the chunks fetched with a file, for the last files
@@ -190,6 +194,11 @@ class ScanPrefetch:
             return
         directory = self._directories[number]
         directory.missed += 1
+        directory.all_missed += 1
+        if directory.all_missed * _EPOCH_SHARE >= max(len(directory.files), _EPOCH_FILES_MIN) and not directory.busy:
+            directory.all_missed = directory.missed = 0
+            directory.window, directory.threshold = _WINDOW_MAX, _FILES_MISSED
+            self._begin(number, directory)
         if directory.missed < directory.threshold or directory.busy:
             return
         directory.missed = 0

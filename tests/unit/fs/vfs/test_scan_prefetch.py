@@ -2,6 +2,7 @@
 old."""
 
 import os
+import random
 
 import pytest
 import trio
@@ -231,6 +232,22 @@ async def test_directory_of_which_little_is_used_is_fetched_less(monkeypatch):
             await trio.testing.wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
     assert sum(map(len, fake.asked)) <= 600
+
+
+async def test_a_shuffled_epoch_misses_a_sixteenth_of_its_files():
+    fake, known, missed = Fake(), set(), 0
+    scan, numbers = scans(fake, known), range(100, 2_100)
+    scan.listed(ROOT_INODE, [m.DirEntry(n, b"%d" % n, inode(n)) for n in numbers])
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(scan.run)
+        for number in random.Random(1).sample(numbers, len(numbers)):
+            if scan.take(inode(number)) is None:
+                missed += 1
+                scan.missed(InodeId(number))
+                await trio.testing.wait_all_tasks_blocked()
+            known.add(number)
+        nursery.cancel_scope.cancel()
+    assert missed <= len(numbers) // 16
 
 
 async def test_removed_file_in_a_late_listing_is_requested_once():
