@@ -24,7 +24,10 @@ typedef struct { uint64_t low, high; } wide;
 
 static void *real(const char *name) { return dlsym(dlopen(REAL, RTLD_NOW), name); }
 
-wide XXH3_128bits(const void *data, size_t size) { return ((wide (*)(const void *, size_t))real(__func__))(data, size); }
+wide XXH3_128bits(const void *data, size_t size)
+{
+    return ((wide (*)(const void *, size_t))real(__func__))(data, size);
+}
 
 uint64_t XXH3_64bits(const void *data, size_t size)
 {
