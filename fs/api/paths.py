@@ -56,15 +56,15 @@ class Walker:
 
     def leased(self, who: Credentials, path: Path) -> InodeId | None:
         """What the path leads to, if it has no symlink and no dots, and all of it is cached. None: :meth:`find` has to
-        tell. Raises as that."""
-        known, entry = self._metadata.known, self._metadata.cache.name
-        inode = known(self.root)
+        tell. Raises as that. Only kinds and permissions count here, so sizes and times are not brought up to date."""
+        cache, shown = self._metadata.cache, self._metadata.steps.shown
+        inode = cache.inode(self.root) if self._metadata.left_s() else None
         for name in split(path):
             if inode is None or not inode.is_dir or name in (b".", b".."):
                 return None
-            permission.check(who, inode, permission.EXECUTE)
-            ino = entry(inode.ino, name)
-            inode = known(ino) if isinstance(ino, int) else None
+            permission.check(who, shown(inode), permission.EXECUTE)
+            ino = cache.name(inode.ino, name)
+            inode = cache.inode(ino) if isinstance(ino, int) else None
         return None if inode is None or inode.is_symlink else inode.ino
 
     async def find(self, who: Credentials, path: Path, *, follow: bool = True) -> Place:

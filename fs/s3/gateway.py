@@ -3,6 +3,7 @@
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
 from typing import Final
 
 from shoalfs.fs.api.client import AsyncClient
@@ -148,8 +149,15 @@ def _about_body(headers: Mapping[str, str], operation: Operation) -> Mapping[str
 
 
 def _with_those_of_query(headers: Mapping[str, str], query: Sequence[tuple[str, str]]) -> Mapping[str, str]:
-    more = {name.lower(): value for name, value in query if name.lower().startswith(_IN_QUERY)}
-    return {**{name: more[name] for name in more.keys() - _OF_SIGNATURE}, **headers}
+    more = {header: value for name, value in query if (header := _header_of(name))}
+    return {**more, **headers} if more else headers
+
+
+@lru_cache(maxsize=64)
+def _header_of(parameter: str) -> str:
+    """Empty if this parameter of a presigned URL stands for no header."""
+    name = parameter.lower()
+    return name if name.startswith(_IN_QUERY) and name not in _OF_SIGNATURE else ""
 
 
 def _of_files(error: Exception, request_id: str) -> S3Error:

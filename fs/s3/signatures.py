@@ -8,12 +8,11 @@ Requests (AWS Signature Version 4)". Any region is accepted, since there is only
 import hmac
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from functools import lru_cache
 from hashlib import sha256
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from shoalfs.fs.s3.errors import Code, S3Error
@@ -33,11 +32,10 @@ _SPACES: Final = re.compile(r"[ \t]+")
 _HEX64: Final = re.compile(r"[0-9a-f]{64}")
 _DATE: Final = re.compile(r"[0-9]{8}")
 _SECOND: Final = re.compile(r"[0-9]{8}T[0-9]{6}Z")
-_OF_QUERY: Final = ("Credential", "Date", "Expires", "SignedHeaders", "Signature")
+_OF_QUERY: Final = {f"X-Amz-{name}" for name in ("Credential", "Date", "Expires", "SignedHeaders", "Signature")}
 
 
-@dataclass(frozen=True, slots=True)
-class Claim:
+class Claim(NamedTuple):
     """What a signed request says of its signature. Nothing of it is verified."""
 
     access_key: str
@@ -49,8 +47,7 @@ class Claim:
     expires_s: int | None  # of a presigned URL; None: the signature is in the header
 
 
-@dataclass(frozen=True, slots=True)
-class Signable:
+class Signable(NamedTuple):
     """The parts of a request that are signed. ``path`` and ``query`` are decoded; names of headers are lower case."""
 
     method: str
@@ -109,9 +106,8 @@ def _field(part: str) -> tuple[str, str]:
 def _of_query(query: Mapping[str, str], headers: Mapping[str, str]) -> Claim:
     if query.get("X-Amz-Algorithm") != _ALGORITHM:
         raise _bad_query(f"X-Amz-Algorithm has to be {_ALGORITHM}")
-    missing = [name for name in _OF_QUERY if f"X-Amz-{name}" not in query]
-    if missing:
-        raise _bad_query(f"X-Amz-{missing[0]} is missing")
+    if missing := _OF_QUERY - query.keys():
+        raise _bad_query(f"{min(missing)} is missing")
     expires = query["X-Amz-Expires"]
     if not expires.isascii() or not expires.isdecimal() or len(expires) > 9 or int(expires) > EXPIRES_S_MAX:
         raise _bad_query(f"X-Amz-Expires has to be a number of seconds up to {EXPIRES_S_MAX}")
@@ -135,6 +131,7 @@ def _bad_query(what: str) -> S3Error:
     return S3Error(Code.AuthorizationQueryParametersError, f"The signature in the query cannot be read: {what}.")
 
 
+@lru_cache(maxsize=64)  # a client has one a day
 def _credential(text: str, error: Callable[[str], S3Error]) -> tuple[str, str]:
     """Access key and scope. An access key may have slashes."""
     access_key, *scope = text.rsplit("/", 4)
@@ -222,13 +219,13 @@ def canonical_request(claimed: Claim, request: Signable) -> bytes:
 
 
 def _canonical_query(query: Iterable[tuple[str, str]]) -> str:
-    pairs = [(_quoted(name), _quoted(value)) for name, value in query if name != "X-Amz-Signature"]
-    return "&".join([f"{name}={value}" for name, value in sorted(pairs)])
+    return _in_order(tuple([pair for pair in query if pair[0] != "X-Amz-Signature"]))
 
 
-@lru_cache(maxsize=64)  # most parameters are the same in all requests of a client
-def _quoted(text: str) -> str:
-    return quote(text, safe="~")
+@lru_cache(maxsize=16)  # most requests of a client have the same parameters
+def _in_order(query: tuple[tuple[str, str], ...]) -> str:
+    pairs = sorted((quote(name, safe="~"), quote(value, safe="~")) for name, value in query)
+    return "&".join(f"{name}={value}" for name, value in pairs)
 
 
 def _trimmed(value: str) -> str:

@@ -1,6 +1,5 @@
 """Signature V4, against requests that botocore signs and the examples of the documentation."""
 
-from dataclasses import replace
 from datetime import UTC, datetime
 from hashlib import sha256
 from urllib.parse import quote, urlsplit
@@ -86,7 +85,7 @@ def test_a_changed_request_is_refused(signer, change):
         change = {"headers": {**request.headers, **change["headers"]}}
     if "query" in change:
         change = {"query": [*request.query, *change["query"]]}
-    assert refusal(replace(request, **change)) is Code.SignatureDoesNotMatch
+    assert refusal(request._replace(**change)) is Code.SignatureDoesNotMatch
 
 
 def test_another_secret_is_refused():
@@ -95,7 +94,7 @@ def test_another_secret_is_refused():
 
 def test_a_header_of_amazon_that_was_not_signed_is_refused():
     request = signed()
-    more = replace(request, headers={**request.headers, "x-amz-copy-source": "/secret/file"})
+    more = request._replace(headers={**request.headers, "x-amz-copy-source": "/secret/file"})
     assert refusal(more) is Code.AccessDenied
 
 
@@ -108,7 +107,7 @@ def test_a_request_is_good_for_fifteen_minutes():
 
 def test_request_with_a_date_unlike_its_credential_is_refused():
     request = signed()
-    other = replace(request, headers={**request.headers, "x-amz-date": "20100707T215304Z"})
+    other = request._replace(headers={**request.headers, "x-amz-date": "20100707T215304Z"})
     assert refusal(other) is Code.RequestTimeTooSkewed
     assert refusal(other, at=1278539584.0) is Code.AuthorizationHeaderMalformed
 
