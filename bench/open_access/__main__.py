@@ -51,7 +51,8 @@ def measure(options: argparse.Namespace, root: Path, results: Results) -> None:
         if "epoch" in options.only:
             from bench.open_access import epoch  # last, so that no other process is forked with PyTorch in it
 
-            epoch.measure(cluster, options.files, options.compute / 1000, options.load / 1000, results)
+            for compute_ms in options.compute:
+                epoch.measure(cluster, options.files, compute_ms / 1000, options.load / 1000, results)
 
 
 def server(text: str) -> servers.Server:
@@ -66,7 +67,9 @@ def main() -> None:
     parser.add_argument("--files", type=int, default=4_000, help="of each size; 1000 fit the cache of the mount")
     parser.add_argument("--batch", type=int, default=256, help="files in one read_many")
     parser.add_argument("--rounds", type=int, default=2, help="of files and s3")
-    parser.add_argument("--compute", type=float, default=50, metavar="MS", help="training waits so long for a batch")
+    parser.add_argument(
+        "--compute", type=float, nargs="+", default=(50, 100), metavar="MS", help="training waits so long for a batch"
+    )
     parser.add_argument("--load", type=float, default=45, metavar="MS", help="all workers decode a batch in this time")
     parser.add_argument("--beside", action="append", default=[], type=server, metavar="NAME=URL,KEY,SECRET")
     parser.add_argument("--json", type=Path, metavar="FILE")

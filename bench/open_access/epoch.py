@@ -1,8 +1,9 @@
 """A shuffled epoch of PyTorch, with files fetched ahead in its order and without.
 
-Training and decoding are sleeps, as if an accelerator and further processors did them. There are just enough workers to
-keep up with the training, so the time that they wait for files is lost. An epoch is timed from its first batch on,
-because starting workers takes the same time for an epoch of any length.
+Training and decoding are sleeps, as if an accelerator and further processors did them. With the shorter of the usual
+times of training the workers just keep up, so the time that they spend on files is lost even if these are warm.
+
+An epoch is timed from its first batch on, because starting workers takes the same time for an epoch of any length.
 """
 
 import time
@@ -70,4 +71,4 @@ def measure(cluster: Cluster, count: int, compute_s: float, load_s: float, resul
                 drop_kernel_caches()
             load = partial(decode, load_s * workers)
             loader = kind(dataset, BATCH, shuffle=True, num_workers=workers, persistent_workers=False, collate_fn=load)
-            results.add(f"epoch, {by}", where, "s", train(loader, compute_s))
+            results.add(f"epoch, {compute_s * 1000:g} ms a batch, {by}", where, "s", train(loader, compute_s))
