@@ -25,6 +25,8 @@ class ReadAhead:
     """``fetch`` brings the files of a batch into a cache, and returns how many bytes that are. If it fails, those who
     read the files get the error. Safe to use from several threads.
 
+    It gets one batch further ahead with each that is read: filling the budget at once would delay the first ones.
+
     Invariant: ``_ahead_bytes`` is the sum of ``_begun``, at most ``budget_bytes`` and _AT_ONCE batches.
     """
 
@@ -35,6 +37,7 @@ class ReadAhead:
         self._coming: deque[Sequence[int]] = deque()
         self._begun: deque[_Fetch] = deque()  # under way, or fetched and not read
         self._ahead_bytes = 0
+        self._batches_max = 0  # of ``_begun``
         self._threads = ThreadPoolExecutor(_AT_ONCE, "shoalfs-ahead")
 
     def expect(self, batches: Sequence[Sequence[int]]) -> None:
@@ -42,6 +45,7 @@ class ReadAhead:
         the next fetches, which would delay the reading."""
         with self._lock:
             self._coming.extend(batches)
+            self._batches_max += 1
             self._go_on()
 
     def forget(self) -> None:
@@ -49,7 +53,7 @@ class ReadAhead:
         with self._lock:
             self._coming.clear()
             self._begun.clear()
-            self._ahead_bytes = 0
+            self._ahead_bytes = self._batches_max = 0
 
     def reading(self, batch: Sequence[int]) -> bool:
         """Call this before a batch is read. It waits if the batch is being fetched. False: it was not fetched."""
@@ -68,11 +72,11 @@ class ReadAhead:
     def _go_on(self) -> None:
         """Begin as many fetches as may be. The caller has the lock."""
         under_way = sum(not fetch.ended.is_set() for fetch in self._begun)
-        while self._coming and under_way < _AT_ONCE and self._ahead_bytes < self._budget_bytes:
+        count = min(_AT_ONCE - under_way, self._batches_max - len(self._begun), len(self._coming))
+        for _ in range(count if self._ahead_bytes < self._budget_bytes else 0):
             fetch = _Fetch(self._coming.popleft())
             self._begun.append(fetch)
             self._threads.submit(self._run, fetch)
-            under_way += 1
 
     def _run(self, fetch: _Fetch) -> None:
         size_bytes = 0

@@ -33,7 +33,8 @@ class Cache:
 def test_fetches_fill_the_budget_and_continue_with_the_reads():
     cache = Cache()
     ahead = ReadAhead(cache.fetch, budget_bytes=40)
-    ahead.expect(BATCHES)
+    for batch in BATCHES:
+        ahead.expect([batch])
     cache.let(5)  # the fifth had begun before the fourth was there
     assert not cache.came.acquire(timeout=0.1)
     assert sorted(cache.fetched) == [0, 1, 2, 3, 4]
@@ -46,6 +47,19 @@ def test_fetches_fill_the_budget_and_continue_with_the_reads():
     assert sorted(cache.fetched) == list(range(7))
 
 
+def test_it_gets_one_batch_further_ahead_with_each_that_is_read():
+    cache = Cache()
+    ahead = ReadAhead(cache.fetch)
+    ahead.expect(BATCHES)
+    cache.let(1)
+    assert ahead.reading([0])
+    ahead.expect([])
+    cache.let(2)
+    cache.gate.release()
+    assert not cache.came.acquire(timeout=0.1)
+    assert sorted(cache.fetched) == [0, 1, 2]
+
+
 def test_reader_waits_only_for_its_own_batch():
     gates = {number: threading.Event() for number in range(20)}
 
@@ -56,6 +70,7 @@ def test_reader_waits_only_for_its_own_batch():
     ahead = ReadAhead(fetch)
     ahead.reading([7])
     ahead.expect(BATCHES)
+    ahead.expect([])
     gates[1].set()
     reader = threading.Thread(target=ahead.reading, args=([0],))
     reader.start()
