@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from mmap import mmap
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
+from shoalfs.fs.native.read_interface import Reads
 from shoalfs.mds import messages as m
 from shoalfs.transport.base.ids import InodeId
 
@@ -12,9 +13,11 @@ Shown: TypeAlias = tuple[bytes, m.Inode, int, bool, bool]
 """An entry as the kernel is told of it: the name, the inode as programs here see it, the cookie, and whether the kernel
 may keep the name and the attributes while leases last."""
 
+_NOTHING_SET = (None,) * 6
+
 
 class Made(NamedTuple):
-    """A file that the native extension made: the fields of `take_made` in `fs/native/makes.c`."""
+    """A file that the native extension made: the fields of `take_made` in `fs/native/made_handover.c`."""
 
     parent_node: int
     name: bytes
@@ -43,6 +46,21 @@ class Made(NamedTuple):
             umask=self.umask,
             attributes=None if self.attributes is None else m.NewAttributes(*self.attributes),
         )
+
+    def whole_request(self, parent: InodeId) -> m.Create:
+        """As :meth:`request`, of a closed file: with its number, its bytes, and the times that programs have seen."""
+        mode, uid, gid, atime_ns, mtime_ns, ctime_ns = self.attributes or _NOTHING_SET
+        written_ns = max(self.made_ns, self.written_ns)
+        told = m.NewAttributes(
+            mode,
+            uid,
+            gid,
+            self.made_ns if atime_ns is None else atime_ns,
+            written_ns if mtime_ns is None else mtime_ns,
+            written_ns if ctime_ns is None else ctime_ns,
+        )
+        who = m.Credentials(self.uid, self.gid, ())
+        return m.Create(who, parent, self.name, self.mode, True, self.umask, self.ino, self.data, attributes=told)
 
 
 class Opens(Protocol):
@@ -98,7 +116,7 @@ class Threads(Protocol):
 
 
 class Creates(Protocol):
-    """``makes.c``."""
+    """``makes.c`` and ``made_handover.c``."""
 
     def on_made(self, take: Callable[[int, bool], None], /) -> None: ...
 
@@ -125,7 +143,7 @@ class Tables(Opens, Names, Bare, Threads, Protocol):
     def believe_until(self, boottime_s: float, /) -> None: ...
 
 
-class Shim(Tables, Creates, Protocol):
+class Shim(Tables, Creates, Reads, Protocol):
     """All of it, with what ``fuse_shim.c`` and ``entries.c`` have."""
 
     def install(
@@ -148,6 +166,8 @@ class Shim(Tables, Creates, Protocol):
     def serve(self, limit: int, /) -> int: ...
 
     def idle(self, events: int, wake: int, timeout_s: float, /) -> None: ...
+
+    def linger(self, events: int, timeout_s: float, /) -> bool: ...
 
     def keep_names(self, entry_s: float, attr_s: float, /) -> None: ...
 
