@@ -63,6 +63,10 @@ class Metadata(Protocol):
     def map(self) -> ClusterMap:
         """The newest cluster map that this session has received."""
 
+    @property
+    def voters(self) -> int:
+        """How many metadata nodes would store an inline extent. 0: the cluster takes none."""
+
     async def refresh_map(self) -> ClusterMap:
         """Fetch the current cluster map."""
 

@@ -250,7 +250,7 @@ async def _extents(operator: Operator, ino: "InodeId", offset_bytes: int) -> "As
             found = (await operator.leader.call(GET_EXTENTS, GetExtents(ino, offset_bytes, FILE_SIZE_BYTES_MAX))).body
         except PosixError:
             return
-        yield NamespaceChecked(False, 0, (), tuple((ino, extent) for extent in found.extents))
+        yield NamespaceChecked(False, 0, (), tuple((ino, extent) for extent in found.extents if not extent.is_inline))
         if found.eof:
             return
         offset_bytes = found.extents[-1].end_bytes

@@ -131,7 +131,7 @@ def _places(held: Held) -> dict[str, int]:
     names = {group.id: pools[group.pool] for group in held.map.groups}
     found: Counter[str] = Counter()
     for extent in held.extents:
-        found[names.get(chunk_pg(extent.chunk), "?")] += extent.length_bytes
+        found["metadata" if extent.is_inline else names.get(chunk_pg(extent.chunk), "?")] += extent.length_bytes
     return dict(found)
 
 
@@ -146,6 +146,7 @@ def _extent(extent: "Extent", map_: "ClusterMap") -> dict[str, Any]:
         "chunk_bytes": extent.chunk_bytes,
         "chunk_hash": extent.chunk_hash.hex(),
         "group": chunk_pg(extent.chunk),
+        "inline": extent.is_inline,
         "targets": [
             {"id": target.id, "node": target.node, "state": target.state.name.lower()}
             for target in (targets.get(target_id) for target_id in (group.targets if group else ()))
@@ -183,7 +184,7 @@ def _print(exact: dict[str, Any]) -> None:
                 (
                     extent["offset_bytes"],
                     extent["length_bytes"],
-                    extent["chunk"],
+                    "inline" if extent["inline"] else extent["chunk"],
                     extent["group"],
                     ", ".join(f"{t['id']} {t['node']} {t['state']}" for t in extent["targets"]) or "none",
                 )

@@ -5,7 +5,7 @@ version. Replies can arrive out of order, so each is compared by version before 
 client the bytes of the file are unknown until they are fetched again.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 from shoalfs.fs.data.extent_map import ExtentMap
 from shoalfs.mds.messages import Committed, Extent, Inode, Patch, Storage
@@ -23,7 +23,7 @@ class CommittedState:
         self.inode = inode
         self._kept = kept
         self._inline: bytes | None = None
-        self.extents = ExtentMap()
+        self.extents = ExtentMap(kept)
         # This mount and another client changed the file concurrently: the kernel's pages may match neither version.
         # Cleared when they are invalidated.
         self.mixed = False
@@ -84,12 +84,18 @@ class CommittedState:
             self.forget()
         self._adopt(reply.inode)
 
-    def merged(self, reply: Committed, extent: Extent) -> None:
-        """``extent`` has replaced others with the same bytes. If the file was changed since, the known extents stay; a
-        read that finds them outdated fetches them again."""
-        if reply.inode.data_version == self.inode.data_version and not self.is_inline:
+    def merged(self, reply: Committed, pieces: Sequence[Extent], extent: Extent) -> None:
+        """``extent`` has replaced ``pieces``, with the same bytes. If other extents are known there by now, they stay;
+        a read that finds them outdated fetches them again."""
+        is_current = reply.inode.data_version == self.inode.data_version and not self.is_inline
+        if is_current or self._has(pieces):  # a file that is appended to has moved on by the time of the reply
             self.extents.overlay(extent)
+        if is_current:
             self.learn(reply.inode)
+
+    def _has(self, pieces: Sequence[Extent]) -> bool:
+        start, end = pieces[0].offset_bytes, pieces[-1].end_bytes
+        return not self.extents.unknown(start, end) and self.extents.lookup(start, end - start) == list(pieces)
 
     def committed_inline(self, reply: Committed, patches: Iterable[Patch]) -> None:
         """A commit of this mount wrote ``patches`` (at their final offsets) into the inode."""

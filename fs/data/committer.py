@@ -14,13 +14,16 @@ A file that was created locally, and that the metadata service does not know yet
 many files in one request (`fs/vfs/deferred_close.py`). :meth:`Committer.whole` returns that content, and step 3 is
 ``CREATE``. *Remains before it: the chunks, as after 1, and no file.*
 
+A small append, or a small synced write at the end of the file, skips steps 1 and 2: its commit has the bytes
+(`fs/data/merging/tail.py`).
+
 A commit without a reply may have happened. The next flush repeats it: linking the same chunk to the same place again
 changes nothing, because later writes to the file are still behind it in the backlog.
 """
 
 import errno
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import pairwise, takewhile
@@ -33,9 +36,9 @@ from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced
 from shoalfs.fs.chunks.refused_chunks import discarded_if_refused
-from shoalfs.fs.data import compaction_policy
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.extent_fetcher import ExtentFetcher
+from shoalfs.fs.data.merging.merger import Merger
 from shoalfs.fs.data.pending_writes import Backlog, Held, Unit, commits_of, give_up_refused, patches_of, syncs_needed
 from shoalfs.mds.messages import (
     CommitExtents,
@@ -43,18 +46,13 @@ from shoalfs.mds.messages import (
     Committed,
     Extent,
     Inode,
-    MergeExtents,
     Op,
     Patch,
     Receipt,
 )
 from shoalfs.transport.base.buffers import Buffer
 from shoalfs.transport.base.errors import ChunkNotReserved, LayoutConflict, PosixError, ShoalError, StaleReceipt
-from shoalfs.transport.base.limits import (
-    CREATE_EXTENTS_MAX,
-    FILE_SIZE_BYTES_MAX,
-    MERGED_BYTES_MAX,
-)
+from shoalfs.transport.base.limits import CREATE_EXTENTS_MAX, FILE_SIZE_BYTES_MAX
 
 if TYPE_CHECKING:
     from shoalfs.transport.base.ids import ChunkId, TargetId
@@ -80,6 +78,7 @@ class Committer:
         contents: CommittedState,
         backlog: Backlog,
         fetcher: ExtentFetcher,
+        merger: Merger,
     ) -> None:
         self.undurable: dict[ChunkId, tuple[TargetId, ...]] = {}
         # Chunks of other files were linked since the last sync; their writers may not have synced them.
@@ -91,9 +90,8 @@ class Committer:
         self._contents = contents
         self._backlog = backlog
         self._fetcher = fetcher
+        self._merger = merger
         self._in_flight: dict[Unit, trio.Event] = {}
-        self._linked: tuple[int, int] | None = None  # where the last commit put its extents
-        self._pieces = 0  # extents of the file at the last call of :meth:`ragged`
         self._is_over_quota = False  # the last commit of extents was refused with EDQUOT
         self._has_no_room = False  # the last attempt to store written bytes failed for lack of free space
 
@@ -202,44 +200,6 @@ class Committer:
         assert failure is not None
         raise failure
 
-    def ragged(self) -> tuple[int, int] | None:
-        """The range to check for small extents: around the last commit, if there are many more extents than before."""
-        before, self._pieces = self._pieces, self._contents.inode.extents
-        if (
-            self._linked is None
-            or before // compaction_policy.PIECES_MIN == self._pieces // compaction_policy.PIECES_MIN
-        ):
-            return None
-        first, end = self._linked
-        return max(0, first - MERGED_BYTES_MAX), end + MERGED_BYTES_MAX
-
-    async def merge(self, start: int, end: int, read: Callable[[Extent], Awaitable[list[memoryview]]]) -> int:
-        """As :meth:`shoalfs.fs.data.file_data.FileData.merge`. ``read`` returns the bytes of an extent."""
-        found = await self._fetcher.committed(start, min(end, self._contents.inode.size_bytes))
-        pieces = () if isinstance(found, bytes) else compaction_policy.choose(found)
-        if not pieces:
-            return 0
-        payload = [view for views in await all_of([partial(read, piece) for piece in pieces]) for view in views]
-        try:
-            await self._replace(pieces, payload)
-        except ShoalError:
-            self._contents.forget()
-            raise
-        return len(pieces)
-
-    async def _replace(self, pieces: Sequence[Extent], payload: Sequence[memoryview]) -> None:
-        """Replace adjacent extents with one chunk that has their bytes. Raises LayoutConflict if they are no longer
-        current."""
-        inode, offset = self._contents.inode, pieces[0].offset_bytes
-        length = sum(map(len, payload))
-        assert length == pieces[-1].end_bytes - offset, pieces
-        stored = await self._uploader.store(inode, offset, payload, durable=True)
-        extent = Extent(offset, length, stored.chunk, 0, length, stored.chunk_hash, stored.fragments)
-        request = MergeExtents(inode.ino, tuple(pieces), extent, stored.receipts)
-        reply = await self._metadata.mutate(Op.MERGE_EXTENTS, request, Committed)
-        self._uploader.committed(stored)
-        self._contents.merged(reply, extent)
-
     async def _refresh(self, error: ShoalError, units: Iterable[Unit]) -> None:
         """After a rejected commit, fetch the state that was outdated, and discard chunks that can no longer be
         linked."""
@@ -313,6 +273,10 @@ class Committer:
         return reply.offset_bytes
 
     async def _commit_extents(self, units: tuple[Unit, ...], *, durable: bool) -> None:
+        if durable and (extent := self._merger.as_inline(units, append=False)) is not None:
+            await self._link(CommitExtents(self._contents.inode.ino, (extent,), ()))
+            self._backlog.drop(units)
+            return
         fill, version = await self._fill()
         await self._store_all(fill, durable=True)
         refusal = await self._store_in_order(units, durable=durable)
@@ -355,6 +319,9 @@ class Committer:
     async def _append_extents(self, units: list[Unit], *, durable: bool) -> int:
         """Append units in one commit. It is rejected if the end of an inline file has changed; for other files the
         metadata service finds the end."""
+        if (inlined := self._merger.as_inline(units, append=True)) is not None:
+            with self._landing():
+                return await self._link(CommitExtents(self._contents.inode.ino, (inlined,), (), append=True))
         fill, version = await self._fill()
         inode = self._contents.inode
         promote = self._contents.is_inline
@@ -391,7 +358,7 @@ class Committer:
                 done = tuple(msgspec.structs.replace(e, offset_bytes=e.offset_bytes + shift_bytes) for e in done)
             self._contents.committed_extents(reply, done)
             if done:
-                self._linked = done[0].offset_bytes, done[-1].end_bytes
+                self._merger.linked(done)
             landed = reply.offset_bytes if landed < 0 or request.append else landed
             if not left:
                 return landed

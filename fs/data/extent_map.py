@@ -4,7 +4,7 @@ A map may be partial: it records for which offsets the extent or hole is known, 
 that it has is of one version of the file; `fs/data/committed_state.py` ensures that.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple, TypeAlias
 
 from shoalfs.fs.base.range_map import RangeMap
@@ -46,9 +46,12 @@ def first_hole(found: bytes | Iterable[Span], start: int, end: int) -> int | Non
 
 
 class ExtentMap:
-    """Invariant: every extent lies within a known range."""
+    """Invariant: every extent lies within a known range. ``kept`` is called with the change in the number of bytes that
+    inline extents hold here."""
 
-    def __init__(self) -> None:
+    def __init__(self, kept: Callable[[int], None] = lambda change_bytes: None) -> None:
+        self._kept = kept
+        self._inline_bytes = 0
         self._extents: RangeMap[Extent] = RangeMap()
         self._known: RangeMap[None] = RangeMap()
 
@@ -60,6 +63,7 @@ class ExtentMap:
 
     def overlay(self, extent: Extent) -> None:
         """Put a newer extent over what was there; its range is known from now on."""
+        self._count(len(extent.data) - self._inline_in(extent.offset_bytes, extent.end_bytes))
         self._extents.set(extent.offset_bytes, extent.end_bytes, extent)
         self.know(extent.offset_bytes, extent.end_bytes)
 
@@ -93,10 +97,21 @@ class ExtentMap:
 
     def truncate(self, size_bytes: int) -> None:
         """The file was cut to ``size_bytes``: from there on it has only holes."""
+        self._count(-self._inline_in(size_bytes, FILE_SIZE_BYTES_MAX))
         self._extents.clear(size_bytes, FILE_SIZE_BYTES_MAX)
         self.know(size_bytes, FILE_SIZE_BYTES_MAX)
 
     def forget(self) -> None:
         """Mark everything as unknown."""
+        self._count(-self._inline_bytes)
         self._extents = RangeMap()
         self._known = RangeMap()
+
+    def _inline_in(self, start: int, end: int) -> int:
+        pieces = self._extents.pieces(start, end) if self._inline_bytes else ()
+        return sum(piece.end - piece.start for piece in pieces if piece.value.is_inline)
+
+    def _count(self, change_bytes: int) -> None:
+        if change_bytes:
+            self._inline_bytes += change_bytes
+            self._kept(change_bytes)

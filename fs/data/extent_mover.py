@@ -9,7 +9,8 @@ The steps for a batch of extents, and what remains if this client dies before th
    two pools, which is as good as any; the next attempt moves the rest.*
 4. The old chunks are garbage, and stay for the grace period for readers that know only them.
 
-What a program writes meanwhile stays where the program put it. Bytes in the metadata do not move.
+What a program writes meanwhile stays where the program put it. The bytes of a small file in its inode do not move;
+inline extents do.
 """
 
 import errno
@@ -137,7 +138,7 @@ class ExtentMover:
         while not eof:
             page = await self._page(inode, offset)
             for extent in page.extents:
-                pool = pools.get(chunk_pg(extent.chunk), inode.pool)
+                pool = PoolId(0) if extent.is_inline else pools.get(chunk_pg(extent.chunk), inode.pool)
                 found[pool] = found.get(pool, 0) + extent.length_bytes
             eof, offset = page.eof or not page.extents, page.extents[-1].end_bytes if page.extents else 0
         return found
@@ -275,7 +276,7 @@ class ExtentMover:
         assert length <= CHUNK_BYTES_MAX, run
         start = run.pieces[0].offset_bytes
         extent = Extent(start, length, stored.chunk, 0, length, stored.chunk_hash, stored.fragments)
-        request = MergeExtents(run.inode.ino, run.pieces, extent, stored.receipts)
+        request = MergeExtents(run.inode.ino, tuple(piece.without_data() for piece in run.pieces), extent, stored.receipts)
         await self._metadata.mutate(Op.MERGE_EXTENTS, request, Committed)
         self._writer.committed(stored)
         return length

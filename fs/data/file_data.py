@@ -36,6 +36,7 @@ from shoalfs.fs.data.dirty_ranges import DirtyRanges
 from shoalfs.fs.data.dirty_throttle import DirtyThrottle, Share
 from shoalfs.fs.data.extent_fetcher import GONE, ExtentFetcher
 from shoalfs.fs.data.file_view import FileView
+from shoalfs.fs.data.merging.merger import Merger
 from shoalfs.fs.data.pending_writes import Backlog, Held, Unit
 from shoalfs.fs.data.read_merge import join
 from shoalfs.fs.data.readahead import Readahead
@@ -53,7 +54,8 @@ _LATE_NS = 100_000_000  # bytes written longer ago keep their own time, not that
 class Services:
     """What the files of one mount share. Callbacks: ``wrote`` after each write; ``cleaned`` when a file has no dirty
     bytes left; ``inline_kept`` with the change in bytes held of small files; ``prefetch`` with a range that will
-    probably be read, and whether it is cold; ``merge`` with a range that may have many small extents."""
+    probably be read, and whether it is cold; ``merge`` with a range that may have many small extents; ``watch_tail``
+    before and after inline extents are committed, False if too many files have some."""
 
     metadata: Metadata
     uploader: ChunkWriter
@@ -65,6 +67,7 @@ class Services:
     inline_kept: Callable[[int], None]
     prefetch: Callable[["FileData", int, int, bool], None]
     merge: Callable[["FileData", int, int], None]
+    watch_tail: Callable[["FileData"], bool]
 
 
 class FileData(FileView):
@@ -84,7 +87,9 @@ class FileData(FileView):
     def __init__(self, services: Services, inode: Inode) -> None:
         contents, backlog = CommittedState(inode, kept=services.inline_kept), Backlog()
         self._fetcher = ExtentFetcher(services.metadata, contents)
-        committer = Committer(services.metadata, services.uploader, contents, backlog, self._fetcher)
+        watch = partial(services.watch_tail, self)
+        self.merger = Merger(services.metadata, services.uploader, services.reader, contents, self._fetcher, watch)
+        committer = Committer(services.metadata, services.uploader, contents, backlog, self._fetcher, self.merger)
         super().__init__(contents, DirtyRanges(inode.chunk_bytes), backlog, committer)
         self._services = services
         self.committed = CommittedReads(services.metadata, services.reader, services.counters, contents, self._fetcher)
@@ -293,12 +298,12 @@ class FileData(FileView):
             self._look_at_pieces()
 
     async def merge(self, start: int, end: int) -> int:
-        """Merge small extents in [start, end) into one. Returns how many were merged. Raises ShoalError: the outcome
+        """Merge inline and small extents in [start, end). Returns how many were merged. Raises ShoalError: the outcome
         may be unknown, and the cached extents are invalidated. Cancelled: the outcome is unknown as well."""
-        return 0 if self._lost else await self._committer.merge(start, end, self._services.reader.read)
+        return 0 if self._lost else await self.merger.merge(start, end)
 
     def _look_at_pieces(self) -> None:
-        around = self._committer.ragged()
+        around = self.merger.ragged()
         if around is not None:
             self._services.merge(self, *around)
 
@@ -386,6 +391,7 @@ class FileData(FileView):
 
     def discard(self) -> None:
         """Drop uncommitted bytes that no program can read again, as when the file is unlinked and closed."""
+        self.merger.tail.clear()
         self._committer.forget_undurable()
         self._drop_uncommitted()
 

@@ -20,9 +20,9 @@ from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced
 from shoalfs.fs.chunks.replication import Replication
-from shoalfs.fs.data.compactor import Compactor
 from shoalfs.fs.data.extent_mover import ExtentMover
 from shoalfs.fs.data.file_data import FileData, Services
+from shoalfs.fs.data.merging.compactor import Compactor
 from shoalfs.fs.data.prefetch import Prefetcher
 from shoalfs.fs.data.writeback import WriteBack
 from shoalfs.mds.messages import Extent, Inode
@@ -76,6 +76,7 @@ class FileTable:
             inline_kept=self._inline_kept,
             prefetch=self._prefetcher.ask,
             merge=self._merger.ask,
+            watch_tail=self._merger.watch_tail,
         )
         self._services.reader.limit_gets(gets)
 

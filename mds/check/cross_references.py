@@ -68,7 +68,7 @@ def _check_chunks(txn: ReadTxn, new_file: NewFile, findings: Findings) -> Iterat
         buckets = Buckets(file, len(ranges), 3)
         for number, (key, value) in enumerate(findings.rows(txn, *keys.all_of(b"X")), 1):
             extent = findings.decoded(records.EXTENT, key, value, InodeId(keys.first_field(key)))
-            if extent is not None:
+            if extent is not None and not extent.is_inline:
                 digest = _digest(extent.chunk_hash, extent.fragments)
                 buckets.add(ranges.of(extent.chunk), (extent.chunk, extent.chunk_bytes, digest))
             if number % TICK_ROWS == 0:

@@ -164,7 +164,7 @@ def _inode(key: bytes, value: bytes, findings: Findings) -> Inode | None:
 def _check_inode(
     txn: ReadTxn, inode: Inode, parents: list[InodeId], findings: Findings
 ) -> Generator[None, None, _Checked]:
-    """Returns the inode's extents, without those that a truncation cut off: no file needs their bytes."""
+    """Returns the inode's extents in chunks, without those that a truncation cut off: no file needs their bytes."""
     _check_orphan(txn, inode, findings)
     _check_xattrs(txn, inode, findings)
     _check_acls(inode, findings)
@@ -178,7 +178,7 @@ def _check_inode(
     extents = _Extents(inode)
     for number, extent in enumerate(_extents(txn, inode, findings), 1):
         extents.add(extent, findings)
-        if extents.is_seen(extent):
+        if extents.is_seen(extent) and not extent.is_inline:
             checked.add(extent)
         if number % TICK_ROWS == 0:
             yield
@@ -356,7 +356,8 @@ def _extents(txn: ReadTxn, inode: Inode, findings: Findings) -> Iterator[Extent]
         if extent is None:
             continue
         inside = extent.chunk_offset_bytes + extent.length_bytes <= extent.chunk_bytes
-        if extent.offset_bytes != keys.second_field(key) or extent.length_bytes <= 0 or not inside:
+        is_whole = len(extent.data) == (extent.length_bytes if extent.is_inline else 0)
+        if extent.offset_bytes != keys.second_field(key) or extent.length_bytes <= 0 or not inside or not is_whole:
             findings.add("bad-extent", inode.ino, f"the extent at {keys.second_field(key)} contradicts itself")
         yield extent
 

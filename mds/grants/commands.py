@@ -103,7 +103,7 @@ def _check_steps(reach: Reach, session: SessionId, request: m.Steps) -> None:
 
 def _check_chunks(reach: Reach, session: SessionId, extents: Iterable[m.Extent]) -> None:
     """Other clients may also link a chunk that is in use, which would get this one a permit for it."""
-    for chunk in {extent.chunk for extent in extents}:
+    for chunk in {extent.chunk for extent in extents if not extent.is_inline}:
         if reserved_by(reach.txn, chunk) != session:
             raise ChunkNotReserved(f"chunk {chunk} is not reserved by session {session}")
 

@@ -249,7 +249,8 @@ class CommitExtents(Message, frozen=True):
     this commit. ``inline_version``: the extents replace all inline bytes of a file; raises LayoutConflict unless this
     is still its ``data_version``. A file without inline bytes needs no version. ``size_bytes``: the least size
     afterwards (None: the end of the extents). Each chunk needs ``min_ack`` receipts of current epochs, durable ones if
-    ``durable``. ``written_ns``: as in CommitInline.
+    ``durable``. ``written_ns``: as in CommitInline. Inline extents are for files that have left their inode, each of
+    at most their ``inline_bytes_max``.
     """
 
     ino: InodeId
@@ -281,7 +282,8 @@ class NoteReads(Message, frozen=True):
 class MergeExtents(Message, frozen=True):
     """Replace extents by one with the same bytes: many small ones, or also a single one whose chunk is in another pool.
     Raises LayoutConflict unless ``pieces`` are contiguous and all that the file has in the range of ``extent``. The
-    chunk needs ``min_ack`` durable receipts, because the bytes may have been synced. Programs see no change."""
+    chunk needs ``min_ack`` durable receipts, because the bytes may have been synced. Programs see no change. Inline
+    ``pieces`` come without their data."""
 
     ino: InodeId
     pieces: tuple[Extent, ...]
@@ -326,7 +328,7 @@ class Allocate(Message, frozen=True):
 
 class CloneRange(Message, frozen=True):
     """Share a range of one file with another: the target gets extents of the same chunks, or the inline bytes. Ends at
-    the end of the source, and after CLONE_EXTENTS_MAX extents.
+    the end of the source, and after CLONE_EXTENTS_MAX extents or CLONE_INLINE_BYTES_MAX in inline ones.
 
     Raises LayoutConflict where this is impossible (inline bytes into a file with chunks, extents into a file that keeps
     inline bytes, different pools): the caller copies the bytes then.

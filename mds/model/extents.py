@@ -42,13 +42,11 @@ class ChunkDelta:
         self._extents: Counter[ChunkId] = Counter()
         self._chunks: dict[ChunkId, tuple[int, bytes, bytes]] = {}  # length, hash, hashes of its fragments
 
-    def add(self, extent: Extent) -> None:
-        self._extents[extent.chunk] += 1
-        self._chunks[extent.chunk] = (extent.chunk_bytes, extent.chunk_hash, extent.fragments)
-
-    def drop(self, extent: Extent) -> None:
-        self._extents[extent.chunk] -= 1
-        self._chunks[extent.chunk] = (extent.chunk_bytes, extent.chunk_hash, extent.fragments)
+    def count(self, extent: Extent, change: int) -> None:
+        """The extent was added (1) or dropped (-1). An inline one has no chunk to count."""
+        if not extent.is_inline:
+            self._extents[extent.chunk] += change
+            self._chunks[extent.chunk] = (extent.chunk_bytes, extent.chunk_hash, extent.fragments)
 
     def settle(self, txn: Txn, now_ns: int, *, merged: bool, removed: bool) -> None:
         """Update the chunks' reference counts. A chunk without extents becomes garbage as of now. ``merged``: its bytes
@@ -175,7 +173,7 @@ class Edit:
         """Add an extent in a range that was just made a hole, in the order of offsets. One that continues the extent
         before it, in the file and in the chunk, is joined with it."""
         before = self._before
-        if before is not None and before.end_bytes == extent.offset_bytes:
+        if before is not None and before.end_bytes == extent.offset_bytes and not extent.is_inline:
             joined = msgspec.structs.replace(before, length_bytes=before.length_bytes + extent.length_bytes)
             if joined.part(extent.offset_bytes, joined.end_bytes) == extent:
                 self._drop(before)
@@ -258,12 +256,12 @@ class Edit:
 
     def _put(self, extent: Extent) -> None:
         records.EXTENT.store(self._txn, keys.extent(self._inode.ino, extent.offset_bytes), extent)
-        self._delta.add(extent)
+        self._delta.count(extent, 1)
         self.extents += 1
         self.used_bytes += extent.length_bytes
 
     def _drop(self, extent: Extent) -> None:
         self._txn.delete(keys.extent(self._inode.ino, extent.offset_bytes))
-        self._delta.drop(extent)
+        self._delta.count(extent, -1)
         self.extents -= 1
         self.used_bytes -= extent.length_bytes

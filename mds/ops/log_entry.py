@@ -12,9 +12,10 @@ An entry is a version byte, then msgpack. Each version adds something to the one
 7      large pools get their placement groups in steps (:mod:`shoalfs.mds.cluster.new_groups`); changes of
        names that a mount has made already (STEPS)
 8      quotas; grants and realms; the roster has room of its own
+9      inline extents
 ====== ====================================================================================================
 
-The last of these is written in a cluster of the first version (:mod:`shoalfs.transport.base.versions`). Each later
+Version 8 is written in a cluster of the first version (:mod:`shoalfs.transport.base.versions`). Each later
 version of the cluster has the next number, and the first entry with that number raises the cluster's version.
 
 A program that does not know a version must not apply such an entry, because it would reach another state. Older

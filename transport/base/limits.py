@@ -29,6 +29,7 @@ CREATE_EXTENTS_MAX: Final = 64  # with which a file may be created; a file of 1 
 CLONE_EXTENTS_MAX: Final = 1_024  # made by one command, so that cloning a huge file does not delay other commands
 MERGED_EXTENTS_MAX: Final = 256  # merged by one command; with the hashes of 32 fragments each they take 150 KiB
 MERGED_BYTES_MAX: Final = 1 << 20  # small neighbouring extents are merged into one of at most this size
+CLONE_INLINE_BYTES_MAX: Final = 256 * KIB  # of inline extents, copied by one command
 EXTENT_ROWS_MAX: Final = 4_096  # removed by one command, so that truncating a huge file does not delay other commands
 REPLICAS_MAX: Final = 8  # of a chunk
 FRAGMENTS_MAX: Final = 32  # of a chunk, data and parity; each of its extents has a hash for each

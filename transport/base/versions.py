@@ -21,7 +21,7 @@ class Feature(NamedTuple):
 
 FIRST_VERSION: Final = 5  # of every store and dump that names none
 INLINE_EXTENTS: Final = Feature("inline-extents", 6)
-FEATURES: Final[tuple[Feature, ...]] = ()  # of the versions after the first
+FEATURES: Final[tuple[Feature, ...]] = (INLINE_EXTENTS,)  # of the versions after the first
 
 OLDEST_VERSION: Final = FIRST_VERSION
 NEWEST_VERSION: Final = max((feature.version for feature in FEATURES), default=OLDEST_VERSION)

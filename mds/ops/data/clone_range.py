@@ -1,12 +1,11 @@
 """CLONE_RANGE: share a range of one file with another, as FICLONERANGE of ioctl_ficlonerange(2), without its alignment.
 
-Chunks never change, so sharing one costs a row and a reference count. Holes are cloned as holes. Permission was checked
-when both files were opened. No receipts are needed, because the chunks are in the filesystem already. Towards quotas
-the bytes count in each file that has them.
+Chunks never change, so sharing one costs a row and a reference count. Holes are cloned as holes, and inline extents
+are copied. Permission was checked when both files were opened. No receipts are needed, because the chunks are in the
+filesystem already. Towards quotas the bytes count in each file that has them.
 """
 
 import errno
-from itertools import islice
 
 import msgspec
 
@@ -18,7 +17,12 @@ from shoalfs.mds.ops.data.commit_inline import load_file
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
 from shoalfs.transport.base.errors import LayoutConflict, PosixError
-from shoalfs.transport.base.limits import CLONE_EXTENTS_MAX, FILE_SIZE_BYTES_MAX, INLINE_BYTES_MAX
+from shoalfs.transport.base.limits import (
+    CLONE_EXTENTS_MAX,
+    CLONE_INLINE_BYTES_MAX,
+    FILE_SIZE_BYTES_MAX,
+    INLINE_BYTES_MAX,
+)
 
 
 def clone_range(txn: Txn, context: Context, request: CloneRange) -> Cloned:
@@ -81,9 +85,14 @@ def _clone_inline(
 def _pieces(txn: ReadTxn, request: CloneRange, source: Inode, length: int) -> tuple[list[Extent], int]:
     """The extents of the range, with their offsets in the target, and the length that they cover."""
     first, end = request.source_offset_bytes, request.source_offset_bytes + length
-    found = list(islice(extents.visible(txn, source, first, end), CLONE_EXTENTS_MAX + 1))
-    if len(found) > CLONE_EXTENTS_MAX:
-        end = found.pop().offset_bytes
+    found: list[Extent] = []
+    inline_bytes = 0
+    for extent in extents.visible(txn, source, first, end):
+        inline_bytes += len(extent.data)
+        if len(found) == CLONE_EXTENTS_MAX or inline_bytes > CLONE_INLINE_BYTES_MAX:
+            end = extent.offset_bytes
+            break
+        found.append(extent)
     shift = request.offset_bytes - first
     pieces = [e.part(max(e.offset_bytes, first), min(e.end_bytes, end)) for e in found]
     return [msgspec.structs.replace(e, offset_bytes=e.offset_bytes + shift) for e in pieces], end - first

@@ -2,7 +2,8 @@
 
 This makes data part of the filesystem. So it checks all that a failed or faulty client could get wrong: that the
 session may use these chunk numbers, that the chunks are not garbage, and that enough targets confirmed, in their
-current epochs, that they have them. Set-id bits are cleared as in COMMIT_INLINE.
+current epochs, that they have them. Set-id bits are cleared as in COMMIT_INLINE. An inline extent brings its bytes, and
+needs none of this.
 
 If more extents lie under the new ones than one command may remove, the commit ends before the rest, which the client
 commits with another one. An append is never divided: it waits until the extents that were cut off behind the end are
@@ -34,7 +35,9 @@ from shoalfs.transport.base.limits import (
     CREATE_EXTENTS_MAX,
     EXTENTS_PER_COMMIT_MAX,
     FILE_SIZE_BYTES_MAX,
+    INLINE_BYTES_MAX,
 )
+from shoalfs.transport.base.versions import INLINE_EXTENTS
 
 Range = tuple[int, int]
 """The first byte, and the one behind the last."""
@@ -46,7 +49,7 @@ def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Commit
     base_bytes = inode.size_bytes if request.append else 0
     placed = [msgspec.structs.replace(e, offset_bytes=e.offset_bytes + base_bytes) for e in request.extents]
     size_bytes = _check_extents(request, placed, inode.size_bytes)
-    _check_chunks(txn, context.session, request)
+    _check_chunks(txn, context.session, _in_chunks(context, inode, request))
     if placed:
         context.check_more_bytes(inode)
         inode = check_quotas(txn, context, inode, [(one.offset_bytes, one.end_bytes) for one in placed])
@@ -205,12 +208,27 @@ def _check_extents(request: CommitExtents, placed: list[Extent], size_bytes: int
         fits = extent.chunk_offset_bytes + extent.length_bytes <= extent.chunk_bytes <= CHUNK_BYTES_MAX
         if not inside or not fits or len(extent.chunk_hash) != CHUNK_HASH_BYTES:
             raise BadMessage("an extent does not lie within its chunk")
+        if len(extent.data) != (extent.length_bytes if extent.is_inline else 0):
+            raise BadMessage("an extent has a chunk or all of its bytes, and not both")
         size_bytes = max(size_bytes, extent.end_bytes)
     if request.size_bytes is not None:
         size_bytes = max(size_bytes, request.size_bytes)
     if size_bytes > FILE_SIZE_BYTES_MAX:
         raise PosixError(errno.EFBIG)
     return size_bytes
+
+
+def _in_chunks(context: Context, inode: Inode, request: CommitExtents) -> CommitExtents:
+    """The request without its inline extents. Raises BadMessage unless the file may have these."""
+    inlined = [extent for extent in request.extents if extent.is_inline]
+    if not inlined:
+        return request
+    if not INLINE_EXTENTS.is_in(context.cluster_version):
+        raise BadMessage("the cluster takes no inline extents before `shoal cluster upgrade finish`")
+    bytes_max = min(inode.inline_bytes_max, INLINE_BYTES_MAX)
+    if inode.storage is Storage.INLINE or any(one.fragments or one.chunk_bytes > bytes_max for one in inlined):
+        raise BadMessage(f"inline extents have at most {bytes_max} bytes, and are for files that have left their inode")
+    return msgspec.structs.replace(request, extents=tuple(one for one in request.extents if not one.is_inline))
 
 
 # --- chunks and receipts ------------------------------------------------------------------------------------

@@ -1,5 +1,5 @@
-"""MERGE_EXTENTS: replace extents of a file by one, with the same bytes in a new chunk: many small ones, or some whose
-chunks are to move to another pool.
+"""MERGE_EXTENTS: replace extents of a file by one, with the same bytes in a new chunk: many small ones, inline ones,
+or some whose chunks are to move to another pool.
 
 A client that has cached the old extents goes on reading the old chunks, which are garbage from now on, but stay for the
 grace period. So no cache is invalidated, and the data version stays. The new chunk has the bytes that the client read.
@@ -54,7 +54,7 @@ def merge_extents(txn: Txn, context: Context, request: MergeExtents) -> Committe
 
 
 def _pool(txn: ReadTxn, extent: Extent) -> PoolId | None:
-    """None: the group does not exist (any more), so the extent is not that of the file."""
+    """None: the extent is inline; or its group does not exist (any more), so it is not that of the file."""
     group = records.GROUP.load(txn, keys.group(chunk_pg(extent.chunk)))
     return None if group is None else group.pool
 
@@ -63,7 +63,7 @@ def _places(found: Sequence[Extent], whole: Extent) -> list[Extent]:
     """Where the bytes in the range of ``whole`` are stored. Parts that follow each other in one chunk are joined."""
     places: list[Extent] = []
     for one in found:
-        part = one.part(max(one.offset_bytes, whole.offset_bytes), min(one.end_bytes, whole.end_bytes))
+        part = one.without_data().part(max(one.offset_bytes, whole.offset_bytes), min(one.end_bytes, whole.end_bytes))
         if places:
             before = places[-1]
             joined = msgspec.structs.replace(before, length_bytes=before.length_bytes + part.length_bytes)

@@ -381,6 +381,7 @@ class Client:
         self._service = service
         self.session = SessionId(session)
         self.map = service.map
+        self.voters = 0
         self.gone = False
 
     async def refresh_map(self) -> m.ClusterMap:

@@ -9,8 +9,8 @@ import trio.testing
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shoalfs.fs.data import compaction_policy
-from shoalfs.fs.data.compactor import MERGES_QUEUED_MAX, Compactor
+from shoalfs.fs.data.merging import compaction_policy
+from shoalfs.fs.data.merging.compactor import MERGES_QUEUED_MAX, Compactor
 from shoalfs.fs.data.extent_map import Hole
 from shoalfs.mds.messages import Extent
 from shoalfs.transport.base.errors import LayoutConflict, PeerUnreachable

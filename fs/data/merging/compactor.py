@@ -1,8 +1,7 @@
 """Compactor: merges small extents of files in the background, one file at a time.
 
-Nothing waits for it or depends on it. Order of a merge: the extents are read and verified; their bytes are stored as
-one chunk, durably; MERGE_EXTENTS replaces the extents with it, if they are still current. After a crash before the last
-step the new chunk is garbage, after it the old ones are.
+Nothing waits for it or depends on it. A file is looked at when it has many more extents, and TAIL_S after it got an
+inline one.
 
 A program that keeps writing to the same range is always faster than a merge. So a merge that failed for that reason is
 tried again a few times, after pauses that double.
@@ -19,6 +18,8 @@ from shoalfs.fs.data.file_data import FileData
 from shoalfs.transport.base.errors import LayoutConflict, ShoalError
 
 MERGES_QUEUED_MAX: Final = 64
+TAIL_S: Final = 10.0
+TAILS_MAX: Final = 1_024  # files with inline extents; merging them all takes some seconds
 
 log = logging.getLogger("shoal.fs.merger")
 
@@ -35,12 +36,21 @@ class _Look(NamedTuple):
 
 class Compactor:
     """``counters``: merges, pieces_merged, merges_failed, merges_dropped. Bound: MERGES_QUEUED_MAX requests are queued,
-    and as many files, each once, wait for another attempt."""
+    and as many files, each once, wait for another attempt; TAILS_MAX files wait for their time."""
 
     def __init__(self, counters: Counter[str]) -> None:
         self._counters = counters
         self._send, self._receive = trio.open_memory_channel[_Look](MERGES_QUEUED_MAX)
         self._resting: set[FileData] = set()
+        self._tails: dict[FileData, float] = {}  # when each is due, the earliest first
+        self._has_tails = trio.Event()
+
+    def watch_tail(self, file: FileData) -> bool:
+        """Merge the inline extents that the file has in TAIL_S at the latest. False: too many files wait for that."""
+        if file not in self._tails and len(self._tails) < TAILS_MAX:
+            self._tails[file] = trio.current_time() + TAIL_S
+            self._has_tails.set()
+        return file in self._tails
 
     def ask(self, file: FileData, start: int, end: int) -> None:
         """Queue a check for small extents in [start, end) of the file, or drop it if the queue is full."""
@@ -50,6 +60,7 @@ class Compactor:
     async def run(self) -> NoReturn:
         """Merge until cancelled."""
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._queue_tails)
             async for look in self._receive:
                 try:
                     merged = await look.file.merge(look.start, look.end)
@@ -66,6 +77,17 @@ class Compactor:
                     self._counters["merges"] += bool(merged)
                     self._counters["pieces_merged"] += merged
         raise AssertionError("it never ends")
+
+    async def _queue_tails(self) -> None:
+        while True:
+            await self._has_tails.wait()
+            self._has_tails = trio.Event()
+            while self._tails:
+                file, due = next(iter(self._tails.items()))
+                await trio.sleep_until(due)
+                del self._tails[file]
+                if file.merger.tail:
+                    await self._send.send(_Look(file, *file.merger.tail.bounds))
 
     async def _again(self, look: _Look) -> None:
         await trio.sleep(_AGAIN_S * 2**look.times)

@@ -1,0 +1,114 @@
+"""Merger: decides which writes to one file become inline extents, and merges these and other small ones into chunks.
+
+Order of a merge: the extents are read and verified; their bytes are stored as one chunk, durably; MERGE_EXTENTS
+replaces the extents with it, if they are still current. After a crash before the last step the new chunk is garbage,
+after it the old ones are. No lock is held: programs go on writing.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from shoalfs.fs.base.gather import all_of
+from shoalfs.fs.base.interfaces import Metadata
+from shoalfs.fs.chunks.chunk_reader import ChunkReader
+from shoalfs.fs.chunks.chunk_writer import ChunkWriter
+from shoalfs.fs.data.committed_state import CommittedState
+from shoalfs.fs.data.extent_fetcher import ExtentFetcher
+from shoalfs.fs.data.extent_map import Span
+from shoalfs.fs.data.merging import compaction_policy, tail
+from shoalfs.fs.data.pending_writes import Unit
+from shoalfs.mds.messages import Committed, Extent, MergeExtents, Op
+from shoalfs.transport.base.errors import ShoalError
+from shoalfs.transport.base.limits import INLINE_BYTES_MAX, MERGED_BYTES_MAX
+
+
+class Merger:
+    """``watch_tail`` asks for :attr:`tail` to be merged in a while. It returns False if too many files wait for that."""
+
+    def __init__(
+        self,
+        metadata: Metadata,
+        writer: ChunkWriter,
+        reader: ChunkReader,
+        contents: CommittedState,
+        fetcher: ExtentFetcher,
+        watch_tail: Callable[[], bool],
+    ) -> None:
+        self.tail = tail.Tail()
+        self._metadata = metadata
+        self._writer = writer
+        self._reader = reader
+        self._contents = contents
+        self._fetcher = fetcher
+        self._watch_tail = watch_tail
+        self._pieces = 0  # extents of the file after the last commit
+        self._ragged: tuple[int, int] | None = None
+
+    def as_inline(self, units: Sequence[Unit], *, append: bool) -> Extent | None:
+        """The inline extent that can be committed in the place of these units, if they are one small write that makes
+        the file longer and leaves no gap. Writes elsewhere would find no neighbours to be merged with."""
+        inode = self._contents.inode
+        if len(units) != 1 or self._contents.is_inline or not self._metadata.voters:
+            return None
+        (unit,) = units
+        is_small = unit.payload_bytes <= min(inode.inline_bytes_max, INLINE_BYTES_MAX)
+        if not is_small or len(unit.parts) != 1 or unit.stored is not None:
+            return None
+        (part,) = unit.parts
+        if not append and not part.offset_bytes <= inode.size_bytes < part.end_bytes:
+            return None
+        pool = next((pool for pool in self._metadata.map.pools if pool.id == inode.pool), None)
+        if pool is None or not tail.is_as_durable(self._metadata.voters, pool):
+            return None
+        return tail.inline_extent(part.offset_bytes, part.data) if self._watch_tail() and self.tail.has_room else None
+
+    def linked(self, extents: Sequence[Extent]) -> None:
+        """A commit of this client has linked these extents."""
+        inode, last = self._contents.inode, extents[-1]
+        before, self._pieces = self._pieces, inode.extents
+        if last.is_inline:
+            self.tail.add(last)
+            self._watch_tail()
+            is_due = tail.is_due(inode, last)
+        else:
+            is_due = before // compaction_policy.PIECES_MIN != inode.extents // compaction_policy.PIECES_MIN
+        if is_due:
+            self._ragged = max(0, extents[0].offset_bytes - MERGED_BYTES_MAX), last.end_bytes + MERGED_BYTES_MAX
+
+    def ragged(self) -> tuple[int, int] | None:
+        """The range to check for small extents, if commits since the last call have made many more."""
+        around, self._ragged = self._ragged, None
+        return around
+
+    async def merge(self, start: int, end: int) -> int:
+        """As :meth:`shoalfs.fs.data.file_data.FileData.merge`."""
+        own, count = self.tail.within(start, end), 0
+        for run in tail.runs(await self._spans(start, end)):
+            count += await self._replace(run, [memoryview(b"".join(piece.data for piece in run))])
+        self.tail.remove(own)
+        if pieces := compaction_policy.choose(await self._spans(start, end)):
+            read = await all_of([partial(self._reader.read, piece) for piece in pieces])
+            count += await self._replace(pieces, [view for views in read for view in views])
+        return count
+
+    async def _spans(self, start: int, end: int) -> Sequence[Span]:
+        found = await self._fetcher.committed(start, min(end, self._contents.inode.size_bytes))
+        return () if isinstance(found, bytes) else found
+
+    async def _replace(self, pieces: Sequence[Extent], payload: Sequence[memoryview]) -> int:
+        """Replace adjacent extents with one chunk that has their bytes, and return their number. Raises LayoutConflict
+        if they are no longer current."""
+        inode, offset = self._contents.inode, pieces[0].offset_bytes
+        length = sum(map(len, payload))
+        assert length == pieces[-1].end_bytes - offset, pieces
+        try:
+            stored = await self._writer.store(inode, offset, payload, durable=True)
+            extent = Extent(offset, length, stored.chunk, 0, length, stored.chunk_hash, stored.fragments)
+            request = MergeExtents(inode.ino, tuple(piece.without_data() for piece in pieces), extent, stored.receipts)
+            reply = await self._metadata.mutate(Op.MERGE_EXTENTS, request, Committed)
+        except ShoalError:
+            self._contents.forget()
+            raise
+        self._writer.committed(stored)
+        self._contents.merged(reply, pieces, extent)
+        return len(pieces)
