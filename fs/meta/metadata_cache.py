@@ -136,6 +136,10 @@ class MetadataCache:
     def map(self) -> m.ClusterMap:
         return self._session.map
 
+    @property
+    def voters(self) -> int:
+        return self._session.voters
+
     async def refresh_map(self) -> m.ClusterMap:
         return await self._session.refresh_map()
 
