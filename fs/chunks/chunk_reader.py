@@ -78,6 +78,8 @@ class ChunkReader:
 
     def cached(self, extent: Extent, start: int, end: int) -> memoryview | None:
         """The bytes [start, end) of the file, which must lie in ``extent``, if they are in the cache in one run."""
+        if extent.is_inline:
+            return memoryview(extent.data)[start - extent.offset_bytes : end - extent.offset_bytes]
         if extent.fragments:
             return None
         shift = extent.chunk_offset_bytes - extent.offset_bytes
@@ -86,6 +88,8 @@ class ChunkReader:
     async def read(self, extent: Extent) -> list[memoryview]:
         """The bytes of the extent, in order, as read-only views. Raises a replica's error if no replica has them
         intact. If this is cancelled, other readers that wait for the same bytes fetch them again."""
+        if extent.is_inline:
+            return [memoryview(extent.data)]
         start, end = extent.chunk_offset_bytes, extent.chunk_offset_bytes + extent.length_bytes
         if extent.fragments:
             return await self._read_fragments(extent, start, end)
