@@ -14,6 +14,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -44,6 +45,7 @@ from shoalfs.transport.base.limits import NODE_MAX, PEER_QUEUE_MAX, PROPOSALS_QU
 from shoalfs.transport.base.method import Method, Nothing
 from shoalfs.transport.base.printable import printable
 from shoalfs.transport.metrics.timings import Timing
+from shoalfs.transport.process.short_call import short_call
 from shoalfs.transport.rpc.service import Call
 
 LOG_SYNC_MS_MAX: Final = 10_000  # a disk whose sync takes longer has failed: the node ends, and another can lead
@@ -51,6 +53,7 @@ LOG_SYNC_MS_MAX: Final = 10_000  # a disk whose sync takes longer has failed: th
 log: Final = logging.getLogger("shoal.mds.raft")
 
 _TICK_SECONDS: Final = 0.02  # a fifth of a heartbeat
+_SHORT_SYNC_SECONDS: Final = 0.001
 _COMPACT_SECONDS: Final = 5.0
 _MEMBERS_SECONDS: Final = 0.1
 _FAREWELL_SECONDS: Final = 1.0  # a removed node still answers the request, and sends the rest to its followers
@@ -356,7 +359,7 @@ class RaftNode:
             self._syncing.cancel()
 
     async def _sync_loop(self) -> None:
-        disk = trio.CapacityLimiter(1)
+        took_s = math.inf
         while True:
             batch = self._journal.take_batch()
             if batch is None:
@@ -365,11 +368,14 @@ class RaftNode:
                 continue
             # Shielded: the journal must not be closed while the thread uses it, unless the disk hangs.
             self._sync_ticks, began = 0, self._clock()
+            is_alone = len(self._waiting) == 1 and len(self._guard.members.members) == 1  # nothing to do meanwhile
+            blocking_s = _SHORT_SYNC_SECONDS if is_alone and took_s < _SHORT_SYNC_SECONDS else 0
             with trio.CancelScope(shield=True) as self._syncing:
-                await trio.to_thread.run_sync(self._journal.write, batch, limiter=disk, abandon_on_cancel=True)
+                await short_call(partial(self._journal.write, batch), blocking_s)
             if self._syncing.cancelled_caught:
                 raise self._journal.abandon_write()
-            self.syncs.add(self._clock() - began)
+            took_s = self._clock() - began
+            self.syncs.add(took_s)
             self._journal.batch_written(batch)
             self._guard.synced(self._clock())
             self._settle()
