@@ -309,8 +309,15 @@ class FileData(FileView):
 
     async def store_full_windows(self) -> None:
         """Store complete windows on the chunkservers before the commit."""
+        await self._store_early(self._dirty.take_full)
+
+    async def store_closed(self) -> None:
+        """Likewise all that was written, which must not fit into the inode."""
+        await self._store_early(self._dirty.take_all)
+
+    async def _store_early(self, taken: Callable[[], list[Unit]]) -> None:
         try:
-            units = self._take(self._dirty.take_full)
+            units = self._take(taken)
             await all_of([partial(self._committer.store, unit, durable=False) for unit in units])
         except SessionGone as error:
             self.lose(error)

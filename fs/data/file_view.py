@@ -63,6 +63,10 @@ class FileView:
         return self._contents.inode.data_version == 1 and self.is_dirty and self.size_bytes <= YOUNG_BYTES_MAX
 
     @property
+    def fits_inode(self) -> bool:
+        return self.size_bytes <= self._contents.inode.inline_bytes_max
+
+    @property
     def is_solid(self) -> bool:
         """Whether all its bytes are still dirty here, without holes."""
         size_bytes = self.size_bytes

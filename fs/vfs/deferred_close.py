@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from shoalfs.fs.base.gather import settle_all
+from shoalfs.fs.base.gather import all_of, settle_all
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.committer import WholeFile
 from shoalfs.fs.data.file_data import FileData
@@ -228,26 +228,37 @@ class DeferredCloses:
                 self._released(file)
 
     async def _commit_all(self, files: Sequence[FileData]) -> list[tuple[FileData, ShoalError]]:
-        """Commit many files with one request, and the others one by one. Returns the failures. Of up to
-        CHANGES_TOGETHER_MAX files none waits here for another, because a step between them may wait for either."""
+        """Commit files in groups, and return the failures. The chunks of the next group are stored meanwhile, so that
+        chunkservers and metadata service work at the same time."""
         failures: list[tuple[FileData, ShoalError]] = []
-        for start in range(0, len(files), CHANGES_TOGETHER_MAX):
-            some = files[start : start + CHANGES_TOGETHER_MAX]
-            wholes = {
-                file: whole
-                for file in some
-                if self._creates.new_files.can_fill(file.ino) and (whole := file.begin_whole()) is not None
-            }
-            async with trio.open_nursery() as nursery:
-                for file in some:
-                    if file not in wholes:
-                        nursery.start_soon(self._commit_alone, file, failures)
-                for file, error in await self._commit_wholes(wholes):
-                    if error is None or isinstance(error, _TRIED_ALONE):
-                        nursery.start_soon(self._commit_alone, file, failures)
-                    else:
-                        failures.append((file, error))
+        async with trio.open_nursery() as nursery:
+            for start in range(0, len(files), CHANGES_TOGETHER_MAX):
+                end = start + CHANGES_TOGETHER_MAX
+                nursery.start_soon(self._store_ahead, files[end : end + CHANGES_TOGETHER_MAX])
+                await self._commit_group(files[start:end], failures)
         return failures
+
+    async def _store_ahead(self, files: Sequence[FileData]) -> None:
+        can_fill = self._creates.new_files.can_fill
+        await all_of([file.store_closed for file in files if can_fill(file.ino) and not file.fits_inode])
+
+    async def _commit_group(self, files: Sequence[FileData], failures: list[tuple[FileData, ShoalError]]) -> None:
+        """Commit up to CHANGES_TOGETHER_MAX files with one request, and those that it cannot take one by one. None
+        waits here for another, because a step between them may wait for either."""
+        wholes = {
+            file: whole
+            for file in files
+            if self._creates.new_files.can_fill(file.ino) and (whole := file.begin_whole()) is not None
+        }
+        async with trio.open_nursery() as nursery:
+            for file in files:
+                if file not in wholes:
+                    nursery.start_soon(self._commit_alone, file, failures)
+            for file, error in await self._commit_wholes(wholes):
+                if error is None or isinstance(error, _TRIED_ALONE):
+                    nursery.start_soon(self._commit_alone, file, failures)
+                else:
+                    failures.append((file, error))
 
     async def _commit_alone(self, file: FileData, failures: list[tuple[FileData, ShoalError]]) -> None:
         try:

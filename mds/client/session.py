@@ -287,14 +287,15 @@ class MdsClient:
 
     async def chunk_sequence(self) -> int:
         """The next chunk number that is reserved for this session. Raises as :meth:`mutate`."""
-        async with self._reserving:
-            if self._next_sequence == self._end_sequence:
-                got = await self.mutate(Op.RESERVE_CHUNKS, ReserveChunks(_RANGE), PermittedChunks)
-                self.permits.learn(got)
-                self._next_sequence = got.first_sequence
-                self._end_sequence = got.first_sequence + got.count
-            self._next_sequence += 1
-            return self._next_sequence - 1
+        while self._next_sequence == self._end_sequence:  # only then the lock: it lets one task pass in each round
+            async with self._reserving:
+                if self._next_sequence == self._end_sequence:
+                    got = await self.mutate(Op.RESERVE_CHUNKS, ReserveChunks(_RANGE), PermittedChunks)
+                    self.permits.learn(got)
+                    self._next_sequence = got.first_sequence
+                    self._end_sequence = got.first_sequence + got.count
+        self._next_sequence += 1
+        return self._next_sequence - 1
 
     def take_inode_numbers(self, count_max: int) -> tuple[int, int]:
         """Take up to ``count_max`` reserved inode numbers, for the caller alone. Returns the first, and how many; there
