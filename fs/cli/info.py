@@ -186,7 +186,8 @@ def _print(exact: dict[str, Any]) -> None:
                     extent["length_bytes"],
                     "inline" if extent["inline"] else extent["chunk"],
                     extent["group"],
-                    ", ".join(f"{t['id']} {t['node']} {t['state']}" for t in extent["targets"]) or "none",
+                    ", ".join(f"{t['id']} {t['node']} {t['state']}" for t in extent["targets"])
+                    or ("metadata" if extent["inline"] else "none"),
                 )
                 for extent in exact["extents"]
             ],

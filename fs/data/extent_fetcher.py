@@ -85,7 +85,7 @@ class ExtentFetcher:
         offset, eof = 0, False
         while not eof:
             page = (await self._ask(offset)).body
-            chunks.update(extent.chunk for extent in page.extents)
+            chunks.update(extent.chunk for extent in page.extents if not extent.is_inline)
             eof = page.eof
             if not eof:
                 assert page.extents[-1].end_bytes > offset

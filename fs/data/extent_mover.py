@@ -276,7 +276,9 @@ class ExtentMover:
         assert length <= CHUNK_BYTES_MAX, run
         start = run.pieces[0].offset_bytes
         extent = Extent(start, length, stored.chunk, 0, length, stored.chunk_hash, stored.fragments)
-        request = MergeExtents(run.inode.ino, tuple(piece.without_data() for piece in run.pieces), extent, stored.receipts)
+        request = MergeExtents(
+            run.inode.ino, tuple(piece.without_data() for piece in run.pieces), extent, stored.receipts
+        )
         await self._metadata.mutate(Op.MERGE_EXTENTS, request, Committed)
         self._writer.committed(stored)
         return length

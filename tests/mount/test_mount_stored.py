@@ -60,5 +60,13 @@ def test_stored_quotas_hold(fresh: Cluster):
     fresh.down()
 
 
+def test_stored_inline_extents_are_still_inline(fresh: Cluster):
+    stored.unpack("store-4-log-9", fresh.root)
+    fresh.up()
+    with fresh.unhung(100.0):
+        assert json.loads(fresh.run("info", fresh.point / "single/log", "-o", "json"))["places"]["metadata"]
+    fresh.down()
+
+
 def test_there_is_a_release_to_compare_with():
     assert "47af64e" in stored.releases()

@@ -172,10 +172,12 @@ class FileWorld:
         inode = reads.getattr_(txn, m.GetAttr(ino)).inode
         content = bytearray(inline.load(txn, ino).ljust(inode.size_bytes, b"\0"))
         for extent in extents.visible(txn, inode, 0, FILE_SIZE_BYTES_MAX):
-            chunk = next(held[extent.chunk] for held in self.servers.chunks.values() if extent.chunk in held)
-            start = extent.chunk_offset_bytes
-            content[extent.offset_bytes : extent.end_bytes] = chunk[start : start + extent.length_bytes]
+            content[extent.offset_bytes : extent.end_bytes] = extent.data or self._stored(extent)
         return bytes(content)
+
+    def _stored(self, extent: m.Extent) -> bytes:
+        chunk = next(held[extent.chunk] for held in self.servers.chunks.values() if extent.chunk in held)
+        return chunk[extent.chunk_offset_bytes :][: extent.length_bytes]
 
     # --- a history ---------------------------------------------------------------------------------------------------
 

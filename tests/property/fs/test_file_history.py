@@ -47,7 +47,8 @@ _encode = msgspec.msgpack.encode
 class Cluster:
     """The real state machine over its store in memory, and chunkservers in a dictionary."""
 
-    def __init__(self, pool: m.Pool = REPLICAS) -> None:
+    def __init__(self, pool: m.Pool = REPLICAS, voters: int = 0) -> None:
+        self.voters = voters
         self.store = MemoryStore()
         format_store(self.store, b"c" * 16, [pool], Layout(chunk_bytes=CHUNK, inline_bytes_max=INLINE))
         self.machine = Machine(self.store, OnDamage.STOP)
@@ -94,6 +95,9 @@ class Cluster:
         data = bytearray(page.inode.size_bytes)
         data[: len(inline)] = inline
         for e in page.extents:
+            if e.is_inline:
+                data[e.offset_bytes : e.end_bytes] = e.data
+                continue
             chunk = self.joined(e) if e.fragments else self.copied(e)
             data[e.offset_bytes : e.end_bytes] = chunk[e.chunk_offset_bytes :][: e.length_bytes]
         return bytes(data)
@@ -126,6 +130,7 @@ class Session:
         opened = cluster.apply(SessionId(0), 0, 0, m.Op.OPEN_SESSION, m.OpenSession(bytes([number]) * 16, "test"))
         self.session: SessionId = opened.session
         self.map: m.ClusterMap = opened.map
+        self.voters = cluster.voters
         self._seq = 0
         self._sequences: list[int] = []
 
@@ -217,15 +222,22 @@ class History:
         self.committed = bytearray(self.shown())
 
     def commit_some(self) -> None:
-        """There was no room for all of what is pending. Each window of the file has what A wrote there, or had
-        before."""
-        found, before, after = self.cluster.content(self.ino), bytes(self.committed), self.shown()
-        before, after = before.ljust(len(found), b"\0"), after.ljust(len(found), b"\0")
+        """There was no room for all of what is pending. Each byte of the file is one that A wrote there, or that it had
+        before. What is committed is no longer pending: B may write over it."""
+        found, shown = self.cluster.content(self.ino), self.shown()
+        data = bytearray(self.committed.ljust(len(found), b"\0"))
+        versions = [bytes(data)]
+        for offset, piece in self.pending:
+            put(data, offset, piece)
+            versions.append(bytes(data))
         for at in range(0, len(found), 512):
-            part = slice(at, at + 512)
-            if found[part] not in (before[part], after[part]):
-                assert all(new in (a, b) for new, a, b in zip(found[part], before[part], after[part], strict=True)), at
+            new, known = found[at : at + 512], [version[at : at + 512] for version in versions]
+            if new not in known:
+                assert all(byte in allowed for byte, *allowed in zip(new, *known, strict=False)), at
         self.committed = bytearray(found)
+        self.pending = [(offset, bytes(piece)) for offset, piece in self.file._in_memory(0, len(shown))[0]]
+        if self.shown() != shown:
+            raise AssertionError("written bytes are neither committed nor kept")
 
     def failed(self, error: ShoalError, losing: int) -> bool:
         """A could not commit all that is pending. Whether an answer was lost: then it happened, A does not know, and
@@ -252,6 +264,11 @@ class History:
             self.behind = False
         self.pending.append((at, piece))
 
+    async def log(self, at: int, length: int) -> None:
+        """A synced write at the end, or over the last bytes."""
+        await self.write(max(0, len(self.shown()) - at % 3), length)
+        await self.flush(0, 1)
+
     async def stream(self, at: int, length: int) -> None:
         await self.file.store_full_windows()
 
@@ -277,7 +294,7 @@ class History:
             assert sum(chunk in synced for synced in self.cluster.servers.durable.values()) >= 2
 
     def linked(self) -> set[int]:
-        return {e.chunk for e in self.cluster.extents(self.ino)[0].extents}
+        return {e.chunk for e in self.cluster.extents(self.ino)[0].extents if not e.is_inline}
 
     async def append(self, at: int, length: int) -> None:
         piece = self.data(length)
@@ -572,9 +589,9 @@ steps = st.tuples(st.sampled_from(MINE + OTHERS), st.sampled_from(OFFSETS), st.s
 small = st.tuples(st.sampled_from(MINE + OTHERS), st.integers(0, INLINE), st.integers(1, 200))
 
 
-def run(steps: list[tuple[str, int, int]], pool: m.Pool = REPLICAS) -> History:
+def run(steps: list[tuple[str, int, int]], pool: m.Pool = REPLICAS, voters: int = 0) -> History:
     """Two pieces of a file are enough to be merged."""
-    history = History(Cluster(pool))
+    history = History(Cluster(pool, voters))
 
     async def main() -> None:
         await history.run(steps)
@@ -608,6 +625,24 @@ def test_history_with_commands_that_do_little(history) -> None:
     """As if one command could remove two extents only."""
     with bounded(rows_max=2):
         run([("write", 0, INLINE + 1), ("flush", 0, 0), *history])
+
+
+APPENDS = ["log", "log", "append", "b_append", "merge"] * 4
+at_the_end = st.tuples(st.sampled_from(MINE + OTHERS + APPENDS), st.integers(INLINE, 2 * INLINE), st.integers(1, 700))
+IN_A_CHUNK = [("write", 0, INLINE + 1), ("flush", 0, 1)]
+
+
+@given(st.lists(at_the_end, min_size=5, max_size=40), st.sampled_from([REPLICAS, FRAGMENTS]))
+@settings(max_examples=80, deadline=None)
+def test_history_of_a_file_with_inline_extents(history, pool) -> None:
+    run([*IN_A_CHUNK, *history], pool, voters=3)
+
+
+def test_those_histories_have_inline_extents_and_merge_them() -> None:
+    steps = [*IN_A_CHUNK, ("log", 0, 10), ("b_append", 0, 10), ("append", 0, 10)]
+    history = run(steps, voters=3)
+    assert [e.is_inline for e in history.cluster.extents(history.ino)[0].extents] == [False, True, True, True]
+    assert run([*steps, ("merge", 0, 2 * INLINE)], voters=3).merged == 3
 
 
 async def test_commit_with_lost_answer_and_collected_chunk_is_repeated() -> None:

@@ -103,11 +103,11 @@ async def test_nothing_is_applied_before_it_is_on_disk(directory, monkeypatch):
     gate = trio.Event()
     writes = []
     async with running(directory, machine) as raft:
-        real = raft._journal.write
+        real, token = raft._journal.write, trio.lowlevel.current_trio_token()
 
         def slow(batch):
             writes.append(len(batch.records))
-            trio.from_thread.run(gate.wait)
+            trio.from_thread.run(gate.wait, trio_token=token)
             real(batch)
 
         monkeypatch.setattr(raft._journal, "write", slow)

@@ -23,6 +23,7 @@ from shoalfs.transport.base.limits import (
     REQUEST_TIMEOUT_MS_MAX,
 )
 from shoalfs.transport.base.method import Message, Method
+from shoalfs.transport.base.versions import NEWEST_VERSION
 from shoalfs.transport.wire.frame import Decoder, Frame, Header, Kind, decode_header, encode_head
 from shoalfs.transport.wire.session import (
     PROTOCOL_VERSION,
@@ -130,7 +131,7 @@ def test_both_sides_read_the_same_refusal():
 
 
 def test_another_version_is_refused_by_name():
-    old, new = PROTOCOL_VERSION, PROTOCOL_VERSION + 1
+    old, new = NEWEST_VERSION, NEWEST_VERSION + 1
     with pytest.raises(VersionMismatch, match=rf"{old} \(shoalfs {__version__}\), .* {new} \(shoalfs {__version__}\)"):
         receive(Session(Hello(), {}, dialler=False), Session(Hello(version=new), {}, dialler=True).greeting())
 
