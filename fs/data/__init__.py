@@ -1,1 +1,1 @@
-"""The bytes of a file: dirty ranges, write-back, extents, readahead, compaction."""
+"""The bytes of a file: dirty ranges, write-back, extents, readahead."""

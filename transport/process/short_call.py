@@ -1,8 +1,8 @@
 """Runs a blocking call that is usually short in a worker thread, and lets the event loop wait a moment for it.
 
-A result that comes back through the loop costs a wake-up, two rounds of the scheduler, and a contest for the interpreter
-lock: more than a sync of a fast disk does. A loop that has nothing else to do saves that by standing still. Unlike a
-call in the loop itself, this cannot stop it for long, even if the disk hangs.
+A result that comes back through the loop costs a wake-up, two rounds of the scheduler, and a contest for the
+interpreter lock: more than a sync of a fast disk does. A loop that has nothing else to do saves that by standing still.
+Unlike a call in the loop itself, this cannot stop it for long, even if the disk hangs.
 """
 
 import threading

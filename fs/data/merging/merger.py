@@ -23,7 +23,7 @@ from shoalfs.transport.base.limits import INLINE_BYTES_MAX, MERGED_BYTES_MAX
 
 
 class Merger:
-    """``watch_tail`` asks for :attr:`tail` to be merged in a while. It returns False if too many files wait for that."""
+    """``watch_tail`` asks for :attr:`tail` to be merged in a while; False: too many files wait for that."""
 
     def __init__(
         self,

@@ -22,8 +22,8 @@ from hypothesis import strategies as st
 
 from harness.metadata import bounded
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
-from shoalfs.fs.data.merging import compaction_policy
 from shoalfs.fs.data.file_table import FileTable
+from shoalfs.fs.data.merging import compaction_policy
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_store import load_map
 from shoalfs.mds.model.store_format import Layout, format_store
