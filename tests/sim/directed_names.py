@@ -7,6 +7,7 @@ from contextlib import suppress
 import trio
 
 from shoalfs.transport.base.errors import ShoalError
+from sim.broken import Broken
 from sim.file_world import TTL_S
 from sim.name_world import NameProgram, NameWorld
 
@@ -58,3 +59,37 @@ async def the_compiled_part_makes_files_when_leases_are_over(world: NameWorld) -
         nursery.start_soon(make, "a")
         await trio.sleep(0.1)
         maker.mount.line.heal()
+
+
+@directed
+async def mutations_overtake_what_was_made(world: NameWorld) -> None:
+    maker = await _granted(world)
+    await maker.make("a", may_close=False)
+    await trio.sleep(0.001)
+    try:
+        await maker._remove("a")
+    except ShoalError as error:
+        raise Broken(f"nothing broke, and yet: {error}") from error
+
+
+@directed
+async def files_are_made_where_names_are_not_all_known(world: NameWorld) -> None:
+    maker = await _granted(world)
+    await maker.make("a", may_close=False)
+    await maker.mount.programs.fsyncdir(world.directory)
+    maker.mount.metadata.cache.drop(names=[(world.directory, b"a")])  # as after a mutation that has failed
+    await maker.make("a", may_close=False)
+
+
+@directed
+async def the_lease_is_given_beside_those_who_know_the_names(world: NameWorld) -> None:
+    looker = NameProgram(world.mounts[1], world)
+    await looker.see("a")
+    maker = NameProgram(world.mounts[0], world)
+    for number in range(8):  # enough for the lease, and too few for a recall of all names
+        await maker.make(f"other{number}", may_close=False)
+    await trio.sleep(0.3)
+    assert maker.mount.metadata.write_leases.keeps(world.directory)
+    await maker.make("a", may_close=False)
+    await trio.sleep(0.001)
+    await looker.see("a")

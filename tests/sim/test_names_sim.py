@@ -21,12 +21,7 @@ SEEDS = range(int(os.environ.get("SHOAL_SIM_FIRST", "0")), int(os.environ.get("S
 SECONDS = 12.0
 PLANTED_SECONDS = 8.0
 PLANTED_SEEDS = 60
-FOUND_BY = {
-    "the_lease_is_given_beside_those_who_know_the_names": 4,
-    "files_are_made_where_names_are_not_all_known": 11,
-    "times_are_told_before_the_commit_that_sets_them": 2,
-    "mutations_overtake_what_was_made": 21,
-}
+FOUND_BY = {"times_are_told_before_the_commit_that_sets_them": 2}
 
 
 @pytest.mark.parametrize("seed", SEEDS)
