@@ -34,6 +34,7 @@ async def test_it_waits_until_the_next_deadline(autojump_clock):
     shim, source = await installed()
     with trio.move_on_after(0.25):
         assert source.is_there() is False
+        await trio.sleep_forever()
     assert shim.lingered_s == [0.25]
 
 
