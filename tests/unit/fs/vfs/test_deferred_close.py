@@ -8,6 +8,7 @@ import trio
 import trio.testing
 
 from harness.vfs_world import world
+from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.vfs.deferred_close import CLOSED_BYTES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.transport.base.errors import DeadlineExceeded, PeerUnreachable, PosixError
@@ -484,3 +485,31 @@ async def test_when_nobody_commits_any_more_nobody_waits(cluster, nothing_by_its
         assert not await one.data_path.flush_all(durable=True)
         await one.metadata.new_files.commit_all()
         assert (await one.session.read(m.GETATTR, m.GetAttr(ino))).body.inode.size_bytes == 4
+
+
+async def test_the_next_group_is_stored_while_one_is_committed(cluster, nothing_by_itself, monkeypatch):
+    monkeypatch.setattr("shoalfs.fs.vfs.deferred_close.CHANGES_TOGETHER_MAX", 2)
+    async with alone(cluster) as (one, directory):
+        contents = {b"f%d" % number: bytes([number]) * 30_000 for number in range(4)}
+        stored, all_stored = [], trio.Event()
+        store, commit = ChunkWriter.store, one.metadata.creates.commit_together
+
+        async def noted_store(*arguments, **options):
+            stored.append(chunk := await store(*arguments, **options))
+            if len(stored) == len(contents):
+                all_stored.set()
+            return chunk
+
+        async def held_commit(files):
+            await all_stored.wait()
+            return await commit(files)
+
+        monkeypatch.setattr(ChunkWriter, "store", noted_store)
+        monkeypatch.setattr(one.metadata.creates, "commit_together", held_commit)
+        for name, data in contents.items():
+            await one.write_file(name, data, directory)
+        with trio.fail_after(60):
+            assert await one.vfs.files.closing.settle() is None
+        assert len(stored) == len(contents), "nothing is stored twice"
+        async with cluster.client() as two:
+            assert {name: await two.read_file(name, directory) for name in contents} == contents
