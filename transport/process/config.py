@@ -109,7 +109,8 @@ class MdsTable(_Table, frozen=True, kw_only=True):
     chunk_bytes: ByteSize = ByteSize(CHUNK_BYTES_DEFAULT)
     """Largest chunk of a new file, 64KiB to 64MiB, a multiple of 64KiB. A directory may have its own value."""
     inline_bytes: ByteSize = ByteSize(INLINE_BYTES_DEFAULT)
-    """Files up to this size are kept in the metadata, at most 65512. A directory may have its own value."""
+    """Files up to this size are kept in the metadata, at most 65512; so are appends, until they are merged. A directory
+    may have its own value."""
     garbage_grace_ms: Annotated[int, Meta(ge=2 * SESSION_TTL_MS)] = GARBAGE_GRACE_MS_DEFAULT
     """How long a chunk that no file uses any more is kept for clients that still read it, and for commits that are
     repeated after a lost answer."""
