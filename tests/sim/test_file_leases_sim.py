@@ -19,6 +19,7 @@ SECONDS = 14.0
 PLANTED_SECONDS = 6.0
 PLANTED_SEEDS = 80
 FOUND_BY = {
+    "readers_may_cache_what_somebody_writes": 9,
     "a_close_reports_an_open_that_is_under_way": 15,
     "a_writer_that_is_silent_is_not_waited_for": 3,
     "appends_during_a_commit_count_as_committed": 3,
