@@ -27,15 +27,7 @@ def cut(extent: Extent, start: int, end: int) -> Extent:
     assert extent.offset_bytes <= start < end <= extent.end_bytes, (extent, start, end)
     if start == extent.offset_bytes and end == extent.end_bytes:
         return extent
-    return Extent(
-        offset_bytes=start,
-        length_bytes=end - start,
-        chunk=extent.chunk,
-        chunk_offset_bytes=extent.chunk_offset_bytes + start - extent.offset_bytes,
-        chunk_bytes=extent.chunk_bytes,
-        chunk_hash=extent.chunk_hash,
-        fragments=extent.fragments,
-    )
+    return extent.part(start, end)
 
 
 def first_data(found: bytes | Iterable[Span], start: int) -> int | None:

@@ -143,6 +143,9 @@ class Extent(Message, frozen=True):
     that they fetch against it. Extents of a file never overlap; what none covers below the size is a hole.
     ``fragments``: in an erasure-coded pool, the hashes of the fragments (transport/base/fragments.py); ``chunk_hash``
     is then the hash of these.
+
+    An *inline extent* has its bytes in ``data``, and the chunk number 0 (docs/data_path.md). The other fields describe
+    the write that it is a part of, as they would a chunk.
     """
 
     offset_bytes: int
@@ -152,10 +155,19 @@ class Extent(Message, frozen=True):
     chunk_bytes: int
     chunk_hash: bytes
     fragments: bytes = b""
+    data: bytes = b""
 
     @property
     def end_bytes(self) -> int:
         return self.offset_bytes + self.length_bytes
+
+    @property
+    def is_inline(self) -> bool:
+        return not self.chunk
+
+    def without_data(self) -> "Extent":
+        """Enough to recognise the extent: the hash stands for the bytes."""
+        return msgspec.structs.replace(self, data=b"") if self.data else self
 
     def part(self, first_bytes: int, end_bytes: int) -> "Extent":
         """The part of the extent that covers [first_bytes, end_bytes) of the file."""
@@ -164,6 +176,7 @@ class Extent(Message, frozen=True):
             offset_bytes=first_bytes,
             length_bytes=end_bytes - first_bytes,
             chunk_offset_bytes=self.chunk_offset_bytes + first_bytes - self.offset_bytes,
+            data=self.data[first_bytes - self.offset_bytes : end_bytes - self.offset_bytes],
         )
 
 
