@@ -174,6 +174,7 @@ class MdsClient:
         self.ttl_ms = opened.ttl_ms
         self.leased_until = 0.0  # see the module's description; on boot_time()
         self.takes_steps = False  # whether the leader knows STEPS
+        self.voters = 0  # as in Renewed
         self._map = opened.map
         self._slots = _Slots(self._ledger.opened(opened.session))
         # Chunk numbers [next, end) are reserved for this session and not used yet; the same for inode numbers.
@@ -354,7 +355,7 @@ class MdsClient:
                 opens, writes = tuple(self._opens()), tuple(self._writes())
                 continue
             opens, writes = None, ()
-            self.ttl_ms, self.takes_steps = reply.body.ttl_ms, reply.body.takes_steps
+            self.ttl_ms, self.takes_steps, self.voters = reply.body.ttl_ms, reply.body.takes_steps, reply.body.voters
             self.leased_until = sent + self.ttl_ms * LEASE_TTLS / 1000
             if reply.body.map_epoch > self._map.epoch:
                 await self.refresh_map()

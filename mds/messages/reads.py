@@ -61,8 +61,8 @@ class FetchFiles(Message, frozen=True):
 
 class Fetched(Message, frozen=True):
     """``inode`` None: request this file by itself (it was removed, is damaged, is not a regular file, or has many
-    extents). ``data_bytes``: how much of the payload is this file's. ``extents``: all of the file. ``leased``: the
-    session may cache all of this."""
+    extents or inline ones). ``data_bytes``: how much of the payload is this file's. ``extents``: all of the file.
+    ``leased``: the session may cache all of this."""
 
     inode: Inode | None = None
     data_bytes: int = 0

@@ -26,6 +26,7 @@ class Renewed(Message, frozen=True):
     want_opens: bool  # the leader is new: invalidate what is cached under leases, then report the open inodes
     term: int = 0  # the leadership; a session that reported its opens or locks to another one reports them again
     takes_steps: bool = False  # the leader knows STEPS and LEASE_FREE
+    voters: int = 0  # metadata nodes that would store an inline extent; 0: the cluster takes none
 
 
 LOCK_END: Final = (1 << 63) - 1

@@ -37,6 +37,7 @@ from shoalfs.transport.base.limits import (
     READDIR_ENTRIES_MAX,
 )
 from shoalfs.transport.base.method import Nothing
+from shoalfs.transport.base.versions import INLINE_EXTENTS
 
 LOOKUP_BATCH_MAX: Final = 1_000
 FETCH_EXTENTS_MAX: Final = 4  # of one file in that answer
@@ -236,7 +237,9 @@ def _fetched(txn: ReadTxn, ino: InodeId) -> tuple[StoredFetched, bytes]:
         linked = tuple(islice(extents.visible(txn, inode, 0, FILE_SIZE_BYTES_MAX), FETCH_EXTENTS_MAX + 1))
     except ShoalError:
         return StoredFetched(), b""  # the client gets the error when it opens the file
-    return (StoredFetched() if len(linked) > FETCH_EXTENTS_MAX else StoredFetched(msgspec.Raw(stored), 0, linked)), b""
+    if len(linked) > FETCH_EXTENTS_MAX or any(extent.is_inline for extent in linked):
+        return StoredFetched(), b""
+    return StoredFetched(msgspec.Raw(stored), 0, linked), b""
 
 
 def get_extents(txn: ReadTxn, request: m.GetExtents) -> tuple[m.ExtentMap, bytes]:
@@ -247,8 +250,14 @@ def get_extents(txn: ReadTxn, request: m.GetExtents) -> tuple[m.ExtentMap, bytes
     count = max(1, min(request.count, _EXTENTS_MAX))
     first = min(request.offset_bytes, FILE_SIZE_BYTES_MAX)
     end = min(request.offset_bytes + request.length_bytes, FILE_SIZE_BYTES_MAX)
-    found = list(islice(extents.visible(txn, inode, first, end), count + 1)) if end > first else []
-    return m.ExtentMap(inode, tuple(found[:count]), eof=len(found) <= count), _inline_bytes(txn, inode)
+    found: list[m.Extent] = []
+    size_bytes = 0
+    for extent in extents.visible(txn, inode, first, end):
+        size_bytes += _EXTENT_BYTES + len(extent.fragments) + len(extent.data)
+        if len(found) == count or size_bytes > LISTING_BYTES_MAX:
+            return m.ExtentMap(inode, tuple(found), eof=False), b""
+        found.append(extent)
+    return m.ExtentMap(inode, tuple(found), eof=True), _inline_bytes(txn, inode)
 
 
 def _is_inline(inode: m.Inode) -> bool:
@@ -287,7 +296,7 @@ def _where(txn: ReadTxn, inode: m.Inode) -> str:
     if not inode.is_file:
         raise PosixError(errno.ENODATA)
     found = list(islice(extents.visible(txn, inode, 0, FILE_SIZE_BYTES_MAX), _EXTENTS_MAX + 1))
-    groups = {chunk_pg(extent.chunk) for extent in found}
+    groups = {chunk_pg(extent.chunk) for extent in found if not extent.is_inline}
     pools = {records.GROUP.require(txn, keys.group(group)).pool for group in groups}
     names = sorted(pool.name for pool in map_store.load_pools(txn) if pool.id in pools)
     return ",".join([*names, "?"] if len(found) > _EXTENTS_MAX else names) or "metadata"
@@ -324,6 +333,13 @@ def listxattr(txn: ReadTxn, request: m.ListXattr) -> m.XattrNames:
 
 def map_epoch(txn: ReadTxn) -> int:
     return map_store.load_epoch(txn)
+
+
+def inline_voters(txn: ReadTxn) -> int:
+    """See :class:`shoalfs.mds.messages.Renewed`."""
+    members = records.MEMBERS.load(txn, keys.MEMBERS)
+    is_on = INLINE_EXTENTS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
+    return len(members.voters) if is_on and members is not None else 0
 
 
 def statfs(txn: ReadTxn, space_of: Callable[[m.Pool], tuple[int, int]]) -> m.FsStat:

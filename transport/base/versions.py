@@ -20,6 +20,7 @@ class Feature(NamedTuple):
 
 
 FIRST_VERSION: Final = 5  # of every store and dump that names none
+INLINE_EXTENTS: Final = Feature("inline-extents", 6)
 FEATURES: Final[tuple[Feature, ...]] = ()  # of the versions after the first
 
 OLDEST_VERSION: Final = FIRST_VERSION
