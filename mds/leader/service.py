@@ -264,8 +264,8 @@ class MdsService:
         if reports:
             self._coherence.restore_writes(request.session, request.writes)
         self._coherence.table.used(request.session, request.used)
-        ttl_ms = self._state.sessions.ttl_ms
-        return m.Renewed(ttl_ms, reads.map_epoch(txn), want_opens, self._state.term, takes_steps=True)
+        ttl_ms, voters = self._state.sessions.ttl_ms, reads.inline_voters(txn)
+        return m.Renewed(ttl_ms, reads.map_epoch(txn), want_opens, self._state.term, takes_steps=True, voters=voters)
 
     def _release(self, txn: ReadTxn, request: m.Release) -> Nothing:
         self._state.sessions.release(request.session, request.inos)
