@@ -22,6 +22,7 @@ from shoalfs.transport.base.ids import PgId, TargetId
 
 _TARGET, _GROUP = b"TG"
 _OF_MAP: Final = frozenset(b"TGP")
+_UPDATES_KEPT_MAX: Final = 8
 
 
 class Store(Protocol):
@@ -50,6 +51,7 @@ class MapCache:
         self._store = store
         self._unread: set[bytes] = set()  # written since the index was last updated
         self._index: MapIndex | None = None
+        self._updates: dict[int, msgspec.Raw] = {}  # from some epochs to that of the index
         self._changed_in: dict[bytes, int] = {}  # the epoch in which each row was written last, the oldest first
         with store.read() as txn:
             self._complete_from = map_store.load_epoch(txn)  # since then all changes are noted, and no row was removed
@@ -77,7 +79,7 @@ class MapCache:
     def index(self, txn: ReadTxn) -> MapIndex:
         """The present map, including changes of the transaction that is open."""
         if self._index is None:
-            self._index = MapIndex(map_store.load_map(txn))
+            self._index, self._updates = MapIndex(map_store.load_map(txn)), {}
         elif self._unread or self._index.epoch != map_store.load_epoch(txn):
             # First, because a transaction that keeps rows in memory writes them when a range is read.
             pools = dict.fromkeys(self._index.pools) | {pool.id: pool for pool in map_store.load_pools(txn)}
@@ -85,21 +87,30 @@ class MapCache:
             targets = {TargetId(n): records.TARGET.load(txn, key) for n, key in _numbered(written, _TARGET)}
             groups = {PgId(n): records.GROUP.load(txn, key) for n, key in _numbered(written, _GROUP)}
             self._index = self._index.changed(map_store.load_epoch(txn), pools, targets, groups)
+            self._updates = {}
         self._unread.clear()
         return self._index
 
     def update(self, txn: ReadTxn, request: GetMap) -> MapUpdate | msgspec.Raw:
         """The reply to GET_MAP."""
         index, known = self.index(txn), request.known_epoch
-        pools = tuple(index.pools.values())
         if not request.wants_groups:
+            pools = tuple(index.pools.values())
             return MapUpdate(index.cluster_id, index.epoch, pools, tuple(index.targets.values()), ())
         if not known or not self._complete_from <= known <= index.epoch:
             return index.encoded_map
+        # Mounts ask in turns, so those that ask at the same time know the same few epochs.
+        if known not in self._updates:
+            if len(self._updates) >= _UPDATES_KEPT_MAX:
+                del self._updates[next(iter(self._updates))]
+            self._updates[known] = msgspec.Raw(msgspec.msgpack.encode(self._changes(index, known)))
+        return self._updates[known]
+
+    def _changes(self, index: MapIndex, known: int) -> MapUpdate:
         changed = sorted(takewhile(lambda key: self._changed_in[key] > known, reversed(self._changed_in)))
         targets = tuple(index.targets[TargetId(n)] for n, _ in _numbered(changed, _TARGET))
         groups = tuple(index.groups[PgId(n)] for n, _ in _numbered(changed, _GROUP))
-        return MapUpdate(index.cluster_id, index.epoch, pools, targets, groups, known)
+        return MapUpdate(index.cluster_id, index.epoch, tuple(index.pools.values()), targets, groups, known)
 
 
 def _numbered(written: Iterable[bytes], kind: int) -> Iterator[tuple[int, bytes]]:

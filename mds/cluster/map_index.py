@@ -5,35 +5,40 @@ a tenth of a second.
 """
 
 import copy
+from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property
 from itertools import chain
 from typing import TypeVar
 
 import msgspec
 
-from shoalfs.mds.cluster.placement import TAKES_NEW_DATA, Roster
-from shoalfs.mds.messages import ClusterMap, PlacementGroup, Pool, Target, TargetState
+from shoalfs.mds.cluster.placement import TAKES_NEW_DATA, Roster, coming, stuck
+from shoalfs.mds.messages import ClusterMap, PlacementGroup, Pool, StuckGroups, Target, TargetState
 from shoalfs.mds.store.records import ChunkUse
 from shoalfs.transport.base.fragments import fragment_bytes, fragment_hash
-from shoalfs.transport.base.ids import ChunkId, PgId, PoolId, TargetId, chunk_pg
+from shoalfs.transport.base.ids import PG_MAX, ChunkId, PgId, PoolId, TargetId, chunk_pg
 
 K = TypeVar("K", bound=int)
 V = TypeVar("V")
+_GROUP_BITS = PG_MAX.bit_length()
 
 
 class MapIndex:
-    """Never changes, and shares unchanged parts with the indexes of other epochs."""
+    """Never changes, and shares unchanged parts with the indexes of other epochs. ``unusual``: the targets that are not
+    simply up, in any order, so that what looks for them need not go through thousands."""
 
     def __init__(self, map_: ClusterMap) -> None:
         self.cluster_id = map_.cluster_id
         self.epoch = map_.epoch
         self.targets: dict[TargetId, Target] = {target.id: target for target in map_.targets}
+        self.unusual: dict[TargetId, Target] = {target.id: target for target in map_.targets if _is_unusual(target)}
         self.groups: dict[PgId, PlacementGroup] = {group.id: group for group in map_.groups}
         self.pools: dict[PoolId, Pool] = {pool.id: pool for pool in map_.pools}
         self.moving: dict[PgId, PlacementGroup] = {group.id: group for group in map_.groups if group.leaving}
         self.members = 0  # of all groups together
+        self._coming = {pool.id: _count_coming(pool, map_.targets) for pool in map_.pools}
         self._sizes = Counter((group.pool, len(group.targets)) for group in map_.groups)
         self._member_of: dict[TargetId, list[PgId]] = {}
         self._in_pool: dict[PoolId, Counter[TargetId]] = {}
@@ -41,7 +46,8 @@ class MapIndex:
             self.members += len(group.targets)
             for target in group.targets:
                 self._member_of.setdefault(target, []).append(group.id)
-        self._needed_epochs = {target: self._newest_epoch(target) for target in self._member_of}
+        stamps = {group.id: _stamp(group) for group in map_.groups}
+        self._by_epoch = {t: sorted(map(stamps.__getitem__, numbers)) for t, numbers in self._member_of.items()}
         for pool in self.pools:
             self._in_pool[pool] = Counter(chain.from_iterable(g.targets for g in map_.groups if g.pool == pool))
 
@@ -54,32 +60,59 @@ class MapIndex:
     ) -> "MapIndex":
         """The index of a later epoch, with these changes (None: removed)."""
         later = copy.copy(self)
-        for cached in ("map", "encoded_map", "servers"):
+        for cached in ("map", "encoded_map"):
             later.__dict__.pop(cached, None)
         later.epoch = epoch
         later.pools = _with(self.pools, pools)
-        later.targets = _with(self.targets, targets)
-        later.groups = _with(self.groups, groups)
-        later.moving = _with(
-            self.moving, {n: group if group and group.leaving else None for n, group in groups.items()}
-        )
-        later._sizes = self._sizes.copy()
-        later._member_of = dict(self._member_of)
-        later._in_pool = {pool: self.memberships_in(pool).copy() for pool in later.pools}
-        for number, group in groups.items():
-            before = self.groups.get(number)
-            later._count_members(before, -1)
-            later._count_members(group, 1)
-            later._replace_members(number, before.targets if before else (), group.targets if group else ())
-        later._needed_epochs = self._needed_epochs.copy()
-        for target in {t for n in groups for index in (self, later) if (g := index.groups.get(n)) for t in g.targets}:
-            later._needed_epochs.pop(target, None)
-            if target in later._member_of:
-                later._needed_epochs[target] = later._newest_epoch(target)
+        later._in_pool = {pool: self.memberships_in(pool) for pool in later.pools}
+        later._coming = {
+            n: self._coming[n] if self.pools.get(n) == pool else _count_coming(pool, self.targets.values())
+            for n, pool in later.pools.items()
+        }
+        if targets:
+            later._change_targets(targets)
+        if groups:
+            later._change_groups(groups)
         return later
 
-    def _newest_epoch(self, target: TargetId) -> int:
-        return max(self.groups[group].epoch for group in self._member_of[target])
+    def _change_targets(self, targets: Mapping[TargetId, Target | None]) -> None:
+        """This and the next are for an index that is being made, and copy what they change."""
+        before, after = [*filter(None, map(self.targets.get, targets))], [*filter(None, targets.values())]
+        if [target.node for target in before] != [target.node for target in after]:
+            self.__dict__.pop("servers", None)
+        for pool in self.pools.values():
+            self._coming[pool.id] += _count_coming(pool, after) - _count_coming(pool, before)
+        self.targets = _with(self.targets, targets)
+        self.unusual = self.unusual.copy()
+        for target in before:
+            self.unusual.pop(target.id, None)
+        self.unusual.update((target.id, target) for target in after if _is_unusual(target))
+
+    def _change_groups(self, groups: Mapping[PgId, PlacementGroup | None]) -> None:
+        before, self.groups = self.groups, _with(self.groups, groups)
+        self.moving = _with(self.moving, {n: group if group and group.leaving else None for n, group in groups.items()})
+        self._sizes = self._sizes.copy()
+        self._member_of = self._member_of.copy()
+        self._in_pool = {pool: counts.copy() for pool, counts in self._in_pool.items()}
+        self._by_epoch = self._by_epoch.copy()
+        for number, group in groups.items():
+            was = before.get(number)
+            self._count_members(was, -1)
+            self._count_members(group, 1)
+            self._replace_members(number, was.targets if was else (), group.targets if group else ())
+            self._note_epoch(was, group)
+
+    def _note_epoch(self, before: PlacementGroup | None, group: PlacementGroup | None) -> None:
+        """Lists are replaced and not changed, because the index before shares them."""
+        if before is not None:
+            for target in before.targets:
+                left = self._by_epoch.pop(target).copy()
+                left.remove(_stamp(before))
+                if left:
+                    self._by_epoch[target] = left
+        if group is not None:
+            for target in group.targets:
+                self._by_epoch[target] = sorted([*self._by_epoch.get(target, ()), _stamp(group)])
 
     def _count_members(self, group: PlacementGroup | None, sign: int) -> None:
         if group is None:
@@ -120,6 +153,16 @@ class MapIndex:
     def servers(self) -> int:
         """The number of chunkservers."""
         return len({target.node for target in self.targets.values()})
+
+    def coming_count(self, pool: Pool) -> int:
+        """How many targets get new groups of the pool (:func:`~shoalfs.mds.cluster.placement.coming`)."""
+        return self._coming[pool.id]
+
+    def stuck(self) -> tuple[StuckGroups, ...]:
+        """As :func:`~shoalfs.mds.cluster.placement.stuck`, without a look at all groups."""
+        numbers = {group for target in self.unusual.values() if target.leaves for group in self.member_of(target.id)}
+        groups = tuple(self.groups[number] for number in sorted(numbers))
+        return stuck(msgspec.structs.replace(self.map, groups=groups)) if groups else ()
 
     @property
     def last_group(self) -> int:
@@ -189,7 +232,13 @@ class MapIndex:
 
     def needed_epoch(self, target: TargetId) -> int:
         """The map epoch from which on an inventory of the target counts for all its groups."""
-        return self._needed_epochs.get(target, 0)
+        stamps = self._by_epoch.get(target)
+        return stamps[-1] >> _GROUP_BITS if stamps else 0
+
+    def changed_since(self, target: TargetId, epoch: int) -> Iterator[PlacementGroup]:
+        """The target's groups with a later epoch than this, the oldest first."""
+        stamps = self._by_epoch.get(target, [])
+        return (self.groups[PgId(stamp & PG_MAX)] for stamp in stamps[bisect_left(stamps, epoch + 1 << _GROUP_BITS) :])
 
 
 class Rosters:
@@ -199,7 +248,7 @@ class Rosters:
         self._index = index
         self._memberships = index.memberships()
         self._of_media: dict[str, Roster] = {}
-        self.usable = sum(target.state in TAKES_NEW_DATA for target in index.targets.values())
+        self.usable = len(index.targets) - sum(t.state not in TAKES_NEW_DATA for t in index.unusual.values())
 
     def of(self, group: PlacementGroup) -> Roster:
         pool = self._index.pools[group.pool]
@@ -215,6 +264,19 @@ class Rosters:
         self._memberships.update(after)
         for roster in self._of_media.values():
             roster.moved(before, after)
+
+
+def _stamp(group: PlacementGroup) -> int:
+    """Its epoch and its number, which sort in this order."""
+    return group.epoch << _GROUP_BITS | group.id
+
+
+def _count_coming(pool: Pool, targets: Iterable[Target]) -> int:
+    return sum(map(pool.uses, coming(targets)))
+
+
+def _is_unusual(target: Target) -> bool:
+    return target.state is not TargetState.UP or target.leaves
 
 
 def _with(before: dict[K, V], changes: Mapping[K, V | None]) -> dict[K, V]:

@@ -32,39 +32,39 @@ STEPS_MAX: Final = 2_000  # targets that one command compares, for each pool: so
 
 def due(index: MapIndex) -> tuple[PlacementGroup, ...]:
     """The groups to add to the map now."""
-    usable = _usable(index)
-    small = tuple(pool for pool, targets in usable if len(targets) <= SMALL_POOL_TARGETS_MAX)
+    pools = [pool for pool in index.pools.values() if not pool.closing_epoch]
+    small = tuple(pool for pool in pools if index.coming_count(pool) <= SMALL_POOL_TARGETS_MAX)
     made = list(placement.missing_groups(msgspec.structs.replace(index.map, pools=small))) if small else []
-    for pool, targets in usable:
+    for pool in pools:
         first = index.last_group + len(made) + 1
-        numbers = range(first, min(first + _missing(index, pool, targets), PG_MAX + 1))
+        numbers = range(first, min(first + _missing(index, pool), PG_MAX + 1))
         if numbers:
-            made.extend(_Dealer(index, pool, targets).groups(numbers))
+            usable = list(filter(pool.uses, placement.coming(index.targets.values())))
+            made.extend(_Dealer(index, pool, usable).groups(numbers))
     return tuple(made)
 
 
 def lacking(index: MapIndex) -> Pool | None:
     """A large pool for which :func:`due` has groups."""
-    if len(index.targets) <= SMALL_POOL_TARGETS_MAX or index.last_group == PG_MAX:
+    if index.last_group == PG_MAX:
         return None
-    return next((pool for pool, targets in _usable(index) if _missing(index, pool, targets) > 0), None)
+    return next((pool for pool in index.pools.values() if not pool.closing_epoch and _missing(index, pool) > 0), None)
 
 
-def _usable(index: MapIndex) -> list[tuple[Pool, list[Target]]]:
-    coming = placement.coming(index.targets.values())
-    of_media = {
-        media: list(filter(pool.uses, coming)) for media, pool in {p.media: p for p in index.pools.values()}.items()
-    }
-    return [(pool, of_media[pool.media]) for pool in index.pools.values() if not pool.closing_epoch]
+def is_complete(index: MapIndex) -> bool:
+    """Whether :func:`due` sees at a glance that it has none: all pools are large, and have their groups."""
+    is_large = all(index.coming_count(pool) > SMALL_POOL_TARGETS_MAX for pool in index.pools.values())
+    return is_large and lacking(index) is None
 
 
-def _missing(index: MapIndex, pool: Pool, usable: Sequence[Target]) -> int:
+def _missing(index: MapIndex, pool: Pool) -> int:
     """How many more groups a large pool should have; not above 0 for a small one."""
-    if len(usable) <= SMALL_POOL_TARGETS_MAX:
+    usable = index.coming_count(pool)
+    if usable <= SMALL_POOL_TARGETS_MAX:
         return 0
     has = sum(index.sizes_in(pool.id).values())
     left = PG_MAX - (index.last_group - has)
-    return min(placement.PGS_PER_TARGET * len(usable), left * 2 // 3) - has
+    return min(placement.PGS_PER_TARGET * usable, left * 2 // 3) - has
 
 
 class _Dealer:

@@ -18,6 +18,7 @@ from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain, islice
+from operator import attrgetter
 from typing import Final, TypeVar
 
 from shoalfs.mds import messages as m
@@ -65,14 +66,16 @@ class View:
         down: then the cause is the network, or what starts the servers, and moving everything would not help. Nor is a
         target that no other can replace in any group: an operator would have to resume it for nothing. A pool that
         needs more targets than are left does not prevent replacements in others."""
-        present = [t for t in self.index.targets.values() if t.state is not TargetState.OUT]
-        down = [t for t in present if t.state is TargetState.DOWN]
-        usable = [t.id for t in present if t.state in _IN_SERVICE] if down else []
+        unusual = self.index.unusual.values()
+        present = len(self.index.targets) - sum(t.state is TargetState.OUT for t in unusual)
+        down = sorted((t for t in unusual if t.state is TargetState.DOWN), key=attrgetter("id"))
+        most = f"{len(down)} of {present} targets are down, which may be the network" if len(down) * 2 > present else ""
+        usable = [t.id for t in self.index.targets.values() if t.state in _IN_SERVICE] if down and not most else []
         found: list[m.Absence] = []
         for target in down:
             kept = ""
-            if len(down) * 2 > len(present):
-                kept = f"{len(down)} of {len(present)} targets are down, which may be the network"
+            if most:
+                kept = most
             elif self.is_opening(target.id):
                 kept = "its server is opening it"
             elif target.media == m.OBJECT_STORE:
@@ -131,13 +134,13 @@ class Planner:
             found = [*self._settled(view), *self._replaced(view), *_grown(index)]
         if not found and index.resizing:
             found = [*self._resized(index)]
-        if not (found or index.moving or index.resizing) and all(_is_calm(index, t) for t in index.targets.values()):
+        if not (found or index.moving or index.resizing) and all(_is_calm(index, t) for t in index.unusual.values()):
             self._calm = index
         return found
 
     def _caught_up(self, view: View) -> Iterator[Change]:
         steps = found = 0
-        syncing = [t for t, target in view.index.targets.items() if target.state is TargetState.SYNCING]
+        syncing = sorted(t for t, target in view.index.unusual.items() if target.state is TargetState.SYNCING)
         for number in self._syncing.of(syncing):
             target = view.index.targets[number]
             if view.repairs.is_in_sync(view.index, number):
@@ -165,8 +168,8 @@ class Planner:
         """Groups with members that are out, or down and draining, come first and all at once, because a copy is
         missing. Those with members that are only draining follow, a few at a time."""
         index = view.index
-        leaving = [target for target in index.targets.values() if target.leaves]
-        if not leaving:
+        leaving = [target for target in index.unusual.values() if target.leaves]
+        if not any(index.member_of(target.id) for target in leaving):
             return
         draining = {target.id for target in leaving if target.state is TargetState.DRAINING}
         gone = {target.id for target in leaving} - draining
@@ -216,10 +219,13 @@ class Planner:
                 return
 
     def _rebalanced(self, view: View) -> list[Change]:
-        """Starts again if the map has changed since the last pass."""
-        if self._rebalancing is None or self._rebalanced_epoch != view.index.epoch:
+        """Starts again if the map has changed since the last pass. If it takes many passes, it waits for one without a
+        change."""
+        has_changed, self._rebalanced_epoch = self._rebalanced_epoch != view.index.epoch, view.index.epoch
+        if self._rebalancing is None or has_changed:
             self._rebalancing = rebalancing.plan(view.index, view.repairs.group_bytes)
-            self._rebalanced_epoch = view.index.epoch
+        if has_changed and len(view.index.groups) > REBALANCED_STEPS:
+            return []
         steps = 0
         while steps < REBALANCED_STEPS:
             try:
