@@ -42,6 +42,8 @@ class BackgroundJobs:
             try:
                 if await self._leads():
                     await self.one_round()
+                else:
+                    self._rounds.follow()
             except ShoalError as error:
                 log.warning("background work of the leader was interrupted, the next pass repeats it: %s", error)
 

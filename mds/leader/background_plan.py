@@ -36,15 +36,16 @@ TRASH_TALLIED_MAX: Final = 500  # removed files whose sizes the leader adds up i
 _REBALANCE_MS: Final = 5_000  # after a check of all groups that found nothing to move, the pause until the next
 # It is a millisecond for each group if that is longer: a check takes a two-hundredth of that.
 _ORPHANS_PER_ROUND: Final = 4_000
-_REAPED_TOGETHER: Final = 200  # in one entry, so that clients and Raft get their turns
+_REAPED_TOGETHER: Final = 100  # in one entry, so that clients and Raft get their turns
 _RELIEVED_PER_ROUND: Final = 4  # sessions, of each a sixteenth of its share of leases
 _TRIMMED_PER_ROUND: Final = 16  # files, each EXTENT_ROWS_MAX extents at a time
 _TRIMS_PER_ROUND: Final = 8
-_CHUNKS_PER_COMMAND: Final = 1_000
+_CHUNKS_PER_COMMAND: Final = 500
 _TALLY_REST_MS: Final = 60_000  # because removed files that are still open can grow
 # After the last close of a removed file, no client can begin to read it. Reads that are under way end, or get an error.
 _REMOVED_GRACE_MS: Final = 5_000
-_GARBAGE_ROWS: Final = 1_000  # read in one pass, to find chunks that may be deleted before their grace period is over
+_GARBAGE_ROWS: Final = 1_000  # read at a time, to find chunks that may be deleted
+_GARBAGE_READS: Final = 8  # in one pass
 
 
 class Proposal(NamedTuple):
@@ -55,6 +56,9 @@ class Proposal(NamedTuple):
     text: str = ""
     level: int = logging.INFO
 
+
+PAUSE: Final = Proposal(m.Op.SET_UPKEEP, ())
+"""No commands: other tasks of the thread get their turn."""
 
 Steps: TypeAlias = Generator[Proposal, Sequence[m.Outcome], None]
 
@@ -107,12 +111,20 @@ class BackgroundPlan:
         if self._state.coherence is not None:
             self._state.coherence.keep_within(fair_share.LEASES_MAX, _RELIEVED_PER_ROUND)
         yield from self.note_lost_targets()
+        yield PAUSE
         yield from self.change_map()
+        yield PAUSE
         yield from self.empty_trash()
         yield from self.yield_trash()
         yield from self.reap_orphans()
         yield from self.trim_files()
         yield from self.collect_garbage()
+
+    def follow(self) -> None:
+        """Instead of a pass, while another node leads: keep up with the map, so that a new leader need not read all
+        that has changed for hours before it answers."""
+        with self._store.read() as txn:
+            self._state.map_index(txn)
 
     def expire_sessions(self) -> Steps:
         for session in self._state.sessions.expired(self._clock.now_ms()):
@@ -270,20 +282,32 @@ class BackgroundPlan:
             strays.clear()
             return
         if strays:
-            found = tuple(ChunkId(chunk) for chunk in list(strays)[:_CHUNKS_PER_COMMAND])
+            found = tuple(ChunkId(chunk) for chunk in islice(strays, _CHUNKS_PER_COMMAND))
             text = f"{len(found)} chunks belong to no file and no live session: added to the garbage"
             yield Proposal(m.Op.ADD_GARBAGE, [m.ChunkList(found)], text)
             strays.difference_update(found)
-        with self._store.read() as txn:
-            index = self._state.map_index(txn)
-            garbage.let_go(index)
-            if (room := garbage.room()) > 0:
-                now_ns, ordered_ns = self._clock.now_ns(), map_store.load_upkeep(txn).deletions_due_ns or 0
-                before_ns = max(now_ns - self._grace_ms * 1_000_000, ordered_ns + 1)
-                garbage.add(scans.garbage_before(txn, before_ns, room, garbage.knows), index)
-                self._order_early(txn, index, before_ns, now_ns)
+        yield from self._order_deletions()
         while done := garbage.take_done(_CHUNKS_PER_COMMAND):
             yield Proposal(m.Op.DROP_GARBAGE, [m.ChunkList(done)])
+
+    def _order_deletions(self) -> Steps:
+        garbage = self._state.garbage
+        garbage.rewind(self._clock.now_ms())
+        for _ in range(_GARBAGE_READS):
+            with self._store.read() as txn:
+                index = self._state.map_index(txn)
+                garbage.let_go(index)
+                if (count := min(garbage.room(), _GARBAGE_ROWS)) <= 0:
+                    return
+                now_ns, ordered_ns = self._clock.now_ns(), map_store.load_upkeep(txn).deletions_due_ns or 0
+                before_ns = max(now_ns - self._grace_ms * 1_000_000, ordered_ns + 1)
+                due = scans.garbage_before(txn, before_ns, count, garbage.due_through)
+                garbage.add((chunk for _, chunk in due), index)
+                garbage.due_through = due[-1] if due else garbage.due_through
+                if len(due) < count:
+                    self._order_early(txn, index, before_ns, now_ns)
+                    return
+            yield PAUSE
 
     def _order_early(self, txn: ReadTxn, index: MapIndex, after_ns: int, now_ns: int) -> None:
         """Delete some chunks of removed files at once, to free space: at most half of what may become garbage within

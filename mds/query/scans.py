@@ -1,6 +1,6 @@
 """What background work and heartbeats read of the store: counts, sessions, orphans, garbage, chunk classes. Pure."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 
@@ -55,12 +55,13 @@ def cut_off(txn: ReadTxn, count: int) -> list[InodeId]:
 
 
 def garbage_before(
-    txn: ReadTxn, before_ns: int, count: int, skip: Callable[[ChunkId], bool] = lambda _: False
-) -> list[ChunkId]:
-    """Up to ``count`` chunks that became garbage before ``before_ns``, the oldest first, without those to ``skip``."""
-    end = keys.garbage_by_time(max(0, before_ns), ChunkId(0))
-    due = (ChunkId(keys.second_field(key)) for key, _ in txn.range(keys.all_of(b"z")[0], end))
-    return list(islice((chunk for chunk in due if not skip(chunk)), count))
+    txn: ReadTxn, before_ns: int, count: int, after: tuple[int, int] = (0, 0)
+) -> list[tuple[int, ChunkId]]:
+    """Up to ``count`` chunks that became garbage after ``after`` (time, chunk) and before ``before_ns``, the oldest
+    first, each behind its time."""
+    first = keys.garbage_by_time(after[0], ChunkId(after[1])) + b"\0"
+    rows = islice(txn.range(first, keys.garbage_by_time(max(0, before_ns), ChunkId(0))), count)
+    return [(keys.first_field(key), ChunkId(keys.second_field(key))) for key, _ in rows]
 
 
 def removed_garbage(

@@ -14,12 +14,14 @@ from shoalfs.mds.messages import ABSENCE_TOLD_MS, BEING_OPENED, Pool, ScrubRepor
 from shoalfs.transport.base.ids import ChunkId, PoolId, TargetId, chunk_pg
 from shoalfs.transport.base.limits import HEARTBEAT_MS, ORDERS_PER_HEARTBEAT_MAX, TARGET_DOWN_MS
 
-GARBAGE_WINDOW_MAX = 10_000  # chunks whose deletion is ordered and not yet confirmed by all their targets
+GARBAGE_WINDOW_MAX = 60_000  # chunks whose deletion is ordered and not yet confirmed, which takes two heartbeats
+_REWIND_CHUNKS_MAX = 1_000  # so few are looked at again in each pass
+_REWIND_MS = 30_000
 _SUMMED_PER_MS = 4  # targets: a sum over all is used for so long that making it takes a hundredth of the time
 _RATE_MAX = 1 << 32  # whatever targets report, sums of their rates fit a message
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # never changed; a frozen one takes three times as long to make
 class Load:
     """A target's counts of requests at ``at_ms``, and their rates in the time before."""
 
@@ -34,9 +36,12 @@ class Load:
         passed_ms = now_ms - self.at_ms
         if passed_ms < HEARTBEAT_MS // 2:
             return self
-        counts = report.reads - self.reads, report.writes - self.writes
-        rates = (min(max(0, round(count * 1000 / passed_ms)), _RATE_MAX) for count in counts)
-        return Load(now_ms, report.reads, report.writes, *rates)
+        reads, writes = report.reads, report.writes
+        return Load(now_ms, reads, writes, _rate(reads - self.reads, passed_ms), _rate(writes - self.writes, passed_ms))
+
+
+def _rate(count: int, passed_ms: int) -> int:
+    return min(round(count * 1000 / passed_ms), _RATE_MAX) if count > 0 else 0
 
 
 @dataclass(slots=True)
@@ -125,16 +130,15 @@ class TargetTable:
     def lost(self, targets: Iterable[Target], now_ms: int) -> list[TargetId]:
         """Targets that count as up, but send no heartbeats or report a failure."""
         gone: list[TargetId] = []
+        usages, silent_ms = self._usage, now_ms - TARGET_DOWN_MS
         for target in targets:
+            usage = usages.get(target.id)
+            if usage is not None and usage.seen_ms >= silent_ms and not usage.failed:
+                continue  # as nearly all are
             if target.state is TargetState.DOWN or target.state is TargetState.OUT:
                 continue
-            usage = self._usage.get(target.id)
-            seen_ms = usage.seen_ms if usage else self._since_ms
-            is_silent = (
-                now_ms - seen_ms > TARGET_DOWN_MS
-                and now_ms - self._registered_ms.get(target.id, seen_ms) > TARGET_DOWN_MS
-            )
-            if is_silent or (usage is not None and usage.failed):
+            seen_ms = max(usage.seen_ms if usage else self._since_ms, self._registered_ms.get(target.id, silent_ms - 1))
+            if seen_ms < silent_ms or (usage is not None and usage.failed):
                 gone.append(target.id)
         return gone
 
@@ -148,10 +152,12 @@ class GarbageWindow:
         self._done: dict[ChunkId, None] = {}  # deleted on all targets, but still in the list of garbage
         self._early: deque[tuple[int, int]] = deque()  # (when, how many)
         self.looked_through = 0, 0  # (time, chunk) of the last garbage that was considered for early deletion
+        self.due_through = 0, 0  # the same for garbage whose grace period is over
+        self._rewind_at_ms = 0
 
     def clear(self) -> None:
         self._early.clear()
-        self.looked_through = 0, 0
+        self.looked_through = self.due_through = 0, 0
         self._waiting.clear()
         self._by_target.clear()
         self._done.clear()
@@ -159,13 +165,19 @@ class GarbageWindow:
     def room(self) -> int:
         return GARBAGE_WINDOW_MAX - len(self._waiting) - len(self._done)
 
+    def rewind(self, now_ms: int) -> None:
+        """Begin at the oldest garbage again, now and then: a repair may have added old rows, or rows were not removed.
+        That costs a look at all chunks that are here."""
+        if GARBAGE_WINDOW_MAX - self.room() <= _REWIND_CHUNKS_MAX or now_ms >= self._rewind_at_ms:
+            self.due_through, self._rewind_at_ms = (0, 0), now_ms + _REWIND_MS
+
     def knows(self, chunk: ChunkId) -> bool:
         return chunk in self._waiting or chunk in self._done
 
     def add(self, chunks: Iterable[ChunkId], index: MapIndex) -> None:
         """Order the deletion of garbage chunks. Targets that are out hold nothing any more and need not confirm. Those
         that are down must: their copies must not come back as unreferenced chunks."""
-        gone = {target.id for target in index.targets.values() if target.state is TargetState.OUT}
+        gone = {target.id for target in index.unusual.values() if target.state is TargetState.OUT}
         for chunk in chunks:
             if self.knows(chunk):
                 continue
@@ -206,8 +218,8 @@ class GarbageWindow:
 
     def let_go(self, index: MapIndex) -> None:
         """Targets that are out, or not in the map any more, need not confirm any longer."""
-        present = {target.id for target in index.targets.values() if target.state is not TargetState.OUT}
-        for target in [target for target in self._by_target if target not in present]:
+        out = {target.id for target in index.unusual.values() if target.state is TargetState.OUT}
+        for target in [target for target in self._by_target if target in out or target not in index.targets]:
             self.confirm(target, list(self._by_target[target]))
             del self._by_target[target]
 

@@ -295,6 +295,6 @@ def test_chunks_keep_a_pool(md):
     assert refusal(md, m.RemovePool("cold", epoch)) == errno.EBUSY
     md.do(m.SetAttr(ROOT, file, size_bytes=0))
     assert refusal(md, m.RemovePool("cold", epoch)) == errno.EBUSY, "it is garbage, which is to be deleted"
-    (chunk,) = md.read(lambda txn, _: scans.garbage_before(txn, 1 << 62, 10), None)
+    ((_, chunk),) = md.read(lambda txn, _: scans.garbage_before(txn, 1 << 62, 10), None)
     md.do(m.ChunkList((chunk,)), op=m.Op.DROP_GARBAGE, session=0)
     md.do(m.RemovePool("cold", epoch), session=0)

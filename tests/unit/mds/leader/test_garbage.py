@@ -7,9 +7,11 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import BackgroundPlan, Clock
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.session_table import SessionTable
+from shoalfs.mds.model import extents
+from shoalfs.mds.query import scans
 from shoalfs.mds.redundancy import deletion_guard
 from shoalfs.mds.redundancy.deletion_guard import BRAKE_CHUNKS_MIN
-from shoalfs.transport.base.ids import ROOT_INODE
+from shoalfs.transport.base.ids import ROOT_INODE, chunk_id
 
 GRACE_MS = 900_000
 
@@ -85,6 +87,30 @@ def test_an_operator_lets_go_of_all_that_waits(desk):
     assert desk.deleted(0) == 2
     desk.md.write(kept, 0, 20)
     assert desk.deleted(1) == 0, "that came later"
+
+
+def test_much_garbage_is_ordered_in_short_steps_and_read_once(desk, monkeypatch):
+    """The leader waits two heartbeats for each confirmation, so the rate is what may be under way."""
+    read, real = [], scans.garbage_before
+    monkeypatch.setattr(scans, "garbage_before", lambda *arguments: read.append(found := real(*arguments)) or found)
+    with desk.md.store.write() as txn:
+        extents.add_garbage(txn, [chunk_id(1, 1 + number) for number in range(40_000)], 1)
+    desk.md.now_ns += 2 * GRACE_MS * 1_000_000
+    for _ in range(6):  # nobody confirms
+        assert not any(proposal.requests for proposal in desk.rounds.collect_garbage())
+    assert desk.state.garbage.knows(chunk_id(1, 40_000))
+    assert max(map(len, read)) <= 1_000
+    assert sum(map(len, read)) <= 48_000
+
+
+def test_old_garbage_that_a_repair_adds_is_found_while_much_is_under_way(desk):
+    desk.md.now_ns += 2 * GRACE_MS * 1_000_000
+    for since_ns, first, count in ((5, 1, 3_000), (2, 9_000, 1)):
+        with desk.md.store.write() as txn:
+            extents.add_garbage(txn, [chunk_id(1, first + number) for number in range(count)], since_ns)
+        desk.md.now_ns += 60_000_000_000
+        list(desk.rounds.collect_garbage())
+    assert desk.state.garbage.knows(chunk_id(1, 9_000))
 
 
 def test_most_of_what_pulls_the_brake_is_there_when_it_is_pulled(desk, monkeypatch):

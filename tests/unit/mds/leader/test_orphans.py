@@ -39,7 +39,7 @@ def test_each_pass_removes_thousands_in_small_entries():
 
 
 def test_orphan_that_is_opened_during_a_pass_stays():
-    cluster, session = with_orphans(300)
+    cluster, session = with_orphans(150)
     last = orphans(cluster)[-1]
     cluster.decide(cluster.rounds.reap_orphans())
     steps = cluster.rounds.reap_orphans()

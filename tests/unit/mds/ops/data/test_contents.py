@@ -414,13 +414,13 @@ def test_garbage_comes_oldest_first_and_is_dropped(md, ino):
         chunks.append(chunk)
         times.append(md.now_ns)
 
-    def due(before_ns, count=10, skip=()):
-        return md.read(lambda txn, _: scans.garbage_before(txn, before_ns, count, skip.__contains__), None)
+    def due(before_ns, count=10, after=(0, 0)):
+        return [chunk for _, chunk in md.read(lambda txn, _: scans.garbage_before(txn, before_ns, count, after), None)]
 
     assert due(times[1]) == chunks[:1]
     assert due(times[2] + 1) == chunks
     assert due(times[2] + 1, 2) == chunks[:2]
-    assert due(times[2] + 1, 2, {chunks[0]}) == chunks[1:]
+    assert due(times[2] + 1, 2, (times[0], chunks[0])) == chunks[1:]
     assert due(-5) == []
     md.do(m.ChunkList((chunks[1], chunks[1], ChunkId(77))), op=m.Op.DROP_GARBAGE, session=0)
     assert due(times[2] + 1) == [chunks[0], chunks[2]]
@@ -441,7 +441,7 @@ def test_strays_become_garbage_and_nothing_else(md, ino):
     assert md.read(scans.strays, chunks) == [stray]
     md.do(m.ChunkList((*chunks, stray)), op=m.Op.ADD_GARBAGE, session=0)
     assert classes(md, *chunks) == ["LINKED", "RESERVED", "GARBAGE", "GARBAGE", "BEYOND"]
-    assert md.read(lambda txn, _: scans.garbage_before(txn, since + 1, 10), None) == [garbage]
+    assert md.read(lambda txn, _: scans.garbage_before(txn, since + 1, 10), None) == [(since, garbage)]
     md.do(m.EndSession(md.session), session=0)
     assert classes(md, reserved) == ["UNKNOWN"]
 
