@@ -24,6 +24,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from shoalfs.mds.messages import (
+    INVENTORY_CHUNKS_MAX,
     CopyFailed,
     CopyOrder,
     Heartbeat,
@@ -35,7 +36,7 @@ from shoalfs.mds.messages import (
     TargetReport,
 )
 from shoalfs.transport.base.ids import ChunkId, TargetId
-from shoalfs.transport.base.limits import INVENTORY_HURRIED_MAX, INVENTORY_PER_HEARTBEAT_MAX, ORDERS_PER_HEARTBEAT_MAX
+from shoalfs.transport.base.limits import INVENTORY_PER_HEARTBEAT_MAX, ORDERS_PER_HEARTBEAT_MAX
 
 DAMAGED_REPORTED_MAX: Final = 1_000  # damaged chunks found by scrubbing, in one heartbeat
 
@@ -138,7 +139,8 @@ class ReportState:
         """The part of the target's inventory to collect now."""
         member = self._members[uuid]
         known = member.map_epoch if member.deleting_epoch is None else member.deleting_epoch
-        return Part(member.after, max(1, min(member.count, INVENTORY_HURRIED_MAX) // self._sharers), known)
+        listing = max(1, sum(map(self.wants_inventory, self._members)))
+        return Part(member.after, max(1, min(member.count // self._sharers, INVENTORY_CHUNKS_MAX // listing)), known)
 
     @property
     def is_hurried(self) -> bool:

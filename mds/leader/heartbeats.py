@@ -3,96 +3,164 @@
 This changes the leader's memory only. :mod:`~shoalfs.mds.leader.background_jobs` proposes what has to survive.
 """
 
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Final, Protocol
 
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.cluster.map_index import MapIndex
+from shoalfs.mds.cluster.new_groups import SMALL_POOL_TARGETS_MAX
 from shoalfs.mds.leader.state import LeaderState
-from shoalfs.mds.query import scans
-from shoalfs.mds.redundancy import deletion_guard
-from shoalfs.mds.redundancy.inventory_pace import Pace
+from shoalfs.mds.redundancy import deletion_guard, used_chunks
+from shoalfs.mds.redundancy.inventory_pace import Pace, usual_count
 from shoalfs.mds.redundancy.map_planner import is_whole
+from shoalfs.mds.redundancy.re_replication import Comparison
 from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.transport.base.errors import BadMessage
-from shoalfs.transport.base.ids import ChunkId, PgId, TargetId, chunk_pg
-from shoalfs.transport.base.limits import BAD_REPLICAS_MAX, COPIES_ORDERED_MAX
+from shoalfs.transport.base.ids import ChunkId, TargetId, chunk_pg
+from shoalfs.transport.base.limits import BAD_REPLICAS_MAX, COPIES_ORDERED_MAX, INVENTORY_HURRIED_MAX
 from shoalfs.transport.base.method import Nothing
 
 COPIES_PER_REPLY_MAX: Final = 256  # for all targets of one server, so that its orders fit one message
+STRAYS_MAX: Final = 100_000  # that wait to be added to the garbage; the next sweep finds more
+BESIDE_CHUNKS_MIN: Final = INVENTORY_HURRIED_MAX  # a server with fewer chunks is not worth a process
+
+Compared = Callable[[ReadTxn, int, used_chunks.Difference | None], None]
+"""Gets the position of a part and what was found in it; None: it could not be compared."""
+
+
+class Beside(Protocol):
+    """What compares inventories outside of the leader's thread (:mod:`~shoalfs.mds.leader.comparers`)."""
+
+    @property
+    def works(self) -> bool: ...
+
+    def has_room(self, *, awaited: bool) -> bool:
+        """Whether more parts should be asked for. ``awaited``: a change of the map waits for them."""
+
+    def begin(self, parts: Sequence[used_chunks.Part], compared: Compared) -> bool:
+        """False: too many wait. Else ``compared`` is called later, once for each part."""
 
 
 class Heartbeats:
-    """Works on the leader's memory. ``now_ms``: the leader's clock."""
+    """Works on the leader's memory. ``now_ms``: the leader's clock. Without ``beside`` it compares all inventories
+    itself."""
 
-    def __init__(self, state: LeaderState, now_ms: Callable[[], int]) -> None:
+    def __init__(self, state: LeaderState, now_ms: Callable[[], int], beside: Beside | None = None) -> None:
         self._state = state
         self._now_ms = now_ms
+        self._beside = beside
         self._pace = Pace()
+        self._comparing: set[TargetId] = set()  # with a part that is being compared beside this thread
 
     def heartbeat(self, txn: ReadTxn, request: m.Heartbeat) -> m.HeartbeatReply:
-        index = self._state.map_index(txn)
-        upkeep = map_store.load_upkeep(txn)
+        """Raises BadMessage and DamagedRecord."""
+        state, now_ms = self._state, self._now_ms()
+        index, upkeep = state.map_index(txn), map_store.load_upkeep(txn)
+        known = {r.target: r for r in request.targets if (t := index.targets.get(r.target)) and t.epoch == r.epoch}
+        is_large = sum(report.chunks for report in known.values()) >= BESIDE_CHUNKS_MIN
+        beside = self._beside if is_large and self._beside is not None and self._beside.works else None
+        asked = [found for report in known.values() if (found := self._hear(txn, index, report, now_ms))]
+        if asked:
+            self._compare(txn, asked, beside)
+        parts = self._next_parts(txn, index, known, request, beside)
+        scrub = m.ScrubOrder(state.scrub_period_ms, upkeep.scrub_requested_ns or 0, state.scrub_bytes_per_s)
+        copies_max = min(COPIES_PER_REPLY_MAX // max(1, len(request.targets)), COPIES_ORDERED_MAX)
         orders: list[m.TargetOrders] = []
         for report in request.targets:
-            target = index.targets.get(report.target)
-            if target is None or target.epoch != report.epoch:
-                orders.append(m.TargetOrders(report.target, known=False))
+            target = report.target
+            if known.get(target) is not report:
+                orders.append(m.TargetOrders(target, known=False))
                 continue
-            if len(report.inventory_hashes) not in (0, 16 * len(report.inventory)):
-                raise BadMessage("an inventory has a hash of 16 bytes for each chunk")
-            self._hear(txn, index, report)
-            orders.append(self._orders(txn, index, upkeep, report.target, request))
+            delete = () if upkeep.deletions_held else self._deletions(txn, index, target, now_ms)
+            copy = state.repairs.orders(txn, index, target, now_ms, self.answers, copies_max)
+            after, count, is_paused = parts[target]
+            orders.append(m.TargetOrders(target, True, delete, copy, after, count, scrub, is_paused))
         return m.HeartbeatReply(index.epoch, tuple(orders))
 
-    def _hear(self, txn: ReadTxn, index: MapIndex, report: m.TargetReport) -> None:
-        state, now_ms, target = self._state, self._now_ms(), report.target
+    def _hear(self, txn: ReadTxn, index: MapIndex, report: m.TargetReport, now_ms: int) -> Comparison | None:
+        state, target = self._state, report.target
+        if len(report.inventory_hashes) not in (0, used_chunks.HASH_BYTES * len(report.inventory)):
+            raise BadMessage("an inventory has a hash of 16 bytes for each chunk")
         state.targets.report(report, now_ms)
-        state.garbage.confirm(target, report.deleted)
-        state.evictions.confirm(target, report.deleted)
+        if report.deleted:
+            state.garbage.confirm(target, report.deleted)
+            state.evictions.confirm(target, report.deleted)
         if report.inventory_through and not report.inventory_after:
             self._pace.began(now_ms, target, index.members)
         # A failed target can still report its copies, but it can take no orders.
-        others = state.repairs.heard(txn, index, report, now_ms)
-        if not others:
+        asked = state.repairs.heard(txn, index, report, now_ms)
+        return None if target in self._comparing else asked
+
+    def _deletions(self, txn: ReadTxn, index: MapIndex, target: TargetId, now_ms: int) -> tuple[ChunkId, ...]:
+        state = self._state
+        garbage = state.garbage.orders(target)
+        if garbage or not state.evictions.waiting(target):
+            return garbage
+        return state.evictions.orders(txn, index, target, now_ms, partial(is_whole, index, state.repairs, self.answers))
+
+    # --- inventories -------------------------------------------------------------------------------------------------
+
+    def _compare(self, txn: ReadTxn, asked: list[Comparison], beside: Beside | None) -> None:
+        """A part that is not compared is asked for again."""
+
+        def compared(later: ReadTxn, at: int, found: used_chunks.Difference | None) -> None:
+            self._comparing.discard(asked[at].target)
+            if found is not None:
+                self._take(later, asked[at], found)
+
+        # Servers of older releases list one chunk of each target when none is asked for.
+        if beside is None or all(len(one.part.chunks) == 1 for one in asked):
+            for one in asked:
+                self._take(txn, one, used_chunks.compare(txn, one.part))
+        elif beside.begin([one.part for one in asked], compared):
+            self._comparing.update(one.target for one in asked)
+
+    def _take(self, txn: ReadTxn, asked: Comparison, found: used_chunks.Difference) -> None:
+        state, now_ms, target = self._state, self._now_ms(), asked.target
+        index = state.map_index(txn)
+        if target not in index.targets:
             return
-        classes = scans.classified(txn, others)
-        state.evictions.consider(index, target, classes, now_ms)
-        if index.targets[target].state is not m.TargetState.OUT and not deletion_guard.is_held(txn):
+        self._pace.found_missing(state.repairs.compared(index, asked, found, now_ms))
+        if not found.others:
+            return
+        state.evictions.consider(index, target, found.others, now_ms)
+        is_out = index.targets[target].state is m.TargetState.OUT
+        if not is_out and len(state.strays) < STRAYS_MAX and not deletion_guard.is_held(txn):
             state.strays.update(
                 chunk
-                for chunk, known in classes.items()
+                for chunk, known in found.others.items()
                 if known is m.ChunkClass.UNKNOWN and index.holds(target, chunk_pg(chunk))
             )
 
-    def _orders(
-        self, txn: ReadTxn, index: MapIndex, upkeep: m.Upkeep, target: TargetId, request: m.Heartbeat
-    ) -> m.TargetOrders:
-        state, now_ms, sharers = self._state, self._now_ms(), len(request.targets)
-        after, hurried = state.repairs.next_part(index, target)
-        awaited = hurried and index.is_awaited(target)
-        count = 0
-        if after or hurried or self._pace.may_begin(now_ms, target, index.members):
-            count = self._pace.count(now_ms, request.node, index.servers, sharers, hurried=hurried, awaited=awaited)
-
-        def whole(group: PgId) -> bool:
-            return is_whole(index, state.repairs, self.answers, group)
-
-        delete: tuple[ChunkId, ...] = ()
-        if not upkeep.deletions_held:
-            delete = state.garbage.orders(target) or state.evictions.orders(txn, index, target, now_ms, whole)
-        copies_max = min(COPIES_PER_REPLY_MAX // sharers, COPIES_ORDERED_MAX)
-        return m.TargetOrders(
-            target,
-            True,
-            delete=delete,
-            copy=state.repairs.orders(txn, index, target, now_ms, self.answers, copies_max),
-            inventory_after=after,
-            inventory_count=count or 1,
-            inventory_paused=not count,
-            scrub=m.ScrubOrder(state.scrub_period_ms, upkeep.scrub_requested_ns or 0, state.scrub_bytes_per_s),
-        )
+    def _next_parts(
+        self, txn: ReadTxn, index: MapIndex, known: Iterable[TargetId], request: m.Heartbeat, beside: Beside | None
+    ) -> dict[TargetId, tuple[int, int, bool]]:
+        """For each target, as in its orders: where its next part begins, the count, and whether it is paused."""
+        repairs, pace, now_ms = self._state.repairs, self._pace, self._now_ms()
+        afters: dict[TargetId, int] = {}
+        urgent: list[TargetId] = []
+        for target in known:
+            afters[target], is_urgent = repairs.next_part(index, target)
+            if is_urgent and len(index.targets) > SMALL_POOL_TARGETS_MAX:
+                repairs.pass_empty(txn, index, target)
+                afters[target], is_urgent = repairs.next_part(index, target)
+            if is_urgent:
+                urgent.append(target)
+        counts: dict[TargetId, int] = {}
+        is_beside, awaited = beside is not None, any(map(index.is_awaited, urgent))
+        may_ask = beside is None or beside.has_room(awaited=awaited)
+        if may_ask and (count := usual_count(now_ms, request.node, index.servers, is_beside=is_beside)):
+            due = (t for t, after in afters.items() if after or t in urgent or pace.may_begin(now_ms, t, index.members))
+            counts = {target: count for target in due if target not in self._comparing}
+        is_hurried = may_ask and bool(urgent) and pace.may_hurry(now_ms, awaited=awaited)
+        if is_hurried:
+            useful = {t: repairs.useful_chunks(index, t) for t in urgent if t not in self._comparing}
+            counts |= pace.hurry(useful, len(request.targets), is_beside=is_beside)
+        # With a high count the next heartbeat comes soon, and by then the part that is being compared is done.
+        idle = INVENTORY_HURRIED_MAX if is_hurried and not counts else 1
+        return {target: (after, counts.get(target, idle), target not in counts) for target, after in afters.items()}
 
     def answers(self, target: TargetId) -> bool:
         """Whether a target has sent a heartbeat recently, and is in service."""

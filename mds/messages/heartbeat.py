@@ -9,6 +9,7 @@ from shoalfs.transport.base.method import Message
 BEING_OPENED: Final = "is being opened"
 """Instead of a failure: the target will be back by itself, so it is not replaced, however long that takes."""
 ABSENCE_TOLD_MS: Final = 15_000  # between two reports of a target that its server does not serve
+INVENTORY_CHUNKS_MAX: Final = 32_000  # of all targets in one heartbeat: 800 KB
 
 
 class CopyFailed(Message, frozen=True):
@@ -114,7 +115,8 @@ class ScrubOrder(Message, frozen=True):
 
 class TargetOrders(Message, frozen=True):
     """``delete`` and ``copy`` are complete: the target does not start earlier orders that are missing here.
-    ``inventory_after`` and ``inventory_count``: the next part of the inventory to report."""
+    ``inventory_after`` and ``inventory_count``: the next part of the inventory to report. The server divides the count
+    by the number of its targets, and may list fewer."""
 
     target: TargetId
     known: bool  # False: register again

@@ -1,30 +1,40 @@
 """How much of their inventories chunkservers report at a time, so that the leader has time for other requests. Pure.
 
-The thread that compares inventories also answers all metadata requests. A new leader knows nothing of any target, and
-all servers together could keep this thread busy for hours. So only HURRIED_PER_S_MAX chunks a second are for urgent
-reports, which are large as long as some of these are left. All other reports have the usual size, and many servers
-take turns with them, because a part costs as much as thirty chunks before its first one is compared. Half of the urgent
-ones are reserved for targets on which a change of the map waits: those that came back, and members that joined a group.
-The others count double in a large cluster, where they go on for hours after each failover.
+The thread that takes inventories also answers all metadata requests. A new leader knows nothing of any target, and all
+servers together could keep this thread busy for hours. So urgent reports get HURRIED_US_PER_S_MAX of its time, by the
+costs below, and so do the copies that they lead to. Half of what is saved up is reserved for targets on which a change
+of the map waits: those that came back, and members that joined a group. All other reports come at a slow rate, and many
+servers take turns with them.
+
+"Beside": other processes compare the inventories, and the thread only passes them on.
 """
 
+from collections.abc import Mapping
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
+from shoalfs.mds.messages import INVENTORY_CHUNKS_MAX
 from shoalfs.transport.base.ids import TargetId
 from shoalfs.transport.base.limits import HEARTBEAT_MS, INVENTORY_HURRIED_MAX, INVENTORY_PER_HEARTBEAT_MAX
 
-HURRIED_PER_S_MAX: Final = 50_000  # a tenth of a core
-USUAL_PER_S_MAX: Final = 15_000
-_USUAL_PER_BEAT_MAX: Final = USUAL_PER_S_MAX * HEARTBEAT_MS // 1000
-_LARGE_SERVERS: Final = 100
+HURRIED_US_PER_S_MAX: Final = 70_000
+USUAL_PER_S_MAX: Final = 15_000  # chunks of all servers together
+USUAL_BESIDE_PER_S_MAX: Final = 64_000
+
+# What it costs the thread (bench/scale_units.py).
+CHUNK_US: Final = 2.0
+CHUNK_BESIDE_US: Final = 0.07
+_PART_US: Final = 50
+_HEARTBEAT_US: Final = 400
+_COPY_US: Final = 25  # from finding that it is missing to hearing that it was made
+
 _REST_MS_PER_MEMBER: Final = 1  # finding a group's rows takes a hundredth of this
 
 
 class Pace:
     def __init__(self) -> None:
-        self._room = 0.0  # chunks that may be requested urgently now; may fall below 0
+        self._room_us = 0.0  # for urgent reports; may fall below 0
         self._now_ms = 0
         self._rests_until_ms: dict[TargetId, int] = {}
 
@@ -38,17 +48,34 @@ class Pace:
         """The first part of a sweep has come."""
         self._rests_until_ms[target] = now_ms + members * _REST_MS_PER_MEMBER
 
-    def count(self, now_ms: int, node: str, servers: int, sharers: int, *, hurried: bool, awaited: bool) -> int:
-        """How many chunks the server ``node`` may report next, of all its ``sharers`` targets together; 0: it is not
-        its turn. ``awaited``: a change of the map waits for the result."""
-        if hurried:
-            gained = (now_ms - self._now_ms) * HURRIED_PER_S_MAX / 1000
-            self._room, self._now_ms = min(self._room + gained, float(HURRIED_PER_S_MAX)), now_ms
-            if self._room > (0 if awaited else HURRIED_PER_S_MAX // 2):
-                weight = 1 if awaited else 1 + min(1, servers / _LARGE_SERVERS)
-                self._room -= weight * INVENTORY_HURRIED_MAX / max(1, sharers)
-                return INVENTORY_HURRIED_MAX
-        beats = -(-servers * INVENTORY_PER_HEARTBEAT_MAX // _USUAL_PER_BEAT_MAX)  # until its next turn
-        # By chance, because servers beat at their own times, and could miss a fixed turn again and again.
-        is_turn = beats <= 1 or xxh3_64_intdigest(node.encode(), now_ms) % beats == 0
-        return INVENTORY_PER_HEARTBEAT_MAX if is_turn else 0
+    def may_hurry(self, now_ms: int, *, awaited: bool) -> bool:
+        """Whether there is time for urgent reports. ``awaited``: a change of the map waits for the result."""
+        gained_us = (now_ms - self._now_ms) * HURRIED_US_PER_S_MAX / 1000
+        self._room_us, self._now_ms = min(self._room_us + gained_us, float(HURRIED_US_PER_S_MAX)), now_ms
+        return self._room_us > (0 if awaited else HURRIED_US_PER_S_MAX // 2)
+
+    def hurry(self, useful: Mapping[TargetId, int], sharers: int, *, is_beside: bool) -> dict[TargetId, int]:
+        """The counts for urgent reports in the next heartbeat of a server with ``sharers`` targets. ``useful``: the
+        targets that are to report, each with the number of chunks beyond which it would list in vain."""
+        share = (INVENTORY_CHUNKS_MAX if is_beside else INVENTORY_HURRIED_MAX) // max(1, len(useful))
+        chunks = {target: min(share, count) for target, count in useful.items()}
+        chunk_us = CHUNK_BESIDE_US if is_beside else CHUNK_US
+        self._room_us -= _HEARTBEAT_US + len(chunks) * _PART_US + sum(chunks.values()) * chunk_us
+        # The server divides the count among its targets, and hurries if it is above the usual one.
+        return {target: max(count * sharers, INVENTORY_PER_HEARTBEAT_MAX + 1) for target, count in chunks.items()}
+
+    def found_missing(self, copies: int) -> None:
+        """Ordering them will take time, too."""
+        self._room_us -= copies * _COPY_US
+
+
+def usual_count(now_ms: int, node: str, servers: int, *, is_beside: bool) -> int:
+    """How many chunks the server ``node`` may report next without a hurry, of all its targets together; 0: it is not
+    its turn. It is at most INVENTORY_PER_HEARTBEAT_MAX on average."""
+    count, per_s = INVENTORY_PER_HEARTBEAT_MAX, servers * INVENTORY_PER_HEARTBEAT_MAX * 1000 // HEARTBEAT_MS
+    if per_s <= USUAL_PER_S_MAX:
+        return count
+    count, per_s = (INVENTORY_CHUNKS_MAX, min(per_s, USUAL_BESIDE_PER_S_MAX)) if is_beside else (count, USUAL_PER_S_MAX)
+    beats = -(-servers * count * 1000 // (per_s * HEARTBEAT_MS))  # until its next turn
+    # By chance, because servers beat at their own times, and could miss a fixed turn again and again.
+    return count if xxh3_64_intdigest(node.encode(), now_ms) % beats == 0 else 0

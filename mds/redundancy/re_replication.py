@@ -15,17 +15,14 @@ Two rules make the result reliable:
   when the target confirms that it stored the chunk durably with the hash in the order, or when no file uses the chunk
   any more.
 
-If this leader dies, nothing is lost for good: the next one sweeps again.
+A group that no file uses needs no sweep. If this leader dies, nothing is lost for good: the next one sweeps again.
 """
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Iterable
 from itertools import filterfalse
 from typing import Final, NamedTuple
-
-import msgspec
 
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import (
@@ -40,7 +37,8 @@ from shoalfs.mds.messages import (
     TargetState,
 )
 from shoalfs.mds.redundancy import used_chunks
-from shoalfs.mds.redundancy.group_sweeps import Detour, GroupSweeps
+from shoalfs.mds.redundancy.group_sweeps import Detour
+from shoalfs.mds.redundancy.target_view import LACK_CERTAIN_MS, NEVER, Lack, TargetView
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.transport.base.errors import ChunkCorrupt, ChunkMissing, TargetFull
@@ -48,38 +46,18 @@ from shoalfs.transport.base.fragments import Fragment
 from shoalfs.transport.base.ids import CHUNK_SEQUENCE_BITS, ChunkId, PgId, TargetId, chunk_pg
 from shoalfs.transport.base.limits import COPIES_ORDERED_MAX, COPY_RETRY_MS_MAX, INVENTORY_HURRIED_MAX
 
-INVENTORY_ROWS_MAX: Final = 2 * INVENTORY_HURRIED_MAX  # metadata rows compared for one part of an inventory
 LACKS_PER_TARGET_MAX: Final = 4_000  # known missing chunks of a target; at this number its inventory pauses
 LACKS_SHARED: Final = 16_000  # about the same for all targets together: each heartbeat and each status looks at them
 DETOUR_CHUNKS_MIN: Final = INVENTORY_HURRIED_MAX  # a target with fewer chunks is swept in a moment
 COPY_SOURCES_MAX: Final = 3  # in one order
-LACK_CERTAIN_MS: Final = 2_000  # a chunk that is missing for this long was not just stored during the inventory
 COPY_SOURCES_PER_ORDER: Final = 12  # on average, where fragments are rebuilt, so that a reply fits one message
 COPY_RETRY_MS_MIN: Final = 1_000  # a failed copy is ordered again after this; the pause doubles up to COPY_RETRY_MS_MAX
 
-_NEVER = -1
+_PART_CHUNKS_MIN: Final = 100
 _SPEED_WINDOW_MS = 30_000
 
 Answers = Callable[[TargetId], bool]
 """Whether a target has sent a heartbeat recently and is in service."""
-
-
-@dataclass(slots=True)
-class Lack:
-    """A missing copy. ``deep``: the target may have it damaged; else it was not in the inventory, maybe because it was
-    stored while this was on its way. ``ordered``: the target has not answered the order to fetch it yet."""
-
-    chunk_bytes: int
-    chunk_hash: bytes
-    deep: bool
-    since_ms: int
-    ordered: bool = False
-    failures: int = 0
-    no_room: bool = False  # the last attempt failed for lack of space
-    not_before_ms: int = 0
-
-    def is_certain(self, now_ms: int) -> bool:
-        return self.deep or now_ms - self.since_ms >= LACK_CERTAIN_MS
 
 
 class _Copies(NamedTuple):
@@ -87,67 +65,15 @@ class _Copies(NamedTuple):
     spare: int  # as MapIndex.spare
 
 
-@dataclass
-class _View:
-    """What is known of a target since it last registered. Invariant: ``lacking`` counts ``lacks`` by group."""
+class Comparison(NamedTuple):
+    """A part of an inventory that the leader has asked for. ``map_epoch``: as in the report. It counts for ``view``
+    only, which a new leadership or registration replaces."""
 
-    target_epoch: int
-    expected: int = 0  # the next part of the inventory begins after this id
-    began_epoch: int = _NEVER  # of the map, as the target knew it when the present sweep began
-    swept_epoch: int = _NEVER  # the same for the last sweep that ended
-    lacks: dict[ChunkId, Lack] = field(default_factory=dict)  # at most LACKS_PER_TARGET_MAX
-    lacking: Counter[PgId] = field(default_factory=Counter)
-    sweep_bytes: Counter[PgId] = field(default_factory=Counter)
-    room_bytes: float = 0.0  # what may be copied now; below 0 after a large chunk
-    room_ms: int = 0  # when that was computed
-    full_at_bytes: int | None = None  # what it held when a copy did not fit; None: it has space, as far as is known
-    is_large: bool = False
-    groups: GroupSweeps = field(default_factory=GroupSweeps)
-
-    def has_seen(self, group: PlacementGroup) -> bool:
-        """Whether the group was compared since it has its present members."""
-        return self.swept_epoch >= group.epoch or self.groups.has_seen(group)
-
-    def unseen(self, index: MapIndex, target: TargetId) -> Iterator[PlacementGroup]:
-        if self.swept_epoch >= index.needed_epoch(target):
-            return iter(())
-        return filterfalse(self.has_seen, map(index.groups.__getitem__, index.member_of(target)))
-
-    def compared_bytes(self, group: PlacementGroup) -> int:
-        """How far the comparison of a group has come that was not seen yet."""
-        if self.groups.detour is not None and self.groups.detour.group == group.id:
-            return self.groups.detour.swept_bytes[group.id]
-        return self.sweep_bytes[group.id] if self.began_epoch >= group.epoch else 0
-
-    def add(self, chunk: ChunkId, lack: Lack) -> None:
-        if chunk not in self.lacks:
-            self.lacks[chunk] = lack
-            self.lacking[chunk_pg(chunk)] += 1
-
-    def note_lacks(self, run: used_chunks.Run, here: Mapping[ChunkId, bytes], since_ms: int, lacks_max: int) -> int:
-        """Compare the run with the hashes ``here``, until so many chunks are missing. Returns how many were
-        compared."""
-        for count, (chunk, length, digest) in enumerate(zip(run.chunks, run.lengths, run.hashes, strict=True)):
-            if len(self.lacks) >= lacks_max:
-                return count
-            if digest and here.get(chunk) != digest:
-                self.add(chunk, Lack(length, digest, chunk in here, since_ms))
-            elif (lack := self.lacks.get(chunk)) and not lack.deep and not lack.ordered:
-                self.drop(chunk)  # it was stored while the last inventory was on its way
-        return len(run.chunks)
-
-    def has_room_again(self, now_ms: int) -> None:
-        """Something was deleted: copies that did not fit are tried again at once."""
-        self.full_at_bytes = None
-        for lack in self.lacks.values():
-            if lack.no_room:
-                lack.no_room, lack.not_before_ms = False, now_ms
-
-    def drop(self, chunk: ChunkId) -> Lack | None:
-        lack = self.lacks.pop(chunk, None)
-        if lack is not None:
-            self.lacking[chunk_pg(chunk)] -= 1
-        return lack
+    target: TargetId
+    view: TargetView
+    is_detour: bool
+    map_epoch: int
+    part: used_chunks.Part
 
 
 class ReReplication:
@@ -155,7 +81,7 @@ class ReReplication:
 
     def __init__(self, bytes_per_s: int) -> None:
         self.bytes_per_s = bytes_per_s
-        self._views: dict[TargetId, _View] = {}
+        self._views: dict[TargetId, TargetView] = {}
         self._lack_counts: dict[TargetId, int] = {}  # after each target's last comparison
         self._recent: deque[tuple[int, int]] = deque()  # (time, bytes) of copies in the last _SPEED_WINDOW_MS
         self.group_bytes: dict[PgId, int] = {}  # of the chunks in use, as of the last sweep of a member
@@ -172,12 +98,12 @@ class ReReplication:
 
     # --- reports -----------------------------------------------------------------------------------------------------
 
-    def heard(self, txn: ReadTxn, index: MapIndex, report: TargetReport, now_ms: int) -> list[ChunkId]:
-        """Process a report of a target. Returns those chunks of its inventory that are not in use in any of its groups;
-        the caller finds out what they are."""
+    def heard(self, txn: ReadTxn, index: MapIndex, report: TargetReport, now_ms: int) -> Comparison | None:
+        """Process a report of a target. Returns its inventory if that is the part which comes next; the caller has it
+        compared, and calls :meth:`compared`."""
         view = self._views.get(report.target)
         if view is None or view.target_epoch != report.epoch:
-            view = self._views[report.target] = _View(report.epoch, room_ms=now_ms)
+            view = self._views[report.target] = TargetView(report.epoch, room_ms=now_ms)
         for chunk in report.copied:
             lack = view.drop(chunk)
             if lack is not None:
@@ -190,62 +116,60 @@ class ReReplication:
                 view.full_at_bytes = report.used_bytes
         for chunk in report.damaged:
             self.suspect(txn, index, report.target, chunk, now_ms)
-        view.is_large = report.chunks >= DETOUR_CHUNKS_MIN
-        if report.inventory_through <= report.inventory_after:
-            return []
-        if view.groups.detour is not None and report.inventory_after == view.groups.detour.expected:
-            self._compare_detour(txn, index, view, report, now_ms)
-            return []
-        if report.inventory_after != view.expected:
-            return []  # it was processed already, or an earlier leader requested it
-        if report.inventory_after == 0:
-            view.began_epoch = report.map_epoch
+        view.chunks = report.chunks
+        after, through, detour = report.inventory_after, report.inventory_through, view.groups.detour
+        if through <= after:
+            return None
+        is_detour = detour is not None and after == detour.expected
+        if detour is not None and is_detour:
+            through = min(through, detour.last)
+        elif after != view.expected:
+            return None  # it was processed already, or an earlier leader requested it
+        elif not after and not report.map_epoch and through < keys.U64_MAX:
+            return None  # its server has just started and knows no map: the whole sweep would count for nothing
+        groups = used_chunks.memberships(index, report.target, after, through)
+        missing_max = self._lacks_max(report.target, view)
+        part = used_chunks.Part(after, through, report.inventory, report.inventory_hashes, groups, missing_max)
+        return Comparison(report.target, view, is_detour, report.map_epoch, part)
+
+    def compared(self, index: MapIndex, asked: Comparison, found: used_chunks.Difference, now_ms: int) -> int:
+        """Take what was found in any state of the store since :meth:`heard` returned ``asked``; the map may have
+        changed since. A target has one comparison at a time. Returns how many more copies are known to be missing."""
+        target, view, part = asked.target, asked.view, asked.part
+        if self._views.get(target) is not view:
+            return 0
+        # In the first sweep of a target, a chunk that its inventory lacks was hardly stored just now.
+        since_ms = now_ms if view.has_seen_all(index, target) else now_ms - LACK_CERTAIN_MS
+        known = len(view.lacks)
+        through, used_bytes = view.note_lacks(part.after, found, since_ms, self._lacks_max(target, view))
+        if view.lacks:
+            self._lack_counts[target] = len(view.lacks)
+        view.useful = bisect_right(part.chunks, through) if through < part.through else None
+        if asked.is_detour:
+            detour = view.groups.detour
+            assert detour is not None, "only its last part ends it"
+            detour.swept_bytes.update(used_bytes)
+            if view.groups.compared(through, asked.map_epoch) and index.is_member(target, detour.group):
+                self.group_bytes[detour.group] = detour.swept_bytes[detour.group]
+        else:
+            self._swept(asked, through, used_bytes, index)
+        return max(0, len(view.lacks) - known)
+
+    def _swept(self, asked: Comparison, through: int, used_bytes: dict[PgId, int], index: MapIndex) -> None:
+        view = asked.view
+        if asked.part.after == 0:
+            view.began_epoch = asked.map_epoch
             view.sweep_bytes.clear()
-        through, unused = self._compare(txn, index, view, report, now_ms)
+        view.sweep_bytes.update(used_bytes)
         view.expected = through
         if through >= keys.U64_MAX:
-            view.expected, view.swept_epoch = 0, view.began_epoch
+            view.expected, view.swept_epoch, view.seen_epoch = 0, view.began_epoch, NEVER
             view.groups.forget_through(view.swept_epoch)
-            self.group_bytes.update((group, view.sweep_bytes[group]) for group in index.member_of(report.target))
-        return unused
+            # Of a group that it joined meanwhile, the sweep has seen a part at most.
+            seen = (group for group in index.member_of(asked.target) if index.groups[group].epoch <= view.swept_epoch)
+            self.group_bytes.update((group, view.sweep_bytes[group]) for group in seen)
 
-    def _compare_detour(self, txn: ReadTxn, index: MapIndex, view: _View, report: TargetReport, now_ms: int) -> None:
-        detour = view.groups.detour
-        assert detour is not None
-        part = msgspec.structs.replace(report, inventory_through=min(report.inventory_through, detour.last))
-        # The copy shares what the target lacks; the bytes of the sweep are not counted twice.
-        through, _ = self._compare(txn, index, replace(view, sweep_bytes=detour.swept_bytes), part, now_ms)
-        if view.groups.compared(through, report.map_epoch) and index.is_member(report.target, detour.group):
-            self.group_bytes[detour.group] = detour.swept_bytes[detour.group]
-
-    def _compare(
-        self, txn: ReadTxn, index: MapIndex, view: _View, report: TargetReport, now_ms: int
-    ) -> tuple[int, list[ChunkId]]:
-        """Find the missing copies in one part of an inventory. Returns up to where it was compared, which may be less
-        than the part covers, and the target's chunks there that are not in use in its groups."""
-        inventory, compared = used_chunks.Inventory(report), 0
-        # In the first sweep of a target, a chunk that its inventory lacks was hardly stored just now.
-        since_ms = now_ms - LACK_CERTAIN_MS if next(view.unseen(index, report.target), None) else now_ms
-        lacks_max = self._lacks_max(report.target, view)
-        before = report.inventory_after
-        for run in used_chunks.runs(txn, index, report):
-            if compared >= INVENTORY_ROWS_MAX or len(view.lacks) >= lacks_max:
-                return before, inventory.unused(before)
-            count, here = len(run.chunks), inventory.differing(run)
-            if here is None and view.lacking[run.group]:
-                here = dict(zip(run.chunks, run.hashes, strict=True))
-            if here is not None:
-                count = view.note_lacks(run, here, since_ms, lacks_max)
-                self._lack_counts[report.target] = len(view.lacks)
-            compared += count
-            view.sweep_bytes[run.group] += sum(run.lengths[:count])
-            assert count, "there was room for one more missing copy"
-            before = run.chunks[count - 1]
-            if count < len(run.chunks):
-                return before, inventory.unused(before)
-        return report.inventory_through, inventory.unused(report.inventory_through)
-
-    def _lacks_max(self, target: TargetId, view: _View) -> int:
+    def _lacks_max(self, target: TargetId, view: TargetView) -> int:
         """What others leave of LACKS_SHARED, and enough for its orders. Copies that have failed do not count, so that
         lost chunks hide no others."""
         self._lack_counts.pop(target, None)
@@ -270,7 +194,7 @@ class ReReplication:
         self.copied_bytes += copied_bytes
         self._recent.append((now_ms, copied_bytes))
 
-    def _note_failure(self, txn: ReadTxn, index: MapIndex, view: _View, failed: CopyFailed, now_ms: int) -> None:
+    def _note_failure(self, txn: ReadTxn, index: MapIndex, view: TargetView, failed: CopyFailed, now_ms: int) -> None:
         lack = view.lacks.get(failed.chunk)
         if lack is None:
             return
@@ -284,20 +208,43 @@ class ReReplication:
 
     # --- orders ------------------------------------------------------------------------------------------------------
 
+    def pass_empty(self, txn: ReadTxn, index: MapIndex, target: TargetId) -> None:
+        """Take groups that no file uses as seen, without asking the target: a new pool has dozens on each. What is
+        committed later has receipts of the present members, as after any comparison."""
+        view = self._views.get(target)
+        if view is None or view.swept_epoch == NEVER or view.has_seen_all(index, target):
+            return
+        for group in view.unseen(index, target):
+            if not used_chunks.is_empty(txn, group.id):
+                return
+            view.groups.swept[group.id], self.group_bytes[group.id] = group.epoch, 0
+
     def next_part(self, index: MapIndex, target: TargetId) -> tuple[int, bool]:
         """Where the target's next part of the inventory begins, and whether it is urgent, because its missing copies
         are not known."""
         view = self._views.get(target)
         if view is None:
             return 0, True
-        is_first = view.swept_epoch == _NEVER
+        is_first = view.swept_epoch == NEVER
+        is_urgent = is_first or not view.has_seen_all(index, target)
+        is_large = view.chunks >= DETOUR_CHUNKS_MIN
         # Until the first sweep has ended, no group was seen, and those that move come first.
-        if view.is_large and view.groups.detour is None and (not is_first or index.is_awaited(target)):
+        if is_urgent and is_large and view.groups.detour is None and (not is_first or index.is_awaited(target)):
             due = next((group for group in view.unseen(index, target) if group.leaving or not is_first), None)
             view.groups.detour = None if due is None else Detour.of(due.id)
         if view.groups.detour is not None:
             return view.groups.detour.expected, True
-        return view.expected, is_first or next(view.unseen(index, target), None) is not None
+        return view.expected, is_urgent
+
+    def useful_chunks(self, index: MapIndex, target: TargetId) -> int:
+        """About how many chunks the target's next part can have that are compared: it lists on behind a detour, and
+        behind the missing copies that end a comparison."""
+        view = self._views[target]
+        if view.useful is not None:
+            return 2 * view.useful + _PART_CHUNKS_MIN
+        if view.groups.detour is not None:
+            return 2 * view.chunks // max(1, len(index.member_of(target))) + _PART_CHUNKS_MIN
+        return view.chunks + _PART_CHUNKS_MIN
 
     def orders(
         self,
@@ -332,7 +279,7 @@ class ReReplication:
             room -= len(good)
         return tuple(orders)
 
-    def _choose(self, index: MapIndex, view: _View, count: int, now_ms: int, answers: Answers) -> list[ChunkId]:
+    def _choose(self, index: MapIndex, view: TargetView, count: int, now_ms: int, answers: Answers) -> list[ChunkId]:
         due = [
             chunk
             for chunk, lack in view.lacks.items()
@@ -357,7 +304,7 @@ class ReReplication:
             chosen.append(chunk)
         return chosen
 
-    def _room(self, view: _View, now_ms: int) -> float:
+    def _room(self, view: TargetView, now_ms: int) -> float:
         """Update and return how many bytes may be copied to or from a target now."""
         gained = (now_ms - view.room_ms) * self.bytes_per_s / 1000
         view.room_bytes = min(view.room_bytes + gained, float(self.bytes_per_s))
@@ -402,7 +349,7 @@ class ReReplication:
     def is_in_sync(self, index: MapIndex, target: TargetId) -> bool:
         """Whether the target was seen to have every chunk of all its groups since it last registered."""
         view = self._views.get(target)
-        if view is None or view.swept_epoch == _NEVER or view.target_epoch != index.targets[target].epoch:
+        if view is None or view.swept_epoch == NEVER or view.target_epoch != index.targets[target].epoch:
             return False
         return all(self.has_all(index.groups[group], target) for group in index.member_of(target))
 
@@ -438,7 +385,7 @@ class ReReplication:
             last_copies=copies[1],
             lost_chunks=copies[0],
             groups_moving=len(index.moving) + index.resizing,
-            targets_syncing=sum(t.state is TargetState.SYNCING for t in index.map.targets),
+            targets_syncing=sum(t.state is TargetState.SYNCING for t in index.unusual.values()),
             copied_chunks=self.copied_chunks,
             copied_bytes=self.copied_bytes,
             bytes_per_s=bytes_per_s,
@@ -451,14 +398,14 @@ class ReReplication:
 
     def _waiting_bytes(self, index: MapIndex) -> int:
         """Of the groups that wait for their turn to leave a target, while others move."""
-        leaving = [target.id for target in index.targets.values() if target.leaves] if index.moving else []
+        leaving = [target.id for target in index.unusual.values() if target.leaves] if index.moving else []
         return sum(self.group_bytes.get(group, 0) for target in leaving for group in index.member_of(target))
 
     def _uncompared_bytes(self, group: PlacementGroup) -> int:
         """What the new members of a moving group lack and have not listed. They are those whose comparison is furthest
         behind, because it pauses for copies."""
         total_bytes = self.group_bytes.get(group.id, 0)
-        views = [self._views.get(target) or _View(0) for target in group.targets]
+        views = [self._views.get(target) or TargetView(0) for target in group.targets]
         rests = [max(0, total_bytes - view.compared_bytes(group)) for view in views if not view.has_seen(group)]
         return sum(sorted(rests, reverse=True)[: len(group.leaving)])
 
@@ -469,7 +416,7 @@ class ReReplication:
         view = self._views.get(target)
         if view is None:
             return 0.0
-        if next(view.unseen(index, target), None) is None:
+        if view.has_seen_all(index, target):
             return 1.0
         groups = index.member_of(target)
         return bisect_left(groups, view.expected >> CHUNK_SEQUENCE_BITS) / len(groups)

@@ -1,6 +1,8 @@
-"""What a target should have: the chunks that files use in its groups, read in runs. Pure.
+"""Compares a part of a target's inventory with the chunks that files use in its groups. Pure.
 
-Nearly all runs equal the target's inventory, and are compared as a whole, at a fraction of the cost of each chunk.
+:func:`compare` needs the store and nothing of the leader's memory, so another process can run it
+(:mod:`shoalfs.mds.leader.comparers`). The rows are read in runs. Nearly all runs equal the inventory, and are compared
+as a whole, at a fraction of the cost of each chunk.
 """
 
 import re
@@ -11,17 +13,60 @@ from itertools import islice, repeat
 from typing import Final, NamedTuple
 
 from shoalfs.mds.cluster.map_index import MapIndex
-from shoalfs.mds.messages import TargetReport
+from shoalfs.mds.messages import ChunkClass
+from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.ids import CHUNK_SEQUENCE_BITS, ChunkId, PgId
+from shoalfs.transport.base.fragments import fragment_bytes, fragment_hash
+from shoalfs.transport.base.ids import CHUNK_SEQUENCE_BITS, ChunkId, PgId, TargetId, chunk_pg
+from shoalfs.transport.base.method import Message
+
+HASH_BYTES: Final = 16
+OTHERS_MAX: Final = 4_000  # in one difference; the next sweep finds the rest
 
 _RUN_CHUNKS_MAX: Final = 128
-_HASH_BYTES: Final = 16
-_HASH: Final = re.compile(b".{%d}" % _HASH_BYTES, re.DOTALL)  # the quickest way to cut bytes into pieces
+_HASH: Final = re.compile(b".{%d}" % HASH_BYTES, re.DOTALL)  # the quickest way to cut bytes into pieces
+
+Membership = tuple[PgId, int, int]
+"""A group, the number of data fragments of its chunks (1: it has copies), and the target's place in it."""
 
 
-class Run(NamedTuple):
+class Part(Message, frozen=True):
+    """All ``chunks`` that a target has above ``after`` and up to ``through``, in rising order, with their hashes.
+    ``groups``: those of the target in this range, in rising order. The comparison ends early after about
+    ``missing_max`` missing copies."""
+
+    after: int
+    through: int
+    chunks: tuple[ChunkId, ...]
+    hashes: bytes
+    groups: tuple[Membership, ...]
+    missing_max: int
+
+
+class Missing(Message, frozen=True):
+    """``is_other``: the target has it with another hash. ``before_bytes``: used in its group before it, in this
+    part."""
+
+    chunk: ChunkId
+    chunk_bytes: int
+    chunk_hash: bytes
+    is_other: bool
+    before_bytes: int
+
+
+class Difference(Message, frozen=True):
+    """Of a part up to ``through``, which may be less than it covers. ``missing``: all, in rising order. ``used_bytes``:
+    what the target should have of each group. ``others``: chunks that it has and that may have to go, because they are
+    of other groups or nothing refers to them."""
+
+    through: int
+    missing: list[Missing]
+    used_bytes: dict[PgId, int]
+    others: dict[ChunkId, ChunkClass]
+
+
+class _Run(NamedTuple):
     """Chunks of one group in rising order, with length and hash of the target's copy or fragment. Not empty."""
 
     group: PgId
@@ -30,20 +75,61 @@ class Run(NamedTuple):
     hashes: Sequence[bytes]
 
 
-class Inventory:
+def memberships(index: MapIndex, target: TargetId, after: int, through: int) -> tuple[Membership, ...]:
+    """For :class:`Part`."""
+    numbers = index.member_of(target)
+    first = bisect_left(numbers, after + 1 >> CHUNK_SEQUENCE_BITS)
+    groups = map(index.groups.__getitem__, numbers[first : bisect_right(numbers, through >> CHUNK_SEQUENCE_BITS)])
+    return tuple([(group.id, index.pools[group.pool].data, group.targets.index(target)) for group in groups])
+
+
+def compare(txn: ReadTxn, part: Part) -> Difference:
+    """Raises DamagedRecord, and BadMessage if the part lists what is no chunk."""
+    inventory, through = _Inventory(part), part.through
+    missing: list[Missing] = []
+    used_bytes: dict[PgId, int] = {}
+    last, rows_left = part.after, len(part.chunks) + 2 * part.missing_max  # old rows without a hash are never missing
+    for run in _runs(txn, part):
+        if last > part.after and (rows_left <= 0 or len(missing) >= part.missing_max):
+            through = last
+            break
+        before_bytes = used_bytes.get(run.group, 0)
+        if (here := inventory.differing(run)) is not None:
+            missing += _missing(run, here, before_bytes)
+        used_bytes[run.group] = before_bytes + sum(run.lengths)
+        last, rows_left = run.chunks[-1], rows_left - len(run.chunks)
+    return Difference(through, missing, used_bytes, _others(txn, part, inventory.unused(through)))
+
+
+def _missing(run: _Run, here: dict[ChunkId, bytes], before_bytes: int) -> Iterator[Missing]:
+    for chunk, length, digest in zip(run.chunks, run.lengths, run.hashes, strict=True):
+        if digest and here.get(chunk) != digest:
+            yield Missing(chunk, length, digest, chunk in here, before_bytes)
+        before_bytes += length
+
+
+def _others(txn: ReadTxn, part: Part, unused: list[ChunkId]) -> dict[ChunkId, ChunkClass]:
+    """Garbage of the target's own groups is left out, and so is what is being written: both take their course."""
+    own = {group for group, _, _ in part.groups}
+    classes = scans.classified(txn, unused).items()
+    found = ((chunk, known) for chunk, known in classes if known is ChunkClass.UNKNOWN or chunk_pg(chunk) not in own)
+    return dict(islice(found, OTHERS_MAX))
+
+
+class _Inventory:
     """A part of an inventory, gone through along with the runs."""
 
-    def __init__(self, report: TargetReport) -> None:
-        self._chunks, self._hashes = report.inventory, report.inventory_hashes
+    def __init__(self, part: Part) -> None:
+        self._chunks, self._hashes = part.chunks, part.hashes
         self._at = 0
         self._unused: list[ChunkId] = []
 
-    def differing(self, run: Run) -> dict[ChunkId, bytes] | None:
+    def differing(self, run: _Run) -> dict[ChunkId, bytes] | None:
         """None if the target has exactly the run. Else what it has within the run's range, with the hashes."""
         start = bisect_left(self._chunks, run.chunks[0], self._at)
         self._unused += self._chunks[self._at : start]
         self._at = bisect_right(self._chunks, run.chunks[-1], start)
-        listed, hashes = self._chunks[start : self._at], self._hashes[_HASH_BYTES * start : _HASH_BYTES * self._at]
+        listed, hashes = self._chunks[start : self._at], self._hashes[HASH_BYTES * start : HASH_BYTES * self._at]
         if listed == run.chunks and hashes == b"".join(run.hashes):
             return None
         self._unused += sorted(set(listed).difference(run.chunks))
@@ -51,23 +137,33 @@ class Inventory:
 
     def unused(self, through: int) -> list[ChunkId]:
         """Those up to this id that were in no run."""
-        return [chunk for chunk in (*self._unused, *self._chunks[self._at :]) if chunk <= through]
+        rest = self._chunks[self._at : bisect_right(self._chunks, through, self._at)]
+        return [*self._unused, *rest]
 
 
-def runs(txn: ReadTxn, index: MapIndex, report: TargetReport) -> Iterator[Run]:
-    """Those within the range of the report's inventory, in rising order. Raises DamagedRecord."""
-    groups = index.member_of(report.target)
-    for group in groups[bisect_left(groups, report.inventory_after + 1 >> CHUNK_SEQUENCE_BITS) :]:
-        first = max(group << CHUNK_SEQUENCE_BITS, report.inventory_after + 1)
-        last = min((group + 1 << CHUNK_SEQUENCE_BITS) - 1, report.inventory_through)
-        if first > last:
-            return
+def _runs(txn: ReadTxn, part: Part) -> Iterator[_Run]:
+    """Those within the range of the part, in rising order."""
+    for group, data, place in part.groups:
+        first = max(group << CHUNK_SEQUENCE_BITS, part.after + 1)
+        last = min((group + 1 << CHUNK_SEQUENCE_BITS) - 1, part.through)
         rows = txn.range(keys.chunk_use(ChunkId(first)), keys.chunk_use(ChunkId(last)) + b"\0")
         while some := list(islice(rows, _RUN_CHUNKS_MAX)):
             chunks = struct.unpack(">" + "xQ" * len(some), b"".join([key for key, _ in some]))
             uses = records.CHUNK_USE.decode_all(some)
-            if index.pool_of(group).data == 1:
-                yield Run(group, chunks, [use.chunk_bytes for use in uses], [use.chunk_hash for use in uses])
+            if data == 1:
+                yield _Run(group, chunks, [use.chunk_bytes for use in uses], [use.chunk_hash for use in uses])
             else:
-                pieces = [index.piece(report.target, chunk, use) for chunk, use in zip(chunks, uses, strict=True)]
-                yield Run(group, chunks, [length for length, _ in pieces], [digest for _, digest in pieces])
+                lengths, hashes = zip(*[_fragment(use, data, place) for use in uses], strict=True)
+                yield _Run(group, chunks, lengths, hashes)
+
+
+def _fragment(use: records.ChunkUse, data: int, place: int) -> tuple[int, bytes]:
+    if not use.fragments:
+        return use.chunk_bytes, use.chunk_hash
+    return fragment_bytes(use.chunk_bytes, data), fragment_hash(use.fragments, place)
+
+
+def is_empty(txn: ReadTxn, group: PgId) -> bool:
+    """Whether no file uses a chunk of the group. Raises DamagedRecord."""
+    first, last = group << CHUNK_SEQUENCE_BITS, (group + 1 << CHUNK_SEQUENCE_BITS) - 1
+    return next(txn.range(keys.chunk_use(ChunkId(first)), keys.chunk_use(ChunkId(last)) + b"\0"), None) is None

@@ -20,6 +20,7 @@ from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.store_format import format_store
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
+from shoalfs.mds.redundancy import used_chunks
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.memory_store import MemoryStore
 
@@ -61,6 +62,12 @@ def groups(disks, replicas=3, *, one_by_one=False):
                     members[other.id] = other.node
             made.append(m.PlacementGroup(len(made) + 1, 1, tuple(members), (), 1))
     return tuple(made)
+
+
+def hear(repairs, txn, index, report, now_ms):
+    """A report, with the comparison of its inventory."""
+    if (asked := repairs.heard(txn, index, report, now_ms)) is not None:
+        repairs.compared(index, asked, used_chunks.compare(txn, asked.part), now_ms)
 
 
 class InventedCluster:
@@ -131,7 +138,7 @@ class InventedCluster:
                 return changes
             finally:
                 self.held_s.append(time.process_time() - began)
-            outcomes = self.apply(proposal)
+            outcomes = self.apply(proposal) if proposal.requests else []
             changes += len(outcomes)
 
     def apply(self, proposal):

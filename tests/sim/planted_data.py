@@ -240,18 +240,18 @@ def inventories_tell_a_map_that_came_after_an_order(stack: ExitStack) -> None:
 def inventories_are_compared_without_hashes(stack: ExitStack) -> None:
     """A chunk that is there is right."""
 
-    def make(compare: Any) -> Any:
-        def _compare(self: Any, txn: Any, index: Any, view: Any, report: Any, now_ms: int) -> Any:
+    def make(heard: Any) -> Any:
+        def with_right_hashes(self: Any, txn: Any, index: Any, report: Any, now_ms: int) -> Any:
             uses = [records.CHUNK_USE.load(txn, keys.chunk_use(chunk)) for chunk in report.inventory]
             hashes = b"".join(
                 index.piece(report.target, chunk, use)[1] if use else bytes(16)
                 for chunk, use in zip(report.inventory, uses, strict=True)
             )
-            return compare(self, txn, index, view, msgspec.structs.replace(report, inventory_hashes=hashes), now_ms)
+            return heard(self, txn, index, msgspec.structs.replace(report, inventory_hashes=hashes), now_ms)
 
-        return _compare
+        return with_right_hashes
 
-    replaced(stack, ReReplication, "_compare", make)
+    replaced(stack, ReReplication, "heard", make)
 
 
 @bug("damage")

@@ -108,12 +108,18 @@ class Server:
                     disk.id = target.id
 
     async def _beat(self, leader, state):
+        sent = self.heartbeat(state)
+        if sent.targets:
+            self.obey(state, sent, (await leader.call(m.HEARTBEAT, sent)).body)
+
+    def heartbeat(self, state):
         disks = {disk.uuid: disk for disk in self.disks if state.is_registered(disk.uuid)}
-        if not disks:
-            return
         parts = {uuid: state.next_part(uuid) for uuid in disks if state.wants_inventory(uuid)}
-        sent = state.heartbeat({uuid: disk.condition(parts.get(uuid)) for uuid, disk in disks.items()})
-        state.answered(sent, (await leader.call(m.HEARTBEAT, sent)).body)
+        return state.heartbeat({uuid: disk.condition(parts.get(uuid)) for uuid, disk in disks.items()})
+
+    def obey(self, state, sent, reply):
+        disks = {disk.uuid: disk for disk in self.disks}
+        state.answered(sent, reply)
         while (work := state.begin_copy()) is not None:
             disk, chunk = disks[work[0]], work[1].chunk
             if not disk.has(chunk):

@@ -1,9 +1,9 @@
 """What a chunkserver says to the metadata service, beat by beat."""
 
 from shoalfs.chunkserver.heartbeat.report_state import DAMAGED_REPORTED_MAX, Condition, Part, ReportState
-from shoalfs.mds.messages import CopyFailed, CopyOrder, CopySource, HeartbeatReply, TargetOrders
+from shoalfs.mds.messages import INVENTORY_CHUNKS_MAX, CopyFailed, CopyOrder, CopySource, HeartbeatReply, TargetOrders
 from shoalfs.transport.base.ids import ChunkId, TargetId
-from shoalfs.transport.base.limits import INVENTORY_HURRIED_MAX, INVENTORY_PER_HEARTBEAT_MAX, ORDERS_PER_HEARTBEAT_MAX
+from shoalfs.transport.base.limits import INVENTORY_PER_HEARTBEAT_MAX, ORDERS_PER_HEARTBEAT_MAX
 
 A, B = b"a" * 16, b"b" * 16
 ALL_IDS = (1 << 64) - 1
@@ -116,7 +116,7 @@ def test_the_service_says_which_part_of_the_inventory_is_next():
     assert membership.next_part(A) == (0, INVENTORY_PER_HEARTBEAT_MAX // 2, 0)
     assert not membership.is_hurried
     beat_both(membership, orders(inventory_after=77, inventory_count=1 << 20, epoch=5))
-    assert membership.next_part(A) == (77, INVENTORY_HURRIED_MAX // 2, 5)
+    assert membership.next_part(A) == (77, INVENTORY_CHUNKS_MAX // 2, 5)
     assert membership.is_hurried
     membership.registered(A, TargetId(1), 12)
     assert membership.next_part(A).after == 0

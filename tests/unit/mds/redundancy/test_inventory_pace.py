@@ -5,15 +5,17 @@ import heapq
 import pytest
 
 from shoalfs.chunkserver.heartbeat.agent import HURRIED_BEAT_MS
-from shoalfs.mds.redundancy.inventory_pace import HURRIED_PER_S_MAX, USUAL_PER_S_MAX, Pace
+from shoalfs.mds.messages import INVENTORY_CHUNKS_MAX
+from shoalfs.mds.redundancy import inventory_pace
+from shoalfs.mds.redundancy.inventory_pace import HURRIED_US_PER_S_MAX, USUAL_PER_S_MAX, Pace, usual_count
 from shoalfs.transport.base.limits import HEARTBEAT_MS, INVENTORY_PER_HEARTBEAT_MAX
 
 
-def sweeps(servers, chunks_of, awaited=frozenset(), seconds=600):
+def sweeps(servers, chunks_of, awaited=frozenset(), seconds=600, *, is_beside=False):
     """Servers that beat as chunkservers do until all that they have was compared. Returns when each was done, in ms,
     and how many chunks were compared in each second."""
     pace, left, done, compared = Pace(), dict.fromkeys(range(servers), chunks_of), {}, [0] * seconds
-    beats = [(1_000_000 + server, server, INVENTORY_PER_HEARTBEAT_MAX) for server in left]
+    beats = [(1_000_000 + server * 1_000 // servers, server, INVENTORY_PER_HEARTBEAT_MAX) for server in left]
     heapq.heapify(beats)
     while beats and beats[0][0] < 1_000_000 + seconds * 1_000:
         now_ms, server, count = heapq.heappop(beats)
@@ -23,7 +25,9 @@ def sweeps(servers, chunks_of, awaited=frozenset(), seconds=600):
         if not left[server]:
             done.setdefault(server, now_ms - 1_000_000)
             continue
-        count = pace.count(now_ms, str(server), servers, 1, hurried=True, awaited=server in awaited)
+        count = usual_count(now_ms, str(server), servers, is_beside=is_beside)
+        if pace.may_hurry(now_ms, awaited=server in awaited):
+            count = pace.hurry({1: left[server]}, 1, is_beside=is_beside)[1]
         pause_ms = HURRIED_BEAT_MS if count > INVENTORY_PER_HEARTBEAT_MAX else HEARTBEAT_MS
         heapq.heappush(beats, (now_ms + pause_ms, server, count))
     return done, compared
@@ -32,15 +36,22 @@ def sweeps(servers, chunks_of, awaited=frozenset(), seconds=600):
 def test_a_small_cluster_is_looked_through_at_once():
     done, _ = sweeps(5, 20_000)
     assert len(done) == 5
-    assert max(done.values()) < 3_000
+    assert max(done.values()) < 5_000
 
 
 def test_inventories_after_an_election_do_not_fill_the_thread():
     done, compared = sweeps(200, 50_000)
     assert len(done) == 200
+    hurried_per_s = HURRIED_US_PER_S_MAX / inventory_pace.CHUNK_US
     # What the first beats report was told by the leader before; and what was saved up is spent first.
     for second in range(5, len(compared) - 10):
-        assert sum(compared[second : second + 10]) <= 10 * (HURRIED_PER_S_MAX + USUAL_PER_S_MAX) + HURRIED_PER_S_MAX
+        assert sum(compared[second : second + 10]) <= 10 * (hurried_per_s + USUAL_PER_S_MAX) + hurried_per_s
+
+
+def test_beside_the_thread_a_hundredth_of_three_billion_copies_takes_a_minute():
+    done, _ = sweeps(200, 150_000, is_beside=True)
+    assert len(done) == 200
+    assert max(done.values()) < 70_000
 
 
 def test_whom_somebody_waits_for_comes_first():
@@ -49,13 +60,23 @@ def test_whom_somebody_waits_for_comes_first():
     assert sorted(done.values())[100] > 50_000
 
 
-def test_at_rest_many_servers_share_what_one_thread_can_compare():
+def test_copies_that_were_found_missing_hold_back_the_search_for_more():
     pace = Pace()
-    for servers, count in ((1, 1_000), (15, 1_000), (150, 100), (600, 25)):
-        times = range(0, 20_000 * HEARTBEAT_MS, HEARTBEAT_MS)
-        asked = [pace.count(now_ms, "node", servers, 12, hurried=False, awaited=False) for now_ms in times]
-        assert set(asked) <= {0, INVENTORY_PER_HEARTBEAT_MAX}
-        assert sum(asked) / len(asked) == pytest.approx(count, rel=0.15)
+    assert pace.may_hurry(1_000, awaited=True)
+    pace.found_missing(16_000)
+    assert not pace.may_hurry(2_000, awaited=True)
+    assert pace.may_hurry(20_000, awaited=True)
+
+
+@pytest.mark.parametrize(
+    ("is_beside", "servers", "mean"),
+    [(False, 1, 1_000), (False, 15, 1_000), (False, 150, 100), (False, 600, 25), (True, 16, 1_000), (True, 200, 320)],
+)
+def test_at_rest_many_servers_take_turns(is_beside, servers, mean):
+    times = range(0, 40_000 * HEARTBEAT_MS, HEARTBEAT_MS)
+    asked = [usual_count(now_ms, "node", servers, is_beside=is_beside) for now_ms in times]
+    assert set(asked) <= {0, INVENTORY_CHUNKS_MAX if is_beside else INVENTORY_PER_HEARTBEAT_MAX}
+    assert sum(asked) / len(asked) == pytest.approx(mean, rel=0.15)
 
 
 def test_in_a_large_cluster_a_target_rests_between_sweeps():

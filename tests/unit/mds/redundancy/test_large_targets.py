@@ -4,7 +4,7 @@ from array import array
 
 import pytest
 
-from harness.invented import InventedCluster, groups, targets
+from harness.invented import InventedCluster, groups, hear, targets
 from harness.scale import files
 from harness.scale.peers import Disk
 from shoalfs.chunkserver.heartbeat.report_state import Part
@@ -37,7 +37,7 @@ class Large:
         listed = (found.inventory, after, through, found.hashes, index.epoch if map_epoch is None else map_epoch)
         with self.cluster.store.read() as txn:
             report = m.TargetReport(target, 1, 1, 0, found.chunks, "", (), *listed, **fields)
-            self.repairs.heard(txn, index, report, self.cluster.now_ms)
+            hear(self.repairs, txn, index, report, self.cluster.now_ms)
 
     def move_last_group(self):
         """Returns the group, a member that stays, and the new one."""

@@ -1,9 +1,11 @@
 """What is told of repair: what is missing, and targets that have no room for what they lack."""
 
+from harness.invented import hear
 from harness.metadata import Metadata
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
-from shoalfs.mds.redundancy.re_replication import COPY_RETRY_MS_MIN, LACK_CERTAIN_MS, ReReplication
+from shoalfs.mds.redundancy.re_replication import COPY_RETRY_MS_MIN, ReReplication
+from shoalfs.mds.redundancy.target_view import LACK_CERTAIN_MS
 from shoalfs.mds.store import keys
 from shoalfs.transport.base.errors import ChunkMissing, TargetFull
 from shoalfs.transport.base.limits import COPY_RETRY_MS_MAX
@@ -24,7 +26,7 @@ class OneLeader:
     def hear(self, target=1, used_bytes=1000, **fields):
         report = m.TargetReport(target, 1, 1 << 40, used_bytes, 0, map_epoch=self.index.epoch, **fields)
         with self.md.store.read() as txn:
-            self.repairs.heard(txn, self.index, report, self.now_ms)
+            hear(self.repairs, txn, self.index, report, self.now_ms)
 
     def order(self):
         self.now_ms += LACK_CERTAIN_MS
