@@ -6,9 +6,18 @@ import pytest
 import trio
 import trio.testing
 
+from harness.metadata import CLUSTER
 from shoalfs.mds import checkpoints
+from shoalfs.mds import messages as m
+from shoalfs.mds.client.session import open_session
+from shoalfs.mds.server import MdsOptions, run
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.transport.base.ids import ROOT_INODE
+from shoalfs.transport.carriers.addresses import Carriers
+from shoalfs.transport.carriers.memory import MemoryFabric
+from shoalfs.transport.rpc.client_pool import open_network
+from shoalfs.transport.wire.session import Hello
 
 DAY_MS = 86_400_000
 
@@ -70,3 +79,29 @@ async def test_one_follows_what_came(store, monkeypatch):
         assert store.durable_applied() == 3
         monkeypatch.setattr(store, "has_grown_much", lambda: True)
         await durable(store, 4)
+
+
+async def test_ingest_goes_on_past_the_bound_of_the_log(tmp_path, monkeypatch):
+    """A real node with a thousandth of the bounds, whose clock brings no checkpoint, takes ten times its log."""
+    for place, value in [
+        ("raft.member.LOG_BYTES_MAX", 512 << 10),
+        ("raft.journal.LOG_SEGMENT_BYTES", 32 << 10),
+        ("raft.node._COMPACT_SECONDS", 0.02),
+        ("checkpoints.CHECKPOINT_LOG_BYTES", 128 << 10),
+        ("checkpoints.CHECKPOINT_MS", DAY_MS),
+        ("checkpoints._LOOK_S", 0.02),
+    ]:
+        monkeypatch.setattr(f"shoalfs.mds.{place}", value)
+    carriers = Carriers(MemoryFabric())
+    async with trio.open_nursery() as nursery:
+        await nursery.start(run, MdsOptions(str(tmp_path), "memory:1", cluster_id=CLUSTER), carriers)
+        async with (
+            open_network(carriers, Hello(cluster_id=CLUSTER, role=m.ADMIN, name="test")) as network,
+            open_session(network, ["memory:1"], "test") as session,
+        ):
+            for number in range(260):
+                request = m.Create(m.ROOT_CREDENTIALS, ROOT_INODE, b"f%d" % number, 0o644, exclusive=True)
+                ino = (await session.mutate(m.Op.CREATE, request, m.Created)).inode.ino
+                await session.mutate(m.Op.COMMIT_INLINE, m.CommitInline(ino, (m.Patch(0, bytes(20_000)),)), m.Committed)
+            assert (await session.read(m.STATUS, m.GetStatus())).body.inline_bytes == 260 * 20_000
+        nursery.cancel_scope.cancel()
