@@ -7,6 +7,7 @@ brackets: the longest single call, or step of the loop, in ms. This is done at a
 """
 
 import argparse
+import gc
 import tempfile
 from pathlib import Path
 
@@ -17,6 +18,9 @@ from harness.scale.peers import DISKS_PER_SERVER
 from harness.scale.story import Size, Stage, tell
 
 OPTIONAL = ("founding", "mounting", "rest", "failover", "dead_disk", "dead_server", "rack_returns", "second_pool")
+STARTS = ("founding", "power cut", "mounting")
+# This process has the connections of all peers. A look at all their objects would stop the heartbeats for seconds.
+COLLECTOR_THRESHOLDS = 50_000, 5, 1_000
 
 
 def show(stage: Stage) -> None:
@@ -27,6 +31,22 @@ def show(stage: Stage) -> None:
 
     kinds = "".join(cell(told["spent_s"].get(kind, 0), kind) for kind in KINDS)
     print(f"{stage.name:13}{told['wall_s']:6.0f}{stage.terms:6}{cell(told['busy_s'], 'steps')}{kinds}", flush=True)
+
+
+def sum_up(stages: list[Stage]) -> None:
+    """The story asks for the status all the time, and at a start everything registers: both are asked for."""
+    running = [stage for stage in stages if stage.name not in STARTS]
+    for what, aim, figure, among in (
+        ("busy with what nobody asked for", "20 %", unasked_percent, running),
+        ("longest decision", "20 ms", lambda stage: 1000 * stage.measured["longest_s"].get("decisions", 0), stages),
+    ):
+        if worst := max(among, key=figure, default=None):
+            print(f"{what}: {figure(worst):.1f} {aim.split()[1]} in {worst.name}; the aim is below {aim}")
+
+
+def unasked_percent(stage: Stage) -> float:
+    told = stage.measured
+    return float(100 * (told["busy_s"] - told["spent_s"].get("status", 0)) / told["wall_s"])
 
 
 def main() -> None:
@@ -40,6 +60,7 @@ def main() -> None:
     parser.add_argument("--skip", nargs="+", default=(), choices=OPTIONAL, metavar="STAGE", help=", ".join(OPTIONAL))
     parser.add_argument("--directory", help="for the nodes' stores and logs")
     options = parser.parse_args()
+    gc.set_threshold(*COLLECTOR_THRESHOLDS)
     for percent in options.percent:
         servers, mounts, files = (n * percent // 100 for n in (options.servers, options.mounts, options.files))
         if servers < 6 or not files:
@@ -48,7 +69,7 @@ def main() -> None:
         print(f"{'':13}{'s':>6}{'terms':>6}" + "".join(f"{kind:>12}" for kind in ("all", *KINDS)), flush=True)
         with tempfile.TemporaryDirectory(dir=options.directory) as directory:
             size = Size(servers, mounts, files, options.nodes, patience_s=options.patience, skipped=tuple(options.skip))
-            trio.run(tell, Path(directory), size, show)
+            sum_up(trio.run(tell, Path(directory), size, show))
 
 
 if __name__ == "__main__":

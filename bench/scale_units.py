@@ -15,12 +15,22 @@ from harness.invented import CAPACITY, DISKS_PER_SERVER, InventedCluster, groups
 from harness.scale import files
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import Proposal
+from shoalfs.mds.leader.compare_worker import framed
+from shoalfs.mds.ops.namespace.unlink import unlink
+from shoalfs.mds.query import scans
+from shoalfs.mds.redundancy.used_chunks import Part, compare, memberships
+from shoalfs.mds.store.context import Context
+from shoalfs.mds.store.keys import U64_MAX
 from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.mds.store.records import Counters
+from shoalfs.mds.store.write_batch import WriteBatch
+from shoalfs.transport.base.ids import ROOT_INODE
 from shoalfs.transport.process import daemon
 
 DISKS = 2_400
 FILLED_GROUPS = 16  # those that the first disk leads
-FILES = 8_000
+FILES = 32_000
+REMOVED = 8_000
 
 
 def show(what: str, work: Callable[[int], object], times: int, units: int = 1) -> None:
@@ -28,7 +38,7 @@ def show(what: str, work: Callable[[int], object], times: int, units: int = 1) -
     began = time.process_time()
     for turn in range(times):
         work(turn)
-    print(f"{what:48}{(time.process_time() - began) / times / units * 1e6:10.1f} us")
+    print(f"{what:48}{(time.process_time() - began) / times / units * 1e6:10.2f} us")
 
 
 def measure(store: LmdbStore) -> None:
@@ -38,7 +48,7 @@ def measure(store: LmdbStore) -> None:
     files.fill(store, FILLED_GROUPS, FILES)
     epoch = cluster.index().epoch
     chunks = tuple(c for group in range(1, FILLED_GROUPS + 1) for c in files.chunks_of(group, FILLED_GROUPS, FILES))
-    listed = (chunks, 0, (1 << 64) - 1, b"".join(map(files.hash_of, chunks)), epoch)
+    listed = (chunks, 0, U64_MAX, b"".join(map(files.hash_of, chunks)), epoch)
     inventory = m.Heartbeat("server-0", (m.TargetReport(1, 1, CAPACITY, 0, 0, "", (), *listed),))
     plain = m.Heartbeat("server-0", tuple(m.TargetReport(d.id, 1, CAPACITY, 0, 0) for d in disks[:DISKS_PER_SERVER]))
 
@@ -59,14 +69,56 @@ def measure(store: LmdbStore) -> None:
 
     daemon._collect_seldom()
     show("a disk in a heartbeat", lambda _: read(cluster.beats.heartbeat, plain), 500, DISKS_PER_SERVER)
-    show("a copy in an inventory", lambda _: read(cluster.beats.heartbeat, inventory), 20, FILES)
+    show("a copy in an inventory, compared by the leader", lambda _: read(cluster.beats.heartbeat, inventory), 5, FILES)
+    part = Part(
+        0, U64_MAX, chunks, inventory.targets[0].inventory_hashes, memberships(cluster.index(), 1, 0, U64_MAX), 1
+    )
+    received, passed_on = msgspec.msgpack.encode(inventory), msgspec.msgpack.encode(part)
+    decode = msgspec.msgpack.decode
+    show("a copy, passed on", lambda _: (decode(received, type=m.Heartbeat), framed([part])), 20, FILES)
+    show("a copy, in the process beside", lambda _: read(compare, decode(passed_on, type=Part)), 5, FILES)
     show("a pass of background work", one_pass, 25)
     show("registering a new disk", register, 20)
     show("registering a disk again", register, 20)
     show("opening a session", open_session, 100)
-    changes = m.GetMap(cluster.index().epoch - 10)
-    show("the changes of ten epochs", lambda _: read(cluster.state.map_update, changes), 100)
+    epoch = cluster.index().epoch
+    show("the changes of ten epochs", lambda turn: read(cluster.state.map_update, m.GetMap(epoch - turn % 20)), 100)
     print(f"{'the whole map':48}{len(read(cluster.state.map_update, m.GetMap())) >> 10:10} KiB")
+    measure_removing(cluster)
+
+
+def measure_removing(cluster: InventedCluster) -> None:
+    """Files of one chunk, from their last name to the end of their garbage, on targets that delete at once."""
+    with cluster.store.write() as txn:
+        batch = WriteBatch(txn)
+        for number in range(REMOVED):
+            unlink(batch, Context(0, 0), m.Unlink(m.ROOT_CREDENTIALS, ROOT_INODE, files.name_of(number)))
+        batch.flush()
+    cluster.apply(Proposal(m.Op.SET_UPKEEP, [m.Upkeep(brake_percent=100)]))
+    cluster.beat()
+    garbage = cluster.state.garbage
+
+    def delete() -> None:
+        cluster.decide(cluster.rounds.collect_garbage())
+        for target in {
+            target for group in range(FILLED_GROUPS) for target in cluster.index().groups[group + 1].targets
+        }:
+            garbage.confirm(target, garbage.orders(target))
+
+    for what, counter, one_pass in (
+        ("removing a file", "orphans", lambda: cluster.decide(cluster.rounds.reap_orphans())),
+        ("deleting a chunk", "garbage_chunks", delete),
+    ):
+        cluster.now_ms += 1_000_000
+        began = time.process_time()
+        while getattr(counts_of(cluster), counter):
+            one_pass()
+        print(f"{what:48}{(time.process_time() - began) / REMOVED * 1e6:10.2f} us")
+
+
+def counts_of(cluster: InventedCluster) -> Counters:
+    with cluster.store.read() as txn:
+        return scans.counts(txn)
 
 
 if __name__ == "__main__":

@@ -5,9 +5,11 @@ of it, its parts by kind of work, and the longest step of the loop, during which
 """
 
 import functools
+import gc
 import json
 import logging
 import sys
+import threading
 import time
 from collections import Counter
 
@@ -29,28 +31,36 @@ KINDS = {
     "maps": [(LeaderState, "map_update")],
     "mounts": [(MdsService, "_renew"), (MdsService, "_statfs"), (MdsService, "_lookup_many")],
     "status": [(MdsService, "_status")],
+    "collector": [],  # Python's, of cycles; its time is also in the kind that it has interrupted
 }
 
 
 class Meter(trio.abc.Instrument):
     def __init__(self):
         self._begin()
-        self._step_began = time.thread_time()
+        self._step_began = self._collection_began = time.thread_time()
 
     def _begin(self):
         self._spent_s, self._longest_s = Counter(), Counter()
         self._began = time.thread_time(), time.monotonic()
 
     def note(self, kind, began):
-        took_s = time.thread_time() - began
-        self._spent_s[kind] += took_s
-        self._longest_s[kind] = max(self._longest_s[kind], took_s)
-
-    def before_task_step(self, task):
-        self._step_began = time.thread_time()
+        now = time.thread_time()
+        self._spent_s[kind] += now - began
+        self._longest_s[kind] = max(self._longest_s[kind], now - began)
+        return now
 
     def after_task_step(self, task):
-        self.note("steps", self._step_began)
+        """A step counts from the end of the one before, because each look at this clock is a system call."""
+        self._step_began = self.note("steps", self._step_began)
+
+    def collecting(self, phase, _):
+        if threading.current_thread() is not threading.main_thread():
+            return
+        if phase == "start":
+            self._collection_began = time.thread_time()
+        else:
+            self.note("collector", self._collection_began)
 
     def take(self):
         told = {
@@ -113,6 +123,7 @@ def main():
             setattr(owner, name, timed(meter, kind, getattr(owner, name)))
     BackgroundPlan.one = timed_steps(meter, BackgroundPlan.one)
     daemon._collect_seldom()
+    gc.callbacks.append(meter.collecting)
     trio.run(serve, server.MdsOptions(**told), meter, instruments=[meter])
 
 

@@ -3,10 +3,12 @@ cluster is whole again, and fails if that does not happen. It does not fail for 
 
 import json
 import resource
+import shutil
 import subprocess
 import sys
 from array import array
 from collections import Counter
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -65,7 +67,8 @@ class Node:
         command = [sys.executable, Path(__file__).with_name("node.py"), json.dumps(self._options)]
         with self.log.open("ab") as log:
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": log}
-            self.process = await trio.lowlevel.open_process(command, **pipes)
+            # In a session of its own, as a daemon is: Linux shares the processors out by sessions.
+            self.process = await trio.lowlevel.open_process(command, start_new_session=True, **pipes)
         await self._line()
 
     async def _line(self):
@@ -123,16 +126,10 @@ class Story:
             if node.process is None:
                 await node.start()  # formats its store
             await node.kill()
-        for node in self.nodes.values():
-            store = LmdbStore.open(str(node.data / STORE))
-            if self.status is None:
-                self._found_in(store)
-            with store.read() as txn:
-                index = MapIndex(map_store.load_map(txn))
-            files.fill(store, len(index.groups), self.size.files)
-            store.close()
+        index = self._fill_stores()
+        ids = {target.uuid: target.id for target in index.targets.values()}
         for disk in self._disks():
-            disk.chunks = array("Q")
+            disk.id, disk.chunks = ids[disk.uuid], array("Q")
             for group in index.member_of(disk.id):
                 disk.chunks.extend(files.chunks_of(group, len(index.groups), self.size.files))
         await self._start_all()
@@ -182,14 +179,34 @@ class Story:
     def _disks(self):
         return [disk for server in self.servers for disk in server.disks]
 
+    def _fill_stores(self):
+        """Returns the map. Stores that have applied the same entries are equal, so one of them is filled and copied."""
+        filled = {}
+        for node in self.nodes.values():
+            path = node.data / STORE
+            with closing(LmdbStore.open(str(path))) as store:
+                applied = store.durable_applied()
+                if applied not in filled:
+                    index = self._fill(store)
+            if filled.setdefault(applied, path) != path:
+                shutil.copytree(filled[applied], path, dirs_exist_ok=True)
+        return index
+
+    def _fill(self, store):
+        if self.status is None:
+            self._found_in(store)
+        with store.read() as txn:
+            index = MapIndex(map_store.load_map(txn))
+        files.fill(store, len(index.groups), self.size.files)
+        return index
+
     def _found_in(self, store):
         """Instead of the first stage: the servers register in turns, one disk each."""
         with MapCache(store).write() as txn:
             batch = WriteBatch(txn)
             for at in range(DISKS_PER_SERVER):
                 for server in self.servers:
-                    disk = server.disks[at]
-                    disk.id = register_target(batch, Context(0, 0), server.registration(disk)).target.id
+                    register_target(batch, Context(0, 0), server.registration(server.disks[at]))
             batch.flush()
 
     async def _start_all(self):
