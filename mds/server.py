@@ -24,16 +24,18 @@ from shoalfs.mds.backup import periodic
 from shoalfs.mds.backup.dump_server import DumpServer
 from shoalfs.mds.backup.periodic import BackupOptions
 from shoalfs.mds.check.worker_pool import CheckWorkers
+from shoalfs.mds.cluster import new_groups
 from shoalfs.mds.cluster.map_cache import MapCache
 from shoalfs.mds.grants.service import GrantService
 from shoalfs.mds.leader.background_jobs import BackgroundJobs
 from shoalfs.mds.leader.background_plan import BackgroundPlan, Clock
+from shoalfs.mds.leader.comparers import Comparers
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.service import MdsService
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leader.upgrades import Upgrades
 from shoalfs.mds.leases.session_table import SessionTable
-from shoalfs.mds.messages import MDS, Pool
+from shoalfs.mds.messages import MDS, Command, Pool
 from shoalfs.mds.messages.membership import Member, Members
 from shoalfs.mds.messages.snapshot import OPEN_SNAPSHOT, READ_SNAPSHOT
 from shoalfs.mds.model.store_format import Layout, check_format, format_store, load_applied
@@ -49,13 +51,14 @@ from shoalfs.mds.raft.node import RaftNode, boot_clock
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
 from shoalfs.mds.redundancy.misplaced_replicas import MisplacedReplicas
 from shoalfs.mds.redundancy.re_replication import ReReplication
+from shoalfs.mds.redundancy.target_owners import known_target
 from shoalfs.mds.snapshot import fetch
 from shoalfs.mds.snapshot.install import LOG, STORE, finish
 from shoalfs.mds.snapshot.join import joined_number
 from shoalfs.mds.snapshot.source import SnapshotSource
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.errors import StorageFailed, UserError
+from shoalfs.transport.base.errors import DamagedRecord, StorageFailed, UserError
 from shoalfs.transport.base.ids import NodeId, PoolId
 from shoalfs.transport.base.limits import (
     CHUNK_BYTES_DEFAULT,
@@ -300,9 +303,13 @@ async def _live(
         machine = Machine(map_rows, OnDamage.REFUSE)
         snapshots = SnapshotSource(store)
         raft = _raft_node(store, journal, machine, network, snapshots, options)
-        batcher = GroupCommit(raft, raft.time_ns, lambda: store.room().is_full, lambda: machine.cluster_version)
+        is_quick = partial(_registers_quickly, map_rows)
+        batcher = GroupCommit(
+            raft, raft.time_ns, lambda: store.room().is_full, lambda: machine.cluster_version, is_quick
+        )
         state = _leader_state(options)
-        metadata = MdsService(store, raft, batcher, state, _now_ms)
+        comparers = Comparers(store, Path(options.data_dir, STORE))
+        metadata = MdsService(store, raft, batcher, state, _now_ms, comparers)
         metadata.install(service)
         state.map_rows = map_rows
         GroupService(raft, cluster_id).install(service)
@@ -323,13 +330,8 @@ async def _live(
             stack.enter_context(options.settings.followed_by(partial(_take_reloaded, state, plan)))
         async with trio.open_nursery() as nursery:
             await nursery.start(raft.run)
-            nursery.start_soon(metadata.run)
-            nursery.start_soon(grants.run)
-            nursery.start_soon(batcher.run)
-            nursery.start_soon(duties.run)
-            nursery.start_soon(snapshots.run)
-            nursery.start_soon(dumps.run)
-            nursery.start_soon(inspections.run)
+            for part in (metadata, grants, batcher, duties, comparers, snapshots, dumps, inspections):
+                nursery.start_soon(part.run)
             nursery.start_soon(periodic.run, store, options.backup)
             nursery.start_soon(checkpoints.run, store, journal)
             await nursery.start(Upgrades(store, machine, raft, state, network, service, metadata.leading).run)
@@ -357,6 +359,15 @@ def _raft_node(
         backlog=BacklogFiles(directory / BACKLOG, store.backlog_bytes_max),
         times=RaftTimes() if options.read_lease else RaftTimes(lease_share=0.0),
     )
+
+
+def _registers_quickly(map_rows: MapCache, command: Command) -> bool:
+    """Whether the registration makes no placement groups."""
+    try:
+        with map_rows.read() as txn:
+            return new_groups.is_complete(map_rows.index(txn)) and known_target(txn, command) is not None
+    except DamagedRecord:
+        return False  # applying it tells its sender
 
 
 def _take_reloaded(state: LeaderState, plan: BackgroundPlan, config: Config) -> None:

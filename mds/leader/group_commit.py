@@ -4,8 +4,9 @@ An entry costs one disk sync on each node and one store transaction, whatever th
 grow under load, and an idle service adds no delay: there is no timer. Each entry gets the leader's time here, the only
 clock of the state machine.
 
-Registering a target takes milliseconds in a large cluster, and after a power cut thousands do it at once. So they wait
-in a queue of their own, of which each entry takes one: clients do not wait behind them, nor does Raft.
+Registering a target can take milliseconds in a large cluster, and after a power cut thousands do it at once. So they
+wait in a queue of their own, of which each entry takes one, or several that are quick: clients do not wait behind them,
+nor does Raft. With one for each entry, slow syncs would let all wait until their servers give up and ask again.
 """
 
 from collections import deque
@@ -31,6 +32,7 @@ from shoalfs.transport.base.versions import FIRST_VERSION
 
 ENTRIES_IN_FLIGHT_MAX: Final = 2
 REGISTRATIONS_QUEUED_MAX: Final = 256  # answered in two seconds or so; a server that waits longer asks again
+QUICK_REGISTRATIONS_MAX: Final = 16  # in one entry
 
 _E2BIG = 7
 
@@ -105,11 +107,13 @@ class GroupCommit:
         now_ns: Callable[[], int],
         is_full: Callable[[], bool] = lambda: False,
         cluster_version: Callable[[], int] = lambda: FIRST_VERSION,
+        is_quick: Callable[[Command], bool] = lambda _: False,
     ) -> None:
         self._log = log
         self._now_ns = now_ns
         self._is_full = is_full  # whether this node's store is; decides for all nodes while it leads
         self._cluster_version = cluster_version
+        self._is_quick = is_quick  # of a registration
         self._queue: deque[_Waiting] = deque()
         self._registrations: deque[_Waiting] = deque()
         self._work = trio.lowlevel.ParkingLot()
@@ -189,12 +193,19 @@ class GroupCommit:
         while True:
             while not self.queued:
                 await self._work.park()
-            if self._registrations:
-                self._queue.appendleft(self._registrations.popleft())
+            self._queue.extendleft(reversed(self._next_registrations()))
             batch = take_batch(self._queue)
             if self.queued:
                 self._work.unpark()  # more than one entry is waiting: wake the other proposer, too
             await self._propose(batch)
+
+    def _next_registrations(self) -> list[_Waiting]:
+        taken: list[_Waiting] = []
+        while self._registrations and len(taken) < QUICK_REGISTRATIONS_MAX:
+            taken.append(self._registrations.popleft())
+            if not self._is_quick(taken[-1].command):
+                break
+        return taken
 
     async def _propose(self, batch: list[_Waiting]) -> None:
         refused = [w for w in batch if not w.submission.is_valid()]

@@ -10,15 +10,15 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 import trio
 
 from shoalfs.mds import messages as m
-from shoalfs.mds.cluster import map_store, placement, pool_usage
+from shoalfs.mds.cluster import map_store, pool_usage
 from shoalfs.mds.leader.group_commit import GroupCommit
-from shoalfs.mds.leader.heartbeats import Heartbeats
+from shoalfs.mds.leader.heartbeats import Beside, Heartbeats
 from shoalfs.mds.leader.quota_leases import QuotaLeases
 from shoalfs.mds.leader.senders import authorised
 from shoalfs.mds.leader.state import LeaderState
@@ -46,6 +46,9 @@ Q = TypeVar("Q", bound=msgspec.Struct)
 A = TypeVar("A", bound=msgspec.Struct)
 _encode = msgspec.msgpack.Encoder().encode
 
+LATE_READS_PER_TURN: Final = 8
+
+_KEEPING_ALIVE = m.Heartbeat | m.Renew
 _OF_SESSION = m.Open | m.FetchFiles | m.Renew | m.Release | m.LeaseFree
 """Requests of a session that must be alive."""
 _SETTLING = m.GetAttr | m.Open | m.ReadDir
@@ -73,13 +76,17 @@ class MdsService:
         batcher: GroupCommit,
         state: LeaderState,
         now_ms: Callable[[], int],
+        beside: Beside | None = None,
+        is_overdue: Callable[[], bool] = lambda: False,
     ) -> None:
         self._store = store
         self._log = log
         self._batcher = batcher
         self._state = state
         self._now_ms = now_ms
-        self._heartbeats = Heartbeats(state, now_ms)
+        self._is_overdue = is_overdue  # whether Raft waits for this thread
+        self._late_reads = trio.Semaphore(LATE_READS_PER_TURN)
+        self._heartbeats = Heartbeats(state, now_ms, beside)
         self._quotas = QuotaLeases(store.read, state, now_ms)
         self.counters: Counter[str] = Counter()
 
@@ -134,6 +141,9 @@ class MdsService:
 
         async def handle(call: Call, request: Q, payload: memoryview) -> Any:
             await self._lead()
+            if self._must_make_room(request):
+                async with self._late_reads:
+                    await self._lead()
             session, concerned = _settled_before(request)
             for ino in concerned:
                 if self._coherence.must_settle(session, ino):
@@ -148,7 +158,7 @@ class MdsService:
         """As :meth:`_reader`, but without waiting, while the lease holds."""
 
         def answer(call: Call, request: Q, payload: memoryview, done: Done[Any]) -> bool:
-            if not self.leads():
+            if not self.leads() or self._must_make_room(request):
                 return False
             session, concerned = _settled_before(request)
             for ino in concerned:
@@ -162,6 +172,12 @@ class MdsService:
             return True
 
         return answer
+
+    def _must_make_room(self, request: object) -> bool:
+        """Trio runs all tasks that are ready before it looks at timers and sockets again. After a failover those are
+        the requests of all mounts, for seconds, which would cost this leadership, too. So once Raft is overdue, the
+        rest is answered a few in each turn; but not those whose delay would end sessions or take targets down."""
+        return self._is_overdue() and not isinstance(request, _KEEPING_ALIVE)
 
     def _read(self, function: Callable[[ReadTxn, Q], Any], call: Call, request: Q) -> Any:
         self.counters["reads"] += 1
@@ -471,7 +487,7 @@ class MdsService:
             scrub_period_ms=self._state.scrub_period_ms,
             trashed=counts.trashed,
             absences=self._state.absences,
-            stuck=placement.stuck(index.map),
+            stuck=index.stuck(),
             nearly_full=self._state.nearly_full,
             trashed_bytes=self._state.trash_tally.total_bytes,
             store=self._store.room(),

@@ -17,19 +17,26 @@ from shoalfs.transport.base.errors import NotAllowed
 from shoalfs.transport.base.ids import TargetId
 from shoalfs.transport.base.limits import TARGET_DOWN_MS
 
+_UUID_BYTES = 16
+
+
+def known_target(txn: ReadTxn, command: m.Command) -> m.Target | None:
+    """The target that the command registers again, if it does."""
+    if command.op != m.Op.REGISTER_TARGET:
+        return None
+    try:
+        uuid = msgspec.msgpack.decode(command.body, type=m.RegisterTarget).uuid
+    except msgspec.DecodeError:
+        return None  # the state machine refuses it, too
+    number = txn.get(keys.target_uuid(uuid)) if len(uuid) == _UUID_BYTES else None
+    return records.TARGET.load(txn, keys.target(TargetId(int.from_bytes(number, "big")))) if number else None
+
 
 def check_registrations(txn: ReadTxn, request: m.Mutate, heard: TargetTable, now_ms: int, who: str) -> None:
     """Raises NotAllowed if ``who``, the sender's proved identity, registers what another server serves. ``heard``: the
     leader's memory."""
     for command in request.commands:
-        if command.op != m.Op.REGISTER_TARGET:
-            continue
-        try:
-            uuid = msgspec.msgpack.decode(command.body, type=m.RegisterTarget).uuid
-        except msgspec.DecodeError:
-            continue  # the state machine refuses it, too
-        number = txn.get(keys.target_uuid(uuid))
-        target = records.TARGET.load(txn, keys.target(TargetId(int.from_bytes(number, "big")))) if number else None
+        target = known_target(txn, command)
         if target is None or not holders_differ(target.owner, who):
             continue
         usage = heard.usage(target.id)

@@ -73,6 +73,18 @@ async def test_registrations_go_one_in_an_entry_and_delay_no_client(held):
     assert [entry[0].slot for entry in log.entries] == list(range(REGISTRATIONS_QUEUED_MAX))
 
 
+async def test_quick_registrations_share_an_entry_that_a_slow_one_ends(nursery):
+    log = HeldLog()
+    batcher = GroupCommit(log, lambda: 42, is_quick=lambda command: command.slot != 20)
+    for slot in range(40):
+        batcher.begin(0, [msgspec.structs.replace(command(slot), op=Op.REGISTER_TARGET)], lambda *_: None, pytest.fail)
+        log.gate.release()
+    nursery.start_soon(batcher.run)
+    await trio.testing.wait_all_tasks_blocked()
+    assert [len(entry) for entry in log.entries] == [16, 5, 16, 3]
+    assert [c.slot for entry in log.entries for c in entry] == list(range(40))
+
+
 async def test_operations_during_a_commit_are_merged_in_order(held, nursery):
     log, batcher = held
     answers = {}
