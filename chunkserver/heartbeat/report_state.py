@@ -152,7 +152,15 @@ class ReportState:
     def heartbeat(self, conditions: dict[bytes, Condition]) -> Heartbeat:
         """The heartbeat to send now. :meth:`answered` gets it together with the reply. Without a reply nothing
         changes."""
-        reports = [self._report(member, conditions[uuid]) for uuid, member in self._members.items() if member.id]
+        reports: list[TargetReport] = []
+        room = INVENTORY_CHUNKS_MAX
+        for uuid, member in self._members.items():
+            if member.id:
+                condition = conditions[uuid]
+                if len(condition.inventory) > room:  # a slow disk has listed its share of an earlier heartbeat
+                    condition = condition._replace(part=None, inventory=(), hashes=b"")
+                room -= len(condition.inventory)
+                reports.append(self._report(member, condition))
         return Heartbeat(self._node, tuple(reports))
 
     def _report(self, member: _Member, condition: Condition) -> TargetReport:

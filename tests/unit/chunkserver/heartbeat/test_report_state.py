@@ -111,6 +111,14 @@ def test_orders_for_others_are_ignored():
 # --- inventory ------------------------------------------------------------------------------------------------------
 
 
+def test_parts_that_came_late_do_not_make_a_heartbeat_too_long():
+    chunks = tuple(range(1, INVENTORY_CHUNKS_MAX + 1))
+    listed = Condition(1, 1, len(chunks), "", Part(0, len(chunks), 1), chunks, bytes(16 * len(chunks)))
+    first, second = registered(A, B).heartbeat({A: listed, B: listed}).targets
+    assert (first.inventory, first.inventory_through) == (chunks, chunks[-1])
+    assert (second.inventory, second.inventory_through) == ((), 0)
+
+
 def test_the_service_says_which_part_of_the_inventory_is_next():
     membership = registered(A, B)
     assert membership.next_part(A) == (0, INVENTORY_PER_HEARTBEAT_MAX // 2, 0)
