@@ -35,6 +35,7 @@ TRASH_TALLIED_MAX: Final = 500  # removed files whose sizes the leader adds up i
 
 _REBALANCE_MS: Final = 5_000  # after a check of all groups that found nothing to move, the pause until the next
 # It is a millisecond for each group if that is longer: a check takes a two-hundredth of that.
+_PAUSED_TARGETS_MIN: Final = 200  # with more, each task that looks at them takes milliseconds
 _ORPHANS_PER_ROUND: Final = 4_000
 _REAPED_TOGETHER: Final = 100  # in one entry, so that clients and Raft get their turns
 _RELIEVED_PER_ROUND: Final = 4  # sessions, of each a sixteenth of its share of leases
@@ -111,14 +112,20 @@ class BackgroundPlan:
         if self._state.coherence is not None:
             self._state.coherence.keep_within(fair_share.LEASES_MAX, _RELIEVED_PER_ROUND)
         yield from self.note_lost_targets()
-        yield PAUSE
+        yield from self._pause_if_large()
         yield from self.change_map()
-        yield PAUSE
+        yield from self._pause_if_large()
         yield from self.empty_trash()
         yield from self.yield_trash()
         yield from self.reap_orphans()
         yield from self.trim_files()
         yield from self.collect_garbage()
+
+    def _pause_if_large(self) -> Steps:
+        with self._store.read() as txn:
+            targets = len(self._state.map_index(txn).targets)
+        if targets > _PAUSED_TARGETS_MIN:
+            yield PAUSE
 
     def follow(self) -> None:
         """Instead of a pass, while another node leads: keep up with the map, so that a new leader need not read all

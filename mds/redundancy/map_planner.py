@@ -38,7 +38,7 @@ _IN_SERVICE = placement.TAKES_NEW_DATA
 _HOLDING = _IN_SERVICE | {TargetState.DRAINING}
 
 # How much one pass looks at, for each kind of change: a few milliseconds.
-CAUGHT_UP_STEPS: Final = 5_000  # groups of targets that are syncing
+CAUGHT_UP_STEPS: Final = 2_500  # groups of targets that are syncing
 SETTLED_STEPS: Final = 1_000  # groups that move
 REPLACED_STEPS: Final = 12_000  # targets that could replace others
 RESIZED_STEPS: Final = 5_000  # groups whose size is looked at
