@@ -54,6 +54,7 @@ log: Final = logging.getLogger("shoal.mds.raft")
 
 _TICK_SECONDS: Final = 0.02  # a fifth of a heartbeat
 _SHORT_SYNC_SECONDS: Final = 0.001
+_OVERDUE_SECONDS: Final = 0.08  # since the last tick; far from an election
 _COMPACT_SECONDS: Final = 5.0
 _MEMBERS_SECONDS: Final = 0.1
 _FAREWELL_SECONDS: Final = 1.0  # a removed node still answers the request, and sends the rest to its followers
@@ -134,6 +135,7 @@ class RaftNode:
         self._round_at = -math.inf  # when followers were last asked for a read; inf: they are about to be
         self._stepped = trio.lowlevel.ParkingLot()  # woken at every step
         self._syncing = trio.CancelScope()  # of the write that the disk thread does now, or did last
+        self._ticked_at = math.inf
         self._sync_ticks = 0  # since that write began
         self._unsynced = trio.Event()
         self._unsent = trio.Event()
@@ -173,6 +175,10 @@ class RaftNode:
 
     def may_serve_reads(self) -> bool:
         return self._clock() < self._serves_reads_until
+
+    def is_overdue(self) -> bool:
+        """Whether other tasks have kept this one from its timer, so that they should make room."""
+        return self._clock() - self._ticked_at > _OVERDUE_SECONDS
 
     async def read_barrier(self) -> None:
         """See ReplicatedLog. Ends at the latest when this node steps down because it has no quorum.
@@ -343,7 +349,8 @@ class RaftNode:
     async def _tick_loop(self) -> None:
         try:
             while True:
-                self._guard.tick(self._clock())
+                self._ticked_at = self._clock()
+                self._guard.tick(self._ticked_at)
                 self._settle()
                 self._look_at_sync()
                 await trio.sleep(_TICK_SECONDS)
