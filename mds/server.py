@@ -309,7 +309,7 @@ async def _live(
         )
         state = _leader_state(options)
         comparers = Comparers(store, Path(options.data_dir, STORE))
-        metadata = MdsService(store, raft, batcher, state, _now_ms, comparers)
+        metadata = MdsService(store, raft, batcher, state, _now_ms, comparers, raft.is_overdue)
         metadata.install(service)
         state.map_rows = map_rows
         GroupService(raft, cluster_id).install(service)

@@ -1,5 +1,6 @@
 """A real node with more targets, groups and leases than fit one message, or the leader's budget."""
 
+from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import msgspec
@@ -15,7 +16,10 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.session import caches_nothing, open_session
 from shoalfs.mds.leader import background_plan, group_commit
+from shoalfs.mds.leader.service import LATE_READS_PER_TURN
 from shoalfs.mds.leases import fair_share
+from shoalfs.mds.query import reads
+from shoalfs.mds.raft.node import RaftNode
 from shoalfs.mds.redundancy import target_table
 from shoalfs.mds.server import MdsOptions, run
 from shoalfs.mds.snapshot.install import STORE
@@ -67,6 +71,28 @@ async def test_mounts_and_status_work_with_a_map_larger_than_a_frame(tmp_path, m
         assert len(msgspec.msgpack.encode((await session.read(m.GET_MAP, m.GetMap(known))).body)) < 200
         assert await session.refresh_map() == (await status(session)).map
         assert session.map.targets[6].state is m.TargetState.DOWN
+
+
+class Turns(trio.abc.Instrument):
+    count = 0
+
+    def after_io_wait(self, timeout):
+        self.count += 1
+
+
+async def test_while_raft_is_overdue_a_crowd_of_reads_is_answered_a_few_in_each_turn(tmp_path, monkeypatch):
+    turns, answered, real = Turns(), Counter(), reads.getattr_
+    trio.lowlevel.add_instrument(turns)
+    monkeypatch.setattr(RaftNode, "is_overdue", lambda self: True)
+    monkeypatch.setattr(reads, "getattr_", lambda *arguments: answered.update([turns.count]) or real(*arguments))
+    async with node(tmp_path) as connect:
+        sessions = [await connect() for _ in range(30)]
+        answered.clear()
+        async with trio.open_nursery() as nursery:
+            for session in sessions * 3:
+                nursery.start_soon(session.read, m.GETATTR, m.GetAttr(ROOT_INODE))
+    assert answered.total() >= 90
+    assert max(answered.values()) <= 2 * LATE_READS_PER_TURN
 
 
 async def test_mount_of_an_older_release_gets_the_map_with_its_session(tmp_path):
