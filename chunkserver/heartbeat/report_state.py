@@ -24,6 +24,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from shoalfs.mds.messages import (
+    INVENTORY_CHUNKS_MAX,
     CopyFailed,
     CopyOrder,
     Heartbeat,
@@ -35,7 +36,7 @@ from shoalfs.mds.messages import (
     TargetReport,
 )
 from shoalfs.transport.base.ids import ChunkId, TargetId
-from shoalfs.transport.base.limits import INVENTORY_HURRIED_MAX, INVENTORY_PER_HEARTBEAT_MAX, ORDERS_PER_HEARTBEAT_MAX
+from shoalfs.transport.base.limits import INVENTORY_PER_HEARTBEAT_MAX, ORDERS_PER_HEARTBEAT_MAX
 
 DAMAGED_REPORTED_MAX: Final = 1_000  # damaged chunks found by scrubbing, in one heartbeat
 
@@ -138,7 +139,8 @@ class ReportState:
         """The part of the target's inventory to collect now."""
         member = self._members[uuid]
         known = member.map_epoch if member.deleting_epoch is None else member.deleting_epoch
-        return Part(member.after, max(1, min(member.count, INVENTORY_HURRIED_MAX) // self._sharers), known)
+        listing = max(1, sum(map(self.wants_inventory, self._members)))
+        return Part(member.after, max(1, min(member.count // self._sharers, INVENTORY_CHUNKS_MAX // listing)), known)
 
     @property
     def is_hurried(self) -> bool:
@@ -150,7 +152,15 @@ class ReportState:
     def heartbeat(self, conditions: dict[bytes, Condition]) -> Heartbeat:
         """The heartbeat to send now. :meth:`answered` gets it together with the reply. Without a reply nothing
         changes."""
-        reports = [self._report(member, conditions[uuid]) for uuid, member in self._members.items() if member.id]
+        reports: list[TargetReport] = []
+        room = INVENTORY_CHUNKS_MAX
+        for uuid, member in self._members.items():
+            if member.id:
+                condition = conditions[uuid]
+                if len(condition.inventory) > room:  # a slow disk has listed its share of an earlier heartbeat
+                    condition = condition._replace(part=None, inventory=(), hashes=b"")
+                room -= len(condition.inventory)
+                reports.append(self._report(member, condition))
         return Heartbeat(self._node, tuple(reports))
 
     def _report(self, member: _Member, condition: Condition) -> TargetReport:
