@@ -76,7 +76,8 @@ class MappedFiles:
             inode = self._metadata.known(ino)
             if not self._is_able or ino in self._loading or inode is None or inode.size_bytes < FILE_BYTES_MIN:
                 continue
-            faults = self._faults[ino] = self._faults.pop(ino, None) or Faults()
+            faults = self._faults.setdefault(ino, Faults())
+            self._faults.move_to_end(ino)
             if len(self._faults) > _FILES_MAX:
                 self._faults.popitem(last=False)
             faults.note(read.offset_bytes, read.size_bytes)
