@@ -190,21 +190,23 @@ class NativeCreates:
     def _take_node(self, node: int) -> None:
         """Take over a file, those of a directory, or (0) all."""
         if made := self._native.take_made(node):
-            self._adopt(made)
+            self._adopt(made, in_use=node)
 
-    def _adopt(self, files: list[tuple[Any, ...]]) -> None:
+    def _adopt(self, files: list[tuple[Any, ...]], in_use: int = 0) -> None:
+        """``in_use``: the inode that a program asks for. It is not done with that file: rsync opens each again to set
+        its mode, which a pending file takes without a request, and a step does not."""
         for one in files:
             made = Made(*one)
             try:
-                self._adopt_one(made, self._granted[made.parent_node])
+                self._adopt_one(made, self._granted[made.parent_node], is_done=made.is_closed and made.ino != in_use)
             except Exception as error:
                 # An exception would make the native extension end the process, and all other uncommitted data would be
                 # lost.
                 errno_of("taking over a new file", f"inode {made.ino}", error)
                 log.error("inode %d, created in directory %d, is lost", made.ino, made.parent_node)
 
-    def _adopt_one(self, made: Made, directory: "m.Inode") -> None:
-        inode = self._names.make_closed(made.whole_request(directory.ino)) if made.is_closed else None
+    def _adopt_one(self, made: Made, directory: "m.Inode", *, is_done: bool) -> None:
+        inode = self._names.make_closed(made.whole_request(directory.ino)) if is_done else None
         if inode is None:
             self._files.adopt_made(made, self._creates.adopt(directory, made))
         else:

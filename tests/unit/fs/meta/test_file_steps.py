@@ -139,3 +139,17 @@ async def test_its_number_is_used_before_the_leader_forgets_the_range(mount):
         await one.metadata.creates.prepare()
     await sync(one)
     assert await one.read_file(b"f", top) == b"data"
+
+
+async def test_one_that_its_program_goes_on_with_gets_its_mode_without_a_request(mount):
+    """As rsync does it: by another handle, after the close."""
+    one, top = mount
+    sent = counted(one)
+    ino = make(one, top, b"f", b"data").node
+    one.compiled.give(ino)
+    handle, _ = await one.vfs.files.open(ROOT, ino, os.O_RDONLY)
+    await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, mode=0o640))
+    await one.vfs.files.release(handle)
+    await sync(one)
+    assert m.Op.SETATTR not in changes(sent)
+    assert (await one.session.read(m.GETATTR, m.GetAttr(ino))).body.inode.mode & 0o777 == 0o640
