@@ -20,6 +20,7 @@ from shoalfs.mds.raft.pysyncobj_core import RaftTimes
 from shoalfs.transport.base.errors import NotLeader, PeerUnreachable, VersionMismatch
 from shoalfs.transport.base.ids import NodeId
 from shoalfs.transport.base.method import Message, Method, Nothing
+from shoalfs.transport.base.versions import NEWEST_VERSION
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve
@@ -254,7 +255,7 @@ async def test_member_with_a_newer_version_is_refused_and_does_no_harm(tmp_path)
                 await network.notify(place, future, FutureMessage(sender, leader.node, FromTheFuture("lead me")))
             while group.services[leader.node].counters["requests_refused"] < 10:
                 await trio.sleep(0.01)
-        newer = msgspec.structs.replace(hello, version=hello.version + 1)
+        newer = msgspec.structs.replace(hello, version=NEWEST_VERSION + 1)
         async with open_network(Carriers.standard(None), newer) as network:
             with pytest.raises(VersionMismatch):
                 await network.hello(place)
