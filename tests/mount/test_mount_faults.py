@@ -109,9 +109,10 @@ def test_half_way_through_a_write_the_file_is_lost_and_no_other(faults: Faults, 
 def test_while_closed_files_are_committed_together(faults: Faults, mnt: Path):
     directory = faults.root / "d"
     directory.mkdir()
+    contents = {f"{number}": b"%02d" % number * 15_000 for number in range(60)}  # smaller files would be steps
     for number in range(40):  # by then it is filled by this mount alone
-        (directory / f"{number}").write_bytes(b"%d" % number)
+        (directory / f"{number}").write_bytes(contents[f"{number}"])
     with faults.at("closing"):
         for number in range(40, 60):
-            (directory / f"{number}").write_bytes(b"%d" % number)
-    assert {path.name: path.read_bytes() for path in (mnt / "d").iterdir()} == {f"{n}": b"%d" % n for n in range(60)}
+            (directory / f"{number}").write_bytes(contents[f"{number}"])
+    assert {path.name: path.read_bytes() for path in (mnt / "d").iterdir()} == contents
