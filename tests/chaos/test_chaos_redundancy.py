@@ -87,8 +87,14 @@ def status(cluster: Cluster) -> dict[str, object]:
 
 
 def is_whole(cluster: Cluster) -> bool:
+    """Prints why not, for the report of a test that waits in vain."""
     found = status(cluster)
-    return found["health"] == "healthy" and not found["repair"]["groups_moving"] and not cluster.findings()
+    if found["health"] != "healthy" or found["repair"]["groups_moving"]:
+        print(found["health"], found["repair"], [target["state"] for target in found["targets"]])
+        return False
+    if findings := cluster.findings():
+        print(findings[:3])
+    return not findings
 
 
 def files(cluster: Cluster, count: int) -> dict[str, bytes]:
