@@ -17,7 +17,7 @@ from shoalfs.fs.fuse import mountinfo
 from shoalfs.transport.base.errors import ShoalError, UserError
 from shoalfs.transport.process import umask
 
-ANSWER_S: Final = 10.0  # for a mount to list its root; a failover of the cluster takes a few seconds
+ANSWER_S: Final = 10.0  # for a mount to begin listing its root; a failover of the cluster takes a few seconds
 _POLL_S: Final = 0.05
 _UMOUNT_S: Final = 120.0  # umount(8) waits while the last dirty pages are written
 
@@ -45,7 +45,7 @@ def condition(point: str) -> Condition:
     if mounted is not None and mounted.is_on_demand:
         return Condition.FREE  # an access waits until something is mounted there
     try:
-        names = _list(point)
+        name = _first_name(point)
     except FileNotFoundError:
         return Condition.MISSING
     except NotADirectoryError:
@@ -57,24 +57,27 @@ def condition(point: str) -> Condition:
             return Condition.DEAD
         if mounted is None:
             raise
-        names = []
+        name = ""
     if mounted is not None:
         return Condition.SHOAL if mounted.is_shoal else Condition.OTHER
-    return Condition.NOT_EMPTY if names else Condition.FREE
+    return Condition.NOT_EMPTY if name else Condition.FREE
 
 
-def _list(point: str) -> list[str]:
-    """As os.listdir. Raises TimeoutError after ANSWER_S.
+def _first_name(point: str) -> str:
+    """Empty if the directory has none. Raises OSError, and TimeoutError after ANSWER_S.
 
     The system call that waits cannot be cancelled: it is left in a thread, which ends with this process.
     """
-    answer: SimpleQueue[list[str] | OSError] = SimpleQueue()
+    answer: SimpleQueue[str | OSError] = SimpleQueue()
 
     def ask() -> None:
         try:
-            answer.put(os.listdir(point))
+            with os.scandir(point) as entries:
+                name = next((entry.name for entry in entries), "")
         except OSError as error:
             answer.put(error)
+        else:
+            answer.put(name)  # after the directory is closed, or it would keep the mount busy
 
     threading.Thread(target=ask, daemon=True).start()
     try:
@@ -152,7 +155,7 @@ def wait_answers(point: str, timeout_s: float) -> None:
         mounted = mountinfo.mounted_at(point, mountinfo.mounts())
         if mounted is not None and mounted.is_shoal:
             try:
-                _list(point)
+                _first_name(point)
             except OSError as error:
                 why = error.strerror or str(error)
             else:

@@ -86,6 +86,7 @@ def up(
                 _start_mount(directory, cluster, point)
             _start_s3(directory, s3_listen or (s3.LISTEN if with_s3 else None))
             _start_tiers(directory, is_wanted=with_tiers)
+    mountpoint.wait_answers(point, READY_S)  # the servers go on even if it does not
     _report(directory, point)
     if not background:
         _stay(directory, point)
@@ -261,12 +262,13 @@ def _mounts_of(directory: StateDir) -> list[RunRecord]:
 
 
 def _is_mounted(directory: StateDir, point: str) -> bool:
-    """Whether the cluster's mount responds at ``point``. If a mount is just ending, this waits for its end.
+    """Whether the cluster is mounted at ``point``. If a mount is just ending, this waits for its end. One that is
+    silent is left running: it may only wait for the servers, and it holds what programs have written.
 
     Raises UserError if the cluster is mounted elsewhere.
     """
     for record in _mounts_of(directory):
-        if mountpoint.condition(record.point) is not mountpoint.Condition.SHOAL:
+        if mountpoint.condition(record.point) not in (mountpoint.Condition.SHOAL, mountpoint.Condition.SILENT):
             processes.wait_end(record.process, FLUSH_S)
             processes.stop(record.process, STOP_S)
         elif record.point == point:

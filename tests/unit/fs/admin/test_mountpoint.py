@@ -17,6 +17,13 @@ def test_conditions(tmp_path):
     assert mountpoint.condition("/proc") is Condition.OTHER
 
 
+def test_one_name_is_enough_of_an_answer(tmp_path):
+    """A mount would count as silent if its root had more names than it can list within the time."""
+    for name in "abc":
+        (tmp_path / name).touch()
+    assert len(mountpoint._first_name(str(tmp_path))) == 1
+
+
 @pytest.mark.parametrize(
     ("name", "remedy"),
     [
