@@ -1,6 +1,7 @@
 """fallocate, SEEK_HOLE and SEEK_DATA, copy_file_range, O_TMPFILE."""
 
 import errno
+import json
 import os
 import subprocess
 import threading
@@ -280,19 +281,18 @@ def test_within_one_file(mnt: Path):
 def test_a_clone_takes_no_chunks(cluster: Cluster, mnt: Path):
     (mnt / "f").write_bytes(data(20 * MIB))
     target, source = opened(mnt / "g"), os.open(mnt / "f", os.O_RDONLY)
-    before = chunks(cluster)
     assert copy(source, target, 20 * MIB, 0, 0) == 20 * MIB
     os.fsync(target)
     os.close(source)
     os.close(target)
-    assert chunks(cluster) == before
+    assert chunks(cluster, mnt / "g") == chunks(cluster, mnt / "f") != set()
     assert (mnt / "g").read_bytes() == data(20 * MIB)
     assert (mnt / "g").stat().st_blocks == (mnt / "f").stat().st_blocks
 
 
-def chunks(cluster: Cluster) -> int:
-    """Records in the segments of the first chunkserver, by their length: nothing is deleted within the grace time."""
-    return sum(path.stat().st_size for path in (cluster.state / "data" / "chunkserver-1").rglob("*") if path.is_file())
+def chunks(cluster: Cluster, path: Path) -> set[str]:
+    """The numbers of those that the file's committed bytes are in."""
+    return {extent["chunk"] for extent in json.loads(cluster.run("info", path, "-o", "json"))["extents"]}
 
 
 def test_holes_are_copied_as_holes(mnt: Path):
