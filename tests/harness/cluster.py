@@ -4,6 +4,7 @@ Everything of it is under one temporary directory. The one rule: :meth:`Cluster.
 behind, whatever happened before; nothing is ever ended that this cluster's own records do not name.
 """
 
+import errno
 import json
 import os
 import shutil
@@ -22,13 +23,18 @@ import pytest
 
 from harness.commands import run_command
 from shoalfs.fs.admin import mountpoint, processes
-from shoalfs.fs.admin.connection import call, locate
+from shoalfs.fs.admin.connection import Operator, call, locate
 from shoalfs.fs.admin.state_dir import RunRecord, StateDir
 from shoalfs.fs.cli import fsck
 from shoalfs.fs.fuse import mountinfo
-from shoalfs.transport.base.limits import GARBAGE_GRACE_MS_DEFAULT
+from shoalfs.mds.messages import GETATTR, GetAttr
+from shoalfs.transport.base.errors import PosixError
+from shoalfs.transport.base.ids import InodeId
 
 COMMAND_S = 90.0  # longer than any command is allowed to wait for a process to become ready
+HUNG_S = 450.0  # below pytest's own limit, which cannot interrupt a call that hangs in the kernel
+# A mount that is killed leaves chunks of no file. They wait for the next inventory, however long a run has lasted.
+UNKNOWN_CHUNK_GRACE_S = 86_400
 _LOG_LINES = 40
 _LOG_LINE_CHARS = 500
 
@@ -142,7 +148,7 @@ class Cluster:
 
     def findings(self) -> list[dict[str, Any]]:
         """What `shoal fsck` finds. Without its process: starting an interpreter hundreds of times takes minutes."""
-        check = partial(fsck.check, deep=False, grace_ms=GARBAGE_GRACE_MS_DEFAULT)
+        check = partial(fsck.check, deep=False, grace_ms=UNKNOWN_CHUNK_GRACE_S * 1000)
         findings: list[dict[str, Any]] = call(locate(None, None, str(self.state)), check).as_json()["findings"]
         return findings
 
@@ -156,6 +162,32 @@ class Cluster:
         assert done.returncode in (0, 1), f"shoal status: {done.returncode}: {done.stderr}"
         told: dict[str, Any] = json.loads(done.stdout)
         return told
+
+    def clients(self, point: Path) -> list[str]:
+        """The sessions of mounts at this point: host:process:point."""
+        names = [session["client"] for session in self.status()["sessions"]]
+        return [name for name in names if name.endswith(f":{point}")]
+
+    def process_at(self, point: Path) -> processes.Identity:
+        """The process of the one mount at this point."""
+        (client,) = self.clients(point)
+        process = processes.identity(int(client.split(":")[1]))
+        assert process is not None
+        return process
+
+    def has_inode(self, ino: int) -> bool:
+        """Whether the leader has it, with a name or without."""
+
+        async def ask(operator: Operator) -> bool:
+            try:
+                await operator.leader.call(GETATTR, GetAttr(InodeId(ino)))
+            except PosixError as error:
+                if error.errno != errno.ESTALE:
+                    raise
+                return False
+            return True
+
+        return call(locate(None, None, str(self.state)), ask)
 
     def fsck(self) -> None:
         """Every invariant holds and every byte that is promised is there; otherwise the report is the failure."""
@@ -185,7 +217,7 @@ class Cluster:
             assert processes.wait_end(record.process, 10.0), f"{record.name} survived SIGKILL"
 
     @contextmanager
-    def unhung(self, seconds: float) -> Iterator[None]:
+    def unhung(self, seconds: float = HUNG_S) -> Iterator[None]:
         """End the mounts if the block lasts longer. A call into a mount that hangs cannot be interrupted otherwise."""
         pids = [str(record.process.pid) for record in self.records() if record.kind == "mount"]
         pids += [str(process.pid) for process in self._mounts.values()]

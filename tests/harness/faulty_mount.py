@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from shoalfs.__main__ import main
+from shoalfs.fs.data import writeback
 from shoalfs.fs.data.committer import Committer
 from shoalfs.fs.data.dirty_ranges import DirtyRanges
 from shoalfs.fs.data.extent_fetcher import ExtentFetcher
@@ -48,4 +49,5 @@ def switchable(switch: Path, function: Callable[..., Any]) -> Callable[..., Any]
 if __name__ == "__main__":
     for name, (owner, attribute) in PLACES.items():
         setattr(owner, attribute, switchable(Path(sys.argv[1], name), getattr(owner, attribute)))
+    writeback._PERIOD_S = 3_600.0  # no test depends on being quicker than write-back
     sys.exit(main(sys.argv[2:]))

@@ -28,3 +28,12 @@ def value(address: str, name: str, **labels: str) -> float | None:
     samples = [sample for family in scrape(address) for sample in family.samples]
     found = [sample.value for sample in samples if sample.name == name and labels.items() <= sample.labels.items()]
     return sum(found) if found else None
+
+
+MOUNT_METRICS = f"{own_host()}:19770"
+"""For the option ``metrics`` of one mount at a time. What that counts no other mount moves."""
+
+
+def native_answers(op: str) -> float:
+    """How many requests of this kind the native extension of that mount has answered."""
+    return value(MOUNT_METRICS, "shoal_mount_native_answers_total", op=op)

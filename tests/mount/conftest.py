@@ -17,7 +17,6 @@ import pytest
 from harness.cluster import Cluster, attach_logs, require_fuse
 
 LOCAL = "SHOAL_TEST_LOCAL"
-HUNG_S = 100.0  # below pytest's own limit, which cannot interrupt a call that hangs in the kernel
 
 
 @pytest.hookimpl(wrapper=True)
@@ -48,7 +47,7 @@ def cluster(session_cluster: Cluster | None) -> Iterator[Cluster]:
         pytest.skip(f"{LOCAL} is set: this test is about shoalfs itself")
     if session_cluster.dead():
         session_cluster.up()  # what an earlier test killed, and answered for
-    with session_cluster.unhung(HUNG_S):
+    with session_cluster.unhung():
         yield session_cluster
         assert not session_cluster.dead(), "ended during the test"
 

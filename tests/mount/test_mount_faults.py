@@ -20,6 +20,7 @@ class Faults:
 
     def __init__(self, cluster: Cluster, directory: Path, switches: Path) -> None:
         self.root, self._switches, self._log = directory, switches, cluster.state / "log" / "faulty.log"
+        self._earlier_bytes = self._log.stat().st_size
 
     @contextmanager
     def at(self, place: str) -> Iterator[None]:
@@ -28,9 +29,12 @@ class Faults:
         (self._switches / place).touch()
         try:
             yield
-            wait_until(lambda: f"switched on: {place}" in self._log.read_text(), f"a fault while {place}")
+            wait_until(lambda: self.was_met(place), f"a fault while {place}")
         finally:
             (self._switches / place).unlink()
+
+    def was_met(self, place: str) -> bool:
+        return f"switched on: {place}".encode() in self._log.read_bytes()[self._earlier_bytes :]
 
 
 @pytest.fixture(scope="module")
@@ -107,12 +111,16 @@ def test_half_way_through_a_write_the_file_is_lost_and_no_other(faults: Faults, 
 
 
 def test_while_closed_files_are_committed_together(faults: Faults, mnt: Path):
-    directory = faults.root / "d"
+    directory, contents = faults.root / "d", {}
     directory.mkdir()
-    contents = {f"{number}": b"%02d" % number * 15_000 for number in range(60)}  # smaller files would be steps
-    for number in range(40):  # by then it is filled by this mount alone
-        (directory / f"{number}").write_bytes(contents[f"{number}"])
-    with faults.at("closing"):
-        for number in range(40, 60):
+
+    def fill() -> bool:
+        """Closes are committed together once the mount has the directory to itself, which goes by its pace."""
+        for number in range(len(contents), len(contents) + 20):
+            contents[f"{number}"] = b"%05d" % number * 6_000  # smaller files would be steps
             (directory / f"{number}").write_bytes(contents[f"{number}"])
+        return faults.was_met("closing")
+
+    with faults.at("closing"):
+        wait_until(fill, "closes are committed together")
     assert {path.name: path.read_bytes() for path in (mnt / "d").iterdir()} == contents

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-SECONDS = 6.0
+TURNS = 160  # of all programs together
 
 # Each prints how many turns it had, and how often somebody else was inside at the same time. A turn leaves no file.
 BY_FLOCK = """
@@ -32,10 +32,13 @@ def take():
 """
 JOB = """
 import fcntl, os, sys, time
-lock, inside, end = sys.argv[1] + "/lock", sys.argv[1] + "/inside", time.monotonic() + float(sys.argv[2])
+lock, inside, end = sys.argv[1] + "/lock", sys.argv[1] + "/inside", int(sys.argv[2])
+counter = os.open(sys.argv[3], os.O_CREAT | os.O_WRONLY | os.O_APPEND)  # a byte for each turn, on a local disk
 {take}
 turns = both = 0
-while time.monotonic() < end:
+print(flush=True)
+sys.stdin.readline()
+while os.fstat(counter).st_size < end:
     fd = take()
     try:
         os.mkdir(inside)
@@ -43,7 +46,7 @@ while time.monotonic() < end:
         os.rmdir(inside)
     except OSError:
         both += 1
-    turns += 1
+    turns += os.write(counter, b".")
     os.unlink(lock)
     os.close(fd)
     time.sleep(0.03)
@@ -52,13 +55,20 @@ print(turns, both)
 
 
 @pytest.mark.parametrize("take", [BY_FLOCK, BY_NAME], ids=["flock", "name"])
-def test_all_mounts_get_their_turn(mnt: Path, there: Path, take: str):
+def test_all_mounts_get_their_turn(mnt: Path, there: Path, take: str, tmp_path: Path):
     jobs = [
         subprocess.Popen(
-            [sys.executable, "-c", JOB.format(take=take), directory, str(SECONDS)], stdout=subprocess.PIPE, text=True
+            [sys.executable, "-c", JOB.format(take=take), directory, str(TURNS), tmp_path / "counter"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
         )
         for directory in (mnt, there, mnt, there)
     ]
+    for job in jobs:
+        job.stdout.readline()
+    for job in jobs:  # all have started: they begin together
+        print(file=job.stdin, flush=True)
     told = [[int(number) for number in job.communicate()[0].split()] for job in jobs]
     assert [both for _, both in told] == [0] * len(jobs)
     turns = [turns for turns, _ in told]

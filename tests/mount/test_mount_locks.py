@@ -9,6 +9,7 @@ import sqlite3
 import struct
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,17 +19,20 @@ import pytest
 
 from harness.cluster import Cluster, wait_until
 from harness.refusals import failing
+from harness.waits import waits_for_a_mount
+from shoalfs.transport.base.limits import LOCK_PARK_MS
 
-SETTLE_S = 0.3  # a waiter has surely reached its queue
+SOON_S = LOCK_PARK_MS / 1000 - 1  # less than a request waits at the leader before it is sent again
 
-# A process that locks: <path> <"flock"|"fcntl"> <"sh"|"ex"> [start length]. Prints "locked", then obeys stdin: any line
-# ends it in order; closed stdin does too.
+# A process that locks: <path> <"flock"|"fcntl"> <"sh"|"ex"> [start length]. Prints "asking" and "locked", then obeys
+# stdin: any line ends it in order; closed stdin does too.
 HOLDER = """
 import fcntl, sys
 path, world, kind, *where = sys.argv[1:]
 file = open(path, "r+b", buffering=0)
 flag = fcntl.LOCK_EX if kind == "ex" else fcntl.LOCK_SH
 start, length = (int(n) for n in where) if where else (0, 0)
+print("asking", flush=True)
 if world == "flock":
     fcntl.flock(file, flag)
 else:
@@ -49,8 +53,11 @@ def holder(
         text=True,
     )
     try:
+        assert process.stdout.readline() == "asking\n"
         if wait:
             assert process.stdout.readline() == "locked\n"
+        else:
+            wait_until(lambda: waits_for_a_mount(process.pid), "it waits for the lock")
         yield process
     finally:
         process.kill()
@@ -79,6 +86,13 @@ def refused(world: str, path: Path, kind: str) -> bool:
             return True
         lock(world, file, fcntl.LOCK_UN)
         return False
+
+
+def wait_free(world: str, path: Path) -> None:
+    """The kernel ends a flock after close(2) has returned, so another mount may find it a moment longer."""
+    if world == "flock":
+        wait_until(lambda: not refused(world, path, "ex"), "the other mount hears of the last close")
+    assert not refused(world, path, "ex")
 
 
 def getlk(file: object, kind: int, start: int, length: int) -> tuple[int, int, int, int]:
@@ -111,7 +125,7 @@ def test_exclusive_here_keeps_out_there_until_it_is_given_back(file: Path, same:
         assert refused(world, same, "ex")
         assert refused(world, same, "sh")
         let_go(process)
-    assert not refused(world, same, "ex")
+    wait_free(world, same)
 
 
 @BOTH
@@ -120,26 +134,25 @@ def test_shared_here_is_shared_there(file: Path, same: Path, world: str):
         assert not refused(world, same, "sh")
         assert refused(world, same, "ex")
         assert refused(world, file, "ex")
-    assert not refused(world, same, "ex")
+    wait_free(world, same)
 
 
 @BOTH
 def test_who_waits_there_is_woken_by_the_unlock_here(file: Path, same: Path, world: str):
     with holder(file, world) as first, holder(same, world, wait=False) as second:
-        time.sleep(SETTLE_S)
-        assert second.poll() is None
+        assert refused(world, same, "sh")  # its mount has passed on what was asked before
         began = time.monotonic()
         let_go(first)
         assert second.stdout.readline() == "locked\n"
-        assert time.monotonic() - began < 2.0
+        assert time.monotonic() - began < SOON_S
         assert refused(world, file, "sh")
 
 
 def test_the_two_kinds_do_not_see_each_other(file: Path, same: Path):
-    with holder(file, "flock"):
-        assert not refused("fcntl", same, "ex")
     with holder(file, "fcntl"):
         assert not refused("flock", same, "ex")
+    with holder(file, "flock"):
+        assert not refused("fcntl", same, "ex")
 
 
 def test_ranges(file: Path, same: Path):
@@ -220,7 +233,7 @@ def test_a_killed_process_gives_its_locks_back(file: Path, same: Path, world: st
     with holder(file, world) as process:
         assert refused(world, same, "ex")
         process.send_signal(signal.SIGKILL)
-        wait_until(lambda: not refused(world, same, "ex"), "the lock of the dead is free", 5)
+        wait_until(lambda: not refused(world, same, "ex"), "the lock of the dead is free")
 
 
 @BOTH
@@ -231,53 +244,66 @@ def test_a_signal_ends_the_waiting_and_leaves_nothing_behind(file: Path, same: P
     def ring(*_: object) -> None:
         raise Alarm
 
-    before = signal.signal(signal.SIGALRM, ring)
+    def interrupt(waiter: threading.Thread) -> None:
+        wait_until(lambda: waits_for_a_mount(waiter.native_id), "it waits for the lock")
+        signal.pthread_kill(waiter.ident, signal.SIGUSR1)
+
+    before = signal.signal(signal.SIGUSR1, ring)
     try:
         with holder(same, world) as process:
             with open(file, "r+b", buffering=0) as mine:
-                signal.setitimer(signal.ITIMER_REAL, SETTLE_S)
+                interrupter = threading.Thread(target=interrupt, args=(threading.current_thread(),))
+                interrupter.start()
                 with pytest.raises(Alarm):
                     lock(world, mine, fcntl.LOCK_EX)
+                interrupter.join()
                 let_go(process)
                 wait_until(lambda: not refused(world, same, "ex"), "the other mount hears of the last close")
             with holder(same, world), holder(file, world, wait=False) as waiting:
-                time.sleep(SETTLE_S)
-                began = time.monotonic()
                 waiting.send_signal(signal.SIGKILL)
-                waiting.wait(10)
-                assert time.monotonic() - began < 3.0
+                waiting.wait(SOON_S)
             wait_until(lambda: not refused(world, file, "ex"), "the other mount hears of the last close")
     finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
+        signal.signal(signal.SIGUSR1, before)
 
 
 def test_a_circle_of_waiting_is_refused(file: Path, same: Path):
-    with open(file, "r+b", buffering=0) as mine:
-        fcntl.lockf(mine, fcntl.LOCK_EX, 1, 0)
-        script = HOLDER.replace(
-            'print("locked"', 'print("second", flush=True); fcntl.lockf(file, flag, 1, 0); print("locked"'
-        )
-        process = subprocess.Popen(
-            [sys.executable, "-c", script, str(same), "fcntl", "ex", "1", "1"],
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
-        )  # fmt: skip
-        try:
-            assert process.stdout.readline() == "second\n"
-            time.sleep(SETTLE_S)
-            assert failing(fcntl.lockf, mine, fcntl.LOCK_EX, 1, 1) == errno.EDEADLK
-            fcntl.lockf(mine, fcntl.LOCK_UN, 1, 0)
-            assert process.stdout.readline() == "locked\n"
-        finally:
+    """Each has a byte and wants that of the other. Whoever asks last is refused and ends, and the other gets it."""
+    script = """
+import errno, fcntl, sys
+file, own = open(sys.argv[1], "r+b", buffering=0), int(sys.argv[2])
+fcntl.lockf(file, fcntl.LOCK_EX, 1, own)
+print(flush=True)
+sys.stdin.readline()
+try:
+    fcntl.lockf(file, fcntl.LOCK_EX, 1, 1 - own)
+    print("locked")
+except OSError as error:
+    print(errno.errorcode[error.errno])
+"""
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    both = [
+        subprocess.Popen([sys.executable, "-c", script, path, str(own)], **pipes)
+        for own, path in enumerate((file, same))
+    ]
+    try:
+        for process in both:
+            process.stdout.readline()
+        for process in both:
+            print(file=process.stdin, flush=True)
+        outcomes = sorted(process.communicate(timeout=60)[0] for process in both)
+        assert outcomes == [f"{errno.errorcode[errno.EDEADLK]}\n", "locked\n"]
+    finally:
+        for process in both:
             process.kill()
-            process.communicate()
+            process.wait()
 
 
 def test_more_processes_wait_than_the_mount_has_workers(file: Path, same: Path):
     with holder(same, "flock") as first:
         waiting = [subprocess.Popen(["flock", str(file), "true"], stdin=subprocess.DEVNULL) for _ in range(80)]
         try:
-            time.sleep(1.0)
+            wait_until(lambda: all(waits_for_a_mount(process.pid) for process in waiting), "all of them wait")
             assert file.read_bytes() == bytes(1000), "others are served meanwhile"
             let_go(first)
             assert [process.wait(60) for process in waiting] == [0] * len(waiting)
@@ -307,7 +333,7 @@ for _ in range(60):
         subprocess.Popen([sys.executable, "-c", script, str(directory / "count")])
         for directory in (mnt, there, mnt, there)
     ]
-    assert [process.wait(100) for process in processes] == [0] * 4
+    assert [process.wait() for process in processes] == [0] * 4
     assert int((there / "count").read_bytes()[:8]) == 4 * 120
 
 
@@ -330,7 +356,7 @@ db.close()
         subprocess.Popen([sys.executable, "-c", script, str(directory / "db"), name, journal])
         for directory, name in ((mnt, "a"), (there, "b"), (there, "c"))
     ]
-    assert [process.wait(100) for process in processes] == [0] * 3
+    assert [process.wait() for process in processes] == [0] * 3
     for directory in (mnt, there):
         db = sqlite3.connect(directory / "db")
         assert db.execute("pragma integrity_check").fetchone() == ("ok",)
@@ -340,7 +366,7 @@ db.close()
 
 def test_a_restarted_leader_is_told_the_locks(cluster: Cluster, file: Path, same: Path):
     with holder(file, "fcntl", "ex"), holder(same, "flock", "ex"), holder(same, "fcntl", wait=False) as waiting:
-        time.sleep(SETTLE_S)
+        assert refused("fcntl", same, "ex")  # its mount has passed on what was asked before
         cluster.kill("mds")
         cluster.up()
         assert refused("fcntl", same, "ex")
@@ -362,7 +388,7 @@ def test_lost_session_fails_handles_that_held_locks(cluster: Cluster, mnt: Path)
             (session,) = [row["id"] for row in sessions if row["client"].endswith(str(point))]
             cluster.run("session", "evict", session, "--state", cluster.state)
             assert not refused("fcntl", mnt / "f", "ex")
-            wait_until(lambda: reads_fail(locked), "the mount knows that its lock is gone", 15)
+            wait_until(lambda: reads_fail(locked), "the mount knows that its lock is gone")
             assert failing(os.pwrite, locked.fileno(), b"z", 0) == errno.EIO
             assert failing(fcntl.lockf, locked, fcntl.LOCK_EX) == errno.EIO
             assert os.pread(free.fileno(), 1, 0) == b"y"

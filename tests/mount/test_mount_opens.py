@@ -3,15 +3,15 @@
 import errno
 import fcntl
 import os
-import re
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster
+from harness.cluster import Cluster, wait_until
 from harness.refusals import failing
+from harness.scraping import MOUNT_METRICS, native_answers
 from shoalfs.fs.native import loader
 
 pytestmark = pytest.mark.skipif(loader.shim is None, reason="NOT TESTED: the native extension was not built")
@@ -22,38 +22,40 @@ SETTLED_S = 0.2  # a close is reported after 50 ms, and then the file is offered
 @pytest.fixture
 def here(cluster: Cluster, mnt: Path) -> Iterator[Path]:
     """The directory of ``mnt``, on a second mount."""
-    yield cluster.mount("opens") / mnt.name
-    if os.path.ismount(cluster.root / "opens"):
-        cluster.umount("opens")
-
-
-def warm(path: Path) -> bytes:
-    """Read it twice, so that the third open is one without a word."""
-    for _ in range(2):
-        data = path.read_bytes()
-        time.sleep(SETTLED_S)
-    return data
-
-
-def opened(cluster: Cluster) -> int:
-    """End the mount: how many opens were answered so."""
+    yield cluster.mount("opens", f"metrics={MOUNT_METRICS}") / mnt.name
     cluster.umount("opens")
-    log = (cluster.state / "log" / "opens.log").read_text()
-    return int(re.findall(r"the native extension answered (\d+) opens", log)[-1])
 
 
-def test_most_opens_of_a_second_epoch(cluster: Cluster, mnt: Path, here: Path):
+def until_native(read: Callable[[], object], opens: int) -> None:
+    """Call ``read`` until the extension answers all of its ``opens``."""
+
+    def is_native() -> bool:
+        before = native_answers("open")
+        read()
+        if native_answers("open") - before == opens:
+            return True
+        time.sleep(SETTLED_S)
+        return False
+
+    wait_until(is_native, "the extension answers the opens")
+
+
+def warm(path: Path) -> None:
+    """Read it until an open is one without a word."""
+    until_native(path.read_bytes, 1)
+
+
+def test_opens_of_a_later_epoch(mnt: Path, here: Path):
     for n in range(50):
         (mnt / f"f{n}").write_bytes(b"%d" % n * 1000)
-    for _ in range(2):
+
+    def epoch() -> None:
         for n in range(50):
-            assert (here / f"f{n}").read_bytes() == b"%d" % n * 1000
-        time.sleep(SETTLED_S)
-    for n in range(50):
-        with open(here / f"f{n}", "rb") as file:
-            assert file.read() == b"%d" % n * 1000
-            assert not file.isatty()
-    assert opened(cluster) >= 50
+            with open(here / f"f{n}", "rb") as file:
+                assert file.read() == b"%d" % n * 1000
+                assert not file.isatty()
+
+    until_native(epoch, 50)
 
 
 def test_change_elsewhere_is_read_by_new_and_old_handles(mnt: Path, here: Path):
@@ -110,7 +112,7 @@ def test_locks_through_such_a_handle(mnt: Path, here: Path):
             fcntl.lockf(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-def test_written_and_read_in_turn(cluster: Cluster, mnt: Path, here: Path):
+def test_written_and_read_in_turn(mnt: Path, here: Path):
     (mnt / "f").write_bytes(b"")
     for n in range(5):
         warm(here / "f")
@@ -118,7 +120,6 @@ def test_written_and_read_in_turn(cluster: Cluster, mnt: Path, here: Path):
             writer.write(b"%d" % n)
             assert reader.read()[-1:] == b"%d" % n
     assert (mnt / "f").read_bytes() == b"01234"
-    assert opened(cluster) > 0
 
 
 def test_a_scan_that_others_disturb_finds_what_is_there(mnt: Path, here: Path):
@@ -160,13 +161,11 @@ def test_a_scan_that_others_disturb_finds_what_is_there(mnt: Path, here: Path):
     assert sorted(os.listdir(here)) == sorted(known)
 
 
-def test_most_names_of_a_first_epoch_are_answered_so(cluster: Cluster, mnt: Path, here: Path):
+def test_most_names_of_a_first_epoch_are_answered_so(mnt: Path, here: Path):
     for n in range(400):
         (mnt / f"f{n}").write_bytes(b"%d" % n * 100)
     for n in range(400):
         assert (here / f"f{n}").read_bytes() == b"%d" % n * 100
         if n % 20 == 0:
             time.sleep(0.02)
-    cluster.umount("opens")
-    log = (cluster.state / "log" / "opens.log").read_text()
-    assert int(re.findall(r"the native extension answered (\d+) lookups", log)[-1]) >= 200
+    assert native_answers("lookup") >= 200

@@ -1,0 +1,23 @@
+"""States that tests wait for, where a sleep would only make them likely."""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+
+def waits_for_a_mount(task: int) -> bool:
+    """Whether this thread or process waits in the kernel for an answer, or for a page that comes with one."""
+    place = ""
+    with suppress(FileNotFoundError, ProcessLookupError):  # it has ended
+        place = Path(f"/proc/{task}/wchan").read_text()
+    return place == "request_wait_answer" or "folio" in place
+
+
+def sync(path: Path) -> None:
+    """Return when the leader has this file, or the names in this directory. Commands that ask it without a session
+    (`shoal info`, `shoal fsck`) do not see what a mount has yet to commit, and close(2) need not wait for that."""
+    fd = os.open(path, os.O_RDONLY | os.O_NOATIME)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
