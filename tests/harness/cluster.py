@@ -86,8 +86,12 @@ class Cluster:
     def __enter__(self) -> "Cluster":
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, failure: object, *_: object) -> None:
+        try:
+            if failure is not None:
+                print(self.logs())  # they are gone by the time of the report
+        finally:
+            self.close()
 
     # --- commands ----------------------------------------------------------------------------------------------------
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster, wait_until
+from shoalfs.fs.vfs.access_times import SEND_S
 
 DAY_S = 86_400
 OLD_S = 90 * DAY_S
@@ -30,8 +31,8 @@ def test_a_cleaner_spares_what_is_read(mnt: Path):
     assert unused(mnt) == ["forgotten", "used"]
     before = (mnt / "used").stat()
     assert (mnt / "used").read_text() == "shard"
-    # The mount hears within a second of opens that the native extension has answered.
-    wait_until(lambda: unused(mnt) == ["forgotten"], "the read is seen", 5.0)
+    # The mount hears within a second of opens that the native extension has answered, long before it tells.
+    wait_until(lambda: unused(mnt) == ["forgotten"], "the read is seen", SEND_S / 2)
     after = (mnt / "used").stat()
     assert time.time() - after.st_atime < DAY_S
     assert (after.st_mtime_ns, after.st_ctime_ns) == (before.st_mtime_ns, before.st_ctime_ns)

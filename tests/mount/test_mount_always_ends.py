@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster, wait_until
+from harness.waits import waits_for_a_mount
 from shoalfs.fs.admin import processes
 from shoalfs.fs.fuse import mountinfo
 from shoalfs.transport.base.limits import MIB
@@ -25,7 +26,7 @@ KNOWN = 60  # directories
 
 @contextmanager
 def halted(cluster: Cluster) -> Iterator[None]:
-    """No chunkserver answers; for a few seconds at most, or they are given up."""
+    """No chunkserver answers; if that takes some seconds they count as down, so the end waits until they are up."""
     servers = [record.process.pid for record in cluster.records() if record.kind == "chunkserver"]
     for pid in servers:
         os.kill(pid, signal.SIGSTOP)
@@ -34,12 +35,12 @@ def halted(cluster: Cluster) -> Iterator[None]:
     finally:
         for pid in servers:
             os.kill(pid, signal.SIGCONT)
+        wait_until(lambda: cluster.status()["health"] == "healthy", "the chunkservers are up")
 
 
 def waiting() -> int:
     """How many threads of ours wait in the kernel for an answer, or for a page that comes with one."""
-    places = [path.read_text() for path in Path("/proc/self/task").glob("*/wchan")]
-    return sum(place == "request_wait_answer" or "folio" in place for place in places)
+    return sum(waits_for_a_mount(int(task)) for task in os.listdir("/proc/self/task"))
 
 
 def all_waiting(pool: ThreadPoolExecutor, call: Callable[[Path], bytes], paths: list[Path]) -> list[Future[bytes]]:
@@ -81,19 +82,6 @@ def test_reads_end_however_many_wait_for_the_pages_they_fill(cluster: Cluster, m
         assert not any(lock.result() for lock in locks)
 
 
-def clients(cluster: Cluster, point: Path) -> list[str]:
-    """The sessions of mounts at this point: host:process:point."""
-    names = [session["client"] for session in cluster.status()["sessions"]]
-    return [name for name in names if name.endswith(f":{point}")]
-
-
-def process_of(cluster: Cluster, point: Path) -> processes.Identity:
-    (client,) = clients(cluster, point)
-    process = processes.identity(int(client.split(":")[1]))
-    assert process is not None
-    return process
-
-
 def is_mounted(point: Path) -> bool:
     return mountinfo.mounted_at(str(point), mountinfo.mounts()) is not None
 
@@ -122,7 +110,7 @@ def test_nobody_waits_for_a_mount_that_ends(cluster: Cluster, mnt: Path, way: st
         assert not os.listdir(directory)
     for number in range(KNOWN):
         (point / mnt.name / f"written-{number}").write_bytes(os.urandom(50_000))
-    process = process_of(cluster, point)
+    process = cluster.process_at(point)
     WAYS[way](point, process.pid)
     wait_until(lambda: not is_mounted(point), "it is unmounted")
     took_s = []
@@ -133,19 +121,19 @@ def test_nobody_waits_for_a_mount_that_ends(cluster: Cluster, mnt: Path, way: st
     assert processes.wait_end(process, SOON_S)
     assert cluster.terminate("ends") == 0
     assert max(took_s) < SOON_S
-    assert not clients(cluster, point)
+    assert not cluster.clients(point)
 
 
 def test_who_unmounts_a_killed_mount_ends_its_session(cluster: Cluster, mnt: Path):
     point = cluster.mount("ends")
     with (point / mnt.name / "f").open("wb", buffering=0) as file:
         file.write(b"kept, for others have not asked")
-        process = process_of(cluster, point)
+        process = cluster.process_at(point)
         os.kill(process.pid, signal.SIGKILL)
         assert processes.wait_end(process, SOON_S)
         began = time.monotonic()
         cluster.run("umount", point, "--state", cluster.state)
-        assert not clients(cluster, point)
+        assert not cluster.clients(point)
         (mnt / "f").write_bytes(b"by others")
         assert time.monotonic() - began < SOON_S
         with suppress(OSError):
@@ -156,14 +144,14 @@ def test_who_unmounts_a_killed_mount_ends_its_session(cluster: Cluster, mnt: Pat
 def test_a_mount_whose_connection_was_aborted_leaves_nothing(cluster: Cluster, mnt: Path):
     """Which `umount -f` does first; then it finds the mount in use."""
     point = cluster.mount("ends")
-    process = process_of(cluster, point)
+    process = cluster.process_at(point)
     used = os.open(point / mnt.name, os.O_RDONLY)
     run("umount", "-f", point)
     assert processes.wait_end(process, SOON_S)
     assert not is_mounted(point)
     os.close(used)
     assert cluster.terminate("ends") == 0
-    assert not clients(cluster, point)
+    assert not cluster.clients(point)
 
 
 def hide_and_terminate(point: Path, pid: int) -> None:
@@ -191,7 +179,7 @@ def test_a_mount_ends_while_pages_wait_for_chunkservers(cluster: Cluster, mnt: P
         except OSError as error:
             return os.strerror(error.errno).encode()
 
-    process = process_of(cluster, point)
+    process = cluster.process_at(point)
     with ThreadPoolExecutor(2 * len(paths)) as pool, halted(cluster):
         reads = all_waiting(pool, read, paths)
         shorten_all(pool, mnt)
@@ -199,5 +187,6 @@ def test_a_mount_ends_while_pages_wait_for_chunkservers(cluster: Cluster, mnt: P
         assert processes.wait_end(process, SOON_S)
         assert all(read.result(SOON_S) != data for read in reads)
     cluster.terminate("ends")
-    assert not is_mounted(point) or way == "SIGKILL"
-    run("umount", "-l", point)
+    if way == "SIGKILL":
+        cluster.run("umount", point, "--state", cluster.state)  # ends the session that is left, which others wait for
+    assert not is_mounted(point)

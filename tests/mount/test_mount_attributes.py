@@ -124,8 +124,8 @@ def test_times_set_on_an_open_file_stay_after_close(mnt: Path):
 def test_a_new_file_has_the_present_time(mnt: Path):
     before = time.time_ns()
     (mnt / "f").write_bytes(b"x")
-    after = time.time_ns()
     status = (mnt / "f").stat()
+    after = time.time_ns()  # the commit may follow the close
     for value in (status.st_mtime_ns, status.st_ctime_ns, status.st_atime_ns):
         assert before - SLACK_NS <= value <= after + SLACK_NS
 

@@ -11,7 +11,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from harness.cluster import Cluster, shoal
+from harness.cluster import UNKNOWN_CHUNK_GRACE_S, Cluster, shoal
+from harness.waits import sync
 
 
 def refusal(*arguments: object, code: int = 2) -> str:
@@ -34,10 +35,12 @@ def test_status_is_healthy(cluster: Cluster):
 
 def test_fsck_is_clean(mnt: Path, cluster: Cluster):
     (mnt / "f").write_bytes(os.urandom(200_000))
-    report = json.loads(cluster.run("fsck", "--json", "--deep", "--state", cluster.state))
+    sync(mnt / "f")
+    command = ("fsck", "--grace", UNKNOWN_CHUNK_GRACE_S, "--state", cluster.state)
+    report = json.loads(cluster.run(*command, "--json", "--deep"))
     assert report["clean"]
     assert report["replicas"] >= 2
-    assert cluster.run("fsck", "--state", cluster.state)
+    assert cluster.run(*command)
 
 
 def test_up_again_changes_nothing(cluster: Cluster):
@@ -69,6 +72,8 @@ def test_umount_refuses_what_is_not_mounted_and_what_is_busy(mnt: Path, cluster:
 def test_info_tells_inline_from_chunks(mnt: Path, cluster: Cluster):
     (mnt / "small").write_bytes(b"x" * 100)
     (mnt / "large").write_bytes(os.urandom(9_000_000))
+    for name in ("small", "large"):
+        sync(mnt / name)
     small = json.loads(cluster.run("info", mnt / "small", "-o", "json"))
     large = json.loads(cluster.run("info", mnt / "large", "-o", "json"))
     assert (small["storage"], small["size_bytes"], small["extents"]) == ("inline", 100, [])
@@ -126,12 +131,13 @@ def test_a_purge_removes_the_mount_point_that_up_made(fresh: Cluster):
 
 
 def test_a_mount_says_at_once_why_it_waits(tmp_path: Path):
-    with socket.create_server(("127.0.0.1", 0)) as closed_soon:
-        port = closed_soon.getsockname()[1]
+    deaf = socket.socket()  # has the port, so that nobody else gets it, and does not listen
+    deaf.bind(("127.0.0.1", 0))
+    port = deaf.getsockname()[1]
     point = tmp_path / "mnt"
     command = [sys.executable, "-m", "shoalfs", "mount", f"tcp:127.0.0.1:{port}", point, "-d", "--mkdir"]
     command += ["--wait", "8", "--state", tmp_path / "state"]
-    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as mounting:
+    with deaf, subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as mounting:
         assert mounting.stderr is not None
         reason = f"tcp:127.0.0.1:{port}: Connection refused"
         assert mounting.stderr.readline() == f"mount: {reason}: trying for 8 s\n"

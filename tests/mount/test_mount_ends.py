@@ -20,11 +20,6 @@ DEAD = (errno.ENOTCONN, errno.ECONNABORTED)  # what calls into a mount without a
 SOON_S = 15.0  # less than a session takes to end by itself
 
 
-def clients(cluster: Cluster, point: Path) -> int:
-    """How many sessions there are of mounts at this point."""
-    return sum(session["client"].endswith(f":{point}") for session in cluster.status()["sessions"])
-
-
 @contextmanager
 def opened(path: Path) -> Iterator[int]:
     """A descriptor, whose file's mount may be gone at the end."""
@@ -41,7 +36,7 @@ def test_a_signal_unmounts(cluster: Cluster, mnt: Path):
     (point / mnt.name / "f").write_bytes(b"data")
     assert cluster.terminate("ends") == 0
     assert mountinfo.mounted_at(str(point), mountinfo.mounts()) is None
-    assert not clients(cluster, point)
+    assert not cluster.clients(point)
     assert (mnt / "f").read_bytes() == b"data"
 
 
@@ -53,7 +48,7 @@ def test_signal_to_a_busy_mount_commits_and_ends_its_session(cluster: Cluster, m
         os.write(fd, data)
         began = time.monotonic()
         assert cluster.terminate("ends") == 0
-        assert not clients(cluster, point)
+        assert not cluster.clients(point)
         assert (mnt / "f").read_bytes() == data
         assert time.monotonic() - began < SOON_S
         assert failing(os.write, fd, b"more") in DEAD
@@ -67,7 +62,7 @@ def test_hidden_mount_and_the_one_over_it_leave_each_other_alone(cluster: Cluste
         os.write(fd, b"before")
         hidden = cluster.hide("ends")
         assert cluster.mount("ends") == point
-        assert clients(cluster, point) == 2, "it was not taken for dead"
+        assert len(cluster.clients(point)) == 2, "it was not taken for dead"
         os.write(fd, b" and after")
         os.fsync(fd)
         os.write(fd, b" that")
@@ -75,7 +70,7 @@ def test_hidden_mount_and_the_one_over_it_leave_each_other_alone(cluster: Cluste
             hidden.terminate()
             assert hidden.wait(SOON_S) == 0
     assert hidden.wait(SOON_S) == 0
-    assert clients(cluster, point) == 1
+    assert len(cluster.clients(point)) == 1
     assert (point / mnt.name / "f").read_bytes() == b"before and after that"
     cluster.umount("ends")
 
@@ -87,8 +82,7 @@ def test_a_signal_ends_one_that_waits_for_a_metadata_service(tmp_path: Path):
         stderr=subprocess.PIPE,
     )
     try:
-        time.sleep(2.0)
-        assert process.poll() is None, "it waits"
+        assert b"trying for" in process.stderr.readline(), "it waits"
         process.send_signal(signal.SIGTERM)
         process.communicate(timeout=SOON_S)
     finally:

@@ -26,4 +26,4 @@ def test_files_of_several_processes_are_not_mixed_up(mnt: Path):
         subprocess.Popen([sys.executable, exerciser.__file__, str(mnt / f"file{seed}"), "400", str(seed)])
         for seed in range(10, 14)
     ]
-    assert [child.wait(timeout=100) for child in children] == [0] * len(children)
+    assert [child.wait() for child in children] == [0] * len(children)

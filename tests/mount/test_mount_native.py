@@ -15,6 +15,7 @@ from harness.cluster import Cluster
 from harness.libc import FALLOC_FL_KEEP_SIZE, fallocate
 from harness.refusals import failing
 from harness.users import run_as
+from harness.waits import sync
 from shoalfs.fs.native import loader
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="NOT TESTED: needs root")
@@ -27,6 +28,7 @@ def birth_s(path: Path) -> float:
 def test_a_file_tells_when_it_was_born(mnt: Path):
     before = time.time()
     (mnt / "f").write_text("x")
+    sync(mnt / "f")
     after = time.time()
     time.sleep(0.01)
     (mnt / "f").write_text("later")

@@ -4,7 +4,6 @@ import errno
 import fcntl
 import mmap
 import os
-import re
 import signal
 import stat
 import subprocess
@@ -16,7 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster
+from harness.cluster import Cluster, wait_until
+from harness.scraping import MOUNT_METRICS, native_answers
 from harness.trees import assert_same
 
 
@@ -28,13 +28,6 @@ def own(directory: Path) -> Path:
     time.sleep(0.3)
     (directory / "own").write_bytes(b"")
     return directory
-
-
-def made_natively(cluster: Cluster) -> int:
-    """So many files as the log of the mount, which has ended, says."""
-    log = (cluster.state / "log/mount.log").read_text()
-    (count,) = re.findall(r"the native extension created (\d+) files", log)
-    return int(count)
 
 
 def create(path: Path, data: bytes = b"data", flags: int = os.O_RDWR | os.O_CREAT | os.O_TRUNC) -> int:
@@ -50,23 +43,33 @@ def run_as(program: str, directory: Path, user: int, group: int, *groups: int) -
     ).returncode
 
 
-def test_it_is_so_and_all_are_there_after_the_mount_has_ended(fresh: Cluster):
-    fresh.up()
-    directory = own(fresh.point / "d")
-    contents = {f"f{number}": os.urandom(number * 131 % 30_000) for number in range(600)}
-    for name, data in contents.items():
-        (directory / name).write_bytes(data)
-    still_open = create(directory / "open")
-    os.write(still_open, b" and more")
-    os.close(still_open)
-    fresh.down()
-    assert made_natively(fresh) >= 600
-    fresh.up()
-    assert {name: (directory / name).read_bytes() for name in contents} == contents
-    assert (directory / "open").read_bytes() == b"data and more"
-    assert len(os.listdir(directory)) == 614
-    fresh.fsck()
-    fresh.down()
+def test_it_is_so_and_all_are_there_after_the_mount_has_ended(cluster: Cluster, mnt: Path):
+    contents: dict[str, bytes] = {}
+
+    def fill() -> None:
+        for number in range(len(contents), len(contents) + 300):
+            contents[f"f{number}"] = os.urandom(number * 131 % 30_000)
+            (directory / f"f{number}").write_bytes(contents[f"f{number}"])
+
+    def is_filled_natively() -> bool:
+        """A mount that stands still for seconds gives its lease back, and Python makes the next files."""
+        before = native_answers("create")
+        fill()
+        return native_answers("create") - before == 300
+
+    point = cluster.mount("making", f"metrics={MOUNT_METRICS}")
+    try:
+        directory = own(point / mnt.name / "d")
+        wait_until(is_filled_natively, "the extension makes all files")
+        fill()
+        still_open = create(directory / "open")
+        os.write(still_open, b" and more")
+        os.close(still_open)
+    finally:
+        cluster.umount("making")
+    assert {name: (mnt / "d" / name).read_bytes() for name in contents} == contents
+    assert (mnt / "d/open").read_bytes() == b"data and more"
+    assert len(os.listdir(mnt / "d")) == len(contents) + 14
 
 
 @pytest.mark.parametrize("size", [0, 1, 4_096, 20_000, 100_000, 300_000])
@@ -206,6 +209,7 @@ def test_each_call_does_what_it_does_elsewhere(mnt: Path, tmp_path: Path):
 def test_its_attributes_do_not_change_by_themselves(mnt: Path):
     directory = own(mnt / "d")
     for number in range(30):
+        began_ns = time.time_ns()
         (directory / f"f{number}").write_bytes(b"x" * number)
         before = (directory / f"f{number}").stat()
         if number % 10 == 0:
@@ -213,7 +217,7 @@ def test_its_attributes_do_not_change_by_themselves(mnt: Path):
         after = (directory / f"f{number}").stat()
         assert before == after
         assert stat.S_IMODE(after.st_mode) == 0o644
-        assert abs(after.st_mtime_ns - time.time_ns()) < 10**10
+        assert began_ns - 10**9 < after.st_mtime_ns < time.time_ns() + 10**9
 
 
 def test_the_directory_counts_and_its_times_move(mnt: Path):
@@ -326,7 +330,8 @@ for n in range(150):
         time.sleep(0.3)
         for name in seen[:: max(1, len(seen) // 5)]:
             parts = name.split("-")
-            if len(parts) == 2 and int(parts[1]) % 10 > 2:
+            # It is whole if its program has gone on to the next one.
+            if len(parts) == 2 and int(parts[1]) % 10 > 2 and f"{parts[0]}-{int(parts[1]) + 1}" in seen:
                 assert (there / "d" / name).read_bytes() == parts[0].encode() * int(parts[1])
     assert looked
     assert [process.wait(60) for process in running] == [0] * 4

@@ -9,7 +9,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -18,6 +17,7 @@ import pytest
 
 from harness.cluster import COMMAND_S, Cluster
 from harness.refusals import failing
+from shoalfs.fs.admin import processes
 from shoalfs.fs.admin.state_dir import StateDir
 from shoalfs.fs.fuse import mountinfo
 from shoalfs.fs.native import loader
@@ -116,16 +116,10 @@ def test_it_mounts_and_ends_where_no_path_is_set(cluster: Cluster):
     """As from a boot script, or by a sudo that passes nothing on."""
     with mounted(cluster, "", PATH="") as point:
         assert os.path.samestat(os.stat(point / ".."), os.stat(cluster.root))
-        (process,) = [
-            int(line.parent.name)
-            for line in Path("/proc").glob("[0-9]*/cmdline")
-            if os.fsencode(point) in line.read_bytes().split(b"\0")
-        ]
-        os.kill(process, signal.SIGTERM)
-        deadline = time.monotonic() + COMMAND_S
-        while mountinfo.mounted_at(str(point), mountinfo.mounts()) is not None:
-            assert time.monotonic() < deadline, "the mount does not end by itself"
-            time.sleep(0.1)
+        process = cluster.process_at(point)
+        os.kill(process.pid, signal.SIGTERM)
+        assert processes.wait_end(process, COMMAND_S)
+        assert mountinfo.mounted_at(str(point), mountinfo.mounts()) is None
     log = Path(StateDir(str(cluster.state)).mount_log(str(point))).read_text()
     assert "No such file" not in log, log
 
@@ -182,14 +176,11 @@ def test_symlinks_are_not_followed_where_that_was_asked_for(mnt: Path, cluster: 
 def test_a_write_to_a_mount_with_sync_outlives_the_mount(mnt: Path, cluster: Cluster):
     """The file is not closed before the mount is killed."""
     with mounted(cluster, f"sync,lazytime,subdir={mnt.name}") as point:
-        (process,) = [
-            int(line.parent.name)
-            for line in Path("/proc").glob("[0-9]*/cmdline")
-            if os.fsencode(point) in line.read_bytes().split(b"\0")
-        ]
+        process = cluster.process_at(point)
         descriptor = os.open(point / "open", os.O_CREAT | os.O_WRONLY)
         os.write(descriptor, b"written")
-        os.kill(process, signal.SIGKILL)
+        os.kill(process.pid, signal.SIGKILL)
+        assert processes.wait_end(process, COMMAND_S)
         assert failing(os.close, descriptor) in (errno.ENOTCONN, errno.ECONNABORTED)
         cluster.run("umount", point, "--state", cluster.state)  # ends the session that is left, which others wait for
     assert (mnt / "open").read_bytes() == b"written"

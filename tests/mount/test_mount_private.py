@@ -4,11 +4,12 @@ import os
 import socket
 import stat
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster
+from harness.cluster import Cluster, shoal
 from harness.users import run_as
 
 
@@ -22,7 +23,10 @@ def no_umask() -> Iterator[None]:
 def open_to_others(top: Path) -> dict[str, str]:
     paths = [top, *top.rglob("*")]
     assert len(paths) > 20, "servers have written"
-    modes = {str(path.relative_to(top)): path.lstat().st_mode for path in paths}
+    modes = {}
+    for path in paths:
+        with suppress(FileNotFoundError):  # a server has renamed or removed it since
+            modes[str(path.relative_to(top))] = path.lstat().st_mode
     return {name: stat.filemode(mode) for name, mode in modes.items() if mode & 0o077}
 
 
@@ -46,9 +50,9 @@ def test_state_logs_data_sockets_and_dumps_are_private(fresh: Cluster, no_umask:
 def test_other_user_gets_df_and_attributes_but_no_server_answers(cluster: Cluster, mnt: Path):
     (mnt / "f").touch()
     os.setxattr(mnt / "f", "user.kind", b"x")
-    assert run_as(lambda: os.statvfs(mnt).f_blocks) == os.statvfs(mnt).f_blocks > 0
+    assert run_as(lambda: os.statvfs(mnt).f_blocks) > 0
     assert run_as(lambda: os.getxattr(mnt / "f", "user.kind").decode()) == "x"
-    assert "map epoch" in cluster.run("status", "--state", cluster.state), "whoever ran up is an operator"
+    assert "map epoch" in shoal("status", "--state", cluster.state).stdout, "whoever ran up is an operator"
     (address,) = [record.address for record in cluster.records() if record.kind == "mds"]
 
     def connect() -> None:

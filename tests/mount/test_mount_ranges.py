@@ -330,8 +330,10 @@ def test_without_a_name_it_goes_with_its_last_close(cluster: Cluster, mnt: Path)
     fd = os.open(mnt, os.O_TMPFILE | os.O_RDWR, 0o600)
     os.write(fd, bytes(9_000_000))
     os.fsync(fd)
+    ino = os.fstat(fd).st_ino
+    assert cluster.has_inode(ino)
     os.close(fd)
-    wait_until(lambda: '"orphans": 0' in cluster.run("status", "--state", cluster.state, "-o", "json"), "it is removed")
+    wait_until(lambda: not cluster.has_inode(ino), "it is removed")
 
 
 def test_one_that_is_not_to_get_a_name_gets_none(mnt: Path):

@@ -8,15 +8,18 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from random import Random
 
 import pytest
 
-from harness.cluster import Cluster
+from harness.cluster import Cluster, wait_until
 from harness.refusals import failing
+from harness.waits import waits_for_a_mount
 
 
 @pytest.mark.parametrize("size", [0, 100, 20_456, 20_457, 100_000, 5_000_000])
@@ -177,8 +180,8 @@ HAMMER = """
 import os, sys
 root, me, rounds = sys.argv[1], sys.argv[2], int(sys.argv[3])
 os.chdir(root)
-won = 0
-for number in range(rounds):
+won = number = 0
+while number < rounds or not won:
     try:
         os.close(os.open("lock", os.O_CREAT | os.O_EXCL))
         won += 1
@@ -186,49 +189,58 @@ for number in range(rounds):
     except FileExistsError:
         pass
     with open(f"{me}-{number}.tmp", "w") as file:
-        file.write("x" * number)
+        file.write("x" * (number % rounds))
     os.rename(f"{me}-{number}.tmp", "shared")
     assert os.stat("shared").st_size < rounds
     os.listdir(".")
-print(won)
+    number += 1
 """
 
 
 def test_two_mounts_hammer_one_directory_without_standing_still(mnt: Path, there: Path):
     """Both change and look up the same names at once: the push of one meets the locks that the other's kernel holds."""
     started = [
-        subprocess.Popen([sys.executable, "-c", HAMMER, root, str(who), "60"], stdout=subprocess.PIPE)
+        subprocess.Popen([sys.executable, "-c", HAMMER, root, str(who), "60"])
         for who, root in enumerate((mnt, there, mnt, there))
     ]
-    assert all(int(process.communicate(timeout=60)[0]) > 0 for process in started)
+    assert [process.wait() for process in started] == [0] * 4
     assert os.listdir(mnt) == os.listdir(there) == ["shared"]
+
+
+def until_nobody_is_asked(cluster: Cluster, look: Callable[[], None]) -> None:
+    """Call ``look`` until it costs the leader no question. Leases come a moment after a file was written, and the
+    leader also counts what mounts ask in the background."""
+
+    def is_free() -> bool:
+        before = cluster.counters()["questions"]
+        look()
+        return cluster.counters()["questions"] == before
+
+    wait_until(is_free, "all of it is leased")
 
 
 def test_what_was_read_once_is_read_again_without_asking_anybody(cluster: Cluster, mnt: Path, there: Path):
     sizes = (10, 5_000, 100_000)
     for size in sizes:
         (mnt / f"{size}").write_bytes(b"x" * size)
-    for _ in range(2):  # the second time nothing is left to be learned
-        assert [len((there / f"{size}").read_bytes()) for size in sizes] == list(sizes)
-        time.sleep(0.3)
-    before = cluster.counters()["questions"]
-    for _ in range(10):
-        assert [len((there / f"{size}").read_bytes()) for size in sizes] == list(sizes)
-    assert cluster.counters()["questions"] - before <= 1
+
+    def read() -> None:
+        for _ in range(10):
+            assert [len((there / f"{size}").read_bytes()) for size in sizes] == list(sizes)
+
+    until_nobody_is_asked(cluster, read)
 
 
 def test_what_is_there_and_unchanged_is_not_asked_for_again(cluster: Cluster, mnt: Path, there: Path):
     for number in range(20):
         (mnt / f"f{number}").write_text("x")
-    for root in (mnt, there):
-        assert [os.stat(root / f"f{number}").st_size for number in range(20)] == [1] * 20
-    before = cluster.counters()["questions"]
-    for _ in range(5):
-        for root in (mnt, there):
+
+    def look() -> None:
+        for root in (mnt, there) * 5:
             assert [os.stat(root / f"f{number}").st_size for number in range(20)] == [1] * 20
             assert not (root / "absent").exists()
-    asked = cluster.counters()["questions"] - before
-    assert asked <= 4, f"{asked} requests for two directories and a missing name in each"
+
+    until_nobody_is_asked(cluster, look)
 
 
 CHECKPOINTER = """
@@ -274,27 +286,51 @@ def test_a_log_is_tailed_elsewhere_through_one_open_file(mnt: Path, there: Path,
 
 _LIST = """
 import os, sys
-os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+done = open(sys.argv[2], "ab", buffering=0)
 while True:
     list(os.scandir(sys.argv[1]))
+    done.write(b".")
 """
 _WORK = "import os\nos.nice(15)\nwhile True: pass"
 
 
-def test_name_removed_elsewhere_is_gone_during_slow_listings(mnt: Path, there: Path):
-    """The kernel takes in what a listing brought when its thread runs next: names that were called back since, too."""
+def test_name_removed_elsewhere_is_gone_during_slow_listings(mnt: Path, there: Path, tmp_path: Path):
+    """The kernel takes in what a listing brought when its thread runs next: names that were called back since, too.
+    A mount waits a second for that (docs/leases.md), so the programs get no processor for less than that at a time."""
     for number in range(300):
         (there / f"{number:03}").touch()
-    processes = [subprocess.Popen([sys.executable, "-c", _LIST, str(mnt)]) for _ in range(4)]
-    processes += [subprocess.Popen([sys.executable, "-c", _WORK]) for _ in range(os.cpu_count() or 1)]
+    marks = [tmp_path / f"listings-{number}" for number in range(4)]
+    for mark in marks:
+        mark.touch()
+    listers = [subprocess.Popen([sys.executable, "-c", _LIST, mnt, mark]) for mark in marks]
+    workers = [subprocess.Popen([sys.executable, "-c", _WORK]) for _ in range(os.cpu_count() or 1)]
+
+    def schedule(policy: int) -> None:
+        for lister in listers:
+            os.sched_setscheduler(lister.pid, policy, os.sched_param(0))
+
+    def let_all_list() -> None:
+        schedule(os.SCHED_OTHER)
+        before = {mark: mark.stat().st_size for mark in marks}
+        wait_until(lambda: all(mark.stat().st_size > size for mark, size in before.items()), "each has listed")
+
     try:
-        time.sleep(1)
         for number in range(25):
-            time.sleep(0.1 + Random(number).random() / 10)
-            (there / f"{number:03}").unlink()
+            let_all_list()
+            relief = threading.Timer(0.4, schedule, (os.SCHED_OTHER,))
+            schedule(os.SCHED_IDLE)
+            relief.start()
+            try:
+                time.sleep(0.05 + Random(number).random() / 10)
+                (there / f"{number:03}").unlink()
+            finally:
+                relief.cancel()
+                relief.join()
             assert not (mnt / f"{number:03}").exists()
+            let_all_list()
+            assert not (mnt / f"{number:03}").exists(), "a listing has brought it back"
     finally:
-        for process in processes:
+        for process in listers + workers:
             process.kill()
             process.wait()
 
@@ -302,16 +338,18 @@ def test_name_removed_elsewhere_is_gone_during_slow_listings(mnt: Path, there: P
 def test_a_name_that_is_slow_to_come_keeps_no_other_waiting(cluster: Cluster, mnt: Path, there: Path):
     (mnt / "known").write_text("x")
     (mnt / "changed").mkdir()
-    assert (there / "known").exists()
     assert os.listdir(there / "changed") == []
+    until_nobody_is_asked(cluster, (there / "known").stat)
     (mnt / "changed" / "new").mkdir()  # now the kernel asks for every name again
     (service,) = [record.process.pid for record in cluster.records() if record.kind == "mds"]
-    with ThreadPoolExecutor(2) as pool:
+    with ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
+        task = first.submit(threading.get_native_id).result()
         os.kill(service, signal.SIGSTOP)
         try:
-            slow = pool.submit((there / "unknown").exists)
-            time.sleep(0.5)
-            assert pool.submit((there / "known").exists).result(3.0)
+            slow = first.submit((there / "unknown").exists)
+            wait_until(lambda: waits_for_a_mount(task), "the first name is asked for")
+            time.sleep(0.1)  # makes it likely that it is past the directories above
+            assert second.submit((there / "known").exists).result(30.0)
             assert not slow.done()
         finally:
             os.kill(service, signal.SIGCONT)

@@ -106,12 +106,17 @@ def test_what_nobody_uses_is_released(cluster: Cluster, mnt: Path, ro: Path):
     for n in range(20):
         (mnt / f"f{n}").write_bytes(bytes(100_000))
         (ro / f"f{n}").read_bytes()
+    inos = [path.stat().st_ino for path in mnt.iterdir()]
     for n in range(20):
         (mnt / f"f{n}").unlink()
-    if tuple(map(int, os.uname().release.split(".")[:2])) < (6, 18):
-        os.listdir(ro)
-        Path("/proc/sys/vm/drop_caches").write_text("2")
-    wait_until(lambda: not cluster.findings(), "the leader has forgotten the files")
+
+    def are_gone() -> bool:
+        if tuple(map(int, os.uname().release.split(".")[:2])) < (6, 18):
+            os.listdir(ro)
+            Path("/proc/sys/vm/drop_caches").write_text("2")
+        return not any(map(cluster.has_inode, inos))
+
+    wait_until(are_gone, "the leader has forgotten the files")
 
 
 def test_locks_are_this_machines_and_nothing_is_changed(mnt: Path, ro: Path):

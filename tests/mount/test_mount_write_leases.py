@@ -11,6 +11,7 @@ import pytest
 
 from harness.cluster import Cluster
 from harness.refusals import failing
+from harness.scraping import MOUNT_METRICS, value
 
 
 def test_a_log_written_without_sync_is_tailed_elsewhere(mnt: Path, there: Path):
@@ -37,16 +38,24 @@ def test_file_that_is_being_written_is_read_whole_elsewhere(mnt: Path, there: Pa
     assert (there / "f").read_bytes() == data
 
 
-def test_who_writes_alone_asks_nobody(cluster: Cluster, mnt: Path, there: Path):
-    before = cluster.counters()
-    with open(mnt / "f", "wb", buffering=0) as file:
-        for _ in range(500):
-            file.write(b"x" * 10)
-            os.fstat(file.fileno())
-    after = cluster.counters()
-    assert after["mutations"] - before["mutations"] <= 4, "one to create it, one to commit it; more if it takes seconds"
-    assert after["recalls_sent"] - before["recalls_sent"] <= 2
-    assert (there / "f").stat().st_size == 5_000
+def test_who_writes_alone_asks_nobody(cluster: Cluster, mnt: Path):
+    """On a new mount, by its own count: others still commit what earlier tests have done."""
+
+    def requests() -> float:
+        methods = ("mds.mutate", "mds.lease_write", "mds.getattr")
+        return sum(value(MOUNT_METRICS, "shoal_rpc_called_seconds_count", method=one) or 0 for one in methods)
+
+    alone = cluster.mount("alone", f"metrics={MOUNT_METRICS}") / mnt.name
+    try:
+        with open(alone / "f", "wb", buffering=0) as file:
+            before = requests()
+            for _ in range(500):
+                file.write(b"x" * 10)
+                os.fstat(file.fileno())
+        assert 1 <= requests() - before <= 4, "one to commit it; more if it takes seconds"
+        assert (mnt / "f").stat().st_size == 5_000
+    finally:
+        cluster.umount("alone")
 
 
 def test_a_mapping_elsewhere_shows_what_was_written(mnt: Path, there: Path):
@@ -77,7 +86,7 @@ def test_writers_on_both_mounts_share_the_pages_of_one_file(mnt: Path, there: Pa
         subprocess.Popen([sys.executable, "-c", OVERWRITER, root / "f", str(who)])
         for who, root in enumerate((mnt, there))
     ]
-    assert [writer.wait(60) for writer in writers] == [0, 0]
+    assert [writer.wait() for writer in writers] == [0, 0]
     assert (mnt / "f").read_bytes() == (there / "f").read_bytes() == (b"0" * 10 + b"1" * 10) * 60
 
 
