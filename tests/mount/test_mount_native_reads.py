@@ -18,22 +18,17 @@ from harness.gated_hashes import Gate
 from harness.held import Held, needs_resend
 from harness.libc import FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, fallocate
 from harness.refusals import failing
-from harness.scraping import own_host, value
+from harness.scraping import MOUNT_METRICS, native_answers, value
 
 MIB = 1 << 20
 SIZE = 20 * MIB + 1234
 AT = 5 * MIB
-METRICS = f"{own_host()}:19770"
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="NOT TESTED: needs root")
 
 
-def native_reads() -> float:
-    return value(METRICS, "shoal_mount_native_answers_total", op="read")
-
-
 def events(name: str) -> float:
-    return value(METRICS, "shoal_mount_events_total", event=name) or 0
+    return value(MOUNT_METRICS, "shoal_mount_events_total", event=name) or 0
 
 
 def uncached(fd: int, offset: int = AT, size: int = 4096) -> bytes:
@@ -42,13 +37,13 @@ def uncached(fd: int, offset: int = AT, size: int = 4096) -> bytes:
 
 
 def until_native(fd: int) -> None:
-    before = native_reads()
-    wait_until(lambda: bool(uncached(fd)) and native_reads() > before, "a READ is answered natively")
+    before = native_answers("read")
+    wait_until(lambda: bool(uncached(fd)) and native_answers("read") > before, "a READ is answered natively")
 
 
 @contextmanager
 def mounted(cluster: Cluster, options: str = "", program=("-m", "shoalfs")) -> Iterator[Path]:
-    root = cluster.mount("reads", f"metrics={METRICS},{options}", program)
+    root = cluster.mount("reads", f"metrics={MOUNT_METRICS},{options}", program)
     try:
         yield root
     finally:
@@ -115,11 +110,15 @@ def test_reads_have_what_this_mount_has_written(content: bytes, here: Path):
         assert uncached(file.fileno(), AT + 10) == bytes(4096)
 
 
-def test_a_damaged_block_is_never_read(cluster: Cluster, content: bytes, here: Path):
-    with open(here / "f", "rb", buffering=0) as file, ExitStack() as damage:
+def test_a_damaged_block_is_never_read(fresh: Cluster):
+    """In a cluster of its own: the chunk counts as lost from then on, which status and fsck would tell later tests."""
+    fresh.up()
+    content = random.Random(1).randbytes(SIZE)
+    (fresh.point / "f").write_bytes(content)
+    with mounted(fresh) as here, fresh.unhung(), open(here / "f", "rb", buffering=0) as file, ExitStack() as damage:
         fd, at = file.fileno(), 14 * MIB
         until_native(fd)
-        for segment in cluster.state.glob("data/chunkserver-*/segments/*"):
+        for segment in fresh.state.glob("data/chunkserver-*/segments/*"):
             damage.enter_context(flipped(segment, *occurrences(segment, content[at : at + 64])))
 
         def is_returned() -> bool:
@@ -128,7 +127,6 @@ def test_a_damaged_block_is_never_read(cluster: Cluster, content: bytes, here: P
 
         wait_until(is_returned, "the extension meets the damage")
         assert uncached(fd) == content[AT : AT + 4096]
-        os.unlink(here / "f")
 
 
 @contextmanager
@@ -169,7 +167,7 @@ def test_a_read_whose_disk_hangs_is_answered_by_python(cluster: Cluster, mnt: Pa
 def test_a_successor_answers_a_read_in_flight(cluster: Cluster, mnt: Path, content: bytes, tmp_path: Path):
     gate = Gate(tmp_path)
     with (
-        Held(cluster, options=f"metrics={METRICS}", program=gate.program) as held,
+        Held(cluster, options=f"metrics={MOUNT_METRICS}", program=gate.program) as held,
         open(held.point / mnt.name / "f", "rb", buffering=0) as file,
     ):
         with read_in_flight(gate, file.fileno()) as result:
@@ -203,7 +201,7 @@ def test_scattered_faults_load_the_whole_file(model: Path):
         for number in scattered():
             assert struct.unpack_from("=Q", mapped, number * MIB) == (number,)
         wait_until(lambda: events("mapped_files_loaded") == 1, "the file is loaded", 60)
-        assert value(METRICS, "shoal_mount_read_bytes_total") >= MODEL_MIB * MIB
+        assert value(MOUNT_METRICS, "shoal_mount_read_bytes_total") >= MODEL_MIB * MIB
         assert [struct.unpack_from("=Q", mapped, n * MIB)[0] for n in range(MODEL_MIB)] == list(range(MODEL_MIB))
 
 

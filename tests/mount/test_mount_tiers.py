@@ -7,18 +7,27 @@ import time
 
 import pytest
 
-from harness.cluster import shoal, wait_until
+from harness.cluster import Cluster, shoal, wait_until
 from harness.parts import one_line
+from harness.waits import sync
 
 DAY_S = 86_400
 BYTES = os.urandom(300_000)
 
 
 @pytest.fixture(scope="module")
-def cold(session_cluster):
-    """A pool on one of the two disks."""
+def session_cluster(session_cluster):
+    """One of this file alone: a pool cannot be removed, and a second one changes what mounts and status do."""
     if session_cluster is None:
         pytest.skip("a local directory has no pools")
+    with Cluster() as cluster:
+        cluster.up()
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def cold(session_cluster):
+    """A pool on one of the two disks."""
     state = ("--state", session_cluster.state)
     number = json.loads(session_cluster.run("target", "list", "-o", "json", *state))[-1]["id"]
     session_cluster.run("target", "set", number, "--media", "hdd", *state)
@@ -27,8 +36,7 @@ def cold(session_cluster):
         pool for pool in json.loads(session_cluster.run("pool", "list", "-o", "json", *state)) if pool["id"] != 1
     ]
     assert (pool["name"], pool["media"]) == ("cold", "hdd")
-    yield "cold"
-    session_cluster.run("target", "set", number, "--media", "auto", *state)
+    return "cold"
 
 
 def places(cluster, path):
@@ -38,6 +46,7 @@ def places(cluster, path):
 def unused(path, days):
     at = time.time() - days * DAY_S
     os.utime(path, (at, at))
+    sync(path)  # policies go by what the leader has
 
 
 def test_a_file_moves_and_comes_back(cluster, mnt, cold):
@@ -80,7 +89,7 @@ def test_a_policy_moves_what_is_not_used(cluster, mnt, cold):
     cold_now = [path.name for path in mnt.glob("*.t*") if places(cluster, path) == {"cold": len(BYTES)}]
     assert sorted(cold_now) == ["old.tar", "used.tar"]
     assert (mnt / "used.tar").read_bytes() == BYTES
-    os.utime(mnt / "used.tar")  # reads are told later
+    unused(mnt / "used.tar", 0)  # reads are told later
     cluster.run("tier", "run", "--once", mnt)
     assert places(cluster, mnt / "used.tar") == {"default": len(BYTES)}
     check = shoal("warmup", mnt, "--check")
@@ -141,7 +150,12 @@ def test_a_policy_spares_a_writer_obeys_the_pause_and_counts_reads(cluster, mnt,
     assert "moves are paused" in shoal("tier", "run", "--once", mnt).stderr
     cluster.run("tier", "resume", mnt)
     assert where(file) == "default"
-    cluster.run("tier", "run", "--once", mnt)
+
+    def is_cold():
+        cluster.run("tier", "run", "--once", mnt)
+        return where(file) == cold
+
+    wait_until(is_cold, "the leader has heard of the close, and the file has moved")
     reads = []
 
     def is_back():

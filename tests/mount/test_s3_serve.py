@@ -14,22 +14,24 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
+from harness.scraping import own_host
 from shoalfs.fs.admin import processes
 
-
-def free_port() -> int:
-    with socket.socket() as found:
-        found.bind(("127.0.0.1", 0))
-        return found.getsockname()[1]
+HOST, PORT = own_host(), 19_780  # below those that the kernel gives out
 
 
 @pytest.fixture(scope="module")
-def served():
+def with_gateway():
     require_fuse()
-    port = free_port()
-    with Cluster("--nodes", "1", "--s3-listen", f"127.0.0.1:{port}") as cluster:
-        cluster.up()
-        yield cluster, port
+    with Cluster("--nodes", "1", "--s3-listen", f"{HOST}:{PORT}") as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def cluster(with_gateway):
+    """Running, whichever test was the last."""
+    with_gateway.up()
+    return with_gateway
 
 
 def client(key: dict[str, str], url: str, **more: object):
@@ -39,15 +41,14 @@ def client(key: dict[str, str], url: str, **more: object):
         aws_access_key_id=key["access_key_id"],
         aws_secret_access_key=key["secret_access_key"],
         region_name="us-east-1",
-        config=Config(retries={"max_attempts": 0}),
+        config=Config(retries={"max_attempts": 0}, proxies={}),
         **more,
     )
 
 
-def test_buckets_are_directories_of_the_mount(served):
-    cluster, port = served
+def test_buckets_are_directories_of_the_mount(cluster):
     key = json.loads(cluster.run("s3", "key", "create", "--user", "root", "-o", "json", "--state", cluster.state))
-    s3 = client(key, f"http://127.0.0.1:{port}")
+    s3 = client(key, f"http://{HOST}:{PORT}")
     s3.create_bucket(Bucket="data")
     s3.put_object(Bucket="data", Key="a/b", Body=b"by S3")
     assert (cluster.point / "data/a/b").read_bytes() == b"by S3"
@@ -62,32 +63,29 @@ def test_buckets_are_directories_of_the_mount(served):
         s3.list_buckets()
 
 
-def test_up_leaves_a_running_gateway_alone_and_status_shows_it(served):
-    cluster, port = served
+def test_up_leaves_a_running_gateway_alone_and_status_shows_it(cluster):
     (before,) = [record for record in cluster.records() if record.kind == "s3"]
     cluster.up()
     assert before in cluster.records()
     assert f":{before.process.pid}:s3" in cluster.run("session", "list", "--state", cluster.state)
-    answer = shoal("up", cluster.point, "--state", cluster.state, "-d", "--s3-listen", f"127.0.0.1:{port + 1}")
+    answer = shoal("up", cluster.point, "--state", cluster.state, "-d", "--s3-listen", f"{HOST}:{PORT + 1}")
     assert answer.returncode == 2
-    assert f"127.0.0.1:{port}" in answer.stderr
+    assert f"{HOST}:{PORT}" in answer.stderr
 
 
-def test_up_starts_a_gateway_again_that_was_killed(served):
-    cluster, port = served
+def test_up_starts_a_gateway_again_that_was_killed(cluster):
     (record,) = [record for record in cluster.records() if record.kind == "s3"]
     os.kill(record.process.pid, signal.SIGKILL)
     wait_until(lambda: not processes.is_running(record.process), "the gateway has ended")
     cluster.run("up", cluster.point, "--state", cluster.state, "-d")
-    socket.create_connection(("127.0.0.1", port)).close()
+    socket.create_connection((HOST, PORT)).close()
 
 
-def test_another_gateway_serves_a_directory_of_a_mount_with_tls(served, tmp_path):
-    cluster, _ = served
-    port = free_port()
+def test_another_gateway_serves_a_directory_of_a_mount_with_tls(cluster, tmp_path):
+    port = PORT + 1
     (cluster.point / "part/data").mkdir(parents=True)
     authority = trustme.CA()
-    issued = authority.issue_cert("127.0.0.1")
+    issued = authority.issue_cert(HOST)
     authority.cert_pem.write_to_path(tmp_path / "ca")
     issued.cert_chain_pems[0].write_to_path(tmp_path / "cert")
     issued.private_key_pem.write_to_path(tmp_path / "key")
@@ -96,7 +94,7 @@ def test_another_gateway_serves_a_directory_of_a_mount_with_tls(served, tmp_path
     made = cluster.run("s3", "key", "create", "--user", "root", "--dir", directory, *secret, "-o", "json")
     arguments = [
         "--listen",
-        f"127.0.0.1:{port}",
+        f"{HOST}:{port}",
         *secret,
         "--tls-cert",
         tmp_path / "cert",
@@ -109,7 +107,7 @@ def test_another_gateway_serves_a_directory_of_a_mount_with_tls(served, tmp_path
         )
     try:
         wait_until(lambda: b"serving https" in (tmp_path / "log").read_bytes(), "the gateway serves")
-        s3 = client(json.loads(made), f"https://127.0.0.1:{port}", verify=str(tmp_path / "ca"))
+        s3 = client(json.loads(made), f"https://{HOST}:{port}", verify=str(tmp_path / "ca"))
         data = os.urandom(3_000_000)
         s3.put_object(Bucket="data", Key="a", Body=data)  # in chunks, with a trailer
         assert (cluster.point / "part/data/a").read_bytes() == data
@@ -130,18 +128,16 @@ def test_another_gateway_serves_a_directory_of_a_mount_with_tls(served, tmp_path
         (["key", "revoke", "NONE"], "shoal s3 key list"),
     ],
 )
-def test_mistakes_are_one_line(served, arguments, said):
-    cluster, _ = served
+def test_mistakes_are_one_line(cluster, arguments, said):
     answer = shoal("s3", *arguments, "--state", cluster.state)
     assert answer.returncode == 2, answer.stderr
     assert said in answer.stderr
     assert answer.stderr.count("\n") == 1
 
 
-def test_the_gateway_goes_on_when_the_cluster_comes_back(served):
-    cluster, port = served
+def test_the_gateway_goes_on_when_the_cluster_comes_back(cluster):
     key = json.loads(cluster.run("s3", "key", "create", "--user", "root", "-o", "json", "--state", cluster.state))
-    s3 = client(key, f"http://127.0.0.1:{port}")
+    s3 = client(key, f"http://{HOST}:{PORT}")
     s3.create_bucket(Bucket="kept")
     s3.put_object(Bucket="kept", Key="a", Body=b"1")
     (record,) = [record for record in cluster.records() if record.kind == "mds"]
@@ -152,15 +148,13 @@ def test_the_gateway_goes_on_when_the_cluster_comes_back(served):
     assert [s3.get_object(Bucket="kept", Key=name)["Body"].read() for name in "ab"] == [b"1", b"2"]
 
 
-def test_an_address_that_is_taken_is_named(served):
-    cluster, port = served
-    answer = shoal("s3", "serve", "--listen", f"127.0.0.1:{port}", "--state", cluster.state)
+def test_an_address_that_is_taken_is_named(cluster):
+    answer = shoal("s3", "serve", "--listen", f"{HOST}:{PORT}", "--state", cluster.state)
     assert answer.returncode == 2
-    assert f"--listen 127.0.0.1:{port}: Address already in use" in answer.stderr
+    assert f"--listen {HOST}:{PORT}: Address already in use" in answer.stderr
 
 
-def test_down_ends_the_gateway(served):
-    cluster, port = served
+def test_down_ends_the_gateway(cluster):
     cluster.run("down", "--state", cluster.state)
     with pytest.raises(ConnectionRefusedError):
-        socket.create_connection(("127.0.0.1", port))
+        socket.create_connection((HOST, PORT))
