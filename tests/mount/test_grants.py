@@ -12,7 +12,7 @@ import subprocess
 import pytest
 
 from harness.certified import Certified
-from harness.cluster import require_fuse, shoal, wait_until
+from harness.cluster import COMMAND_S, require_fuse, shoal, wait_until
 from harness.users import NOBODY, run_as
 from shoalfs.mds.model import acl
 
@@ -310,3 +310,5 @@ def test_narrowed_session_goes_on_over_restarts_of_the_servers(site, top):
         assert client.read(f"{inside(top)}/sub/large") == LARGE
         assert code(client.read, f"{inside(top, 'other')}/small") == errno.EACCES
     assert (top / "team/held").read_bytes() == LARGE
+    # A disk that is starting still counts as up, and misses what is written meanwhile.
+    wait_until(lambda: site.attempt("fsck").returncode == 0, "every chunk has its copies", COMMAND_S)

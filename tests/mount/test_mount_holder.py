@@ -114,7 +114,7 @@ def test_a_request_that_comes_again_is_applied_once(held: Held, mnt: Path, switc
         os.unlink(here / "d" / name)
     os.rmdir(here / "d")
     switch.write_text("")
-    assert held.status.takeovers >= 17
+    held.wait_serving(takeovers=17)
     assert os.listdir(mnt) == ["c"]
     assert (mnt / "c").read_bytes() == b"one" + bytes(100_000) + b"two"
     assert ((mnt / "c").stat().st_nlink, (mnt / "c").stat().st_mode & 0o777) == (1, 0o640)

@@ -18,7 +18,6 @@ from harness.users import run_as
 from shoalfs.mds.leader.quota_leases import TIGHT_BYTES
 
 MIB = 1 << 20
-HUNG_S = 100.0
 
 
 @pytest.fixture(scope="module")
@@ -33,7 +32,7 @@ def limited() -> Iterator[Cluster]:
 @pytest.fixture
 def top(limited: Cluster) -> Iterator[Path]:
     """An empty directory. Afterwards fsck counts everything again."""
-    with limited.unhung(HUNG_S):
+    with limited.unhung():
         directory = Path(tempfile.mkdtemp(dir=limited.point))
         directory.chmod(0o777)
         yield directory

@@ -15,7 +15,7 @@ from harness.cluster import Cluster
 def test_state_of_release_opens_whole(fresh: Cluster, release: str):
     manifest = stored.unpack(release, fresh.root)
     fresh.up()
-    with fresh.unhung(100.0):
+    with fresh.unhung():
         stored.assert_holds(manifest, fresh.point)
         fresh.fsck()
         new = fresh.point / "new"
@@ -28,7 +28,7 @@ def test_state_of_release_opens_whole(fresh: Cluster, release: str):
         fresh.fsck()
     fresh.down()
     fresh.up()
-    with fresh.unhung(100.0):
+    with fresh.unhung():
         stored.assert_holds(after, fresh.point)
         fresh.fsck()
     fresh.down()
@@ -38,7 +38,7 @@ def test_state_from_before_quotas_is_counted_and_can_be_limited(fresh: Cluster):
     manifest = stored.unpack("47af64e", fresh.root)
     below = [told for name, told in manifest.items() if bytes.fromhex(name).startswith(b"./small/")]
     fresh.up()
-    with fresh.unhung(100.0):
+    with fresh.unhung():
         (found,) = json.loads(fresh.run("du", fresh.point / "small", "-o", "json"))
         files = [told for told in below if stat.S_ISREG(told["mode"]) and told["nlink"] == 1]  # the other is in /
         assert (found["size_bytes"], found["files"]) == (sum(told["size"] for told in files), len(files))
@@ -51,7 +51,7 @@ def test_state_from_before_quotas_is_counted_and_can_be_limited(fresh: Cluster):
 def test_stored_quotas_hold(fresh: Cluster):
     stored.unpack("store-4-log-8", fresh.root)
     fresh.up()
-    with fresh.unhung(100.0):
+    with fresh.unhung():
         rows = json.loads(fresh.run("quota", "list", "--state", fresh.state, "-o", "json"))
         found = [(row["kind"], row["used_files"], row["state"]) for row in rows]
         assert found == [("directory", 32, "full"), ("directory", 29, "grace"), ("user", 1, "ok"), ("group", 1, "ok")]
@@ -63,7 +63,7 @@ def test_stored_quotas_hold(fresh: Cluster):
 def test_stored_inline_extents_are_still_inline(fresh: Cluster):
     stored.unpack("store-4-log-9", fresh.root)
     fresh.up()
-    with fresh.unhung(100.0):
+    with fresh.unhung():
         assert json.loads(fresh.run("info", fresh.point / "single/log", "-o", "json"))["places"]["metadata"]
     fresh.down()
 

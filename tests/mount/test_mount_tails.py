@@ -38,13 +38,13 @@ def info(cluster: Cluster, name: str = "log") -> dict:
 
 
 def test_synced_appends_need_no_chunkserver_and_survive_a_kill_of_everything(single: Cluster):
-    with single.unhung(100.0):
+    with single.unhung():
         append(single.point / "log", LINES[:1])
         single.kill("chunkserver")
         append(single.point / "log", LINES[1:10])
     single.kill("mds", "mount")
     single.up()
-    with single.unhung(100.0):
+    with single.unhung():
         assert (single.point / "log").read_bytes() == HEAD + b"".join(LINES[:10])
         assert os.getxattr(single.point / "log", "system.shoal.where") == b"default"
         assert info(single)["places"]["metadata"] >= 9 * 4_096
@@ -54,7 +54,7 @@ def test_synced_appends_need_no_chunkserver_and_survive_a_kill_of_everything(sin
 def test_another_mount_reads_copies_and_cuts_them_while_they_are_merged(single: Cluster):
     here, there = single.point, single.mount("other")
     content = HEAD + b"".join(LINES)
-    with single.unhung(100.0):
+    with single.unhung():
         for at in range(0, len(LINES), 20):
             append((there if at % 40 else here) / "log", LINES[at : at + 20])
             expected = HEAD + b"".join(LINES[: at + 20])
@@ -73,7 +73,7 @@ def test_another_mount_reads_copies_and_cuts_them_while_they_are_merged(single: 
 def test_under_a_holder_each_lands_once(single: Cluster, tmp_path: Path, moment: str):
     switch = tmp_path / "switch"
     switch.touch()
-    with single.unhung(100.0), Held(single, program=(DYING, switch)) as held:
+    with single.unhung(), Held(single, program=(DYING, switch)) as held:
         with open(held.point / "log", "ab", buffering=0) as file:
             for line in LINES[:3]:
                 switch.write_text("")
@@ -82,5 +82,5 @@ def test_under_a_holder_each_lands_once(single: Cluster, tmp_path: Path, moment:
                 file.write(line)
             switch.write_text("")
             os.fsync(file.fileno())  # a successor syncs all that the file has
-        assert held.status.takeovers >= 3
+        held.wait_serving(takeovers=3)
         assert (single.point / "log").read_bytes() == HEAD + b"".join(line * 2 for line in LINES[:3])

@@ -80,8 +80,8 @@ def test_files_behave_as_those_of_open(mnt, client):
             client.open("/f", mode)
     with pytest.raises(ValueError, match="unbuffered"):
         client.open("/f", "w", buffering=0)
-    with pytest.raises(io.UnsupportedOperation):
-        client.open("/f", "rb").write(b"")
+    with client.open("/f", "rb") as file, pytest.raises(io.UnsupportedOperation):
+        file.write(b"")
 
 
 def test_threads_share_a_client(mnt, client):
@@ -146,6 +146,7 @@ def test_a_killed_reader_gives_its_leases_back(mnt, client):
 
 
 def test_a_closed_client_says_so_and_a_copy_connects_anew(mnt):
+    earlier = set(threading.enumerate())
     client = shoalfs.connect(mnt)
     client.write("/f", b"1")
     copy = pickle.loads(pickle.dumps(client))
@@ -155,7 +156,7 @@ def test_a_closed_client_says_so_and_a_copy_connects_anew(mnt):
         client.read("/f")
     with copy:
         assert copy.read("/f") == b"1"
-    assert not [thread for thread in threading.enumerate() if thread.name == "shoalfs"]
+    assert not [thread for thread in set(threading.enumerate()) - earlier if thread.name == "shoalfs"]
 
 
 def test_a_cluster_is_found_by_its_name(cluster, mnt, tmp_path, monkeypatch):
