@@ -99,8 +99,7 @@ class QuotaLeases:
         """Those of the inodes that are directories, and whose write lease the session must not get."""
         if not usage.has_quotas(txn):
             return set()
-        found = (records.INODE.load(txn, keys.inode(ino)) for ino in inos if 0 < ino <= keys.U64_MAX)
-        directories = {inode.ino for inode in found if inode is not None and inode.is_dir}
+        directories = _directories(txn, inos)
         room = _Room(txn)
         return directories if self._is_barred(room, session) else set(filter(room.is_tight_in, directories))
 
@@ -165,12 +164,18 @@ class QuotaLeases:
             recalls = [
                 coherence.recall_write(session, directory)
                 for session in (coherence.table.sessions() if takes_all or tight else ())
-                for directory in coherence.table.written_directories(session)
+                # Also those whose names are not leased yet: one lookup would let the session create files there.
+                for directory in _directories(txn, coherence.table.written(session))
                 if takes_all or room.is_tight_in(directory)
             ]
         with trio.move_on_after(_RECALLS_S):
             for recalled in recalls:
                 await recalled.wait()
+
+
+def _directories(txn: ReadTxn, inos: Iterable[InodeId]) -> set[InodeId]:
+    found = (records.INODE.load(txn, keys.inode(ino)) for ino in inos if 0 < ino <= keys.U64_MAX)
+    return {inode.ino for inode in found if inode is not None and inode.is_dir}
 
 
 def _made(

@@ -198,6 +198,11 @@ class LeaseTable:
     def sessions(self) -> list[SessionId]:
         return list(self._held)
 
+    def written(self, session: SessionId) -> set[InodeId]:
+        """The inodes whose write leases the session has."""
+        held = self._held.get(session)
+        return set() if held is None else set(held.writes)
+
     def written_directories(self, session: SessionId) -> set[InodeId]:
         """The directories in which the session may create files: it has their write leases, and leases on names."""
         held = self._held.get(session)

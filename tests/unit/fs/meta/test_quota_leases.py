@@ -111,6 +111,23 @@ async def test_quota_that_is_set_takes_the_leases_below_it(cluster):
         assert await fill(one, parent) == []
 
 
+async def test_quota_that_is_set_takes_a_lease_that_came_without_names(cluster):
+    """As a chmod of the directory gets it. The names are leased by the next lookup."""
+    async with cluster.client(ordered_names=True) as one:
+        await leased(one)
+        await cluster.quotas.set(b"/", m.Limits(files=1_000_000))
+        async with cluster.client() as other:
+            parent = await directory(other, b"d")
+        await one.vfs.lookup(ROOT, ROOT_INODE, b"d")
+        with one.metadata.cache.asking() as asking:
+            reply = await one.metadata.read(m.LEASE_FREE, m.LeaseFree(one.metadata.session, (parent,), ()))
+            assert reply.body.granted == (parent,)
+            one.metadata.cache.learn_write(asking, parent)
+        assert one.metadata.write_leases.keeps(parent)
+        await cluster.quotas.set(b"/d", m.Limits(files=1))
+        assert not one.metadata.write_leases.keeps(parent)
+
+
 async def test_user_near_the_limit_loses_a_lease_that_another_has_earned(cluster):
     await cluster.quotas.set(OF_ALICE, m.Limits(files=3))
     async with cluster.client(ordered_names=True) as one:
