@@ -374,11 +374,7 @@ class ReReplication:
         uncompared_bytes = sum(map(self._uncompared_bytes, index.moving.values())) + self._waiting_bytes(index)
         left_bytes = missing_bytes + uncompared_bytes
         checked = [self._checked(index, target) for target in index.targets if index.member_of(target)]
-        full = {
-            target
-            for target, view in self._views.items()
-            if target in index.targets and any(lack.no_room for lack in view.lacks.values())
-        }
+        full = {target for (target, _), lack in lacks.items() if lack.no_room}
         return RepairStatus(
             missing_chunks=len(lacks),
             missing_bytes=missing_bytes,

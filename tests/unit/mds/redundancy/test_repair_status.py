@@ -66,6 +66,19 @@ def test_copy_without_room_is_retried_as_soon_as_space_was_freed():
     assert leader.order() == chunk
 
 
+def test_target_that_was_full_and_then_failed_is_full_no_longer():
+    """Thin devices say ENOSPC before they fail. No later heartbeat of the target takes that back."""
+    leader = OneLeader(targets=3)
+    leader.hear(not_copied=(m.CopyFailed(leader.order(), 0, TargetFull.code),))
+    assert leader.full() == (1,)
+    silent = leader.repairs.status(leader.index, leader.now_ms, lambda target: target != 1)
+    assert silent.full_targets == (), "room would not help it"
+    group = leader.index.groups[1]
+    leader.md.do(m.ChangeGroup(1, group.epoch, (2, 3)), session=0)
+    leader.index = MapIndex(leader.md.map())
+    assert leader.full() == (), "others have taken its place"
+
+
 def test_other_faults_do_not_make_it_full():
     leader = OneLeader()
     chunk = leader.order()
