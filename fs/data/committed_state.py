@@ -27,6 +27,8 @@ class CommittedState:
         # This mount and another client changed the file concurrently: the kernel's pages may match neither version.
         # Cleared when they are invalidated.
         self.mixed = False
+        # Another client changed the bytes and left size and mtime as they were, which is all that the kernel compares.
+        self.is_change_hidden = False
         self.learn(inode, inline)
 
     @property
@@ -50,7 +52,7 @@ class CommittedState:
         if inode.version < self.inode.version:
             return False
         if inode.data_version != self.inode.data_version:
-            self.forget()
+            self._changed_elsewhere(inode)
         self.inode = inode
         if inline is not None and self.is_inline:
             self.inline = bytes(inline)
@@ -81,7 +83,7 @@ class CommittedState:
                 self.extents.overlay(extent)
         else:
             self.mixed = True
-            self.forget()
+            self._changed_elsewhere(reply.inode)
         self._adopt(reply.inode)
 
     def merged(self, reply: Committed, pieces: Sequence[Extent], extent: Extent) -> None:
@@ -107,7 +109,7 @@ class CommittedState:
             self.inline = bytes(data)
         else:
             self.mixed = True
-            self.forget()
+            self._changed_elsewhere(reply.inode)
         self._adopt(reply.inode)
 
     def reshaped(self, inode: Inode) -> None:
@@ -125,6 +127,12 @@ class CommittedState:
         """Invalidate the bytes; the attributes stay."""
         self.inline = None
         self.extents.forget()
+
+    def _changed_elsewhere(self, inode: Inode) -> None:
+        """A write that is committed after a later one keeps that one's mtime, and a program may set the old one."""
+        if inode.size_bytes and (inode.size_bytes, inode.mtime_ns) == (self.inode.size_bytes, self.inode.mtime_ns):
+            self.is_change_hidden = True
+        self.forget()
 
     def _follows(self, reply: Committed) -> bool:
         """Whether no other client changed the file between the known version and this commit."""

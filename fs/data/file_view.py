@@ -129,6 +129,15 @@ class FileView:
         neither."""
         return self._contents.mixed
 
+    @property
+    def is_change_hidden(self) -> bool:
+        """Whether another client has changed the bytes, and the attributes do not show it to the kernel."""
+        return self._contents.is_change_hidden
+
+    def change_told(self) -> None:
+        """The kernel is told to drop the pages of this file."""
+        self._contents.is_change_hidden = False
+
     def pages_dropped(self) -> None:
         """The kernel has dropped all pages of this file."""
         self._contents.mixed = False

@@ -44,10 +44,17 @@ class Attributes:
     async def stat(self, ino: InodeId) -> m.Inode:
         """As :meth:`getattr`, for the kernel, which trusts its cached pages unless these attributes differ. So pages
         whose invalidation was requested are dropped first, except while a write that waits for the leader keeps them
-        locked."""
+        locked. So are pages that were read without a lease, if they have changed and the attributes do not differ."""
         if self._kernel.is_forgetting(ino) and not self._handles.has_waiting_write(ino):
             await self._kernel.drop_pages((ino,))
-        return await self.getattr(ino)
+        found = await self.getattr(ino)
+        if (file := self._data_path.find(ino)) is not None and file.is_change_hidden:
+            file.change_told()
+            if self._handles.has_waiting_write(ino):
+                self._kernel.forget_pages(ino)
+            else:
+                await self._kernel.drop_pages((ino,))
+        return found
 
     async def setattr(self, request: m.SetAttr) -> m.Inode:
         """Change attributes. Earlier writes are committed first, so that this does not change the times that are set
@@ -87,7 +94,7 @@ class Attributes:
         if self._metadata.cache.inode(ino) is None or self._kernel.is_forgetting(ino):
             return 0.0
         file = self._data_path.find(ino)
-        return 0.0 if file is not None and file.is_dirty else self._metadata.left_s()
+        return 0.0 if file is not None and (file.is_dirty or file.is_change_hidden) else self._metadata.left_s()
 
     def name_left_s(self, parent: InodeId, name: bytes, ino: InodeId | None) -> float:
         """How long the kernel may cache that the name leads to ``ino`` (None: that it does not exist)."""

@@ -149,3 +149,22 @@ async def test_the_time_of_a_slow_write_does_not_hide_a_later_one(cluster):
         assert later > early
         await one.metadata.mutate(Op.COMMIT_INLINE, CommitInline(ino, (Patch(0, b"slow!"),)), Committed)
         assert (await two.vfs.attributes.getattr(ino)).mtime_ns >= later
+
+
+@pytest.mark.parametrize("is_slow", [False, True])
+async def test_pages_are_dropped_after_a_write_that_leaves_time_and_size_as_they_were(cluster, is_slow):
+    """The kernel may have read them without a lease, so that nobody recalls them, and it compares only these two."""
+    async with cluster.client() as one, cluster.client() as two:
+        early = time.time_ns()
+        ino = await one.write_file(b"f", b"first")
+        await two.open(b"f", os.O_RDONLY)
+        before = await two.vfs.attributes.stat(ino)
+        write = CommitInline(ino, (Patch(0, b"other"),), written_ns=early if is_slow else None)
+        await one.metadata.mutate(Op.COMMIT_INLINE, write, Committed)
+        two.kernel.pages.clear()
+        after = await two.vfs.lookup(ROOT, ROOT_INODE, b"f")
+        assert (after.mtime_ns == before.mtime_ns) is is_slow
+        assert not (is_slow and two.vfs.attributes.attributes_left_s(ino)), "the kernel asks before it reads"
+        for _ in range(2):
+            await two.vfs.attributes.stat(ino)
+        assert two.kernel.pages == [ino] * is_slow
