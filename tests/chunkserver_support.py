@@ -139,6 +139,7 @@ class HangingDisk:
     def _wait(self, operation: str, path: str) -> None:
         if operation not in self._operations or not f"{path}/".startswith(self._below):
             return
+        assert threading.current_thread() is not threading.main_thread(), "the event loop would hang"
         self.hung += 1
         self._going_on.wait(60.0)
         self.hung -= 1

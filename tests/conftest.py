@@ -1,17 +1,43 @@
-"""What all tiers share: in CI the random choices of hypothesis are always the same ones.
+"""What all tiers share: in CI the random choices of hypothesis, and trio's order of tasks, are always the same ones.
 
 A run in CI says whether this commit is good, so it must not depend on luck. Everywhere else each run tries other
-examples.
+examples. How long an example takes is no finding anywhere.
 """
 
+import gc
 import os
+import random
+from pathlib import Path
 
 import pytest
-from hypothesis import settings
+import trio
+from hypothesis import HealthCheck, settings
 
-settings.register_profile("ci", derandomize=True, print_blob=True)
-if os.environ.get("CI"):
-    settings.load_profile("ci")
+from harness.steady_clock import run_steadily
+
+IN_ONE_PROCESS = {Path(__file__).with_name(tier) for tier in ("unit", "property")}
+
+settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("ci", settings.get_profile("untimed"), derandomize=True, print_blob=True)
+settings.load_profile("ci" if os.environ.get("CI") else "untimed")
+
+
+def pytest_collection_finish():
+    """Each full garbage collection would go through all tests and modules again, and stall the test that runs."""
+    gc.collect()
+    gc.freeze()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item):
+    """Where all services are in the test's process, it gets a steady clock unless it asks for another."""
+    if IN_ONE_PROCESS.isdisjoint(item.path.parents):
+        return
+    steady = pytest.mark.trio(run=run_steadily).mark  # pytest-trio has set its own, and takes no second one
+    item.own_markers = [steady if mark.name == "trio" else mark for mark in item.own_markers]
+    if os.environ.get("CI"):
+        random.seed(item.nodeid)
+        trio._core._run._r.seed(item.nodeid)  # as pytest-trio lets hypothesis do
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -1,7 +1,9 @@
 import pytest
-from trio.testing import MockClock
 
 from chunkserver_support import Rig
+from harness.steady_clock import JumpingClock
+from shoalfs.chunkserver.store.io_watchdog import Watch
+from shoalfs.mds.client.session import boot_time
 
 
 @pytest.fixture
@@ -26,5 +28,11 @@ def rig(make_rig):
 
 @pytest.fixture
 def patient_clock():
-    """Jumps ahead when nothing happens, but gives worker threads, which it cannot see, some real time first."""
-    return MockClock(autojump_threshold=0.03)
+    """Jumps ahead when nothing happens, but not while a worker thread is busy."""
+    return JumpingClock()
+
+
+@pytest.fixture
+def steady_watch(monkeypatch):
+    """Calls to disks are timed by the test's steady clock: a disk is late only if the test holds it up."""
+    monkeypatch.setattr(Watch.__init__, "__defaults__", (boot_time,))

@@ -23,6 +23,8 @@ from shoalfs.transport.base.limits import COPIES_AT_ONCE_MAX, TARGET_DOWN_MS
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
 
+pytestmark = pytest.mark.usefixtures("steady_watch")
+
 LIMIT_MS = 2_500
 SOON_S = 20.0
 HUNG, WELL = 1, 2  # numbers of the targets in the directories a and b

@@ -26,6 +26,8 @@ from shoalfs.transport.base.errors import ChunkMissing, TargetDown
 from shoalfs.transport.base.ids import ChunkId, InodeId, TargetId
 from shoalfs.transport.base.limits import DIRECT_BYTES_MIN
 
+pytestmark = pytest.mark.usefixtures("steady_watch")
+
 LIMIT_MS = 400
 SOON_S = 5.0  # far less than the minute after which the test's disk gives in
 CHUNK = ChunkId(1)
@@ -74,10 +76,10 @@ async def hangs(disk: HangingDisk, count: int = 1) -> None:
 
 @contextmanager
 def at_once():
-    """The event loop did not wait, and neither did the task."""
-    began = time.monotonic()
+    """The task did not wait. That the event loop does not, the disk sees to."""
+    began = trio.current_time()
     yield
-    assert time.monotonic() - began < LIMIT_MS / 1000
+    assert trio.current_time() - began < LIMIT_MS / 1000
 
 
 WORK = {
@@ -103,10 +105,10 @@ async def test_caller_of_a_hanging_disk_gets_an_error_in_time(open_it, disk, nam
         target.enrol(TargetId(1), 7)
         await put(target, CHUNK, SMALL)
         disk.hang(operation)
-        began = time.monotonic()
+        began = trio.current_time()
         with trio.fail_after(SOON_S), pytest.raises(TargetDown):
             await work(target)
-        assert time.monotonic() - began >= LIMIT_MS / 1000
+        assert trio.current_time() - began >= LIMIT_MS / 1000
         assert "its disk does not answer" in target.failed
         assert "\n" not in target.failed
         for again in WORK:
@@ -289,11 +291,11 @@ async def test_a_disk_that_is_slow_is_not_dead(open_it, disk, monkeypatch):
     monkeypatch.setattr(disk._disk, "pwritev", slow(pwritev))
     async with open_it() as target:
         target.enrol(TargetId(1), 7)
-        began = time.monotonic()
+        began = trio.current_time()
         async with trio.open_nursery() as nursery:
             for chunk in range(1, 11):
                 nursery.start_soon(partial(put, target, chunk, SMALL, durable=True))
-        assert time.monotonic() - began > 2 * LIMIT_MS / 1000
+        assert trio.current_time() - began > 2 * LIMIT_MS / 1000
         assert target.failed == ""
 
 

@@ -267,9 +267,10 @@ async def test_an_error_in_the_block_comes_out_as_it_is(cluster):
         async with connected(cluster) as client:
             await client.read("/none")
     began = trio.current_time()
-    with trio.move_on_after(0.3) as scope:
+    with trio.CancelScope() as scope:
         async with connected(cluster) as client:
             await client.write("/f", b"written before the end")
+            scope.cancel()
             await trio.sleep_forever()
     assert scope.cancelled_caught
     assert trio.current_time() - began < 1.5, "the session was closed, and did not have to expire"

@@ -91,11 +91,12 @@ async def test_a_file_that_is_written_again_does_too(cluster, data):
 async def test_what_nobody_looked_at_is_as_old_as_its_last_write(cluster):
     async with cluster.client() as one, cluster.client() as two:
         ino, number = await one.make(b"log", ROOT_INODE)
+        before_ns = time.time_ns()
         await one.vfs.files.write(number, 0, b"line")
-        written_ns = time.time_ns()
+        after_ns = time.time_ns()
         await trio.sleep(0.5)
         await one.vfs.files.fsync(number)
-        assert abs((await two.vfs.attributes.getattr(ino)).mtime_ns - written_ns) < 200_000_000
+        assert before_ns <= (await two.vfs.attributes.getattr(ino)).mtime_ns <= after_ns
         await one.close(number)
 
 
