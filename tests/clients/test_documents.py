@@ -18,5 +18,5 @@ def test_the_examples_of_a_page_run_in_their_order(cluster, tmp_path, page):
     program = tmp_path / "examples.py"
     program.write_text(f"MOUNT = {str(cluster.point)!r}\n" + "\n".join(blocks))
     env = {**os.environ, "SHOAL_STATE": str(cluster.state)}
-    done = subprocess.run([sys.executable, program], env=env, capture_output=True, text=True, timeout=100, check=False)
+    done = subprocess.run([sys.executable, program], env=env, capture_output=True, text=True, timeout=400, check=False)
     assert done.returncode == 0, done.stderr

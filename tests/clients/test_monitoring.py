@@ -85,8 +85,14 @@ def check_numbers():
 
 def check_names():
     """The manual has all that are served; rules and dashboard use no others."""
-    families = [family for address in PROCESSES for family in scrape(address) if family.name.startswith("shoal_")]
-    served = {family.name + "_total" * (family.type == "counter") for family in families}
+    served = set()
+
+    def has_met_a_leader():  # during an election nobody serves what is about the whole cluster
+        families = [family for address in PROCESSES for family in scrape(address) if family.name.startswith("shoal_")]
+        served.update(family.name + "_total" * (family.type == "counter") for family in families)
+        return "shoal_inodes" in served
+
+    wait_until(has_met_a_leader, "a node leads")
     assert set(re.findall(r"`(shoal_\w+)", (DOCS / "monitoring.md").read_text())) == served
     used = re.findall(r"shoal_\w+", RULES + " ".join(QUERIES))
     assert {re.sub("_(bucket|sum|count)$", "", name) for name in used} <= served

@@ -7,6 +7,7 @@ import subprocess
 import pytest
 
 LARGE = random.Random(8).randbytes(20_000_000)
+LONG_AGO_S = 1_700_000_000  # programs compare times to the second, and copy again what seems newer
 FILES = {
     "small": b"1",
     "empty": b"",
@@ -28,6 +29,7 @@ def write(directory):
     for name, data in FILES.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_bytes(data)
+        os.utime(directory / name, (LONG_AGO_S, LONG_AGO_S))
 
 
 def read(directory):

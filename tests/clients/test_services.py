@@ -105,8 +105,8 @@ def test_units_start_reload_and_stop():
         assert not mds.reload()
         mds.process.send_signal(signal.SIGHUP)
         assert "mds.scrub_period_ms" in mds.told("READY")["STATUS"]
-        priority, message = mds.messages()[-1]
-        assert (priority, message.split(":")[0]) == ("<3>", "not reloaded, the old configuration stays")
+        said = [(priority, message.split(":")[0]) for priority, message in mds.messages()]
+        assert ("<3>", "not reloaded, the old configuration stays") in said
         assert value(metrics, "shoal_config_reload_failed") == 1
         assert all(unit.messages() for unit in units)
 

@@ -54,7 +54,7 @@ def test_files_move_to_s3_and_are_read_from_there(tiered: Cluster):
     for name, one in data.items():
         (tiered.point / name).write_bytes(one)
     tiered.run("tier", "move", "-r", tiered.point, "cold", "--state", tiered.state)
-    assert target(tiered)["used_bytes"] > sum(map(len, data.values()))
+    wait_until(lambda: target(tiered)["used_bytes"] > sum(map(len, data.values())), "a heartbeat tells of them")
     point = tiered.mount("reader")
     assert {name: (point / name).read_bytes() for name in data} == data
     with open(point / "file-30", "rb") as file:
@@ -75,13 +75,14 @@ def test_without_s3_only_cold_reads_fail_and_within_the_limit(tiered: Cluster, s
     swift.stop()
     with ThreadPoolExecutor(len(names)) as threads:
         readers = [threads.submit((point / name).read_bytes) for name in names]
-        wait_until(lambda: "cannot be reached" in target(tiered)["failed"], "the reason is shown", 60)
+        time.sleep(3)  # for them to take all that cold reads may take; they are given up after 20 s
         assert (point / "hot").read_bytes() == hot
         (point / "new").write_bytes(hot)
+        assert not any(reader.done() for reader in readers), "none of this has waited for the cold reads"
+        wait_until(lambda: "cannot be reached" in target(tiered)["failed"], "the reason is shown", 60)
         with open(point / "cold/log", "ab", buffering=0) as file:
             file.write(b"more")
             os.fsync(file.fileno())
-        assert not any(reader.done() for reader in readers), "none of this has waited for the cold reads"
         assert "cannot be reached" in shoal("status", "--state", tiered.state).stdout
         assert {reader.exception(90).errno for reader in readers} == {errno.EIO}
     assert "cannot be reached" in (tiered.state / "log/reader.log").read_text()

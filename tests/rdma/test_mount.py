@@ -256,6 +256,7 @@ def test_a_cluster_over_verbs(cluster, capfd):
     assert (two["carrier"], two["reason"]) == ("tls", 'the peer declined: transport is "tcp"')
 
     verify(point, hashes)
+    cluster.wait(lambda: not cluster.findings() and cluster.status()["health"] == "healthy", "all copies are there")
     capfd.readouterr()
     assert main(["status", "--config", cluster.config("mount")]) == 0
     shown = capfd.readouterr().out
@@ -266,4 +267,3 @@ def test_a_cluster_over_verbs(cluster, capfd):
     assert code == 0, said
     assert "a queue pair can be made" in said["address"]["text"]
     assert said["metadata"]["text"] == f"{cluster.address('mds')}: over verbs rxe0"
-    assert cluster.findings() == []
