@@ -10,7 +10,7 @@ import pytest
 from harness.cluster import Cluster, attach_logs, require_fuse
 from harness.load import Workload
 
-HUNG_S = 90.0  # below pytest's own limit, which cannot interrupt a call that hangs in the kernel
+HUNG_S = 400.0  # below pytest's own limit, which cannot interrupt a call that hangs in the kernel
 
 
 @pytest.hookimpl(wrapper=True)

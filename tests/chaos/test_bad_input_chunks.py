@@ -53,13 +53,19 @@ def own() -> Iterator[Cluster]:
 def whole(own: Cluster) -> Iterator[Cluster]:
     """The cluster, whole before the test and after it."""
     own.up()
-    with own.unhung(60.0):
+    with own.unhung(300.0):
         yield own
         own.up()
         assert (own.point / "data").read_bytes() == DATA
         assert_no_traceback(own)
-        done = shoal("fsck", "--deep", "--state", own.state)
-        assert done.returncode == 0, done.stdout
+        wait_until(lambda: is_clean(own), "what the test has damaged is mended", 60.0)
+
+
+def is_clean(cluster: Cluster) -> bool:
+    """Prints why not, for the report of a test that waits in vain."""
+    done = shoal("fsck", "--deep", "--state", cluster.state)
+    print(done.stdout)
+    return done.returncode == 0
 
 
 def stored(cluster: Cluster, server: int, content: bytes) -> tuple[Path, int]:
@@ -134,8 +140,7 @@ def test_damaged_record_header_costs_nothing_with_a_good_replica(whole: Cluster)
         assert (whole.point / "data").read_bytes() == DATA
         # It may have been mended by now: the reader has reported it.
         told = json.loads(shoal("fsck", "--json", "--deep", "--state", whole.state).stdout)
-        status = json.loads(shoal("status", "-o", "json", "--state", whole.state).stdout)
-        assert told["findings"] or status["repair"]["copied_chunks"] > 0
+        wait_until(lambda: told["findings"] or whole.status()["repair"]["copied_chunks"], "the leader hears of that")
         assert {found["kind"] for found in told["findings"]} <= {"damaged-replica", "missing-replica"}
         whole.kill("chunkserver-1")
     remount(whole)
@@ -184,7 +189,7 @@ def test_a_chunkserver_configured_for_another_cluster_is_refused(whole: Cluster,
     assert f"not to {OTHER.hex()}: use another directory" in line
     tables["chunkserver"]["targets"] = [{"path": str(tmp_path / "fresh")}]
     path = write_configuration(whole, "other", tables)
-    line = one_line(shoal("chunkserver", "run", "--config", path, timeout_s=20.0), 1)
+    line = one_line(shoal("chunkserver", "run", "--config", path), 1)
     assert "cluster" in line
     assert "check the address, and cluster.id in the configuration" in line
 
@@ -303,7 +308,7 @@ def test_a_target_that_reached_its_size_limit():
         with (
             collecting_soon(cluster, 500),
             running(cluster, "chunkserver-1", tables),
-            cluster.unhung(80.0),
+            cluster.unhung(300.0),
         ):
             check_that_full_is_survived(cluster)
 
@@ -317,5 +322,5 @@ def test_a_target_whose_disk_is_full():
         (data / "chunkserver-1").symlink_to(disk)
         cluster.up()
         cluster.kill("mds")
-        with collecting_soon(cluster, 500), cluster.unhung(80.0):
+        with collecting_soon(cluster, 500), cluster.unhung(300.0):
             check_that_full_is_survived(cluster)

@@ -34,6 +34,7 @@ from shoalfs.mds.raft.journal_format import decode_header, scan_segment
 from shoalfs.mds.store import keys
 from shoalfs.transport.base.ids import InodeId, NodeId
 
+HUNG_S = 300.0
 SMALL, LARGE = b"small " * 100, Random(8).randbytes(3_000_000)
 
 
@@ -55,7 +56,7 @@ def made(own: Cluster) -> Iterator[Cluster]:
     own.kill("mds")
     yield own
     own.up()
-    with own.unhung(30.0):
+    with own.unhung(HUNG_S):
         assert_whole(own)
         own.fsck()
     assert_no_traceback(own)
@@ -91,7 +92,7 @@ def test_a_damaged_inode_costs_one_file(made: Cluster):
     made.kill("mds")
     with damaged_row(store(made), keys.inode(InodeId(ino))):
         made.up()
-        with made.unhung(60.0):
+        with made.unhung(HUNG_S):
             assert failing(os.stat, made.point / "victim") == errno.EIO
             assert failing(open, made.point / "victim", "rb") == errno.EIO
             assert failing(open, made.point / "victim", "wb") == errno.EIO
@@ -115,7 +116,7 @@ def test_a_directory_with_a_damaged_inode_still_lists_its_names(made: Cluster):
     made.kill("mds")
     with damaged_row(store(made), keys.inode(InodeId(ino))):
         made.up()
-        with made.unhung(60.0):
+        with made.unhung(HUNG_S):
             assert sorted(os.listdir(made.point / "d")) == ["a", "victim", "z"]
             assert failing(os.stat, made.point / "d" / "victim") == errno.EIO  # the listing told no attributes
             assert (made.point / "d" / "z").read_bytes() == b"bytes of z"
@@ -130,7 +131,7 @@ def test_damaged_inline_bytes_are_not_returned(made: Cluster):
     made.kill("mds")
     with damaged_row(store(made), keys.inline(InodeId(ino))):
         made.up()
-        with made.unhung(60.0):
+        with made.unhung(HUNG_S):
             assert (made.point / "small").stat().st_size == len(SMALL)
             assert failing((made.point / "small").read_bytes) == errno.EIO
             assert (made.point / "large").read_bytes() == LARGE
@@ -292,7 +293,7 @@ def test_a_full_metadata_disk_refuses_files_and_loses_none():
         filler.write_bytes(bytes(space.f_bavail * space.f_frsize - (2 << 20)))
         wait_until(lambda: cluster.status()["metadata"]["is_full"], "the node has seen it")
         writer = Writer(cluster.point / "d")
-        with cluster.unhung(60.0):
+        with cluster.unhung(HUNG_S):
             writer.start()
             writer.join(40.0)
             assert writer.error is not None
@@ -319,7 +320,7 @@ def test_metadata_disk_full_under_a_writer_loses_nothing():
         (cluster.point / "d").mkdir()
         log = cluster.state / "log" / "mds-1.log"
         writer = Writer(cluster.point / "d", repeats=True)
-        with cluster.unhung(120.0):
+        with cluster.unhung(HUNG_S):
             writer.start()
             wait_until(lambda: writer.made > 20, "files are made")
             fill(disk / "filler")

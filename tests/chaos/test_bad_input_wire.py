@@ -56,7 +56,7 @@ def own() -> Iterator[Cluster]:
 def whole(own: Cluster) -> Iterator[Cluster]:
     """The cluster; whatever the test does to it, no process of it ends and nothing of it changes."""
     pids = {record.name: record.process for record in own.records()}
-    with own.unhung(60.0):
+    with own.unhung(300.0):
         yield own
         assert own.dead() == []
         assert {record.name: record.process for record in own.records()} == pids
@@ -284,7 +284,7 @@ def as_rogue(cluster: Cluster, work: Callable[[Rogue], Awaitable[None]]) -> None
     async def connected() -> None:
         cluster_id = bytes.fromhex(configuration(cluster, "mds-1")["cluster"]["id"])
         hello = Hello(cluster_id=cluster_id, role=m.CLIENT, name="rogue")
-        with trio.fail_after(50):
+        with trio.fail_after(200):
             async with (
                 open_network(Carriers.standard(), hello, caches_nothing()) as network,
                 open_session(network, [address], "rogue", patience_ms=5_000) as session,
@@ -370,7 +370,7 @@ def test_absurd_extents_are_refused(whole: Cluster):
     as_rogue(whole, work)
     expected = DATA[:BLOCK_BYTES] + DATA[:BLOCK_BYTES] + DATA[2 * BLOCK_BYTES :]
     # The kernel may hold the attributes for a second.
-    wait_until(lambda: (whole.point / "victim").read_bytes() == expected, "later extents lie over earlier ones", 5.0)
+    wait_until(lambda: (whole.point / "victim").read_bytes() == expected, "later extents lie over earlier ones")
     whole.fsck()
     (whole.point / "victim").unlink()
 

@@ -19,11 +19,11 @@ from typing import Any
 
 import pytest
 
+from chaos.test_chaos_leases import TTL_S, assert_waited_for_lease
 from harness.cluster import require_fuse, wait_until
 from harness.data_cluster import DataCluster, data_cluster
 from harness.hosts import require_hosts
 
-TTL_S = 3.0
 PROGRAM = """
 import fcntl, json, os, sys
 root, files = sys.argv[1], {}
@@ -101,7 +101,10 @@ def test_mount_cut_off_past_its_lease_serves_nothing_old(cluster: DataCluster):
         assert not writer.call("exists", "absent")
         assert writer.call("lock", "locked") is None
         assert writer.call("write", "kept", "stale") == 5
+        began = time.monotonic()
         host.cut(cluster.hosts.client)
+        (here / "f").chmod(0o600)
+        assert_waited_for_lease(began)
         _change(here)
         # What it had cached and kept is others' by now: it hangs, or fails, or tells what is.
         questions: list[tuple[tuple[str, str], Any]] = [
@@ -137,15 +140,11 @@ def test_mount_cut_off_past_its_lease_serves_nothing_old(cluster: DataCluster):
 
 
 def _change(here: Path) -> None:
-    began = time.monotonic()
-    (here / "f").chmod(0o600)
-    waited_s = time.monotonic() - began
-    assert TTL_S / 2 < waited_s < 4 * TTL_S, f"{waited_s}: it may believe in its leases for so long, and no longer"
     (here / "f").write_text("second")
     (here / "absent").touch()
     (here / "kept").write_text("theirs")
     with open(here / "locked", "rb") as mine:
-        wait_until(lambda: _is_locked(mine.fileno()), "the lock is free", 2 * TTL_S)
+        wait_until(lambda: _is_locked(mine.fileno()), "the lock is free")
 
 
 def _is_locked(descriptor: int) -> bool:

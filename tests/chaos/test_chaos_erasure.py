@@ -9,12 +9,11 @@ from random import Random
 
 import pytest
 
-from chaos.test_chaos_redundancy import damage, impatient, is_whole, rows
+from chaos.test_chaos_redundancy import HUNG_S, damage, give_up, is_whole, rows
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
 from shoalfs.transport.base.erasure import is_there
 from shoalfs.transport.base.limits import KIB, MIB
 
-HUNG_S = 110.0
 SIZES = (100, 9_000, 64 * KIB, 100_001, 3 * MIB + 17, 9 * MIB)
 pytestmark = pytest.mark.skipif(not is_there(), reason="NO FRAGMENTS ARE TESTED HERE: libisal2 is not installed")
 
@@ -25,7 +24,7 @@ def four() -> Iterator[Cluster]:
     require_fuse()
     with Cluster("--nodes", "4") as cluster:
         cluster.up()
-        with impatient(cluster), cluster.unhung(HUNG_S):
+        with cluster.unhung(HUNG_S):
             cluster.run("pool", "create", "cold", "--erasure", "2+2", "--min-ack", 2, "--state", cluster.state)
             (cluster.point / "cold").mkdir()
             cluster.run("pool", "use", "cold", cluster.point / "cold")
@@ -62,7 +61,7 @@ def test_two_of_four_servers_are_lost_and_one_comes_back_empty(four: Cluster):
     data |= write(four.point / "cold", 2)  # two fragments of each: as few as this pool allows
     shutil.rmtree(four.state / "data" / "chunkserver-3")
     four.up()
-    wait_until(lambda: rows(four)["chunkserver-3"][0]["state"] == "out", "what is gone is given up", 40.0)
+    give_up(four, rows(four)["chunkserver-3"][0]["id"])
     wait_until(lambda: is_whole(four), "every fragment is there again", 60.0)
     assert not shoal("fsck", "--deep", "--state", four.state).returncode
     four.kill("chunkserver-2", "chunkserver-4")  # those that had everything: what was rebuilt has to do

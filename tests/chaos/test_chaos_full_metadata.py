@@ -24,6 +24,7 @@ from shoalfs.transport.process.config import render
 MIB = 1 << 20
 READY_S = 60.0
 BYTES = bytes(range(200)) * 300
+WAITS = "is full: this node waits"
 
 
 class Node:
@@ -164,21 +165,24 @@ def test_node_waits_for_room_on_its_disk(small_disk: Path):
         it.start_mds()
         it.start_mount()
         (it.point / "before").write_bytes(BYTES)
-        os.sync()
+        run("sync", "--file-system", small_disk)
         take_all(filler)
         making = subprocess.Popen(["sh", "-c", f"while :; do mkdir {it.point}/d$((i += 1)); done 2>/dev/null"])
-        wait_until(lambda: "is full: this node waits" in it.log.read_text(), "the node says what is the matter", 90)
-        assert it.is_running()
-        assert "Traceback" not in it.log.read_text()
+        try:
+            wait_until(lambda: WAITS in it.log.read_text(), "the node says what is the matter", 180)
+            assert it.is_running()
+            assert "Traceback" not in it.log.read_text()
 
-        it.stop_mds()
-        it.start_mds()  # as whatever supervises it would
-        wait_until(lambda: it.log.read_text().count("is full: this node waits") == 2, "so it does at a start", 90)
-        assert it.is_running()
+            it.stop_mds()
+            it.log.write_text("")
+            it.start_mds()  # as whatever supervises it would
+            wait_until(lambda: WAITS in it.log.read_text(), "so it does at a start", 90)
+            assert it.is_running()
 
-        filler.unlink()
-        wait_until(lambda: "beginning again" in it.log.read_text(), "it begins again", 60)
-        assert (it.point / "before").read_bytes() == BYTES
-        (it.point / "after").mkdir()
-        making.kill()
-        making.wait()
+            filler.unlink()
+            wait_until(lambda: "beginning again" in it.log.read_text(), "it begins again", 60)
+            assert (it.point / "before").read_bytes() == BYTES
+            (it.point / "after").mkdir()
+        finally:
+            making.kill()
+            making.wait()

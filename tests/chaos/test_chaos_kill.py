@@ -23,10 +23,7 @@ durable_names = pytest.mark.parametrize("cluster", [("--names", "durable")], ind
 
 def test_a_killed_metadata_service_is_waited_for(cluster: Cluster, load: Workload):
     cluster.kill("mds")
-    time.sleep(0.5)  # what was answered before arrives
-    stalled = load.done
-    time.sleep(1.0)
-    assert load.done == stalled, "an operation succeeded without a metadata service"
+    assert load.gets_nothing_synced(1.5), "an operation succeeded without a metadata service"
     cluster.up()
     load.wait_progress(20)
     load.stop()
@@ -55,7 +52,7 @@ def test_work_goes_on_without_a_chunkserver_and_with_it_again(cluster: Cluster, 
 
 def all_copies_return(cluster: Cluster) -> None:
     """What was written while a chunkserver was away gets its second copy, without anybody doing anything."""
-    wait_until(lambda: not cluster.findings(), "all chunks have their copies")
+    wait_until(lambda: not cluster.findings(), "all chunks have their copies", 60.0)
 
 
 def test_files_stay_readable_while_a_chunkserver_is_gone(cluster: Cluster):
@@ -122,10 +119,11 @@ def close_dead(fd: int) -> None:
 @durable_names
 def test_everything_killed_at_once(cluster: Cluster, load: Workload):
     cluster.kill("mount", "mds", "chunkserver")
-    load.process.wait(20.0)
+    load.process.wait(60.0)
     cluster.up()
     only_the_new_session_is_there(cluster)
     load.verify()
+    all_copies_return(cluster)  # one server dies a moment before the others
 
 
 @durable_names

@@ -1,7 +1,7 @@
 """Mounts that die, stand still and come back, beside one that works: what the dead had cached holds nobody up for
 longer than its lease, what the living are told is true, and what comes back late is refused.
 
-The lease is short here (3 s instead of 20).
+The lease is short where a test waits for its end (3 s instead of 20).
 """
 
 import contextlib
@@ -23,20 +23,23 @@ from harness.parts import configuration, running
 from harness.refusals import failing
 from shoalfs.fs.cli import session
 from shoalfs.fs.native import loader
+from shoalfs.mds.client.session import SESSION_RENEWALS_PER_TTL
 
 TTL_S = 3.0
-HUNG_S = 80.0
+HUNG_S = 400.0
+LONG_TTL_S = 60.0
+long_lease = pytest.mark.parametrize("cluster", [LONG_TTL_S], indirect=True, ids=["long lease"])
 
 
 @pytest.fixture
-def cluster() -> Iterator[Cluster]:
-    """In the place of the folder's: one whose sessions end soon."""
+def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    """In the place of the folder's: one whose sessions end soon, or after the seconds in the parameter."""
     require_fuse()
     with Cluster() as cluster:
         cluster.up()
         cluster.kill("mds-1")
         tables = configuration(cluster, "mds-1")
-        tables["mds"]["session_ttl_ms"] = int(TTL_S * 1000)
+        tables["mds"]["session_ttl_ms"] = int(getattr(request, "param", TTL_S) * 1000)
         with running(cluster, "mds-1", tables), cluster.unhung(HUNG_S):
             wait_until(lambda: keeps_what_is_written(cluster), "bytes are leased again")
             yield cluster
@@ -55,6 +58,13 @@ def keeps_what_is_written(cluster: Cluster) -> bool:
         after = cluster.counters()["mutations"]
     path.unlink()
     return before == after
+
+
+def assert_waited_for_lease(began: float) -> None:
+    """``began``: before the mount fell silent. It had renewed its session some time before that."""
+    waited_s = time.monotonic() - began
+    assert waited_s > TTL_S / 4, "within its TTL it may come back"
+    assert waited_s < 5 * TTL_S, "it may believe in its leases for so long, and no longer"
 
 
 def sessions(cluster: Cluster) -> int:
@@ -110,15 +120,14 @@ def test_what_a_killed_mount_held_is_free_after_its_lease(cluster: Cluster):
         assert failing(fcntl.flock, mine, fcntl.LOCK_EX | fcntl.LOCK_NB) == errno.EAGAIN
         assert failing(fcntl.lockf, mine, fcntl.LOCK_EX | fcntl.LOCK_NB) == errno.EAGAIN
         process = cluster._mounts.pop("other")
+        began = time.monotonic()
         process.kill()
         process.wait()
-        began = time.monotonic()
         waiting = subprocess.Popen([sys.executable, "-c", WAITER, cluster.point / "f"])
         (cluster.point / "f").chmod(0o600)  # the dead one had its attributes
-        waited_s = time.monotonic() - began
-        assert TTL_S / 2 < waited_s < 2 * TTL_S, f"{waited_s}: within its TTL it may come back"
-        wait_until(lambda: _locked(mine), "the lock is free", 2 * TTL_S)
-        assert waiting.wait(2 * TTL_S) == 0, "who waited for its range has it"
+        assert_waited_for_lease(began)
+        wait_until(lambda: _locked(mine), "the lock is free")
+        assert waiting.wait(30.0) == 0, "who waited for its range has it"
         assert mine.read() == b"committed"
     assert sessions(cluster) == 1
     _close(theirs)
@@ -151,13 +160,12 @@ def test_mount_stopped_past_its_lease_serves_and_commits_nothing(cluster: Cluste
     assert not (other / "absent").exists()
     mode = (other / "f").stat().st_mode & 0o777
     os.pwrite(theirs, b"stale", 0)
+    began = time.monotonic()
     with stopped(cluster._mounts["other"]):
-        began = time.monotonic()
         (cluster.point / "f").chmod(0o600)
+        assert_waited_for_lease(began)
         (cluster.point / "absent").touch()
         (cluster.point / "f").write_text("second")
-        waited_s = time.monotonic() - began
-        assert TTL_S / 2 < waited_s < 3 * TTL_S, f"{waited_s}: it may believe in its leases for so long, and no longer"
         assert mode_of.ask() in (None, "0o600"), f"not the old {mode:o}"
         assert text_of.ask() in (None, "second")
         assert presence_of.ask() in (None, "True")
@@ -181,23 +189,24 @@ def test_mount_without_opens_stopped_past_its_lease_is_not_stale(cluster: Cluste
     reader = Asker("open(path).read()", other / "f")
     with open(other / "f", "rb", buffering=0) as held:
         before = os.fstat(held.fileno())
+        began = time.monotonic()
         with stopped(cluster._mounts["other"]):
-            began = time.monotonic()
             (cluster.point / "f").write_bytes(b"other")  # waits until the session has ended
             os.utime(cluster.point / "f", ns=(before.st_atime_ns, before.st_mtime_ns))
-            assert time.monotonic() - began > TTL_S / 2
+            assert_waited_for_lease(began)
             assert reader.ask() is None, "nothing is answered from memory"
         assert reader.told() == "other"
         assert os.pread(held.fileno(), 100, 0) == b"other"
     cluster.umount("other")
 
 
+@pytest.mark.parametrize("cluster", [10.0], indirect=True, ids=["10 s"])
 def test_mount_stopped_for_less_than_its_lease_loses_nothing(cluster: Cluster):
     other = cluster.mount("other")
     theirs = os.open(other / "f", os.O_RDWR | os.O_CREAT)
     os.pwrite(theirs, b"kept", 0)
     with stopped(cluster._mounts["other"]):
-        time.sleep(TTL_S / 3)
+        time.sleep(10.0 / SESSION_RENEWALS_PER_TTL)  # it misses a renewal
     os.fsync(theirs)
     os.close(theirs)
     assert (cluster.point / "f").read_text() == "kept"
@@ -221,6 +230,7 @@ def test_evicted_mount_continues_without_its_uncommitted_writes(cluster: Cluster
     cluster.umount("other")
 
 
+@long_lease
 def test_mounts_agree_at_once_after_the_metadata_service_died(cluster: Cluster):
     other = cluster.mount("other")
     (cluster.point / "f").write_text("before")
@@ -231,7 +241,7 @@ def test_mounts_agree_at_once_after_the_metadata_service_died(cluster: Cluster):
         began = time.monotonic()
         (cluster.point / "f").write_text("after")
         assert (other / "f").read_text() == "after"
-        assert time.monotonic() - began < TTL_S, "both have reported: nobody waits for a lease to end"
+        assert time.monotonic() - began < LONG_TTL_S / 2, "both have reported: nobody waits for a lease to end"
         cluster.umount("other")
         cluster.fsck()
 

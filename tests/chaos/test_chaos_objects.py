@@ -18,6 +18,12 @@ def cold(cluster: Cluster) -> dict:
     return found
 
 
+def chunks_after_gc(cluster: Cluster) -> int:
+    """`gc now` is for what is garbage already, and the chunks of a removed file become that a moment later."""
+    cluster.run("gc", "now", "--state", cluster.state)
+    return cold(cluster)["chunks"]
+
+
 def add(cluster: Cluster, node: str) -> str:
     """Returns what it says to people."""
     where, index = f"file://{cluster.root}/bucket", cluster.root / f"index-{node}"
@@ -56,8 +62,7 @@ def test_cold_files_are_packed_read_checked_and_deleted(cluster: Cluster):
     assert counted["object_sent_bytes"] > sum(map(len, files.values()))
     for path in files:
         path.unlink()
-    cluster.run("gc", "now", "--state", cluster.state)
-    wait_until(lambda: cold(cluster)["chunks"] == 0, "the chunks of removed files are deleted", 60)
+    wait_until(lambda: chunks_after_gc(cluster) == 0, "the chunks of removed files are deleted", 60)
 
 
 def test_reads_go_on_when_another_server_takes_over(cluster: Cluster):
@@ -81,19 +86,13 @@ def test_without_its_index_a_target_is_read_anew_and_deletes_again(cluster: Clus
     kept = {path: files[path] for path in list(files)[:4]}
     for path in files.keys() - kept.keys():
         path.unlink()
-    cluster.run("gc", "now", "--state", cluster.state)
-    wait_until(lambda: cold(cluster)["chunks"] == len(kept), "the chunks of removed files are deleted", 60)
+    wait_until(lambda: chunks_after_gc(cluster) == len(kept), "the chunks of removed files are deleted", 60)
     cluster.kill("chunkserver-1")
     shutil.rmtree(cluster.root / "index-chunkserver-1")
     cluster.up()
     wait_until(lambda: cold(cluster)["chunks"] == len(files), "deletions are lost with the index", 60)
     assert as_others_see(cluster, kept, "other") == kept
-
-    def is_deleted() -> bool:
-        cluster.run("gc", "now", "--state", cluster.state)
-        return cold(cluster)["chunks"] == len(kept)
-
-    wait_until(is_deleted, "the metadata service has them deleted again", 60)
+    wait_until(lambda: chunks_after_gc(cluster) == len(kept), "the metadata service has them deleted again", 60)
 
 
 def test_one_command_makes_a_compressed_tier_whose_orphans_are_found(cluster: Cluster):

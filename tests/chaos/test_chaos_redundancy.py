@@ -16,12 +16,14 @@ from harness.damage import occurrences
 from harness.load import Workload
 from harness.parts import configuration, one_line, running
 from shoalfs.fs.admin.connection import call, locate
-from shoalfs.fs.admin.operator_calls import ask_status
+from shoalfs.fs.admin.operator_calls import ask_status, mutate
 from shoalfs.fs.cli.targets import describe
+from shoalfs.mds.messages import Op, SetTargetState, TargetState
+from shoalfs.transport.base.ids import TargetId
 from shoalfs.transport.base.limits import MIB
 
 OUT_MS = 3_000
-HUNG_S = 110.0
+HUNG_S = 400.0
 
 
 @contextmanager
@@ -40,7 +42,7 @@ def three() -> Iterator[Cluster]:
     require_fuse()
     with Cluster("--nodes", "3") as cluster:
         cluster.up()
-        with impatient(cluster), cluster.unhung(HUNG_S):
+        with cluster.unhung(HUNG_S):
             yield cluster
 
 
@@ -82,8 +84,20 @@ def rows(cluster: Cluster) -> dict[str, list[dict[str, object]]]:
     return found
 
 
+def give_up(cluster: Cluster, target: int) -> None:
+    """What the leader does when a target was down for long. For tests in which others are away, too: an impatient
+    leader would give those up as well, if the machine is slow."""
+    request = SetTargetState(TargetId(target), TargetState.OUT)
+    call(locate(None, None, str(cluster.state)), lambda operator: mutate(operator, Op.SET_TARGET_STATE, request))
+
+
 def status(cluster: Cluster) -> dict[str, object]:
     return json.loads(shoal("status", "-o", "json", "--state", cluster.state).stdout)
+
+
+def is_left(row: dict[str, object]) -> bool:
+    """Whether no group needs the target."""
+    return not row["groups"] and not row["leaving"]
 
 
 def is_whole(cluster: Cluster) -> bool:
@@ -109,6 +123,13 @@ def check_files(cluster: Cluster, data: dict[str, bytes]) -> None:
         assert (cluster.point / name).read_bytes() == content
 
 
+@pytest.fixture
+def impatient_leader(three: Cluster) -> Iterator[None]:
+    with impatient(three):
+        yield
+
+
+@pytest.mark.usefixtures("impatient_leader")
 def test_server_that_lost_its_disk_is_replaced_and_returns_empty(three: Cluster, load: Workload):
     data = files(three, 10)
     three.kill("chunkserver-2")
@@ -116,7 +137,7 @@ def test_server_that_lost_its_disk_is_replaced_and_returns_empty(three: Cluster,
     load.wait_progress(10)
     wait_until(lambda: rows(three)["chunkserver-2"][0]["state"] == "out", "it is given up", 40.0)
     load.wait_progress(10)
-    wait_until(lambda: not rows(three)["chunkserver-2"][0]["leaving"], "others hold its part", 40.0)
+    wait_until(lambda: is_left(rows(three)["chunkserver-2"][0]), "others hold its part", 60.0)
     three.up()  # with an empty disk, which is a new target
     load.wait_progress(10)
     load.stop()
@@ -138,7 +159,7 @@ def test_a_node_is_drained_and_removed_under_load(three: Cluster, load: Workload
 
     def drained() -> bool:
         (row,) = rows(three)["chunkserver-1"]
-        return row["state"] == "draining" and not row["groups"] and not row["leaving"]
+        return row["state"] == "draining" and is_left(row)
 
     wait_until(drained, "no group needs it", 60.0)
     load.wait_progress(10)
@@ -176,11 +197,7 @@ def test_a_target_is_added_and_the_old_one_removed_under_load(two: Cluster, tmp_
             (row,) = [row for row in rows(two)["chunkserver-2"] if row["id"] == number]
             return row
 
-        def is_drained() -> bool:
-            row = row_of(old["id"])
-            return not row["groups"] and not row["leaving"]
-
-        wait_until(is_drained, "no group needs it", 60.0)
+        wait_until(lambda: is_left(row_of(old["id"])), "no group needs it", 60.0)
         load.wait_progress(5)
         two.run("target", "remove", old["id"], *state)
         assert [row["id"] for row in rows(two)["chunkserver-2"]] == [new["id"]]

@@ -15,21 +15,21 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster
+from harness.cluster import Cluster, wait_until
 from sim.check_registers import RegisterCall, is_linearizable
 
-SECONDS = 6.0
+CALLS = 50  # of each program before the fault, and again after it
 WORKER = """
 import json, os, random, sys, time
-root, me, seconds, places = sys.argv[1], int(sys.argv[2]), float(sys.argv[3]), json.loads(sys.argv[4])
+root, me, stop, places = sys.argv[1], int(sys.argv[2]), sys.argv[3], json.loads(sys.argv[4])
 chance, number = random.Random(me), 0
 opened = {name: os.open(os.path.join(root, name), os.O_RDWR) for name in places}
-until = time.monotonic() + seconds
-while time.monotonic() < until:
+while not os.path.exists(stop):
     time.sleep(chance.expovariate(1 / 0.03))
     name = chance.choice(list(places))
     is_write, again = chance.random() < 0.4, chance.random() < 0.2
@@ -66,17 +66,21 @@ def histories(lines: list[str]) -> dict[str, list[RegisterCall]]:
 
 
 @pytest.mark.parametrize("fault", ["none", "a mount stands still", "the metadata service is killed"])
-def test_bytes_of_a_file_are_a_register(cluster: Cluster, fault: str):
+def test_bytes_of_a_file_are_a_register(cluster: Cluster, fault: str, tmp_path: Path):
     other = cluster.mount("other")
     for name, place in PLACES.items():
         (cluster.point / name).write_bytes(bytes(place) + FIRST.encode() + bytes(place))
-    command = [sys.executable, "-c", WORKER]
-    workers = [
-        subprocess.Popen([*command, root, str(me), str(SECONDS), json.dumps(PLACES)], stdout=subprocess.PIPE, text=True)
-        for me, root in enumerate((cluster.point, other, cluster.point, other), start=1)
-    ]
-    with cluster.unhung(60.0):
-        time.sleep(SECONDS / 3)
+    stop, outputs = tmp_path / "stop", [tmp_path / f"calls-{me}" for me in range(1, 5)]
+    workers = []
+    for me, (root, output) in enumerate(zip((cluster.point, other) * 2, outputs, strict=True), start=1):
+        with open(output, "wb") as file:
+            command = [sys.executable, "-c", WORKER, root, str(me), stop, json.dumps(PLACES)]
+            workers.append(subprocess.Popen(command, stdout=file))
+    with cluster.unhung(300.0), ExitStack() as stack:
+        for worker in workers:
+            stack.enter_context(worker)
+        stack.callback(stop.touch)
+        wait_for_calls(outputs)
         if fault == "a mount stands still":
             process = cluster._mounts["other"]
             os.kill(process.pid, signal.SIGSTOP)
@@ -85,7 +89,8 @@ def test_bytes_of_a_file_are_a_register(cluster: Cluster, fault: str):
         elif fault == "the metadata service is killed":
             cluster.kill("mds")
             cluster.up()
-        lines = [line for worker in workers for line in worker.communicate(timeout=60)[0].splitlines()]
+        wait_for_calls(outputs)
+    lines = [line for output in outputs for line in output.read_text().splitlines()]
     assert [worker.returncode for worker in workers] == [0] * 4
     for name, calls in histories(lines).items():
         assert len(calls) > 20, "too little to say anything"
@@ -95,6 +100,11 @@ def test_bytes_of_a_file_are_a_register(cluster: Cluster, fault: str):
         last = _last(Path(cluster.point / name), PLACES[name])
         assert last == _last(other / name, PLACES[name])
     cluster.umount("other")
+
+
+def wait_for_calls(outputs: list[Path]) -> None:
+    goals = {output: output.read_text().count("\n") + CALLS for output in outputs}
+    wait_until(lambda: all(path.read_text().count("\n") >= goal for path, goal in goals.items()), "all work", 120.0)
 
 
 def _last(path: Path, place: int) -> bytes:

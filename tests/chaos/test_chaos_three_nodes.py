@@ -2,7 +2,6 @@
 
 import errno
 import fcntl
-import time
 from collections.abc import Iterator
 
 import pytest
@@ -40,10 +39,7 @@ def test_work_continues_when_one_leader_after_another_dies(cluster: Cluster, loa
 def test_without_quorum_calls_stall_and_no_commit_is_lost(cluster: Cluster, load: Workload):
     leader = leader_of(cluster)
     cluster.kill(*({"mds-1", "mds-2", "mds-3"} - {leader}))
-    time.sleep(1.5)  # the leader's lease ends, and what was answered before arrives
-    stalled = load.done
-    time.sleep(1.0)
-    assert load.done == stalled, "an operation succeeded without a majority"
+    assert load.gets_nothing_synced(2.0), "an operation succeeded without a majority"
     cluster.up()
     load.wait_progress(10)
     load.stop()

@@ -6,6 +6,8 @@ import json
 import shutil
 import time
 from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -17,9 +19,6 @@ from harness.mds_group import CLUSTER, Load, MdsGroup, Nemesis, check_all, metad
 @pytest.fixture(autouse=True, scope="module")
 def hosts_are_possible() -> None:
     require_hosts()
-
-
-LED_BY_ALL_TRIES = 8  # leaders are elected by chance
 
 
 @pytest.fixture
@@ -39,12 +38,17 @@ def test_killed_and_stopped_processes(group: MdsGroup, nemesis: Nemesis):
     nemesis.kill_follower()
     nemesis.kill_all()
     nemesis.pause_leader()
-    for _ in range(LED_BY_ALL_TRIES):
-        if all(nemesis.load.told()["answers"].get(address) for address in group.addresses):
-            break
-        nemesis.pause_leader()
-    report = check_all(group, nemesis.load)
-    assert all(report["answers"].get(address) for address in group.addresses), "each of them has led, and was asked"
+    for host in group.hosts.hosts:  # leaders are elected by chance
+        wait_until(partial(has_led, group, nemesis.load, host), f"{host.name} has led, and was asked", 60.0)
+    check_all(group, nemesis.load)
+
+
+def has_led(group: MdsGroup, load: Load, host: Host) -> bool:
+    """If it has not, it is asked to."""
+    if load.told()["answers"].get(group.addresses[host.number - 1]):
+        return True
+    group.command("mds", "transfer-leader", host.number)
+    return False
 
 
 def test_cut_networks(group: MdsGroup, nemesis: Nemesis):
@@ -59,8 +63,7 @@ def test_isolated_leader_stalls_its_clients_and_invents_nothing(group: MdsGroup,
     leader, *followers = [group.leader(), *group.followers()]
     for follower in followers:
         follower.cut(leader, *followers)
-    time.sleep(1.5)  # its lease runs out, and what was answered before arrives
-    assert nemesis.load.stands_still(1.5), "something was acknowledged without a majority"
+    assert nemesis.load.stands_still(2.0), "something was acknowledged without a majority"
     for follower in followers:
         follower.heal()
     nemesis.load.wait_progress(50)
@@ -75,7 +78,7 @@ def test_power_is_lost(group: MdsGroup, nemesis: Nemesis):
 
 
 def wait_for_line(group: MdsGroup, text: str, *hosts: Host) -> None:
-    wait_until(lambda: all(text in group.log(host) for host in hosts), f"{len(hosts)} nodes say: {text}")
+    wait_until(lambda: all(text in group.log(host) for host in hosts), f"{len(hosts)} nodes say: {text}", 120.0)
 
 
 def test_a_node_with_a_full_disk_waits_and_the_others_go_on(group: MdsGroup, nemesis: Nemesis):
@@ -94,12 +97,11 @@ def test_full_disks_of_a_majority_stall_the_group_losing_nothing(group: MdsGroup
     full = group.followers()
     fillers = [host.fill_disk() for host in full]
     wait_for_line(group, "is full: this node waits until", *full)
-    time.sleep(1.5)
-    assert nemesis.load.stands_still(1.0), "something was acknowledged by one of three"
+    assert nemesis.load.stands_still(1.5), "something was acknowledged by one of three"
     for filler in fillers:
         filler.unlink()
     nemesis.load.wait_progress(50)
-    check_all(group, nemesis.load)
+    check_all(group, nemesis.load, was_full=True)  # one of them may have been elected as it filled
 
 
 @pytest.mark.long
@@ -111,7 +113,7 @@ def test_clocks_that_jump():
         stamps = {host: first.root / f"{host.name}.clock" for host in first.hosts.hosts}
         first.kill(*first.hosts.hosts)
         for host, stamp in stamps.items():
-            stamp.write_text("+0\n")
+            set_clock(stamp, "+0")
             first.env = {
                 "LD_PRELOAD": library,
                 "FAKETIME_TIMESTAMP_FILE": str(stamp),
@@ -121,12 +123,18 @@ def test_clocks_that_jump():
             first.start(host)
         load = Load(first)
         for offset in ("+5h", "-9h"):
-            stamps[first.leader()].write_text(f"{offset}\n")
+            set_clock(stamps[first.leader()], offset)
             load.wait_progress(100)
             Nemesis(first, load, seed=2).kill_leader()
         told = json.loads(first.command("status", "-o", "json").stdout)
         assert told["leader"]
         check_all(first, load)
+
+
+def set_clock(stamp: Path, offset: str) -> None:
+    """In one step: libfaketime reads the file whenever the time is asked for."""
+    stamp.with_suffix(".new").write_text(f"{offset}\n")
+    stamp.with_suffix(".new").replace(stamp)
 
 
 def _faketime() -> list[str]:

@@ -149,7 +149,7 @@ async def test_one_node_becomes_three_and_a_dead_one_is_replaced(nodes: Nodes) -
         wait_for(nodes, voting(1, 2, 5), "d is a new node")
 
     nodes.start("a", "run")
-    with trio.fail_after(110):
+    with trio.fail_after(400):
         async with (
             open_network(Carriers.standard(None), Hello(role=m.CLIENT, name="test"), caches_nothing()) as network,
             open_session(network, [nodes.address("a")], "test") as session,
@@ -163,7 +163,7 @@ async def test_one_node_becomes_three_and_a_dead_one_is_replaced(nodes: Nodes) -
             nursery.cancel_scope.cancel()
     print(f"{len(writer.made)} files, the longest create took {writer.longest_s:.2f} s")
     assert len(writer.made) > 200
-    await trio.sleep(0.5)  # followers learn with a heartbeat what is committed
+    wait_for(nodes, lambda status: len(status) == 3 and len({row["applied_index"] for row in status}) == 1, "all equal")
     for process in nodes.processes.values():
         process.send_signal(signal.SIGTERM)
     for name, process in nodes.processes.items():

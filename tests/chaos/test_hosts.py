@@ -39,12 +39,13 @@ def devices_under(directory: Path) -> list[str]:
 def test_a_power_cut_gives_back_the_device_of_the_disk(hosts: Hosts):
     cut, other = hosts.hosts
     sleeper(hosts, other)
-    before = len(devices_under(hosts.root))
+    assert len(devices_under(hosts.root)) == 3
     for _ in range(2):
         sleeper(hosts, cut)
         cut.isolate()
         cut.cut_power()
-        assert len(devices_under(hosts.root)) == before == 3
+        # A process that a test beside this one starts on a host has all mounts of this machine, for a moment.
+        wait_until(lambda: len(devices_under(hosts.root)) == 3, "the device is given back")
 
 
 def test_a_host_does_not_hold_what_others_have_mounted(hosts: Hosts):
@@ -55,7 +56,7 @@ def test_a_host_does_not_hold_what_others_have_mounted(hosts: Hosts):
         assert str(hosts.hosts[1].root) not in there
         assert str(disk) not in there
         directory = disk.parent
-    assert not devices_under(directory)
+    wait_until(lambda: not devices_under(directory), "the device is given back")
 
 
 def test_a_power_cut_ends_what_processes_have_started(hosts: Hosts):

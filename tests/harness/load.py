@@ -3,10 +3,13 @@
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 from harness import workload
 from harness.cluster import wait_until
+
+_PATIENCE_S = 90.0
 
 
 class Workload:
@@ -26,19 +29,25 @@ class Workload:
     def wait_progress(self, operations: int) -> None:
         """Return when so many more have succeeded."""
         goal = self.done + operations
-        wait_until(lambda: self.done >= goal or self.process.poll() is not None, f"{goal} operations", 45.0)
+        wait_until(lambda: self.done >= goal or self.process.poll() is not None, f"{goal} operations", _PATIENCE_S)
         assert self.process.poll() is None, f"the workload got an error: {self.process.stderr.read()}"
+
+    def gets_nothing_synced(self, seconds: float) -> bool:
+        """Whether no fsync that begins from now on succeeds for so long. One may have been answered already."""
+        before = workload.synced_count(self.journal)
+        time.sleep(seconds)
+        return workload.synced_count(self.journal) <= before + 1
 
     def end(self) -> None:
         """End it between two operations, unless an error has ended it already."""
         if self.process.poll() is None:
             self.process.send_signal(signal.SIGTERM)
-        self.process.communicate(timeout=45.0)
+        self.process.communicate(timeout=_PATIENCE_S)
 
     def stop(self) -> None:
         """End it between two operations; it must not have met an error."""
         self.process.send_signal(signal.SIGTERM)
-        _, said = self.process.communicate(timeout=45.0)
+        _, said = self.process.communicate(timeout=_PATIENCE_S)
         assert self.process.returncode == 0, f"the workload got an error: {said}"
 
     def verify(self) -> None:

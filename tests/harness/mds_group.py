@@ -13,9 +13,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from harness.cluster import shoal
+from harness.cluster import shoal, wait_until
 from harness.hosts import Host, Hosts
 from harness.metadata import contents
+from harness.metadata_load import CLIENTS
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.lmdb_store import LmdbStore
 
@@ -178,10 +179,16 @@ class Load:
             time.sleep(0.05)
 
     def stands_still(self, seconds: float) -> bool:
-        """Whether nothing is acknowledged for so long."""
-        before = self.told()["operations"]
+        """Whether no change that is asked for from now on is acknowledged for so long. Each client may have one that
+        was committed already."""
+        before = self._changes_now()
         time.sleep(seconds)
-        return self.told()["operations"] == before
+        return self._changes_now() <= before + CLIENTS
+
+    def _changes_now(self) -> int:
+        now = time.monotonic()
+        wait_until(lambda: self.told()["at"] > now, "the load tells how far it is", SERVES_S)
+        return int(self.told()["changes"])
 
     def finish(self, *, was_full: bool = False) -> dict[str, Any]:
         """Stop, and have everything compared. ``was_full``: a leader had no space, and may have refused some."""

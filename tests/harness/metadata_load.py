@@ -59,6 +59,7 @@ class Client:
         self.names: dict[bytes, tuple[InodeId, int]] = {}  # what must be there: inode, permission bits
         self.count = 0
         self.done = 0
+        self.changes = 0  # a step may make none, or two
         self.refused = 0  # for want of space: nothing of them may be found at the end
         self.longest_s = 0.0
         self.last_at = time.monotonic()
@@ -73,20 +74,25 @@ class Client:
         self.last_at = time.monotonic()
         self.longest_s = max(self.longest_s, self.last_at - began)
 
+    async def _mutate(self, op: m.Op, request: Any, reply: type) -> Any:
+        answer = await self.session.mutate(op, request, reply)
+        self.changes += 1
+        return answer
+
     async def create(self) -> None:
         self.count += 1
         name = b"f%07d" % self.count
-        made = await self.session.mutate(m.Op.CREATE, m.Create(WHO, self.directory, name, 0o644, True), m.Created)
+        made = await self._mutate(m.Op.CREATE, m.Create(WHO, self.directory, name, 0o644, True), m.Created)
         self.names[name] = (made.inode.ino, 0o644)
         if self.chance.random() < 0.3:
             patch = m.Patch(0, name * 20)
-            await self.session.mutate(m.Op.COMMIT_INLINE, m.CommitInline(made.inode.ino, (patch,)), m.Committed)
+            await self._mutate(m.Op.COMMIT_INLINE, m.CommitInline(made.inode.ino, (patch,)), m.Committed)
 
     async def count_up(self) -> None:
         register = self.register
         register.asked += 1
         value = b"%d" % register.asked
-        await self.session.mutate(m.Op.SETXATTR, m.SetXattr(WHO, register.ino, REGISTER, value, 0), m.Entry)
+        await self._mutate(m.Op.SETXATTR, m.SetXattr(WHO, register.ino, REGISTER, value, 0), m.Entry)
         register.acknowledged = register.asked
 
     async def rename(self) -> None:
@@ -94,13 +100,13 @@ class Client:
             old = self.chance.choice(list(self.names))
             new = b"r-" + old[-12:] + b"%d" % self.done
             request = m.Rename(WHO, self.directory, old, self.directory, new)
-            await self.session.mutate(m.Op.RENAME, request, m.Renamed)
+            await self._mutate(m.Op.RENAME, request, m.Renamed)
             self.names[new] = self.names.pop(old)
 
     async def unlink(self) -> None:
         if len(self.names) > 20:
             name = self.chance.choice(list(self.names))
-            await self.session.mutate(m.Op.UNLINK, m.Unlink(WHO, self.directory, name), m.Unlinked)
+            await self._mutate(m.Op.UNLINK, m.Unlink(WHO, self.directory, name), m.Unlinked)
             del self.names[name]
 
     async def link(self) -> None:
@@ -108,14 +114,14 @@ class Client:
             name = self.chance.choice(list(self.names))
             new = b"l%07d" % self.done
             request = m.Link(WHO, self.names[name][0], self.directory, new)
-            await self.session.mutate(m.Op.LINK, request, m.Entry)
+            await self._mutate(m.Op.LINK, request, m.Entry)
             self.names[new] = self.names[name]
 
     async def chmod(self) -> None:
         if self.names:
             ino, _ = self.names[self.chance.choice(list(self.names))]
             mode = self.chance.choice([0o600, 0o640, 0o755])
-            await self.session.mutate(m.Op.SETATTR, m.SetAttr(WHO, ino, mode=mode), m.Entry)
+            await self._mutate(m.Op.SETATTR, m.SetAttr(WHO, ino, mode=mode), m.Entry)
             self.names = {n: (i, mode if i == ino else old) for n, (i, old) in self.names.items()}
 
     async def verify(self) -> list[str]:
@@ -237,6 +243,8 @@ class Load:
         told = {
             "finished": finished,
             "operations": sum(client.done for client in self.clients),
+            "changes": sum(client.changes for client in self.clients),
+            "at": time.monotonic(),
             "refused": sum(client.refused for client in self.clients),
             "reads": self.reads,
             "answers": self.answers,

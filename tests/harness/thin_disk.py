@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.cluster import wait_until
 from harness.hosts import run
 from harness.loops import mount_image, why_no_loops
 
@@ -41,6 +42,8 @@ class ThinDisk:
     def unmount(self) -> None:
         """Everything that the kernel remembers of its files is forgotten."""
         run("umount", self.root)
+        # A mount namespace that somebody has just made keeps the filesystem alive, and it would be mounted twice.
+        wait_until(lambda: not run("losetup", "--associated", self._image).stdout, "its device is given back")
 
     def run_out(self) -> None:
         """From now on nothing can be written where nothing was written before."""

@@ -56,6 +56,12 @@ def done_count(journal: Path) -> int:
     return journal.read_text(encoding="utf-8").count('["done"') if journal.exists() else 0
 
 
+def synced_count(journal: Path) -> int:
+    """How many of them were acknowledged by fsync."""
+    lines = journal.read_text(encoding="utf-8").splitlines()
+    return sum(line.startswith('["done"') and line.endswith('"replace"]') for line in lines)
+
+
 def verify(tree: Path, journal: Path) -> int:
     """Fail unless ``tree`` is what ``journal`` promises. Returns the number of promises."""
     allowed: dict[str, set[str]] = {f"f{number:02}": {_ABSENT} for number in range(_NAMES)}
