@@ -24,10 +24,11 @@ from harness.refusals import failing
 from shoalfs.fs.cli import session
 from shoalfs.fs.native import loader
 from shoalfs.mds.client.session import SESSION_RENEWALS_PER_TTL
+from shoalfs.transport.base.limits import SESSION_TTL_MS
 
 TTL_S = 3.0
 HUNG_S = 400.0
-LONG_TTL_S = 60.0
+LONG_TTL_S = SESSION_TTL_MS / 1000
 long_lease = pytest.mark.parametrize("cluster", [LONG_TTL_S], indirect=True, ids=["long lease"])
 
 
