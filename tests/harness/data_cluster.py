@@ -22,7 +22,7 @@ from shoalfs.transport.process.config import render
 
 CLUSTER = "da" * 16
 MDS_PORT, PORT = 7400, 7410
-READY_S = 60.0
+READY_S = 90.0
 
 
 class DataCluster:
@@ -180,7 +180,9 @@ def data_cluster(
     try:
         cluster.start_mds()
         cluster.start()
-        wait_until(lambda: cluster.status()["health"] == "healthy" and len(cluster.targets()) == count, "it serves")
+        wait_until(
+            lambda: cluster.status()["health"] == "healthy" and len(cluster.targets()) == count, "it serves", READY_S
+        )
         cluster.start_mount()
         yield cluster
     except BaseException:

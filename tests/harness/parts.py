@@ -19,8 +19,6 @@ from shoalfs.fs.admin.processes import Starting, identity
 from shoalfs.fs.admin.state_dir import RunRecord, StateDir
 from shoalfs.transport.process.config import render
 
-SERVER_READY_S = 30.0
-
 
 def configuration(cluster: Cluster, name: str) -> dict[str, dict[str, Any]]:
     """What `shoal up` configured this part with."""
@@ -49,7 +47,7 @@ def running(
         if "listen" in tables[kind]:
             record = RunRecord(name, kind, starting.identity, str(tables[kind]["listen"]), log)
             StateDir(str(cluster.state)).write_record(record)
-        starting.wait_ready(SERVER_READY_S)
+        starting.wait_ready(COMMAND_S)
         yield
     finally:
         starting.process.kill()
