@@ -86,11 +86,11 @@ def _a_thread_is_busy() -> bool:
 
 
 def _state(thread: threading.Thread) -> bytes:
-    """As in proc_pid_stat(5); empty if it has ended."""
+    """As in proc_pid_stat(5); empty if it has ended, or a test has taken all descriptors."""
     try:
         with open(f"/proc/self/task/{thread.native_id}/stat", "rb", buffering=0) as file:
             return file.read(128).rpartition(b") ")[2][:1]
-    except (FileNotFoundError, ProcessLookupError):
+    except OSError:
         return b""
 
 
