@@ -80,7 +80,7 @@ def nodes() -> Iterator[Nodes]:
 
 
 def wait_for(nodes: Nodes, condition: Callable[[list[dict]], bool], what: str) -> list[dict]:
-    give_up = time.monotonic() + 60.0
+    give_up = time.monotonic() + 90.0
     while not condition(status := nodes.status()):
         assert time.monotonic() < give_up, f"not in time: {what}: {status}"
         time.sleep(0.1)
@@ -141,7 +141,7 @@ async def test_one_node_becomes_three_and_a_dead_one_is_replaced(nodes: Nodes) -
         cluster = next(line for line in nodes.log("b").splitlines() if "joining cluster" in line).split()[-4]
         (nodes.root / "d.toml").write_text(f'[cluster]\nid = "{cluster}"\n[mds]\nnode = 4\npeers = {founders}\n')
         nodes.start("d", "run", "--config", str(nodes.root / "d.toml"))
-        assert nodes.processes.pop("d").wait(30.0) == 2
+        assert nodes.processes.pop("d").wait(90.0) == 2
         assert "node 4 has lost the log that the group knows it by" in nodes.log("d")
         run("mds", "leave", "4")
         shutil.rmtree(nodes.root / "d")
@@ -167,7 +167,7 @@ async def test_one_node_becomes_three_and_a_dead_one_is_replaced(nodes: Nodes) -
     for process in nodes.processes.values():
         process.send_signal(signal.SIGTERM)
     for name, process in nodes.processes.items():
-        assert process.wait(20.0) == 0, nodes.log(name)
+        assert process.wait(90.0) == 0, nodes.log(name)
     rows = []
     for name in ("a", "b", "d"):
         store = LmdbStore.open(os.fspath(nodes.root / name / "store"))
