@@ -278,11 +278,13 @@ async def test_a_failure_after_coming_back_is_written_down(open_it, disk):
 
 async def test_a_disk_that_is_slow_is_not_dead(open_it, disk, monkeypatch):
     """Each call returns in half of the limit; the queue takes many times as long."""
-    fdatasync, pwritev = disk._disk.fdatasync, disk._disk.pwritev
+    fdatasync, pwritev, clock = disk._disk.fdatasync, disk._disk.pwritev, trio.lowlevel.current_clock()
 
     def slow(work):
         def call(*arguments):
-            time.sleep(LIMIT_MS / 2000)
+            until = clock.current_time() + LIMIT_MS / 2000
+            while clock.current_time() < until:
+                time.sleep(0.02)
             return work(*arguments)
 
         return call
