@@ -91,11 +91,12 @@ async def test_a_file_that_is_written_again_does_too(cluster, data):
 async def test_what_nobody_looked_at_is_as_old_as_its_last_write(cluster):
     async with cluster.client() as one, cluster.client() as two:
         ino, number = await one.make(b"log", ROOT_INODE)
+        before_ns = time.time_ns()
         await one.vfs.files.write(number, 0, b"line")
-        written_ns = time.time_ns()
+        after_ns = time.time_ns()
         await trio.sleep(0.5)
         await one.vfs.files.fsync(number)
-        assert abs((await two.vfs.attributes.getattr(ino)).mtime_ns - written_ns) < 200_000_000
+        assert before_ns <= (await two.vfs.attributes.getattr(ino)).mtime_ns <= after_ns
         await one.close(number)
 
 
@@ -149,3 +150,22 @@ async def test_the_time_of_a_slow_write_does_not_hide_a_later_one(cluster):
         assert later > early
         await one.metadata.mutate(Op.COMMIT_INLINE, CommitInline(ino, (Patch(0, b"slow!"),)), Committed)
         assert (await two.vfs.attributes.getattr(ino)).mtime_ns >= later
+
+
+@pytest.mark.parametrize("is_slow", [False, True])
+async def test_pages_are_dropped_after_a_write_that_leaves_time_and_size_as_they_were(cluster, is_slow):
+    """The kernel may have read them without a lease, so that nobody recalls them, and it compares only these two."""
+    async with cluster.client() as one, cluster.client() as two:
+        early = time.time_ns()
+        ino = await one.write_file(b"f", b"first")
+        await two.open(b"f", os.O_RDONLY)
+        before = await two.vfs.attributes.stat(ino)
+        write = CommitInline(ino, (Patch(0, b"other"),), written_ns=early if is_slow else None)
+        await one.metadata.mutate(Op.COMMIT_INLINE, write, Committed)
+        two.kernel.pages.clear()
+        after = await two.vfs.lookup(ROOT, ROOT_INODE, b"f")
+        assert (after.mtime_ns == before.mtime_ns) is is_slow
+        assert not (is_slow and two.vfs.attributes.attributes_left_s(ino)), "the kernel asks before it reads"
+        for _ in range(2):
+            await two.vfs.attributes.stat(ino)
+        assert two.kernel.pages == [ino] * is_slow
