@@ -292,9 +292,11 @@ class Connection:
 
     async def _read_loop(self, nursery: trio.Nursery) -> None:
         try:
-            while True:
-                while (frame := self._decoder.next_frame()) is not None:
+            # Another task may close the connection when this one is woken already, with bytes that are of no use then.
+            while self._ended is None:
+                if (frame := self._decoder.next_frame()) is not None:
                     await self._dispatch(frame, nursery)
+                    continue
                 await self._make_room()
                 if not await self._receive():
                     return self.close("closed by the peer")

@@ -82,7 +82,7 @@ async def _serve_connection(connection: Connection, name: str, service: Service)
         counters["frames_bad" if isinstance(error, ProtocolViolation) else "hellos_refused"] += 1
         log.warning("closing %s: %s", name, error)
     else:
-        service.accepted.add(connection)
+        service.take_in(connection)
         try:
             await connection.run()
         finally:

@@ -109,10 +109,19 @@ class Service:
 
     def require(self, version: int) -> None:
         """From now on refuse peers that do not speak this version, and close the connections that they have."""
-        self.oldest_version = version
-        for connection in self.accepted:
-            if connection.peer.version < version:
-                connection.close(f"the cluster was upgraded to version {version}")
+        if version != self.oldest_version:
+            self.oldest_version = version
+            for connection in self.accepted:
+                self._close_if_older(connection)
+
+    def take_in(self, connection: "Connection") -> None:
+        """Add it to ``accepted``. The version may have been raised since it was offered one."""
+        self.accepted.add(connection)
+        self._close_if_older(connection)
+
+    def _close_if_older(self, connection: "Connection") -> None:
+        if connection.peer.version < self.oldest_version:
+            connection.close(f"the cluster was upgraded to version {self.oldest_version}")
 
     def handler(self, method: AnyMethod) -> Handler[Any, Any]:
         return self._handlers[method.number]
