@@ -134,6 +134,8 @@ class RaftNode:
         self._serves_reads_until = -math.inf  # as of the last step
         self._round_at = -math.inf  # when followers were last asked for a read; inf: they are about to be
         self._stepped = trio.lowlevel.ParkingLot()  # woken at every step
+        self._readers = trio.lowlevel.ParkingLot()  # at the barrier: thousands, so woken only by news
+        self._readers_know = 0, -math.inf, -math.inf
         self._syncing = trio.CancelScope()  # of the write that the disk thread does now, or did last
         self._ticked_at = math.inf
         self._sync_ticks = 0  # since that write began
@@ -195,7 +197,7 @@ class RaftNode:
             if self._round_at < began and guard.confirmed_at(now) >= self._round_at:
                 self._round_at = math.inf  # the flush loop sends it, once for all readers of this turn
                 self._unsent.set()
-            await self._stepped.park()
+            await self._readers.park()
 
     def leader_address(self) -> str:
         leader = self._guard.leader
@@ -472,6 +474,11 @@ class RaftNode:
         if guard.backlog.has_wanted:
             self._unloaded.set()
         self._stepped.unpark_all()
+        if self._readers:
+            news = self._leading_term, guard.confirmed_at(self._clock()), self._serves_reads_until
+            if news != self._readers_know or not self._leading_term:
+                self._readers_know = news
+                self._readers.unpark_all()
 
     def _post(self, outgoing: Outgoing) -> None:
         node = outgoing.message.receiver

@@ -163,6 +163,20 @@ async def test_not_leader_before_it_runs(directory):
     journal.close()
 
 
+async def test_readers_that_wait_for_the_group_are_not_woken_by_each_step(directory, monkeypatch):
+    async with running(directory, Recorder()) as raft, trio.open_nursery() as nursery:
+        looks, may_serve_reads = [], raft.may_serve_reads
+        with monkeypatch.context() as unconfirmed:
+            unconfirmed.setattr(raft._guard, "_has_begun_to_lead", lambda: False)
+            unconfirmed.setattr(raft, "may_serve_reads", lambda: looks.append(None) or may_serve_reads())
+            raft._settle()
+            nursery.start_soon(raft.read_barrier)
+            for _ in range(50):
+                raft._settle()
+                await trio.lowlevel.checkpoint()
+        assert 0 < len(looks) <= 2
+
+
 async def test_a_failed_sync_ends_the_node(directory):
     def full(_descriptor: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
