@@ -3,19 +3,23 @@
 The cluster is founded, loses its power, is mounted, rests, and loses its leader, a disk, a server and a rack
 (tests/harness/scale/story.py). For each stage: how long it took, how many Raft terms began, and the processor time of
 the leader's thread in percent of that time, in all and by kind. What no kind has is receiving, sending and Raft. In
-brackets: the longest single call, or step of the loop, in ms. This is done at a tenth of the size, and at all of it.
+brackets: the longest single call, or turn of the loop, in ms. MiB: the leader's memory, without the pages of its
+store. This is done at a tenth of the size, and at all of it.
 """
 
 import argparse
 import gc
+import shutil
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import trio
 
 from harness.scale.node import KINDS
 from harness.scale.peers import DISKS_PER_SERVER
-from harness.scale.story import Size, Stage, tell
+from harness.scale.story import HOLD_S, Size, Stage, tell
 
 OPTIONAL = ("founding", "mounting", "rest", "failover", "dead_disk", "dead_server", "rack_returns", "second_pool")
 STARTS = ("founding", "power cut", "mounting")
@@ -30,7 +34,8 @@ def show(stage: Stage) -> None:
         return f"{100 * spent_s / told['wall_s']:.1f} ({1000 * told['longest_s'].get(kind, 0):.0f})".rjust(12)
 
     kinds = "".join(cell(told["spent_s"].get(kind, 0), kind) for kind in KINDS)
-    print(f"{stage.name:13}{told['wall_s']:6.0f}{stage.terms:6}{cell(told['busy_s'], 'steps')}{kinds}", flush=True)
+    head = f"{stage.name:13}{told['wall_s']:6.0f}{stage.terms:6}{told['memory_bytes'] >> 20:6}"
+    print(f"{head}{cell(told['busy_s'], 'turns')}{kinds}", flush=True)
 
 
 def sum_up(stages: list[Stage]) -> None:
@@ -42,11 +47,26 @@ def sum_up(stages: list[Stage]) -> None:
     ):
         if worst := max(among, key=figure, default=None):
             print(f"{what}: {figure(worst):.1f} {aim.split()[1]} in {worst.name}; the aim is below {aim}")
+    if held := [stage for stage in stages if stage.name == "hold"]:
+        first, last = (stage.measured["memory_bytes"] >> 20 for stage in (held[0], held[-1]))
+        held_s, terms = sum(stage.measured["wall_s"] for stage in held), sum(stage.terms for stage in held)
+        print(f"held for {held_s:.0f} s: {terms} elections; the leader's memory went from {first} to {last} MiB")
 
 
 def unasked_percent(stage: Stage) -> float:
     told = stage.measured
     return float(100 * (told["busy_s"] - told["spent_s"].get("status", 0)) / told["wall_s"])
+
+
+@contextmanager
+def directory_of_run(within: Path | None, *, is_fixed: bool) -> Iterator[Path]:
+    """A store names the sockets of its nodes, so one that is kept needs the same directory again."""
+    directory = within / "running" if within and is_fixed else Path(tempfile.mkdtemp(dir=within))
+    directory.mkdir(exist_ok=not is_fixed)
+    try:
+        yield directory
+    finally:
+        shutil.rmtree(directory)
 
 
 def main() -> None:
@@ -58,18 +78,25 @@ def main() -> None:
     parser.add_argument("--percent", type=int, nargs="+", default=(10, 100), help="of the size, one run for each")
     parser.add_argument("--patience", type=float, default=600, metavar="SECONDS", help="for each stage")
     parser.add_argument("--skip", nargs="+", default=(), choices=OPTIONAL, metavar="STAGE", help=", ".join(OPTIONAL))
-    parser.add_argument("--directory", help="for the nodes' stores and logs")
+    parser.add_argument("--hold", type=float, default=0, metavar="SECONDS", help=f"then, with a line every {HOLD_S} s")
+    parser.add_argument("--directory", type=Path, help="for the nodes' stores and logs")
+    parser.add_argument("--keep", action="store_true", help="a filled store in the directory, for the next run")
     options = parser.parse_args()
+    if options.keep and not (options.directory and "founding" in options.skip):
+        parser.error("--keep needs --directory and --skip founding")
+    if options.keep and (options.directory / "running").exists():
+        parser.error(f"{options.directory / 'running'} exists: remove it, unless another run uses it")
     gc.set_threshold(*COLLECTOR_THRESHOLDS)
     for percent in options.percent:
         servers, mounts, files = (n * percent // 100 for n in (options.servers, options.mounts, options.files))
         if servers < 6 or not files:
             parser.error("the stages need 6 servers and a file")
         print(f"\n{servers * DISKS_PER_SERVER} disks, {mounts} mounts, {files} files, {options.nodes} nodes")
-        print(f"{'':13}{'s':>6}{'terms':>6}" + "".join(f"{kind:>12}" for kind in ("all", *KINDS)), flush=True)
-        with tempfile.TemporaryDirectory(dir=options.directory) as directory:
-            size = Size(servers, mounts, files, options.nodes, patience_s=options.patience, skipped=tuple(options.skip))
-            sum_up(trio.run(tell, Path(directory), size, show))
+        print(f"{'':13}{'s':>6}{'terms':>6}{'MiB':>6}" + "".join(f"{kind:>12}" for kind in ("all", *KINDS)), flush=True)
+        kept = options.directory / f"filled-{servers}-{files}-{options.nodes}" if options.keep else None
+        told = {"patience_s": options.patience, "skipped": tuple(options.skip), "hold_s": options.hold, "kept": kept}
+        with directory_of_run(options.directory, is_fixed=options.keep) as directory:
+            sum_up(trio.run(tell, directory, Size(servers, mounts, files, options.nodes, **told), show))
 
 
 if __name__ == "__main__":

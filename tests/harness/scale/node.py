@@ -1,17 +1,20 @@
 """A metadata node that measures its own thread: `python node.py OPTIONS`, with MdsOptions as JSON.
 
 For each line on its standard input it prints a line of JSON about the time since the last one, in processor time: all
-of it, its parts by kind of work, and the longest step of the loop, during which nothing else was answered.
+of it, its parts by kind of work, and the longest turn of the loop, for which sockets and timers have to wait. And its
+memory now, without the pages of the store.
 """
 
 import functools
 import gc
 import json
 import logging
+import re
 import sys
 import threading
 import time
 from collections import Counter
+from pathlib import Path
 
 import trio
 
@@ -28,7 +31,7 @@ KINDS = {
     "heartbeats": [(Heartbeats, "heartbeat")],
     "decisions": [],  # see timed_steps
     "applying": [(Machine, "apply")],
-    "maps": [(LeaderState, "map_update")],
+    "maps": [(LeaderState, "map_update")],  # changes that a renewal carries count for the mounts
     "mounts": [(MdsService, "_renew"), (MdsService, "_statfs"), (MdsService, "_lookup_many")],
     "status": [(MdsService, "_status")],
     "collector": [],  # Python's, of cycles; its time is also in the kind that it has interrupted
@@ -38,7 +41,7 @@ KINDS = {
 class Meter(trio.abc.Instrument):
     def __init__(self):
         self._begin()
-        self._step_began = self._collection_began = time.thread_time()
+        self._turn_began = self._collection_began = time.thread_time()
 
     def _begin(self):
         self._spent_s, self._longest_s = Counter(), Counter()
@@ -50,9 +53,9 @@ class Meter(trio.abc.Instrument):
         self._longest_s[kind] = max(self._longest_s[kind], now - began)
         return now
 
-    def after_task_step(self, task):
-        """A step counts from the end of the one before, because each look at this clock is a system call."""
-        self._step_began = self.note("steps", self._step_began)
+    def before_io_wait(self, timeout):
+        """Once in each turn, and not for each task: a look at this clock is a system call."""
+        self._turn_began = self.note("turns", self._turn_began)
 
     def collecting(self, phase, _):
         if threading.current_thread() is not threading.main_thread():
@@ -68,6 +71,7 @@ class Meter(trio.abc.Instrument):
             "wall_s": time.monotonic() - self._began[1],
             "spent_s": self._spent_s,
             "longest_s": self._longest_s,
+            "memory_bytes": 1024 * int(re.search(r"RssAnon:\s*(\d+)", Path("/proc/self/status").read_text())[1]),
         }
         self._begin()
         return told

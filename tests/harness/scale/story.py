@@ -2,6 +2,8 @@
 cluster is whole again, and fails if that does not happen. It does not fail for being slow."""
 
 import json
+import math
+import os
 import resource
 import shutil
 import subprocess
@@ -32,6 +34,7 @@ from shoalfs.transport.wire.session import Hello
 
 REPLICAS = 3
 MOUNTS_PER_S = 100
+HOLD_S = 60  # between two reports
 
 
 @dataclass(frozen=True)
@@ -44,6 +47,8 @@ class Size:
     rest_s: float = 10
     patience_s: float = 300  # for each stage
     skipped: tuple = ()  # names of stages
+    hold_s: float = 0  # after the last stage
+    kept: Path | None = None  # a filled store, for later runs of this size in the same directory, without a founding
 
 
 @dataclass(frozen=True)
@@ -93,6 +98,12 @@ class Node:
             self.process = None
 
 
+def _copy_synced(source, destination):
+    """Gigabytes that the kernel writes later would delay the syncs of the nodes' logs."""
+    with open(shutil.copy2(source, destination), "rb") as copy:
+        os.fsync(copy)
+
+
 class Story:
     def __init__(self, directory, size, nursery, network):
         members = {number: f"unix:{directory}/{number}.sock" for number in range(1, size.nodes + 1)}
@@ -109,6 +120,7 @@ class Story:
         failover = [self.failover] if self.size.nodes > 1 else []
         stages = [self.founding, self.power_cut, self.mounting, self.rest, *failover]
         stages += [self.dead_disk, self.dead_server, self.rack_returns, self.second_pool]
+        stages += [self.hold] * math.ceil(self.size.hold_s / HOLD_S)
         return [stage for stage in stages if stage.__name__ not in self.size.skipped]
 
     # --- stages ------------------------------------------------------------------------------------------------------
@@ -144,6 +156,7 @@ class Story:
 
     async def rest(self):
         await trio.sleep(self.size.rest_s)
+        await self._whole()
 
     async def failover(self):
         """Until the new leader has compared all chunks."""
@@ -174,6 +187,10 @@ class Story:
         await mutate(self.leader, m.Op.CREATE_POOL, m.CreatePool("coded", 6, 4), m.PoolChanged)
         await self._whole()
 
+    async def hold(self):
+        await trio.sleep(min(HOLD_S, self.size.hold_s))
+        await self._whole()
+
     # --- inside ------------------------------------------------------------------------------------------------------
 
     def _disks(self):
@@ -181,24 +198,27 @@ class Story:
 
     def _fill_stores(self):
         """Returns the map. Stores that have applied the same entries are equal, so one of them is filled and copied."""
-        filled = {}
+        kept = self.size.kept
+        filled = {0: kept} if kept is not None and kept.exists() else {}
         for node in self.nodes.values():
             path = node.data / STORE
             with closing(LmdbStore.open(str(path))) as store:
                 applied = store.durable_applied()
                 if applied not in filled:
-                    index = self._fill(store)
+                    self._fill(store)
             if filled.setdefault(applied, path) != path:
-                shutil.copytree(filled[applied], path, dirs_exist_ok=True)
-        return index
+                shutil.copytree(filled[applied], path, copy_function=_copy_synced, dirs_exist_ok=True)
+        if kept is not None and not kept.exists():
+            shutil.copytree(path, kept.with_suffix(".new"), copy_function=_copy_synced, dirs_exist_ok=True).rename(kept)
+        with closing(LmdbStore.open(str(path))) as store, store.read() as txn:
+            return MapIndex(map_store.load_map(txn))
 
     def _fill(self, store):
         if self.status is None:
             self._found_in(store)
         with store.read() as txn:
-            index = MapIndex(map_store.load_map(txn))
-        files.fill(store, len(index.groups), self.size.files)
-        return index
+            groups = map_store.load_groups(txn)
+        files.fill(store, len(groups), self.size.files)
 
     def _found_in(self, store):
         """Instead of the first stage: the servers register in turns, one disk each."""
