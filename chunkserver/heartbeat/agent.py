@@ -1,4 +1,4 @@
-"""Sends heartbeats about the targets every HEARTBEAT_MS, and carries out the orders in the replies.
+"""Sends heartbeats about the targets, every HEARTBEAT_MS or when the leader says, and carries out its orders.
 
 All decisions are in :mod:`~shoalfs.chunkserver.heartbeat.report_state`. This module does what takes time: calls,
 deletions, copies. No target waits for the disk of another: each has tasks of its own that query it, verify it and
@@ -57,7 +57,6 @@ from shoalfs.transport.base.ids import ChunkId, SessionId
 from shoalfs.transport.base.limits import COPIES_AT_ONCE_MAX, HEARTBEAT_MS
 
 BEAT_MS_MIN: Final = 50  # pause between heartbeats when ordered copies are done early
-HURRIED_BEAT_MS: Final = 200  # between heartbeats while the metadata service waits for inventories
 
 _log: Final = logging.getLogger("shoal.chunkserver.heartbeat")
 _LOOK_S: Final = 5.0
@@ -172,10 +171,9 @@ class HeartbeatLoop:
             self._something_came.set()
 
     async def _wait_for_next_beat(self, began: float) -> None:
-        """Wait until HEARTBEAT_MS after the last heartbeat began, or less if there is something to report."""
+        """Wait until the next heartbeat is due, or less if there is something to report."""
         await trio.sleep(BEAT_MS_MIN / 1000)
-        beat_ms = HURRIED_BEAT_MS if self._membership.is_hurried else HEARTBEAT_MS
-        with trio.move_on_at(began + beat_ms / 1000):
+        with trio.move_on_at(began + self._membership.pause_ms / 1000):
             while not self._membership.has_results and self._targets.keys() == self._scopes.keys():
                 self._something_came = trio.Event()
                 await self._something_came.wait()

@@ -36,9 +36,15 @@ from shoalfs.mds.messages import (
     TargetReport,
 )
 from shoalfs.transport.base.ids import ChunkId, TargetId
-from shoalfs.transport.base.limits import INVENTORY_PER_HEARTBEAT_MAX, ORDERS_PER_HEARTBEAT_MAX
+from shoalfs.transport.base.limits import (
+    HEARTBEAT_MS,
+    HEARTBEAT_MS_MAX,
+    INVENTORY_PER_HEARTBEAT_MAX,
+    ORDERS_PER_HEARTBEAT_MAX,
+)
 
 DAMAGED_REPORTED_MAX: Final = 1_000  # damaged chunks found by scrubbing, in one heartbeat
+HURRIED_BEAT_MS: Final = 200  # between heartbeats while the metadata service waits for inventories
 
 _NO_TARGET: Final = TargetId(0)
 _NO_CHUNK: Final = ChunkId(0)  # below all ids
@@ -102,6 +108,7 @@ class ReportState:
     def __init__(self, node: str, uuids: Sequence[bytes] = ()) -> None:
         self._node = node
         self._members = {uuid: _Member() for uuid in uuids}
+        self._pause_ms = HEARTBEAT_MS
 
     @property
     def _sharers(self) -> int:
@@ -147,6 +154,11 @@ class ReportState:
         """Whether the service waits for inventories, because it does not know what a target lacks."""
         return any(member.id and member.count > INVENTORY_PER_HEARTBEAT_MAX for member in self._members.values())
 
+    @property
+    def pause_ms(self) -> int:
+        """From the beginning of the last heartbeat to the next one, unless there are results before."""
+        return HURRIED_BEAT_MS if self.is_hurried else self._pause_ms
+
     # --- heartbeats --------------------------------------------------------------------------------------------------
 
     def heartbeat(self, conditions: dict[bytes, Condition]) -> Heartbeat:
@@ -189,6 +201,7 @@ class ReportState:
 
     def answered(self, sent: Heartbeat, reply: HeartbeatReply) -> None:
         """Process the service's reply to ``sent``."""
+        self._pause_ms = min(reply.pause_ms or HEARTBEAT_MS, HEARTBEAT_MS_MAX)
         by_id = {member.id: member for member in self._members.values() if member.id}
         for report in sent.targets:
             member = by_id.get(report.target)

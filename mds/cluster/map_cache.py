@@ -97,8 +97,14 @@ class MapCache:
         if not request.wants_groups:
             pools = tuple(index.pools.values())
             return MapUpdate(index.cluster_id, index.epoch, pools, tuple(index.targets.values()), ())
+        changes = self.changes(txn, known)
+        return index.encoded_map if changes is None else changes
+
+    def changes(self, txn: ReadTxn, known: int) -> msgspec.Raw | None:
+        """The MapUpdate for a client that has the epoch ``known``. None: it needs the whole map."""
+        index = self.index(txn)
         if not known or not self._complete_from <= known <= index.epoch:
-            return index.encoded_map
+            return None
         # Mounts ask in turns, so those that ask at the same time know the same few epochs.
         if known not in self._updates:
             if len(self._updates) >= _UPDATES_KEPT_MAX:

@@ -11,6 +11,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.cluster.new_groups import SMALL_POOL_TARGETS_MAX
+from shoalfs.mds.leader import peer_pace
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.redundancy import deletion_guard, used_chunks
 from shoalfs.mds.redundancy.inventory_pace import Pace, usual_count
@@ -77,7 +78,9 @@ class Heartbeats:
             copy = state.repairs.orders(txn, index, target, now_ms, self.answers, copies_max)
             after, count, is_paused = parts[target]
             orders.append(m.TargetOrders(target, True, delete, copy, after, count, scrub, is_paused))
-        return m.HeartbeatReply(index.epoch, tuple(orders))
+        has_orders = any(one.delete or one.copy or not one.known for one in orders)
+        pause_ms = peer_pace.heartbeat_pause_ms(now_ms, index.servers, has_orders=has_orders)
+        return m.HeartbeatReply(index.epoch, tuple(orders), pause_ms)
 
     def _hear(self, txn: ReadTxn, index: MapIndex, report: m.TargetReport, now_ms: int) -> Comparison | None:
         state, target = self._state, report.target
@@ -151,7 +154,8 @@ class Heartbeats:
         counts: dict[TargetId, int] = {}
         is_beside, awaited = beside is not None, any(map(index.is_awaited, urgent))
         may_ask = beside is None or beside.has_room(awaited=awaited)
-        if may_ask and (count := usual_count(now_ms, request.node, index.servers, is_beside=is_beside)):
+        servers, period_ms = index.servers, peer_pace.heartbeat_period_ms(index.servers)
+        if may_ask and (count := usual_count(now_ms, request.node, servers, is_beside=is_beside, period_ms=period_ms)):
             due = (t for t, after in afters.items() if after or t in urgent or pace.may_begin(now_ms, t, index.members))
             counts = {target: count for target in due if target not in self._comparing}
         is_hurried = may_ask and bool(urgent) and pace.may_hurry(now_ms, awaited=awaited)

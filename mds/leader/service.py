@@ -17,6 +17,7 @@ import trio
 
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store, pool_usage
+from shoalfs.mds.leader import peer_pace
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.heartbeats import Beside, Heartbeats
 from shoalfs.mds.leader.quota_leases import QuotaLeases
@@ -48,7 +49,6 @@ _encode = msgspec.msgpack.Encoder().encode
 
 LATE_READS_PER_TURN: Final = 8
 
-_KEEPING_ALIVE = m.Heartbeat | m.Renew
 _OF_SESSION = m.Open | m.FetchFiles | m.Renew | m.Release | m.LeaseFree
 """Requests of a session that must be alive."""
 _SETTLING = m.GetAttr | m.Open | m.ReadDir
@@ -86,6 +86,7 @@ class MdsService:
         self._now_ms = now_ms
         self._is_overdue = is_overdue  # whether Raft waits for this thread
         self._late_reads = trio.Semaphore(LATE_READS_PER_TURN)
+        self._late_heartbeats = trio.Semaphore(LATE_READS_PER_TURN)
         self._heartbeats = Heartbeats(state, now_ms, beside)
         self._quotas = QuotaLeases(store.read, state, now_ms)
         self.counters: Counter[str] = Counter()
@@ -142,7 +143,7 @@ class MdsService:
         async def handle(call: Call, request: Q, payload: memoryview) -> Any:
             await self._lead()
             if self._must_make_room(request):
-                async with self._late_reads:
+                async with self._late_heartbeats if isinstance(request, m.Heartbeat) else self._late_reads:
                     await self._lead()
             session, concerned = _settled_before(request)
             for ino in concerned:
@@ -176,8 +177,9 @@ class MdsService:
     def _must_make_room(self, request: object) -> bool:
         """Trio runs all tasks that are ready before it looks at timers and sockets again. After a failover those are
         the requests of all mounts, for seconds, which would cost this leadership, too. So once Raft is overdue, the
-        rest is answered a few in each turn; but not those whose delay would end sessions or take targets down."""
-        return self._is_overdue() and not isinstance(request, _KEEPING_ALIVE)
+        rest is answered a few in each turn; heartbeats in a queue of their own, because their delay would take targets
+        down. A renewal costs less than its waiting would."""
+        return self._is_overdue() and not isinstance(request, m.Renew)
 
     def _read(self, function: Callable[[ReadTxn, Q], Any], call: Call, request: Q) -> Any:
         self.counters["reads"] += 1
@@ -280,8 +282,19 @@ class MdsService:
         if reports:
             self._coherence.restore_writes(request.session, request.writes)
         self._coherence.table.used(request.session, request.used)
-        ttl_ms, voters = self._state.sessions.ttl_ms, reads.inline_voters(txn)
-        return m.Renewed(ttl_ms, reads.map_epoch(txn), want_opens, self._state.term, takes_steps=True, voters=voters)
+        sessions, epoch = self._state.sessions, reads.map_epoch(txn)
+        lacks_map = request.map_epoch < epoch and not want_opens
+        return m.Renewed(
+            sessions.ttl_ms,
+            epoch,
+            want_opens,
+            self._state.term,
+            takes_steps=True,
+            voters=reads.inline_voters(txn),
+            takes_links=reads.takes_links(txn),
+            map_update=self._state.map_changes(txn, request.map_epoch) if lacks_map else None,
+            pause_ms=peer_pace.renewal_pause_ms(self._now_ms(), sessions.count, sessions.ttl_ms),
+        )
 
     def _release(self, txn: ReadTxn, request: m.Release) -> Nothing:
         self._state.sessions.release(request.session, request.inos)

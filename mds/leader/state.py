@@ -1,6 +1,7 @@
 """What the leader remembers besides the replicated state. Each leadership begins with an empty memory."""
 
 from dataclasses import dataclass, field
+from typing import Final, cast
 
 import msgspec
 
@@ -19,11 +20,14 @@ from shoalfs.mds.redundancy.trash_reclaim import Tally
 from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.transport.base.ids import InodeId, SessionId
 from shoalfs.transport.base.limits import (
+    CONTROL_BYTES_MAX,
     GARBAGE_GRACE_MS_DEFAULT,
     REPAIR_BYTES_PER_S_DEFAULT,
     SCRUB_BYTES_PER_S_DEFAULT,
     SCRUB_PERIOD_MS_DEFAULT,
 )
+
+CARRIED_BYTES_MAX: Final = CONTROL_BYTES_MAX // 2  # of the map's changes in the reply to a renewal
 
 
 @dataclass
@@ -66,6 +70,11 @@ class LeaderState:
     def map_update(self, txn: ReadTxn, request: GetMap) -> MapUpdate | msgspec.Raw:
         """The reply to GET_MAP."""
         return self.map_index(txn).encoded_map if self.map_rows is None else self.map_rows.update(txn, request)
+
+    def map_changes(self, txn: ReadTxn, known_epoch: int) -> MapUpdate | None:
+        """For the reply to a renewal, and only to be sent: it is encoded already."""
+        changes = None if self.map_rows is None else self.map_rows.changes(txn, known_epoch)
+        return None if changes is None or len(changes) > CARRIED_BYTES_MAX else cast(MapUpdate, changes)
 
     def session_ended(self, session: SessionId) -> None:
         """The session was fenced and has ended: release what it had open and locked, and its leases."""

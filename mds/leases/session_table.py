@@ -57,6 +57,10 @@ class SessionTable:
             for ino in live.opens:
                 self._drop(ino)
 
+    @property
+    def count(self) -> int:
+        return len(self._live)
+
     def knows(self, session: SessionId) -> bool:
         return session in self._live
 

@@ -131,6 +131,7 @@ class TargetOrders(Message, frozen=True):
 class HeartbeatReply(Message, frozen=True):
     map_epoch: int
     orders: tuple[TargetOrders, ...]
+    pause_ms: int = 0  # from the beginning of this heartbeat to the next, unless it is hurried; 0: the usual one
 
 
 class BadReplica(Message, frozen=True):

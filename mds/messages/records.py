@@ -204,7 +204,7 @@ MEDIA: Final = ("nvme", "ssd", "hdd", OBJECT_STORE)
 """Classes of targets, the fastest first."""
 
 
-class Target(Message, frozen=True):
+class Target(Message, frozen=True, gc=False):
     """One disk or directory of a chunkserver."""
 
     id: TargetId
@@ -227,7 +227,7 @@ class Target(Message, frozen=True):
         return self.draining or self.state in (TargetState.DRAINING, TargetState.OUT)
 
 
-class PlacementGroup(Message, frozen=True):
+class PlacementGroup(Message, frozen=True, gc=False):
     """The targets that hold the chunks of a group, the preferred one for reads first. Invariant: no target occurs twice
     in ``targets`` and ``leaving``.
 

@@ -69,13 +69,14 @@ class Pace:
         self._room_us -= copies * _COPY_US
 
 
-def usual_count(now_ms: int, node: str, servers: int, *, is_beside: bool) -> int:
+def usual_count(now_ms: int, node: str, servers: int, *, is_beside: bool, period_ms: int = HEARTBEAT_MS) -> int:
     """How many chunks the server ``node`` may report next without a hurry, of all its targets together; 0: it is not
-    its turn. It is at most INVENTORY_PER_HEARTBEAT_MAX on average."""
+    its turn. It is at most INVENTORY_PER_HEARTBEAT_MAX on average for each HEARTBEAT_MS. ``period_ms``: of its
+    heartbeats."""
     count, per_s = INVENTORY_PER_HEARTBEAT_MAX, servers * INVENTORY_PER_HEARTBEAT_MAX * 1000 // HEARTBEAT_MS
     if per_s <= USUAL_PER_S_MAX:
         return count
     count, per_s = (INVENTORY_CHUNKS_MAX, min(per_s, USUAL_BESIDE_PER_S_MAX)) if is_beside else (count, USUAL_PER_S_MAX)
-    beats = -(-servers * count * 1000 // (per_s * HEARTBEAT_MS))  # until its next turn
+    beats = -(-servers * count * 1000 // (per_s * period_ms))  # until its next turn
     # By chance, because servers beat at their own times, and could miss a fixed turn again and again.
     return count if xxh3_64_intdigest(node.encode(), now_ms) % beats == 0 else 0

@@ -11,15 +11,15 @@ import msgspec
 import trio
 
 from harness.scale import files
-from shoalfs.chunkserver.heartbeat.agent import BEAT_MS_MIN, HURRIED_BEAT_MS
+from shoalfs.chunkserver.heartbeat.agent import BEAT_MS_MIN
 from shoalfs.chunkserver.heartbeat.report_state import Condition, ReportState
 from shoalfs.chunkserver.server import HEARTBEAT_PATIENCE_MS
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
-from shoalfs.mds.client.session import SESSION_RENEWALS_PER_TTL, caches_nothing
+from shoalfs.mds.client.session import caches_nothing
 from shoalfs.transport.base.errors import DeadlineExceeded, Overloaded, Retry, ShoalError, from_wire
 from shoalfs.transport.base.ids import ROOT_INODE
-from shoalfs.transport.base.limits import HEARTBEAT_MS
+from shoalfs.transport.base.limits import HEARTBEAT_MS, SESSION_RENEWALS_PER_TTL
 from shoalfs.transport.base.method import Message
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
@@ -96,7 +96,7 @@ class Server:
                             raise
                     await trio.sleep(BEAT_MS_MIN / 1000)
                     if not state.has_results:
-                        await trio.sleep_until(began + (HURRIED_BEAT_MS if state.is_hurried else HEARTBEAT_MS) / 1000)
+                        await trio.sleep_until(began + state.pause_ms / 1000)
 
     async def _register(self, leader, state, until):
         with contextlib.suppress(Overloaded, DeadlineExceeded):
@@ -158,14 +158,17 @@ class Mount:
         """As mds/client/session.py."""
         request = m.OpenSession(self._chance.randbytes(16), self.name, wants_map=False)
         opened = await mutate(leader, m.Op.OPEN_SESSION, request, m.SessionOpened)
-        pause_ms, term, opens = opened.ttl_ms // SESSION_RENEWALS_PER_TTL, 0, None
+        usual_ms, term, opens = opened.ttl_ms // SESSION_RENEWALS_PER_TTL, 0, None
         df_at = trio.current_time() + self._chance.random() * DF_S
         while True:
             sent = trio.current_time()
-            renewed = (await leader.call(m.RENEW, m.Renew(opened.session, opens, (), term), pause_ms)).body
+            renew = m.Renew(opened.session, opens, (), term, (), self.map_epoch)
+            renewed = (await leader.call(m.RENEW, renew, usual_ms)).body
             term, opens = renewed.term, () if renewed.want_opens else None
             if renewed.want_opens:
                 continue
+            if renewed.map_update is not None:
+                self.map_epoch = renewed.map_update.epoch
             if renewed.map_epoch > self.map_epoch:
                 self.map_epoch = (await leader.call(_GET_MAP, m.GetMap(self.map_epoch))).body.epoch
             if term != self.term:
@@ -174,5 +177,5 @@ class Mount:
             if sent >= df_at:
                 df_at += DF_S
                 await leader.call(m.STATFS, m.StatFs())
-            with trio.move_on_at(sent + pause_ms / 1000):
+            with trio.move_on_at(sent + (renewed.pause_ms or usual_ms) / 1000):
                 await leader.wait_doubtful()

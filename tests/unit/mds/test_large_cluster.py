@@ -2,6 +2,7 @@
 
 from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager
+from fractions import Fraction
 
 import msgspec
 import pytest
@@ -13,9 +14,11 @@ from harness.scale.peers import mutate
 from shoalfs.chunkserver import server as chunkserver
 from shoalfs.chunkserver.target.target_options import TargetOptions
 from shoalfs.mds import messages as m
+from shoalfs.mds.client import session as session_module
 from shoalfs.mds.client.leader_finder import LeaderFinder
-from shoalfs.mds.client.session import caches_nothing, open_session
-from shoalfs.mds.leader import background_plan, group_commit
+from shoalfs.mds.client.session import MdsClient, caches_nothing, open_session
+from shoalfs.mds.leader import background_plan, group_commit, peer_pace, state
+from shoalfs.mds.leader.heartbeats import Heartbeats
 from shoalfs.mds.leader.service import LATE_READS_PER_TURN
 from shoalfs.mds.leases import fair_share
 from shoalfs.mds.query import reads
@@ -93,6 +96,48 @@ async def test_while_raft_is_overdue_a_crowd_of_reads_is_answered_a_few_in_each_
                 nursery.start_soon(session.read, m.GETATTR, m.GetAttr(ROOT_INODE))
     assert answered.total() >= 90
     assert max(answered.values()) <= 2 * LATE_READS_PER_TURN
+
+
+async def test_while_raft_is_overdue_heartbeats_are_answered_a_few_in_each_turn_ahead_of_reads(tmp_path, monkeypatch):
+    turns, beats, read, heartbeat, getattr_ = Turns(), Counter(), Counter(), Heartbeats.heartbeat, reads.getattr_
+    trio.lowlevel.add_instrument(turns)
+    monkeypatch.setattr(RaftNode, "is_overdue", lambda self: True)
+    monkeypatch.setattr(Heartbeats, "heartbeat", lambda *given: beats.update([turns.count]) or heartbeat(*given))
+    monkeypatch.setattr(reads, "getattr_", lambda *given: read.update([turns.count]) or getattr_(*given))
+    async with node(tmp_path) as connect:
+        sessions, server = [await connect() for _ in range(10)], await connect(m.CHUNKSERVER)
+        await server.call(m.HEARTBEAT, m.Heartbeat("server", ()))
+        async with trio.open_nursery() as nursery:
+            for session in sessions * 40:
+                nursery.start_soon(session.read, m.GETATTR, m.GetAttr(ROOT_INODE))
+            while not read:
+                await trio.lowlevel.checkpoint()
+            for _ in range(40):
+                nursery.start_soon(server.call, m.HEARTBEAT, m.Heartbeat("server", ()))
+    assert beats.total() == 41
+    assert max(beats.values()) <= 2 * LATE_READS_PER_TURN
+    assert max(beats) < max(read)
+
+
+@pytest.mark.parametrize(("carried_bytes_max", "asks"), [(state.CARRIED_BYTES_MAX, False), (1, True)])
+async def test_mount_gets_changes_of_the_map_with_a_renewal_that_comes_when_the_leader_says(
+    tmp_path, monkeypatch, carried_bytes_max, asks
+):
+    asked, refresh = [], MdsClient.refresh_map
+    monkeypatch.setattr(state, "CARRIED_BYTES_MAX", carried_bytes_max)
+    monkeypatch.setattr(peer_pace, "renewal_pause_ms", lambda *_: 10)
+    monkeypatch.setattr(MdsClient, "refresh_map", lambda self: asked.append(self) or refresh(self))
+    monkeypatch.setattr(session_module, "SESSION_RENEWALS_PER_TTL", Fraction(1, 25))  # by itself, after minutes
+    async with node(tmp_path) as connect:
+        session = await connect()
+        while not session.leased_until:
+            await trio.sleep(0.01)
+        request = m.RegisterTarget(bytes(16), "server", "tcp:server:1", CAPACITY)
+        await mutate(await connect(m.CHUNKSERVER), m.Op.REGISTER_TARGET, request, m.TargetRegistered)
+        while not session.map.targets:
+            await trio.sleep(0.01)
+        assert session.map.groups == (await status(session)).map.groups != ()
+    assert bool(asked) == asks
 
 
 async def test_mount_of_an_older_release_gets_the_map_with_its_session(tmp_path):

@@ -4,7 +4,7 @@ import heapq
 
 import pytest
 
-from shoalfs.chunkserver.heartbeat.agent import HURRIED_BEAT_MS
+from shoalfs.chunkserver.heartbeat.report_state import HURRIED_BEAT_MS
 from shoalfs.mds.messages import INVENTORY_CHUNKS_MAX
 from shoalfs.mds.redundancy import inventory_pace
 from shoalfs.mds.redundancy.inventory_pace import HURRIED_US_PER_S_MAX, USUAL_PER_S_MAX, Pace, usual_count
