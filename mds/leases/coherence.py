@@ -50,6 +50,7 @@ log = logging.getLogger("shoal.mds.coherence")
 View = Callable[[], AbstractContextManager[ReadTxn]]
 
 _GRACE_LOOK_S = 0.02
+GRACE_LOOKERS_MAX: Final = 8  # requests that look whether the grace period is over; others wait behind them
 
 
 class _Made(Message, frozen=True):
@@ -105,6 +106,8 @@ class Coherence:
         self._sessions = sessions
         self._is_current = is_current
         self._ended = trio.lowlevel.ParkingLot()  # tasks that wait for a change to end
+        self._before_last_report = trio.Semaphore(GRACE_LOOKERS_MAX)
+        self._for_last_report = trio.Semaphore(GRACE_LOOKERS_MAX)
         # Inodes whose write lease is being recalled. Invariant: its holder was asked, and gets no new one meanwhile.
         self._writing_back: dict[InodeId, trio.Event] = {}
 
@@ -248,14 +251,25 @@ class Coherence:
     async def settle(self, session: SessionId, ino: InodeId) -> None:
         """Return when all that other sessions wrote to ``ino`` before this call is committed, as far as it can be. In a
         grace period the writers are not known: this waits for their reports, for at most GRACE_QUESTION_TTLS."""
-        give_up = trio.current_time() + self._sessions.ttl_ms * GRACE_QUESTION_TTLS / 1000
-        while True:
-            if not self._sessions.in_grace(session) or self.is_over or trio.current_time() >= give_up:
-                break
-            await trio.sleep(_GRACE_LOOK_S)
+        if self._sessions.in_grace(session):
+            with trio.move_on_after(self._sessions.ttl_ms * GRACE_QUESTION_TTLS / 1000):
+                await self._wait_for_reports(session)
         writer = self.table.writer(ino)
         if writer is not None and writer != session:
             await self.recall_write(writer, ino).wait()
+
+    async def _wait_for_reports(self, session: SessionId) -> None:
+        """Of all other sessions, or for the end of this leadership. All mounts may be waiting, while the thread is
+        needed for their reports: so few look, and they go on a few in each turn. The last session to report does not
+        wait for itself, so it must not get behind those that do."""
+        for queue, lasts in (
+            (self._before_last_report, lambda: self._sessions.unreported > 1),
+            (self._for_last_report, lambda: self._sessions.in_grace(session)),
+        ):
+            if lasts():
+                async with queue:
+                    while lasts() and not self.is_over:  # noqa: ASYNC110 - the session table is pure
+                        await trio.sleep(_GRACE_LOOK_S)
 
     def may_write_at_once(self, session: SessionId, ino: InodeId) -> bool:
         """Grant the write lease, if that takes no recall."""
@@ -351,7 +365,7 @@ class Coherence:
             if not touched:
                 return Admission(self, None, commands)
             if self._sessions.in_grace(session):
-                await trio.sleep(_GRACE_LOOK_S)
+                await self._wait_for_reports(session)
             elif (directory := self.table.written_directory(session, touched)) is not None:
                 await self.settle(session, directory)
             elif self.table.blocked(touched):

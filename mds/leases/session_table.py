@@ -88,6 +88,11 @@ class SessionTable:
         live = self._live.get(session)
         return live is not None and live.reported
 
+    @property
+    def unreported(self) -> int:
+        """How many sessions have yet to report."""
+        return len(self._unreported)
+
     def in_grace(self, besides: SessionId) -> bool:
         """Whether a session other than ``besides`` may hold leases that the present leader does not know of."""
         return len(self._unreported) > (besides in self._unreported)

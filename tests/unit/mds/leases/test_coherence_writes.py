@@ -3,7 +3,7 @@
 import trio
 
 from shoalfs.mds import messages as m
-from shoalfs.mds.leases.coherence import Coherence
+from shoalfs.mds.leases.coherence import GRACE_LOOKERS_MAX, Coherence
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.ops.answers import Told
@@ -66,3 +66,30 @@ async def test_holders_of_attributes_hear_of_changes_without_a_request(nursery):
     assert len(told) == 1
     assert coherence.lease(OTHER, record(InodeId(77)))
     nursery.cancel_scope.cancel()
+
+
+async def test_crowd_that_waits_for_reports_takes_few_steps_and_does_not_hold_up_the_last_to_report(autojump_clock):
+    sessions, looks, settled = SessionTable(20_000), [], []
+    crowd = [SessionId(number) for number in range(3, 1_000)]
+    sessions.lead([(session, "test") for session in (WRITER, OTHER, *crowd)], 0)
+
+    async def settle(session):
+        await coherence.settle(session, FILE)
+        settled.append(session)
+
+    async with trio.open_nursery() as nursery:
+        coherence = Coherence(nursery, sessions, lambda: looks.append(None) or True, lambda: 0)
+        for session in (*crowd, OTHER):
+            nursery.start_soon(settle, session)
+            await trio.sleep(0.0001)
+        for session in crowd:
+            sessions.renew(session, (), 0)
+        await trio.sleep(1)
+        assert not settled
+        sessions.renew(WRITER, (), 0)
+        await trio.sleep(1)
+        assert settled == [OTHER]
+        sessions.renew(OTHER, (), 0)
+        await trio.sleep(0.1)
+        assert len(settled) == len(crowd) + 1
+    assert len(looks) < 120 * GRACE_LOOKERS_MAX
