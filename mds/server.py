@@ -79,6 +79,7 @@ from shoalfs.transport.process.machine_files import MachineFiles
 from shoalfs.transport.process.settings import Settings
 from shoalfs.transport.rpc.activity import disk_time
 from shoalfs.transport.rpc.client_pool import Network, open_network
+from shoalfs.transport.rpc.crowd_gate import CrowdGate
 from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.rpc.service import Service
 from shoalfs.transport.wire.link_status import DISK_TIME
@@ -303,6 +304,7 @@ async def _live(
         machine = Machine(map_rows, OnDamage.REFUSE)
         snapshots = SnapshotSource(store)
         raft = _raft_node(store, journal, machine, network, snapshots, options)
+        service.gate = CrowdGate(raft.is_overdue, MDS)
         is_quick = partial(_registers_quickly, map_rows)
         batcher = GroupCommit(
             raft, raft.time_ns, lambda: store.room().is_full, lambda: machine.cluster_version, is_quick

@@ -141,16 +141,13 @@ class MdsService:
         before."""
 
         async def handle(call: Call, request: Q, payload: memoryview) -> Any:
-            await self._lead()
-            if self._must_make_room(request):
-                async with self._late_heartbeats if isinstance(request, m.Heartbeat) else self._late_reads:
-                    await self._lead()
+            await self._lead_with_room(request)
             session, concerned = _settled_before(request)
             for ino in concerned:
                 if self._coherence.must_settle(session, ino):
                     self._hear_asking(call, request)
                     await self._coherence.settle(session, ino)
-                    await self._lead()
+                    await self._lead_with_room(request)
             return self._read(function, call, request)
 
         return handle
@@ -159,7 +156,11 @@ class MdsService:
         """As :meth:`_reader`, but without waiting, while the lease holds."""
 
         def answer(call: Call, request: Q, payload: memoryview, done: Done[Any]) -> bool:
-            if not self.leads() or self._must_make_room(request):
+            if not self.leads():
+                if not self._log.term_as_leader():  # during an election all peers ask again and again
+                    raise NotLeader(self._log.leader_address())
+                return False
+            if self._must_make_room(request):
                 return False
             session, concerned = _settled_before(request)
             for ino in concerned:
@@ -180,6 +181,15 @@ class MdsService:
         rest is answered a few in each turn; heartbeats in a queue of their own, because their delay would take targets
         down. A renewal costs less than its waiting would."""
         return self._is_overdue() and not isinstance(request, m.Renew)
+
+    async def _lead_with_room(self, request: object) -> None:
+        """As :meth:`_lead`. The group is not asked again in the queue: only a few would pass in each of its rounds."""
+        await self._lead()
+        if self._must_make_room(request):
+            term = self._state.term
+            async with self._late_heartbeats if isinstance(request, m.Heartbeat) else self._late_reads:
+                if self._log.term_as_leader() != term:
+                    await self._lead()
 
     def _read(self, function: Callable[[ReadTxn, Q], Any], call: Call, request: Q) -> Any:
         self.counters["reads"] += 1
@@ -283,7 +293,7 @@ class MdsService:
             self._coherence.restore_writes(request.session, request.writes)
         self._coherence.table.used(request.session, request.used)
         sessions, epoch = self._state.sessions, reads.map_epoch(txn)
-        lacks_map = request.map_epoch < epoch and not want_opens
+        lacks_map = request.map_epoch < epoch and not want_opens and not self._is_overdue()  # GET_MAP can wait
         return m.Renewed(
             sessions.ttl_ms,
             epoch,

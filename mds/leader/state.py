@@ -74,7 +74,7 @@ class LeaderState:
     def map_changes(self, txn: ReadTxn, known_epoch: int) -> MapUpdate | None:
         """For the reply to a renewal, and only to be sent: it is encoded already."""
         changes = None if self.map_rows is None else self.map_rows.changes(txn, known_epoch)
-        return None if changes is None or len(changes) > CARRIED_BYTES_MAX else cast(MapUpdate, changes)
+        return None if changes is None or len(changes) > CARRIED_BYTES_MAX else cast("MapUpdate", changes)
 
     def session_ended(self, session: SessionId) -> None:
         """The session was fenced and has ended: release what it had open and locked, and its leases."""

@@ -54,7 +54,7 @@ log: Final = logging.getLogger("shoal.mds.raft")
 
 _TICK_SECONDS: Final = 0.02  # a fifth of a heartbeat
 _SHORT_SYNC_SECONDS: Final = 0.001
-_OVERDUE_SECONDS: Final = 0.08  # since the last tick; far from an election
+_OVERDUE_SECONDS: Final = 0.05  # since the last tick; far from an election
 _COMPACT_SECONDS: Final = 5.0
 _MEMBERS_SECONDS: Final = 0.1
 _FAREWELL_SECONDS: Final = 1.0  # a removed node still answers the request, and sends the rest to its followers
@@ -134,8 +134,7 @@ class RaftNode:
         self._serves_reads_until = -math.inf  # as of the last step
         self._round_at = -math.inf  # when followers were last asked for a read; inf: they are about to be
         self._stepped = trio.lowlevel.ParkingLot()  # woken at every step
-        self._readers = trio.lowlevel.ParkingLot()  # at the barrier: thousands, so woken only by news
-        self._readers_know = 0, -math.inf, -math.inf
+        self._readers: deque[tuple[float, trio.Event]] = deque()  # at the barrier, and since when
         self._syncing = trio.CancelScope()  # of the write that the disk thread does now, or did last
         self._ticked_at = math.inf
         self._sync_ticks = 0  # since that write began
@@ -189,15 +188,22 @@ class RaftNode:
         """
         await trio.lowlevel.checkpoint()
         began = self._clock()
-        guard = self._guard
-        while not self.may_serve_reads() and guard.confirmed_at(now := self._clock()) < began:
-            if not guard.is_leader:
+        while not self.may_serve_reads() and self._guard.confirmed_at(self._clock()) < began:
+            if not self._guard.is_leader:
                 raise NotLeader(self.leader_address())
-            # One round at a time. If its messages get lost, heartbeats replace them.
-            if self._round_at < began and guard.confirmed_at(now) >= self._round_at:
-                self._round_at = math.inf  # the flush loop sends it, once for all readers of this turn
-                self._unsent.set()
-            await self._readers.park()
+            self._readers.append((began, woken := trio.Event()))
+            self._serve_readers()
+            await woken.wait()
+
+    def _serve_readers(self) -> None:
+        """Wake only those whose wait is over: to wake a thousand at each step would take the time for getting there."""
+        confirmed_at, is_over = self._guard.confirmed_at(self._clock()), not self._guard.is_leader
+        while self._readers and (is_over or self._readers[0][0] <= confirmed_at or self.may_serve_reads()):
+            self._readers.popleft()[1].set()
+        # One round at a time. If its messages get lost, heartbeats replace them.
+        if self._readers and confirmed_at >= self._round_at:
+            self._round_at = math.inf  # the flush loop sends it, once for all readers of this turn
+            self._unsent.set()
 
     def leader_address(self) -> str:
         leader = self._guard.leader
@@ -475,10 +481,7 @@ class RaftNode:
             self._unloaded.set()
         self._stepped.unpark_all()
         if self._readers:
-            news = self._leading_term, guard.confirmed_at(self._clock()), self._serves_reads_until
-            if news != self._readers_know or not self._leading_term:
-                self._readers_know = news
-                self._readers.unpark_all()
+            self._serve_readers()
 
     def _post(self, outgoing: Outgoing) -> None:
         node = outgoing.message.receiver

@@ -300,6 +300,8 @@ class Connection:
                 await self._make_room()
                 if not await self._receive():
                     return self.close("closed by the peer")
+                if (gate := self._service.gate) is not None and gate.holds_back(self.peer.role):
+                    await gate.wait()
         except ProtocolViolation as error:
             self._service.counters["frames_bad"] += 1
             log.warning("closing %s: %s", self._link.name, error)

@@ -23,6 +23,7 @@ from shoalfs.transport.wire.session import Hello
 
 if TYPE_CHECKING:
     from shoalfs.transport.rpc.connection import Connection
+    from shoalfs.transport.rpc.crowd_gate import CrowdGate
 
 
 @dataclass(slots=True)
@@ -57,6 +58,7 @@ class Service:
         self.accepted: set[Connection] = set()
         self.revoked: frozenset[str] = frozenset()
         self.needs_roles = False
+        self.gate: CrowdGate | None = None  # of a server that has timers to keep
         self._handlers: dict[int, Handler[Any, Any]] = {}
         self._prompts: dict[int, Prompt[Any, Any]] = {}
         self._methods: dict[int, AnyMethod] = {}

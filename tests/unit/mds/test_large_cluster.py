@@ -7,6 +7,7 @@ from fractions import Fraction
 import msgspec
 import pytest
 import trio
+from trio.lowlevel import current_task
 
 from harness.invented import CAPACITY, InventedCluster, groups, targets
 from harness.metadata import CLUSTER
@@ -32,6 +33,8 @@ from shoalfs.transport.base.limits import CONTROL_BYTES_MAX
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network
+from shoalfs.transport.rpc.connection import Connection
+from shoalfs.transport.rpc.crowd_gate import READERS_PER_TURN
 from shoalfs.transport.wire.session import Hello
 
 ADDRESS = "memory:mds"
@@ -119,12 +122,46 @@ async def test_while_raft_is_overdue_heartbeats_are_answered_a_few_in_each_turn_
     assert max(beats) < max(read)
 
 
+async def test_while_raft_is_overdue_a_crowd_of_connections_is_read_a_few_in_each_turn(tmp_path, monkeypatch):
+    turns, read, dispatch = Turns(), Counter(), Connection._dispatch
+    trio.lowlevel.add_instrument(turns)
+    monkeypatch.setattr(RaftNode, "is_overdue", lambda self: True)
+
+    def counted(self, frame, nursery):
+        read[turns.count] += self.peer.role == m.CHUNKSERVER
+        return dispatch(self, frame, nursery)
+
+    async with node(tmp_path) as connect:
+        servers = [await connect(m.CHUNKSERVER) for _ in range(5 * READERS_PER_TURN)]
+        for server in servers:
+            await server.call(m.GET_MAP, m.GetMap())
+        monkeypatch.setattr(Connection, "_dispatch", counted)
+        async with trio.open_nursery() as nursery:
+            for server in servers:
+                nursery.start_soon(server.call, m.GET_MAP, m.GetMap())
+    assert read.total() >= len(servers)
+    assert max(read.values()) <= 2 * READERS_PER_TURN
+
+
+async def test_read_that_has_made_room_for_raft_does_not_wait_for_the_group_again(tmp_path, monkeypatch):
+    barriers, barrier = [], RaftNode.read_barrier
+    async with node(tmp_path) as connect:
+        server = await connect(m.CHUNKSERVER)
+        await server.call(m.GET_MAP, m.GetMap())
+        monkeypatch.setattr(RaftNode, "is_overdue", lambda self: True)
+        monkeypatch.setattr(RaftNode, "may_serve_reads", lambda self: False)
+        monkeypatch.setattr(RaftNode, "read_barrier", lambda self: barriers.append(current_task()) or barrier(self))
+        await server.call(m.GET_MAP, m.GetMap())
+    assert sum(task.name.endswith("_serve_request") for task in barriers) == 1
+
+
 @pytest.mark.parametrize(("carried_bytes_max", "asks"), [(state.CARRIED_BYTES_MAX, False), (1, True)])
 async def test_mount_gets_changes_of_the_map_with_a_renewal_that_comes_when_the_leader_says(
     tmp_path, monkeypatch, carried_bytes_max, asks
 ):
     asked, refresh = [], MdsClient.refresh_map
     monkeypatch.setattr(state, "CARRIED_BYTES_MAX", carried_bytes_max)
+    monkeypatch.setattr(RaftNode, "is_overdue", lambda self: False)
     monkeypatch.setattr(peer_pace, "renewal_pause_ms", lambda *_: 10)
     monkeypatch.setattr(MdsClient, "refresh_map", lambda self: asked.append(self) or refresh(self))
     monkeypatch.setattr(session_module, "SESSION_RENEWALS_PER_TTL", Fraction(1, 25))  # by itself, after minutes

@@ -163,18 +163,29 @@ async def test_not_leader_before_it_runs(directory):
     journal.close()
 
 
-async def test_readers_that_wait_for_the_group_are_not_woken_by_each_step(directory, monkeypatch):
+class Woken(trio.abc.Instrument):
+    def __init__(self):
+        self.names = []
+
+    def before_task_step(self, task):
+        self.names.append(task.name)
+
+
+async def test_reader_at_the_barrier_is_woken_only_by_a_confirmation_that_is_later_than_itself(directory, monkeypatch):
     async with running(directory, Recorder()) as raft, trio.open_nursery() as nursery:
-        looks, may_serve_reads = [], raft.may_serve_reads
-        with monkeypatch.context() as unconfirmed:
-            unconfirmed.setattr(raft._guard, "_has_begun_to_lead", lambda: False)
-            unconfirmed.setattr(raft, "may_serve_reads", lambda: looks.append(None) or may_serve_reads())
+        trio.lowlevel.add_instrument(woken := Woken())
+        confirmed = [raft._clock() - 100]
+        monkeypatch.setattr(raft, "may_serve_reads", lambda: False)
+        monkeypatch.setattr(raft._guard, "confirmed_at", lambda now: confirmed[0])
+        nursery.start_soon(raft.read_barrier, name="reader")
+        for _ in range(50):
+            confirmed[0] += 1
             raft._settle()
-            nursery.start_soon(raft.read_barrier)
-            for _ in range(50):
-                raft._settle()
-                await trio.lowlevel.checkpoint()
-        assert 0 < len(looks) <= 2
+            await trio.lowlevel.checkpoint()
+        assert woken.names.count("reader") == 2, "its start, and its checkpoint"
+        assert nursery.child_tasks
+        confirmed[0] = raft._clock()
+        raft._settle()
 
 
 async def test_a_failed_sync_ends_the_node(directory):

@@ -1,0 +1,30 @@
+"""Keeps the turns of a server's loop short when all its peers send at once.
+
+Trio runs all tasks that are ready before it looks at timers and sockets again. With a request on each of a thousand
+connections that takes as long as a timeout of Raft, even if each is only refused; and refused peers ask again.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+READERS_PER_TURN: Final = 16
+
+
+class CrowdGate:
+    """Once ``is_overdue``, the readers of connections pass in the order of their arrival, a few in each turn, until
+    none waits. Those of peers with ``urgent_role`` never wait."""
+
+    def __init__(self, is_overdue: Callable[[], bool], urgent_role: str) -> None:
+        self._is_overdue = is_overdue
+        self._urgent_role = urgent_role
+        self._places = trio.Semaphore(READERS_PER_TURN)
+
+    def holds_back(self, role: str) -> bool:
+        """Whether the reader must :meth:`wait` before it looks at the bytes that it has received."""
+        return (not self._places.value or self._is_overdue()) and role != self._urgent_role
+
+    async def wait(self) -> None:
+        async with self._places:
+            pass  # a place is taken, or handed on, in one turn and given back in the next
