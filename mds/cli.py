@@ -68,7 +68,7 @@ def run(
     others = [str(address) for address in chosen.mount.mds if address != options.listen]
     if options.machine is not None and others and not Path(options.data_dir, STORE).exists():
         serve = partial(_join_and_run, others, options.listen, options, carriers)
-    daemon.run(with_upkeep(serve, options.machine), context.obj, settings)
+    daemon.run(with_upkeep(serve, options.machine), context.obj, settings, has_short_timers=True)
 
 
 @app.command()
@@ -100,7 +100,7 @@ def join(
 
     carriers = Carriers.standard(chosen.tls.paths, chosen.net.transport)
     serve = partial(_join_and_run, asked, address, options, carriers)
-    daemon.run(with_upkeep(serve, options.machine), context.obj, settings)
+    daemon.run(with_upkeep(serve, options.machine), context.obj, settings, has_short_timers=True)
 
 
 @app.command()

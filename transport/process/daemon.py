@@ -134,16 +134,23 @@ def _write_tasks(_number: int, _frame: object) -> None:
     sys.stderr.flush()
 
 
-def run(serve: Callable[..., Awaitable[Any]], readiness: Readiness, settings: Settings | None = None) -> None:
+def run(
+    serve: Callable[..., Awaitable[Any]],
+    readiness: Readiness,
+    settings: Settings | None = None,
+    *,
+    has_short_timers: bool = False,
+) -> None:
     """Run ``serve(task_status=...)`` until it returns or a signal ends it.
 
     When ``serve`` has started, ``readiness`` reports that. ``settings`` None: the process has no metrics, and nothing
-    to reload. Raises what ``serve`` raises, and UserError if the metrics cannot be served.
+    to reload. ``has_short_timers``: the loop should not stop for a tenth of a second. Raises what ``serve`` raises, and
+    UserError if the metrics cannot be served.
     """
     import trio
 
     _take_descriptors()
-    _collect_seldom()
+    _collect_seldom(in_short_pauses=has_short_timers)
     with ExitStack() as stack:
         if settings is not None:
             stack.enter_context(settings.followed_by(lambda new: log_format.choose(new.log.level, new.log.format)))
@@ -160,13 +167,16 @@ def _take_descriptors() -> None:
         log.warning("cannot raise the limit of %d open files: %s", soft, error)
 
 
-def _collect_seldom() -> None:
+def _collect_seldom(*, in_short_pauses: bool = False) -> None:
     """Run the garbage collector less often than a short program does. A server has many objects that live long and have
     no cycles, and the collector scans them again and again. With Python's thresholds it took a third of a mount's time
-    while files were created. Objects of imported modules are never scanned."""
+    while files were created. Objects of imported modules are never scanned.
+
+    All objects of middle age are scanned in one pause. ``in_short_pauses``: they get old sooner, so there are fewer;
+    the old ones are scanned no more often."""
     gc.collect()
     gc.freeze()
-    gc.set_threshold(_YOUNG_OBJECTS, 20, 20)
+    gc.set_threshold(_YOUNG_OBJECTS, *((1, 150) if in_short_pauses else (20, 20)))
 
 
 async def _supervise(serve: Callable[..., Awaitable[Any]], readiness: Readiness, settings: Settings | None) -> None:

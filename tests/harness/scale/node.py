@@ -126,7 +126,7 @@ def main():
         for owner, name in places:
             setattr(owner, name, timed(meter, kind, getattr(owner, name)))
     BackgroundPlan.one = timed_steps(meter, BackgroundPlan.one)
-    daemon._collect_seldom()
+    daemon._collect_seldom(in_short_pauses=True)
     gc.callbacks.append(meter.collecting)
     trio.run(serve, server.MdsOptions(**told), meter, instruments=[meter])
 
