@@ -82,6 +82,7 @@ class MapIndex:
             self.__dict__.pop("servers", None)
         for pool in self.pools.values():
             self._coming[pool.id] += _count_coming(pool, after) - _count_coming(pool, before)
+        self.__dict__.pop("_rosters", None)
         self.targets = _with(self.targets, targets)
         self.unusual = self.unusual.copy()
         for target in before:
@@ -154,6 +155,11 @@ class MapIndex:
         """The number of chunkservers."""
         return len({target.node for target in self.targets.values()})
 
+    @cached_property
+    def _rosters(self) -> dict[str, Roster]:
+        """By class, as far as they were needed. They are of these targets, whatever their groups are."""
+        return {}
+
     def coming_count(self, pool: Pool) -> int:
         """How many targets get new groups of the pool (:func:`~shoalfs.mds.cluster.placement.coming`)."""
         return self._coming[pool.id]
@@ -182,6 +188,12 @@ class MapIndex:
     def rosters(self) -> "Rosters":
         """The targets that take new data, to decide on moves."""
         return Rosters(self)
+
+    def roster(self, pool: Pool, memberships: Mapping[TargetId, int]) -> Roster:
+        """A new one. Most of it is kept until a target changes: each pass of a repair would make it again."""
+        if pool.media not in self._rosters:
+            self._rosters[pool.media] = Roster(self.targets, {}, pool)
+        return self._rosters[pool.media].counting(memberships)
 
     def memberships(self) -> Counter[TargetId]:
         """How many groups each target is a member of."""
@@ -254,7 +266,7 @@ class Rosters:
         pool = self._index.pools[group.pool]
         roster = self._of_media.get(pool.media)
         if roster is None:
-            roster = self._of_media[pool.media] = Roster(self._index.targets, self._memberships, pool)
+            roster = self._of_media[pool.media] = self._index.roster(pool, self._memberships)
         return roster
 
     def moved(self, before: Iterable[TargetId], after: Iterable[TargetId]) -> None:

@@ -11,10 +11,11 @@ The same map gives the same groups on every node: nothing depends on order of ar
 numbers.
 """
 
+import copy
 import errno
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from itertools import chain, islice
+from itertools import chain, filterfalse
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
@@ -48,15 +49,14 @@ class Roster:
         if usable is None:
             usable = [target for target in targets.values() if target.state in TAKES_NEW_DATA and pool.uses(target)]
         self.targets = targets
-        self._pool = pool
+        self._of_other_class = {target.id for target in targets.values() if not pool.uses(target)}
         self.usable = len(usable)
         self._places: dict[tuple[str, str], list[Target]] = {}  # rack and node -> targets there
         for target in usable:
             self._places.setdefault((target.rack, target.node), []).append(target)
         weights = [_weight(target) for target in usable]
         self._heaviest, self._capacity = max(weights, default=0), sum(weights)
-        self._memberships = Counter({t: count for t, count in memberships.items() if self._counts(t)})
-        self._members = sum(self._memberships.values())
+        self._count(memberships)
         self._nodes = {node: None for _, node in self._places}
         self._racks: dict[str, dict[str, None]] = {}
         for rack, node in self._places:
@@ -66,14 +66,23 @@ class Roster:
     def of(cls, map_: ClusterMap, pool: Pool) -> "Roster":
         return cls({target.id: target for target in map_.targets}, memberships(map_.groups), pool)
 
-    def _counts(self, target: TargetId) -> bool:
-        """Whether the target's groups are part of the sum: not those of targets of another class."""
-        return target not in self.targets or self._pool.uses(self.targets[target])
+    def counting(self, memberships: Mapping[TargetId, int]) -> "Roster":
+        """Another roster of the same targets, at a tenth of the cost."""
+        other = copy.copy(self)
+        other._count(memberships)
+        return other
+
+    def _count(self, memberships: Mapping[TargetId, int]) -> None:
+        """The groups of targets of another class are not part of the sum."""
+        self._memberships = Counter(memberships)
+        for target in self._of_other_class:
+            self._memberships.pop(target, None)
+        self._members = self._memberships.total()
 
     def moved(self, before: Iterable[TargetId], after: Iterable[TargetId]) -> None:
         """Record that a group has other members."""
         for members, sign in ((before, -1), (after, 1)):
-            for target in filter(self._counts, members):
+            for target in filterfalse(self._of_other_class.__contains__, members):
                 self._memberships[target] += sign
                 self._members += sign
 
@@ -200,10 +209,11 @@ def stuck(map_: ClusterMap) -> tuple[StuckGroups, ...]:
     return tuple(found)
 
 
-def _staying(group: PlacementGroup, gone: set[TargetId], usable: Iterable[TargetId]) -> list[TargetId]:
+def _staying(group: PlacementGroup, gone: set[TargetId], usable: Sequence[TargetId]) -> list[TargetId]:
     """The members that should leave the group but cannot be replaced."""
-    enough = 2 * len(group.targets) + len(group.leaving)
-    free = [target for target in islice(usable, enough) if target not in group.targets]
+    if len(usable) >= 2 * len(group.targets) + len(group.leaving):
+        return []  # as many as it has members are new to the group
+    free = [target for target in usable if target not in group.targets]
     staying: list[TargetId] = []
     for place, member in enumerate(group.targets):
         if member in gone:
