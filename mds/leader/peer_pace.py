@@ -1,10 +1,10 @@
 """When a chunkserver or a mount of a large cluster is to send its next heartbeat or renewal. Pure.
 
-A request that wakes the leader's thread costs several times what one costs that follows another: the thread returns
-from the kernel, and finds nothing in the processor's caches. So peers are told to come together, at the beginning of
-slots that are short enough for a client's request to wait behind one of them. Many chunkservers also come less often.
+A request that wakes the leader's thread costs more than one that follows another: the thread returns from the kernel,
+and finds little in the processor's caches. So peers are told to come together, at the beginning of slots that are short
+enough for a client's request to wait behind one of them. Many chunkservers also come less often.
 
-A pause counts from when the peer sent its request. 0 leaves it to the peer, as do peers of older releases.
+A pause counts from when the peer sent its request. 0 leaves it to the peer. Peers of older releases ignore it.
 """
 
 from typing import Final
@@ -13,6 +13,8 @@ from shoalfs.transport.base.limits import HEARTBEAT_MS, HEARTBEAT_MS_MAX, SESSIO
 
 SLOT_MS: Final = 50
 FEW_PEERS_MAX: Final = 100  # of one kind; they are told nothing
+
+_SLOTS_MIN: Final = 10  # in a period; a slot would change a shorter one too much
 
 
 def heartbeat_period_ms(servers: int) -> int:
@@ -32,6 +34,6 @@ def renewal_pause_ms(now_ms: int, sessions: int, ttl_ms: int) -> int:
 
 def _to_slot(now_ms: int, period_ms: int, peers: int) -> int:
     """To the nearest one, so that a peer which is a little early or late keeps its own."""
-    if peers <= FEW_PEERS_MAX or period_ms < 10 * SLOT_MS:
+    if peers <= FEW_PEERS_MAX or period_ms < _SLOTS_MIN * SLOT_MS:
         return 0
     return (now_ms + period_ms + SLOT_MS // 2) // SLOT_MS * SLOT_MS - now_ms
