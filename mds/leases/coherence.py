@@ -262,14 +262,14 @@ class Coherence:
         """Of all other sessions, or for the end of this leadership. All mounts may be waiting, while the thread is
         needed for their reports: so few look, and they go on a few in each turn. The last session to report does not
         wait for itself, so it must not get behind those that do."""
-        for queue, lasts in (
-            (self._before_last_report, lambda: self._sessions.unreported > 1),
-            (self._for_last_report, lambda: self._sessions.in_grace(session)),
-        ):
-            if lasts():
-                async with queue:
-                    while lasts() and not self.is_over:  # noqa: ASYNC110 - the session table is pure
-                        await trio.sleep(_GRACE_LOOK_S)
+        await self._wait_while(lambda: self._sessions.unreported > 1, self._before_last_report)
+        await self._wait_while(lambda: self._sessions.in_grace(session), self._for_last_report)
+
+    async def _wait_while(self, lasts: Callable[[], bool], queue: trio.Semaphore) -> None:
+        if lasts():
+            async with queue:
+                while lasts() and not self.is_over:  # noqa: ASYNC110 - the session table is pure, and has no event
+                    await trio.sleep(_GRACE_LOOK_S)
 
     def may_write_at_once(self, session: SessionId, ino: InodeId) -> bool:
         """Grant the write lease, if that takes no recall."""
