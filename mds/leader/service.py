@@ -157,7 +157,7 @@ class MdsService:
 
         def answer(call: Call, request: Q, payload: memoryview, done: Done[Any]) -> bool:
             if not self.leads():
-                if not self._log.term_as_leader():  # during an election all peers ask again and again
+                if self._is_overdue() and not self._log.term_as_leader():  # in an election all peers ask all the time
                     raise NotLeader(self._log.leader_address())
                 return False
             if self._must_make_room(request):

@@ -22,6 +22,7 @@ No promise of Raft depends on any of this: the leases are lost with the leader, 
 
 import errno
 import logging
+import math
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import Final
@@ -50,7 +51,7 @@ log = logging.getLogger("shoal.mds.coherence")
 View = Callable[[], AbstractContextManager[ReadTxn]]
 
 _GRACE_LOOK_S = 0.02
-GRACE_LOOKERS_MAX: Final = 8  # requests that look whether the grace period is over; others wait behind them
+GRACE_LOOKERS_MAX: Final = 32  # requests that look whether the grace period is over; others wait behind them
 
 
 class _Made(Message, frozen=True):
@@ -252,24 +253,34 @@ class Coherence:
         """Return when all that other sessions wrote to ``ino`` before this call is committed, as far as it can be. In a
         grace period the writers are not known: this waits for their reports, for at most GRACE_QUESTION_TTLS."""
         if self._sessions.in_grace(session):
-            with trio.move_on_after(self._sessions.ttl_ms * GRACE_QUESTION_TTLS / 1000):
-                await self._wait_for_reports(session)
+            give_up = trio.current_time() + self._sessions.ttl_ms * GRACE_QUESTION_TTLS / 1000
+            await self._wait_for_reports(session, give_up)
         writer = self.table.writer(ino)
         if writer is not None and writer != session:
             await self.recall_write(writer, ino).wait()
 
-    async def _wait_for_reports(self, session: SessionId) -> None:
+    async def _wait_for_reports(self, session: SessionId, give_up: float = math.inf) -> None:
         """Of all other sessions, or for the end of this leadership. All mounts may be waiting, while the thread is
         needed for their reports: so few look, and they go on a few in each turn. The last session to report does not
         wait for itself, so it must not get behind those that do."""
-        await self._wait_while(lambda: self._sessions.unreported > 1, self._before_last_report)
-        await self._wait_while(lambda: self._sessions.in_grace(session), self._for_last_report)
+        await self._wait_while(lambda: self._sessions.unreported > 1, self._before_last_report, give_up)
+        await self._wait_while(lambda: self._sessions.in_grace(session), self._for_last_report, give_up)
 
-    async def _wait_while(self, lasts: Callable[[], bool], queue: trio.Semaphore) -> None:
-        if lasts():
-            async with queue:
-                while lasts() and not self.is_over:  # noqa: ASYNC110 - the session table is pure, and has no event
-                    await trio.sleep(_GRACE_LOOK_S)
+    async def _wait_while(self, lasts: Callable[[], bool], queue: trio.Semaphore, give_up: float) -> None:
+        if not lasts():
+            return
+        if queue.value:
+            queue.acquire_nowait()
+        else:
+            with trio.move_on_at(give_up) as patience:
+                await queue.acquire()
+            if patience.cancelled_caught:
+                return
+        try:
+            while lasts() and not self.is_over and trio.current_time() < give_up:  # noqa: ASYNC110 - a pure table
+                await trio.sleep(_GRACE_LOOK_S)
+        finally:
+            queue.release()
 
     def may_write_at_once(self, session: SessionId, ino: InodeId) -> bool:
         """Grant the write lease, if that takes no recall."""
