@@ -57,6 +57,10 @@ class SessionTable:
             for ino in live.opens:
                 self._drop(ino)
 
+    @property
+    def count(self) -> int:
+        return len(self._live)
+
     def knows(self, session: SessionId) -> bool:
         return session in self._live
 
@@ -83,6 +87,11 @@ class SessionTable:
     def has_reported(self, session: SessionId) -> bool:
         live = self._live.get(session)
         return live is not None and live.reported
+
+    @property
+    def unreported(self) -> int:
+        """How many sessions have yet to report."""
+        return len(self._unreported)
 
     def in_grace(self, besides: SessionId) -> bool:
         """Whether a session other than ``besides`` may hold leases that the present leader does not know of."""
