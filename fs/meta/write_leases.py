@@ -142,7 +142,8 @@ class WriteLeases:
         return (*dirty, *self.creates.new_files.directories)
 
     def closed(self, ino: InodeId) -> None:
-        """The last handle on the file is closed."""
+        """The last handle on the file is closed. Steps that have changed it stay covered: its RELEASE and a recall wait
+        for them, and :meth:`kept` names it."""
         self.cache.drop_write(ino)
         self._owed.discard(ino)
         self._through_until.pop(ino, None)

@@ -265,6 +265,20 @@ async def the_leader_changes_while_a_file_is_a_step(world: StepWorld) -> None:
 
 
 @directed
+async def the_leader_changes_after_a_close_has_dropped_the_lease_of_a_step(world: StepWorld) -> None:
+    """The mount makes no more steps on the file, but the leader counts it as the holder until the list is applied."""
+    changer, looker, top = await _begin(world)
+    file = await _file_as_step(changer, top, b"a")
+    await changer.sync()
+    await changer.chmod(file)
+    await changer.mount.close(await changer.mount.open(file.ino, os.O_RDONLY))
+    _has_steps(changer, 1)
+    assert not changer.mount.metadata.write_leases.keeps(file.ino)
+    await world.replace_leader()
+    await looker.stat(changer.tree, file)
+
+
+@directed
 async def a_file_comes_after_another_mount_has_taken_its_name(world: StepWorld) -> None:
     changer, _, top = await _begin(world)
     go = _hold_back(changer)

@@ -137,6 +137,12 @@ def a_new_leader_is_not_told_of_steps(patch: Patch) -> None:
     patch.setattr(WriteLeases, "kept", WriteLeases._unwritten)
 
 
+@found_by(histories.the_leader_changes_after_a_close_has_dropped_the_lease_of_a_step)
+def a_new_leader_is_told_only_of_leases_that_the_mount_still_uses(patch: Patch) -> None:
+    real = WriteLeases.kept
+    patch.setattr(WriteLeases, "kept", lambda self: tuple(filter(self.keeps, real(self))))
+
+
 @found_by(histories.steps_come_after_a_recall_has_waited_in_vain)
 def what_was_refused_stays_cached(patch: Patch) -> None:
     patch.setattr(LocalNames, "lost", lambda self, inodes, count, error: self.losses.add(inodes))
