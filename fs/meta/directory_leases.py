@@ -131,17 +131,17 @@ class DirectoryLeases:
 
     def _adopt(self, directory: InodeId) -> None:
         """Keep a lease that was not requested here. It takes the place of the one that was not used for longest."""
-        cache = self._metadata.cache
-        for oldest in list(islice(self._own, max(0, len(self._own) + 1 - DIRECTORIES_WRITTEN_MAX))):
-            if oldest not in self._asking:
-                cache.drop_write(oldest)
-                if not self._metadata.new_files.has_in(oldest):
-                    self._forget(oldest)
+        self._keep_at_most(DIRECTORIES_WRITTEN_MAX - 1)
         self._own[directory] = trio.current_time()
-        cache.filled.add(directory)
+        self._metadata.cache.filled.add(directory)
         self._on_own(directory, True)
         if self._is_idle:
             self._work.set()
+
+    def _keep_at_most(self, count: int) -> None:
+        for oldest in list(islice(self._own, max(0, len(self._own) - count))):
+            if oldest not in self._asking:
+                self._give_back(oldest)
 
     def made(self, directory: InodeId) -> None:
         """A file was created in the directory or, where steps are made, another name was changed."""
@@ -177,12 +177,11 @@ class DirectoryLeases:
                 directory = next(iter(self._wanted))
                 del self._wanted[directory]
                 await self._ask(directory)
-                if len(self._own) > DIRECTORIES_WRITTEN_MAX and (oldest := next(iter(self._own))) not in self._asking:
-                    await self._give_back(oldest)
+                self._keep_at_most(DIRECTORIES_WRITTEN_MAX)
             await self._tell_old()
             for directory, used in list(self._own.items()):
                 if directory in self._own and directory not in self._asking:
-                    await self._look_at(directory, used)
+                    self._look_at(directory, used)
             if self._own or len(self._metadata.new_files):
                 with trio.move_on_after(_LOOK_S):
                     await self._work.wait()  # set when another lease is wanted
@@ -240,30 +239,19 @@ class DirectoryLeases:
         except ShoalError as error:
             log.warning("cannot commit pending creates: %s", error)
 
-    async def _look_at(self, directory: InodeId, used: float) -> None:
+    def _look_at(self, directory: InodeId, used: float) -> None:
         metadata = self._metadata
-        if not metadata.write_leases.keeps(directory):
-            if not metadata.new_files.has_in(directory):
-                self._forget(directory)  # the lease was recalled
-        elif trio.current_time() - used > _IDLE_S or not metadata.cache.is_complete(directory):
-            await self._give_back(directory)
-        else:
+        is_of_use = trio.current_time() - used <= _IDLE_S and metadata.cache.is_complete(directory)
+        if is_of_use and metadata.write_leases.keeps(directory):
             self._on_own(directory, False)
+        else:
+            self._give_back(directory)
 
-    async def _give_back(self, directory: InodeId) -> None:
-        """Stop creating files locally in the directory, commit its pending files, and release the lease. If a commit
-        fails, the next check tries again."""
+    def _give_back(self, directory: InodeId) -> None:
+        """Stop creating files locally in the directory, and release the lease unless it has pending files: then a later
+        check does. They are committed when they are due, so that closed ones are created with their content."""
         self._metadata.cache.drop_write(directory)
-        try:
-            if self._metadata.new_files.has_in(directory):
-                await self._metadata.new_files.commit_all_in(directory)
-        except ShoalError as error:
-            log.warning("cannot commit pending creates in directory %d: %s", directory, error)
-            return
-        self._forget(directory)
-
-    def _forget(self, directory: InodeId) -> None:
-        self._metadata.cache.drop_write(directory)  # it may have been re-asserted to a new leader meanwhile
-        self._own.pop(directory, None)
-        self._metadata.cache.filled.discard(directory)
-        self._releases.add(directory)
+        if not self._metadata.new_files.has_in(directory):
+            self._own.pop(directory, None)
+            self._metadata.cache.filled.discard(directory)
+            self._releases.add(directory)

@@ -297,3 +297,21 @@ async def test_leases_of_many_new_directories_are_bounded_and_all_are_given_back
         monkeypatch.setattr(directory_leases, "_IDLE_S", 0.0)
         await opens_are(cluster, one, 0)
         assert not one.metadata.cache.writes
+
+
+@pytest.mark.parametrize("ordered_names", [False, True], ids=["durable", "ordered"])
+async def test_closed_files_are_not_created_empty_when_their_directory_is_released(cluster, monkeypatch, ordered_names):
+    async with alone(cluster, ordered_names=ordered_names) as (one, top), cluster.client() as two:
+        monkeypatch.setattr("shoalfs.fs.vfs.deferred_close._PAUSE_S", 3600.0)
+        await one.vfs.files.closing.settle()
+        sent = counted(one)
+        for number in range(5):
+            await one.write_file(b"f%d" % number, b"data", top)
+        monkeypatch.setattr(directory_leases, "_IDLE_S", 0.0)
+        with trio.fail_after(30):
+            while one.metadata.write_leases.keeps(top):
+                await trio.sleep(0.01)
+            assert await two.read_file(b"f4", top) == b"data"
+            while one.metadata._directories.owns(top):
+                await trio.sleep(0.01)
+        assert changes(sent) == [m.Op.CREATE] * 5
