@@ -221,11 +221,15 @@ class LocalCreates:
                     await self.session.reserve_inodes()
 
     async def _commit_below(self, first: int) -> None:
-        if self.steps.makes_below(first):
+        if self.steps.needs_number_below(first):
             await self.tell_steps()
         if old := [ino for ino in self.new_files if ino < first]:
             await self._closes.settle(old)
             await self.new_files.commit_these(old)
+
+    def has_new_number(self, ino: InodeId) -> bool:
+        """Whether the number is of the newest range, which the leader takes for a step that is made now."""
+        return 0 < self.session.inode_range - ino <= INODE_RANGE_MAX
 
     def number(self) -> InodeId:
         """A number for a new inode. Call :meth:`prepare` first, and do not wait in between."""

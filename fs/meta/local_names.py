@@ -1,4 +1,4 @@
-"""LocalNames: mkdir, symlink, unlink, rmdir, rename, changes of attributes and small files without a request.
+"""LocalNames: mkdir, symlink, link, unlink, rmdir, rename, changes of attributes and small files without a request.
 
 A call becomes a step (`fs/meta/step_list.py`) if this mount holds all that decides its outcome, and no other client can
 see its effect without a recall: the write lease and the attributes of each inode that it changes, and where its names
@@ -34,7 +34,7 @@ from shoalfs.transport.base.method import Message
 
 log = logging.getLogger("shoal.fs.names")
 
-_MAY_BE_STEPS: Final = frozenset({m.Mkdir, m.Symlink, m.Unlink, m.Rmdir, m.Rename})
+_MAY_BE_STEPS: Final = frozenset({m.Mkdir, m.Symlink, m.Link, m.Unlink, m.Rmdir, m.Rename})
 
 
 class LocalNames:
@@ -123,6 +123,27 @@ class LocalNames:
         self._entries.born(ino)
         self._directories.made(parent.ino)
         return inode
+
+    async def link(self, request: m.Link) -> m.Inode | None:
+        """The inode with its second name. It must have a number of this mount, because a full metadata store refuses
+        other links (`mds/ops/namespace/steps.py`)."""
+        creates, ino, name = self._creates, request.ino, (request.new_parent, request.new_name)
+        if not (self._takes(request.who) and creates.session.takes_links and effects.is_name(request.new_name)):
+            return None
+        await self._directories.before_change(request.new_parent)
+        parent, inode = self._held(request.new_parent), self._held(ino)
+        if parent is None or inode is None or not parent.is_dir or self._cache.name(*name) is not None:
+            return None
+        if inode.is_dir or inode.nlink > 1 or not creates.has_new_number(ino):
+            return None
+        if creates.has_quotas or inode.realm != parent.realm:
+            return None  # only the leader knows whether it fits; or it says EXDEV
+        at_ns = _now_ns(parent, inode)
+        linked = effects.linked(inode, at_ns)
+        self._add(
+            step_of(m.Op.LINK, request, ino, at_ns), (linked, effects.with_entries(parent, at_ns, 1)), {name: ino}
+        )
+        return linked
 
     # --- removing and renaming ---------------------------------------------------------------------------------------
 

@@ -77,6 +77,10 @@ def with_entries(directory: m.Inode, at_ns: int, more: int, subdirectories: int 
     return replace(directory, size_bytes=size_bytes, nlink=nlink, mtime_ns=at_ns, ctime_ns=at_ns)
 
 
+def linked(inode: m.Inode, at_ns: int) -> m.Inode:
+    return replace(inode, nlink=inode.nlink + 1, ctime_ns=at_ns)
+
+
 def unlinked(inode: m.Inode, at_ns: int) -> m.Inode:
     return replace(inode, nlink=0 if inode.is_dir else inode.nlink - 1, ctime_ns=at_ns)
 

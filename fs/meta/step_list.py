@@ -1,8 +1,8 @@
 """StepList: what this mount has changed under write leases and the leader has yet to apply, in the order of the calls.
 
-A **step** is a mkdir, symlink, unlink, rmdir, rename or change of attributes whose call has returned, or a small new
-file that is closed (`fs/meta/local_names.py`). A pending file (`fs/meta/pending_creates.py`) has a **place** between
-the steps from its close on. The place is filled with the request that creates the file once its content is ready.
+A **step** is a mkdir, symlink, link, unlink, rmdir, rename or change of attributes whose call has returned, or a small
+new file that is closed (`fs/meta/local_names.py`). A pending file (`fs/meta/pending_creates.py`) has a **place**
+between the steps from its close on, which is filled with the request that creates the file once its content is ready.
 
 The list is sent from its beginning, one batch at a time, CLOSE_MS after the one before or as soon as a task waits.
 
@@ -42,7 +42,7 @@ log = logging.getLogger("shoal.fs.steps")
 _PAUSE_S: Final = CLOSE_MS / 1000
 _HELD_UP_S: Final = NEW_FILE_MS / 1000
 _AGAIN_S: Final = 1.0  # after the leader was not reached
-_MAKING: Final = (m.Op.CREATE, m.Op.MKDIR, m.Op.SYMLINK)
+_NUMBERED: Final = (m.Op.CREATE, m.Op.MKDIR, m.Op.SYMLINK, m.Op.LINK)  # they rely on a reserved inode number
 _created: Final = msgspec.msgpack.Decoder(m.Created).decode
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -139,10 +139,10 @@ class StepList:
         build on has the file already."""
         self.amend(directory, lambda inode: msgspec.structs.replace(inode, size_bytes=inode.size_bytes + 1))
 
-    def makes_below(self, ino: int) -> bool:
-        """Whether a step makes an inode with a lower number."""
+    def needs_number_below(self, ino: int) -> bool:
+        """Whether a step makes, or links, an inode with a lower number."""
         steps = (entry.step for entry in self._entries.values() if isinstance(entry, _Step))
-        return any(step.op in _MAKING and step.ino < ino for step in steps)
+        return any(step.op in _NUMBERED and step.ino < ino for step in steps)
 
     # --- steps -------------------------------------------------------------------------------------------------------
 

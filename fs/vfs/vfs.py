@@ -83,7 +83,9 @@ class Vfs:
         return (await self._metadata.read(m.READLINK, m.ReadLink(ino))).body.target
 
     async def link(self, who: m.Credentials, ino: InodeId, new_parent: InodeId, new_name: bytes) -> m.Inode:
-        return await self.attributes.change(m.Op.LINK, m.Link(who, ino, new_parent, new_name))
+        request = m.Link(who, ino, new_parent, new_name)
+        linked = await self._metadata.names.link(request)
+        return await self.attributes.change(m.Op.LINK, request) if linked is None else self.attributes.seen(linked)
 
     async def unlink(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode:
         request = m.Unlink(who, parent, name)

@@ -88,9 +88,9 @@ STEPS_TOGETHER_MAX: Final = 256
 class Step(Message, frozen=True):
     """One change that a mount has made under write leases (docs/leases.md)."""
 
-    op: int  # CREATE, MKDIR, SYMLINK, UNLINK, RMDIR, RENAME or SETATTR
+    op: int  # CREATE, MKDIR, SYMLINK, LINK, UNLINK, RMDIR, RENAME or SETATTR
     body: msgspec.Raw  # the operation's request struct
-    ino: InodeId  # what it makes, with a number reserved for the session, or removes, moves or changes
+    ino: InodeId  # what it makes, with a number reserved for the session, or links, removes, moves or changes
     replaced: InodeId = InodeId(0)  # what the new name of a rename leads to; 0: nothing
     at_ns: int | None = None  # the time that programs have seen; the leader uses its own if that is earlier, or if None
 

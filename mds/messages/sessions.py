@@ -27,6 +27,7 @@ class Renewed(Message, frozen=True):
     term: int = 0  # the leadership; a session that reported its opens or locks to another one reports them again
     takes_steps: bool = False  # the leader knows STEPS and LEASE_FREE
     voters: int = 0  # metadata nodes that would store an inline extent; 0: the cluster takes none
+    takes_links: bool = False  # a step may be a LINK
 
 
 LOCK_END: Final = (1 << 63) - 1

@@ -12,7 +12,7 @@ An entry is a version byte, then msgpack. Each version adds something to the one
 7      large pools get their placement groups in steps (:mod:`shoalfs.mds.cluster.new_groups`); changes of
        names that a mount has made already (STEPS)
 8      quotas; grants and realms; the roster has room of its own
-9      inline extents
+9      inline extents; a step may be a link
 ====== ====================================================================================================
 
 Version 8 is written in a cluster of the first version (:mod:`shoalfs.transport.base.versions`). Each later

@@ -37,7 +37,7 @@ from shoalfs.transport.base.limits import (
     READDIR_ENTRIES_MAX,
 )
 from shoalfs.transport.base.method import Nothing
-from shoalfs.transport.base.versions import INLINE_EXTENTS
+from shoalfs.transport.base.versions import INLINE_EXTENTS, LINK_STEPS
 
 LOOKUP_BATCH_MAX: Final = 1_000
 FETCH_EXTENTS_MAX: Final = 4  # of one file in that answer
@@ -340,6 +340,11 @@ def inline_voters(txn: ReadTxn) -> int:
     members = records.MEMBERS.load(txn, keys.MEMBERS)
     is_on = INLINE_EXTENTS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
     return len(members.voters) if is_on and members is not None else 0
+
+
+def takes_links(txn: ReadTxn) -> bool:
+    """See :class:`shoalfs.mds.messages.Renewed`."""
+    return LINK_STEPS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
 
 
 def statfs(txn: ReadTxn, space_of: Callable[[m.Pool], tuple[int, int]]) -> m.FsStat:

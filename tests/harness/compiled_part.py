@@ -360,6 +360,11 @@ class Programs:
         self._compiled.give_name(parent, name, appears=True)
         return (await self._vfs.symlink(ROOT_CREDENTIALS, parent, name, target)).ino
 
+    async def link(self, ino: InodeId, parent: InodeId, name: bytes) -> None:
+        self._compiled.give()
+        self._compiled.may_exist(parent, name)
+        await self._vfs.link(ROOT_CREDENTIALS, ino, parent, name)
+
     async def rmdir(self, parent: InodeId, name: bytes) -> None:
         self._compiled.give()
         await self._vfs.rmdir(ROOT_CREDENTIALS, parent, name)

@@ -130,6 +130,29 @@ async def a_file_that_another_mount_has_cached_is_removed(world: StepWorld) -> N
 
 
 @directed
+async def a_linked_file_is_looked_at_by_its_number(world: StepWorld) -> None:
+    changer, looker, top = await _begin(world)
+    file = await _file_as_step(changer, top, b"a")
+    await changer.sync()
+    await changer.link(file, top, b"b")
+    _has_steps(changer, 1)
+    await looker.stat(changer.tree, file)
+    await changer.remove(top, b"a")
+    await looker.look(changer.tree, top, b"b")
+
+
+@directed
+async def a_file_that_another_mount_has_cached_is_linked(world: StepWorld) -> None:
+    changer, looker, top = await _begin(world)
+    file = await _file_as_step(changer, top, b"a")
+    await changer.sync()
+    await looker.stat(changer.tree, file)
+    await changer.stat(changer.tree, file)
+    await changer.link(file, top, b"b")
+    await looker.stat(changer.tree, file)
+
+
+@directed
 async def a_removed_file_is_looked_at_by_its_number(world: StepWorld) -> None:
     changer, looker, top = await _begin(world)
     file = await changer.create(top, b"a")

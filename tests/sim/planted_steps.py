@@ -82,6 +82,17 @@ def the_lease_of_the_directory_is_enough(patch: Patch) -> None:
     patch.setattr(LocalCreates, "under_lease", under_lease)
 
 
+@found_by(histories.a_file_that_another_mount_has_cached_is_linked)
+def the_lease_of_the_directory_is_enough_for_a_link(patch: Patch) -> None:
+    the_lease_of_the_directory_is_enough(patch)
+
+
+@found_by(histories.a_linked_file_is_looked_at_by_its_number)
+def a_link_does_not_count_as_a_change_of_its_file(patch: Patch) -> None:
+    real = StepList.add
+    patch.setattr(StepList, "add", lambda self, step, changed: real(self, step, changed[int(step.op == m.Op.LINK) :]))
+
+
 @found_by(histories.a_look_at_a_file_that_is_a_step)
 def a_file_does_not_count_as_a_change_of_its_directory(patch: Patch) -> None:
     real = StepList.add

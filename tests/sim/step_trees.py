@@ -45,7 +45,7 @@ class State:
         if inode.mode != node.kind | self.modes[node]:
             return False
         if not node.is_dir:
-            return inode.nlink == 1
+            return inode.nlink == list(self.names.values()).count(node)
         below = self.below(node)
         return (inode.nlink, inode.size_bytes) == (2 + sum(one.is_dir for one in below), len(below))
 

@@ -223,7 +223,10 @@ class Changer(Looker):
         directory = chance.choice([node for node in now.modes if node.is_dir])
         name, draw = chance.choice(NAMES), chance.random()
         node = now.names.get((directory, name))
-        if node is None and len(now.modes) < _NODES_MAX:
+        files = [one for one in now.modes if not one.is_dir]
+        if node is None and files and draw > 0.8:
+            await self.link(chance.choice(files), directory, name)
+        elif node is None and len(now.modes) < _NODES_MAX:
             await chance.choice((self.mkdir, self.mkdir, self.symlink, self.create, self.create))(directory, name)
         elif node is None or draw < 0.15:
             await self.chmod(chance.choice([one for one in now.modes if one.kind != stat.S_IFLNK]))
@@ -233,7 +236,7 @@ class Changer(Looker):
             target = directory if node.is_dir else chance.choice([one for one in now.modes if one.is_dir])
             new_name = chance.choice(NAMES)
             replaced = now.names.get((target, new_name))
-            if replaced is None or not (replaced.is_dir or node.is_dir):
+            if replaced is None or not (replaced.is_dir or node.is_dir or replaced is node):
                 await self.rename(directory, name, target, new_name)
 
     # --- calls -------------------------------------------------------------------------------------------------------
@@ -280,6 +283,10 @@ class Changer(Looker):
         self.tree.begin(f"create {directory.ino}/{name}", {(directory, name): node}, {node: 0o644}, (directory, name))
         await self._call(write(), node)
         return node
+
+    async def link(self, node: Node, directory: Node, name: bytes) -> None:
+        self.tree.begin(f"link {node.ino} {directory.ino}/{name}", {(directory, name): node}, {})
+        await self._call(self.mount.programs.link(node.ino, directory.ino, name))
 
     async def remove(self, directory: Node, name: bytes) -> None:
         remove = (

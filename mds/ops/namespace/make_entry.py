@@ -26,12 +26,17 @@ def check_new(txn: ReadTxn, who: Credentials, parent: InodeId, name: bytes, *, s
     return directory
 
 
+def is_reserved(txn: ReadTxn, context: Context, ino: int) -> bool:
+    """Whether the inode number is in one of the session's ranges, used or not."""
+    row = records.SESSION.load(txn, keys.session(context.session))
+    return row is not None and any(first <= ino < end for first, end in row.inodes)
+
+
 def check_number(txn: ReadTxn, context: Context, ino: int) -> None:
     """Raises unless a number that the session has chosen (0: none) is reserved for it, and free."""
     if not ino:
         return
-    row = records.SESSION.load(txn, keys.session(context.session))
-    if row is None or not any(first <= ino < end for first, end in row.inodes):
+    if not is_reserved(txn, context, ino):
         raise BadMessage(f"inode number {ino} is not reserved for this session")
     if records.INODE.load(txn, keys.inode(InodeId(ino))) is not None:
         raise PosixError(errno.EEXIST, f"inode {ino} exists under another name")

@@ -20,6 +20,8 @@ from shoalfs.mds.model import dentry
 from shoalfs.mds.model.inode import load
 from shoalfs.mds.model.step import names_of, request_of
 from shoalfs.mds.ops.namespace.create import create
+from shoalfs.mds.ops.namespace.link import link
+from shoalfs.mds.ops.namespace.make_entry import is_reserved
 from shoalfs.mds.ops.namespace.mkdir import mkdir
 from shoalfs.mds.ops.namespace.rename import rename
 from shoalfs.mds.ops.namespace.rmdir import rmdir
@@ -80,7 +82,7 @@ def _try(txn: Txn, context: Context, step: m.Step, has_name: dict[InodeId, bool]
         at_ns = min(max(step.at_ns, context.now_ns - EARLIER_NS_MAX, 0), context.now_ns)
         context = dataclasses.replace(context, now_ns=at_ns)
     try:
-        request = request_of(step)
+        request = request_of(step, context.cluster_version)
         inodes = _apply(txn, context, step, request)
     except DamagedRecord:
         raise
@@ -102,6 +104,8 @@ def _apply(txn: Txn, context: Context, step: m.Step, request: Any) -> tuple[m.In
         return (mkdir(txn, context, request, step.ino).inode,)
     if isinstance(request, m.Symlink):
         return (symlink(txn, context, request, step.ino).inode,)
+    if isinstance(request, m.Link) and request.ino == step.ino:
+        return (_link(txn, context, request),)
     if isinstance(request, m.Unlink):
         _expect(txn, request.parent, request.name, step.ino)
         return (unlink(txn, context, request).inode,)
@@ -118,6 +122,14 @@ def _apply(txn: Txn, context: Context, step: m.Step, request: Any) -> tuple[m.In
     if isinstance(request, m.SetAttr) and request.ino == step.ino and request.size_bytes is None:
         return (setattr_(txn, context, request).inode,)
     raise BadMessage("a step exchanges names, truncates, or names two inodes for one")
+
+
+def _link(txn: Txn, context: Context, request: m.Link) -> m.Inode:
+    """A reserved inode number pays for two names, so a full store takes the second, too, and still grows by a bounded
+    amount."""
+    if context.is_full and is_reserved(txn, context, request.ino) and load(txn, request.ino).nlink == 1:
+        context = dataclasses.replace(context, is_full=False)
+    return link(txn, context, request).inode
 
 
 def _expect(txn: ReadTxn, parent: InodeId, name: bytes, ino: InodeId | None) -> None:

@@ -153,3 +153,49 @@ async def test_one_that_its_program_goes_on_with_gets_its_mode_without_a_request
     await sync(one)
     assert m.Op.SETATTR not in changes(sent)
     assert (await one.session.read(m.GETATTR, m.GetAttr(ino))).body.inode.mode & 0o777 == 0o640
+
+
+async def test_it_gets_its_name_by_link_and_unlink_without_a_request(cluster, mount):  # noqa: F811
+    """As git does it."""
+    one, top = mount
+    sent = counted(one)
+    ino = taken(one, top, b"temporary")
+    assert (await one.vfs.link(ROOT, ino, top, b"f")).nlink == 2
+    await one.vfs.unlink(ROOT, top, b"temporary")
+    here = await one.vfs.attributes.getattr(ino)
+    assert not changes(sent)
+    async with cluster.client() as two:
+        there = await two.vfs.lookup(ROOT, top, b"f")
+        assert await two.read_file(b"f", top) == b"data"
+    assert msgspec.structs.replace(here, version=there.version) == there
+
+
+@pytest.mark.parametrize("why", ["a third name", "an older number", "quotas", "an older cluster", "open"])
+async def test_other_links_go_to_the_leader(mount, why):
+    one, top = mount
+    ino = taken(one, top, b"f")
+    if why == "a third name":
+        await one.vfs.link(ROOT, ino, top, b"second")
+    elif why == "an older number":
+        one.session.take_inode_numbers(1 << 20)
+        await one.metadata.creates.prepare()
+    elif why == "open":
+        await one.vfs.files.open(ROOT, ino, os.O_RDWR)
+    await sync(one)
+    one.metadata.creates.has_quotas = why == "quotas"
+    one.session.takes_links = why != "an older cluster"
+    sent = counted(one)
+    await one.vfs.link(ROOT, ino, top, b"g")
+    assert changes(sent) == [m.Op.LINK]
+
+
+async def test_a_link_is_applied_before_the_leader_forgets_the_range_of_its_file(mount):
+    one, top = mount
+    ino = taken(one, top, b"f")
+    await sync(one)
+    await one.vfs.link(ROOT, ino, top, b"g")
+    assert ino in one.metadata.steps
+    for _ in range(2):
+        one.session.take_inode_numbers(1 << 20)
+        await one.metadata.creates.prepare()
+    assert ino not in one.metadata.steps

@@ -9,11 +9,15 @@ import pytest
 from harness.metadata import ALICE, OP_OF, ROOT, SECOND_NS, Metadata, command, contents
 from shoalfs.mds import messages as m
 from shoalfs.mds.ops.invalidation import touched_by
+from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.namespace.steps import EARLIER_NS_MAX
+from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.query import reads
+from shoalfs.mds.store import keys, records
 from shoalfs.transport.base.errors import BadMessage, LayoutConflict
 from shoalfs.transport.base.ids import ROOT_INODE as TOP
 from shoalfs.transport.base.limits import OUTCOME_BYTES_MAX
+from shoalfs.transport.base.versions import FIRST_VERSION, LINK_STEPS
 
 
 @pytest.fixture
@@ -36,6 +40,16 @@ def create(name, ino, parent=TOP, data=b""):
     return step(m.Create(ROOT, parent, name, 0o644, True, ino=ino, data=data), ino)
 
 
+def link(ino, name):
+    return step(m.Link(ROOT, ino, TOP, name), ino)
+
+
+def outcomes_in(md, *steps, **entry):
+    """Of steps in a log entry with these properties."""
+    (outcome,) = md.apply(encode_entry(md.now_ns, [(md.session, command(m.Steps(steps), seq=next(md.seq)))], **entry))
+    return msgspec.msgpack.decode(outcome.body, type=m.Stepped).outcomes
+
+
 def codes(md, *steps):
     return [outcome.code for outcome in md.do(m.Steps(steps)).outcomes]
 
@@ -46,13 +60,13 @@ def names(md, directory=TOP):
 
 
 def test_each_builds_on_those_before_it(md):
-    inner, file, link, gone = range(md.first, md.first + 4)
+    inner, file, symlink, gone = range(md.first, md.first + 4)
     reply = md.do(
         m.Steps(
             (
                 mkdir(b"d", inner),
                 create(b"f", file, inner, b"data"),
-                step(m.Symlink(ROOT, inner, b"s", b"f"), link),
+                step(m.Symlink(ROOT, inner, b"s", b"f"), symlink),
                 mkdir(b"e", gone, inner),
                 step(m.Rmdir(ROOT, inner, b"e"), gone),
                 step(m.Rename(ROOT, inner, b"f", TOP, b"g"), file),
@@ -62,8 +76,8 @@ def test_each_builds_on_those_before_it(md):
     )
     assert [outcome.code for outcome in reply.outcomes] == [0] * 7
     assert (names(md), names(md, inner)) == ({b"d", b"g"}, {b"s"})
-    assert (set(reply.changed), reply.removed) == ({TOP, inner, file, link}, (gone,))
-    assert dict(reply.made) == {inner: True, file: False, link: False}
+    assert (set(reply.changed), reply.removed) == ({TOP, inner, file, symlink}, (gone,))
+    assert dict(reply.made) == {inner: True, file: False, symlink: False}
     assert msgspec.msgpack.decode(reply.outcomes[1].body, type=m.Created).inode.size_bytes == 4
 
 
@@ -102,6 +116,28 @@ def test_after_a_refused_file_only_the_files_next_to_it_are_tried(md):
     assert names(md) == {b"original", b"other"}
 
 
+def test_a_link_is_refused_as_an_unknown_step_until_its_feature_is_on(md):
+    with md.store.write() as txn:
+        made = records.FORMAT.require(txn, keys.FORMAT)
+        records.FORMAT.store(txn, keys.FORMAT, msgspec.structs.replace(made, cluster_version=FIRST_VERSION))
+    md.machine = Machine(md.store, OnDamage.STOP)
+    file = md.create(b"f").ino
+    unknown = outcomes_in(md, step(m.SetXattr(ROOT, file, b"user.a", b""), file))
+    assert outcomes_in(md, link(file, b"g")) == unknown
+    assert not md.read(lambda txn, _: reads.takes_links(txn), None)
+    assert not outcomes_in(md, link(file, b"g"), cluster_version=LINK_STEPS.version)[0].code
+    assert md.read(lambda txn, _: reads.takes_links(txn), None)
+    assert names(md) == {b"f", b"g"}
+
+
+def test_a_full_store_takes_only_the_second_name_of_a_reserved_number(md):
+    other = md.create(b"other").ino
+    found = outcomes_in(md, create(b"f", md.first), link(md.first, b"g"), link(md.first, b"h"), is_full=True)
+    assert [outcome.code for outcome in found] == [0, 0, errno.ENOSPC]
+    assert outcomes_in(md, link(other, b"h"), is_full=True)[0].code == errno.ENOSPC
+    assert codes(md, link(md.first, b"h"), link(other, b"i")) == [0, 0]
+
+
 def test_permissions_are_checked_as_for_the_operation_itself(md):
     assert codes(md, step(m.Mkdir(ALICE, TOP, b"d", 0o755), md.first)) == [errno.EACCES]
 
@@ -125,6 +161,7 @@ def test_what_is_no_step_is_refused(md):
         step(m.SetAttr(ROOT, file, size_bytes=0), file),
         step(m.SetAttr(ROOT, file, mode=0), other),
         step(m.Rename(ROOT, TOP, b"f", TOP, b"g", m.RenameFlags.EXCHANGE), file, other),
+        step(m.Link(ROOT, file, TOP, b"h"), other),
         step(m.SetXattr(ROOT, file, b"user.a", b""), file),
         step(m.Steps(()), file),
         m.Step(m.Op.MKDIR, msgspec.Raw(b"\xc0"), md.first),
@@ -172,6 +209,7 @@ def test_random_steps_damage_nothing_and_change_only_what_is_recalled(md, seed):
                 m.Mkdir(ROOT, ino(), name(), 0o755),
                 m.Symlink(ROOT, ino(), name(), name()),
                 m.Create(ROOT, ino(), name(), 0o644, True, ino=number, data=name()),
+                m.Link(ROOT, number, ino(), name()),
                 m.Unlink(ROOT, ino(), name()),
                 m.Rmdir(ROOT, ino(), name()),
                 m.Rename(ROOT, ino(), name(), ino(), name()),
