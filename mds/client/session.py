@@ -64,6 +64,7 @@ from shoalfs.transport.base.limits import (
     CHANGES_TOGETHER_MAX,
     INODE_RANGE_MAX,
     LEASE_TTLS,
+    SESSION_RENEWALS_PER_TTL,
     SESSION_TTL_MS,
     SLOTS_PER_SESSION,
 )
@@ -71,8 +72,6 @@ from shoalfs.transport.base.method import Message, Method, Nothing
 from shoalfs.transport.rpc.client_pool import Network
 from shoalfs.transport.rpc.server import Reply
 from shoalfs.transport.rpc.service import Call, Service
-
-SESSION_RENEWALS_PER_TTL: Final = 5  # four renewals in a row may be lost
 
 log = logging.getLogger("shoal.mds.client")
 
@@ -338,7 +337,7 @@ class MdsClient:
         while True:
             session, sent = self.session, boot_time()
             try:
-                renew = Renew(session, opens, writes, reported_term=term, used=self._take_used())
+                renew = Renew(session, opens, writes, term, self._take_used(), self._map.epoch)
                 reply = await self._leader.call(RENEW, renew, self.ttl_ms // SESSION_RENEWALS_PER_TTL)
                 term = reply.body.term
                 await self.locks.leader_is(reply.body.term)
@@ -360,9 +359,12 @@ class MdsClient:
             self.ttl_ms, self.takes_steps, self.voters = reply.body.ttl_ms, reply.body.takes_steps, reply.body.voters
             self.takes_links = reply.body.takes_links
             self.leased_until = sent + self.ttl_ms * LEASE_TTLS / 1000
+            if reply.body.map_update is not None:
+                self._map = map_updates.updated(self._map, reply.body.map_update)
             if reply.body.map_epoch > self._map.epoch:
                 await self.refresh_map()
-            with trio.move_on_after(max(0, sent + self.ttl_ms / SESSION_RENEWALS_PER_TTL / 1000 - boot_time())):
+            pause_ms = reply.body.pause_ms or self.ttl_ms / SESSION_RENEWALS_PER_TTL
+            with trio.move_on_after(max(0, sent + pause_ms / 1000 - boot_time())):
                 await self._leader.wait_doubtful()
 
     async def close(self) -> None:

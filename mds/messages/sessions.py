@@ -3,6 +3,7 @@
 import enum
 from typing import Final
 
+from shoalfs.mds.messages.cluster import MapUpdate
 from shoalfs.transport.base.ids import InodeId, SessionId
 from shoalfs.transport.base.method import Message
 
@@ -18,6 +19,7 @@ class Renew(Message, frozen=True):
     writes: tuple[InodeId, ...] = ()
     reported_term: int = 0
     used: tuple[InodeId, ...] = ()
+    map_epoch: int = 0  # of the map that the sender has
 
 
 class Renewed(Message, frozen=True):
@@ -28,6 +30,8 @@ class Renewed(Message, frozen=True):
     takes_steps: bool = False  # the leader knows STEPS and LEASE_FREE
     voters: int = 0  # metadata nodes that would store an inline extent; 0: the cluster takes none
     takes_links: bool = False  # a step may be a LINK
+    map_update: MapUpdate | None = None  # to ``map_epoch``, if that is short; otherwise the mount sends GET_MAP
+    pause_ms: int = 0  # from the sending of this renewal to the next; 0: the usual one
 
 
 LOCK_END: Final = (1 << 63) - 1

@@ -97,6 +97,7 @@ OUTCOME_BYTES_MAX: Final = 64 * KIB  # the recorded answer of one operation
 CHANGES_TOGETHER_MAX: Final = 64  # of one client, in one batch; far below SLOTS_PER_SESSION
 SLOTS_PER_SESSION: Final = 256  # mutations that one session may have in flight; each slot keeps one recorded answer
 SESSION_TTL_MS: Final = 20_000
+SESSION_RENEWALS_PER_TTL: Final = 5  # four renewals in a row may be lost
 LEASE_TTLS: Final = 0.8  # of the TTL: a client relies on its leases for this long after it sent its last renewal
 LEASES_PER_SESSION_MAX: Final = 131_072  # on inodes, and as many on directories: about 20 MB of the leader's memory
 RECALL_PATIENCE_TTLS: Final = 0.4  # of the TTL: a session that does not acknowledge for this long is fenced
@@ -116,7 +117,8 @@ FETCH_BATCH_MAX: Final = 256  # files in one FETCH_FILES; large inline files tak
 LISTING_BYTES_MAX: Final = 768 * KIB  # a page of a listing ends here, so that it fits CONTROL_BYTES_MAX
 REAP_EXTENTS_MAX: Final = 1_000  # removed by one command, so that deleting a huge file does not delay other commands
 HEARTBEAT_MS: Final = 1_000
-TARGET_DOWN_MS: Final = 6_000  # six missed heartbeats
+HEARTBEAT_MS_MAX: Final = 2_000  # that the leader of a large cluster may ask for
+TARGET_DOWN_MS: Final = 6_000  # six missed heartbeats, or three in a large cluster
 ORDERS_PER_HEARTBEAT_MAX: Final = 1_000
 # The mass-deletion limit: if more than this share of all chunks, and more than this many, become garbage at once, that
 # is probably a mistake.
@@ -174,7 +176,7 @@ COLD_GET_TIMEOUT_MS: Final = 25_000  # longer than a chunkserver asks its object
 assert DISK_STALL_MS < TARGET_DOWN_MS
 assert 2 * DISK_SHED_MS <= REQUEST_TIMEOUT_MS_DEFAULT
 assert STALLED_BYTES_MAX <= PAYLOAD_IN_FLIGHT_BYTES_MAX // 8
-assert CONDITION_PATIENCE_MS < HEARTBEAT_MS
+assert CONDITION_PATIENCE_MS < HEARTBEAT_MS <= HEARTBEAT_MS_MAX <= TARGET_DOWN_MS // 3
 assert OPEN_PATIENCE_MS < TARGET_DOWN_MS
 assert ALIGNED_PAYLOAD_BYTES_MIN <= DIRECT_BYTES_MIN
 assert RECORD_ALIGN_BYTES % PAGE_BYTES == 0
