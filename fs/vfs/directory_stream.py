@@ -1,15 +1,19 @@
 """DirectoryStreams: reads directories page by page, and fetches the next page ahead.
 
 A page is as old as its request. That is enough for POSIX: names that exist all the time are listed exactly once
-(cookies are stable), and rewinddir(3) starts with a new request. But the *attributes* of an entry may have changed, and
-the kernel caches those that it gets. So callers that pass an entry on must take them from
+(cookies are stable), and rewinddir(3) starts with the present state. But the *attributes* of an entry may have changed,
+and the kernel caches those that it gets. So callers that pass an entry on must take them from
 :meth:`~shoalfs.fs.vfs.vfs.Vfs.newest` at that moment.
+
+A directory of one page is listed again from memory while it and all its entries are leased and its names are unchanged:
+rm(1) lists each directory twice, and Python's imports and `git status` list the same ones again and again.
 """
 
 from bisect import bisect_right
+from collections import OrderedDict
 from dataclasses import dataclass, field
 from operator import attrgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
@@ -21,6 +25,7 @@ from shoalfs.transport.base.ids import InodeId
 from shoalfs.transport.base.limits import READDIR_ENTRIES_MAX
 
 _AHEAD_MAX: Final = 16  # pages that are being fetched ahead at a time
+_KEPT_MAX: Final = 32_768  # entries of whole listings, about 100 bytes each; a directory counts as one more
 _NOTHING: Final = m.Listing((), eof=False)
 
 
@@ -31,6 +36,15 @@ class _Ahead:
     after: int
     done: trio.Event = field(default_factory=trio.Event)
     listing: m.Listing | None = None  # None: not received
+
+
+class _Whole(NamedTuple):
+    """All entries of a directory, as ``who`` has got them. ``directory``: the very object that was cached before the
+    request. The cache replaces it with each change at the leader, and after each time without a lease."""
+
+    who: m.Credentials
+    directory: m.Inode
+    entries: tuple[tuple[int, bytes, InodeId], ...]  # with their cookies
 
 
 class Listing:
@@ -65,7 +79,8 @@ class Listing:
             await ahead.done.wait()
             if ahead.listing is not None:
                 return ahead.listing
-        return await self._listings.metadata.readdir(self._request(cookie))
+        request = self._request(cookie)
+        return await (self._listings.metadata.readdir(request) if cookie else self._listings.first_page(request))
 
     def _request(self, cookie: int) -> m.ReadDir:
         return m.ReadDir(self.who, self.ino, cookie, READDIR_ENTRIES_MAX)
@@ -79,6 +94,8 @@ class DirectoryStreams:
         self._nursery: trio.Nursery | None = None
         self._fetching = 0  # at most _AHEAD_MAX
         self._open: dict[int, Listing] = {}
+        self._wholes: OrderedDict[InodeId, _Whole] = OrderedDict()  # the least recently used first
+        self._kept = 0  # as _KEPT_MAX counts them
         self.last_number = 0  # numbers increase and are never reused, as those of files (fs/meta/open_handles.py)
 
     def open(self, who: m.Credentials, ino: InodeId) -> int:
@@ -98,6 +115,39 @@ class DirectoryStreams:
 
     def close(self, number: int) -> None:
         del self._open[number]
+
+    async def first_page(self, request: m.ReadDir) -> m.Listing:
+        """Raises ShoalError."""
+        if (listing := self._from_memory(request)) is not None:
+            return listing
+        directory = self.metadata.cache.inode(request.ino)
+        listing = await self.metadata.readdir(request)
+        if directory is not None and listing.eof and not any(entry.damaged for entry in listing.entries):
+            entries = tuple([(entry.cookie, entry.name, entry.inode.ino) for entry in listing.entries])
+            self._keep(_Whole(request.who, directory, entries))
+        return listing
+
+    def _from_memory(self, request: m.ReadDir) -> m.Listing | None:
+        metadata, cache, ino = self.metadata, self.metadata.cache, request.ino
+        whole = self._wholes.get(ino)
+        if whole is None or whole.who != request.who or metadata.known(ino) is None:
+            return None
+        if cache.inode(ino) is not whole.directory or ino in metadata.steps or metadata.new_files.has_in(ino):
+            return None
+        entries = [m.DirEntry(at, name, inode) for at, name, one in whole.entries if (inode := cache.inode(one))]
+        if len(entries) < len(whole.entries) or not cache.is_complete(ino):
+            return None  # a listing brings the leases back in one request
+        self._wholes.move_to_end(ino)
+        metadata.hits += 1
+        return m.Listing(tuple(entries), eof=True)
+
+    def _keep(self, whole: _Whole) -> None:
+        if (before := self._wholes.pop(whole.directory.ino, None)) is not None:
+            self._kept -= len(before.entries) + 1
+        self._wholes[whole.directory.ino] = whole
+        self._kept += len(whole.entries) + 1
+        while self._kept > _KEPT_MAX * self.metadata.cache.share:
+            self._kept -= len(self._wholes.popitem(last=False)[1].entries) + 1
 
     def fetch_ahead(self, request: m.ReadDir) -> _Ahead | None:
         """Fetch a page in the background, unless too many are being fetched. If that fails, the reader requests it

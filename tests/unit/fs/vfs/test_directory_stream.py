@@ -1,14 +1,20 @@
 """Directories are read page by page, one page ahead of the program."""
 
+import stat
+
 import pytest
 import trio
 
 from harness.vfs_world import world
+from shoalfs.fs.meta import directory_leases, step_list
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.errors import PeerUnreachable
+from shoalfs.transport.base.errors import PeerUnreachable, PosixError
 from shoalfs.transport.base.ids import ROOT_INODE
+from unit.fs.meta.test_local_names import alone, at_rest, sync
 from unit.fs.meta.test_metadata_cache import leased
+from unit.fs.meta.test_write_leases import counted
+from unit.fs.vfs.test_native_creates import granted, make
 
 PAGE = 10
 
@@ -148,3 +154,73 @@ async def test_what_is_known_better_since_is_passed_on(cluster):
         assert one.vfs.attributes.newest(entry.inode) == entry.inode
         await one.vfs.attributes.setattr(m.SetAttr(ROOT, entry.inode.ino, mode=0o600))
         assert one.vfs.attributes.newest(entry.inode).mode & 0o777 == 0o600
+
+
+@pytest.fixture
+async def listed(cluster, monkeypatch):
+    """A mount that has listed a directory with the file `f` once, and the names that it shows now."""
+    monkeypatch.setattr(step_list, "_PAUSE_S", 3600.0)
+    monkeypatch.setattr(directory_leases, "_WITHIN_S", 3600.0)
+    monkeypatch.setattr(directory_leases, "_IDLE_S", 3600.0)
+    async with alone(cluster) as (one, top):
+        directory = (await one.vfs.mkdir(ROOT, top, b"listed", 0o700)).ino
+        await at_rest(one, b"f", directory)
+        await sync(one)
+
+        async def names():
+            await one.vfs.attributes.getattr(directory)  # as for the entry "."
+            return await rest(one, one.vfs.opendir(ROOT, directory))
+
+        assert await names() == [b"f"]
+        yield one, directory, names
+
+
+async def test_an_unchanged_directory_is_listed_again_from_memory(listed):
+    one, _, names = listed
+    sent = counted(one)
+    assert await names() == [b"f"]
+    assert "mds.readdir" not in sent
+
+
+@pytest.mark.parametrize("how", ["a step", "a pending file", "the extension", "the leader", "another mount"])
+async def test_a_new_name_is_listed(cluster, listed, how):
+    one, directory, names = listed
+    if how == "a step":
+        await one.vfs.mkdir(ROOT, directory, b"g", 0o755)
+        assert directory in one.metadata.steps
+    elif how == "a pending file":
+        await one.make(b"g", directory)
+    elif how == "the extension":
+        await granted(one, directory)
+        make(one, directory, b"g", b"")
+    elif how == "the leader":
+        await one.vfs.mknod(ROOT, directory, b"g", stat.S_IFIFO, 0)
+    else:
+        async with cluster.client() as two:
+            await two.write_file(b"g", b"", directory)
+    assert await names() == [b"f", b"g"]
+
+
+async def test_an_entry_that_another_mount_has_changed_is_listed_as_it_is(cluster, listed):
+    one, directory, _ = listed
+    ino = (await one.vfs.lookup(ROOT, directory, b"f")).ino
+    async with cluster.client() as two:
+        await two.vfs.attributes.setattr(m.SetAttr(ROOT, ino, mode=0o600))
+    (entry,) = await one.vfs.readdir(one.vfs.opendir(ROOT, directory), 0)
+    assert stat.S_IMODE(entry.inode.mode) == 0o600
+
+
+async def test_the_leader_judges_another_user_who_lists_it(listed):
+    one, directory, _ = listed
+    with pytest.raises(PosixError):
+        await one.vfs.readdir(one.vfs.opendir(m.Credentials(5, 5), directory), 0)
+
+
+async def test_the_listings_in_memory_are_bounded(listed, monkeypatch):
+    one, _, names = listed
+    monkeypatch.setattr("shoalfs.fs.vfs.directory_stream._KEPT_MAX", 3)
+    await one.vfs.attributes.getattr(ROOT_INODE)
+    await rest(one, one.vfs.opendir(ROOT, ROOT_INODE))
+    sent = counted(one)
+    assert await names() == [b"f"]
+    assert "mds.readdir" in sent
