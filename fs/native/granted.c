@@ -3,7 +3,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#define GRANTS_MAX 64
+#define GRANTS_MAX 320 /* git spreads its objects over 256 directories */
 #define GRANTED_NAMES_MAX (1 << 20) /* of one directory; beyond, its files are made by Python */
 
 static struct {
