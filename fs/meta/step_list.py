@@ -4,7 +4,8 @@ A **step** is a mkdir, symlink, link, unlink, rmdir, rename or change of attribu
 new file that is closed (`fs/meta/local_names.py`). A pending file (`fs/meta/pending_creates.py`) has a **place**
 between the steps from its close on, which is filled with the request that creates the file once its content is ready.
 
-The list is sent from its beginning, one batch at a time, CLOSE_MS after the one before or as soon as a task waits.
+The list is sent from its beginning, one batch at a time, STEPS_MS after the one before, or as soon as a batch is full
+or a task waits.
 
 * No step overtakes anything, and nothing overtakes a step. Only new files, of both kinds, may overtake each other.
 * A batch without a reply is sent again as it is, under the same number, until there is one: it is applied once.
@@ -30,16 +31,20 @@ from shoalfs.fs.meta.pending_creates import is_final
 from shoalfs.mds import messages as m
 from shoalfs.transport.base.errors import NotAllowed, PosixError, ShoalError, from_wire
 from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import CLOSE_MS, COMMAND_BYTES_MAX, COMMAND_OVERHEAD_BYTES, MIB, NEW_FILE_MS
+from shoalfs.transport.base.limits import COMMAND_BYTES_MAX, COMMAND_OVERHEAD_BYTES, MIB, NEW_FILE_MS
 from shoalfs.transport.base.method import Message
 
+STEPS_MS: Final = (
+    50  # steps and closed files of this time are sent together, unless there are enough for a batch sooner
+)
 STEPS_MAX: Final = 2_048  # of one mount; beyond, calls go to the leader, and wait for the list first
 FILE_STEPS_MAX: Final = 512  # of these may be files; creates wait at half of it, further files become pending
 FILE_STEPS_BYTES_MAX: Final = 8 * MIB  # likewise
 
 log = logging.getLogger("shoal.fs.steps")
 
-_PAUSE_S: Final = CLOSE_MS / 1000
+_PAUSE_S: Final = STEPS_MS / 1000
+_FILES_SOON: Final = FILE_STEPS_MAX // 8  # so many are sent at once, well before creates have to wait
 _HELD_UP_S: Final = NEW_FILE_MS / 1000
 _AGAIN_S: Final = 1.0  # after the leader was not reached
 _NUMBERED: Final = (m.Op.CREATE, m.Op.MKDIR, m.Op.SYMLINK, m.Op.LINK)  # they rely on a reserved inode number
@@ -171,14 +176,9 @@ class StepList:
             self._changed[inode.ino] = self._changed.get(inode.ino, 0) + 1
             self._shown[inode.ino] = inode
         self.steps += 1
-        if self.steps >= m.STEPS_TOGETHER_MAX or self._files_bytes >= COMMAND_BYTES_MAX:
+        if self.steps >= m.STEPS_TOGETHER_MAX or self._files >= _FILES_SOON or self._files_bytes >= COMMAND_BYTES_MAX:
             self._hurry.set()
         self._work.set()
-
-    def hurry(self) -> None:
-        """Send the next batch now."""
-        if self.steps:
-            self._hurry.set()
 
     def _append(self, entry: _Step | _Place) -> int:
         self._last += 1

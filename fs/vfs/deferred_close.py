@@ -18,7 +18,8 @@ Steps of a batch, and what remains if this mount dies before the next step:
 
 `fs/meta/pending_creates.py` says what is repeated when a reply is lost. Batches follow one another in the order of the
 closes. So after a crash of this mount a directory has the files that were closed first, except for those of one batch
-that wait for chunkservers. Lost files were closed at most CLOSE_MS and the time of two batches before the crash.
+that wait for chunkservers. Lost files were closed at most CLOSE_MS (where names are ordered, STEPS_MS) and the time of
+two batches before the crash.
 """
 
 import logging
@@ -35,6 +36,7 @@ from shoalfs.fs.data.committer import WholeFile
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.data.pending_writes import Held
 from shoalfs.fs.meta.local_create import LocalCreates
+from shoalfs.fs.meta.step_list import STEPS_MS
 from shoalfs.transport.base.errors import ChunkNotReserved, LayoutConflict, PosixError, ShoalError, StaleReceipt
 from shoalfs.transport.base.ids import InodeId
 from shoalfs.transport.base.limits import CHANGES_TOGETHER_MAX, CLOSE_MS, CLOSED_BYTES_MAX, MIB
@@ -48,6 +50,10 @@ CLOSED_WAITING_BYTES_MAX: Final = 16 * MIB  # likewise; chunkservers with two co
 log = logging.getLogger("shoal.fs.closing")
 
 _PAUSE_S: Final = CLOSE_MS / 1000
+# Where names are ordered, few files wait longer: a batch costs as much processor time as ten files in it.
+_LONGER_S: Final = (STEPS_MS - CLOSE_MS) / 1000
+_ENOUGH_FILES: Final = 32
+_ENOUGH_BYTES: Final = MIB
 _AGAIN_S: Final = 1.0  # between attempts while commits fail
 _TRIED_ALONE: Final = (LayoutConflict, StaleReceipt, ChunkNotReserved)
 """Errors after which a file is committed alone: that commit fetches what has changed, and stores the chunks again."""
@@ -107,6 +113,12 @@ class DeferredCloses:
     def room(self) -> int:
         """The number of closes that need not wait."""
         return 0 if self._is_full else CLOSED_FILES_MAX - len(self._waiting)
+
+    @property
+    def can_wait(self) -> bool:
+        """Whether the waiting files are too few to be worth a batch before their time is over."""
+        are_few = len(self._waiting) < _ENOUGH_FILES and self._waiting_bytes < _ENOUGH_BYTES
+        return self._creates.is_ordered and are_few
 
     def hurry(self) -> None:
         """Commit the waiting files now."""
@@ -197,12 +209,17 @@ class DeferredCloses:
                 await self._work.wait()
                 self._work = trio.Event()
                 while self._waiting:
-                    with trio.move_on_after(_AGAIN_S if self._failing else _PAUSE_S):
-                        await self._hurry.wait()
+                    await self._pause(_AGAIN_S if self._failing else _PAUSE_S)
+                    if self.can_wait:
+                        await self._pause(_LONGER_S)
                     await self._commit_waiting()
         finally:
             self.ended = True
             self._landed.set()
+
+    async def _pause(self, pause_s: float) -> None:
+        with trio.move_on_after(pause_s):
+            await self._hurry.wait()
 
     async def _commit_waiting(self) -> None:
         self._hurry = trio.Event()

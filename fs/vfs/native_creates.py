@@ -91,9 +91,8 @@ class NativeCreates:
         closing, steps = self._files.closing, self._creates.steps
         if due := self._native.take_closed(0 if steps.has_many_files else closing.room, time.time_ns() - _OPEN_NS):
             self._adopt(due)
-            closing.hurry()
-            if not steps.has_places:  # else the list is sent when they are filled
-                steps.hurry()
+            if not closing.can_wait:
+                closing.hurry()
 
     # --- where -------------------------------------------------------------------------------------------------------
 

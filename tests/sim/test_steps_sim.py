@@ -8,14 +8,16 @@ import os
 import stat
 
 import pytest
+import trio
 
 from shoalfs.fs.meta import step_list
 from sim.broken import Broken
 from sim.directed_steps import DIRECTED, PAUSE_S
 from sim.file_world import CAUSES, play
+from sim.name_world import LARGE
 from sim.planted_steps import MISTAKES
 from sim.step_trees import Node, Tree
-from sim.step_world import StepWorld, simulate_steps
+from sim.step_world import Changer, StepWorld, simulate_steps
 
 SEEDS = range(int(os.environ.get("SHOAL_SIM_FIRST", "0")), int(os.environ.get("SHOAL_SIM_SEEDS", "4")))
 SECONDS = 10.0
@@ -36,6 +38,21 @@ def test_without_faults_nothing_fails_and_many_calls_are_steps():
     counts = simulate_steps(1, SECONDS, ()).counts
     assert set(+counts) == {"calls", "looks", "synced", "steps"}, counts
     assert counts["steps"] > counts["calls"] / 8, counts
+
+
+def test_a_slow_program_has_few_batches_and_all_is_committed_soon_without_fsync():
+    async def script(world: StepWorld) -> None:
+        changer = Changer(world.mounts[0])
+        top, steps = await changer.plant(), changer.mount.metadata.steps
+        await changer.mount.metadata._directories._ask_now(top.ino)
+        for number in range(50):
+            await changer.create(await changer.mkdir(top, b"%d" % number), b"f", LARGE if number % 3 else b"data")
+            await trio.sleep(0.02)
+        await trio.sleep(0.15)
+        assert len(world.stored(top.ino)) == 100
+        assert 0 < steps.batches <= 35, "at 10 ms there is one for each directory"
+
+    play(StepWorld, script)
 
 
 @pytest.mark.parametrize("seed", range(2))

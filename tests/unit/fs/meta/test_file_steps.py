@@ -122,7 +122,7 @@ async def test_it_overtakes_a_file_whose_chunks_hang_and_leaves_that_whole(mount
 
     uploader.store = late
     slow, small = taken(one, top, b"slow", bytes(100_000)), taken(one, top, b"small")
-    one.metadata.steps.hurry()
+    one.metadata.steps._hurry.set()
     with trio.fail_after(30):
         while small in one.metadata.steps:
             await trio.sleep(0.01)
