@@ -444,8 +444,8 @@ def _check_bounds(maker: Maker) -> None:
     assert sum(len(one[12]) for one in shim.take_made(ALL)) == 16 << 20
     assert maker.create(b"room again") is not None
     shim.take_made(ALL)
-    granted = [node for node in range(1_000, 1_100) if shim.make_in(node, [], OWNER)]
-    assert len(granted) == 63
+    granted = [node for node in range(1_000, 1_400) if shim.make_in(node, [], OWNER)]
+    assert len(granted) == 319
     for node in granted:
         shim.make_no_more(node)
     for wrong in ((1, [5], 0), (1, 5, 0), (1, ["text"], 0)):
