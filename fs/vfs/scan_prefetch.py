@@ -127,6 +127,8 @@ class ScanPrefetch:
         self._coming: dict[InodeId, trio.Event] = {}  # being fetched
         self._names_missed: Counter[InodeId] = Counter()
         self._names_threshold: dict[InodeId, int] = {}  # misses until it is listed; default: _NAMES_MISSED
+        # Called with each page of a directory that is listed because its names are looked up one by one.
+        self.on_page: Callable[[InodeId, Sequence[m.DirEntry]], None] = lambda directory, entries: None
         self._opens: Opens
         self._offering = trio.Event()  # something was offered to the native extension
         self._send, self._receive = trio.open_memory_channel[_Work](_QUEUED_MAX)
@@ -299,6 +301,7 @@ class ScanPrefetch:
         async with aclosing(self._metadata.list_all(who, directory, int(SCAN_FILES_MAX * self._share) // 4)) as pages:
             async for page in pages:
                 self.listed(directory, page.entries)
+                self.on_page(directory, page.entries)
                 self.counters["scanned_pages"] += 1
 
     async def fetch_named(self, who: m.Credentials, directory: InodeId, paths: Iterable[bytes]) -> None:

@@ -198,6 +198,13 @@ class Vfs:
             shown.append((entry.name, inode, entry.cookie, names.get(entry.name) == ino, keeps))
         return shown
 
+    def offer_listed(self, directory: InodeId, entries: Iterable[m.DirEntry]) -> None:
+        """Let the native extension answer the lookups of those files of which this mount knows nothing else."""
+        find = self._data_path.find
+        shown = self.shown(directory, [one for one in entries if one.inode.is_file and find(one.inode.ino) is None])
+        access_times = self.attributes.access_times
+        self.repeats.listed(directory, shown if access_times is None else access_times.listed(shown))
+
     def left_s(self) -> float:
         """How long leases are still valid."""
         return self._metadata.left_s()

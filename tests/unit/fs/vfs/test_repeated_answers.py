@@ -15,6 +15,7 @@ from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.messages import SetAttr
 from shoalfs.transport.base.errors import PosixError
 from shoalfs.transport.base.ids import ROOT_INODE, InodeId
+from unit.fs.meta.test_metadata_cache import leased
 
 NAMES = [b"a", b"b", b"c", b"d"]
 
@@ -68,6 +69,21 @@ async def test_caching_kernel_is_answered_once(cluster):
         one.compiled.keeps_names = True
         assert one.compiled.lookup(ROOT_INODE, b"f") is not None
         assert one.compiled.lookup(ROOT_INODE, b"f") is None
+
+
+async def test_what_a_scan_has_listed_is_answered_natively_until_it_changes(cluster):
+    async with cluster.client() as one, cluster.client() as two:
+        await leased(one, two)
+        kept, changed, _, written = inos = [await two.write_file(name, b"bytes") for name in NAMES]
+        for ino in inos:
+            await one.vfs.attributes.getattr(ino)  # recalls the write lease, if it is not released yet
+        await one.vfs.files.open(ROOT, written, os.O_WRONLY)
+        await one.vfs._scans._list(ROOT, ROOT_INODE)
+        assert set(one.compiled.names) == {(ROOT_INODE, name) for name in NAMES[:3]}
+        await two.vfs.attributes.setattr(SetAttr(ROOT, changed, mode=0o600))
+        await two.vfs.unlink(ROOT, ROOT_INODE, b"c")
+        found = [one.compiled.lookup(ROOT_INODE, name) for name in NAMES]
+        assert found == [wire.attributes(await two.vfs.attributes.getattr(kept)), None, None, None]
 
 
 async def test_file_open_for_writing_is_not_repeated(cluster):
