@@ -113,8 +113,8 @@ def stat_again(tree: Tree) -> Measured:
     return in_processes(look, paths, tree.sizes.procs)
 
 
-def list_large(tree: Tree, *, again: bool = False) -> Measured:
-    """`ls -l` of one directory."""
+def list_large(tree: Tree, *, again: bool = False, names_only: bool = False) -> Measured:
+    """`ls -l`, or `ls`, of one directory."""
     directory = tree.root / "listed"
     if not directory.exists():
         directory.mkdir()
@@ -122,7 +122,7 @@ def list_large(tree: Tree, *, again: bool = False) -> Measured:
     if not again:
         tree.place.make_cold()
     with Stopwatch() as watch:
-        count = sum(1 for entry in os.scandir(directory) if entry.stat().st_size == 0)
+        count = sum(1 for entry in os.scandir(directory) if names_only or entry.stat().st_size == 0)
     assert count == tree.sizes.listed, f"{count} entries listed"
     return Measured(count, watch.seconds, watch.cpu_s)
 
@@ -419,6 +419,7 @@ def ladder(procs: int) -> list[Workload]:
         *(Workload(f"source tree, {tool}", "files/s", partial(source_tree, tool=tool)) for tool in SOURCE_TOOLS),
         Workload("stat, cold", "files/s", stat_storm),
         Workload("stat, again", "files/s", stat_again),
+        Workload("ls, cold", "entries/s", partial(list_large, names_only=True)),
         Workload("ls -l, cold", "entries/s", list_large),
         Workload("ls -l, again", "entries/s", lambda tree: list_large(tree, again=True)),
         Workload("git status", "files/s", git_status),
