@@ -6,11 +6,13 @@ and the kernel caches those that it gets. So callers that pass an entry on must 
 :meth:`~shoalfs.fs.vfs.vfs.Vfs.newest` at that moment.
 
 A directory of one page is listed again from memory while it and all its entries are leased and its names are unchanged:
-rm(1) lists each directory twice, and Python's imports and `git status` list the same ones again and again.
+rm(1) lists each directory twice, and Python's imports and `git status` list the same ones again and again. The root
+of the mount is not, because commands list it to learn whether the mount reaches the leader (`fs/admin/mountpoint.py`).
 """
 
 from bisect import bisect_right
 from collections import OrderedDict
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -89,8 +91,9 @@ class Listing:
 class DirectoryStreams:
     """Fetches pages. Pages are fetched ahead only while :meth:`run` is running."""
 
-    def __init__(self, metadata: MetadataCache) -> None:
+    def __init__(self, metadata: MetadataCache, is_root: Callable[[InodeId], bool]) -> None:
         self.metadata = metadata
+        self._is_root = is_root
         self._nursery: trio.Nursery | None = None
         self._fetching = 0  # at most _AHEAD_MAX
         self._open: dict[int, Listing] = {}
@@ -120,7 +123,7 @@ class DirectoryStreams:
         """Raises ShoalError."""
         if (listing := self._from_memory(request)) is not None:
             return listing
-        directory = self.metadata.cache.inode(request.ino)
+        directory = None if self._is_root(request.ino) else self.metadata.cache.inode(request.ino)
         listing = await self.metadata.readdir(request)
         if directory is not None and listing.eof and not any(entry.damaged for entry in listing.entries):
             entries = tuple([(entry.cookie, entry.name, entry.inode.ino) for entry in listing.entries])

@@ -24,7 +24,7 @@ from shoalfs.fs.vfs.scan_prefetch import ScanPrefetch
 from shoalfs.fs.vfs.xattrs import Xattrs
 from shoalfs.mds import messages as m
 from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import InodeId
+from shoalfs.transport.base.ids import ROOT_INODE, InodeId
 
 
 class Vfs:
@@ -43,7 +43,7 @@ class Vfs:
         self.files = files
         self.attributes = files.attributes
         self.xattrs = Xattrs(metadata, self.attributes.seen, self.attributes.set_here)
-        self.listings = DirectoryStreams(metadata)
+        self.listings = DirectoryStreams(metadata, lambda ino: handles.node_of(ino) == ROOT_INODE)
         self.repeats = RepeatedAnswers(handles, self.attributes)
         self.fetch_named = scans.fetch_named
         self._metadata = metadata

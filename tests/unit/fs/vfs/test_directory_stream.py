@@ -216,11 +216,21 @@ async def test_the_leader_judges_another_user_who_lists_it(listed):
         await one.vfs.readdir(one.vfs.opendir(m.Credentials(5, 5), directory), 0)
 
 
-async def test_the_listings_in_memory_are_bounded(listed, monkeypatch):
-    one, _, names = listed
-    monkeypatch.setattr("shoalfs.fs.vfs.directory_stream._KEPT_MAX", 3)
+async def test_the_root_is_always_listed_by_the_leader(listed):
+    one, _, _ = listed
     await one.vfs.attributes.getattr(ROOT_INODE)
-    await rest(one, one.vfs.opendir(ROOT, ROOT_INODE))
+    sent = counted(one)
+    for _ in range(2):
+        assert await rest(one, one.vfs.opendir(ROOT, ROOT_INODE)) == [b"d"]
+    assert sent.count("mds.readdir") == 2
+
+
+async def test_the_listings_in_memory_are_bounded(listed, monkeypatch):
+    one, directory, names = listed
+    monkeypatch.setattr("shoalfs.fs.vfs.directory_stream.READDIR_ENTRIES_MAX", 1_000)
+    monkeypatch.setattr("shoalfs.fs.vfs.directory_stream._KEPT_MAX", 3)
+    above = await one.vfs.parent_of(directory)
+    await rest(one, one.vfs.opendir(ROOT, above.ino))
     sent = counted(one)
     assert await names() == [b"f"]
     assert "mds.readdir" in sent
