@@ -75,7 +75,6 @@ class Parts:
         )
         self.vfs = Vfs(metadata, data_path, files, handles, self._scans, kernel)
         self._scans.serve(files)
-        self._scans.on_page = self.vfs.offer_listed
         self._native_creates: NativeCreates | None = None
         if native is None or durable_close or not creates_locally:
             self._directories = DirectoryLeases(metadata, self.releases)

@@ -46,6 +46,7 @@ class Vfs:
         self.listings = DirectoryStreams(metadata, lambda ino: handles.node_of(ino) == ROOT_INODE)
         self.repeats = RepeatedAnswers(handles, self.attributes)
         self.fetch_named = scans.fetch_named
+        scans.on_page = self.offer_listed
         self._metadata = metadata
         self._data_path = data_path
         self._handles = handles
