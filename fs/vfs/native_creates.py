@@ -40,7 +40,7 @@ _TICK_S: Final = CLOSE_MS / 1000
 _OPEN_NS: Final = NEW_FILE_MS * 1_000_000 // 2  # a file of this age is taken over even if it is open
 _NUMBERS: Final = 1_024  # inode numbers that are given at a time
 _NUMBERS_LEFT: Final = 256  # if fewer are left, more are given
-_GRANTS_MAX: Final = 64  # as in `fs/native/granted.c`
+_GRANTS_MAX: Final = 320  # as in `fs/native/granted.c`
 _OWNER_MAKES: Final = stat.S_IWUSR | stat.S_IXUSR
 _ENTRIES_MAX: Final = 262_144  # of a directory, when the native extension begins to create files in it
 _NO_USER: Final = 0xFFFF_FFFF  # (uid_t) -1, which means "no change" to chown(2): no user has it
@@ -91,9 +91,8 @@ class NativeCreates:
         closing, steps = self._files.closing, self._creates.steps
         if due := self._native.take_closed(0 if steps.has_many_files else closing.room, time.time_ns() - _OPEN_NS):
             self._adopt(due)
-            closing.hurry()
-            if not steps.has_places:  # else the list is sent when they are filled
-                steps.hurry()
+            if not closing.can_wait:
+                closing.hurry()
 
     # --- where -------------------------------------------------------------------------------------------------------
 

@@ -24,7 +24,7 @@ from shoalfs.fs.vfs.scan_prefetch import ScanPrefetch
 from shoalfs.fs.vfs.xattrs import Xattrs
 from shoalfs.mds import messages as m
 from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import InodeId
+from shoalfs.transport.base.ids import ROOT_INODE, InodeId
 
 
 class Vfs:
@@ -43,9 +43,10 @@ class Vfs:
         self.files = files
         self.attributes = files.attributes
         self.xattrs = Xattrs(metadata, self.attributes.seen, self.attributes.set_here)
-        self.listings = DirectoryStreams(metadata)
+        self.listings = DirectoryStreams(metadata, lambda ino: handles.node_of(ino) == ROOT_INODE)
         self.repeats = RepeatedAnswers(handles, self.attributes)
         self.fetch_named = scans.fetch_named
+        scans.on_page = self.offer_listed
         self._metadata = metadata
         self._data_path = data_path
         self._handles = handles
@@ -83,7 +84,9 @@ class Vfs:
         return (await self._metadata.read(m.READLINK, m.ReadLink(ino))).body.target
 
     async def link(self, who: m.Credentials, ino: InodeId, new_parent: InodeId, new_name: bytes) -> m.Inode:
-        return await self.attributes.change(m.Op.LINK, m.Link(who, ino, new_parent, new_name))
+        request = m.Link(who, ino, new_parent, new_name)
+        linked = await self._metadata.names.link(request)
+        return await self.attributes.change(m.Op.LINK, request) if linked is None else self.attributes.seen(linked)
 
     async def unlink(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode:
         request = m.Unlink(who, parent, name)
@@ -195,6 +198,13 @@ class Vfs:
                 inode, keeps = file.shown(), keeps and not file.is_dirty and not is_forgetting(ino)
             shown.append((entry.name, inode, entry.cookie, names.get(entry.name) == ino, keeps))
         return shown
+
+    def offer_listed(self, directory: InodeId, entries: Iterable[m.DirEntry]) -> None:
+        """Let the native extension answer the lookups of those files of which this mount knows nothing else."""
+        find = self._data_path.find
+        shown = self.shown(directory, [one for one in entries if one.inode.is_file and find(one.inode.ino) is None])
+        access_times = self.attributes.access_times
+        self.repeats.listed(directory, shown if access_times is None else access_times.listed(shown))
 
     def left_s(self) -> float:
         """How long leases are still valid."""

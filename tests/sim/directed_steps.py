@@ -130,6 +130,29 @@ async def a_file_that_another_mount_has_cached_is_removed(world: StepWorld) -> N
 
 
 @directed
+async def a_linked_file_is_looked_at_by_its_number(world: StepWorld) -> None:
+    changer, looker, top = await _begin(world)
+    file = await _file_as_step(changer, top, b"a")
+    await changer.sync()
+    await changer.link(file, top, b"b")
+    _has_steps(changer, 1)
+    await looker.stat(changer.tree, file)
+    await changer.remove(top, b"a")
+    await looker.look(changer.tree, top, b"b")
+
+
+@directed
+async def a_file_that_another_mount_has_cached_is_linked(world: StepWorld) -> None:
+    changer, looker, top = await _begin(world)
+    file = await _file_as_step(changer, top, b"a")
+    await changer.sync()
+    await looker.stat(changer.tree, file)
+    await changer.stat(changer.tree, file)
+    await changer.link(file, top, b"b")
+    await looker.stat(changer.tree, file)
+
+
+@directed
 async def a_removed_file_is_looked_at_by_its_number(world: StepWorld) -> None:
     changer, looker, top = await _begin(world)
     file = await changer.create(top, b"a")
@@ -262,6 +285,20 @@ async def the_leader_changes_while_a_file_is_a_step(world: StepWorld) -> None:
     await looker.look(changer.tree, top, b"a")
     await looker.stat(changer.tree, file)
     await changer.sync()
+
+
+@directed
+async def the_leader_changes_after_a_close_has_dropped_the_lease_of_a_step(world: StepWorld) -> None:
+    """The mount makes no more steps on the file, but the leader counts it as the holder until the list is applied."""
+    changer, looker, top = await _begin(world)
+    file = await _file_as_step(changer, top, b"a")
+    await changer.sync()
+    await changer.chmod(file)
+    await changer.mount.close(await changer.mount.open(file.ino, os.O_RDONLY))
+    _has_steps(changer, 1)
+    assert not changer.mount.metadata.write_leases.keeps(file.ino)
+    await world.replace_leader()
+    await looker.stat(changer.tree, file)
 
 
 @directed
