@@ -3,7 +3,6 @@
 import errno
 import shutil
 import threading
-import time
 from collections.abc import Sequence
 from contextlib import asynccontextmanager
 from typing import Any
@@ -227,7 +226,7 @@ async def test_a_process_that_was_stopped_does_not_blame_its_disk(directory, mon
         await nursery.start(raft.run)
         while not begun.is_set():
             await trio.lowlevel.checkpoint()
-        time.sleep(0.5)  # noqa: ASYNC251 - the whole loop stands still, as after SIGSTOP
+        trio.lowlevel.current_clock().jump(0.5)  # the whole loop has stood still, as after SIGSTOP
         await trio.sleep(0.05)
         release.set()
         await until_leading(raft)
