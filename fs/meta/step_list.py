@@ -176,7 +176,8 @@ class StepList:
             self._changed[inode.ino] = self._changed.get(inode.ino, 0) + 1
             self._shown[inode.ino] = inode
         self.steps += 1
-        if self.steps >= m.STEPS_TOGETHER_MAX or self._files >= _FILES_SOON or self._files_bytes >= COMMAND_BYTES_MAX:
+        are_many = self._files >= _FILES_SOON and not self._places  # else the list is sent when these are filled
+        if self.steps >= m.STEPS_TOGETHER_MAX or self._files_bytes >= COMMAND_BYTES_MAX or are_many:
             self._hurry.set()
         self._work.set()
 

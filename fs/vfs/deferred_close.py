@@ -116,9 +116,11 @@ class DeferredCloses:
 
     @property
     def can_wait(self) -> bool:
-        """Whether the waiting files are too few to be worth a batch before their time is over."""
-        are_few = len(self._waiting) < _ENOUGH_FILES and self._waiting_bytes < _ENOUGH_BYTES
-        return self._creates.is_ordered and are_few
+        """Whether the waiting files are too few to be worth a batch before their time is over. One that fits into its
+        inode does not wait, or later files that are steps would overtake it, and be listed before it."""
+        if not self._creates.is_ordered or len(self._waiting) >= _ENOUGH_FILES or self._waiting_bytes >= _ENOUGH_BYTES:
+            return False
+        return not any(closed.file.fits_inode for closed in self._waiting.values())
 
     def hurry(self) -> None:
         """Commit the waiting files now."""
