@@ -304,9 +304,14 @@ async def test_a_disk_that_is_slow_is_not_dead(open_it, disk, monkeypatch):
 async def test_who_gives_up_waiting_leaves_nothing_queued(open_it, disk):
     async with open_it() as target:
         disk.hang("space")
-        for _ in range(100):
-            with trio.move_on_after(0.001):
-                await put(target, 5, SMALL)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(put, target, 5, SMALL)
+            await hangs(disk)
+            for _ in range(100):
+                nursery.start_soon(put, target, 5, SMALL)
+            await trio.testing.wait_all_tasks_blocked()
+            assert len(target._small_puts._jobs) == 100
+            nursery.cancel_scope.cancel()
         assert len(target._small_puts._jobs) == 0
 
 
