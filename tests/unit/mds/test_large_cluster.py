@@ -145,10 +145,10 @@ async def test_while_raft_is_overdue_a_crowd_of_connections_is_read_a_few_in_eac
 
 async def test_read_that_has_made_room_for_raft_does_not_wait_for_the_group_again(tmp_path, monkeypatch):
     barriers, barrier = [], RaftNode.read_barrier
+    monkeypatch.setattr(RaftNode, "is_overdue", lambda self: True)
     async with node(tmp_path) as connect:
         server = await connect(m.CHUNKSERVER)
         await server.call(m.GET_MAP, m.GetMap())
-        monkeypatch.setattr(RaftNode, "is_overdue", lambda self: True)
         monkeypatch.setattr(RaftNode, "may_serve_reads", lambda self: False)
         monkeypatch.setattr(RaftNode, "read_barrier", lambda self: barriers.append(current_task()) or barrier(self))
         await server.call(m.GET_MAP, m.GetMap())
