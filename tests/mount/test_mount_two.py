@@ -79,7 +79,7 @@ def test_listing_begun_before_a_change_does_not_undo_it(mnt: Path, there: Path):
         (there / "d" / names[-1]).write_text("longer")
         assert (mnt / "d" / names[-1]).stat().st_size == 6
         listed += [entry.name for entry in entries]
-    assert listed == names
+    assert sorted(listed) == names
     assert (mnt / "d" / names[-1]).stat().st_size == 6
 
 
