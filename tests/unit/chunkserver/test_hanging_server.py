@@ -12,7 +12,7 @@ from chunkserver_support import CLUSTER, HangingDisk, content, hash_of
 from harness.one_chunkserver import MIB, Cluster, FakeMds
 from shoalfs.chunkserver import server
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
-from shoalfs.chunkserver.heartbeat import agent
+from shoalfs.chunkserver.heartbeat import agent, report_state
 from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.target.target import DISK_THREADS_PER_TARGET
 from shoalfs.chunkserver.target.target_manager import TargetOptions
@@ -96,7 +96,8 @@ async def shaky(tmp_path, monkeypatch):
     async with trio.open_nursery() as nursery:
         cluster = Shaky(tmp_path, nursery)
         monkeypatch.setattr(server, "RealDisk", lambda: cluster.disk)
-        monkeypatch.setattr(agent, "HEARTBEAT_MS", 200)
+        for module in (agent, report_state):
+            monkeypatch.setattr(module, "HEARTBEAT_MS", 200)
         await cluster.start_mds()
         await cluster.start_server()
         await cluster.mds.wait_beats(1)

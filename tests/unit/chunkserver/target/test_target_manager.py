@@ -14,7 +14,7 @@ from harness.one_chunkserver import MIB, Cluster, FakeMds
 from shoalfs.chunkserver import server
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.messages import ADD_TARGET, SERVER_STATUS, AddTarget, GetServerStatus
-from shoalfs.chunkserver.heartbeat import agent
+from shoalfs.chunkserver.heartbeat import agent, report_state
 from shoalfs.chunkserver.heartbeat.agent import BEAT_MS_MIN
 from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.memory_disk import MemoryDisk
@@ -405,6 +405,7 @@ async def add_and_crash(cluster: Growing, monkeypatch, left: int, outcomes: set[
 
 async def test_crash_while_adding_leaves_target_or_usable_directory(tmp_path, monkeypatch):
     monkeypatch.setattr(agent, "HEARTBEAT_MS", BEAT_MS_MIN)
+    monkeypatch.setattr(report_state, "HEARTBEAT_MS", BEAT_MS_MIN)
     async with trio.open_nursery() as nursery:
         cluster = Growing(tmp_path, nursery)
         await cluster.start_mds()
@@ -444,6 +445,7 @@ async def let_go_and_crash(cluster: Growing, monkeypatch, left: int) -> bool:
 
 async def test_crash_while_removing_ends_with_the_target_gone(tmp_path, monkeypatch):
     monkeypatch.setattr(agent, "HEARTBEAT_MS", BEAT_MS_MIN)
+    monkeypatch.setattr(report_state, "HEARTBEAT_MS", BEAT_MS_MIN)
     async with trio.open_nursery() as nursery:
         cluster = Growing(tmp_path, nursery)
         await cluster.start_mds()
