@@ -27,8 +27,10 @@ class CommittedState:
         # This mount and another client changed the file concurrently: the kernel's pages may match neither version.
         # Cleared when they are invalidated.
         self.mixed = False
-        # Another client changed the bytes and left size and mtime as they were, which is all that the kernel compares.
-        self.is_change_hidden = False
+        # The inode before another client changed the bytes and left size and mtime as they were, which is all that the
+        # kernel compares.
+        self.before_hidden_change: Inode | None = None
+        self._rights_told = _rights(inode)  # when the kernel last requested the attributes
         self.learn(inode, inline)
 
     @property
@@ -128,10 +130,20 @@ class CommittedState:
         self.inline = None
         self.extents.forget()
 
+    def take_hidden_change(self) -> bool:
+        """Whether the kernel, which has requested the attributes, must be told to drop its pages. It then ignores the
+        answer, so that has to wait for its next request if the answer has other permissions."""
+        before, now = self.before_hidden_change, self.inode
+        has_same_rights, self._rights_told = self._rights_told == _rights(now), _rights(now)
+        is_hidden = before is not None and _looks_same(before, now)
+        if has_same_rights or not is_hidden:
+            self.before_hidden_change = None
+        return is_hidden and has_same_rights
+
     def _changed_elsewhere(self, inode: Inode) -> None:
         """A write that is committed after a later one keeps that one's mtime, and a program may set the old one."""
-        if inode.size_bytes and (inode.size_bytes, inode.mtime_ns) == (self.inode.size_bytes, self.inode.mtime_ns):
-            self.is_change_hidden = True
+        if inode.size_bytes and _looks_same(self.inode, inode):
+            self.before_hidden_change = self.inode
         self.forget()
 
     def _follows(self, reply: Committed) -> bool:
@@ -145,3 +157,12 @@ class CommittedState:
             self.forget()
             return
         self.inode = inode
+
+
+def _looks_same(one: Inode, other: Inode) -> bool:
+    """Whether a kernel that has cached pages with the one keeps them when it gets the other."""
+    return (one.size_bytes, one.mtime_ns) == (other.size_bytes, other.mtime_ns)
+
+
+def _rights(inode: Inode) -> tuple[int, int, int]:
+    return inode.mode, inode.uid, inode.gid

@@ -132,11 +132,11 @@ class FileView:
     @property
     def is_change_hidden(self) -> bool:
         """Whether another client has changed the bytes, and the attributes do not show it to the kernel."""
-        return self._contents.is_change_hidden
+        return self._contents.before_hidden_change is not None
 
-    def change_told(self) -> None:
-        """The kernel is told to drop the pages of this file."""
-        self._contents.is_change_hidden = False
+    def take_hidden_change(self) -> bool:
+        """Whether the kernel must now be told to drop the pages of this file."""
+        return self._contents.take_hidden_change()
 
     def pages_dropped(self) -> None:
         """The kernel has dropped all pages of this file."""

@@ -48,8 +48,7 @@ class Attributes:
         if self._kernel.is_forgetting(ino) and not self._handles.has_waiting_write(ino):
             await self._kernel.drop_pages((ino,))
         found = await self.getattr(ino)
-        if (file := self._data_path.find(ino)) is not None and file.is_change_hidden:
-            file.change_told()
+        if (file := self._data_path.find(ino)) is not None and file.take_hidden_change():
             if self._handles.has_waiting_write(ino):
                 self._kernel.forget_pages(ino)
             else:

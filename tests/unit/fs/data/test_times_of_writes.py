@@ -169,3 +169,25 @@ async def test_pages_are_dropped_after_a_write_that_leaves_time_and_size_as_they
         for _ in range(2):
             await two.vfs.attributes.stat(ino)
         assert two.kernel.pages == [ino] * is_slow
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [({"mode": 0o600}, {}), ({}, {"mode": 0o600}), ({}, {"uid": 7}), ({}, {"size_bytes": 9})]
+)
+async def test_dropping_pages_does_not_keep_other_changes_from_the_kernel(cluster, before, after):
+    """It ignores attributes that it requested before a notification, and goes on with the permissions and size that it
+    has."""
+    async with cluster.client() as one, cluster.client() as two:
+        early = time.time_ns()
+        ino = await one.write_file(b"f", b"first")
+        await two.open(b"f", os.O_RDONLY)
+        await two.vfs.attributes.setattr(SetAttr(ROOT, ino, **before))  # as setfacl does, which gets no mode back
+        write = CommitInline(ino, (Patch(0, b"other"),), written_ns=early)
+        await one.metadata.mutate(Op.COMMIT_INLINE, write, Committed)
+        await two.vfs.lookup(ROOT, ROOT_INODE, b"f")
+        await one.vfs.attributes.setattr(SetAttr(ROOT, ino, **after))
+        two.kernel.pages.clear()
+        await two.vfs.attributes.stat(ino)
+        assert not two.kernel.pages
+        await two.vfs.attributes.stat(ino)
+        assert two.kernel.pages == ([] if "size_bytes" in after else [ino]), "another size drops them by itself"
