@@ -88,8 +88,10 @@ def ingest_tree(tree: Tree, per_directory: int, procs: int) -> Measured:
 
 
 def _ingested(tree: Tree, size_kib: int) -> list[Path]:
-    """What :func:`ingest` by all processes has left."""
+    """What :func:`ingest` by all processes has left. It runs now if it was not chosen."""
     paths = tree.names(f"{size_kib}k-{tree.sizes.procs}", tree.sizes.files)
+    if not paths[0].parent.exists():
+        ingest(tree, size_kib, tree.sizes.procs)
     return [path for path in paths if path.exists()]
 
 
