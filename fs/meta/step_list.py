@@ -34,9 +34,7 @@ from shoalfs.transport.base.ids import InodeId
 from shoalfs.transport.base.limits import COMMAND_BYTES_MAX, COMMAND_OVERHEAD_BYTES, MIB, NEW_FILE_MS
 from shoalfs.transport.base.method import Message
 
-STEPS_MS: Final = (
-    50  # steps and closed files of this time are sent together, unless there are enough for a batch sooner
-)
+STEPS_MS: Final = 50  # steps and closed files of this time are sent together, unless a batch is full sooner
 STEPS_MAX: Final = 2_048  # of one mount; beyond, calls go to the leader, and wait for the list first
 FILE_STEPS_MAX: Final = 512  # of these may be files; creates wait at half of it, further files become pending
 FILE_STEPS_BYTES_MAX: Final = 8 * MIB  # likewise
