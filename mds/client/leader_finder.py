@@ -12,6 +12,7 @@ A client that knew only the leader could not find the next one, so it also asks 
 These replies decide only where a request goes first: a member that does not lead refuses it.
 """
 
+import itertools
 import random
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol, TypeVar
@@ -132,13 +133,17 @@ class LeaderFinder:
 
     async def learn(self) -> None:
         """Until cancelled, learn of members that have joined. For a client that does not :meth:`watch`."""
-        while True:
+        for turn in itertools.count():
             await trio.sleep(_LOOKS_PER_LEARNING * _LOOK_MS / 1000)
-            await self._learn()
+            await self._learn(turn)
 
-    async def _learn(self) -> None:
-        if self.address.startswith("tcp:"):  # a group on other carriers does not grow to other machines
-            await self._who_leads(self.address)
+    async def _learn(self, turn: int) -> None:
+        """From another member, if that follows the same leader."""
+        address = self.address
+        if not address.startswith("tcp:"):  # a group on other carriers does not grow to other machines
+            return
+        if len(self._addresses) == 1 or not await self._is_confirmed(address, turn):
+            await self._who_leads(address)
 
     async def watch(self) -> None:
         """As :meth:`learn`. Also leave a leader that hangs, and one that was deposed while no request went to it."""
@@ -150,7 +155,7 @@ class LeaderFinder:
             if trio.current_time() - self._network.heard_at(address) < _LOOK_MS / 1000:
                 busy_looks += 1
                 if busy_looks % _LOOKS_PER_LEARNING == 0:
-                    await self._learn()
+                    await self._learn(busy_looks // _LOOKS_PER_LEARNING)
                 continue
             idle_looks += 1
             if await self._is_confirmed(address, idle_looks):

@@ -28,7 +28,7 @@ from shoalfs.mds.raft.node import RaftNode
 from shoalfs.transport.base.errors import BadMessage, NotAllowed
 from shoalfs.transport.base.ids import NodeId
 from shoalfs.transport.base.method import Nothing
-from shoalfs.transport.rpc.service import Call, Service
+from shoalfs.transport.rpc.service import Call, Done, Service
 
 ADDRESS_BYTES_MAX: Final = 262  # tcp:, a host name of 253 bytes and a port
 
@@ -49,7 +49,7 @@ class GroupService:
         service.add(LEAVE, self._leave)
         service.add(TRANSFER_LEADER, self._transfer_leader)
         service.add(GET_GROUP, self._get_group)
-        service.add(WHO_LEADS, self._who_leads)
+        service.add(WHO_LEADS, self._who_leads, self._tell_who_leads)
 
     async def _join(self, call: Call, request: Join, payload: memoryview) -> Joined:
         """Raises as RaftNode.change_members, and NotAllowed."""
@@ -104,5 +104,13 @@ class GroupService:
         return self._raft.group_status()
 
     async def _who_leads(self, call: Call, request: WhoLeads, payload: memoryview) -> LeaderIs:
+        return self._leader()
+
+    def _tell_who_leads(self, call: Call, request: WhoLeads, payload: memoryview, done: Done[LeaderIs]) -> bool:
+        """Every idle mount asks once a second."""
+        done(self._leader())
+        return True
+
+    def _leader(self) -> LeaderIs:
         members = tuple(member.client_address for member in self._raft.members.members)
         return LeaderIs(self._raft.leader_address(), self._raft.term, members)

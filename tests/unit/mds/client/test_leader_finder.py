@@ -83,7 +83,7 @@ class Hosts:
         self.heard: dict[str, float] = {}
         self.asked: list[str] = []
         self.dropped: list[str] = []
-        self.broken = {address: trio.Event() for address in "abc"}
+        self.broken = {address: trio.Event() for address in ("a", "b", "c", "tcp:a", "tcp:b", "tcp:c")}
 
     def heard_at(self, address):
         return self.heard.get(address, -float("inf"))
@@ -211,3 +211,15 @@ async def test_an_idle_client_leaves_the_leader_alone(nursery, autojump_clock, m
     nursery.start_soon(LeaderFinder(hosts, list(members)).watch)
     await trio.sleep(60)
     assert hosts.asked.count("a") <= asked_max
+
+
+@pytest.mark.parametrize("task", ["watch", "learn"])
+@pytest.mark.parametrize(("members", "hung", "is_asked"), [("abc", "", False), ("abc", "bc", True), ("a", "", True)])
+async def test_a_busy_client_learns_of_members_from_followers(nursery, autojump_clock, task, members, hung, is_asked):
+    hosts = Hosts(leads="tcp:a")
+    hosts.hung.update(f"tcp:{member}" for member in hung)
+    nursery.start_soon(getattr(LeaderFinder(hosts, [f"tcp:{member}" for member in members]), task))
+    for _ in range(60):
+        hosts.heard["tcp:a"] = trio.current_time()
+        await trio.sleep(0.5)
+    assert set(hosts.asked) == {f"tcp:{member}" for member in members if is_asked or member != "a"}
