@@ -34,7 +34,7 @@ from shoalfs.transport.rpc.server import Reply
 
 log: Final = logging.getLogger("shoal.mds.catch_up")
 
-_LOOK_SECONDS: Final = 0.05
+_LOOK_SECONDS: Final = 0.25  # every node looks all the time
 _BYTES_PER_S: Final = 100_000_000
 
 

@@ -96,6 +96,7 @@ class Connection:
         # Receiving: the part of the payload budget that is reserved for the large frame being received.
         self._reserved_bytes = 0
         self._stalled_at = inf  # when the frame that is being received counts as stalled
+        self._between_frames = trio.lowlevel.ParkingLot()  # the timer for that
         self._notify_in, self._notify_out = trio.open_memory_channel[Asked](NOTIFIES_QUEUED_MAX)
 
     def __repr__(self) -> str:
@@ -316,6 +317,8 @@ class Connection:
         decoder = self._decoder
         if decoder.inside_frame:
             self._stalled_at = trio.current_time() + STALL_TIMEOUT_MS / 1000
+            if self._between_frames:
+                self._between_frames.unpark()
         count = await self._link.receive_into(decoder.writable())
         self._stalled_at = inf
         if count == 0:
@@ -329,12 +332,12 @@ class Connection:
         """End the connection when the rest of a frame does not come for STALL_TIMEOUT_MS.
 
         One timer checks this now and then, because a cancel scope for each receive costs a tenth of receiving a block.
+        It rests while frames come whole, so a thousand such connections do not wake their server.
         """
-        while True:
-            now = trio.current_time()
-            if now >= self._stalled_at:
-                break
-            await trio.sleep_until(min(self._stalled_at, now + STALL_TIMEOUT_MS / 1000))
+        while trio.current_time() < self._stalled_at:
+            if self._stalled_at == inf:
+                await self._between_frames.park()
+            await trio.sleep_until(min(self._stalled_at, trio.current_time() + STALL_TIMEOUT_MS / 1000))
         self._broken(PeerUnreachable(f"{self._link.name}: no byte moved for {STALL_TIMEOUT_MS} ms"))
 
     async def _make_room(self) -> None:
