@@ -2,9 +2,9 @@
 
 The cluster is founded, loses its power, is mounted, rests, and loses its leader, a disk, a server and a rack
 (tests/harness/scale/story.py). For each stage: how long it took, how many Raft terms began, and the processor time of
-the leader's thread in percent of that time, in all and by kind. What no kind has is receiving, sending and Raft. In
-brackets: the longest single call, or turn of the loop, in ms. MiB: the leader's memory, without the pages of its
-store. This is done at a tenth of the size, and at all of it.
+the leader's thread in percent of that time, in all and by kind. What no kind has is receiving, sending and Raft.
+"Asked": status, df and lookups. In brackets: the longest single call, or turn of the loop, in ms. MiB: the leader's
+memory, without the pages of its store. This is done at a tenth of the size, and at all of it.
 """
 
 import argparse
@@ -39,7 +39,7 @@ def show(stage: Stage) -> None:
 
 
 def sum_up(stages: list[Stage]) -> None:
-    """The story asks for the status all the time, and at a start everything registers: both are asked for."""
+    """At a start everything registers, which is asked for."""
     running = [stage for stage in stages if stage.name not in STARTS]
     for what, aim, figure, among in (
         ("busy with what nobody asked for", "20 %", unasked_percent, running),
@@ -55,7 +55,7 @@ def sum_up(stages: list[Stage]) -> None:
 
 def unasked_percent(stage: Stage) -> float:
     told = stage.measured
-    return float(100 * (told["busy_s"] - told["spent_s"].get("status", 0)) / told["wall_s"])
+    return float(100 * (told["busy_s"] - told["spent_s"].get("asked", 0)) / told["wall_s"])
 
 
 @contextmanager

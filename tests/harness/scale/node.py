@@ -18,6 +18,7 @@ from pathlib import Path
 
 import trio
 
+from shoalfs.mds import messages as m
 from shoalfs.mds import server
 from shoalfs.mds.leader.background_plan import BackgroundPlan
 from shoalfs.mds.leader.heartbeats import Heartbeats
@@ -26,16 +27,18 @@ from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.ops.state_machine import Machine
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.process import daemon
+from shoalfs.transport.rpc.connection import Connection
 
 KINDS = {
     "heartbeats": [(Heartbeats, "heartbeat")],
     "decisions": [],  # see timed_steps
     "applying": [(Machine, "apply")],
-    "maps": [(LeaderState, "map_update")],  # changes that a renewal carries count for the mounts
-    "mounts": [(MdsService, "_renew"), (MdsService, "_statfs"), (MdsService, "_lookup_many")],
-    "status": [(MdsService, "_status")],
+    "maps": [(LeaderState, "map_update")],  # changes that a renewal carries count for renewals
+    "renewals": [(MdsService, "_renew")],
+    "asked": [(MdsService, "_status"), (MdsService, "_statfs"), (MdsService, "_lookup_many")],  # and see timed_replies
     "collector": [],  # Python's, of cycles; its time is also in the kind that it has interrupted
 }
+ASKED = {method.number for method in (m.STATUS, m.STATFS, m.LOOKUP_MANY)}
 
 
 class Meter(trio.abc.Instrument):
@@ -89,6 +92,16 @@ def timed(meter, kind, function):
     return call
 
 
+def timed_replies(meter, done):
+    """Encoding the replies that a program or an operator has asked for, and handing them to the socket."""
+    noted = timed(meter, "asked", done)
+
+    def send(connection, asked, result):
+        return (noted if asked.method.number in ASKED else done)(connection, asked, result)
+
+    return send
+
+
 def timed_steps(meter, one):
     """A pass of background tasks, from one proposal to the next."""
 
@@ -126,6 +139,7 @@ def main():
         for owner, name in places:
             setattr(owner, name, timed(meter, kind, getattr(owner, name)))
     BackgroundPlan.one = timed_steps(meter, BackgroundPlan.one)
+    Connection._done = timed_replies(meter, Connection._done)
     daemon._collect_seldom(in_short_pauses=True)
     gc.callbacks.append(meter.collecting)
     trio.run(serve, server.MdsOptions(**told), meter, instruments=[meter])
