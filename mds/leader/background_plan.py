@@ -142,9 +142,7 @@ class BackgroundPlan:
     def note_lost_targets(self) -> Steps:
         with self._store.read() as txn:
             index = self._state.map_index(txn)
-        lost = self._state.targets.lost(index.targets.values(), self._clock.now_ms())[
-            : map_planner.CHANGES_PER_ROUND_MAX
-        ]
+        lost = self._state.targets.lost(index.targets, self._clock.now_ms())[: map_planner.CHANGES_PER_ROUND_MAX]
         if lost:
             usages = [self._state.targets.usage(target) for target in lost]
             whys = [(usage and usage.failed) or "no heartbeat" for usage in usages]

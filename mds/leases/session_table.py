@@ -9,6 +9,7 @@ TTL has passed, every orphan counts as open.
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Final
 
 from shoalfs.transport.base.certificate import is_proof
@@ -30,7 +31,7 @@ class _Live:
 class SessionTable:
     def __init__(self, ttl_ms: int) -> None:
         self.ttl_ms = ttl_ms
-        self._live: dict[SessionId, _Live] = {}
+        self._live: dict[SessionId, _Live] = {}  # Invariant: in the order of ``renewed_ms``
         # Invariant: the number of sessions that have the inode in their ``opens``; no zero entries.
         self._holders: Counter[InodeId] = Counter()
         self._grace_until_ms = 0
@@ -99,7 +100,7 @@ class SessionTable:
 
     def renew(self, session: SessionId, opens: Iterable[InodeId] | None, now_ms: int) -> bool:
         """The session was renewed. Returns whether it should report its open inodes. The session must be known."""
-        live = self._live[session]
+        live = self._live[session] = self._live.pop(session)
         live.renewed_ms = now_ms
         if opens is not None and not live.reported:
             live.reported = True
@@ -145,7 +146,7 @@ class SessionTable:
 
     def expired(self, now_ms: int) -> list[SessionId]:
         """Sessions that were not renewed within their TTL."""
-        return [sid for sid, live in self._live.items() if now_ms - live.renewed_ms > self.ttl_ms]
+        return sorted(takewhile(lambda session: now_ms - self._live[session].renewed_ms > self.ttl_ms, self._live))
 
     def describe(self, now_ms: int) -> list[tuple[SessionId, str, int, int]]:
         """(session, client, opens, milliseconds since the last renewal) of each, for status."""

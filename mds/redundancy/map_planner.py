@@ -112,6 +112,7 @@ class Planner:
         self._calm: MapIndex | None = None  # a map in which nothing but rebalancing can become due
         self._rebalancing: Generator[int, None, list[Change]] | None = None
         self._rebalanced_epoch = 0
+        self._apart_epoch = 0  # of a map in which no copies are to be moved apart
 
     @property
     def is_rebalancing(self) -> bool:
@@ -223,7 +224,7 @@ class Planner:
         change."""
         has_changed, self._rebalanced_epoch = self._rebalanced_epoch != view.index.epoch, view.index.epoch
         if self._rebalancing is None or has_changed:
-            self._rebalancing = rebalancing.plan(view.index, view.repairs.group_bytes)
+            self._rebalancing = self._rebalancing_of(view)
         if has_changed and len(view.index.groups) > REBALANCED_STEPS:
             return []
         steps = 0
@@ -235,6 +236,13 @@ class Planner:
                 found: list[Change] = end.value
                 return found
         return []
+
+    def _rebalancing_of(self, view: View) -> Generator[int, None, list[Change]]:
+        if view.index.epoch != self._apart_epoch:
+            if moves := (yield from rebalancing.moved_apart(view.index)):
+                return moves
+            self._apart_epoch = view.index.epoch
+        return (yield from rebalancing.evened_out(view.index, view.repairs.group_bytes))
 
 
 def is_whole(index: MapIndex, repairs: ReReplication, answers: Answers, group: PgId) -> bool:

@@ -1,8 +1,9 @@
 """Which groups move when no copy is missing. Pure.
 
 The first to move are copies that share a node or a rack without need; then groups move to even out how full targets
-are. With thousands of targets this takes longer than the leader may pause. So :func:`plan` is a generator that yields
-how much it has done since its last step, in steps of some microseconds, and its caller stops when that is enough.
+are. With thousands of targets this takes longer than the leader may pause. So these functions are generators that
+yield how much they have done since their last step, in steps of some microseconds, and their caller stops when that is
+enough. Both are for a map in which no group moves.
 """
 
 from collections.abc import Generator, Mapping
@@ -25,9 +26,8 @@ _PAIRS_MAX: Final = 256  # pairs of targets that are tried for one move
 _Move = tuple[PlacementGroup, TargetId, TargetId]
 
 
-def plan(index: MapIndex, bytes_of: Mapping[PgId, int]) -> Generator[int, None, list[Change]]:
-    """Some moves, for a map in which no group moves. ``bytes_of``: what files use in each
-    group, as far as it is known; it may change meanwhile."""
+def moved_apart(index: MapIndex) -> Generator[int, None, list[Change]]:
+    """Some moves of copies that are too close to another, or on the wrong class of target. Only the map decides."""
     rosters = index.rosters()
     moves: list[Change] = []
     for group in index.groups.values():
@@ -45,17 +45,17 @@ def plan(index: MapIndex, bytes_of: Mapping[PgId, int]) -> Generator[int, None, 
             moves.append(Change.of_members(group, members, reason))
             if len(moves) == _moves_max(index) or len(moves) * roster.usable >= _RANKED_MAX:
                 break
-    return moves or (yield from _evened_out(index, bytes_of))
+    return moves
 
 
 def _moves_max(index: MapIndex) -> int:
     return min(GROUPS_REBALANCING_MAX, max(GROUPS_REBALANCING_MIN, len(index.targets) // _TARGETS_PER_MOVE))
 
 
-def _evened_out(index: MapIndex, bytes_of: Mapping[PgId, int]) -> Generator[int, None, list[Change]]:
-    """Move groups from fuller targets to emptier ones, among those that the same pools use. Only what files use counts,
-    not garbage. Nothing is decided before every target was swept once."""
-    if index.groups.keys() - bytes_of.keys():
+def evened_out(index: MapIndex, bytes_of: Mapping[PgId, int]) -> Generator[int, None, list[Change]]:
+    """Move groups from fuller targets to emptier ones, among those that the same pools use. ``bytes_of``: what files
+    use in each group, without garbage; it may change meanwhile. Nothing is decided before every target was swept."""
+    if not index.groups.keys() <= bytes_of.keys():
         return []
     moves: dict[PgId, Change] = {}
     for pool in {pool.media: pool for pool in index.pools.values()}.values():

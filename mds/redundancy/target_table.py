@@ -5,9 +5,10 @@ chunks) is replicated state, and changes only through the log.
 """
 
 from collections import deque
-from collections.abc import Iterable
-from dataclasses import dataclass
-from itertools import islice
+from collections.abc import Iterable, Mapping
+from itertools import filterfalse, islice, takewhile
+
+import msgspec
 
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import ABSENCE_TOLD_MS, BEING_OPENED, Pool, ScrubReport, Target, TargetReport, TargetState
@@ -21,43 +22,34 @@ _SUMMED_PER_MS = 4  # targets: a sum over all is used for so long that making it
 _RATE_MAX = 1 << 32  # whatever targets report, sums of their rates fit a message
 
 
-@dataclass(slots=True)  # never changed; a frozen one takes three times as long to make
-class Load:
-    """A target's counts of requests at ``at_ms``, and their rates in the time before."""
+class Counts(msgspec.Struct, frozen=True, gc=False):
+    """Of the requests that a target has served until ``at_ms``. They begin anew when its server starts."""
 
     at_ms: int
     reads: int
     writes: int
-    reads_per_s: int = 0
-    writes_per_s: int = 0
-
-    def after(self, report: TargetReport, now_ms: int) -> "Load":
-        """Heartbeats that follow each other quickly are taken together. Counts begin anew when a server starts."""
-        passed_ms = now_ms - self.at_ms
-        if passed_ms < HEARTBEAT_MS // 2:
-            return self
-        reads, writes = report.reads, report.writes
-        return Load(now_ms, reads, writes, _rate(reads - self.reads, passed_ms), _rate(writes - self.writes, passed_ms))
 
 
-def _rate(count: int, passed_ms: int) -> int:
-    return min(round(count * 1000 / passed_ms), _RATE_MAX) if count > 0 else 0
+class Usage(msgspec.Struct, frozen=True, gc=False):
+    """Made for each target of each heartbeat, so whatever can be computed from it waits until somebody asks."""
 
-
-@dataclass(slots=True)
-class Usage:
     capacity_bytes: int
     used_bytes: int
     chunks: int
     seen_ms: int
     failed: str
     scrub: ScrubReport
-    load: Load
+    counts: tuple[Counts, Counts]  # the last two that are far enough apart for a rate
+
+
+def _rate(count: int, passed_ms: int) -> int:
+    return min(round(count * 1000 / passed_ms), _RATE_MAX) if count > 0 else 0
 
 
 class TargetTable:
     def __init__(self) -> None:
-        self._usage: dict[TargetId, Usage] = {}
+        self._usage: dict[TargetId, Usage] = {}  # Invariant: in the order of ``seen_ms``
+        self._failed: set[TargetId] = set()  # Invariant: those whose usage says so
         self._since_ms = 0
         self._registered_ms: dict[TargetId, int] = {}  # with this leader
         self._spaces: dict[PoolId, tuple[int, int, tuple[int, int]]] = {}  # of which epoch, until when
@@ -65,6 +57,7 @@ class TargetTable:
     def lead(self, now_ms: int) -> None:
         """Leadership begins: no target counts as lost yet."""
         self._usage.clear()
+        self._failed.clear()
         self._registered_ms.clear()
         self._spaces.clear()
         self._since_ms = now_ms
@@ -77,15 +70,23 @@ class TargetTable:
         """A target has registered. Its first heartbeat may come seconds later, when its server has registered
         others."""
         self._registered_ms[target] = now_ms
-        if target in self._usage and self._usage[target].failed:
+        if target in self._failed:
+            self._failed.remove(target)
             del self._usage[target]  # else it would be declared down for what is over
 
     def report(self, report: TargetReport, now_ms: int) -> None:
-        before = self._usage.get(report.target)
-        load = Load(now_ms, report.reads, report.writes) if before is None else before.load.after(report, now_ms)
+        """For rates, heartbeats that follow each other quickly are taken together."""
+        before, new = self._usage.pop(report.target, None), Counts(now_ms, report.reads, report.writes)
+        counts = (new, new) if before is None else before.counts
+        if now_ms - counts[1].at_ms >= HEARTBEAT_MS // 2:
+            counts = counts[1], new
         self._usage[report.target] = Usage(
-            report.capacity_bytes, report.used_bytes, report.chunks, now_ms, report.failed, report.scrub, load
+            report.capacity_bytes, report.used_bytes, report.chunks, now_ms, report.failed, report.scrub, counts
         )
+        if report.failed:
+            self._failed.add(report.target)
+        elif before is not None and before.failed:
+            self._failed.remove(report.target)
 
     def usage(self, target: TargetId) -> Usage | None:
         return self._usage.get(target)
@@ -120,26 +121,26 @@ class TargetTable:
         """Reads and writes per second; none of a target that does not answer."""
         if not self.answers(target, now_ms):
             return 0, 0
-        load = self._usage[target].load
-        return load.reads_per_s, load.writes_per_s
+        old, new = self._usage[target].counts
+        passed_ms = new.at_ms - old.at_ms
+        return _rate(new.reads - old.reads, passed_ms), _rate(new.writes - old.writes, passed_ms)
 
     def reads_per_s(self, now_ms: int) -> int:
         """Of all targets together."""
         return sum(self.rates(target, now_ms)[0] for target in self._usage)
 
-    def lost(self, targets: Iterable[Target], now_ms: int) -> list[TargetId]:
-        """Targets that count as up, but send no heartbeats or report a failure."""
-        gone: list[TargetId] = []
+    def lost(self, targets: Mapping[TargetId, Target], now_ms: int) -> list[TargetId]:
+        """Targets that count as up, but send no heartbeats or report a failure. The others are not looked at."""
         usages, silent_ms = self._usage, now_ms - TARGET_DOWN_MS
-        for target in targets:
-            usage = usages.get(target.id)
-            if usage is not None and usage.seen_ms >= silent_ms and not usage.failed:
-                continue  # as nearly all are
-            if target.state is TargetState.DOWN or target.state is TargetState.OUT:
+        silent = takewhile(lambda number: usages[number].seen_ms < silent_ms, usages)
+        gone: list[TargetId] = []
+        for number in sorted(self._failed.union(silent, filterfalse(usages.__contains__, targets))):
+            target, usage = targets.get(number), usages.get(number)
+            if target is None or target.state is TargetState.DOWN or target.state is TargetState.OUT:
                 continue
-            seen_ms = max(usage.seen_ms if usage else self._since_ms, self._registered_ms.get(target.id, silent_ms - 1))
-            if seen_ms < silent_ms or (usage is not None and usage.failed):
-                gone.append(target.id)
+            seen_ms = max(usage.seen_ms if usage else self._since_ms, self._registered_ms.get(number, silent_ms - 1))
+            if seen_ms < silent_ms or number in self._failed:
+                gone.append(number)
         return gone
 
 
@@ -203,7 +204,8 @@ class GarbageWindow:
 
     def orders(self, target: TargetId) -> tuple[ChunkId, ...]:
         """What the target must delete now; repeated until it confirms."""
-        return tuple(islice(self._by_target.get(target, ()), ORDERS_PER_HEARTBEAT_MAX))
+        pending = self._by_target.get(target)
+        return tuple(islice(pending, ORDERS_PER_HEARTBEAT_MAX)) if pending else ()
 
     def confirm(self, target: TargetId, deleted: Iterable[ChunkId]) -> None:
         pending = self._by_target.get(target, {})

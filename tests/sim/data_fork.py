@@ -15,7 +15,6 @@ from sortedcontainers import SortedDict
 from xxhash import xxh3_128
 
 from shoalfs.mds.leader.state import LeaderState
-from shoalfs.mds.redundancy.target_table import Usage
 from shoalfs.mds.store import keys, records
 from sim.data_clock import Timed
 from sim.data_server import Server
@@ -87,8 +86,7 @@ def _of_server(server: Server) -> Server:
     return twin
 
 
-# Of what the leader heard of a target a new one is made each time.
-_SHARED: Final = frozenset({int, str, bytes, float, bool, tuple, frozenset, type(None), Usage})
+_SHARED: Final = frozenset({int, str, bytes, float, bool, tuple, frozenset, type(None)})
 
 
 def _own(thing: Any) -> Any:
@@ -132,7 +130,7 @@ def let_time_pass(world: DataWorld) -> None:
     state = world.state
     state._index = world.md.known = None  # these rows changed without an epoch
     for target, usage in state.targets._usage.items():
-        state.targets._usage[target] = dataclasses.replace(usage, seen_ms=LONG_AGO)
+        state.targets._usage[target] = msgspec.structs.replace(usage, seen_ms=LONG_AGO)
     state.targets._since_ms = LONG_AGO
     for view in state.repairs._views.values():
         for lack in view.lacks.values():

@@ -158,7 +158,8 @@ class DataStates:
     def _of_leader(self, world: DataWorld) -> Iterator[Event]:
         left = world.budget
         if left["downs"]:
-            yield from (("down", target) for target in world.state.targets.lost(world.md.map().targets, world.now_ms))
+            targets = {target.id: target for target in world.md.map().targets}
+            yield from (("down", target) for target in world.state.targets.lost(targets, world.now_ms))
         seen = world.digests[MD], world.digests[LEADER]
         yield from ((name,) for name in _DUTIES if (name, *seen) not in self._idle)
         if left["leaders"]:

@@ -71,7 +71,7 @@ def name_of(peer: str) -> str:
 
 def holders_differ(owner: str, who: str) -> bool:
     """Whether certificates prove both holders, and these differ."""
-    return is_proof(owner) and is_proof(who) and owner != who
+    return owner != who and is_proof(owner) and is_proof(who)
 
 
 def ends_at(der: bytes) -> datetime.datetime:

@@ -180,7 +180,7 @@ def test_a_group_moves_off_a_target_whose_class_was_changed():
 
 
 def plan(map_):
-    steps = rebalancing.plan(MapIndex(map_), {group.id: 0 for group in map_.groups})
+    steps = rebalancing.moved_apart(MapIndex(map_))
     while True:
         try:
             next(steps)

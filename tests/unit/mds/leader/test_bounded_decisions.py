@@ -7,6 +7,7 @@ from harness.counted import Steps
 from harness.invented import CAPACITY, DISKS_PER_SERVER, InventedCluster, groups, targets
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import TargetState
+from shoalfs.mds.redundancy import rebalancing
 from shoalfs.mds.redundancy.map_planner import TARGET_RETURN_MS
 
 DISKS = 2_400
@@ -120,3 +121,25 @@ def test_what_cannot_be_replaced_keeps_nothing_else_from_it():
     cluster.set_states(TargetState.OUT, 1)
     cluster.rest(60)
     assert all(1 not in group.holders for group in cluster.map().groups if group.id >= 40)
+
+
+def test_one_map_is_searched_once_for_copies_that_are_too_close(monkeypatch):
+    searched, search = [], rebalancing.moved_apart
+    monkeypatch.setattr(rebalancing, "moved_apart", lambda index: searched.append(index.epoch) or search(index))
+    few = targets(3 * DISKS_PER_SERVER)
+    cluster = InventedCluster(few, groups(few))
+    cluster.rest(60)
+    cluster.set_states(TargetState.UP, 1)
+    cluster.rest(60)
+    assert searched == [cluster.index().epoch - 1, cluster.index().epoch]
+
+
+def test_those_that_report_in_time_are_not_looked_at(disks, spread):
+    cluster = InventedCluster(disks, spread)
+    cluster.beat()
+    for session in range(1, 1_001):
+        cluster.state.sessions.opened(session, "mount", cluster.now_ms)
+    with Steps() as counted:
+        cluster.decide(cluster.rounds.expire_sessions())
+        cluster.decide(cluster.rounds.note_lost_targets())
+    assert counted.count < 1_000

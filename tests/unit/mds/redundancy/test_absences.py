@@ -48,7 +48,7 @@ def test_target_is_not_replaced_for_as_long_as_its_server_is_opening_it():
     assert changes(2 * m.ABSENCE_TOLD_MS) == []
     assert changes(5 * m.ABSENCE_TOLD_MS) == [m.SetTargetState(3, OUT)], "its server has fallen silent"
     table.registered(3, 1_000)
-    assert 3 not in table.lost(view(UP, UP, UP).index.targets.values(), 1_001), "it is open, and has not reported yet"
+    assert 3 not in table.lost(view(UP, UP, UP).index.targets, 1_001), "it is open, and has not reported yet"
 
 
 def test_nobody_is_replaced_while_most_are_down():

@@ -28,21 +28,21 @@ def test_a_silent_target_is_lost_and_a_reporting_one_is_not():
     table = TargetTable()
     table.lead(0)
     table.report(report(TWO), 5_000)
-    assert table.lost([target(ONE), target(TWO)], TARGET_DOWN_MS) == []
-    assert table.lost([target(ONE), target(TWO)], TARGET_DOWN_MS + 1) == [ONE]
+    assert table.lost(map_of(target(ONE), target(TWO)).targets, TARGET_DOWN_MS) == []
+    assert table.lost(map_of(target(ONE), target(TWO)).targets, TARGET_DOWN_MS + 1) == [ONE]
 
 
 def test_a_target_that_reports_its_failure_is_lost_at_once():
     table = TargetTable()
     table.lead(0)
     table.report(report(ONE, "fdatasync: EIO"), 1)
-    assert table.lost([target(ONE)], 1) == [ONE]
+    assert table.lost(map_of(target(ONE)).targets, 1) == [ONE]
 
 
 def test_a_target_that_is_down_already_is_not_declared_again():
     table = TargetTable()
     table.lead(0)
-    assert table.lost([target(ONE, TargetState.DOWN), target(TWO, TargetState.OUT)], 10**9) == []
+    assert table.lost(map_of(target(ONE, TargetState.DOWN), target(TWO, TargetState.OUT)).targets, 10**9) == []
 
 
 def test_garbage_is_done_when_every_holder_confirmed():
