@@ -5,6 +5,9 @@ Runs are evicted whole, so the bound counts exactly the memory that is held.
 
 A large run is *spent* when as many bytes were read of it as it has. On a mount the kernel has them then, so only a few
 spent runs are kept: a stream goes through the same few buffers, and pushes nothing else out.
+
+A run may also be what the mount has just *written*. These have a quarter of the cache at most, and beyond that replace
+one another: however much is written, the rest keeps what was fetched.
 """
 
 from collections import OrderedDict
@@ -17,6 +20,7 @@ PieceId: TypeAlias = ChunkId | tuple[ChunkId, int]
 """A whole chunk, or the fragment of a chunk at a place."""
 
 _LARGE_BYTES: Final = MIB
+_WRITTEN_SHARE: Final = 4
 
 
 class Run(NamedTuple):
@@ -48,6 +52,8 @@ class BlockCache:
         self.spent_runs_max: int | None = None
         self._unread_bytes: dict[tuple[PieceId, int], int] = {}  # of the large runs that are not spent
         self._spent: dict[tuple[PieceId, int], None] = {}  # the oldest first
+        self._written: OrderedDict[tuple[PieceId, int], None] = OrderedDict()  # likewise
+        self._written_bytes = 0
 
     def get(self, chunk: PieceId, block: int) -> memoryview | None:
         run = self._by_block.get((chunk, block))
@@ -111,6 +117,16 @@ class BlockCache:
         while self.size_bytes > self.limit_bytes:
             self._evict(self._runs.popitem(last=False)[1])
 
+    def put_written(self, run: Run) -> None:
+        room_bytes = self.limit_bytes // _WRITTEN_SHARE - len(run.data)
+        if room_bytes < 0:
+            return
+        while self._written_bytes > room_bytes:
+            self._evict(self._runs.pop(next(iter(self._written))))
+        self.put(run)
+        self._written[run.chunk, run.first] = None
+        self._written_bytes += len(run.data)
+
     def clear(self) -> None:
         while self._runs:
             self._evict(self._runs.popitem()[1])
@@ -119,6 +135,9 @@ class BlockCache:
         self.size_bytes -= len(run.data)
         self._unread_bytes.pop((run.chunk, run.first), None)
         self._spent.pop((run.chunk, run.first), None)
+        if (run.chunk, run.first) in self._written:
+            del self._written[run.chunk, run.first]
+            self._written_bytes -= len(run.data)
         for block in run.blocks:
             if self._by_block.get((run.chunk, block)) is run:
                 del self._by_block[run.chunk, block]

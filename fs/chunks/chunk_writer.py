@@ -18,6 +18,7 @@ from shoalfs.fs.base.backoff import Backoff
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.interfaces import Chunks, Metadata, Stored
 from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
+from shoalfs.fs.chunks.block_cache import BlockCache, Run
 from shoalfs.fs.chunks.encoding import Pieces, prepare
 from shoalfs.fs.chunks.failed_targets import FailedTargets
 from shoalfs.fs.chunks.placement import Placement
@@ -25,12 +26,14 @@ from shoalfs.fs.chunks.replication import Copies, Replication, Replicator
 from shoalfs.mds.messages import Inode, PlacementGroup, Receipt
 from shoalfs.transport.base.errors import ChunkMissing, PosixError, Retry, ShoalError, TargetDown, TargetFull
 from shoalfs.transport.base.ids import ChunkId, PoolId, TargetId, chunk_id
-from shoalfs.transport.base.limits import GET_MANY_CHUNK_BYTES_MAX
+from shoalfs.transport.base.limits import CLOSED_BYTES_MAX, GET_MANY_CHUNK_BYTES_MAX, KIB
 
 STORE_ATTEMPTS_MAX: Final = 32  # groups tried for one chunk, with pauses if targets do not answer
 PUTS_IN_FLIGHT_MAX: Final = 16  # chunks that one mount stores at one time; 64 MiB of default chunks fill 10 Gbit/s
 SMALL_PUTS_IN_FLIGHT_MAX: Final = 128
 SYNC_CHUNKS_MAX: Final = 1_000  # ids in one SYNC
+
+_CACHED_BYTES_MIN: Final = 4 * KIB  # the cache does not count what it takes to keep track of a chunk
 
 
 class Unsynced(NamedTuple):
@@ -41,6 +44,8 @@ class Unsynced(NamedTuple):
 
 
 class ChunkWriter:
+    """``cache``, if it is set, gets the chunks of small files."""
+
     def __init__(
         self,
         metadata: Metadata,
@@ -49,6 +54,7 @@ class ChunkWriter:
         counters: Counter[str],
         replication: Replication = "fanout",
     ) -> None:
+        self.cache: BlockCache | None = None
         self._metadata = metadata
         self._bad = bad
         self._chunks = chunks
@@ -101,9 +107,18 @@ class ChunkWriter:
                 chunk = chunk_id(group.id, await self._metadata.chunk_sequence())
                 receipts, errors = await self._put(group, chunk, inode, offset_bytes, pieces, durable=durable)
                 if len(receipts) >= self._current().min_ack(inode.pool):
+                    self._keep(chunk, offset_bytes, pieces)
                     return Stored(chunk, pieces.chunk_hash, receipts, pieces.fragments)
                 await self._recover(errors, pauses)
         raise errors[0] if errors else TargetDown("too few targets answered for min_ack")
+
+    def _keep(self, chunk: ChunkId, offset_bytes: int, pieces: Pieces) -> None:
+        """Of larger files the kernel keeps the pages (`fs/fuse/written_pages.py`)."""
+        if self.cache is None or not _CACHED_BYTES_MIN <= pieces.chunk_bytes <= CLOSED_BYTES_MAX - offset_bytes:
+            return
+        for place, (payload, _) in enumerate(pieces.each[: pieces.pool.data]):
+            piece = (chunk, place) if pieces.fragments else chunk
+            self.cache.put_written(Run(piece, 0, memoryview(_joined(payload))))
 
     async def sync(
         self, held: Mapping[ChunkId, Collection[TargetId]], need: Mapping[ChunkId, int]
@@ -232,3 +247,11 @@ class ChunkWriter:
                 *await self._sync_batch(target, chunks[:half]),
                 *await self._sync_batch(target, chunks[half:]),
             ]
+
+
+def _joined(payload: Sequence[memoryview]) -> bytes:
+    """In a buffer that has nothing else. A file that was written with one call is not copied for that."""
+    whole = payload[0].obj
+    return (
+        whole if len(payload) == 1 and isinstance(whole, bytes) and len(whole) == len(payload[0]) else b"".join(payload)
+    )

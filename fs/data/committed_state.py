@@ -27,6 +27,8 @@ class CommittedState:
         # This mount and another client changed the file concurrently: the kernel's pages may match neither version.
         # Cleared when they are invalidated.
         self.mixed = False
+        # The file was empty, and each change since was made by this mount, unless it is ``mixed``.
+        self.is_own = not inode.size_bytes
         # The inode before another client changed the bytes and left size and mtime as they were, which is all that the
         # kernel compares.
         self.before_hidden_change: Inode | None = None
@@ -117,6 +119,7 @@ class CommittedState:
     def reshaped(self, inode: Inode) -> None:
         """This mount changed the size of the file, made holes in it, or cloned into it. The reply does not say whether
         other clients wrote, so the bytes are unknown unless the file is empty."""
+        was_own = self.is_own
         if inode.data_version != self.inode.data_version:
             self.mixed = self.mixed or inode.data_version != self.inode.data_version + 1
             self.forget()
@@ -124,9 +127,11 @@ class CommittedState:
                 self.inline = b""
                 self.extents.truncate(0)
         self._adopt(inode)
+        self.is_own = was_own or not self.inode.size_bytes
 
     def forget(self) -> None:
         """Invalidate the bytes; the attributes stay."""
+        self.is_own = False
         self.inline = None
         self.extents.forget()
 

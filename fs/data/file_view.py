@@ -130,6 +130,12 @@ class FileView:
         return self._contents.mixed
 
     @property
+    def has_own_pages(self) -> bool:
+        """Whether each page that the kernel may have is of :attr:`committed_inode`, because this mount has written and
+        committed all of the file."""
+        return self._contents.is_own and not self._contents.mixed and not self.is_dirty
+
+    @property
     def is_change_hidden(self) -> bool:
         """Whether another client has changed the bytes, and the attributes do not show it to the kernel."""
         return self._contents.before_hidden_change is not None

@@ -15,9 +15,11 @@ import trio
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
+from shoalfs.fs.fuse.errands import TOUCH_ATIME_NS
 from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
 from shoalfs.fs.fuse.root_inode import Root
+from shoalfs.fs.fuse.written_pages import WrittenPages
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.vfs.file_locks import FileLocks
@@ -95,6 +97,7 @@ class Operations(pyfuse3.Operations):
         pages: DirectoryPages,
         timeouts: Timeouts,
         mapped: MappedPages,
+        written: WrittenPages,
         known: KnownFiles | None = None,
         reading: Callable[[InodeId], AbstractContextManager[None]] = lambda ino: nullcontext(),
         *,
@@ -112,6 +115,7 @@ class Operations(pyfuse3.Operations):
         self._known = known
         self._pages = pages
         self._mapped = mapped
+        self._written = written
         self._vfs = vfs
         self._locks = locks
         self._credentials = credentials
@@ -241,6 +245,8 @@ class Operations(pyfuse3.Operations):
         fh: int | None,
         ctx: pyfuse3.RequestContext,
     ) -> pyfuse3.EntryAttributes:
+        if fields.update_atime and attr.st_atime_ns == TOUCH_ATIME_NS:
+            return self._packed(self._written.answer(self._ino(inode)), 0.0, 0.0)
         atime_now, mtime_now = _present_times()
         request = SetAttr(
             who=self._who(ctx),
@@ -352,6 +358,7 @@ class Operations(pyfuse3.Operations):
         current = _current()
         try:
             await self._vfs.files.flush(fh)
+            await self._written.keep(fh)
         finally:
             if current is not None:
                 await self._locks.closed(self._ino(current[2]), wire.flush_owner(current[3]))

@@ -4,14 +4,13 @@ A loader of a model goes from tensor to tensor. The kernel reads a MiB around ea
 so disks and network stand still most of the time. Such faults show as large READs that do not continue one another;
 read(2) of a few KiB at random makes small ones.
 
-Another process does the reading (`fs/fuse/load_file.py`), as any program would. So its pages are as coherent as all
+Another process does the reading (`fs/fuse/errands.py`), as any program would. So its pages are as coherent as all
 others, and no thread of the mount waits for a page (`fs/fuse/kernel_cache.py` says why none may).
 """
 
 import logging
 import os
 import subprocess
-import sys
 from collections import OrderedDict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -19,7 +18,7 @@ from typing import Final
 
 import trio
 
-from shoalfs.fs.fuse import load_file, mountinfo
+from shoalfs.fs.fuse import errands, mountinfo
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.native.read_interface import Seen
 from shoalfs.fs.vfs.connection import Connection
@@ -95,10 +94,10 @@ class MappedFiles:
             return
         finally:
             self._loading.remove(ino)
-        self._counters["mapped_files_loaded" if outcome == load_file.LOADED else "mapped_files_left"] += 1
-        if outcome == load_file.LOADED:
+        self._counters["mapped_files_loaded" if outcome == errands.DONE else "mapped_files_left"] += 1
+        if outcome == errands.DONE:
             self._faults.pop(ino, None)
-        elif outcome == load_file.NOT_ALLOWED:
+        elif outcome == errands.NOT_ALLOWED:
             log.info("mapped files are not loaded ahead: that takes CAP_SYS_ADMIN and CAP_DAC_READ_SEARCH")
             self._is_able = False
 
@@ -106,7 +105,7 @@ class MappedFiles:
         """The exit code. Cancelled: the process is not waited for, because it may wait for this mount."""
         mounted = mountinfo.mounted_at(self._mountpoint, mountinfo.mounts())
         device = "0:0" if mounted is None else mounted.device
-        command = [sys.executable, "-I", "-S", load_file.__file__, self._mountpoint, device, str(ino), str(pid)]
+        command = errands.command("load", self._mountpoint, device, ino, pid)
         process = await trio.lowlevel.open_process(command, stdin=subprocess.DEVNULL, cwd="/")
         try:
             return await process.wait()

@@ -39,6 +39,7 @@ from shoalfs.fs.fuse.profiler import Profiler
 from shoalfs.fs.fuse.raw_handlers import NativeOps
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
 from shoalfs.fs.fuse.root_inode import Root, find_root
+from shoalfs.fs.fuse.written_pages import WrittenPages
 from shoalfs.fs.handover.succession import HELD_BYTES, Inheritance, Mounted, Succession
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
@@ -277,8 +278,10 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
     vfs, known = parts.vfs, None
     if options.untold:
         known = KnownFiles(vfs.files, handles, pages, kernel)
+    written = WrittenPages(options.mountpoint, connection, handles, vfs.attributes)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(parts.run)
+        nursery.start_soon(written.run)
         nursery.start_soon(kernel.run)
         if budget.ceiling_bytes:
             nursery.start_soon(MemoryGuard(budget.ceiling_bytes, connection.metadata, connection.files).run)
@@ -290,10 +293,10 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
                     takeover.attach(held, kernel, keeps_names=bool(options.entry_timeout_ms))
                     locks = held.restore(connection, parts, kernel, nursery)
                 root = await find_root(vfs, options.subdir) if mount.before is None else Root(mount.before.root)
-                operations, native = _handlers(mount, parts, root, locks, known)
+                operations, native = _handlers(mount, parts, root, locks, known, written)
                 Profiler(operations, {} if native is None else native.handlers, root, parts.cache, handles).offer()
                 async with _reading_natively(mount, connection, pages):
-                    await _answer_kernel(mount, root, operations, native)
+                    await _answer_kernel(mount, root, operations, native, written)
         finally:
             with trio.move_on_after(_FLUSH_AT_END_S):
                 await parts.end()
@@ -311,7 +314,7 @@ def _reading_natively(mount: _Mount, connection: Connection, pages: PageVersions
 
 
 def _handlers(
-    mount: _Mount, parts: Parts, root: Root, locks: FileLocks, known: KnownFiles | None
+    mount: _Mount, parts: Parts, root: Root, locks: FileLocks, known: KnownFiles | None, written: WrittenPages
 ) -> tuple[Operations, NativeOps | None]:
     """The handlers for pyfuse3, and for the native extension if it is there."""
     options, kernel, vfs = mount.options, mount.kernel, parts.vfs
@@ -328,6 +331,7 @@ def _handlers(
         pages,
         timeouts,
         MappedPages(mount.handles, vfs.files.write),
+        written,
         known,
         kernel.reading,
         always=always,
@@ -347,14 +351,16 @@ def _handlers(
     return operations, native
 
 
-async def _answer_kernel(mount: _Mount, root: Root, operations: Operations, native: NativeOps | None) -> None:
+async def _answer_kernel(
+    mount: _Mount, root: Root, operations: Operations, native: NativeOps | None, written: WrittenPages
+) -> None:
     """Answer requests of the kernel until the filesystem is unmounted, from outside or because of ``mount.end``."""
     options, kernel, held, before = mount.options, mount.kernel, mount.held, mount.before
     if REGISTRY.is_timing:
         metrics.time_handlers(operations)
     mount.end.defer()
     resumed = None if held is None or before is None else takeover.Resumed(held, operations, fuse_options(options))
-    ours = _begin(options, operations) if resumed is None else resumed.ours
+    ours = written.device = _begin(options, operations) if resumed is None else resumed.ours
     try:
         descriptor = _fuse_descriptor() if resumed is None else resumed.descriptor
         request_loop.install(descriptor, loader.shim)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from shoalfs.fs.fuse.load_file import room_bytes
+from shoalfs.fs.fuse.errands import room_bytes
 from shoalfs.fs.fuse.mapped_files import Faults
 
 MIB = 1 << 20
