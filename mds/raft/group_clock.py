@@ -5,7 +5,8 @@ clock is hours ahead would keep them unchanged for hours. Every message between 
 whose clock is far from most others uses theirs, and clocks that are far off are reported.
 
 A message takes time to arrive, which makes its sender's clock look late. So of the last seconds, the latest clock
-counts.
+counts. After a process stood still, here or there, the first messages are as late as that took. So a clock is reported
+only while its messages have kept coming.
 """
 
 from collections.abc import Collection
@@ -17,6 +18,8 @@ OFF_NS: Final = 10 * 10**9  # smaller differences are normal: messages take time
 _ABSURD_NS: Final = 100 * 365 * 86_400 * 10**9  # no clock is a century off, and no entry can have such a time
 _COUNTS_SECONDS: Final = 10.0
 _FORGOTTEN_SECONDS: Final = 30.0
+_PAUSE_SECONDS: Final = 5.0  # between two messages; a shorter one makes none of them OFF_NS late
+_STEADY_SECONDS: Final = 2.0  # of messages without a pause: those that had waited are through by then
 _UNSURE_SECONDS: Final = 2.0  # after a leadership began: by then every working member has answered
 
 
@@ -30,11 +33,14 @@ class GroupClock:
 
     def __init__(self) -> None:
         self._heard: dict[NodeId, _Heard] = {}  # at most NODE_MAX
+        self._runs: dict[NodeId, tuple[float, float]] = {}  # the first and last message since each one's last pause
 
     def heard(self, node: NodeId, ahead_ns: int, now: float) -> None:
         """Record a message of this node, whose clock was ``ahead_ns`` ahead of the one here."""
         if abs(ahead_ns) > _ABSURD_NS:
             return
+        first, last = self._runs.get(node, (now, now))
+        self._runs[node] = (now if now - last > _PAUSE_SECONDS else first), now
         known = self._heard.get(node)
         if known is None or ahead_ns >= known.ahead_ns or now - known.at > _COUNTS_SECONDS:
             self._heard[node] = _Heard(ahead_ns, now)
@@ -50,7 +56,8 @@ class GroupClock:
     def off(self, node: NodeId, voters: Collection[NodeId], now: float) -> dict[NodeId, int]:
         """How far each clock that is off is ahead of most others, negative if behind. ``node`` is this one. Empty while
         a voter that was not heard yet could change the result."""
-        ahead = self._ahead(voters, now)
+        steady = [other for other, (first, last) in self._runs.items() if last - first >= _STEADY_SECONDS]
+        ahead = self._ahead([other for other in steady if other in voters], now)
         middle = _correction_ns(ahead.values())
         apart = {other: ahead_ns - middle for other, ahead_ns in {node: 0, **ahead}.items()}
         off = {other: ahead_ns for other, ahead_ns in apart.items() if abs(ahead_ns) > OFF_NS}

@@ -12,7 +12,8 @@ OWN = 1_800_000_000 * S
 def clock(**ahead_s):
     made = GroupClock()
     for name, seconds in ahead_s.items():
-        made.heard(int(name[1:]), seconds * S, 100.0)
+        for now in (97.0, 98.0, 99.0, 100.0):
+            made.heard(int(name[1:]), seconds * S, now)
     return made
 
 
@@ -59,10 +60,28 @@ def test_messages_that_were_delayed_for_long_make_no_clock_late():
     for node in (2, 3):
         heard.heard(node, -60 * S, 105.0)
     assert heard.off(1, [2, 3], 106.0) == {}
-    for node in (2, 3):
-        heard.heard(node, -60 * S, 111.0)
+    for now in range(106, 112):
+        for node in (2, 3):
+            heard.heard(node, -60 * S, now)
     assert heard.off(1, [2, 3], 112.0) == {1: 60 * S}
     assert heard.off(1, [2, 3], 200.0) == {}, "nothing was heard for long"
+
+
+@pytest.mark.parametrize("stopped", [(3,), (2, 3)], ids=["a follower", "the leader"])
+@pytest.mark.parametrize("stopped_s", [11, 25, 600])
+def test_messages_that_have_waited_for_a_stopped_process_name_no_clock(stopped, stopped_s):
+    heard, now = clock(n2=0, n3=0), 100.0 + stopped_s
+    for second in range(101, int(now) + 1):
+        for node in {2, 3}.difference(stopped):
+            heard.heard(node, 0, second)
+    for node in stopped:
+        heard.heard(node, -stopped_s * S, now)
+    assert heard.off(1, [2, 3], now) == {}
+    assert heard.off(1, [2, 3], now + 5) == {}, "it may have been their last one"
+    for second in range(5):
+        for node in (2, 3):
+            heard.heard(node, 0, now + second)
+        assert heard.off(1, [2, 3], now + second) == {}
 
 
 def test_what_no_clock_shows_is_not_stamped():
