@@ -82,7 +82,8 @@ class ReReplication:
     def __init__(self, bytes_per_s: int) -> None:
         self.bytes_per_s = bytes_per_s
         self._views: dict[TargetId, TargetView] = {}
-        self._lack_counts: dict[TargetId, int] = {}  # after each target's last comparison
+        self._lack_counts: dict[TargetId, int] = {}  # after the last comparison of each target that can copy
+        self._lack_counts_epoch = NEVER  # of the map by which they can
         self._recent: deque[tuple[int, int]] = deque()  # (time, bytes) of copies in the last _SPEED_WINDOW_MS
         self.group_bytes: dict[PgId, int] = {}  # of the chunks in use, as of the last sweep of a member
         self.copied_chunks = 0
@@ -92,6 +93,7 @@ class ReReplication:
         """Leadership begins: nothing is known yet."""
         self._views.clear()
         self._lack_counts.clear()
+        self._lack_counts_epoch = NEVER
         self._recent.clear()
         self.group_bytes.clear()
         self.copied_chunks = self.copied_bytes = 0
@@ -101,9 +103,11 @@ class ReReplication:
     def heard(self, txn: ReadTxn, index: MapIndex, report: TargetReport, now_ms: int) -> Comparison | None:
         """Process a report of a target. Returns its inventory if that is the part which comes next; the caller has it
         compared, and calls :meth:`compared`."""
+        self._pass_over_dead(index)
         view = self._views.get(report.target)
         if view is None or view.target_epoch != report.epoch:
             view = self._views[report.target] = TargetView(report.epoch, room_ms=now_ms)
+            self._lack_counts.pop(report.target, None)
         for chunk in report.copied:
             lack = view.drop(chunk)
             if lack is not None:
@@ -168,6 +172,20 @@ class ReReplication:
             # Of a group that it joined meanwhile, the sweep has seen a part at most.
             seen = (group for group in index.member_of(asked.target) if index.groups[group].epoch <= view.swept_epoch)
             self.group_bytes.update((group, view.sweep_bytes[group]) for group in seen)
+
+    def _pass_over_dead(self, index: MapIndex) -> None:
+        """A target that is down or out copies nothing, so it takes no share of LACKS_SHARED. What it lacks stays known
+        until others replace it, because it tells how many copies are left."""
+        if index.epoch == self._lack_counts_epoch:
+            return
+        self._lack_counts_epoch = index.epoch
+        for number in self._views.keys() - index.targets.keys():
+            del self._views[number]
+            self._lack_counts.pop(number, None)
+        for number, target in index.unusual.items():
+            if target.state in (TargetState.DOWN, TargetState.OUT) and number in self._views:
+                self._lack_counts.pop(number, None)
+                self._views[number].drop_moved(index, number)
 
     def _lacks_max(self, target: TargetId, view: TargetView) -> int:
         """What others leave of LACKS_SHARED, and enough for its orders. Copies that have failed do not count, so that
@@ -260,8 +278,7 @@ class ReReplication:
         view = self._views.get(target)
         if view is None or not view.lacks:
             return ()
-        for chunk in [chunk for chunk in view.lacks if not index.is_member(target, chunk_pg(chunk))]:
-            view.drop(chunk)  # its group has moved, or its pool was removed
+        view.drop_moved(index, target)
         wanted = [chunk for chunk, lack in view.lacks.items() if lack.ordered]
         if len(wanted) < count and self._room(view, now_ms) > 0:
             wanted += self._choose(index, view, count - len(wanted), now_ms, answers)

@@ -103,6 +103,12 @@ class TargetView:
             if lack.no_room:
                 lack.no_room, lack.not_before_ms = False, now_ms
 
+    def drop_moved(self, index: MapIndex, target: TargetId) -> None:
+        """Forget what it lacks of groups that have left it, or whose pool was removed."""
+        moved = {group for group, count in self.lacking.items() if count and not index.is_member(target, group)}
+        for chunk in [chunk for chunk in self.lacks if chunk_pg(chunk) in moved] if moved else ():
+            self.drop(chunk)
+
     def drop(self, chunk: ChunkId) -> Lack | None:
         lack = self.lacks.pop(chunk, None)
         if lack is not None:

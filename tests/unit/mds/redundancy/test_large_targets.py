@@ -118,3 +118,33 @@ def test_time_left_counts_what_is_not_listed_yet_and_groups_that_wait(large, mon
     before_bytes = status().uncompared_bytes
     large.cluster.apply(Proposal(m.Op.SET_TARGET_STATE, [m.SetTargetState(staying, m.TargetState.DRAINING)]))
     assert status().uncompared_bytes == before_bytes + len(large.cluster.index().member_of(staying)) * group_bytes
+
+
+@pytest.mark.parametrize("end", ["down", "out", "registers again"])
+def test_targets_that_cannot_copy_leave_their_share_to_others(end, monkeypatch):
+    monkeypatch.setattr(re_replication, "LACKS_SHARED", 500)
+    large = Large(12)
+    large.disks[1].chunks, large.disks[2].chunks = array("Q"), array("Q")
+    large.report(1)
+    if end == "registers again":
+        with large.cluster.store.read() as txn:
+            hear(large.repairs, txn, large.cluster.index(), m.TargetReport(1, 2, 1, 0, 0), large.cluster.now_ms)
+    else:
+        large.cluster.apply(Proposal(m.Op.SET_TARGET_STATE, [m.SetTargetState(1, m.TargetState[end.upper()])]))
+    large.report(2)
+    assert large.repairs.status(large.cluster.index(), large.cluster.now_ms, lambda t: t == 2).missing_chunks == 500
+
+
+def test_what_a_dead_target_lacks_is_forgotten_when_others_replace_it(large, monkeypatch):
+    monkeypatch.setattr(re_replication, "LACKS_PER_TARGET_MAX", re_replication.LACKS_SHARED)
+    group = large.cluster.map().groups[-1]
+    dead = group.targets[2]
+    large.disks[dead].chunks = array("Q")
+    large.report(dead)
+    lacking = large.repairs._views[dead].lacking
+    others = lacking.total() - lacking[group.id]
+    assert lacking[group.id] == PER_GROUP
+    large.cluster.apply(Proposal(m.Op.SET_TARGET_STATE, [m.SetTargetState(dead, m.TargetState.DOWN)]))
+    _, staying, _ = large.move_last_group()
+    large.report(staying)
+    assert len(large.repairs._views[dead].lacks) == others
