@@ -238,8 +238,10 @@ class MapIndex:
     def is_awaited(self, target: TargetId) -> bool:
         """Whether a change of the map waits for the target to be complete: it came back, or one of its groups is
         moving."""
-        if self.targets[target].state is TargetState.SYNCING:
-            return True
+        return self.targets[target].state is TargetState.SYNCING or self.has_moving(target)
+
+    def has_moving(self, target: TargetId) -> bool:
+        """Whether one of its groups is moving."""
         return bool(self.moving) and not self.moving.keys().isdisjoint(self.member_of(target))
 
     def needed_epoch(self, target: TargetId) -> int:

@@ -103,7 +103,8 @@ class ReReplication:
     def heard(self, txn: ReadTxn, index: MapIndex, report: TargetReport, now_ms: int) -> Comparison | None:
         """Process a report of a target. Returns its inventory if that is the part which comes next; the caller has it
         compared, and calls :meth:`compared`."""
-        self._pass_over_dead(index)
+        if index.epoch != self._lack_counts_epoch:
+            self._pass_over_dead(index)
         view = self._views.get(report.target)
         if view is None or view.target_epoch != report.epoch:
             view = self._views[report.target] = TargetView(report.epoch, room_ms=now_ms)
@@ -176,10 +177,8 @@ class ReReplication:
     def _pass_over_dead(self, index: MapIndex) -> None:
         """A target that is down or out copies nothing, so it takes no share of LACKS_SHARED. What it lacks stays known
         until others replace it, because it tells how many copies are left."""
-        if index.epoch == self._lack_counts_epoch:
-            return
         self._lack_counts_epoch = index.epoch
-        for number in self._views.keys() - index.targets.keys():
+        for number in [*filterfalse(index.targets.__contains__, self._views)]:
             del self._views[number]
             self._lack_counts.pop(number, None)
         for number, target in index.unusual.items():
@@ -247,7 +246,7 @@ class ReReplication:
         is_urgent = is_first or not view.has_seen_all(index, target)
         is_large = view.chunks >= DETOUR_CHUNKS_MIN
         # Until the first sweep has ended, no group was seen, and those that move come first.
-        if is_urgent and is_large and view.groups.detour is None and (not is_first or index.is_awaited(target)):
+        if is_urgent and is_large and view.groups.detour is None and (not is_first or index.has_moving(target)):
             due = next((group for group in view.unseen(index, target) if group.leaving or not is_first), None)
             view.groups.detour = None if due is None else Detour.of(due.id)
         if view.groups.detour is not None:
