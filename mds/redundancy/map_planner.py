@@ -39,7 +39,7 @@ _HOLDING = _IN_SERVICE | {TargetState.DRAINING}
 
 # How much one pass looks at, for each kind of change: a few milliseconds.
 CAUGHT_UP_STEPS: Final = 2_500  # groups of targets that are syncing
-SETTLED_STEPS: Final = 1_000  # groups that move
+SETTLED_STEPS: Final = 250  # groups that move
 REPLACED_STEPS: Final = 12_000  # targets that could replace others
 RESIZED_STEPS: Final = 5_000  # groups whose size is looked at
 REBALANCED_STEPS: Final = 1_500  # as rebalancing counts them

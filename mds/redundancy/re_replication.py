@@ -19,8 +19,8 @@ A group that no file uses needs no sweep. If this leader dies, nothing is lost f
 """
 
 from bisect import bisect_left, bisect_right
-from collections import Counter, deque
-from collections.abc import Callable, Iterable
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator
 from itertools import filterfalse
 from typing import Final, NamedTuple
 
@@ -61,6 +61,7 @@ Answers = Callable[[TargetId], bool]
 
 
 class _Copies(NamedTuple):
+    chunks: list[ChunkId]  # of one group, and the same targets lack them
     good: list[TargetId]  # as good_copies
     spare: int  # as MapIndex.spare
 
@@ -301,23 +302,20 @@ class ReReplication:
             for chunk, lack in view.lacks.items()
             if not lack.ordered and lack.not_before_ms <= now_ms and lack.is_certain(now_ms)
         ]
-        copies = self._copies_of(index, due, answers)
         # A chunk without any good copy comes last: its target can only find out that it has it after all.
-        due.sort(key=lambda chunk: copies[chunk].spare or len(index.targets))
         chosen: list[ChunkId] = []
-        for chunk in due:
-            if len(chosen) >= count or view.room_bytes <= 0:
-                break
+        for alike in sorted(self._copies_of(index, due, answers), key=lambda some: some.spare or len(index.targets)):
             # All targets that are read from: one, or as many as it takes to rebuild a fragment.
-            asked = copies[chunk].good[: index.pool_of(chunk_pg(chunk)).data]
-            sources = [self._views[source] for source in asked if source in self._views]
-            if any(self._room(source, now_ms) <= 0 for source in sources):
-                continue
-            lack = view.lacks[chunk]
-            lack.ordered = True
-            for busy in (view, *sources):
-                busy.room_bytes -= lack.chunk_bytes
-            chosen.append(chunk)
+            asked = alike.good[: index.pool_of(chunk_pg(alike.chunks[0])).data]
+            involved = [view, *(self._views[source] for source in asked if source in self._views)]
+            for chunk in alike.chunks[: count - len(chosen)]:
+                if any(self._room(one, now_ms) <= 0 for one in involved):
+                    break
+                lack = view.lacks[chunk]
+                lack.ordered = True
+                for one in involved:
+                    one.room_bytes -= lack.chunk_bytes
+                chosen.append(chunk)
         return chosen
 
     def _room(self, view: TargetView, now_ms: int) -> float:
@@ -338,13 +336,13 @@ class ReReplication:
         ]
         return sorted(found, key=lambda t: index.targets[t].state is TargetState.SYNCING)
 
-    def _copies_of(self, index: MapIndex, chunks: Iterable[ChunkId], answers: Answers) -> dict[ChunkId, _Copies]:
-        """For many chunks. Those of one group that the same targets lack have the same copies."""
-        by_group: dict[PgId, list[ChunkId]] = {}
+    def _copies_of(self, index: MapIndex, chunks: Iterable[ChunkId], answers: Answers) -> Iterator[_Copies]:
+        """For many chunks, at little cost for each."""
+        by_group: defaultdict[int, list[ChunkId]] = defaultdict(list)
         for chunk in chunks:
-            by_group.setdefault(chunk_pg(chunk), []).append(chunk)
-        found: dict[ChunkId, _Copies] = {}
-        for group, there in by_group.items():
+            by_group[chunk >> CHUNK_SEQUENCE_BITS].append(chunk)
+        for there in by_group.values():
+            group = chunk_pg(there[0])
             alike = [there]
             for view in filter(None, map(self._views.get, index.groups[group].holders)):
                 if view.lacking[group]:
@@ -352,8 +350,7 @@ class ReReplication:
                     alike = [part for some in alike for cut in (filter, filterfalse) if (part := [*cut(lacks, some)])]
             for some in alike:
                 good = self.good_copies(index, some[0], answers)
-                found |= dict.fromkeys(some, _Copies(good, index.spare(some[0], good)))
-        return found
+                yield _Copies(some, good, index.spare(some[0], good))
 
     # --- state of targets --------------------------------------------------------------------------------------------
 
@@ -380,8 +377,9 @@ class ReReplication:
         ]
         # A copy missing on a target that does not respond waits for that target, or for others to replace it.
         lacks = {(target, chunk): lack for target, chunk, lack in known if answers(target)}
-        left = self._copies_of(index, (chunk for _, chunk, _ in known), answers)
-        copies = Counter(found.spare for found in left.values())
+        found = self._copies_of(index, (chunk for _, chunk, _ in known), answers)
+        spare = {chunk: alike.spare for alike in found for chunk in alike.chunks}
+        copies = Counter(spare.values())
         while self._recent and self._recent[0][0] <= now_ms - _SPEED_WINDOW_MS:
             self._recent.popleft()
         since_ms = now_ms - self._recent[0][0] if self._recent else 0
@@ -404,7 +402,7 @@ class ReReplication:
             eta_s=0 if not lacks and not left_bytes else left_bytes // bytes_per_s + 1 if bytes_per_s else None,
             checked_percent=int(100 * sum(checked) / len(checked)) if checked else 100,
             full_targets=tuple(sorted(full)),
-            moving_chunks=sum(left[chunk].spare > index.pool_of(chunk_pg(chunk)).parity for _, chunk in lacks),
+            moving_chunks=sum(spare[chunk] > index.pool_of(chunk_pg(chunk)).parity for _, chunk in lacks),
             uncompared_bytes=uncompared_bytes,
         )
 
