@@ -14,7 +14,7 @@ from shoalfs.transport.base.ids import ChunkId
 from shoalfs.transport.base.limits import BLOCK_BYTES, CHUNK_BYTES_DEFAULT, MIB
 
 RUN_BYTES_MAX: Final = 8 * MIB
-_SHORT_RUNS: Final = 4  # while fewer are on their way, a run has one chunk
+_SHORT_RUNS: Final = 8  # while fewer are on their way, a run has one chunk
 _GAP_BYTES_MAX: Final = BLOCK_BYTES  # the head of a record lies between the data of two chunks
 
 

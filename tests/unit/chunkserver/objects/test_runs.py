@@ -19,7 +19,7 @@ def whole(place: int, *, number: int = 1, size_bytes: int = 4 * MIB) -> Part:
 def test_the_first_runs_are_short_and_later_ones_longer():
     parts = [whole(place) for place in range(40)]
     lengths = [len(run) for run in joined(parts, 0)][:-1]
-    assert lengths[:4] == [1] * 4
+    assert lengths[:8] == [1] * 8
     assert lengths == sorted(lengths)
     assert lengths[-1] == len(joined(parts, 100)[0]) == RUN_BYTES_MAX // (4 * MIB)
 
