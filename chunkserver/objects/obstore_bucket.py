@@ -34,9 +34,7 @@ WRITE_S: Final = 60.0
 _BEAT_S: Final = 8.0  # for small objects that are written again and again: the next one is as good
 _JOINED_BYTES: Final = 256 * KIB  # ranges closer than this are one request: the gap costs less than a round trip
 _TRIED_BYTES_MAX: Final = 64 * KIB  # small objects, such as that of each term, show what the ETags of a store are
-_PIECE_BYTES: Final = (
-    512 * KIB
-)  # of a stream: obstore clears and fills each, which is cheap within the processor's cache
+_PIECE_BYTES: Final = MIB  # of a stream, at least: each costs a hand-over between threads, and a READ has as much
 _FILE_PIECE_BYTES: Final = 4 * MIB
 _LISTED_AT_ONCE: Final = 1_000
 _T = TypeVar("_T")

@@ -42,30 +42,42 @@ class JoinedReads:
         self._store = store
         self._in_thread = in_thread
         self._gathered: list[_Get] = []
+        self._waiting: set[_Get] = set()
+        self._has_ended = False
         self._came = trio.Event()
         self._under_way = 0  # runs
 
     async def get(self, chunk: ChunkId, offset_bytes: int, length_bytes: int) -> Unverified | None:
         """The blocks that cover the range. None: it has to be read alone. Raises TargetDown."""
+        if self._has_ended:
+            return None
         get = _Get((chunk, offset_bytes, length_bytes))
+        self._waiting.add(get)
         self._gathered.append(get)
         self._came.set()
         try:
             await get.ended.wait()
         finally:
             get.ended.set()
+            self._waiting.remove(get)
         result, get.result = get.result, None  # or its run would keep the bytes in memory
         if isinstance(result, ShoalError):
             raise result
         return result
 
     async def run(self) -> Never:
-        async with trio.open_nursery() as nursery:
-            while True:
-                await self._came.wait()
-                await trio.sleep(_GATHER_S)
-                gets, self._gathered, self._came = self._gathered, [], trio.Event()
-                nursery.start_soon(self._serve, gets)
+        """When this is cancelled, all GETs are left to the target, which says why it is out of service."""
+        try:
+            async with trio.open_nursery() as nursery:
+                while True:
+                    await self._came.wait()
+                    await trio.sleep(_GATHER_S)
+                    gets, self._gathered, self._came = self._gathered, [], trio.Event()
+                    nursery.start_soon(self._serve, gets)
+        finally:
+            self._has_ended = True
+            for get in self._waiting:
+                get.end(None)
 
     async def _serve(self, gets: Sequence[_Get]) -> None:
         try:

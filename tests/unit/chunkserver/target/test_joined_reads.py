@@ -179,6 +179,23 @@ async def test_a_run_for_which_nobody_waits_is_broken_off(world_with_data):
     assert [call for call, _ in world.bucket.calls].count("piece") == 4, "those of the first chunk"
 
 
+async def test_no_get_waits_for_a_target_that_has_ended(world_with_data, autojump_clock):
+    async def no_free_thread(*_) -> None:
+        await trio.sleep_forever()
+
+    joined = joined_reads.JoinedReads(world_with_data[1], no_free_thread)
+
+    async def serve_for_a_second() -> None:
+        with trio.move_on_after(1):
+            await joined.run()
+
+    with trio.fail_after(2):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(serve_for_a_second)
+            assert await joined.get(1, 0, MIB) is None
+        assert await joined.get(1, 0, MIB) is None
+
+
 @pytest.fixture
 def world_with_data(tmp_path, bucket):
     world = World(tmp_path)
