@@ -32,6 +32,7 @@
 #include "handshake.h"
 #include "kept_opens.h"
 #include "lease_clock.h"
+#include "lines.h"
 #include "made_handover.h"
 #include "makes.h"
 #include "names.h"
@@ -338,6 +339,7 @@ PyMODINIT_FUNC PyInit__fuse_shim(void)
         entries_methods,
         kept_opens_methods,
         lease_clock_methods,
+        lines_methods,
         made_handover_methods,
         makes_methods,
         names_methods,

@@ -1,40 +1,14 @@
 #define _GNU_SOURCE
 #include "pieces.h"
 
-#include <dlfcn.h>
-#include <endian.h>
 #include <fcntl.h>
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
 
-#define BLOCK_HASH_BYTES 8
 #define POSITION_MAX ((uint64_t)1 << 62)
 
 enum { HASHES_UNKNOWN, HASHES_COPYING, HASHES_VERIFIED };
-
-struct hash_128 { /* XXH128_hash_t of xxhash.h */
-    uint64_t low, high;
-};
-
-static uint64_t (*xxh3_64)(const void *, size_t);
-static struct hash_128 (*xxh3_128)(const void *, size_t);
-
-bool hash_with(const char *library)
-{
-    void *handle = dlopen(library, RTLD_NOW | RTLD_LOCAL);
-
-    if (!handle)
-        return false;
-    xxh3_64 = dlsym(handle, "XXH3_64bits_dispatch"); /* on x86 it chooses the widest vectors that the processor has */
-    if (!xxh3_64)
-        xxh3_64 = dlsym(handle, "XXH3_64bits");
-    xxh3_128 = dlsym(handle, "XXH3_128bits");
-    if (!xxh3_64 || !xxh3_128)
-        return false;
-    (void)xxh3_64((char[PAGE_BYTES]){0}, PAGE_BYTES); /* it chooses in its first long call, without a lock */
-    return true;
-}
 
 static uint64_t round_up(uint64_t bytes, uint64_t unit)
 {
@@ -49,15 +23,18 @@ static size_t hashes_bytes(const struct place *at)
 /* The place comes from a chunkserver, the rest from the metadata service. */
 static bool is_possible(const struct place *at)
 {
-    return at->chunk_bytes <= CHUNK_BYTES_MAX && at->chunk_offset < at->chunk_bytes && at->length &&
-           at->length <= at->chunk_bytes - at->chunk_offset && at->offset <= POSITION_MAX &&
-           at->position <= POSITION_MAX && at->data_offset <= BLOCK_BYTES && at->hashes_offset <= at->data_offset &&
+    if (at->chunk_bytes > CHUNK_BYTES_MAX || at->chunk_offset >= at->chunk_bytes || !at->length ||
+        at->length > at->chunk_bytes - at->chunk_offset || at->offset > POSITION_MAX)
+        return false;
+    if (at->line)
+        return at->copy.permit_bytes <= PERMIT_BYTES_MAX;
+    return at->position <= POSITION_MAX && at->data_offset <= BLOCK_BYTES && at->hashes_offset <= at->data_offset &&
            hashes_bytes(at) <= at->data_offset - at->hashes_offset;
 }
 
 struct piece *piece_new(const struct place *at)
 {
-    struct piece *piece = is_possible(at) ? calloc(1, sizeof *piece + hashes_bytes(at)) : NULL;
+    struct piece *piece = is_possible(at) ? calloc(1, sizeof *piece + (at->line ? 0 : hashes_bytes(at))) : NULL;
 
     if (piece) {
         piece->at = *at;
@@ -92,6 +69,22 @@ void segment_release(struct segment *segment)
     }
 }
 
+void source_use(struct source source)
+{
+    if (source.line)
+        line_use(source.line);
+    else
+        source.segment->users++;
+}
+
+void source_release(struct source source)
+{
+    if (source.line)
+        line_release(source.line);
+    else
+        segment_release(source.segment);
+}
+
 size_t piece_room(size_t length)
 {
     return round_up(length, BLOCK_BYTES) + BLOCK_BYTES;
@@ -109,18 +102,13 @@ static const unsigned char *block_hashes(struct piece *piece, const struct segme
 {
     const struct place *at = &piece->at;
     int unknown = HASHES_UNKNOWN;
-    struct hash_128 hash;
-    uint64_t canonical[2];
 
     if (piece->hashes_are == HASHES_VERIFIED)
         return piece->hashes;
     if (!read_pages(segment, buffer, at->data_offset, at->position))
         return NULL;
     memcpy(spare, buffer + at->hashes_offset, hashes_bytes(at));
-    hash = xxh3_128(spare, hashes_bytes(at));
-    canonical[0] = htobe64(hash.high);
-    canonical[1] = htobe64(hash.low);
-    if (memcmp(canonical, at->chunk_hash, sizeof canonical))
+    if (!hashes_fit(spare, hashes_bytes(at), at->chunk_hash))
         return NULL;
     if (atomic_compare_exchange_strong(&piece->hashes_are, &unknown, HASHES_COPYING)) {
         memcpy(piece->hashes, spare, hashes_bytes(at));
@@ -129,24 +117,39 @@ static const unsigned char *block_hashes(struct piece *piece, const struct segme
     return spare;
 }
 
-const char *piece_read(struct piece *piece, const struct segment *segment, uint64_t offset, size_t length, char *buffer)
+/* Both fill ``buffer`` with the blocks from ``start`` on, and return the chunk's verified hashes, or NULL. */
+
+static const unsigned char *from_segment(struct piece *piece, const struct segment *segment, uint64_t start, size_t size,
+                                         char *buffer, unsigned char *spare)
+{
+    const unsigned char *hashes = block_hashes(piece, segment, buffer, spare);
+
+    return hashes && read_pages(segment, buffer, size, piece->at.position + piece->at.data_offset + start) ? hashes : NULL;
+}
+
+static const unsigned char *from_server(const struct place *at, struct line *line, uint64_t start, size_t size, char *buffer,
+                                        unsigned char *spare)
+{
+    struct get get = {&at->copy, start, size, buffer, spare, 0};
+    const unsigned char *hashes = line_get(line, &get) ? decode_hashes(spare, get.control_bytes, hashes_bytes(at)) : NULL;
+
+    return hashes && hashes_fit(hashes, hashes_bytes(at), at->chunk_hash) ? hashes : NULL;
+}
+
+const char *piece_read(struct piece *piece, struct source source, uint64_t offset, size_t length, char *buffer)
 {
     const struct place *at = &piece->at;
-    unsigned char spare[CHUNK_BYTES_MAX / BLOCK_BYTES * BLOCK_HASH_BYTES];
-    const unsigned char *hashes = block_hashes(piece, segment, buffer, spare);
+    unsigned char spare[CONTROL_BYTES_MAX];
+    const unsigned char *hashes;
     uint64_t first = offset - at->offset + at->chunk_offset;
     uint64_t start = first / BLOCK_BYTES * BLOCK_BYTES, stop = round_up(first + length, BLOCK_BYTES);
+    size_t size = (stop < at->chunk_bytes ? stop : at->chunk_bytes) - start;
 
-    if (stop > at->chunk_bytes)
-        stop = at->chunk_bytes;
-    if (!hashes || !read_pages(segment, buffer, stop - start, at->position + at->data_offset + start))
+    if (source.line)
+        hashes = from_server(at, source.line, start, size, buffer, spare);
+    else
+        hashes = from_segment(piece, source.segment, start, size, buffer, spare);
+    if (!hashes || !blocks_fit(buffer, size, hashes + start / BLOCK_BYTES * BLOCK_HASH_BYTES))
         return NULL;
-    for (uint64_t block = start; block < stop; block += BLOCK_BYTES) {
-        size_t size = stop - block < BLOCK_BYTES ? stop - block : BLOCK_BYTES;
-        uint64_t canonical = htobe64(xxh3_64(buffer + (block - start), size));
-
-        if (memcmp(&canonical, hashes + block / BLOCK_BYTES * BLOCK_HASH_BYTES, BLOCK_HASH_BYTES))
-            return NULL;
-    }
     return buffer + (first - start);
 }

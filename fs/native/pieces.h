@@ -1,6 +1,6 @@
 /*
- * Pieces of files that lie in segments on this machine, and how they are read: in whole blocks, each verified against the
- * hash that the metadata has of its chunk (transport/base/checksum.py). Any thread may call these functions.
+ * Pieces of files, and how they are read from a segment on this machine or from a chunkserver: in whole blocks, each verified
+ * against the hash that the metadata has of its chunk. Any thread may call these functions.
  */
 #pragma once
 
@@ -9,18 +9,22 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#include "frames.h"
+#include "hashes.h"
+#include "line.h"
+
 #define PAGE_BYTES 4096
-#define BLOCK_BYTES 65536
-#define CHUNK_BYTES_MAX (64u << 20)
 
 /* The fields of `Piece` in fs/native/read_interface.py. There is no padding, so two can be compared as bytes. */
 struct place {
     uint64_t offset, length; /* in the file */
     uint64_t chunk_offset, chunk_bytes;
-    unsigned char chunk_hash[16];
+    unsigned char chunk_hash[CHUNK_HASH_BYTES];
     uint64_t segment;                    /* its key among those that were lent */
     uint64_t position;                   /* of the chunk's record in the segment */
     uint64_t hashes_offset, data_offset; /* in the record */
+    uint64_t line;                       /* its key; 0: the piece lies in a segment. Else only ``copy`` says where */
+    struct copy copy;
 };
 
 struct piece {
@@ -28,7 +32,7 @@ struct piece {
     atomic_uint users;
     atomic_bool is_bad;     /* a read of it has failed */
     atomic_int hashes_are;  /* see pieces.c */
-    unsigned char hashes[]; /* of all blocks of the chunk */
+    unsigned char hashes[]; /* of all blocks of the chunk, if it lies in a segment */
 };
 
 struct segment {
@@ -36,8 +40,11 @@ struct segment {
     atomic_uint users;
 };
 
-/* Take xxHash from this shared library, once, before anything is read. False: it has none. */
-bool hash_with(const char *library);
+/* Where a piece is read from: one of the two. */
+struct source {
+    struct segment *segment;
+    struct line *line;
+};
 
 /* With one user. NULL: there is no memory, or no record can lie there. */
 struct piece *piece_new(const struct place *at);
@@ -47,9 +54,12 @@ void piece_release(struct piece *piece);
 struct segment *segment_new(int fd);
 void segment_release(struct segment *segment);
 
+void source_use(struct source source);
+void source_release(struct source source);
+
 /* How much of a buffer piece_read() fills for so many bytes, at most. */
 size_t piece_room(size_t length);
 
 /* Returns where in ``buffer``, which begins a page, these bytes of the file are, verified. They must lie in the piece.
- * NULL: they cannot be read, or are others. Waits for the disk. */
-const char *piece_read(struct piece *piece, const struct segment *segment, uint64_t offset, size_t length, char *buffer);
+ * NULL: they cannot be read, or are others. Waits for the disk or the server. */
+const char *piece_read(struct piece *piece, struct source source, uint64_t offset, size_t length, char *buffer);

@@ -1,20 +1,33 @@
-"""What Python and ``reads.c`` say to each other. The docstrings of the functions are there. Pure."""
+"""What Python and ``reads.c`` and ``lines.c`` say to each other. The docstrings of the functions are there. Pure."""
 
+from enum import IntEnum
 from typing import NamedTuple, Protocol
 
 
 class Piece(NamedTuple):
-    """An extent, and where the record of its chunk lies. ``segment``: the key under which that is lent."""
+    """An extent, and where its chunk is: in a record of a segment, or at a target that a line leads to. ``segment`` and
+    ``line`` are the keys under which these are lent; one of them is 0."""
 
     offset_bytes: int
     length_bytes: int
     chunk_offset_bytes: int
     chunk_bytes: int
     chunk_hash: bytes
-    segment: int
-    position_bytes: int
-    hashes_offset_bytes: int
-    data_offset_bytes: int
+    segment: int = 0
+    position_bytes: int = 0
+    hashes_offset_bytes: int = 0
+    data_offset_bytes: int = 0
+    line: int = 0
+    target: int = 0
+    chunk: int = 0
+    permit: bytes = b""
+
+
+class LineState(IntEnum):
+    OPEN = 0
+    CLOSED = 1  # by the server or the network
+    LATE = 2  # an answer has not come in time
+    GARBLED = 3  # something came that is no answer to a GET
 
 
 class Seen(NamedTuple):
@@ -34,8 +47,20 @@ class Withdrawals(Protocol):
     def withdraw_all_pieces(self) -> None: ...
 
 
-class Reads(Withdrawals, Protocol):
-    def begin_reads(self, xxhash: bytes, threads: int, pieces: int, returned: int, seen: int, /) -> bool: ...
+class Lines(Protocol):
+    def use_tls(self, library: bytes, /) -> bool: ...
+
+    def lend_line(self, key: int, fd: int, finished: bytes, patience_ms: int, /) -> bool: ...
+
+    def recall_line(self, key: int, /) -> None: ...
+
+    def line_status(self, key: int, /) -> tuple[int, int]: ...
+
+
+class Reads(Withdrawals, Lines, Protocol):
+    def begin_reads(
+        self, xxhash: bytes, threads: int, pieces: int, cache_blocks: int, returned: int, seen: int, /
+    ) -> bool: ...
 
     def believe_until(self, boottime_s: float, /) -> None: ...
 

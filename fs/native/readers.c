@@ -23,7 +23,7 @@ struct slot {
     enum state state;
     uint64_t serial; /* of the job; a thread that finds another one has lost its READ */
     double taken_s;
-    struct read_job job; /* QUEUED: the slot uses its pieces and segments; from then on the thread does */
+    struct read_job job; /* QUEUED: the slot uses its pieces and sources; from then on the thread does */
 };
 
 struct reader {
@@ -59,7 +59,7 @@ static void release_parts(const struct read_job *job)
 {
     for (size_t i = 0; i < job->count; i++) {
         piece_release(job->parts[i].piece);
-        segment_release(job->parts[i].segment);
+        source_release(job->parts[i].source);
     }
 }
 
@@ -107,7 +107,7 @@ static bool read_parts(const struct read_job *job, char *buffer, struct iovec *f
 {
     for (size_t i = 0; i < job->count; i++) {
         const struct read_part *part = &job->parts[i];
-        const char *bytes = piece_read(part->piece, part->segment, part->offset, part->length, buffer);
+        const char *bytes = piece_read(part->piece, part->source, part->offset, part->length, buffer);
 
         if (!bytes) {
             part->piece->is_bad = true;
@@ -222,7 +222,7 @@ bool readers_take(const struct read_job *job)
     *slot = (struct slot){QUEUED, ++pool.serial, now_s(), *job};
     for (size_t i = 0; i < job->count; i++) {
         job->parts[i].piece->users++;
-        job->parts[i].segment->users++;
+        source_use(job->parts[i].source);
     }
     if (pool.idle_count)
         idle = pool.idle[--pool.idle_count];

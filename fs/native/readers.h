@@ -1,7 +1,7 @@
 /*
- * Threads that wait for the disk, so that the thread that serves the kernel need not. Each READ that they take is answered
- * exactly once: by one of them, with verified bytes; by Python, to which it is returned if that fails or takes too long; or
- * with EIO when the session ends.
+ * Threads that wait for disks and chunkservers, so that the thread that serves the kernel need not. Each READ that they take
+ * is answered exactly once: by one of them, with verified bytes; by Python, to which it is returned if that fails or takes too
+ * long; or with EIO when the session ends.
  *
  * The threads touch nothing but their job, and never the interpreter. All functions here are for the thread that serves.
  */
@@ -29,7 +29,7 @@ struct read_job {
     size_t count;
     struct read_part {
         struct piece *piece;
-        struct segment *segment;
+        struct source source;
         uint64_t offset;
         size_t length;
     } parts[PARTS_MAX];
@@ -40,7 +40,7 @@ void readers_begin(unsigned threads_max, int wake);
 /* Answers what is unanswered with EIO. Afterwards no thread writes to the kernel or to ``wake``. Waits for no disk. */
 void readers_end(void);
 
-/* Becomes a user of the job's pieces and segments. False: there is no room, or a disk hangs. */
+/* Becomes a user of the job's pieces and sources. False: there is no room, or a disk hangs. */
 bool readers_take(const struct read_job *job);
 
 /* Takes a READ that was returned. False: there is none. */

@@ -5,9 +5,11 @@
 #include <string.h>
 
 #include "lease_clock.h"
+#include "lines.h"
 #include "node_table.h"
 #include "read_log.h"
 #include "readers.h"
+#include "scattered.h"
 
 #define FILES_MAX 16384
 #define SEGMENTS_MAX 1024
@@ -17,6 +19,7 @@ struct file {
     uint64_t size;
     struct piece **pieces; /* Invariant: in the order of their offsets, and none overlaps another */
     size_t count;
+    struct streams streams;
 };
 
 struct lent {
@@ -46,9 +49,17 @@ static size_t first_behind(const struct file *file, uint64_t offset)
     return low;
 }
 
-static bool find_parts(struct read_job *job)
+static bool find_source(const struct place *at, struct source *source)
 {
-    const struct file *file = node_table_find(&files, job->request.header.nodeid);
+    const struct lent *lent = at->line ? NULL : node_table_find(&segments, at->segment);
+
+    *source = (struct source){lent ? lent->segment : NULL, at->line ? lines_find(at->line) : NULL};
+    return source->segment || source->line;
+}
+
+/* False: Python has to offer or lend something first. */
+static bool find_parts(const struct file *file, struct read_job *job, bool *is_remote)
+{
     uint64_t offset = job->request.body.offset, size = job->request.body.size, end;
 
     if (!file || offset >= file->size || !size || size > READ_BYTES_MAX)
@@ -56,13 +67,14 @@ static bool find_parts(struct read_job *job)
     end = file->size - offset < size ? file->size : offset + size;
     for (size_t i = first_behind(file, offset); offset < end; i++) {
         struct piece *piece = i < file->count ? file->pieces[i] : NULL;
-        const struct lent *lent = piece ? node_table_find(&segments, piece->at.segment) : NULL;
+        struct source source;
         uint64_t stop;
 
-        if (!lent || piece->at.offset > offset || piece->is_bad || job->count == PARTS_MAX)
+        if (!piece || piece->at.offset > offset || piece->is_bad || job->count == PARTS_MAX || !find_source(&piece->at, &source))
             return false;
         stop = piece->at.offset + piece->at.length < end ? piece->at.offset + piece->at.length : end;
-        job->parts[job->count++] = (struct read_part){piece, lent->segment, offset, stop - offset};
+        job->parts[job->count++] = (struct read_part){piece, source, offset, stop - offset};
+        *is_remote |= source.line != NULL;
         offset = stop;
     }
     return true;
@@ -72,13 +84,18 @@ bool read_from_disk(const struct fuse_in_header *header, const void *body, size_
 {
     static uint64_t last_declined; /* each request for Python is shown here twice */
     struct read_job job = {.request.header = *header};
-    bool is_taken;
+    struct file *file = node_table_find(&files, header->nodeid);
+    const struct fuse_read_in *read = &job.request.body;
+    bool is_offered, is_remote = false, is_left, is_taken;
 
     if (size != sizeof job.request.body || header->unique == last_declined)
         return false;
     memcpy(&job.request.body, body, size);
-    is_taken = header->unique != last_returned && find_parts(&job) && lease_left_s() > 0 && readers_take(&job);
-    read_log_note(&job.request, is_taken);
+    is_offered = header->unique != last_returned && find_parts(file, &job, &is_remote) && lease_left_s() > 0;
+    is_left = is_offered && is_remote && !is_scattered(&file->streams, header->nodeid, read->offset, read->size);
+    is_taken = is_offered && !is_left && readers_take(&job);
+    if (!is_left || read->size >= SCATTERED_BYTES_MAX) /* a small one would only lead to the same offer again */
+        read_log_note(&job.request, is_taken);
     if (!is_taken)
         last_declined = header->unique;
     return is_taken;
@@ -124,29 +141,31 @@ void reads_end(void)
     read_log_over(-1);
     forget_files();
     forget_segments();
+    lines_end();
     pieces_max = 0;
 }
 
 /* --- what Python sees --------------------------------------------------------------------------------------------- */
 
-static const char begin_reads_doc[] = "begin_reads(xxhash, threads, pieces, returned, seen) -> bool\n\n"
+static const char begin_reads_doc[] = "begin_reads(xxhash, threads, pieces, cache_blocks, returned, seen) -> bool\n\n"
     "Read with at most so many threads, keep at most so many pieces, and verify with the shared library at the path xxhash. "
-    "False if that has no xxHash: then no offer is taken. Two eventfds are written to until the session ends: returned when a "
-    "READ waits to be served again, and seen when there is something for seen_reads().";
+    "False if that has no xxHash: then no offer is taken. cache_blocks: the size of Python's cache. Two eventfds are written "
+    "to until the session ends: returned when a READ waits to be served again, seen when seen_reads() has something.";
 
 static PyObject *begin_reads(PyObject *self, PyObject *args)
 {
     const char *library;
-    unsigned threads, pieces;
+    unsigned threads, pieces, cache_blocks;
     int returned, seen;
 
     (void)self;
-    if (!PyArg_ParseTuple(args, "yIIii", &library, &threads, &pieces, &returned, &seen))
+    if (!PyArg_ParseTuple(args, "yIIIii", &library, &threads, &pieces, &cache_blocks, &returned, &seen))
         return NULL;
     read_log_over(seen);
     if (!hash_with(library))
         Py_RETURN_FALSE;
     readers_begin(threads, returned);
+    scattered_begin(cache_blocks);
     pieces_max = pieces;
     Py_RETURN_TRUE;
 }
@@ -163,13 +182,16 @@ static PyObject *end_reads(PyObject *self, PyObject *args)
 
 static bool parse_place(PyObject *fields, struct place *at)
 {
-    unsigned long long n[8];
-    const char *hash;
-    Py_ssize_t hash_size;
+    unsigned long long n[11];
+    const char *hash, *permit;
+    Py_ssize_t hash_size, permit_size;
 
-    if (!PyArg_Parse(fields, "(KKKKy#KKKK)", &n[0], &n[1], &n[2], &n[3], &hash, &hash_size, &n[4], &n[5], &n[6], &n[7]))
+    if (!PyArg_Parse(fields, "(KKKKy#KKKKKKKy#)", &n[0], &n[1], &n[2], &n[3], &hash, &hash_size, &n[4], &n[5], &n[6], &n[7],
+                     &n[8], &n[9], &n[10], &permit, &permit_size))
         return false;
-    *at = (struct place){n[0], n[1], n[2], n[3], {0}, n[4], n[5], n[6], n[7]};
+    *at = (struct place){n[0], n[1], n[2], n[3], {0}, n[4], n[5], n[6], n[7], n[8], {n[9], n[10], (uint64_t)permit_size, {0}}};
+    if ((size_t)permit_size <= sizeof at->copy.permit) /* otherwise piece_new() refuses it */
+        memcpy(at->copy.permit, permit, (size_t)permit_size);
     if ((size_t)hash_size == sizeof at->chunk_hash) /* otherwise nothing matches it */
         memcpy(at->chunk_hash, hash, sizeof at->chunk_hash);
     return true;

@@ -1,9 +1,9 @@
 /*
- * Answers READ of large files from the disks of this machine (docs/native.md, "Reads of large files").
+ * Answers READ of large files (docs/data_path.md, "Without Python").
  *
  * Python offers where the pieces of a file lie, and withdraws them before the file changes or its lease ends. It lends the
- * descriptors of segments, for a while. A READ whose bytes are all in offered pieces of lent segments goes to a thread
- * (readers.h); any other goes to Python.
+ * descriptors of segments and connections to chunkservers (lines.h), for a while. A READ whose bytes are all in offered pieces
+ * with a lent source goes to a thread (readers.h), unless Python would fetch it better (scattered.h); any other goes to Python.
  */
 #pragma once
 

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
+import trio
+
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.local_reads import LocalReads
 from shoalfs.fs.base.interfaces import Chunks, Kernel
@@ -19,10 +21,14 @@ from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.mds.client.ledger import Ledger
 from shoalfs.mds.client.session import MdsClient, PreviousSession, open_session
 from shoalfs.mds.messages import CLIENT, INVALIDATE, LIST_WRITTEN, WRITE_BACK, InodeList
-from shoalfs.transport.base.errors import SessionGone, ShoalError
+from shoalfs.transport.base.errors import PeerUnreachable, SessionGone, ShoalError
+from shoalfs.transport.base.limits import DIAL_TIMEOUT_MS
 from shoalfs.transport.carriers.addresses import Carriers
+from shoalfs.transport.rpc import connection as rpc
 from shoalfs.transport.rpc.client_pool import open_network
+from shoalfs.transport.rpc.payload_budget import PayloadBudget
 from shoalfs.transport.rpc.service import Call, Service
+from shoalfs.transport.wire.link import Link
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
 
 Q = TypeVar("Q")
@@ -31,12 +37,14 @@ A = TypeVar("A")
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """What :class:`~shoalfs.fs.vfs.parts.Parts` are made of."""
+    """What :class:`~shoalfs.fs.vfs.parts.Parts` are made of. ``dial`` makes one more connection to an address, which
+    is greeted and then belongs to the caller."""
 
     metadata: MetadataCache
     files: FileTable
     session: MdsClient
     local: LocalReads
+    dial: Callable[[str], Awaitable[Link]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +76,7 @@ async def connect(
     responds within ``start_ms``; ``on_start_failure`` is called for each failed attempt. ``previous``, ``ledger``:
     see :func:`open_session`. ``has_page_cache``: the kernel caches what this client reads."""
     metadata = MetadataCache(kernel, handles)
-    service = Service()
+    hello, service = Hello(PROTOCOL_VERSION, cluster.id, CLIENT, name), Service()
     service.add(INVALIDATE, _once_restored(ledger, metadata.handle_invalidate))
     service.add(WRITE_BACK, _once_restored(ledger, metadata.write_leases.handle_write_back))
     service.add(LIST_WRITTEN, _once_restored(ledger, partial(_list_written, handles)))
@@ -82,7 +90,7 @@ async def connect(
             table.lose_all(SessionGone())
 
     async with (
-        open_network(cluster.carriers, Hello(PROTOCOL_VERSION, cluster.id, CLIENT, name), service) as network,
+        open_network(cluster.carriers, hello, service) as network,
         open_session(
             network,
             cluster.nodes,
@@ -106,7 +114,16 @@ async def connect(
         if has_page_cache:
             files.reads_into_page_cache()
         async with chunks.reading_locally(files.counters, has_page_cache=has_page_cache) as local:
-            yield Connection(metadata, files, session, local)
+            yield Connection(metadata, files, session, local, partial(_greeted, cluster.carriers, hello, service))
+
+
+async def _greeted(carriers: Carriers, hello: Hello, service: Service, address: str) -> Link:
+    """Raises ShoalError, or UserError if the address can never work."""
+    with trio.move_on_after(DIAL_TIMEOUT_MS / 1000):
+        link = await carriers.dial(address)
+        await rpc.Connection(link, hello, service, PayloadBudget(0), dialler=True).greet()
+        return link
+    raise PeerUnreachable(f"{address}: no connection within {DIAL_TIMEOUT_MS} ms")
 
 
 def _once_restored(

@@ -36,9 +36,10 @@ def _is_mounted(point):
 
 class Certified:
     """One metadata node and three chunkservers; chunks have two copies, and 256 KiB at most. The machine "admin" is an
-    operator."""
+    operator. ``mds``, ``chunkserver``: other lines for these tables. Without ``tls`` the certificates are not used."""
 
-    def __init__(self):
+    def __init__(self, *, tls=True, mds="replicas = 2\nchunk_bytes = 262144", chunkserver=""):
+        self._tls, self._mds_lines, self._chunkserver_lines = tls, mds, chunkserver
         self.root = Path(tempfile.mkdtemp(prefix="shoal-"))
         self.root.chmod(0o711)
         self._port = next(_ports)
@@ -52,7 +53,7 @@ class Certified:
 
     def __enter__(self):
         try:
-            mds = f'listen = "{self.node}"\ndata_dir = "{self.root}/mds-data"\nreplicas = 2\nchunk_bytes = 262144'
+            mds = f'listen = "{self.node}"\ndata_dir = "{self.root}/mds-data"\n{self._mds_lines}'
             self.machine("mds", "metadata", f"[mds]\n{mds}")
             self.start("mds")
             for number in (1, 2, 3):
@@ -62,7 +63,7 @@ class Certified:
                     name,
                     "storage",
                     f'[chunkserver]\nname = "{name}"\nlisten = "tcp:{own_host()}:{self._port + 1 + number}"\n'
-                    f'mds = ["{self.node}"]\nadded_targets = "{self.root}/{name}.added"\n'
+                    f'mds = ["{self.node}"]\nadded_targets = "{self.root}/{name}.added"\n{self._chunkserver_lines}\n'
                     f'[[chunkserver.targets]]\npath = "{self.root}/{name}-data"',
                 )
                 self.start(name)
@@ -113,10 +114,9 @@ class Certified:
         (self.root / f"{name}.pem").write_bytes(certificate)
         (self.root / f"{name}.key").touch(0o600)
         (self.root / f"{name}.key").write_bytes(key)
+        tls = f'[tls]\nca = "{self.root}/ca.pem"\ncert = "{self.root}/{name}.pem"\nkey = "{self.root}/{name}.key"\n'
         Path(self.config(name)).write_text(
-            f'[cluster]\nid = "{_CLUSTER.hex()}"\n'
-            f'[tls]\nca = "{self.root}/ca.pem"\ncert = "{self.root}/{name}.pem"\nkey = "{self.root}/{name}.key"\n'
-            f'[mount]\nmds = ["{self.node}"]\n{tables}\n'
+            f'[cluster]\nid = "{_CLUSTER.hex()}"\n{tls if self._tls else ""}[mount]\nmds = ["{self.node}"]\n{tables}\n'
         )
 
     def config(self, name):
@@ -124,11 +124,11 @@ class Certified:
 
     # --- processes ---------------------------------------------------------------------------------------------------
 
-    def _spawn(self, name, *arguments):
+    def _spawn(self, name, *arguments, program=(sys.executable, "-m", "shoalfs")):
         env = {key: value for key, value in os.environ.items() if not key.startswith("SHOAL_")}
         with open(self.root / f"{name}.log", "ab") as log:
             self._processes[name] = subprocess.Popen(
-                [sys.executable, "-m", "shoalfs", *map(str, arguments)],
+                [*map(str, (*program, *arguments))],
                 cwd="/",
                 env=env,
                 stdin=subprocess.DEVNULL,
@@ -138,6 +138,10 @@ class Certified:
 
     def start(self, name):
         self._spawn(name, "mds" if name == "mds" else "chunkserver", "run", "--config", self.config(name))
+
+    def process(self, name):
+        """Of a server, or of the mount whose point has this name."""
+        return self._processes[name]
 
     def restart(self, name):
         self._processes[name].kill()
@@ -152,11 +156,11 @@ class Certified:
 
         wait_until(is_up, "all targets are up", COMMAND_S)
 
-    def mount(self, name, options=""):
+    def mount(self, name, options="", **program):
         point = self.root / f"mnt{next(_numbers)}"
         point.mkdir()
         self._points.append(point)
-        self._spawn(point.name, "mount", point, *self.mount_arguments(name, options))
+        self._spawn(point.name, "mount", point, *self.mount_arguments(name, options), **program)
         process = self._processes[point.name]
         wait_until(lambda: process.poll() is not None or _is_mounted(point), "it is mounted", COMMAND_S)
         assert process.poll() is None, self.logs()

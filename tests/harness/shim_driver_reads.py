@@ -12,6 +12,7 @@ import select
 import struct
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from harness.gated_hashes import Gate
@@ -47,9 +48,9 @@ class Rig:
         for chunk_bytes in _CHUNKS_BYTES:
             self._store(self.rng.randbytes(chunk_bytes))
         self.returned, self.seen = (os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2))
-        assert not self.shim.begin_reads(b"libc.so.6", 4, PIECES_MAX, self.returned, self.seen)
+        assert not self.shim.begin_reads(b"libc.so.6", 4, PIECES_MAX, 0, self.returned, self.seen)
         assert not self.offer(), "nothing could be verified"
-        assert self.shim.begin_reads(bytes(self.gate.library), 4, PIECES_MAX, self.returned, self.seen)
+        assert self.shim.begin_reads(bytes(self.gate.library), 4, PIECES_MAX, 0, self.returned, self.seen)
         self.shim.lend_segment(SEGMENT, self.fd)
 
     def _store(self, data: bytes) -> None:
@@ -66,8 +67,9 @@ class Rig:
         self.unique += 2
         self.session.ask(READ, self.unique, struct.pack("=QQI20x", 1, offset, size), NODE)
 
-    def _serve_returned(self) -> None:
-        os.eventfd_read(self.returned)
+    def serve_returned(self) -> None:
+        with suppress(BlockingIOError):
+            os.eventfd_read(self.returned)
         buf = Buf()
         while self.shim.serve(8) == 1:
             assert self.session.receive(buf) > 0
@@ -78,7 +80,7 @@ class Rig:
         while not self.passed_on:
             ready, _, _ = select.select([self.session.kernel, self.returned], [], [], 60)
             if self.returned in ready:
-                self._serve_returned()
+                self.serve_returned()
                 continue
             unique, error, data = self.session.answer()
             assert (unique, error) == (self.unique, 0)

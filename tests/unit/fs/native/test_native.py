@@ -9,7 +9,7 @@ from types import ModuleType
 
 import pytest
 
-from harness import shim_driver, shim_driver_reads, shim_fuzz
+from harness import shim_driver, shim_driver_lines, shim_driver_reads, shim_fuzz
 from harness import shim_driver_makes as kernel
 from shoalfs.fs.native import loader
 from shoalfs.fs.native.compile import SOURCES, compile_shim
@@ -66,6 +66,11 @@ def test_requests_and_replies_under_sanitizers(sanitized: tuple[Path, dict[str, 
 def test_reads_of_segments_under_sanitizers(sanitized: tuple[Path, dict[str, str]], tmp_path: Path):
     library, environment = sanitized
     assert drive(shim_driver_reads, library, tmp_path, **environment) == "passed\n"
+
+
+def test_reads_over_lines_and_spoiled_replies_under_sanitizers(sanitized: tuple[Path, dict[str, str]], tmp_path: Path):
+    library, environment = sanitized
+    assert drive(shim_driver_lines, library, tmp_path, 1, 1_500, **environment) == "passed\n"
 
 
 def test_spoiled_requests_under_sanitizers(sanitized: tuple[Path, dict[str, str]]):

@@ -1,0 +1,186 @@
+"""The native extension asks chunkservers itself: programs get what Python would give, whatever these do."""
+
+import os
+import random
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+from harness.certified import Certified
+from harness.cluster import COMMAND_S, require_fuse, shoal, wait_until
+from harness.damage import flipped, occurrences
+from harness.held import needs_resend
+from harness.scraping import MOUNT_METRICS, native_answers, value
+
+KIB, MIB = 1 << 10, 1 << 20
+CONTENT = random.Random(48).randbytes(18 * MIB + 1234)
+OFFSETS = range(17 * MIB + 8 * KIB, MIB, -512 * KIB)  # downwards: no stream; in chunks of all servers
+ELSEWHERE = "local_reads = false"
+
+
+@contextmanager
+def site_with_file(**options):
+    require_fuse()
+    with Certified(chunkserver=ELSEWHERE, **options) as site:
+        site.whole = site.mount("admin")
+        (site.whole / "data").mkdir()
+        store(site.whole / "data/f")
+        yield site
+        site.umount(site.whole)
+
+
+def store(path):
+    with open(path, "wb", buffering=0) as file:
+        file.write(CONTENT)
+        os.fsync(file.fileno())
+
+
+@pytest.fixture(scope="module")
+def site():
+    with site_with_file() as site:
+        yield site
+
+
+def events(name):
+    return value(MOUNT_METRICS, "shoal_mount_events_total", event=name) or 0
+
+
+class Reader:
+    """A file on a new mount, whose cache is too small for it."""
+
+    def __init__(self, site, name="f", *, is_narrowed=False, options=""):
+        self._site, self.machine = site, site.machine(tables='cache_bytes = "1MiB"')
+        if is_narrowed:
+            site.allow(self.machine, "/data", "--read-only")
+        self.point = site.mount(self.machine, f"subdir=/data,metrics={MOUNT_METRICS},{options}")
+        self.fd, self.expected = os.open(self.point / name, os.O_RDONLY), CONTENT
+        self.offsets = OFFSETS
+        os.posix_fadvise(self.fd, 0, 0, os.POSIX_FADV_RANDOM)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        os.close(self.fd)
+        self._site.umount(self.point)
+
+    def read_all_over(self):
+        os.posix_fadvise(self.fd, 0, 0, os.POSIX_FADV_DONTNEED)
+        for offset in self.offsets:
+            assert os.pread(self.fd, 4096, offset) == self.expected[offset : offset + 4096], offset
+
+    def until_native(self, but=0):
+        def is_native():
+            before = native_answers("read")
+            self.read_all_over()
+            return native_answers("read") - before >= len(OFFSETS) - but
+
+        wait_until(is_native, "the extension answers all READs", COMMAND_S)
+
+
+@contextmanager
+def repeating(work):
+    """In four threads, each at least once."""
+    done = threading.Event()
+
+    def repeat():
+        work()
+        while not done.is_set():
+            work()
+
+    with ThreadPoolExecutor(4) as pool:
+        running = [pool.submit(repeat) for _ in range(4)]
+        try:
+            yield
+        finally:
+            done.set()
+    for one in running:
+        one.result()
+
+
+def test_a_narrowed_mount_reads_at_random_natively_and_in_order_with_readahead(site):
+    with Reader(site, is_narrowed=True) as reader:
+        reader.until_native()
+        wait_until(lambda: events("native_gets") >= len(OFFSETS), "the GETs are counted")
+        before = native_answers("read")
+        os.posix_fadvise(reader.fd, 0, 0, os.POSIX_FADV_DONTNEED)
+        assert (reader.point / "f").read_bytes() == CONTENT
+        assert native_answers("read") - before <= 2
+
+
+def test_reads_have_the_bytes_of_the_last_change_elsewhere(site):
+    store(site.whole / "data/changed")
+    with Reader(site, "changed") as reader, open(site.whole / "data/changed", "r+b", buffering=0) as writer:
+        at, before = OFFSETS[3], CONTENT
+        overwritten = CONTENT[:at] + b"new" + CONTENT[at + 3 :]
+
+        def read_either():
+            os.posix_fadvise(reader.fd, 0, 0, os.POSIX_FADV_DONTNEED)
+            for offset in OFFSETS:
+                assert os.pread(reader.fd, 4096, offset) in {one[offset : offset + 4096] for one in (before, after)}
+
+        for change, after in (
+            (lambda: os.pwrite(writer.fileno(), b"new", at), overwritten),
+            (lambda: writer.truncate(OFFSETS[1]), overwritten[: OFFSETS[1]]),
+        ):
+            reader.until_native()
+            with repeating(read_either):
+                change()
+                os.fsync(writer.fileno())
+                assert os.pread(reader.fd, 4096, at) == after[at : at + 4096]
+            reader.expected = before = after
+            reader.read_all_over()
+        reader.until_native(but=2)
+
+
+def test_a_killed_chunkserver_fails_no_read(site):
+    with Reader(site) as reader:
+        reader.until_native()
+        try:
+            with repeating(reader.read_all_over):
+                site.process("disk1").kill()
+                wait_until(lambda: events("native_lines_lost") > 0, "its line ends")
+            reader.until_native()
+        finally:
+            site.restart("disk1")
+            site.wait_up()
+
+
+def test_reads_go_around_a_stopped_chunkserver(site):
+    with Reader(site) as reader, ThreadPoolExecutor(1) as pool:
+        reader.until_native()
+        site.process("disk2").send_signal(signal.SIGSTOP)
+        try:
+            held_up = pool.submit(reader.read_all_over)
+            wait_until(lambda: events("native_lines_lost") > 0, "its line ends")
+            reader.offsets = [offset + 8 * KIB for offset in OFFSETS]  # beside the page that is locked
+            reader.until_native()
+        finally:
+            site.process("disk2").send_signal(signal.SIGCONT)
+        held_up.result()
+    site.wait_up()
+
+
+@needs_resend
+def test_a_handover_fails_no_read(site):
+    with Reader(site, options="holder") as reader:
+        reader.until_native()
+        with repeating(reader.read_all_over):
+            done = shoal("handover", reader.point, "--state", site.root / f"{reader.machine}-state")
+            assert done.returncode == 0, done.stderr
+        reader.until_native()
+
+
+def test_over_plain_tcp_a_damaged_copy_is_read_from_another():
+    with site_with_file(tls=False) as site, Reader(site) as reader, ExitStack() as damage:
+        reader.until_native()
+        returned = events("native_reads_returned")
+        for segment in site.root.glob("disk1-data/segments/*"):
+            places = [at for offset in OFFSETS for at in occurrences(segment, CONTENT[offset : offset + 64])]
+            damage.enter_context(flipped(segment, *places))
+        reader.read_all_over()
+        assert events("native_reads_returned") > returned
+        assert events("chunks_corrupt") + events("chunks_missing") > 0
