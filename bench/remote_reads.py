@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from bench.ladder.load import in_processes
+
 from harness.certified import Certified
 
 KIB, MIB = 1 << 10, 1 << 20

@@ -70,7 +70,8 @@ static bool find_parts(const struct file *file, struct read_job *job, bool *is_r
         struct source source;
         uint64_t stop;
 
-        if (!piece || piece->at.offset > offset || piece->is_bad || job->count == PARTS_MAX || !find_source(&piece->at, &source))
+        if (!piece || piece->at.offset > offset || piece->is_bad || job->count == PARTS_MAX ||
+            !find_source(&piece->at, &source))
             return false;
         stop = piece->at.offset + piece->at.length < end ? piece->at.offset + piece->at.length : end;
         job->parts[job->count++] = (struct read_part){piece, source, offset, stop - offset};

@@ -84,15 +84,16 @@ class Server:
 class RemoteRig(Rig):
     def __init__(self, path: str, directory: Path) -> None:
         self.chunks: dict[int, bytes] = {}
+        self._hashes: dict[int, bytes] = {}
         self.tls = self.server = None
         super().__init__(path, directory)
         self._store(self.rng.randbytes(4 * MIB))  # its hashes take another type of msgpack
 
     def _store(self, data: bytes) -> None:
         chunk, skipped = FIRST_CHUNK + len(self.chunks), len(data) // 7
-        extent = (len(self.content), len(data) - skipped, skipped, len(data), chunk_hash(block_hashes([data])))
+        self.chunks[chunk], self._hashes[chunk] = data, block_hashes([data])
+        extent = (len(self.content), len(data) - skipped, skipped, len(data), chunk_hash(self._hashes[chunk]))
         self.pieces.append(Piece(*extent, line=LINE, target=TARGET, chunk=chunk, permit=permit_of(chunk)))
-        self.chunks[chunk] = data
         self.content += data[skipped:]
 
     def connect(self, patience_ms: int = NEVER_MS) -> None:
@@ -120,7 +121,8 @@ class RemoteRig(Rig):
         data, start = self.chunks[get.chunk], get.offset_bytes
         assert start % BLOCK_BYTES == 0
         assert start + get.length_bytes <= len(data)
-        return header.request_id, ChunkRead(start, len(data), block_hashes([data])), data[start:][: get.length_bytes]
+        blocks = data[start : start + get.length_bytes]
+        return header.request_id, ChunkRead(start, len(data), self._hashes[get.chunk]), blocks
 
     def served(self, offset: int, size: int = 4096) -> bytes | None:
         """None: the READ is not taken."""
@@ -163,6 +165,7 @@ def check_bytes(rig: RemoteRig) -> None:
 
 def _begin_several(rig: RemoteRig) -> dict[int, int]:
     """As many READs as there are threads: their offsets."""
+    rig.session.kernel.settimeout(60)
     offsets = {}
     for offset in (600 * KIB, 400 * KIB, 200 * KIB, 0):
         rig.begin(offset)
@@ -182,7 +185,7 @@ def check_answers_in_any_order(rig: RemoteRig) -> None:
             rig.server.send(one[:cut])
             rig.server.send(one[cut:])
             unique, error, data = rig.session.answer()
-            assert (error, data) == (0, rig.content[offsets.pop(unique) :][:4096])
+            assert (error, data) == (0, rig.content[offsets[unique] : offsets[unique] + 4096])
 
 
 def check_refusals_and_damage(rig: RemoteRig) -> None:

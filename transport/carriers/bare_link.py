@@ -24,5 +24,5 @@ def bare(link: Link) -> Bare | None:
         link = link._path
     tls = None
     if isinstance(link, TlsLink):
-        link, tls = link._below, link._tls
+        tls, link = link._tls, link._below
     return Bare(link._sock, tls) if isinstance(link, SocketLink) else None

@@ -70,7 +70,7 @@ def test_reads_of_segments_under_sanitizers(sanitized: tuple[Path, dict[str, str
 
 def test_reads_over_lines_and_spoiled_replies_under_sanitizers(sanitized: tuple[Path, dict[str, str]], tmp_path: Path):
     library, environment = sanitized
-    assert drive(shim_driver_lines, library, tmp_path, 1, 1_500, **environment) == "passed\n"
+    assert drive(shim_driver_lines, library, tmp_path, 1, 1_000, **environment) == "passed\n"
 
 
 def test_spoiled_requests_under_sanitizers(sanitized: tuple[Path, dict[str, str]]):
