@@ -137,14 +137,20 @@ class QuotaLeases:
     def _look_at(self, txn: ReadTxn, session: SessionId, made: set[tuple[InodeId, int, int]]) -> None:
         room, table = _Room(txn), self._coherence.table
         owners = {key for _, uid, gid in made for key in usage.of_owners(uid, gid) if room.is_tight(key)}
+        is_barred_now = not owners.issubset(self._barred.get(session, ()))
         if owners:
             if session not in self._barred:
                 self._barred = {one: why for one, why in self._barred.items() if self._state.sessions.knows(one)}
             self._barred.setdefault(session, {}).update(dict.fromkeys(owners, self._now_ms()))
-        if owners or any(table.writer(parent) == session and room.is_tight_in(parent) for parent, _, _ in made):
-            for directory in table.written_directories(session):
+        leased = (parent for parent, _, _ in made if table.writer(parent) == session)
+        if is_barred_now or any(owners or room.is_tight_in(parent) for parent in leased):
+            for directory in self._written_directories(txn, session):
                 if owners or room.is_tight_in(directory):
                     self._coherence.recall_write(session, directory)
+
+    def _written_directories(self, txn: ReadTxn, session: SessionId) -> set[InodeId]:
+        """Also those whose names are not leased yet: one lookup would let the session create files there."""
+        return _directories(txn, self._coherence.table.written(session))
 
     async def quotas_set(self, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome]) -> None:
         """Recall the leases that the quotas which these commands have set would not have allowed. With the first quota
@@ -164,8 +170,7 @@ class QuotaLeases:
             recalls = [
                 coherence.recall_write(session, directory)
                 for session in (coherence.table.sessions() if takes_all or tight else ())
-                # Also those whose names are not leased yet: one lookup would let the session create files there.
-                for directory in _directories(txn, coherence.table.written(session))
+                for directory in self._written_directories(txn, session)
                 if takes_all or room.is_tight_in(directory)
             ]
         with trio.move_on_after(_RECALLS_S):

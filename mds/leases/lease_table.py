@@ -203,11 +203,6 @@ class LeaseTable:
         held = self._held.get(session)
         return set() if held is None else set(held.writes)
 
-    def written_directories(self, session: SessionId) -> set[InodeId]:
-        """The directories in which the session may create files: it has their write leases, and leases on names."""
-        held = self._held.get(session)
-        return set() if held is None else {ino for ino in held.writes if ino in held.names}
-
     def written_directory(self, session: SessionId, touched: WriteSet) -> InodeId | None:
         """A directory with a name in ``touched``, in which another session may have created files that it has not
         committed."""

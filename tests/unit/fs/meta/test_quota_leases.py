@@ -180,3 +180,31 @@ async def test_refused_chunks_become_garbage_and_the_bytes_are_committed_once_th
         await one.close(handle)
     async with cluster.client() as other:
         assert await other.read_file(b"f") == data
+
+
+async def far_from_its_limit(cluster, one):
+    """A directory with a quota that is not tight yet."""
+    await leased(one)
+    await cluster.quotas.set(b"/", m.Limits(files=1_000_000))
+    parent = await directory(one, b"d")
+    await cluster.quotas.set(b"/d", m.Limits(files=quota_leases.TIGHT_FILES + 200))
+    return parent
+
+
+async def test_quota_that_gets_tight_takes_a_lease_that_came_without_names(cluster, monkeypatch):
+    async with cluster.client(ordered_names=True) as one:
+        parent = await far_from_its_limit(cluster, one)
+        async with cluster.client() as other:
+            beside = await directory(other, b"beside", parent)
+        await one.vfs.lookup(ROOT, parent, b"beside")
+        with one.metadata.cache.asking() as asking:
+            reply = await one.metadata.read(m.LEASE_FREE, m.LeaseFree(one.metadata.session, (beside,), ()))
+            assert reply.body.granted == (beside,)
+            one.metadata.cache.learn_write(asking, beside)
+        await one.own(parent)
+        monkeypatch.setattr(quota_leases, "TIGHT_FILES", 1_000_000)
+        await one.write_file(b"last", b"", parent)
+        await one.metadata.creates.commit_closed()
+        with trio.fail_after(10):
+            while one.metadata.write_leases.keeps(beside):
+                await trio.sleep(0.01)
