@@ -19,7 +19,6 @@ from shoalfs.fs.api.status import FileStatus
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.chunks.chunk_reader import GET_BYTES_MAX
 from shoalfs.fs.data.file_data import FileData
-from shoalfs.fs.data.read_merge import join
 from shoalfs.mds.messages import LOCK_END, Credentials, Lock, LockKind, SetAttr
 from shoalfs.transport.base.buffers import Buffer
 from shoalfs.transport.base.errors import PosixError, ShoalError
@@ -78,8 +77,8 @@ class AsyncFile:
             else:
                 with os_errors(self.path):
                     uploaded = await self._uploaded(file, start, stop)
-                    pieces = uploaded or [join(start, stop, await file.committed.read(start, stop))]
-            for piece in pieces:
+                    pieces = uploaded or [await file.committed.read(start, stop)]
+            for piece in filter(len, pieces):
                 yield piece
                 start += len(piece)
 

@@ -4,18 +4,27 @@ import errno
 import logging
 from collections import Counter
 from functools import partial
+from typing import NamedTuple
 
 from shoalfs.fs.base.gather import all_of, settle_all
 from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.extent_fetcher import ExtentFetcher
-from shoalfs.fs.data.read_merge import extents_of, place
+from shoalfs.fs.data.extent_map import Span
+from shoalfs.fs.data.read_merge import extents_of, join, place
 from shoalfs.mds.messages import Extent
 from shoalfs.transport.base.buffers import Buffer
 from shoalfs.transport.base.errors import PosixError, ShoalError
 
 log = logging.getLogger("shoal.fs.file")
+
+
+class _Located(NamedTuple):
+    """The inline bytes or the spans of a range, and the size of the file in the same version."""
+
+    found: bytes | list[Span]
+    size_bytes: int
 
 
 class CommittedReads:
@@ -35,28 +44,43 @@ class CommittedReads:
         self._contents = contents
         self._fetcher = fetcher
 
-    async def read(self, start: int, end: int) -> list[tuple[int, Buffer]]:
-        """The bytes with their offsets; gaps between them are zeros. Raises PosixError(EIO).
+    async def read(self, start: int, end: int) -> Buffer:
+        """The bytes [start, end), with zeros for holes; fewer if the file ends before in the version that was read.
+        Raises PosixError(EIO).
 
         If a chunk cannot be read, the known extents may be outdated (the chunk was replaced and deleted), or the
         cluster map may be. Both are fetched again, once.
         """
-        failure: ShoalError | None = None
-        for last in (False, True):
-            found = await self._fetcher.committed(start, end)
-            if isinstance(found, bytes):
-                return [(start, found)]
-            extents = extents_of(found)
-            read = await settle_all([partial(self._reader.read, extent) for extent in extents])
-            failure = next((result for result in read if isinstance(result, ShoalError)), None)
-            if failure is None:
-                return list(place(extents, read))
-            if not last:
-                self._counters["reads_repeated"] += 1
-                self._contents.forget()
-                await self._metadata.refresh_map()
-        log.error("inode %d, bytes %d to %d cannot be read: %s", self._contents.inode.ino, start, end, failure)
-        raise PosixError(errno.EIO, str(failure))
+        first = await self._locate(start, end)
+        data = await self._read(start, end, first)
+        if isinstance(data, ShoalError):
+            self._counters["reads_repeated"] += 1
+            self._contents.forget()
+            await self._metadata.refresh_map()
+            second = await self._locate(start, end)
+            if second.size_bytes < min(end, first.size_bytes):
+                # The kernel fills a short reply with zeros if the file was recalled meanwhile. This read began before
+                # the truncation, and the chunks stay for a while.
+                data = await self._read(start, end, first)
+            if isinstance(data, ShoalError):
+                data = await self._read(start, end, second)
+        if isinstance(data, ShoalError):
+            log.error("inode %d, bytes %d to %d cannot be read: %s", self._contents.inode.ino, start, end, data)
+            raise PosixError(errno.EIO, str(data))
+        return data
+
+    async def _locate(self, start: int, end: int) -> _Located:
+        found = await self._fetcher.committed(start, end)
+        return _Located(found, self._contents.inode.size_bytes)
+
+    async def _read(self, start: int, end: int, located: _Located) -> Buffer | ShoalError:
+        end = max(start, min(end, located.size_bytes))
+        if isinstance(located.found, bytes):
+            return join(start, end, [(start, located.found)])
+        extents = extents_of(located.found)
+        read = await settle_all([partial(self._reader.read, extent) for extent in extents])
+        failure = next((result for result in read if isinstance(result, ShoalError)), None)
+        return join(start, end, list(place(extents, read))) if failure is None else failure
 
     async def extents(self, start: int, end: int) -> list[Extent]:
         """The extents in this range, cut to it; all are of the version that is known when this returns. Raises

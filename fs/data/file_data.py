@@ -38,7 +38,6 @@ from shoalfs.fs.data.extent_fetcher import GONE, ExtentFetcher
 from shoalfs.fs.data.file_view import FileView
 from shoalfs.fs.data.merging.merger import Merger
 from shoalfs.fs.data.pending_writes import Backlog, Held, Unit
-from shoalfs.fs.data.read_merge import join
 from shoalfs.fs.data.readahead import Readahead
 from shoalfs.mds.messages import NOW, Allocate, Cloned, CloneRange, Committed, Entry, Inode, Op, SetAttr
 from shoalfs.transport.base.buffers import Buffer
@@ -119,10 +118,7 @@ class FileData(FileView):
             cached = self._services.reader.cached(extent, offset_bytes, end)
             if cached is not None:
                 return cached
-        pieces, gaps = self._in_memory(offset_bytes, end)
-        for found in await all_of([partial(self.committed.read, *gap) for gap in gaps]):
-            pieces += found
-        return join(offset_bytes, end, pieces)
+        return await self._read_layers(offset_bytes, end, self.committed.read)
 
     @property
     def is_lost(self) -> bool:

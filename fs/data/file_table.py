@@ -97,8 +97,8 @@ class FileTable:
                 file.forget()
 
     def reads_into_page_cache(self) -> None:
-        """The kernel keeps what programs have read, so the read cache need not. It drops what they have written to small
-        files when it sees the new mtime, so the read cache keeps that."""
+        """The kernel keeps what programs have read, so the read cache need not. It drops what they have written to
+        small files when it sees the new mtime, so the read cache keeps that."""
         self._services.uploader.cache = self._services.reader.cache
         self._services.reader.cache.spent_runs_max = SPENT_RUNS_MAX
 

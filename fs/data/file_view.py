@@ -1,17 +1,19 @@
 """FileView: the state of one file on this mount, which is its committed state with uncommitted writes applied."""
 
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
 from typing import Final
 
 import msgspec
 
+from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.chunks.chunk_writer import Unsynced
 from shoalfs.fs.data.appends import Appends
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.committer import Committer
 from shoalfs.fs.data.dirty_ranges import DirtyRanges
 from shoalfs.fs.data.pending_writes import Backlog
-from shoalfs.fs.data.read_merge import gaps_in
+from shoalfs.fs.data.read_merge import gaps_in, join
 from shoalfs.mds.messages import Extent, Inode
 from shoalfs.transport.base.buffers import Buffer
 from shoalfs.transport.base.ids import ChunkId, InodeId
@@ -83,8 +85,11 @@ class FileView:
 
     @property
     def size_bytes(self) -> int:
-        committed_bytes = self._contents.inode.size_bytes
-        return max(committed_bytes, self._dirty.end_bytes, self._backlog.end_bytes, self._appends.end_bytes)
+        return max(self._contents.inode.size_bytes, self._uncommitted_end_bytes)
+
+    @property
+    def _uncommitted_end_bytes(self) -> int:
+        return max(self._dirty.end_bytes, self._backlog.end_bytes, self._appends.end_bytes)
 
     @property
     def _cost_bytes(self) -> int:
@@ -195,6 +200,18 @@ class FileView:
     def _syncs_long(self) -> bool:
         """Whether so many committed chunks are not synced that an fsync would take long: store durably from now on."""
         return len(self._committer.undurable) >= UNDURABLE_CHUNKS_MAX
+
+    async def _read_layers(self, start: int, end: int, committed: Callable[[int, int], Awaitable[Buffer]]) -> Buffer:
+        """The bytes [start, end). ``committed`` reads what is not in memory; if it finds that the file was shortened
+        meanwhile, there are fewer."""
+        pieces, gaps = self._in_memory(start, end)
+        written_end = self._uncommitted_end_bytes
+        for (low, high), data in zip(gaps, await all_of([partial(committed, *gap) for gap in gaps]), strict=True):
+            if data:
+                pieces.append((low, data))
+            if low + len(data) < high and high > written_end:
+                end = max(low + len(data), written_end)  # only the last gap reaches beyond what was written here
+        return join(start, end, pieces)
 
     def _in_memory(self, start: int, end: int) -> tuple[list[tuple[int, Buffer]], list[tuple[int, int]]]:
         """The uncommitted parts of [start, end), later writes over earlier ones, and the gaps."""

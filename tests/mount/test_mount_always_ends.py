@@ -78,8 +78,7 @@ def test_reads_end_however_many_wait_for_the_pages_they_fill(cluster: Cluster, m
             reads = all_waiting(pool, Path.read_bytes, paths)
             shorten_all(pool, mnt)
             locks = all_waiting(pool, lock, paths)
-        # A read that has timed out is repeated after the truncation, and the kernel fills its last page with zeros.
-        assert all(read.result() in (data, data[:-1], data[:-1] + b"\0") for read in reads)
+        assert all(read.result() in (data, data[:-1]) for read in reads)
         assert not any(lock.result() for lock in locks)
 
 

@@ -9,7 +9,7 @@ import trio.lowlevel
 import trio.testing
 
 from shoalfs.fs.data.writeback import WRITE_BACK_MS
-from shoalfs.mds.messages import TargetState
+from shoalfs.mds.messages import ROOT_CREDENTIALS, SetAttr, TargetState
 from shoalfs.transport.base.errors import (
     ChunkCorrupt,
     ChunkMissing,
@@ -303,3 +303,48 @@ async def test_a_cancelled_flush_leaves_the_bytes_for_the_next() -> None:
     world.servers.gate = None
     await file.flush(durable=False)
     assert world.service.read_back(file.ino) == data
+
+
+async def shorten(world: World, ino, size_bytes: int) -> None:
+    """By another mount."""
+    await (await world.opened(world.mount(), ino)).setattr(SetAttr(ROOT_CREDENTIALS, ino, size_bytes=size_bytes))
+
+
+async def unread_file(world: World, data: bytes):
+    """Open on a mount that knows none of its extents."""
+    written = await new_file(world, world.mount())
+    await written.write(0, data)
+    await written.flush(durable=False)
+    return await world.opened(world.mount(), written.ino)
+
+
+@pytest.mark.parametrize("size_bytes", [0, 10, CHUNK + 1, 2 * CHUNK - 1])
+async def test_a_read_whose_extents_are_of_a_shorter_file_is_short(size_bytes) -> None:
+    world, data = World(), noise(2 * CHUNK)
+    file = await unread_file(world, data)
+    await shorten(world, file.ino, size_bytes)
+    assert await file.read(0, len(data)) == data[:size_bytes]
+
+
+async def test_a_read_that_meets_a_truncation_keeps_what_was_written_here_behind_it() -> None:
+    world, data = World(), noise(2 * CHUNK)
+    file = await unread_file(world, data)
+    await file.write(CHUNK, b"here")
+    await shorten(world, file.ino, 10)
+    assert await file.read(0, len(data)) == data[:10].ljust(CHUNK, b"\0") + b"here"
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_a_read_that_is_repeated_after_a_truncation_has_the_old_bytes_if_they_are_there(is_deleted) -> None:
+    world, data = World(), noise(2 * CHUNK)
+    file = await unread_file(world, data)
+    await file.committed.extents(0, len(data))
+    cut_off = world.service.files[file.ino].extents[-1].chunk
+    await shorten(world, file.ino, CHUNK - 1)
+
+    def on_get(target, chunk):
+        is_repeated = file.size_bytes < len(data)
+        return ChunkMissing() if chunk == cut_off and (is_deleted or not is_repeated) else None
+
+    world.servers.on_get = on_get
+    assert await file.read(0, len(data)) == (data[: CHUNK - 1] if is_deleted else data)
