@@ -108,6 +108,8 @@ class WriteLeases:
         if self.keeps(ino):
             self._owed.add(ino)
         self.cache.drop_write(ino)
+        if self.creates.has_quotas:
+            self._drop_born_below(ino)
         await self._running.wait()
         ended, done = trio.Event(), False
 
@@ -129,6 +131,16 @@ class WriteLeases:
                 await ended.wait()
         self._owed.discard(ino)  # whatever the reply is, the leader grants the lease to others
         return m.WrittenBack(done and ended.is_set())
+
+    def _drop_born_below(self, directory: InodeId) -> None:
+        """The recall may be for a quota. The leader cannot recall directories that waiting steps make, and in each of
+        them the next one could be born."""
+        steps, above = self.creates.steps, {directory}
+        changed = (inode for ino in steps.inodes if (inode := self.cache.inode(ino)) is not None and inode.is_dir)
+        for inode in sorted(map(steps.shown, changed), key=lambda inode: inode.ino):  # a parent is born first
+            if inode.parent in above:
+                above.add(inode.ino)
+                self.cache.drop_write(inode.ino)
 
     def kept(self) -> tuple[InodeId, ...]:
         """Files with uncommitted bytes under a write lease, directories with pending files, and what steps have

@@ -208,3 +208,19 @@ async def test_quota_that_gets_tight_takes_a_lease_that_came_without_names(clust
         with trio.fail_after(10):
             while one.metadata.write_leases.keeps(beside):
                 await trio.sleep(0.01)
+
+
+async def test_directories_that_are_born_one_in_another_do_not_outrun_the_recall(cluster, monkeypatch):
+    """Each is born with a lease, before the leader knows that it would have to recall it."""
+    async with cluster.client(ordered_names=True) as one:
+        parent = await far_from_its_limit(cluster, one)
+        await one.own(parent)
+        await one.metadata.creates.commit_closed()
+        monkeypatch.setattr(quota_leases, "TIGHT_FILES", 1_000_000)
+        for _ in range(200):
+            steps = one.metadata.names.made
+            parent = (await one.vfs.mkdir(ROOT, parent, b"deeper", 0o777)).ino
+            if one.metadata.names.made == steps:
+                return
+            await trio.sleep(0.002)
+        raise AssertionError("the leader was never asked")
