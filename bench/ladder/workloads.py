@@ -181,6 +181,16 @@ def read_again(tree: Tree, size_kib: int) -> Measured:
     return in_processes(read, tree.shuffled(paths), tree.sizes.procs)
 
 
+def read_written(tree: Tree) -> Measured:
+    """Files of 100 KiB, that were just written and synced; 49 MiB at most."""
+    paths, content = tree.names("written", min(tree.sizes.files, FILES_PER_DIRECTORY)), tree.content(100 * KIB)
+    paths[0].parent.mkdir(parents=True)
+    for path in paths:
+        path.write_bytes(content)
+    subprocess.run(["sync", paths[0].parent], check=True)
+    return in_processes(_reader(tree, 100), paths, 1)
+
+
 def open_latency(tree: Tree) -> Measured:
     """open, read, close of one file after the other, by one process, cold."""
     return read_cold(tree, 4, 1)
@@ -310,10 +320,22 @@ def write_large(tree: Tree) -> Measured:
 
 def read_large(tree: Tree) -> Measured:
     tree.place.make_cold()
+    return _read_large(tree, tree.root / "large")
+
+
+def read_large_written(tree: Tree) -> Measured:
+    path = tree.root / "large written"
+    _write_large(tree, path, tree.sizes.large_mib)
+    measured = _read_large(tree, path)
+    path.unlink()
+    return measured
+
+
+def _read_large(tree: Tree, path: Path) -> Measured:
     digest = hashlib.blake2b(tree.block[8:], digest_size=8).digest()
     buffer = memoryview(bytearray(MIB))
     checked = 0
-    with Stopwatch() as watch, open(tree.root / "large", "rb", buffering=0) as file:
+    with Stopwatch() as watch, open(path, "rb", buffering=0) as file:
         for number in range(tree.sizes.large_mib):
             assert file.readinto(buffer) == MIB
             assert buffer[:8] == number.to_bytes(8, "little")
@@ -429,11 +451,13 @@ def ladder(procs: int) -> list[Workload]:
         Workload("read 4 KiB cold, listed", "files/s", lambda tree: read_listed(tree, 4)),
         Workload("read 4 KiB, 2nd epoch", "files/s", lambda tree: read_again(tree, 4)),
         Workload("read 100 KiB, 2nd epoch", "files/s", lambda tree: read_again(tree, 100)),
+        Workload("read 100 KiB, just written", "files/s", read_written),
         Workload("open+read+close, cold", "files/s", open_latency),
         Workload("rename", "files/s", rename_all),
         Workload("mkdir", "dirs/s", make_directories),
         Workload("rmdir", "dirs/s", remove_directories),
         Workload("write large, fsync", "MiB/s", write_large),
+        Workload("read large, just written", "MiB/s", read_large_written),
         Workload("read large, cold", "MiB/s", read_large),
         Workload("map large, cold", "MiB/s", map_model),
         Workload("read 4 KiB at random", "reads/s", read_random),

@@ -7,7 +7,7 @@ A large run is *spent* when as many bytes were read of it as it has. On a mount 
 spent runs are kept: a stream goes through the same few buffers, and pushes nothing else out.
 
 A run may also be what the mount has just *written*. These have a quarter of the cache at most, and beyond that replace
-one another: however much is written, the rest keeps what was fetched.
+one another: however much is written, the rest keeps what was fetched. One that is spent is dropped at once.
 """
 
 from collections import OrderedDict
@@ -50,7 +50,7 @@ class BlockCache:
         self._runs: OrderedDict[tuple[PieceId, int], Run] = OrderedDict()
         self._by_block: dict[tuple[PieceId, int], Run] = {}
         self.spent_runs_max: int | None = None
-        self._unread_bytes: dict[tuple[PieceId, int], int] = {}  # of the large runs that are not spent
+        self._unread_bytes: dict[tuple[PieceId, int], int] = {}  # of large and of written runs that are not spent
         self._spent: dict[tuple[PieceId, int], None] = {}  # the oldest first
         self._written: OrderedDict[tuple[PieceId, int], None] = OrderedDict()  # likewise
         self._written_bytes = 0
@@ -87,7 +87,9 @@ class BlockCache:
         if self.spent_runs_max is None or key not in self._unread_bytes:
             return
         self._unread_bytes[key] -= size_bytes
-        if self._unread_bytes[key] <= 0:
+        if self._unread_bytes[key] <= 0 and key in self._written:
+            self._evict(self._runs.pop(key))
+        elif self._unread_bytes[key] <= 0:
             del self._unread_bytes[key]
             self._spent[key] = None
             if len(self._spent) > self.spent_runs_max:
@@ -126,6 +128,7 @@ class BlockCache:
         self.put(run)
         self._written[run.chunk, run.first] = None
         self._written_bytes += len(run.data)
+        self._unread_bytes[run.chunk, run.first] = len(run.data)
 
     def clear(self) -> None:
         while self._runs:

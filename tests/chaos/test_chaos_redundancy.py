@@ -15,6 +15,7 @@ from harness.cluster import Cluster, require_fuse, shoal, wait_until
 from harness.damage import occurrences
 from harness.load import Workload
 from harness.parts import configuration, one_line, running
+from harness.workload import stored_bytes
 from shoalfs.fs.admin.connection import call, locate
 from shoalfs.fs.admin.operator_calls import ask_status, mutate
 from shoalfs.fs.cli.targets import describe
@@ -120,7 +121,7 @@ def files(cluster: Cluster, count: int) -> dict[str, bytes]:
 
 def check_files(cluster: Cluster, data: dict[str, bytes]) -> None:
     for name, content in data.items():
-        assert (cluster.point / name).read_bytes() == content
+        assert stored_bytes(cluster.point / name) == content
 
 
 @pytest.fixture
@@ -258,4 +259,4 @@ def test_scrubbing_finds_damage_that_no_reader_met(three: Cluster, load: Workloa
     load.stop()
     wait_until(lambda: shoal("fsck", "--deep", "--state", three.state).returncode == 0, "a good copy took its place")
     load.verify()
-    assert (three.point / "f").read_bytes() == content
+    assert stored_bytes(three.point / "f") == content

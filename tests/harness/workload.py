@@ -62,6 +62,16 @@ def synced_count(journal: Path) -> int:
     return sum(line.startswith('["done"') and line.endswith('"replace"]') for line in lines)
 
 
+def stored_bytes(path: Path) -> bytes:
+    """Not from what a mount has kept of its own writes: it gives that to the kernel once, which is told to drop it."""
+    with open(path, "rb") as file:
+        kept = file.read()
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        file.seek(0)
+        assert file.read() == kept, f"{path}: other bytes are stored than the mount has kept"
+    return kept
+
+
 def verify(tree: Path, journal: Path) -> int:
     """Fail unless ``tree`` is what ``journal`` promises. Returns the number of promises."""
     allowed: dict[str, set[str]] = {f"f{number:02}": {_ABSENT} for number in range(_NAMES)}
@@ -75,7 +85,7 @@ def verify(tree: Path, journal: Path) -> int:
             promises += 1
     for name, digests in allowed.items():
         path = tree / name
-        found = hashlib.sha256(path.read_bytes()).hexdigest() if path.exists() else _ABSENT
+        found = hashlib.sha256(stored_bytes(path)).hexdigest() if path.exists() else _ABSENT
         assert found in digests, f"{name}: {found or 'absent'}, promised {digests}"
     return promises
 

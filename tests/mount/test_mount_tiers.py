@@ -10,6 +10,7 @@ import pytest
 from harness.cluster import Cluster, shoal, wait_until
 from harness.parts import one_line
 from harness.waits import sync
+from harness.workload import stored_bytes
 
 DAY_S = 86_400
 BYTES = os.urandom(300_000)
@@ -59,7 +60,7 @@ def test_a_file_moves_and_comes_back(cluster, mnt, cold):
         cluster.run("tier", "move", mnt, cold, "-r")
         assert places(cluster, mnt) == {"cold": len(BYTES), "metadata": 15}
         assert file.read() == BYTES
-    assert (mnt / "f").read_bytes() == BYTES
+    assert stored_bytes(mnt / "f") == BYTES
     after = (mnt / "f").stat()
     assert (after.st_mtime_ns, after.st_ctime_ns, after) == (before.st_mtime_ns, before.st_ctime_ns, before)
     assert "moved 0 B" in cluster.run("tier", "move", mnt, cold, "-r")

@@ -4,7 +4,6 @@ import errno
 import os
 import random
 import signal
-import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -65,9 +64,16 @@ def until_read_from_pages(path: Path, write: Callable[[], object]) -> None:
     wait_until(is_read_from_pages, "the kernel asks for no bytes")
 
 
+def parent_of(pid: str) -> int:
+    try:
+        return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])
+    except OSError:
+        return 0  # it has ended
+
+
 def errand_of(cluster: Cluster) -> processes.Identity:
     pid = cluster.process_at(cluster.root / "written").pid
-    (child,) = subprocess.run(["pgrep", "-P", str(pid)], capture_output=True, check=True).stdout.split()
+    (child,) = [number for number in filter(str.isdigit, os.listdir("/proc")) if parent_of(number) == pid]
     return processes.identity(int(child))
 
 

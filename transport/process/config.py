@@ -214,7 +214,7 @@ class MountTable(_Table, frozen=True, kw_only=True):
     dirty_bytes: ByteSize = ByteSize(DIRTY_BYTES_DEFAULT)
     """Memory for written data that is not stored yet. Writers wait when it is full."""
     cache_bytes: ByteSize = ByteSize(READ_CACHE_BYTES_DEFAULT)
-    """Memory for data that was read or read ahead."""
+    """Memory for data that was read or read ahead; at most a quarter for small files that were just written."""
     memory: ByteSize | None = None
     """Ceiling for all memory of the mount, at least 256MiB: it lowers `dirty_bytes`, `cache_bytes` and the bounds of
     all tables (docs/holder.md). Not set: none."""
