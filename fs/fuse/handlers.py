@@ -7,7 +7,7 @@ reached pyfuse3 would end the mount.
 import errno
 import functools
 from collections.abc import Callable, Coroutine, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import trio
@@ -16,6 +16,7 @@ from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.errands import TOUCH_ATIME_NS
+from shoalfs.fs.fuse.kernel_cache import Reading
 from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
 from shoalfs.fs.fuse.root_inode import Root
@@ -98,12 +99,12 @@ class Operations(pyfuse3.Operations):
         timeouts: Timeouts,
         mapped: MappedPages,
         written: WrittenPages,
-        known: KnownFiles | None = None,
-        reading: Callable[[InodeId], AbstractContextManager[None]] = lambda ino: nullcontext(),
+        known: KnownFiles | None,
+        reading: Callable[[InodeId, int], Reading],
         *,
         always: int = 0,
     ) -> None:
-        """``reading`` encloses the answer to a READ of this inode. ``always``: flags with which every file is
+        """``reading`` encloses the answer to a READ of this inode at this offset. ``always``: flags with which every file is
         opened."""
         super().__init__()
         self._reading = reading
@@ -342,9 +343,12 @@ class Operations(pyfuse3.Operations):
     @_handler
     async def read(self, fh: int, off: int, size: int) -> Any:
         current = _current()
-        with nullcontext() if current is None else self._reading(self._ino(current[2])):
+        with nullcontext() if current is None else self._reading(self._ino(current[2]), off) as reading:
             await self._adopt(fh)
-            return await self._vfs.files.read(fh, off, size)
+            data = await self._vfs.files.read(fh, off, size)
+            if not data and reading is not None:
+                await reading.wait_turn()
+            return data
 
     @_handler
     async def write(self, fh: int, off: int, buf: bytes) -> int:

@@ -12,6 +12,11 @@ Two rules prevent deadlocks (docs/leases.md has the argument):
   by then, the attributes are: the kernel requests them before it uses a page again, and drops the pages itself if time
   or size differ.
 
+The kernel learns from a short reply to a READ that the file ends there, unless the inode was invalidated while it
+waited, or another short reply came first: then it takes the missing bytes for zeros. So a READ behind the end is
+answered after those before it. And pages that could not be dropped before their recall was acknowledged, after which
+the file may be shortened, are dropped when the READs of the file pause.
+
 A thread that waits for a page cannot be killed, and keeps the connection to the kernel open even after the descriptor
 is closed. Then the process cannot end either, and reads on the mount get no answer. So no thread waits for a page while
 a read of it is known to be in progress. And before the descriptor is closed, :meth:`KernelCache.detach` rejects the
@@ -42,6 +47,9 @@ _PRUNE: Final = 9  # FUSE_NOTIFY_PRUNE, with struct fuse_notify_prune_out and th
 _PRUNED: Final = struct.Struct("=IIQ")  # the number of inodes, and unused fields
 _PAGES_S: Final = 1.0
 _LOOK_S: Final = 0.002
+_QUIET_S: Final = 0.1
+_QUIET_LOOKS: Final = 3  # without a READ: the call that was held up has ended. One may pass while this process stands
+_QUIET_LOOKS_MAX: Final = 20  # a program may read a mapped file for ever
 _THREADS: Final = 16  # that drop pages; each may wait for one file that is being read
 _PRUNED_AT_ONCE: Final = 64  # inodes
 _REQUEST: Final = struct.Struct("=IIQ")  # the beginning of struct fuse_in_header: length, opcode, number
@@ -53,15 +61,17 @@ _REFUSING_S: Final = 10.0
 class Reading:
     """Encloses the answer to one READ. Costs little if no task waits for its end."""
 
-    __slots__ = ("_all", "_ended", "_ino")
+    __slots__ = ("_all", "_ended", "_ino", "_offset_bytes")
 
-    def __init__(self, all_reads: "dict[InodeId, set[Reading]]", ino: InodeId) -> None:
+    def __init__(self, all_reads: "dict[InodeId, set[Reading]]", ino: InodeId, offset_bytes: int) -> None:
         self._all = all_reads
+        self._offset_bytes = offset_bytes
         self._ino = ino
         self._ended: trio.Event | None = None  # set if a task waits
 
-    def __enter__(self) -> None:
+    def __enter__(self) -> "Reading":
         self._all.setdefault(self._ino, set()).add(self)
+        return self
 
     def __exit__(self, *_: object) -> None:
         others = self._all[self._ino]
@@ -73,8 +83,14 @@ class Reading:
 
     async def wait_end(self) -> None:
         while self in self._all.get(self._ino, ()):
-            self._ended = self._ended or trio.Event()
+            if self._ended is None:
+                self._ended = trio.Event()
             await self._ended.wait()
+
+    async def wait_turn(self) -> None:
+        """This READ begins behind the end of the file: wait for those that begin before it."""
+        for other in [other for other in self._all[self._ino] if other._offset_bytes < self._offset_bytes]:
+            await other.wait_end()
 
 
 class KernelCache:
@@ -95,6 +111,8 @@ class KernelCache:
         # would wait for the same page.
         self._stale: dict[InodeId, trio.Event] = {}
         self._dropping: set[InodeId] = set()
+        # Those of them that a READ has held up for too long, each with the looks that have yet to find no READ.
+        self._late: dict[InodeId, int] = {}
         self._idle = trio.lowlevel.ParkingLot()
         self._reads: dict[InodeId, set[Reading]] = {}  # READs in progress, by file
         self._unneeded: dict[InodeId, None] = {}
@@ -177,6 +195,10 @@ class KernelCache:
         with trio.move_on_after(_PAGES_S):
             for dropped in [self._dropped(ino) for ino in inodes]:
                 await dropped.wait()
+            return
+        for ino in inodes:
+            if self.is_forgetting(ino) and (ino in self._reads or self.is_read_natively(ino)):
+                self._late[ino] = _QUIET_LOOKS
 
     async def run(self) -> None:
         """Carry out the invalidations until cancelled."""
@@ -185,9 +207,11 @@ class KernelCache:
             for _ in range(_THREADS):
                 nursery.start_soon(self._drop_stale)
 
-    def reading(self, ino: InodeId) -> "Reading":
+    def reading(self, ino: InodeId, offset_bytes: int = 0) -> "Reading":
         """Encloses the answer to a READ: the kernel has pages of ``ino`` locked until the answer is sent."""
-        return Reading(self._reads, ino)
+        if ino in self._late:
+            self._late[ino] = _QUIET_LOOKS
+        return Reading(self._reads, ino, offset_bytes)
 
     def _dropped(self, ino: InodeId) -> trio.Event:
         """Have the pages of ``ino`` dropped. The returned event is set when that is done."""
@@ -206,14 +230,25 @@ class KernelCache:
             dropped = self._stale.pop(ino)
             self._dropping.add(ino)
             try:
-                while self.is_read_natively(ino):  # noqa: ASYNC110 - its threads wake no task
-                    await trio.sleep(_LOOK_S)
-                for read in tuple(self._reads.get(ino, ())):
-                    await read.wait_end()
+                await self._wait_for_reads(ino)
+                for _ in range(_QUIET_LOOKS_MAX):
+                    if not self._late.get(ino):
+                        break
+                    self._late[ino] -= 1
+                    await trio.sleep(_QUIET_S)
+                    await self._wait_for_reads(ino)
                 await self._in_thread(self._forget, self._node_of(ino), 0)
             finally:
                 self._dropping.remove(ino)
+                self._late.pop(ino, None)
                 dropped.set()
+
+    async def _wait_for_reads(self, ino: InodeId) -> None:
+        """For those that are in progress now."""
+        while self.is_read_natively(ino):  # noqa: ASYNC110 - its threads wake no task
+            await trio.sleep(_LOOK_S)
+        for read in tuple(self._reads.get(ino, ())):
+            await read.wait_end()
 
     async def _prune_unneeded(self) -> None:
         while self._can_prune:

@@ -94,6 +94,44 @@ async def test_no_thread_is_sent_after_a_page_that_a_read_holds(full_pipe, nurse
     nursery.cancel_scope.cancel()
 
 
+async def test_reads_behind_the_end_are_answered_after_those_before_them():
+    """The kernel takes the size from the first short reply, and ignores the others."""
+    kernel, answered, begun = KernelCache(), [], trio.Event()
+
+    async def behind(offset_bytes, task_status):
+        with kernel.reading(1, offset_bytes) as reading:
+            task_status.started()
+            await begun.wait()
+            await reading.wait_turn()
+            answered.append(offset_bytes)
+
+    with kernel.reading(2, 0), kernel.reading(1, 9 * MIB):
+        async with trio.open_nursery() as reads:
+            with kernel.reading(1, 0):
+                for number in range(8, 0, -1):
+                    await reads.start(behind, number * MIB)
+                begun.set()
+                await trio.sleep(0.01)
+                answered.append(0)
+    assert answered == [number * MIB for number in range(9)]
+
+
+async def test_pages_that_a_recall_has_left_are_dropped_when_the_reads_pause(nursery, autojump_clock):
+    """The call that was held up goes on with further READs, whose short replies the kernel must not ignore."""
+    kernel = KernelCache()
+    nursery.start_soon(kernel.run)
+    for reads, is_dropped in ((10, False), (100, True)):
+        with kernel.reading(1):
+            await kernel.drop_pages((1,))
+        for _ in range(reads):
+            await trio.sleep(0.05)
+            with kernel.reading(1):
+                await trio.sleep(0.01)
+        assert kernel.is_forgetting(1) != is_dropped, "they do not wait for ever"
+        await trio.sleep(0.5)
+        assert not kernel.is_forgetting(1)
+
+
 async def test_nothing_is_told_to_a_kernel_that_has_gone(full_pipe, nursery):
     reading, writing = full_pipe
     kernel = KernelCache()
