@@ -104,8 +104,8 @@ class Operations(pyfuse3.Operations):
         *,
         always: int = 0,
     ) -> None:
-        """``reading`` encloses the answer to a READ of this inode at this offset. ``always``: flags with which every file is
-        opened."""
+        """``reading`` encloses the answer to a READ of this inode at this offset. ``always``: flags with which every
+        file is opened."""
         super().__init__()
         self._reading = reading
         self._always = always
