@@ -1,7 +1,7 @@
 """DirectoryLeases: requests and releases write leases on directories in which this mount creates many files.
 
 The mount requests the lease after several creates within a second, and from then on creates files there locally
-(`fs/meta/pending_creates.py`). It releases the lease when no file was created for a while, or when not all names of the
+(`fs/meta/local_create.py`). It releases the lease when no file was created for a while, or when not all names of the
 directory are known any more. The leader recalls it when another client accesses the directory.
 
 Most directories of a tree are too small to pay for that start. So a mount that is busy creating files requests the
@@ -23,7 +23,6 @@ from shoalfs.fs.meta.release_queue import ReleaseQueue
 from shoalfs.mds import messages as m
 from shoalfs.transport.base.errors import ShoalError
 from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import NEW_FILE_MS
 
 DIRECTORIES_WRITTEN_MAX: Final = 1_024  # directories of one mount with a write lease
 
@@ -152,8 +151,6 @@ class DirectoryLeases:
             self._own[directory] = now
             self._own.move_to_end(directory)
             return  # :meth:`run` checks these regularly
-        if self._is_idle and self._metadata.new_files.has_in(directory):
-            self._work.set()  # under a lease of `fs/meta/entry_leases.py`; the file must not get old
         candidate = self._candidates.get(directory)
         if candidate is None or now - candidate.since > _WITHIN_S:
             not_before = 0.0 if candidate is None else candidate.not_before
@@ -168,7 +165,7 @@ class DirectoryLeases:
             self._work.set()
 
     async def run(self) -> None:
-        """Request leases, commit old files and release unused leases, until cancelled."""
+        """Request leases and release unused ones, until cancelled."""
         while True:
             self._is_idle = True
             await self._work.wait()
@@ -178,11 +175,10 @@ class DirectoryLeases:
                 del self._wanted[directory]
                 await self._ask(directory)
                 self._keep_at_most(DIRECTORIES_WRITTEN_MAX)
-            await self._tell_old()
             for directory, used in list(self._own.items()):
                 if directory in self._own and directory not in self._asking:
                     self._look_at(directory, used)
-            if self._own or len(self._metadata.new_files):
+            if self._own:
                 with trio.move_on_after(_LOOK_S):
                     await self._work.wait()  # set when another lease is wanted
                 self._work.set()
@@ -233,12 +229,6 @@ class DirectoryLeases:
         if candidate is not None:
             candidate.not_before = trio.current_time() + _AGAIN_S
 
-    async def _tell_old(self) -> None:
-        try:
-            await self._metadata.creates.commit_older(NEW_FILE_MS)
-        except ShoalError as error:
-            log.warning("cannot commit pending creates: %s", error)
-
     def _look_at(self, directory: InodeId, used: float) -> None:
         metadata = self._metadata
         is_of_use = trio.current_time() - used <= _IDLE_S and metadata.cache.is_complete(directory)
@@ -251,7 +241,7 @@ class DirectoryLeases:
         """Stop creating files locally in the directory, and release the lease unless it has pending files: then a later
         check does. They are committed when they are due, so that closed ones are created with their content."""
         self._metadata.cache.drop_write(directory)
-        if not self._metadata.new_files.has_in(directory):
+        if directory not in self._metadata.steps.directories:
             self._own.pop(directory, None)
             self._metadata.cache.filled.discard(directory)
             self._releases.add(directory)

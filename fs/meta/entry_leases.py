@@ -87,8 +87,8 @@ class EntryLeases:
 
     def _is_in_use(self, ino: InodeId) -> bool:
         """Whether another part of the mount relies on the lease, or releases it."""
-        new_files = self._metadata.new_files
-        if ino in self._metadata.steps or ino in new_files or new_files.has_in(ino):
+        steps = self._metadata.steps
+        if ino in steps or ino in steps.files or ino in steps.directories:
             return True
         return self._handles.is_held(ino) or self._directories.owns(ino)
 

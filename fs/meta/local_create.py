@@ -1,7 +1,7 @@
 """LocalCreates: creates files without a request to the leader, in directories under a write lease of this mount.
 
 Other clients cannot observe the difference. This module decides which files may be created so, and which must be
-committed before a request is sent (docs/leases.md). `fs/meta/pending_creates.py` keeps them until then.
+committed before a request is sent (docs/leases.md). Until then they are in the list (`fs/meta/step_list.py`).
 """
 
 import errno
@@ -17,13 +17,13 @@ import trio
 
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.base.request_errors import errno_of
-from shoalfs.fs.data.pending_writes import Held
-from shoalfs.fs.meta.lease_table import LeaseCache, Name
+from shoalfs.fs.data.pending_writes import NOTHING, Held
+from shoalfs.fs.meta.lease_table import UNKNOWN, LeaseCache, Name
+from shoalfs.fs.meta.new_file import bytes_of, can_be_made, empty_file, is_final, with_attributes
 from shoalfs.fs.meta.op_effects import CHANGES_ATTRIBUTES, names_of
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.partners import Partners
-from shoalfs.fs.meta.pending_creates import PendingCreates, bytes_of, can_be_made, with_attributes
-from shoalfs.fs.meta.step_list import Ended, StepList
+from shoalfs.fs.meta.step_list import StepList
 from shoalfs.fs.native.interface import Made
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient
@@ -37,6 +37,8 @@ log = logging.getLogger("shoal.fs.making")
 M = TypeVar("M", bound=Message)
 
 _INODE_FIELDS: Final = ("ino", "source", "parent", "new_parent")
+_CHANGES_DIRECTORY: Final = m.SetAttr | m.SetXattr | m.RemoveXattr | m.ReadDir
+"""Requests that affect who may create files in a directory, or with which attributes, or that list it."""
 
 
 class Mutate(Protocol):
@@ -58,10 +60,10 @@ class LocalCreates:
         doubt: Callable[[Message, ShoalError], None],
         left_s: Callable[[], float],
     ) -> None:
-        self.steps = StepList()
+        self.steps = StepList(self)
         self.is_ordered = False  # other changes of names are made locally, too (`fs/meta/local_names.py`)
         self.has_quotas = False  # as the leader has said with the last write lease
-        self.new_files = PendingCreates(self._send, self._committed, self._refused)
+        self.new_files = self.steps.files
         self._cache = cache
         self._handles = handles
         self._kernel = kernel
@@ -108,10 +110,11 @@ class LocalCreates:
 
     def set_attributes(self, request: m.SetAttr, inode: m.Inode) -> m.Inode | None:
         """Set attributes of a pending file. Returns ``inode`` with them. None: the leader has to set them."""
-        if self.steps.has_steps_behind(request.ino):
-            return None  # they would be set before these
+        file = self.new_files.get(request.ino)
+        if file is None or self.steps.has_steps_behind(file):
+            return None  # they would be set before these steps
         now_ns = time.time_ns()
-        asked = self.new_files.set_attributes(request, now_ns)
+        asked = file.set_attributes(request, now_ns)
         if asked is None:
             return None
         changed = with_attributes(inode, asked, now_ns)
@@ -121,7 +124,7 @@ class LocalCreates:
     def settle_times(self, inode: m.Inode) -> bool:
         """A program gets these times of a closed, pending file, so they are committed with it. False: the leader sets
         them."""
-        if not self.new_files.settle_times(inode):
+        if not self._sends_times(inode):
             return False
         self._relearn(inode)
         return True
@@ -129,8 +132,11 @@ class LocalCreates:
     def keep_times(self, inode: m.Inode) -> None:
         """Keep these times of a file that is empty or has uncommitted bytes: it still has them after its commit. If the
         leader knows the file already, only the mtime is kept, because the leader sets the ctime."""
-        if not self.new_files.settle_times(inode) and inode.size_bytes:
+        if not self._sends_times(inode) and inode.size_bytes:
             self._kept_times_ns.setdefault(inode.ino, inode.mtime_ns)
+
+    def _sends_times(self, inode: m.Inode) -> bool:
+        return (file := self.new_files.get(inode.ino)) is not None and file.settle_times(inode)
 
     def _relearn(self, changed: m.Inode) -> None:
         if self._cache.inode(changed.ino) is not None:
@@ -140,7 +146,8 @@ class LocalCreates:
 
     def written(self, ino: InodeId) -> None:
         """A program writes to the file or changes its size: an mtime that was set before is no longer valid."""
-        self.new_files.written(ino)
+        if (file := self.new_files.get(ino)) is not None:
+            file.written()
         self._kept_times_ns.pop(ino, None)
 
     def rename(self, request: m.Rename) -> bool:
@@ -154,10 +161,8 @@ class LocalCreates:
         ino = self._cache.name(*old)
         if not isinstance(ino, int) or self._cache.name(*new) is not None or request.new_name in (b".", b".."):
             return False
-        # A step behind the file's place may have freed the new name.
-        if self.steps.has_steps_behind(InodeId(ino)) or not self.new_files.rename(InodeId(ino), request.new_name):
+        if not self.steps.rename_file(InodeId(ino), request.new_name, time.time_ns()):
             return False
-        self._date(request.parent)
         asking = self._cache.ask()
         self._cache.moved_name(asking, *old, None)
         self._cache.moved_name(asking, *new, InodeId(ino))
@@ -179,22 +184,21 @@ class LocalCreates:
     def closed(self, ino: InodeId) -> None:
         """A program has closed the file, which is committed a moment later, but before all later changes of names."""
         if self.is_ordered and ino in self.new_files:
-            self.steps.place(ino)
+            self.steps.place(self.new_files[ino])
 
     def forget_all(self) -> None:
         """The session has ended."""
-        self.steps.lose_all(SessionGone(), self.new_files.directories)
-        self.new_files.forget_all()
+        self.steps.lose_all(SessionGone())
         self._kept_times_ns.clear()
 
     def adopt(self, directory: m.Inode, made: Made) -> m.Inode:
         """Take over a file that the native extension has created in this directory."""
-        request = made.request(directory.ino)
-        return self._make(directory, request, InodeId(made.ino), made.made_ns)
+        return self._make(directory, made.request(directory.ino), InodeId(made.ino), made.made_ns)
 
-    def _make(self, directory: m.Inode, request: m.Create, ino: InodeId, now_ns: int) -> m.Inode:
-        inode = self.new_files.make(directory, request, ino, now_ns)
-        self._date(request.parent)
+    def _make(self, directory: m.Inode, request: m.Create, ino: InodeId, made_ns: int) -> m.Inode:
+        request = msgspec.structs.replace(request, ino=ino)
+        inode = empty_file(directory, request, made_ns)
+        self.steps.add_file(request, made_ns, age_s=max(0, time.time_ns() - made_ns) / 1e9)
         asking = self._cache.ask()
         self._cache.moved_name(asking, request.parent, request.name, ino)
         self._cache.learn_inode(asking, inode)
@@ -202,14 +206,6 @@ class LocalCreates:
         self._cache.answered(asking)
         self._directories.made(request.parent)
         return inode
-
-    def _date(self, directory: InodeId) -> None:
-        """If steps have changed the directory, it keeps the time of its newest file also once that is committed."""
-        self.steps.amend(directory, self.with_times_of_files)
-
-    def with_times_of_files(self, directory: m.Inode) -> m.Inode:
-        """The directory with the times, but not the size, that its pending files give it."""
-        return self.new_files.view(directory, directory.size_bytes)
 
     async def prepare(self) -> None:
         """Make sure that :meth:`number` has an inode number. The leader takes only those of the last two ranges, so all
@@ -225,7 +221,7 @@ class LocalCreates:
             await self.tell_steps()
         if old := [ino for ino in self.new_files if ino < first]:
             await self._closes.settle(old)
-            await self.new_files.commit_these(old)
+            await self.commit_these(old)
 
     def has_new_number(self, ino: InodeId) -> bool:
         """Whether the number is of the newest range, which the leader takes for a step that is made now."""
@@ -272,10 +268,15 @@ class LocalCreates:
     def with_own_changes(self, directory: m.Inode) -> m.Inode:
         """As :meth:`view`, without what the native extension has created."""
         shown = self.steps.shown(directory)
-        if not self.new_files.has_in(shown.ino):
+        if not (files := self.steps.files_in(shown.ino)):
             return shown
-        is_ours = shown.ino in self._cache.writes  # otherwise other clients may add names that are unknown here
-        return self.new_files.view(shown, self._cache.count_in(shown.ino) if is_ours else None)
+        # Without the lease, other clients may add unknown names. ``shown`` may have files that are being committed.
+        count = self._cache.count_in(shown.ino) if shown.ino in self._cache.writes else None
+        return self.steps.with_files(shown, shown.size_bytes + len(files) if count is None else count)
+
+    def made_in(self, directory: InodeId) -> list[InodeId]:
+        """Its pending files."""
+        return [file.request.ino for file in self.steps.files_in(directory).values()]
 
     @contextmanager
     def changing(self, requests: Sequence[Message]) -> Iterator[None]:
@@ -301,15 +302,28 @@ class LocalCreates:
         """Commit all steps and pending files that matter to the request. Raises ShoalError."""
         if self.steps.steps and any(ino in self.steps for ino in self._read_by(request)):
             await self.tell_steps()
-        if len(self.new_files):
+        if self.new_files:
             if isinstance(request, m.ReadDir):
-                await self._closes.settle(self.new_files.made_in(request.ino))  # together, in order, with their bytes
-            removed = None
-            if isinstance(request, m.Rmdir):
-                removed = self._cache.name(request.parent, request.name)
-            elif isinstance(request, m.Rename):
-                removed = self._cache.name(request.new_parent, request.new_name)
-            await self.new_files.settle(request, removed)
+                await self._closes.settle(self.made_in(request.ino))  # together, in order, with their bytes
+            await self.commit_these(self._files_for(request))
+
+    def _files_for(self, request: Any) -> Iterator[InodeId]:
+        """The pending files that matter to the request."""
+        for ino in (getattr(request, "ino", None), getattr(request, "source", None)):
+            if ino in self.new_files:
+                yield ino
+            elif ino is not None and isinstance(request, _CHANGES_DIRECTORY):
+                yield from self.made_in(ino)
+        names = list(names_of(request))
+        for directory, name in names:
+            if (file := self.steps.files_in(directory).get(name)) is not None:
+                yield file.request.ino
+        if isinstance(request, m.Rmdir | m.Rename):  # the last name may be that of a directory, which has to be empty
+            removed = self._cache.name(*names[-1])
+            if removed is UNKNOWN:
+                yield from self.new_files
+            elif isinstance(removed, int):
+                yield from self.made_in(InodeId(removed))
 
     def _read_by(self, request: Any) -> Iterable[InodeId | None]:
         """The inodes whose state at the leader matters to the request."""
@@ -333,14 +347,14 @@ class LocalCreates:
         await self.tell_steps()
 
     def _hurry_closes(self) -> None:
-        if self.steps.has_places:
+        if self.steps.places:
             self._closes.hurry()
 
     async def commit_with_bytes(self, request: m.CommitInline) -> m.Committed | None:
         """Commit a pending file together with the first bytes that are committed to it. None: that is not possible.
         Raises ShoalError."""
         held = bytes_of(request)
-        created = None if held is None else await self.new_files.commit(request.ino, held)
+        created = None if held is None else await self.commit(request.ino, held)
         if created is None:
             return None
         return m.Committed(created.inode, request.patches[0].offset_bytes, previous_data_version=1)
@@ -351,8 +365,8 @@ class LocalCreates:
         try:
             if ino in self.steps:
                 await self.tell_steps()
-            await self._closes.settle(self.new_files.made_in(ino))
-            await self.new_files.commit_all_in(ino)
+            await self._closes.settle(self.made_in(ino))
+            await self.commit_these(self.made_in(ino))
         except ShoalError as error:
             log.warning("cannot commit pending changes of inode %d: %s", ino, error)
             return False
@@ -361,84 +375,61 @@ class LocalCreates:
             return False
         return True
 
-    async def commit_older(self, age_ms: int) -> None:
-        """Commit pending files older than ``age_ms``, except closed ones, whose commit is due. Raises as
-        :meth:`PendingCreates.commit_these`."""
-        await self.new_files.commit_these([ino for ino in self.new_files.older(age_ms) if not self._closes.is_due(ino)])
+    async def commit(self, ino: InodeId, held: Held = NOTHING) -> m.Created | None:
+        """Commit a pending file with the content ``held``. None: it is committed already, or that is not possible with
+        content. Raises ShoalError."""
+        result = (await self._create({ino: held})).get(ino)
+        if isinstance(result, ShoalError):
+            raise result
+        return result
 
-    async def commit_together(self, files: Mapping[InodeId, Held]) -> dict[InodeId, m.Inode | ShoalError]:
-        """Commit at most CHANGES_TOGETHER_MAX pending files, each with all its content. No other task may be committing
-        them. Returns for each its new attributes, or the error. Cancelled: files that may be committed are sent
-        again."""
-        requests = [self.new_files.begin_commit(ino, held) for ino, held in files.items()]
-        told: dict[InodeId, m.Inode | ShoalError] = {}
+    async def commit_these(self, inos: Iterable[InodeId]) -> None:
+        """Commit pending files together, without content. A file that the leader rejects for good is lost, and calls
+        on it fail. Raises the first of the other errors."""
+        if contents := dict.fromkeys(inos, NOTHING):
+            for result in (await self._create(contents)).values():
+                if isinstance(result, ShoalError) and not is_final(result):
+                    raise result
 
-        def ended(request: m.Create, result: m.Created | ShoalError) -> None:
-            self._consider_lease(request.ino)
-            told[request.ino] = result if isinstance(result, ShoalError) else result.inode
-            self.new_files.end_commit(request.ino, result)
+    async def _create(self, contents: Mapping[InodeId, Held]) -> dict[InodeId, m.Created | ShoalError]:
+        if self.steps.steps:
+            self._hurry_closes()  # a step before these files may wait for one
+        return await self.steps.create(contents)
 
+    def can_fill(self, ino: InodeId) -> bool:
+        """Whether the file is pending, and can be committed with its content at once."""
+        return (file := self.new_files.get(ino)) is not None and file.can_fill
+
+    # --- for the list ------------------------------------------------------------------------------------------------
+
+    async def send(self, requests: Sequence[m.Create]) -> Sequence[m.Created | ShoalError]:
         try:
-            await self._create(requests, ended)
-        finally:
-            for request in requests:
-                if request.ino not in told:
-                    self.new_files.end_commit(request.ino, None)
-        return told
+            return await self._mutate(m.Op.CREATE, requests, m.Created)
+        except Exception as fault:  # it would end the list, and the mount with it
+            number = errno_of("committing new files", f"{len(requests)} inodes", fault)
+            return [PosixError(number, "a fault of shoalfs: see the mount's log")] * len(requests)
 
-    async def _create(self, requests: Sequence[m.Create], ended: Ended) -> None:
-        """While there is no step, files need no order, and so need not wait for each other's batches."""
+    def is_coming(self, ino: InodeId) -> bool:
+        return self._closes.is_due(ino)
 
-        def ended_in_list(request: m.Create, result: m.Created | ShoalError) -> None:
-            if isinstance(result, ShoalError):
-                self._doubt(request, result)
-            ended(request, result)
-
-        if self.steps.is_sending:
-            await self.steps.create(requests, ended_in_list)
+    def created(self, request: m.Create, inode: m.Inode, *, is_told: bool) -> None:
+        ino, told = request.ino, request.attributes
+        if not is_told:
+            self._files.created(inode)
+            if told is not None and told.mtime_ns is not None and self._files.is_dirty(ino):
+                self._kept_times_ns[ino] = told.mtime_ns  # for the commit of its content
+        if not self._handles.holders(ino):
+            self._cache.drop_write(ino)
+            self._releases.add(ino)
             return
-        for request, result in zip(requests, await self._mutate(m.Op.CREATE, requests, m.Created), strict=True):
-            if isinstance(result, m.Created):
-                self.steps.count_file(request.parent)
-            ended(request, result)
-
-    async def _send(self, request: m.Create) -> m.Created:
-        if self.steps.is_sending:
-            self._hurry_closes()
-        results: list[m.Created | ShoalError] = []
-        await self._create((request,), lambda _, result: results.append(result))
-        (created,) = results
-        if isinstance(created, ShoalError):
-            raise created
-        if not request.data and not request.extents:
-            self._files.created(created.inode)  # a reply to a request with content updates the file as a commit does
-        self._consider_lease(request.ino)
-        return created
-
-    def _consider_lease(self, ino: InodeId) -> None:
+        self._handles.registered.add(ino)
         if self._cache.inode(ino) is None:
             self._cache.drop_write(ino)  # the leader has not leased the inode, so there is no write lease either
 
-    def _committed(self, request: m.Create, with_content: bool) -> None:
+    def refused(self, request: m.Create, error: ShoalError) -> None:
         ino = request.ino
-        self.steps.created(ino)
-        if not with_content and request.attributes is not None and self._files.is_dirty(ino):
-            self._keep_time(ino, request.attributes)
-        if self._handles.holders(ino):
-            self._handles.registered.add(ino)
-        else:
-            self._cache.drop_write(ino)
-            self._releases.add(ino)
-
-    def _keep_time(self, ino: InodeId, told: m.NewAttributes) -> None:
-        """Keep an mtime that a program has set when the file's content is committed."""
-        if told.mtime_ns is not None:
-            self._kept_times_ns[ino] = told.mtime_ns
-
-    def _refused(self, ino: InodeId, error: ShoalError) -> None:
         log.error("inode %d: the metadata service rejected its local create, its programs get EIO: %s", ino, error)
-        self.steps.refused(ino, error)
-        self._cache.drop(inodes=(ino,))
+        self._doubt(request, error)
         self._cache.drop_write(ino)
         self._native.revoke(None)  # the native extension may have attributes that include this file
         self._handles.native.withdraw_all_names()

@@ -21,10 +21,10 @@ from shoalfs.fs.meta import step_effects as effects
 from shoalfs.fs.meta.lease_table import LeaseCache, Name
 from shoalfs.fs.meta.local_create import LocalCreates
 from shoalfs.fs.meta.lost_steps import Handle, LostSteps
+from shoalfs.fs.meta.new_file import can_be_made
 from shoalfs.fs.meta.op_effects import CHANGES_ATTRIBUTES, CHANGES_NAMES, doubtful
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.partners import Partners
-from shoalfs.fs.meta.pending_creates import can_be_made
 from shoalfs.fs.meta.step_list import step_of
 from shoalfs.mds import messages as m
 from shoalfs.transport.base.errors import ShoalError
@@ -117,7 +117,6 @@ class LocalNames:
         at_ns = max(parent.ctime_ns, request.attributes.ctime_ns or 0)
         inode = effects.new_file(parent, request, at_ns)
         self._steps.add(step_of(m.Op.CREATE, request, ino, at_ns), (inode, effects.with_entries(parent, at_ns, 1)))
-        creates.new_files.dated(parent.ino)
         cache.own_name(parent.ino, request.name, ino)
         cache.born(inode)
         self._entries.born(ino)
@@ -155,7 +154,7 @@ class LocalNames:
         parent, inode, is_rmdir = self._held(request.parent), self._held_at(name), isinstance(request, m.Rmdir)
         if parent is None or inode is None or inode.is_dir != is_rmdir:
             return None
-        if is_rmdir and (inode.size_bytes or self._creates.new_files.has_in(inode.ino)):
+        if is_rmdir and (inode.size_bytes or inode.ino in self._steps.directories):
             return None
         at_ns = _now_ns(parent, inode)
         removed = effects.unlinked(inode, at_ns)
@@ -220,7 +219,7 @@ class LocalNames:
                 return None
         self._native.revoke(ino)  # it decides by the old ones who may create files
         inode = self._held(ino)
-        if inode is None or not all(map(self._steps.has_place, self._creates.new_files.made_in(ino))):
+        if inode is None or not all(file.has_place for file in self._steps.files_in(ino).values()):
             return None  # files that are still open were created under the old ones
         at_ns = _now_ns(inode)
         changed = effects.with_attributes(inode, request, at_ns)
@@ -251,7 +250,7 @@ class LocalNames:
             return None
         if not inode.is_dir:
             return inode if self._is_at_rest(ino) else None
-        return self._creates.with_times_of_files(inode)
+        return self._steps.with_files(inode, inode.size_bytes) if ino in self._steps.directories else inode
 
     def _held_at(self, name: Name) -> m.Inode | None:
         ino = self._cache.name(*name)
@@ -272,7 +271,6 @@ class LocalNames:
                 self._cache.drop(inodes=(inode.ino,))
                 self._cache.drop_write(inode.ino)
             elif inode.is_dir:
-                self._creates.new_files.dated(inode.ino)
                 self._native.describe(inode)  # the kernel asks for them next
         for directory in {directory for directory, _ in names}:
             self._directories.stepped_in(directory)
@@ -340,9 +338,6 @@ class LocalNames:
             self._cache.drop(directories=[ino for ino, is_dir in answer.made if is_dir])
             self._kernel.forget_names()
         return answer
-
-    async def commit_empty(self, ino: InodeId) -> None:
-        await self._creates.new_files.commit_these([ino])
 
     def lost(self, inodes: Collection[InodeId], count: int, error: ShoalError) -> None:
         log.error("%d changes of names or attributes are lost, the next fsync fails with EIO: %s", count, error)

@@ -332,7 +332,7 @@ class MetadataCache:
             return await self._settled_and_applied(op, request, reply)
 
     async def _settled_and_applied(self, op: m.Op, request: Message, reply: type[M]) -> M:
-        if len(self.new_files) or self.steps.steps:
+        if self.new_files or self.steps.steps:
             if isinstance(request, m.CommitInline) and request.ino in self.new_files:
                 committed = await self.creates.commit_with_bytes(request)
                 if committed is not None:

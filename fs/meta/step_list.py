@@ -1,37 +1,55 @@
 """StepList: what this mount has changed under write leases and the leader has yet to apply, in the order of the calls.
 
-A **step** is a mkdir, symlink, link, unlink, rmdir, rename or change of attributes whose call has returned, or a small
-new file that is closed (`fs/meta/local_names.py`). A pending file (`fs/meta/pending_creates.py`) has a **place**
-between the steps from its close on, which is filled with the request that creates the file once its content is ready.
+A **step** is a create, mkdir, symlink, link, unlink, rmdir, rename or change of attributes whose call has returned.
+Most are complete when they are made (`fs/meta/local_names.py`). That of a pending file (`fs/meta/new_file.py`) is not
+sent before a task commits the file, or NEW_FILE_MS have passed. Where names are ordered it has its **place** from the
+close on; until then it holds up nothing, and moves to the end of the list when it is sent.
 
 The list is sent from its beginning, one batch at a time, STEPS_MS after the one before, or as soon as a batch is full
 or a task waits.
 
-* No step overtakes anything, and nothing overtakes a step. Only new files, of both kinds, may overtake each other.
+* No step overtakes anything, and nothing overtakes a step. Only new files may overtake each other.
 * A batch without a reply is sent again as it is, under the same number, until there is one: it is applied once.
 * A place that holds up others for NEW_FILE_MS, because chunkservers do not answer, is filled with the empty file.
+* While the list has only pending files, a batch is a CREATE for each, which leaders take that know no STEPS.
 * With a step or file that the leader refuses, all later steps are lost, as if the mount had died there.
 
-**Invariant**: for each inode that a step here changes, the leader counts this session as the holder of the write lease,
-or will with the step that makes the inode; unless a recall has waited in vain, or the session is lost.
+**Invariant**: for each inode that a step here changes, and each directory of a pending file, the leader counts this
+session as the holder of the write lease, or will with the step that makes the inode; unless a recall has waited in
+vain, or the session is lost.
 """
 
 import errno
 import logging
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import ClassVar, Final, Protocol
 
 import msgspec
 import trio
 
-from shoalfs.fs.meta.pending_creates import is_final
+from shoalfs.fs.data.pending_writes import NOTHING, Held
+from shoalfs.fs.meta.new_file import Attempt, NewFile, is_final
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import NotAllowed, PosixError, ShoalError, from_wire
+from shoalfs.transport.base.errors import (
+    DeadlineExceeded,
+    NotAllowed,
+    NotLeader,
+    PeerUnreachable,
+    PosixError,
+    ShoalError,
+    from_wire,
+)
 from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import COMMAND_BYTES_MAX, COMMAND_OVERHEAD_BYTES, MIB, NEW_FILE_MS
+from shoalfs.transport.base.limits import (
+    CHANGES_TOGETHER_MAX,
+    COMMAND_BYTES_MAX,
+    COMMAND_OVERHEAD_BYTES,
+    MIB,
+    NEW_FILE_MS,
+)
 from shoalfs.transport.base.method import Message
 
 STEPS_MS: Final = 50  # steps and closed files of this time are sent together, unless a batch is full sooner
@@ -43,6 +61,7 @@ log = logging.getLogger("shoal.fs.steps")
 
 _PAUSE_S: Final = STEPS_MS / 1000
 _FILES_SOON: Final = FILE_STEPS_MAX // 8  # so many are sent at once, well before creates have to wait
+_OPEN_S: Final = NEW_FILE_MS / 1000
 _HELD_UP_S: Final = NEW_FILE_MS / 1000
 _AGAIN_S: Final = 1.0  # after the leader was not reached
 _NUMBERED: Final = (m.Op.CREATE, m.Op.MKDIR, m.Op.SYMLINK, m.Op.LINK)  # they rely on a reserved inode number
@@ -56,37 +75,35 @@ class Teller(Protocol):
     async def send(self, number: int, steps: Sequence[m.Step]) -> m.Stepped | ShoalError:
         """As :meth:`MdsClient.take_steps`, and correct what is cached."""
 
-    async def commit_empty(self, ino: InodeId) -> None:
-        """Commit the new file without its content. Raises ShoalError."""
-
     def lost(self, inodes: Collection[InodeId], count: int, error: ShoalError) -> None:
         """So many steps or new files, which had changed these inodes, will never be applied."""
 
 
-@dataclass(slots=True, eq=False)
-class _Filling:
-    """The request that creates a file, while a task waits for its result."""
+class Maker(Protocol):
+    """What it needs for pending files."""
 
-    step: m.Step
-    directory: InodeId
-    result: m.Created | ShoalError | None = None
+    async def send(self, requests: Sequence[m.Create]) -> Sequence[m.Created | ShoalError]:
+        """Send each as a command of its own, and correct what is cached."""
+
+    def is_coming(self, ino: InodeId) -> bool:
+        """Whether a task is about to commit the file with its content."""
+
+    def created(self, request: m.Create, inode: m.Inode, *, is_told: bool) -> None:
+        """The leader has the file. ``is_told``: with content, and the task that gave it gets the reply."""
+
+    def refused(self, request: m.Create, error: ShoalError) -> None:
+        """The leader will never have the file."""
 
 
 @dataclass(slots=True, eq=False)
 class _Step:
     step: m.Step
     inodes: tuple[InodeId, ...]
+    number: int = 0
+    has_place: ClassVar[bool] = True
 
 
-@dataclass(slots=True, eq=False)
-class _Place:
-    ino: InodeId
-    due_s: float  # from then on it is not waited for; infinity: the empty file is on its way
-    filling: _Filling | None = None
-
-
-_Batch = list[tuple[int, _Step | _Filling]]
-Ended = Callable[[m.Create, m.Created | ShoalError], None]
+_Entry = _Step | NewFile
 
 
 def step_of(op: m.Op, request: Message, ino: InodeId, at_ns: int | None = None, replaced: int = 0) -> m.Step:
@@ -94,32 +111,34 @@ def step_of(op: m.Op, request: Message, ino: InodeId, at_ns: int | None = None, 
 
 
 class StepList:
-    """:meth:`run` must be running while anything is in the list. Bounds: STEPS_MAX steps, a place for each new file."""
+    """:meth:`run` must be running while anything is in the list. Bounds: STEPS_MAX complete steps, and NEW_FILES_MAX
+    pending files."""
 
-    def __init__(self) -> None:
-        self._entries: OrderedDict[int, _Step | _Place] = OrderedDict()  # by numbers that rise
+    def __init__(self, maker: Maker) -> None:
+        self._maker = maker
+        self._entries: OrderedDict[int, _Entry] = OrderedDict()  # by numbers that rise
         self._last = self._last_step = 0  # of these numbers; the second is not that of a file
-        self._places: dict[InodeId, int] = {}
-        self.steps = 0  # how many of the entries are steps
+        # The pending files among them, also by directory and name. Invariant: no directory without one.
+        self.files: dict[InodeId, NewFile] = {}
+        self._in: dict[InodeId, dict[bytes, NewFile]] = {}
+        self._dated_ns: dict[InodeId, int] = {}  # when they last changed such a directory, unless a step has since
+        self.places = 0  # how many of them have their places
+        self.steps = 0  # how many of the entries are complete steps
         self._files = self._files_bytes = 0  # of those, the ones that create a file
         # The inodes that steps change: by how many, and as the last one has left them. Invariant: the same keys.
         self._changed: dict[InodeId, int] = {}
         self._shown: dict[InodeId, m.Inode] = {}
-        self._batch: _Batch | None = None  # that was sent and has no reply yet
+        self._batch: list[_Entry] | None = None  # that was sent and has no reply yet
         self.batches = 0
-        self._waiting = 0  # tasks
-        self._failure: ShoalError | None = None  # of the last attempt that failed
+        self._awaited = 0  # the highest number that a task has waited for
+        self._failure: tuple[ShoalError, int] | None = None  # the last one, and the number from which it held up
         self._has_ended = False
         self._work = trio.Event()
         self._hurry = trio.Event()
         self._progress = trio.Event()
 
-    def __len__(self) -> int:
-        """The number of steps and places."""
-        return len(self._entries)
-
     def __contains__(self, ino: object) -> bool:
-        """Whether a step changes the inode, or names in it."""
+        """Whether a complete step changes the inode, or names in it."""
         return ino in self._shown
 
     @property
@@ -131,16 +150,6 @@ class StepList:
         """The inode as the steps have left it. Only the leader counts versions, so it keeps the higher one."""
         shown = self._shown.get(inode.ino, inode)
         return shown if shown.version >= inode.version else msgspec.structs.replace(shown, version=inode.version)
-
-    def amend(self, ino: InodeId, change: Callable[[m.Inode], m.Inode]) -> None:
-        """A new file has changed this directory. If steps have changed it too, it is shown with both."""
-        if ino in self._shown:
-            self._shown[ino] = change(self._shown[ino])
-
-    def count_file(self, directory: InodeId) -> None:
-        """The leader has created a new file in the directory. Call this when the cache learns of it: what later steps
-        build on has the file already."""
-        self.amend(directory, lambda inode: msgspec.structs.replace(inode, size_bytes=inode.size_bytes + 1))
 
     def needs_number_below(self, ino: int) -> bool:
         """Whether a step makes, or links, an inode with a lower number."""
@@ -164,30 +173,37 @@ class StepList:
 
     def add(self, step: m.Step, changed: Sequence[m.Inode]) -> None:
         """Append a step, with all inodes that it changes as they are afterwards."""
-        number = self._append(_Step(step, tuple([inode.ino for inode in changed])))
+        self._append(_Step(step, tuple([inode.ino for inode in changed])))
         if step.op == m.Op.CREATE:
             self._files += 1
             self._files_bytes += len(step.body)
         else:
-            self._last_step = number
+            self._last_step = self._last
         for inode in changed:
             self._changed[inode.ino] = self._changed.get(inode.ino, 0) + 1
             self._shown[inode.ino] = inode
+            self._dated_ns.pop(inode.ino, None)
         self.steps += 1
-        are_many = self._files >= _FILES_SOON and not self._places  # else the list is sent when these are filled
+        are_many = self._files >= _FILES_SOON and not self.places  # else the list is sent when these are filled
         if self.steps >= m.STEPS_TOGETHER_MAX or self._files_bytes >= COMMAND_BYTES_MAX or are_many:
             self._hurry.set()
+
+    def _append(self, entry: _Entry) -> None:
+        """Put the entry at the end, wherever it was."""
+        self._entries.pop(entry.number, None)
+        entry.number = self._last = self._last + 1
+        self._entries[entry.number] = entry
         self._work.set()
 
-    def _append(self, entry: _Step | _Place) -> int:
-        self._last += 1
-        self._entries[self._last] = entry
-        return self._last
-
-    def _remove(self, number: int) -> None:
-        entry = self._entries.pop(number)
-        if isinstance(entry, _Place):
-            del self._places[entry.ino]
+    def _remove(self, entry: _Entry) -> None:
+        del self._entries[entry.number]
+        if isinstance(entry, NewFile):
+            request = entry.request
+            self.places -= entry.has_place
+            del self.files[request.ino], self._in[request.parent][request.name]
+            if not self._in[request.parent]:
+                del self._in[request.parent]
+                self._dated_ns.pop(request.parent, None)
             return
         self.steps -= 1
         if entry.step.op == m.Op.CREATE:
@@ -198,105 +214,116 @@ class StepList:
             if not self._changed[ino]:
                 del self._changed[ino], self._shown[ino]
 
-    # --- new files ---------------------------------------------------------------------------------------------------
+    # --- pending files -----------------------------------------------------------------------------------------------
 
     @property
-    def has_places(self) -> bool:
-        return bool(self._places)
+    def directories(self) -> Collection[InodeId]:
+        """Those that have pending files."""
+        return self._in.keys()
 
-    @property
-    def is_sending(self) -> bool:
-        """Whether a new file could overtake something unless it is created by :meth:`create`."""
-        return self.steps > 0 or self._batch is not None
+    def files_in(self, directory: InodeId) -> Mapping[bytes, NewFile]:
+        """By name. Valid until the list changes."""
+        return self._in.get(directory, {})
 
-    def has_place(self, ino: InodeId) -> bool:
-        return ino in self._places
+    def with_files(self, directory: m.Inode, size_bytes: int) -> m.Inode:
+        """The directory with this size, and with the times that its pending files give it."""
+        dated_ns = self._dated_ns.get(directory.ino)
+        if dated_ns is None:
+            return msgspec.structs.replace(directory, size_bytes=size_bytes)
+        mtime_ns, ctime_ns = max(directory.mtime_ns, dated_ns), max(directory.ctime_ns, dated_ns)
+        return msgspec.structs.replace(directory, size_bytes=size_bytes, mtime_ns=mtime_ns, ctime_ns=ctime_ns)
 
-    def has_steps_behind(self, ino: InodeId) -> bool:
-        """Whether steps that may not overtake it came after the place of the new file."""
-        return self._places.get(ino, math.inf) < self._last_step
+    def add_file(self, request: m.Create, made_ns: int, age_s: float) -> None:
+        """Append a pending file. ``request`` has its inode number."""
+        file = self.files[request.ino] = NewFile(request, trio.current_time() + _OPEN_S - age_s)
+        self._append(file)
+        self._name(file, made_ns)
 
-    def place(self, ino: InodeId) -> None:
-        """No later step is applied before the new file exists."""
-        if ino not in self._places:
-            self._places[ino] = self._append(_Place(ino, trio.current_time() + _HELD_UP_S))
+    def rename_file(self, ino: InodeId, name: bytes, now_ns: int) -> bool:
+        """Give a pending file a free name in its directory. False: the leader may know it by its old name, or a step
+        behind its place may have freed the new one."""
+        file = self.files.get(ino)
+        if file is None or file.was_sent or self.has_steps_behind(file):
+            return False
+        del self._in[file.request.parent][file.request.name]
+        file.request = msgspec.structs.replace(file.request, name=name)
+        self._name(file, now_ns)
+        return True
 
-    def created(self, ino: InodeId) -> None:
-        """The leader has the new file."""
-        if ino in self._places:
-            self._remove(self._places[ino])
-            if self._waiting:
-                self._hurry.set()
-                self._wake()
+    def _name(self, file: NewFile, at_ns: int) -> None:
+        directory = file.request.parent
+        self._in.setdefault(directory, {})[file.request.name] = file
+        self._dated_ns[directory] = max(at_ns, self._dated_ns.get(directory, at_ns))
+        if (shown := self._shown.get(directory)) is not None:  # it keeps the time also once the file is committed
+            self._shown[directory] = self.with_files(shown, shown.size_bytes)
 
-    def refused(self, ino: InodeId, error: ShoalError) -> None:
-        """The leader will never have the new file."""
-        if ino in self._places:
-            self._lose_steps(self._places[ino], error)
-            self.created(ino)
+    def has_steps_behind(self, file: NewFile) -> bool:
+        """Whether steps that may not overtake it came after the place of the file."""
+        return file.has_place and file.number < self._last_step
 
-    async def create(self, requests: Sequence[m.Create], ended: Ended) -> None:
-        """Create new files, each at its place, or else at the end. ``ended`` is called for each as soon as it has a
-        reply or an error, because a step between two of them may depend on what becomes of the first. After an error a
-        file keeps its place. Cancelled: they may still be created."""
-        waiting: dict[_Filling, tuple[m.Create, _Place]] = {}
-        for request in requests:
-            self.place(request.ino)
-            place = self._entries[self._places[request.ino]]
-            assert isinstance(place, _Place)
-            place.filling = _Filling(step_of(m.Op.CREATE, request, request.ino), request.parent)
-            waiting[place.filling] = request, place
-        try:
-            while waiting:
-                failure = None
-                try:
-                    await self._until(lambda: any(filling.result is not None for filling in waiting))
-                except ShoalError as error:
-                    failure = error
-                for filling in list(waiting):
-                    if (result := filling.result or failure) is not None:
-                        request, place = waiting.pop(filling)
-                        place.filling = None
-                        ended(request, result)
-        finally:
-            for _, place in waiting.values():
-                place.filling = None
+    def place(self, file: NewFile) -> None:
+        """No later step is applied before the file exists."""
+        if not file.has_place:
+            self._append(file)
+            file.has_place, file.due_s = True, trio.current_time() + _HELD_UP_S
+            self.places += 1
+
+    def _offer(self, file: NewFile, held: Held = NOTHING) -> Attempt:
+        if not file.has_place:
+            self._append(file)  # its name and attributes may be newer than steps behind it
+        return file.begin_attempt(held)
 
     # --- waiting -----------------------------------------------------------------------------------------------------
 
+    async def create(self, contents: Mapping[InodeId, Held]) -> dict[InodeId, m.Created | ShoalError]:
+        """Have pending files sent, each with this content, after attempts that are under way. Returns the results,
+        without files that are no longer pending by then, or cannot take content. After an error a file may still be
+        created, with that content; likewise if this is cancelled."""
+        attempts: dict[InodeId, Attempt] = {}
+        try:
+            await self._until(lambda: all(self.files[ino].attempt is None for ino in contents if ino in self.files))
+            for ino, held in contents.items():
+                if (file := self.files.get(ino)) is not None and (held == NOTHING or file.can_fill):
+                    attempts[ino] = self._offer(file, held)
+                    attempts[ino].is_awaited = True
+            await self._until(lambda: all(attempt.result is not None for attempt in attempts.values()))
+        except ShoalError as error:
+            results = {ino: attempt.result for ino, attempt in attempts.items()}
+            return {ino: results.get(ino) or error for ino in contents if ino in attempts or ino in self.files}
+        finally:
+            for attempt in attempts.values():
+                attempt.is_awaited = False
+        return {ino: attempt.result for ino, attempt in attempts.items() if attempt.result is not None}
+
     async def told(self) -> None:
-        """Return when all that is in the list now is on the disks of a quorum, or lost. Raises ShoalError if an attempt
+        """Return when all that has a place now is on the disks of a quorum, or lost. Raises ShoalError if an attempt
         to get there fails; the next one follows by itself."""
-        last = self._last
-        await self._until(lambda: next(iter(self._entries), math.inf) > last)
+        last = self._awaited = self._last
+        await self._until(lambda: next((n for n, one in self._entries.items() if one.has_place), math.inf) > last, last)
 
     async def few_files(self) -> None:
         """Wait while :attr:`has_many_files`. Raises as :meth:`told`."""
         if self.has_many_files:
             await self._until(lambda: not self.has_many_files)
 
-    async def _until(self, is_done: Callable[[], bool]) -> None:
-        failure = self._failure
-        self._waiting += 1
-        try:
-            while not is_done():
-                if self._has_ended:
-                    raise PosixError(errno.EIO, "the mount is ending")
-                if self._failure is not failure and self._failure is not None:
-                    raise self._failure
-                self._work.set()
-                self._hurry.set()
-                await self._progress.wait()
-        finally:
-            self._waiting -= 1
+    async def _until(self, is_done: Callable[[], bool], last: int = 0) -> None:
+        """Raises what holds up the steps so far, or the entries up to the number ``last``."""
+        failure, last = self._failure, max(last, self._last_step)
+        while not is_done():
+            if self._has_ended:
+                raise PosixError(errno.EIO, "the mount is ending")
+            if self._failure is not failure and self._failure is not None and self._failure[1] <= last:
+                raise self._failure[0]
+            self._hurry.set()
+            await self._progress.wait()
 
     def _wake(self) -> None:
         progress, self._progress = self._progress, trio.Event()
         progress.set()
 
-    def _fail(self, error: ShoalError) -> None:
-        log.warning("cannot commit changes of names yet: %s", error)
-        self._failure = error
+    def _fail(self, error: ShoalError, first: int = 0) -> None:
+        """The entries from this number on cannot be applied yet."""
+        self._failure = error, first
         self._wake()
 
     # --- sending -----------------------------------------------------------------------------------------------------
@@ -308,120 +335,151 @@ class StepList:
     async def run(self) -> None:
         """Send batches until cancelled."""
         try:
-            async with trio.open_nursery() as nursery:
-                while True:
-                    await self._work.wait()
-                    while self.steps or self._waiting:
-                        with trio.move_on_after(_PAUSE_S):
-                            await self._hurry.wait()
-                        self._hurry = trio.Event()
-                        if batch := self._next_batch(nursery):
-                            await self._send(batch)
-                    self._work = trio.Event()
+            while True:
+                await self._work.wait()
+                while self._entries:
+                    with trio.move_on_after(_PAUSE_S):
+                        await self._hurry.wait()
+                    self._hurry = trio.Event()
+                    await (self._send_steps() if self.steps else self._send_files())
+                self._work, self._hurry = trio.Event(), trio.Event()
         finally:
             self._has_ended = True
             self._wake()
 
-    def _next_batch(self, nursery: trio.Nursery) -> _Batch:
-        """All that may be sent now and fits into one command. Has overdue places filled."""
-        batch: _Batch = []
-        size_bytes, is_held_up, now_s = 2 * COMMAND_OVERHEAD_BYTES, False, trio.current_time()
-        for number, entry in self._entries.items():
+    def _ready(self, count_max: int) -> Iterator[_Entry]:
+        """What may be sent now, in its order. Begins the attempts of files that are overdue."""
+        is_held_up, now_s = False, trio.current_time()
+        for entry in list(self._entries.values()):
             if isinstance(entry, _Step):
                 if is_held_up and entry.step.op != m.Op.CREATE:
-                    break
-                ready: _Step | _Filling = entry
-            elif entry.filling is not None:
-                ready = entry.filling
-            else:
-                is_held_up = True
-                if entry.due_s <= now_s and (self._waiting or number < self._last_step):
-                    entry.due_s = math.inf
-                    nursery.start_soon(self._fill_empty, entry)
+                    return
+            elif entry.attempt is None:
+                if entry.due_s <= now_s and self._goes_empty(entry):
+                    self._offer(entry)
+                    self._hurry.set()
+                is_held_up |= entry.has_place
                 continue
-            size_bytes += len(ready.step.body) + COMMAND_OVERHEAD_BYTES
-            if len(batch) == m.STEPS_TOGETHER_MAX or (batch and size_bytes > COMMAND_BYTES_MAX):
+            if not count_max:
+                self._hurry.set()
+                return
+            count_max -= 1
+            yield entry
+
+    def _goes_empty(self, file: NewFile) -> bool:
+        is_in_the_way = file.has_place and file.number <= max(self._last_step, self._awaited)
+        return is_in_the_way or not self._maker.is_coming(file.request.ino)
+
+    async def _send_files(self) -> None:
+        if batch := list(self._ready(CHANGES_TOGETHER_MAX)):
+            self._batch = batch
+            self._take_in(batch, await self._maker.send([_request_of(entry) for entry in batch]))
+
+    async def _send_steps(self) -> None:
+        """Send all that fits into one command. Returns when that has a reply, or the session is lost."""
+        batch: list[_Entry] = []
+        steps, size_bytes = [], 2 * COMMAND_OVERHEAD_BYTES
+        for entry in self._ready(m.STEPS_TOGETHER_MAX):
+            step = (
+                entry.step if isinstance(entry, _Step) else step_of(m.Op.CREATE, _request_of(entry), entry.request.ino)
+            )
+            size_bytes += len(step.body) + COMMAND_OVERHEAD_BYTES
+            if batch and size_bytes > COMMAND_BYTES_MAX:
                 self._hurry.set()
                 break
-            batch.append((number, ready))
-        return batch
-
-    async def _fill_empty(self, place: _Place) -> None:
-        try:
-            await self._teller.commit_empty(place.ino)
-        except ShoalError as error:
-            self._fail(error)
-        place.due_s = trio.current_time() + _AGAIN_S
-
-    async def _send(self, batch: _Batch) -> None:
-        """Return when the batch has a reply, or the session is lost."""
+            batch.append(entry)
+            steps.append(step)
+        if not batch:
+            return
         self._batch = batch
         self.batches += 1
-        steps = [ready.step for _, ready in batch]
         while self._batch is batch:
             try:
                 answer = await self._teller.send(self.batches, steps)
             except ShoalError as error:
                 if not (is_final(error) or isinstance(error, NotAllowed)):
+                    log.warning("cannot commit changes of names yet: %s", error)
                     self._fail(error)
                     await trio.sleep(_AGAIN_S)
                     continue
                 answer = error
-            if self._batch is batch:
-                self._batch = None
-                self._take_in(batch, answer)
-                self._wake()
+            if isinstance(answer, ShoalError):
+                self._take_in(batch, [answer] * len(batch))
+            else:
+                self._take_in(batch, [_result_of(*pair) for pair in zip(batch, answer.outcomes, strict=False)])
 
-    def _take_in(self, batch: _Batch, answer: m.Stepped | ShoalError) -> None:
-        results: Sequence[m.Outcome | ShoalError]
-        if isinstance(answer, ShoalError):
-            results = [answer] * len(batch)
-        else:
-            results = [from_wire(one.code, one.text) if one.code else one for one in answer.outcomes]
-        for (number, sent), result in zip(batch, results, strict=False):
-            if isinstance(sent, _Filling):
-                self._take_in_file(number, sent, result)
-            elif number not in self._entries:
+    def _take_in(self, batch: list[_Entry], results: Sequence[m.Created | ShoalError | None]) -> None:
+        """``results``: of the first entries; the others were not tried."""
+        if self._batch is not batch:
+            return  # it was lost with the session
+        self._batch, earlier = None, self._failure
+        for entry, result in zip(batch, results, strict=False):
+            if isinstance(entry, NewFile):
+                assert result is not None
+                first = self._take_in_file(entry, result)
+                if first is not None and isinstance(result, ShoalError) and self._failure is earlier:
+                    self._fail(result, first)
+            elif entry.number not in self._entries:
                 continue  # it was lost with a step before it
             elif isinstance(result, ShoalError):
-                self._lose_steps(number, result)
+                self._lose_steps(entry.number, result)
             else:
-                self._remove(number)
+                self._remove(entry)
+        self._wake()
 
-    def _take_in_file(self, number: int, sent: _Filling, result: m.Outcome | ShoalError) -> None:
-        if isinstance(result, ShoalError):
-            sent.result = result
+    def _take_in_file(self, file: NewFile, result: m.Created | ShoalError) -> int | None:
+        """Returns the number from which an error holds up the list, if it does."""
+        attempt, file.attempt, request = file.attempt, None, file.request
+        assert attempt is not None
+        attempt.result = result
+        if isinstance(result, m.Created):
+            self._remove(file)
+            if (shown := self._shown.get(request.parent)) is not None:  # later steps build on a size with the file
+                self._shown[request.parent] = msgspec.structs.replace(shown, size_bytes=shown.size_bytes + 1)
+            self._maker.created(request, result.inode, is_told=attempt.has_content and attempt.is_awaited)
+        elif is_final(result):
+            self._remove(file)
+            if file.has_place:
+                self._lose_steps(file.number, result)
+            self._maker.refused(request, result)
         else:
-            sent.result = _created(result.body)
-            self.count_file(sent.directory)
-        place = self._entries.get(number)
-        if not isinstance(place, _Place) or place.filling is not sent:
-            return  # no task waits for this result, so the file will be sent again
-        place.filling = None
-        if not isinstance(result, ShoalError):
-            self._remove(number)
-        elif place.due_s < math.inf:
-            place.due_s = -math.inf  # its content is not ready after all
+            log.warning("inode %d: cannot commit its create yet: %s", request.ino, result)
+            file.due_s = -math.inf if attempt.has_content else trio.current_time() + _AGAIN_S
+            if isinstance(result, PeerUnreachable | DeadlineExceeded | NotLeader):
+                return 0  # or tasks would wait as long again for each further batch
+            if file.has_place and not attempt.has_content:
+                return file.number
+        return None
 
     # --- losing ------------------------------------------------------------------------------------------------------
 
     def _lose_steps(self, first: int, error: ShoalError) -> None:
-        """Drop the steps from this number on."""
-        lost = {n: entry for n, entry in self._entries.items() if n >= first and isinstance(entry, _Step)}
-        for number in lost:
-            self._remove(number)
+        """Drop the complete steps from this number on."""
+        lost = [entry for number, entry in self._entries.items() if number >= first and isinstance(entry, _Step)]
+        for entry in lost:
+            self._remove(entry)
         if lost:
-            self._teller.lost({ino for entry in lost.values() for ino in entry.inodes}, len(lost), error)
+            self._teller.lost({ino for entry in lost for ino in entry.inodes}, len(lost), error)
 
-    def lose_all(self, error: ShoalError, directories: Collection[InodeId]) -> None:
-        """The session has ended: nothing here can be applied any more. A batch without a reply may have been.
-        ``directories``: those of the new files."""
+    def lose_all(self, error: ShoalError) -> None:
+        """The session has ended: nothing here can be applied any more. A batch without a reply may have been."""
         self._batch = None
-        if self._entries:
-            self._teller.lost({*self._shown, *directories}, len(self._entries), error)
-        for place in self._entries.values():
-            if isinstance(place, _Place) and place.filling is not None:
-                place.filling.result = error
-        for number in list(self._entries):
-            self._remove(number)
+        if count := self.steps + self.places:
+            self._teller.lost({*self._shown, *self._in}, count, error)
+        for entry in list(self._entries.values()):
+            if isinstance(entry, NewFile) and entry.attempt is not None:
+                entry.attempt.result = error
+            self._remove(entry)
         self._wake()
+
+
+def _request_of(entry: _Entry) -> m.Create:
+    assert isinstance(entry, NewFile)
+    assert entry.attempt is not None
+    return entry.attempt.request
+
+
+def _result_of(entry: _Entry, outcome: m.Outcome) -> m.Created | ShoalError | None:
+    if outcome.code:
+        return from_wire(outcome.code, outcome.text)
+    return _created(outcome.body) if isinstance(entry, NewFile) else None

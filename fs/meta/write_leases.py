@@ -139,7 +139,7 @@ class WriteLeases:
         self._native.revoke(None)
         dirty = (ino for ino in self.cache.writes | self._owed if self._files.is_dirty(ino))
         # This includes leases that are being released: no other client may read the directory before the commits.
-        return (*dirty, *self.creates.new_files.directories)
+        return (*dirty, *self.creates.steps.directories)
 
     def closed(self, ino: InodeId) -> None:
         """The last handle on the file is closed. Steps that have changed it stay covered: its RELEASE and a recall wait

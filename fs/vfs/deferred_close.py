@@ -1,6 +1,6 @@
 """DeferredCloses: commits new files a moment after their close, many at a time.
 
-In a directory under a write lease (`fs/meta/pending_creates.py`) other clients cannot see a file before the lease is
+In a directory under a write lease (`fs/meta/local_create.py`) other clients cannot see a file before the lease is
 recalled. So close(2) of a new file need not wait for its commit. The commits of all files that are closed meanwhile are
 sent in one request and become one log entry. Files that do not fit into their inodes are stored on the chunkservers
 first, all at the same time, and are committed with their extents. If another client accesses a file, it is committed
@@ -16,7 +16,7 @@ Steps of a batch, and what remains if this mount dies before the next step:
    is then created without content, and its chunks are stored again and committed separately.*
 3. Release the bytes. *Nothing is left to do.*
 
-`fs/meta/pending_creates.py` says what is repeated when a reply is lost. Batches follow one another in the order of the
+`fs/meta/new_file.py` says what is repeated when a reply is lost. Batches follow one another in the order of the
 closes. So after a crash of this mount a directory has the files that were closed first, except for those of one batch
 that wait for chunkservers. Lost files were closed at most CLOSE_MS (where names are ordered, STEPS_MS) and the time of
 two batches before the crash.
@@ -26,7 +26,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
@@ -37,12 +37,10 @@ from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.data.pending_writes import Held
 from shoalfs.fs.meta.local_create import LocalCreates
 from shoalfs.fs.meta.step_list import STEPS_MS
+from shoalfs.mds.messages import Created
 from shoalfs.transport.base.errors import ChunkNotReserved, LayoutConflict, PosixError, ShoalError, StaleReceipt
 from shoalfs.transport.base.ids import InodeId
 from shoalfs.transport.base.limits import CHANGES_TOGETHER_MAX, CLOSE_MS, CLOSED_BYTES_MAX, MIB
-
-if TYPE_CHECKING:
-    from shoalfs.mds.messages import Inode
 
 CLOSED_FILES_MAX: Final = 256  # of one mount, closed and not committed; further closes wait for the commit
 CLOSED_WAITING_BYTES_MAX: Final = 16 * MIB  # likewise; chunkservers with two cores store it in some tenths of a second
@@ -258,7 +256,7 @@ class DeferredCloses:
         return failures
 
     async def _store_ahead(self, files: Sequence[FileData]) -> None:
-        can_fill = self._creates.new_files.can_fill
+        can_fill = self._creates.can_fill
         await all_of([file.store_closed for file in files if can_fill(file.ino) and not file.fits_inode])
 
     async def _commit_group(self, files: Sequence[FileData], failures: list[tuple[FileData, ShoalError]]) -> None:
@@ -267,7 +265,7 @@ class DeferredCloses:
         wholes = {
             file: whole
             for file in files
-            if self._creates.new_files.can_fill(file.ino) and (whole := file.begin_whole()) is not None
+            if self._creates.can_fill(file.ino) and (whole := file.begin_whole()) is not None
         }
         async with trio.open_nursery() as nursery:
             for file in files:
@@ -290,19 +288,20 @@ class DeferredCloses:
     async def _commit_wholes(self, wholes: Mapping[FileData, WholeFile]) -> list[tuple[FileData, ShoalError | None]]:
         """Commit files for which :meth:`FileData.begin_whole` was called. Returns those that are not committed, with
         the error. None: another task has committed it meanwhile, or an exception has ended the request for all."""
-        results: dict[InodeId, Inode | ShoalError] = {}
+        results: dict[InodeId, Created | ShoalError] = {}
         try:
             await self._commit_small_first(wholes, results)
         except Exception as fault:
             errno_of("committing closed files", f"{len(wholes)} inodes", fault)
         finally:
             for file, whole in wholes.items():
-                file.end_whole(whole, results.get(file.ino))
+                result = results.get(file.ino)
+                file.end_whole(whole, result.inode if isinstance(result, Created) else result)
         found = [(file, results.get(file.ino)) for file in wholes]
         return [(file, result) for file, result in found if result is None or isinstance(result, ShoalError)]
 
     async def _commit_small_first(
-        self, wholes: Mapping[FileData, WholeFile], results: "dict[InodeId, Inode | ShoalError]"
+        self, wholes: Mapping[FileData, WholeFile], results: dict[InodeId, Created | ShoalError]
     ) -> None:
         """Commit the files that fit into their inodes, which wait for no chunkserver, while the others are stored,
         and note in ``results`` what became of each."""
@@ -316,17 +315,17 @@ class DeferredCloses:
             if large:
                 nursery.start_soon(commit_large)
             if small:
-                results.update(await self._creates.commit_together(small))
+                results.update(await self._creates.steps.create(small))
 
-    async def _store_and_commit(self, wholes: Mapping[FileData, WholeFile]) -> dict[InodeId, "Inode | ShoalError"]:
+    async def _store_and_commit(self, wholes: Mapping[FileData, WholeFile]) -> dict[InodeId, Created | ShoalError]:
         """Store the chunks of all files, then commit the files with one request. Returns the results, without files
         that another task has committed meanwhile."""
-        results: dict[InodeId, Inode | ShoalError] = {}
+        results: dict[InodeId, Created | ShoalError] = {}
         held: dict[InodeId, Held] = {}
         stored = await settle_all([partial(file.store_whole, whole) for file, whole in wholes.items()])
         for file, one in zip(wholes, stored, strict=True):
             if isinstance(one, ShoalError):
                 results[file.ino] = one
-            elif self._creates.new_files.can_fill(file.ino):
+            elif self._creates.can_fill(file.ino):
                 held[file.ino] = one
-        return results | await self._creates.commit_together(held) if held else results
+        return results | await self._creates.steps.create(held) if held else results

@@ -135,7 +135,7 @@ class DirectoryStreams:
         whole = self._wholes.get(ino)
         if whole is None or whole.who != request.who or metadata.known(ino) is None:
             return None
-        if cache.inode(ino) is not whole.directory or ino in metadata.steps or metadata.new_files.has_in(ino):
+        if cache.inode(ino) is not whole.directory or ino in metadata.steps or ino in metadata.steps.directories:
             return None
         entries = [m.DirEntry(at, name, inode) for at, name, one in whole.entries if (inode := cache.inode(one))]
         if len(entries) < len(whole.entries) or not cache.is_complete(ino):

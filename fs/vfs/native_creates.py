@@ -2,7 +2,7 @@
 
 In a directory under a write lease of this mount, programs create, write and close files without any Python code. The
 mount takes over such files CLOSE_MS after their close, many at a time. Each becomes a step, if it can
-(`fs/meta/local_names.py`), or else a pending file (`fs/meta/pending_creates.py`).
+(`fs/meta/local_names.py`), or else a pending file (`fs/meta/new_file.py`).
 
 **Code that reads what was created here, or changes who may create files, must first call** :meth:`NativeCreates.take`
 **or** :meth:`NativeCreates.revoke`. For requests of the kernel the native extension does so, as it knows what they
@@ -21,8 +21,8 @@ import trio
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.metadata_cache import MetadataCache
+from shoalfs.fs.meta.new_file import can_be_made
 from shoalfs.fs.meta.open_handles import OpenHandles
-from shoalfs.fs.meta.pending_creates import can_be_made
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import Creates, Made
 from shoalfs.fs.vfs.open_files import OpenFiles

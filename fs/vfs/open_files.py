@@ -407,9 +407,9 @@ class OpenFiles:
 
     def _is_mine(self, ino: InodeId) -> bool:
         """Whether the file was created locally, and is recalled before others see it."""
-        directory = self._metadata.new_files.directory_of(ino)
+        file = self._metadata.new_files.get(ino)
         keeps = self._metadata.write_leases.keeps
-        return directory is not None and keeps(directory) and keeps(ino)
+        return file is not None and keeps(file.request.parent) and keeps(ino)
 
     async def _commit_closed(self, file: FileData) -> None:
         if file.committed_inode.nlink:
@@ -424,7 +424,7 @@ class OpenFiles:
         """Commit what was written to the file, and its creation: for a small new file that is one command."""
         await file.flush(durable=durable)
         if file.ino in self._metadata.new_files:
-            await self._metadata.new_files.commit(file.ino)
+            await self._metadata.creates.commit(file.ino)
 
     async def release(self, number: int, ino: InodeId | None = None) -> None:
         """The handle is released, so no error can be returned any more. What was written through a shared mapping after

@@ -126,7 +126,7 @@ class Parts:
         for error in await self._data_path.flush_all(durable=True):
             log.error("uncommitted writes are lost: %s", error)
         try:
-            await self._metadata.new_files.commit_all()
+            await self._metadata.creates.commit_these(self._metadata.new_files)
         except ShoalError as error:
             log.error("pending creates are lost: %s", error)
         try:

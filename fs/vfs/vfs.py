@@ -229,11 +229,11 @@ class Vfs:
     async def fsyncdir(self, number: int) -> None:
         """Commit the pending files of the directory, and all earlier changes of names."""
         listing = self.listings.get(number)
-        directory = listing.ino
-        failure = await self.files.closing.settle(self._metadata.new_files.made_in(directory))
+        directory, creates = listing.ino, self._metadata.creates
+        failure = await self.files.closing.settle(creates.made_in(directory))
         if failure is not None:
             raise failure
-        await self._metadata.new_files.commit_all_in(directory)
+        await creates.commit_these(creates.made_in(directory))
         await self._metadata.names.sync(listing, directory)
 
     # --- files -------------------------------------------------------------------------------------------------------

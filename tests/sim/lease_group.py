@@ -15,7 +15,7 @@ import trio.testing
 from harness import compiled_part
 from harness.metadata import CLUSTER, LAYOUT, POOLS
 from shoalfs.fs.data import file_data as file_module
-from shoalfs.fs.meta import local_create, local_names, pending_creates
+from shoalfs.fs.meta import local_create, local_names
 from shoalfs.fs.vfs import native_creates
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import leader_finder as leader_module
@@ -167,7 +167,7 @@ def run_history(seed: int, main: Callable[[], Any]) -> None:
     """Run ``main`` in virtual time, with all chance from the seed. Raises Broken."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(client_module, "boot_time", trio.current_time)
-        for module in (compiled_part, file_module, local_create, local_names, native_creates, pending_creates):
+        for module in (compiled_part, file_module, local_create, local_names, native_creates):
             patch.setattr(module, "time", SimpleNamespace(time_ns=lambda: int(trio.current_time() * 1e9)))
         # trio shuffles the tasks that are ready; here the seed does (its own tests do the same).
         patch.setattr(trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True)

@@ -96,7 +96,8 @@ def a_sync_of_the_directory_does_not_tell(patch: Patch) -> None:
 @mistake
 def a_sync_of_the_directory_leaves_bytes_out(patch: Patch) -> None:
     async def fsyncdir(self: Any, number: int) -> None:
-        await self._metadata.new_files.commit_all_in(self.listings.get(number).ino)
+        creates = self._metadata.creates
+        await creates.commit_these(creates.made_in(self.listings.get(number).ino))
 
     patch.setattr(Vfs, "fsyncdir", fsyncdir)
 
@@ -146,7 +147,7 @@ def the_compiled_part_goes_on_after_the_lease_was_called_back(patch: Patch) -> N
 def a_new_leader_is_not_told_of_what_the_compiled_part_made(patch: Patch) -> None:
     def unwritten(self: Any) -> Any:
         dirty = (ino for ino in self.cache.writes | self._owed if self._files.is_dirty(ino))
-        return (*dirty, *self.creates.new_files.directories)
+        return (*dirty, *self.creates.steps.directories)
 
     patch.setattr(WriteLeases, "_unwritten", unwritten)
     patch.setattr(MetadataCache, "drop_everything", _drops_without_revoking(MetadataCache.drop_everything))

@@ -65,7 +65,7 @@ def steps_are_applied_after_one_was_refused(patch: Patch) -> None:
 @found_by(histories.a_recall_in_the_middle_of_a_list)
 def a_recall_does_not_wait_for_steps(patch: Patch) -> None:
     async def commit_all_in(self: Any, ino: Any) -> bool:
-        await self.new_files.commit_all_in(ino)
+        await self.commit_these(self.made_in(ino))
         return True
 
     patch.setattr(LocalCreates, "commit_all_in", commit_all_in)
@@ -119,7 +119,7 @@ def steps_overtake_closed_files(patch: Patch) -> None:
 
 @found_by(histories.a_file_is_renamed_to_a_name_that_a_later_step_has_freed)
 def a_new_file_is_renamed_at_its_place(patch: Patch) -> None:
-    patch.setattr(StepList, "has_steps_behind", lambda self, ino: False)
+    patch.setattr(StepList, "has_steps_behind", lambda self, file: False)
 
 
 @found_by(histories.a_call_goes_to_the_leader_after_a_step_elsewhere)
@@ -136,9 +136,9 @@ def fsync_does_not_wait_for_steps(patch: Patch) -> None:
 def a_batch_is_repeated_under_a_new_number(patch: Patch) -> None:
     real = StepList._fail
 
-    def fail(self: Any, error: Any) -> None:
+    def fail(self: Any, *failure: Any) -> None:
         self.batches += 1
-        real(self, error)
+        real(self, *failure)
 
     patch.setattr(StepList, "_fail", fail)
 

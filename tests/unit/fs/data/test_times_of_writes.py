@@ -34,7 +34,7 @@ async def sync(one, ino, number):
 
 
 async def tell(one, ino, number):
-    await one.metadata.new_files.commit(ino)
+    await one.metadata.creates.commit(ino)
     await one.close(number)
 
 
@@ -60,7 +60,7 @@ async def test_a_new_file_keeps_the_times_that_were_told(cluster, data, commit):
 async def test_a_file_of_which_the_leader_knows_keeps_all_times(cluster, data):
     async with cluster.client() as one:
         ino, number = await one.make(b"f", ROOT_INODE)
-        await one.metadata.new_files.commit(ino)
+        await one.metadata.creates.commit(ino)
         await one.vfs.files.write(number, 0, data)
         told = one.vfs.attributes.view(await one.vfs.attributes.getattr(ino))
         await trio.sleep(0.02)

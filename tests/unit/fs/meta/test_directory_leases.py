@@ -373,10 +373,10 @@ async def test_a_new_leader_is_told_what_was_made(cluster):
             assert await two.read_file(b"f", directory) == b"datamore"
 
 
-async def late(request):
+async def late(op, requests, reply):
     """Longer than the leader waits."""
     await trio.sleep(1.5)
-    raise PeerUnreachable("the leader was not to be reached")
+    return [PeerUnreachable("the leader was not to be reached")] * len(requests)
 
 
 async def test_who_does_not_tell_in_time_has_lost_what_it_made(cluster):
@@ -384,10 +384,10 @@ async def test_who_does_not_tell_in_time_has_lost_what_it_made(cluster):
         await leased(two)
         ino, number = await one.make(b"f", directory)
         await one.vfs.files.write(number, 0, b"data")
-        one.metadata.new_files._send = late
+        one.metadata.creates._mutate = late
         with trio.fail_after(30):
             await two.write_file(b"f", b"theirs", directory)
-            one.metadata.new_files._send = one.metadata.creates._send
+            one.metadata.creates._mutate = one.metadata.mutate_together
             with pytest.raises(PosixError):
                 await one.close(number)
             assert await one.read_file(b"f", directory) == b"theirs"

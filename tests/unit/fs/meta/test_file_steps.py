@@ -127,7 +127,7 @@ async def test_it_overtakes_a_file_whose_chunks_hang_and_leaves_that_whole(mount
         while small in one.metadata.steps:
             await trio.sleep(0.01)
     assert slow in one.metadata.new_files
-    assert one.metadata.new_files.can_fill(slow), "it was not created empty"
+    assert one.metadata.creates.can_fill(slow), "it was not created empty"
     stored.set()
 
 

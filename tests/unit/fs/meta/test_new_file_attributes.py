@@ -82,7 +82,7 @@ async def test_what_is_written_later_changes_its_time(cluster):
 async def test_times_outlast_a_commit_that_comes_after_the_telling(cluster, data):
     async with alone(cluster) as (one, directory), cluster.client() as two:
         ino, number = await made_and_set(one, directory, data=data, mtime_ns=3, atime_ns=4)
-        await one.metadata.new_files.commit(ino)
+        await one.metadata.creates.commit(ino)
         assert ino not in one.metadata.new_files
         await one.vfs.files.fsync(number)
         inode = (await one.session.read(m.GETATTR, m.GetAttr(ino))).body.inode
@@ -96,7 +96,7 @@ async def test_times_outlast_a_commit_that_comes_after_the_telling(cluster, data
 async def test_times_of_what_was_cut_after_they_were_set_are_newer(cluster):
     async with alone(cluster) as (one, directory):
         ino, number = await made_and_set(one, directory, mtime_ns=3)
-        await one.metadata.new_files.commit(ino)
+        await one.metadata.creates.commit(ino)
         await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, size_bytes=2, by_handle=True))
         await one.close(number)
         inode = await one.vfs.attributes.getattr(ino)

@@ -424,7 +424,7 @@ async def test_what_failed_and_is_unlinked_is_dropped(failing, monkeypatch):
     one, directory, is_full = failing
     ino, number = await one.make(b"f", directory)
     is_full[0] = False
-    await one.metadata.new_files.commit(ino)
+    await one.metadata.creates.commit(ino)
     is_full[0] = FULL
     await one.vfs.files.write(number, 0, b"data")
     with pytest.raises(PosixError):
@@ -483,7 +483,7 @@ async def test_when_nobody_commits_any_more_nobody_waits(cluster, nothing_by_its
             await one.vfs.files.release(number)
             assert await one.write_file(b"g", b"data", directory) not in one.metadata.new_files
         assert not await one.data_path.flush_all(durable=True)
-        await one.metadata.new_files.commit_all()
+        await one.metadata.creates.commit_these(one.metadata.new_files)
         assert (await one.session.read(m.GETATTR, m.GetAttr(ino))).body.inode.size_bytes == 4
 
 
@@ -492,7 +492,7 @@ async def test_the_next_group_is_stored_while_one_is_committed(cluster, nothing_
     async with alone(cluster) as (one, directory):
         contents = {b"f%d" % number: bytes([number]) * 30_000 for number in range(4)}
         stored, all_stored = [], trio.Event()
-        store, commit = ChunkWriter.store, one.metadata.creates.commit_together
+        store, commit = ChunkWriter.store, one.metadata.steps.create
 
         async def noted_store(*arguments, **options):
             stored.append(chunk := await store(*arguments, **options))
@@ -505,7 +505,7 @@ async def test_the_next_group_is_stored_while_one_is_committed(cluster, nothing_
             return await commit(files)
 
         monkeypatch.setattr(ChunkWriter, "store", noted_store)
-        monkeypatch.setattr(one.metadata.creates, "commit_together", held_commit)
+        monkeypatch.setattr(one.metadata.steps, "create", held_commit)
         for name, data in contents.items():
             await one.write_file(name, data, directory)
         with trio.fail_after(60):

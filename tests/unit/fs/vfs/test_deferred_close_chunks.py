@@ -205,7 +205,7 @@ async def test_file_committed_while_its_chunks_are_stored_goes_alone(cluster, mo
     async with trio.open_nursery() as nursery:
         nursery.start_soon(one.vfs.files.closing.settle)
         await trio.testing.wait_all_tasks_blocked()
-        await one.metadata.new_files.commit(ino)
+        await one.metadata.creates.commit(ino)
         gate.set()
     assert changes(sent) == [m.Op.CREATE, m.Op.COMMIT_EXTENTS]
     await is_there(cluster, directory, {b"f": LARGE})
@@ -274,7 +274,6 @@ async def test_file_due_for_commit_is_not_committed_for_its_age(cluster, mount):
     one, directory = mount
     closed = await one.write_file(b"closed", LARGE, directory)
     still_open, number = await one.make(b"open", directory)
-    await one.metadata.creates.commit_older(0)
+    await wait_until(lambda: still_open not in one.metadata.new_files)
     assert closed in one.metadata.new_files
-    assert still_open not in one.metadata.new_files
     await one.close(number)

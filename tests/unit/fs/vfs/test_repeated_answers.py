@@ -190,7 +190,11 @@ async def test_rejected_create_is_not_repeated_with_its_directory(cluster):
         ino, _ = await one.make(b"new", inner)
         assert ino in one.metadata.new_files
         await repeated(one, ROOT_INODE, b"inner")
-        one.metadata.new_files.begin_commit(ino)
-        one.metadata.new_files.end_commit(ino, PosixError(errno.EPERM))
+
+        async def rejected(op, requests, reply):
+            return [PosixError(errno.EPERM)]
+
+        one.metadata.creates._mutate = rejected
+        await one.metadata.creates.commit_these([ino])
         found = one.compiled.lookup(ROOT_INODE, b"inner")
         assert found in (None, await ask(one, ROOT_INODE, b"inner"))

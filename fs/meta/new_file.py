@@ -1,0 +1,140 @@
+"""NewFile: the step that creates a **pending file**, one that a program has made here and may still be busy with. Pure.
+
+Other steps (`fs/meta/step_list.py`) are complete when they are made. This one takes in attributes and another name in
+the same directory until it is sent, and gets the file's content last, with the attempt to send it.
+
+An attempt may fail for a while, or end without a reply. Creating the same file again sets its attributes again and
+changes nothing else (`mds/ops/namespace/create.py`). But the file may have been written to since, and the leader would
+take the first bytes for all. So only one attempt has content; after it, the content is committed separately.
+"""
+
+import errno
+import stat
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+
+from shoalfs.fs.data.pending_writes import NOTHING, Held
+from shoalfs.mds import messages as m
+from shoalfs.transport.base.errors import BadMessage, PosixError, ShoalError
+
+_SPECIAL: Final = stat.S_ISUID | stat.S_ISGID
+_FOR_NOW: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EAGAIN})
+"""The leader rejects the file for now. All other errors are final."""
+_NO_ATTRIBUTES: Final = m.NewAttributes()
+
+
+@dataclass(slots=True, eq=False)
+class Attempt:
+    """One request to create a file, from when it may be sent until it has a result."""
+
+    request: m.Create
+    has_content: bool
+    is_awaited: bool = False  # a task waits to tell the file's data of the result
+    result: m.Created | ShoalError | None = None
+
+
+@dataclass(slots=True, eq=False)
+class NewFile:
+    request: m.Create  # with its inode number, without content
+    due_s: float  # from then on it may be sent without content
+    number: int = 0  # in the list
+    has_place: bool = False  # later steps wait for it
+    attempt: Attempt | None = None
+    was_sent: bool = False  # the leader may know it
+    content_sent: bool = False
+
+    @property
+    def can_fill(self) -> bool:
+        """Whether an attempt with content may begin."""
+        return self.attempt is None and not self.content_sent
+
+    def begin_attempt(self, held: Held = NOTHING) -> Attempt:
+        has_content = held != NOTHING
+        assert self.can_fill if has_content else self.attempt is None, self.request.ino
+        request = msgspec.structs.replace(self.request, **held._asdict()) if has_content else self.request
+        self.attempt, self.was_sent = Attempt(request, has_content), True
+        self.content_sent |= has_content
+        return self.attempt
+
+    def set_attributes(self, request: m.SetAttr, now_ns: int) -> m.NewAttributes | None:
+        """Set attributes that are committed with the file. The leader must allow the file's creator to set them
+        (`mds/ops/namespace/create.py`). None: it would not, or that is uncertain."""
+        if self.attempt is not None or request.size_bytes is not None:
+            return None
+        maker = self.request.who
+        asked = m.NewAttributes(request.mode, request.uid, request.gid, request.atime_ns, request.mtime_ns)
+        if request.who.uid != maker.uid or asked == _NO_ATTRIBUTES or (request.mode or 0) & _SPECIAL:
+            return None
+        if m.NOW in (request.atime_ns, request.mtime_ns):
+            return None  # the leader sets that time
+        if maker.uid and (asked.uid not in (None, maker.uid) or asked.gid not in (None, maker.gid)):
+            return None
+        self._attach(asked, now_ns)
+        return asked
+
+    def settle_times(self, inode: m.Inode) -> bool:
+        """A program gets the times of this file, so they are committed with it. False: the leader sets them."""
+        if self.can_fill:
+            times = m.NewAttributes(atime_ns=inode.atime_ns, mtime_ns=inode.mtime_ns, ctime_ns=inode.ctime_ns)
+            self._attach(times, inode.ctime_ns)
+        return self.can_fill
+
+    def _attach(self, asked: m.NewAttributes, now_ns: int) -> None:
+        before = self.request.attributes
+        if before is not None:
+            fields = {name: value for name, value in msgspec.structs.asdict(asked).items() if value is not None}
+            if before.ctime_ns is not None:
+                fields.setdefault("ctime_ns", max(before.ctime_ns, now_ns))
+            asked = msgspec.structs.replace(before, **fields)
+        self.request = msgspec.structs.replace(self.request, attributes=asked)
+
+    def written(self) -> None:
+        """A program writes to the file: an mtime that was set before is no longer valid."""
+        told = self.request.attributes
+        if told is not None and told.mtime_ns is not None:
+            attributes = msgspec.structs.replace(told, mtime_ns=None, ctime_ns=None)
+            self.request = msgspec.structs.replace(self.request, attributes=attributes)
+
+
+def is_final(error: ShoalError) -> bool:
+    """Whether the leader would refuse the same request again."""
+    return isinstance(error, BadMessage) or (isinstance(error, PosixError) and error.errno not in _FOR_NOW)
+
+
+def can_be_made(directory: m.Inode, mode: int, map_: m.ClusterMap) -> bool:
+    """Whether this mount can determine all attributes of such a file. It cannot with an access control list to inherit,
+    with a set-id bit, which some users may not set, or while the pool is being removed."""
+    if directory.default_acl or (directory.mode | mode) & _SPECIAL:
+        return False
+    return not any(pool.closing_epoch and pool.id == directory.pool for pool in map_.pools)
+
+
+def empty_file(directory: m.Inode, request: m.Create, now_ns: int) -> m.Inode:
+    """The inode as the leader would make it (`mds/model/inode.py`). :func:`can_be_made` must hold."""
+    mode, who = stat.S_IFREG | request.mode & ~request.umask & 0o7777, request.who
+    inode = m.new_inode(
+        directory, ino=request.ino, mode=mode, uid=who.uid, gid=who.gid, now_ns=now_ns, pool=directory.pool
+    )
+    return inode if request.attributes is None else with_attributes(inode, request.attributes, now_ns)
+
+
+def with_attributes(inode: m.Inode, asked: m.NewAttributes, now_ns: int) -> m.Inode:
+    """The inode of a new file with these attributes."""
+    fields = {name: value for name, value in msgspec.structs.asdict(asked).items() if value is not None}
+    if asked.mode is not None:
+        fields["mode"] = stat.S_IFMT(inode.mode) | asked.mode
+    fields["ctime_ns"] = max(inode.ctime_ns, now_ns, asked.ctime_ns or 0)
+    return msgspec.structs.replace(inode, **fields)
+
+
+def bytes_of(request: m.CommitInline) -> Held | None:
+    """The content of a file that was empty before this commit; None if it cannot be determined."""
+    if request.append:
+        return None
+    data = bytearray()
+    for patch in request.patches:
+        data.extend(bytes(max(0, patch.offset_bytes - len(data))))
+        data[patch.offset_bytes : patch.offset_bytes + len(patch.data)] = patch.data
+    return Held(bytes(data)) if data else None
