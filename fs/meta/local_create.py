@@ -276,7 +276,7 @@ class LocalCreates:
 
     def made_in(self, directory: InodeId) -> list[InodeId]:
         """Its pending files."""
-        return [file.request.ino for file in self.steps.files_in(directory).values()]
+        return list(self.steps.files_in(directory))
 
     @contextmanager
     def changing(self, requests: Sequence[Message]) -> Iterator[None]:
@@ -300,6 +300,12 @@ class LocalCreates:
 
     async def settle(self, request: Any) -> None:
         """Commit all steps and pending files that matter to the request. Raises ShoalError."""
+        ino: Any = getattr(request, "ino", None)
+        if ino in self.steps and (ino in self.new_files or isinstance(request, m.CommitInline | m.CommitExtents)):
+            # The caller may have the lock of the file. Its close waits for that, and the places of later ones for it.
+            await self.commit_these([ino])
+            self._hurry_closes()
+            await self.steps.told_of(ino)
         if self.steps.steps and any(ino in self.steps for ino in self._read_by(request)):
             await self.tell_steps()
         if self.new_files:
@@ -315,9 +321,7 @@ class LocalCreates:
             elif ino is not None and isinstance(request, _CHANGES_DIRECTORY):
                 yield from self.made_in(ino)
         names = list(names_of(request))
-        for directory, name in names:
-            if (file := self.steps.files_in(directory).get(name)) is not None:
-                yield file.request.ino
+        yield from (self.steps.named[name] for name in names if name in self.steps.named)
         if isinstance(request, m.Rmdir | m.Rename):  # the last name may be that of a directory, which has to be empty
             removed = self._cache.name(*names[-1])
             if removed is UNKNOWN:

@@ -3,7 +3,8 @@
 A call becomes a step (`fs/meta/step_list.py`) if this mount holds all that decides its outcome, and no other client can
 see its effect without a recall: the write lease and the attributes of each inode that it changes, and where its names
 lead. Each method returns None for all other calls, and for all that would fail; the leader decides these, after the
-steps before them. So it does for a file that is open here, or has uncommitted bytes.
+steps before them. So it does for a file that is open here, or has uncommitted bytes; but a pending file that is closed
+gets and loses names by steps behind its place, as long as it keeps one and replaces nothing.
 
 A method may wait for leases or inode numbers first. From the first check after that until the step is in the list it
 does not wait.
@@ -130,7 +131,7 @@ class LocalNames:
         if not (self._takes(request.who) and creates.session.takes_links and effects.is_name(request.new_name)):
             return None
         await self._directories.before_change(request.new_parent)
-        parent, inode = self._held(request.new_parent), self._held(ino)
+        parent, inode = self._held(request.new_parent), self._held(ino, or_pending=True)
         if parent is None or inode is None or not parent.is_dir or self._cache.name(*name) is not None:
             return None
         if inode.is_dir or inode.nlink > 1 or not creates.has_new_number(ino):
@@ -156,15 +157,18 @@ class LocalNames:
             return None
         if is_rmdir and (inode.size_bytes or inode.ino in self._steps.directories):
             return None
+        if inode.nlink == 1 and inode.ino in self._steps.files:
+            return None  # the leader has to know that it is open
         at_ns = _now_ns(parent, inode)
         removed = effects.unlinked(inode, at_ns)
         changed = (removed, effects.with_entries(parent, at_ns, -1, -is_rmdir))
         self._add(step_of(m.Op.RMDIR if is_rmdir else m.Op.UNLINK, request, inode.ino, at_ns), changed, {name: None})
         return removed
 
-    async def rename(self, request: m.Rename) -> m.Renamed | None:
+    async def rename(self, request: m.Rename, *, is_synced: bool) -> m.Renamed | None:
         """Only the leader moves a directory to another parent, because only it can find loops; and a file if there
-        are quotas, because only it knows whether the file fits."""
+        are quotas, because only it knows whether the file fits. ``is_synced``: what was written to the source is
+        durable; if not, it has to be a pending file."""
         old, new = (request.parent, request.name), (request.new_parent, request.new_name)
         if not self._takes(request.who) or request.flags not in (0, m.RenameFlags.NOREPLACE):
             return None
@@ -178,16 +182,23 @@ class LocalNames:
             return None
         if source.realm != target.realm:
             return None  # the leader says EXDEV
+        if not is_synced and moved.ino not in self._steps.files:
+            return None
         replaced = None
         if self._cache.name(*new) is not None:
             replaced = self._held_at(new)
-            if replaced is None or request.flags or replaced.is_dir or moved.is_dir or replaced.ino == moved.ino:
+            if replaced is None or request.flags or not self._may_replace(moved, replaced):
                 return None
         at_ns = _now_ns(source, target, moved, replaced or moved)
         changed = effects.renamed(source, target, moved, replaced, at_ns)
         step = step_of(m.Op.RENAME, request, moved.ino, at_ns, 0 if replaced is None else replaced.ino)
         self._add(step, changed, {old: None, new: moved.ino})
         return m.Renamed(changed[0], None if replaced is None else changed[1])
+
+    def _may_replace(self, moved: m.Inode, replaced: m.Inode) -> bool:
+        """Not by a pending file, which may be created without its content."""
+        is_plain = not (moved.is_dir or replaced.is_dir or moved.ino == replaced.ino)
+        return is_plain and moved.ino not in self._steps.files and replaced.ino not in self._steps.files
 
     async def _lease(self, names: Sequence[Name]) -> bool:
         """Request the write leases that a change of these names needs. False: they would be of no use."""
@@ -235,26 +246,28 @@ class LocalNames:
     def _is_at_rest(self, ino: InodeId) -> bool:
         return not (ino in self._creates.new_files or self._handles.holders(ino) or self._files.is_dirty(ino))
 
-    def _held(self, ino: InodeId) -> m.Inode | None:
+    def _held(self, ino: InodeId, *, or_pending: bool = False) -> m.Inode | None:
         """The inode as the steps so far have left it, if another step may change it. The size of a directory is without
-        its pending files."""
+        its pending files. ``or_pending``: the step changes only its names."""
         self._native.take(ino)
-        return self._changeable(ino)
+        return self._changeable(ino, or_pending=or_pending)
 
-    def _changeable(self, ino: InodeId) -> m.Inode | None:
+    def _changeable(self, ino: InodeId, *, or_pending: bool = False) -> m.Inode | None:
         """As :meth:`_held`, without what the native extension has created in it."""
         inode = self._creates.under_lease(ino)
         if inode is None or ino in self._at_leader or not self._steps.has_room:
             return None
         if not inode.nlink or not effects.is_small(inode):
             return None
+        if or_pending and (file := self._steps.files.get(ino)) is not None:
+            return inode if file.has_place and not file.was_sent else None
         if not inode.is_dir:
             return inode if self._is_at_rest(ino) else None
         return self._steps.with_files(inode, inode.size_bytes) if ino in self._steps.directories else inode
 
     def _held_at(self, name: Name) -> m.Inode | None:
         ino = self._cache.name(*name)
-        return self._held(InodeId(ino)) if isinstance(ino, int) else None
+        return self._held(InodeId(ino), or_pending=True) if isinstance(ino, int) else None
 
     def _add(self, step: m.Step, changed: Sequence[m.Inode], names: Mapping[Name, InodeId | None]) -> None:
         """Append the step, and show its effects."""

@@ -118,9 +118,10 @@ class StepList:
         self._maker = maker
         self._entries: OrderedDict[int, _Entry] = OrderedDict()  # by numbers that rise
         self._last = self._last_step = 0  # of these numbers; the second is not that of a file
-        # The pending files among them, also by directory and name. Invariant: no directory without one.
+        # The pending files among them, by directory (none is empty), and the newest that is created with each name.
         self.files: dict[InodeId, NewFile] = {}
-        self._in: dict[InodeId, dict[bytes, NewFile]] = {}
+        self._in: dict[InodeId, dict[InodeId, NewFile]] = {}
+        self.named: dict[tuple[InodeId, bytes], InodeId] = {}
         self._dated_ns: dict[InodeId, int] = {}  # when they last changed such a directory, unless a step has since
         self.places = 0  # how many of them have their places
         self.steps = 0  # how many of the entries are complete steps
@@ -149,6 +150,9 @@ class StepList:
     def shown(self, inode: m.Inode) -> m.Inode:
         """The inode as the steps have left it. Only the leader counts versions, so it keeps the higher one."""
         shown = self._shown.get(inode.ino, inode)
+        if shown is not inode and inode.ino in self.files:  # steps change only its names, and its content may follow
+            ctime_ns = max(inode.ctime_ns, shown.ctime_ns)
+            return msgspec.structs.replace(inode, nlink=shown.nlink, parent=shown.parent, ctime_ns=ctime_ns)
         return shown if shown.version >= inode.version else msgspec.structs.replace(shown, version=inode.version)
 
     def needs_number_below(self, ino: int) -> bool:
@@ -200,7 +204,9 @@ class StepList:
         if isinstance(entry, NewFile):
             request = entry.request
             self.places -= entry.has_place
-            del self.files[request.ino], self._in[request.parent][request.name]
+            del self.files[request.ino], self._in[request.parent][request.ino]
+            if self.named.get((request.parent, request.name)) == request.ino:
+                del self.named[request.parent, request.name]
             if not self._in[request.parent]:
                 del self._in[request.parent]
                 self._dated_ns.pop(request.parent, None)
@@ -221,8 +227,8 @@ class StepList:
         """Those that have pending files."""
         return self._in.keys()
 
-    def files_in(self, directory: InodeId) -> Mapping[bytes, NewFile]:
-        """By name. Valid until the list changes."""
+    def files_in(self, directory: InodeId) -> Mapping[InodeId, NewFile]:
+        """Those that are created there. Valid until the list changes."""
         return self._in.get(directory, {})
 
     def with_files(self, directory: m.Inode, size_bytes: int) -> m.Inode:
@@ -245,14 +251,15 @@ class StepList:
         file = self.files.get(ino)
         if file is None or file.was_sent or self.has_steps_behind(file):
             return False
-        del self._in[file.request.parent][file.request.name]
+        del self.named[file.request.parent, file.request.name]
         file.request = msgspec.structs.replace(file.request, name=name)
         self._name(file, now_ns)
         return True
 
     def _name(self, file: NewFile, at_ns: int) -> None:
         directory = file.request.parent
-        self._in.setdefault(directory, {})[file.request.name] = file
+        self._in.setdefault(directory, {})[file.request.ino] = file
+        self.named[directory, file.request.name] = file.request.ino
         self._dated_ns[directory] = max(at_ns, self._dated_ns.get(directory, at_ns))
         if (shown := self._shown.get(directory)) is not None:  # it keeps the time also once the file is committed
             self._shown[directory] = self.with_files(shown, shown.size_bytes)
@@ -300,6 +307,10 @@ class StepList:
         to get there fails; the next one follows by itself."""
         last = self._awaited = self._last
         await self._until(lambda: next((n for n, one in self._entries.items() if one.has_place), math.inf) > last, last)
+
+    async def told_of(self, ino: InodeId) -> None:
+        """As :meth:`told`, only as far as steps change this inode."""
+        await self._until(lambda: ino not in self._shown)
 
     async def few_files(self) -> None:
         """Wait while :attr:`has_many_files`. Raises as :meth:`told`."""
@@ -433,6 +444,9 @@ class StepList:
         assert attempt is not None
         attempt.result = result
         if isinstance(result, m.Created):
+            if request.ino in self._shown:
+                inode = self._shown[request.ino] = self.shown(result.inode)
+                attempt.result = result = m.Created(inode, created=True)
             self._remove(file)
             if (shown := self._shown.get(request.parent)) is not None:  # later steps build on a size with the file
                 self._shown[request.parent] = msgspec.structs.replace(shown, size_bytes=shown.size_bytes + 1)

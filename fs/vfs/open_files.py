@@ -329,6 +329,8 @@ class OpenFiles:
             self.check_lockable(number)
         if handle.file.committed_inode.mode & _SET_ID:
             await self._drop_set_id(handle.file.committed_inode)
+        if handle.file.ino in self._metadata.new_files and handle.file.ino in self._metadata.steps:
+            await self.closing.settle((handle.file.ino,))  # or the steps would set the ctime of this write back
         self._metadata.creates.written(handle.file.ino)
         if handle.append:
             landed = await self._append(handle, data)

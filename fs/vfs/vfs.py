@@ -117,13 +117,16 @@ class Vfs:
         flags: int,
     ) -> None:
         """As renameat2(2). What this mount has written to the source is made durable first: after any crash the new
-        name leads to the old bytes or to the new ones. The exception is a pending file that gets a free name in its
-        directory: its new name is on disk when the file or the directory is synced, like its creation."""
+        name leads to the old bytes or to the new ones. The exception is a pending file that gets a free name: its
+        new name is on disk when the file or the directory is synced, like its creation."""
         request = m.Rename(who, parent, name, new_parent, new_name, flags)
         if self._metadata.creates.rename(request):
             return
-        await self._harden(who, parent, name)
-        renamed = await self._metadata.names.rename(request)
+        is_pending = self._metadata.cache.name(parent, name) in self._metadata.new_files
+        renamed = await self._metadata.names.rename(request, is_synced=False) if is_pending else None
+        if renamed is None:
+            await self._harden(who, parent, name)
+            renamed = await self._metadata.names.rename(request, is_synced=True)
         if renamed is None:
             async with self.files.unlinked_here(who, new_parent, new_name):
                 renamed = await self._metadata.mutate(m.Op.RENAME, request, m.Renamed)

@@ -219,6 +219,50 @@ async def a_file_is_renamed_to_a_name_that_a_later_step_has_freed(world: StepWor
         raise Broken(f"nothing broke, and yet: {error}") from error
 
 
+async def _has_bytes(looker: Looker, file: Node, data: bytes) -> None:
+    number = await looker.mount.open(file.ino, os.O_RDONLY)
+    if len(found := await looker.mount.vfs.files.read(number, 0, len(data) + 1)) != len(data) or found != data:
+        raise Broken(f"file {file.ino} has {len(found)} other bytes")
+    await looker.mount.close(number)
+
+
+@directed
+async def a_file_gets_its_names_before_its_chunks_are_stored(world: StepWorld) -> None:
+    changer, looker, top = await _begin(world)
+    inner = await changer.mkdir(top, b"d")
+    await changer.sync()
+    file = await changer.create(top, b"a", LARGE)
+    await changer.link(file, top, b"b")
+    await changer.remove(top, b"a")
+    await changer.rename(top, b"b", inner, b"c")
+    _has_steps(changer, 3)
+    await changer.stat(changer.tree, file)
+    await looker.look(changer.tree, inner, b"c")
+    await looker.stat(changer.tree, file)
+    await _has_bytes(looker, file, LARGE)
+    await _has_bytes(changer, file, LARGE)
+
+
+@directed
+async def a_file_that_replaces_another_has_its_bytes(world: StepWorld) -> None:
+    """Also if the mount dies after chunkservers have been silent for a while."""
+    changer, looker, top = await _begin(world)
+    await changer.symlink(top, b"b")
+    await changer.sync()
+
+    async def silent(*_: Any, **__: Any) -> None:
+        await trio.sleep_forever()
+
+    changer.mount.vfs.files._data_path._services.uploader.store = silent
+    file = await changer.create(top, b"a", LARGE)
+    with trio.move_on_after(2 * PAUSE_S):
+        await changer.rename(top, b"a", top, b"b")
+        await trio.sleep_forever()
+    changer.mount.kill()
+    if await looker.mount.programs.lookup(top.ino, b"b") == file.ino:
+        await _has_bytes(looker, file, LARGE)
+
+
 @directed
 async def a_call_goes_to_the_leader_after_a_step_elsewhere(world: StepWorld) -> None:
     changer, looker, top = await _begin(world)

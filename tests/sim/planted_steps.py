@@ -7,6 +7,7 @@ from typing import Any
 from shoalfs.fs.meta.local_create import LocalCreates
 from shoalfs.fs.meta.local_names import LocalNames
 from shoalfs.fs.meta.lost_steps import LostSteps
+from shoalfs.fs.meta.new_file import NewFile
 from shoalfs.fs.meta.step_list import StepList
 from shoalfs.fs.meta.write_leases import WriteLeases
 from shoalfs.mds import messages as m
@@ -120,6 +121,24 @@ def steps_overtake_closed_files(patch: Patch) -> None:
 @found_by(histories.a_file_is_renamed_to_a_name_that_a_later_step_has_freed)
 def a_new_file_is_renamed_at_its_place(patch: Patch) -> None:
     patch.setattr(StepList, "has_steps_behind", lambda self, file: False)
+
+
+@found_by(histories.a_file_gets_its_names_before_its_chunks_are_stored)
+def steps_on_a_pending_file_do_not_wait_for_it(patch: Patch) -> None:
+    def ready(self: Any, count_max: int) -> Any:
+        return [entry for entry in self._entries.values() if not isinstance(entry, NewFile) or entry.attempt]
+
+    patch.setattr(StepList, "_ready", ready)
+
+
+@found_by(histories.a_file_that_replaces_another_has_its_bytes)
+def a_pending_file_replaces_another_by_a_step(patch: Patch) -> None:
+    real = LocalNames._may_replace
+    patch.setattr(
+        LocalNames,
+        "_may_replace",
+        lambda self, moved, other: moved.ino in self._steps.files or real(self, moved, other),
+    )
 
 
 @found_by(histories.a_call_goes_to_the_leader_after_a_step_elsewhere)

@@ -1,0 +1,180 @@
+"""Pending files in the list of steps: how they are sent, and steps on them. Faults: tests/sim/step_world.py."""
+
+import errno
+import os
+
+import msgspec
+import pytest
+import trio
+import trio.testing
+
+from shoalfs.fs.meta import step_list
+from shoalfs.mds import messages as m
+from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from shoalfs.transport.base.errors import PeerUnreachable, PosixError
+from unit.fs.meta.test_directory_leases import changes
+from unit.fs.meta.test_local_names import alone, cluster, sync  # noqa: F401
+from unit.fs.meta.test_write_leases import counted
+from unit.fs.vfs.test_deferred_close import shown
+
+LARGE = b"0123456789" * 10_000
+
+
+@pytest.fixture
+async def mount(cluster, monkeypatch):  # noqa: F811
+    """No timer sends a file, with or without its content."""
+    monkeypatch.setattr("shoalfs.fs.vfs.deferred_close._PAUSE_S", 3600.0)
+    monkeypatch.setattr(step_list, "_HELD_UP_S", 3600.0)
+    monkeypatch.setattr(step_list, "_OPEN_S", 3600.0)
+    async with alone(cluster) as (one, top):
+        await one.write_file(b"first", LARGE, top)  # for chunk numbers
+        await sync(one)
+        yield one, top
+
+
+async def linked(one, top, data=LARGE):
+    """As git puts a file in its place."""
+    ino = await one.write_file(b"temporary", data, top)
+    await one.vfs.link(ROOT, ino, top, b"f")
+    await one.vfs.unlink(ROOT, top, b"temporary")
+    return ino
+
+
+async def at_leader(one, ino):
+    return (await one.session.read(m.GETATTR, m.GetAttr(ino))).body.inode
+
+
+@pytest.mark.parametrize("data", [b"", b"data", LARGE], ids=["empty", "in its inode", "in a chunk"])
+async def test_a_file_and_its_further_names_are_one_request(cluster, mount, data):  # noqa: F811
+    one, top = mount
+    inner = (await one.vfs.mkdir(ROOT, top, b"inner", 0o755)).ino
+    await sync(one)
+    sent = counted(one)
+    ino = await linked(one, top, data)
+    await one.vfs.rename(ROOT, top, b"f", inner, b"g", 0)
+    await one.vfs.link(ROOT, ino, top, b"second")
+    here = {each: shown(await one.vfs.attributes.getattr(each)) for each in (ino, top, inner)}
+    assert shown(await one.vfs.lookup(ROOT, inner, b"g")) == here[ino]
+    assert not changes(sent)
+    await sync(one)
+    assert changes(sent) == [m.Op.STEPS]
+    for each, seen in here.items():
+        assert shown(await one.vfs.attributes.getattr(each)) == shown(await at_leader(one, each)) == seen
+    async with cluster.client() as two:
+        assert await two.read_file(b"g", inner) == data
+
+
+async def test_its_first_name_is_used_again_at_once(cluster, mount):  # noqa: F811
+    one, top = mount
+    sent = counted(one)
+    for name in (b"a", b"b", b"c"):
+        await one.vfs.link(ROOT, await one.write_file(b"temporary", LARGE + name, top), top, name)
+        await one.vfs.unlink(ROOT, top, b"temporary")
+    assert not changes(sent)
+    async with cluster.client() as two:
+        for name in (b"a", b"b", b"c"):
+            assert await two.read_file(name, top) == LARGE + name
+
+
+async def test_it_keeps_its_content_while_its_steps_wait_behind_another_file(mount):
+    one, top = mount
+    ino = await one.write_file(b"f", b"data", top)
+    slow, number = await one.make(b"slow", top)
+    one.metadata.creates.closed(slow)
+    await one.vfs.link(ROOT, ino, top, b"g")
+    await one.vfs.files.closing.settle()
+    assert ino not in one.metadata.new_files
+    assert ino in one.metadata.steps
+    seen = await one.vfs.attributes.getattr(ino)
+    assert (seen.size_bytes, seen.nlink) == (4, 2)
+    assert await one.read_file(b"g", top) == b"data"
+    await one.close(number)
+
+
+@pytest.mark.parametrize("call", ["fsync", "truncate", "write"])
+async def test_it_is_used_again_before_its_steps_are_sent(cluster, mount, call):  # noqa: F811
+    one, top = mount
+    ino, expected = await linked(one, top), LARGE
+    with trio.fail_after(60):
+        number, _ = await one.vfs.files.open(ROOT, ino, os.O_RDWR)
+        if call == "fsync":
+            await one.vfs.files.fsync(number)
+        elif call == "truncate":
+            expected = LARGE[:5]
+            await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, size_bytes=5))
+        else:
+            expected = b"new" + LARGE[3:]
+            await one.vfs.files.write(number, 0, b"new")
+        await one.close(number)
+        seen = await one.vfs.attributes.getattr(ino)
+        await sync(one)
+    assert shown(await at_leader(one, ino)) == shown(seen)
+    async with cluster.client() as two:
+        assert await two.read_file(b"f", top) == expected
+
+
+async def test_its_content_follows_its_steps_if_its_chunks_are_refused(cluster, mount, monkeypatch):  # noqa: F811
+    one, top = mount
+    real = step_list.step_of
+
+    def spoiled(op, request, *rest):
+        receipts = tuple(msgspec.structs.replace(r, target_epoch=r.target_epoch - 1) for r in request.receipts)
+        return real(op, msgspec.structs.replace(request, receipts=receipts), *rest)
+
+    monkeypatch.setattr(step_list, "step_of", spoiled)
+    sent = counted(one)
+    await linked(one, top)
+    with trio.fail_after(60):
+        assert await one.vfs.files.closing.settle() is None
+    assert changes(sent) == [m.Op.STEPS, m.Op.STEPS, m.Op.COMMIT_EXTENTS]
+    async with cluster.client() as two:
+        assert await two.read_file(b"f", top) == LARGE
+
+
+async def test_it_outlives_its_last_name_while_it_is_open(mount):
+    one, top = mount
+    number, _ = await one.vfs.files.open(ROOT, await linked(one, top), os.O_RDONLY)
+    sent = counted(one)
+    await one.vfs.unlink(ROOT, top, b"f")
+    assert m.Op.UNLINK in changes(sent)
+    assert await one.vfs.files.read(number, 0, 10) == LARGE[:10]
+
+
+async def test_an_open_file_that_finds_no_room_fails_no_other_call(mount, monkeypatch):
+    one, top = mount
+    (stuck, _), (other, _) = await one.make(b"stuck", top), await one.make(b"other", top)
+    creates, mutate = one.metadata.creates, one.metadata.creates._mutate
+
+    async def full(op, requests, reply):
+        return [PosixError(errno.EDQUOT)] if requests[0].ino == stuck else await mutate(op, requests, reply)
+
+    monkeypatch.setattr(creates, "_mutate", full)
+    with pytest.raises(PosixError):
+        await creates.commit(stuck)
+    await creates.commit(other)
+    await one.vfs.mkdir(ROOT, top, b"after", 0o755)
+    with trio.fail_after(60):
+        await sync(one)
+    assert list(one.metadata.new_files) == [stuck]
+
+
+async def test_who_waits_behind_a_batch_that_reaches_no_leader_fails_with_it(mount, monkeypatch):
+    one, top = mount
+    inos = [(await one.make(name, top))[0] for name in (b"a", b"b")]
+    given_up = trio.Event()
+
+    async def away(op, requests, reply):
+        await (given_up if requests[0].ino == inos[0] else trio.Event()).wait()
+        return [PeerUnreachable("no leader")]
+
+    async def fails(ino):
+        with pytest.raises(PeerUnreachable):
+            await one.metadata.creates.commit(ino)
+
+    monkeypatch.setattr(one.metadata.creates, "_mutate", away)
+    with trio.fail_after(60):
+        async with trio.open_nursery() as nursery:
+            for ino in inos:
+                nursery.start_soon(fails, ino)
+                await trio.testing.wait_all_tasks_blocked()
+            given_up.set()
