@@ -7,6 +7,7 @@ from typing import Any
 from harness.compiled_part import CompiledPart
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.data.pending_writes import NOTHING
+from shoalfs.fs.meta.directory_leases import DirectoryLeases
 from shoalfs.fs.meta.lease_table import UNKNOWN, LeaseCache
 from shoalfs.fs.meta.local_create import LocalCreates
 from shoalfs.fs.meta.metadata_cache import MetadataCache
@@ -182,4 +183,6 @@ def a_sync_of_the_directory_forgets_the_compiled_part(patch: Patch) -> None:
 @mistake
 def the_compiled_part_makes_files_when_leases_are_over(patch: Patch) -> None:
     patch.setattr(CompiledPart, "believes", lambda self: True)
+    look_at = DirectoryLeases._look_at  # it would give the lease back
+    patch.setattr(DirectoryLeases, "_look_at", lambda self, *which: self._metadata.left_s() and look_at(self, *which))
     patch.setattr(MetadataCache, "drop_everything", _drops_without_revoking(MetadataCache.drop_everything))
