@@ -12,6 +12,7 @@ import pytest
 
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
 from harness.swift_server import BUCKET, KEY, SECRET, Swift
+from harness.workload import stored_bytes
 
 MIB = 1 << 20
 
@@ -106,7 +107,7 @@ def test_a_server_with_an_s3_that_hangs_starts_and_serves_its_disks(tiered: Clus
             assert "down" not in disks.values() or time.monotonic() - began < 5, disks
             time.sleep(1)
         assert set(disks.values()) == {"up"}
-        assert (tiered.point / "hot").read_bytes() == hot
+        assert stored_bytes(tiered.point / "hot") == hot
     finally:
         swift.pause(stopped=False)
     wait_until(lambda: target(tiered)["state"] == "up", "the target in S3 is back", 60)
