@@ -49,23 +49,24 @@ _encode = msgspec.msgpack.Encoder().encode
 
 LATE_READS_PER_TURN: Final = 8
 
-_OF_SESSION = m.Open | m.FetchFiles | m.Renew | m.Release | m.LeaseFree
+# Sets of classes, because isinstance() asks the metaclass of each message in a union, at every request.
+_OF_SESSION = {m.Open, m.FetchFiles, m.Renew, m.Release, m.LeaseFree}
 """Requests of a session that must be alive."""
-_SETTLING = m.GetAttr | m.Open | m.ReadDir
+_SETTLING = {m.GetAttr, m.Open, m.ReadDir}
 """Requests whose replies programs see: what other sessions have written to the inode is committed first. The attributes
 in the reply to a LOOKUP or a listing are "not leased" instead, and the kernel requests them again before it shows
 them."""
-_LEASING = m.Lookup | m.LookupMany | m.GetAttr | m.ReadDir
+_LEASING = {m.Lookup, m.LookupMany, m.GetAttr, m.ReadDir}
 """Requests that ask for leases if they name a session."""
 
 
 def _settled_before(request: Any) -> tuple[SessionId, Collection[InodeId]]:
     """The session, and the inodes whose changes by other sessions must be committed first."""
-    if isinstance(request, m.Lookup):
+    if type(request) is m.Lookup:
         return request.session, (request.parent,)
-    if isinstance(request, m.LookupMany) and request.session:
+    if type(request) is m.LookupMany and request.session:
         return request.session, {parent for parent, _ in request.items}
-    return (request.session, (request.ino,)) if isinstance(request, _SETTLING) else (SessionId(0), ())
+    return (request.session, (request.ino,)) if type(request) in _SETTLING else (SessionId(0), ())
 
 
 class MdsService:
@@ -200,7 +201,7 @@ class MdsService:
             return function(txn, request)
 
     def _hear_asking(self, call: Call, request: Any) -> None:
-        if isinstance(request, _OF_SESSION) or (isinstance(request, _LEASING) and request.session):
+        if type(request) in _OF_SESSION or (type(request) in _LEASING and request.session):
             self._hear(call, request.session)
 
     def _hear(self, call: Call, session: SessionId) -> None:
