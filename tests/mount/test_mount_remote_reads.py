@@ -120,7 +120,10 @@ def test_reads_have_the_bytes_of_the_last_change_elsewhere(site):
         def read_either():
             os.posix_fadvise(reader.fd, 0, 0, os.POSIX_FADV_DONTNEED)
             for offset in OFFSETS:
-                assert os.pread(reader.fd, 4096, offset) in {one[offset : offset + 4096] for one in (before, after)}
+                allowed = {one[offset : offset + 4096] for one in (before, after)}
+                if offset >= len(after):
+                    allowed.add(bytes(4096))  # the kernel's, if other threads read at that moment (docs/leases.md)
+                assert os.pread(reader.fd, 4096, offset) in allowed
 
         for change, after in (
             (lambda: os.pwrite(writer.fileno(), b"new", at), overwritten),
