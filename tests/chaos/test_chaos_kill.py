@@ -15,6 +15,7 @@ import pytest
 from harness.cluster import Cluster, wait_until
 from harness.load import Workload
 from harness.refusals import failing
+from harness.workload import stored_bytes
 
 DEAD = (errno.ENOTCONN, errno.ECONNABORTED)  # what calls into a mount without a process get
 # Only these outlive their mount without an fsync. For ordered ones see tests/mount/test_mount_ordered_names.py.
@@ -77,7 +78,7 @@ def test_all_chunkservers_killed_at_once(cluster: Cluster, load: Workload):
     load.verify()
     data = Random(3).randbytes(3_000_000)
     (cluster.point / "after").write_bytes(data)
-    assert (cluster.point / "after").read_bytes() == data
+    assert stored_bytes(cluster.point / "after") == data
     all_copies_return(cluster)  # the second server dies a moment after the first
 
 

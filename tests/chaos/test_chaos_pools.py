@@ -10,6 +10,7 @@ import pytest
 from chaos.test_chaos_redundancy import HUNG_S, is_whole
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
 from harness.parts import one_line
+from harness.workload import stored_bytes
 
 
 @pytest.fixture
@@ -49,7 +50,7 @@ def test_more_copies_are_made_so_that_a_server_may_be_lost(three: Cluster):
     wait_until(lambda: is_whole(three), "and one copy is enough", 60.0)
     three.fsck()
     for path, content in data.items():
-        assert path.read_bytes() == content
+        assert stored_bytes(path) == content
 
 
 def test_a_pool_is_removed_when_nobody_uses_it_and_not_before(three: Cluster):
@@ -72,7 +73,7 @@ def test_a_pool_is_removed_when_nobody_uses_it_and_not_before(three: Cluster):
     assert list(pools(three)) == ["default"]
     assert failing_use(three) == 2
     three.fsck()
-    assert (three.point / "sound").read_bytes() == b"x" * 300_000
+    assert stored_bytes(three.point / "sound") == b"x" * 300_000
 
 
 def failing_use(cluster: Cluster) -> int:

@@ -15,6 +15,7 @@ from harness import next_release
 from harness.cluster import require_fuse, wait_until
 from harness.hosts import Hosts, require_hosts
 from harness.machines import Machine, boot
+from harness.workload import stored_bytes
 from shoalfs.transport.carriers.signing import new_key
 
 pytestmark = pytest.mark.long
@@ -58,7 +59,7 @@ class Files:
 
     def verify(self, machine: Machine) -> None:
         paths = machine.path("/mnt/shoal").glob("file-*")
-        assert {path.name: hashlib.sha256(path.read_bytes()).digest() for path in paths} == self._digests
+        assert {path.name: hashlib.sha256(stored_bytes(path)).digest() for path in paths} == self._digests
 
 
 def eventually(condition, what):
