@@ -66,6 +66,7 @@ class FileMount(Hindered):
 
     async def run(self, *, task_status: "trio.TaskStatus[None]") -> None:
         data_paths: list[FileTable] = []
+        self.started: list[Running] = []
 
         def lost() -> None:
             self.world.heard_of_loss(self.session.session)
@@ -97,8 +98,9 @@ class FileMount(Hindered):
                     await trio.sleep_forever()
 
     def start_programs(self, nursery: trio.Nursery) -> None:
-        for _ in range(PROGRAMS):
-            nursery.start_soon(self.world.program(self).run)
+        self.started = [self.world.program(self) for _ in range(PROGRAMS)]
+        for program in self.started:
+            nursery.start_soon(program.run)
 
     def kill(self) -> None:
         """As SIGKILL together with the machine: nobody hears of it. What its programs had not heard they never will."""
@@ -193,6 +195,9 @@ class Running:
     async def _start_again(self) -> None:
         """After an error."""
 
+    async def close_failed(self) -> None:
+        """After its last step, which may have come before the mount learned that its session was lost."""
+
 
 class Program(Running):
     """It has files open, writes and reads, and writes down what it did."""
@@ -206,6 +211,10 @@ class Program(Running):
         while self._opened:
             with suppress(ShoalError):
                 await self.mount.close(self._opened.popitem()[1])
+
+    async def close_failed(self) -> None:
+        if any(self.mount.handles.file(number).file.is_lost for number in self._opened.values()):
+            await self._start_again()
 
     async def _step(self) -> None:
         draw = self.chance.random()

@@ -282,6 +282,8 @@ class FileWorld:
     async def _read_all(self) -> None:
         """At the end all mounts agree."""
         for mount in self.mounts:
+            for program in mount.started:
+                await program.close_failed()
             reader = Program(mount)
             for name, offsets in PLACES.items():
                 for offset in offsets:
