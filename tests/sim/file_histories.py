@@ -118,7 +118,7 @@ def check_log(calls: Sequence[LogCall], record_bytes: int) -> int:
     longest read saw. Raises Broken.
 
     The exceptions are those of registers: an excused record need not be seen before it is committed, and its own mount
-    may see it at another place meanwhile."""
+    may see it at another place meanwhile. And a mount need not see its own append before that has returned."""
     appends = {call.value: call for call in calls if call.is_append}
     reads = sorted((call for call in calls if not call.is_append and call.ended < math.inf), key=lambda c: c.ended)
     for read in reads:
@@ -136,9 +136,15 @@ def check_log(calls: Sequence[LogCall], record_bytes: int) -> int:
     reads = [read for read in reads if not _sees_late_records(read, appends)]
     for number, read in enumerate(reads):
         before = max((r for r in reads[:number] if r.ended < read.began), key=lambda r: len(r.value), default=None)
-        if before is not None and not read.value.startswith(before.value):
+        if before is not None and not read.value.startswith(_settled(before.value, read, appends)):
             raise Broken(f"the log at {read.began:.4f} does not continue what was read at {before.ended:.4f}")
     return max((len(read.value) // record_bytes for read in reads), default=0)
+
+
+def _settled(seen: bytes, read: LogCall, appends: dict[bytes, LogCall]) -> bytes:
+    """What others have seen, up to the first record that the reader's mount was still appending."""
+    own = (call for call in appends.values() if call.mount == read.mount and read.began < call.ended < math.inf)
+    return seen[: min((seen.index(call.value) for call in own if call.value in seen), default=len(seen))]
 
 
 def _due(append: LogCall) -> float:
