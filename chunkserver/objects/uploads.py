@@ -18,7 +18,7 @@ from shoalfs.chunkserver.objects.ownership import Ownership
 from shoalfs.chunkserver.store import record
 from shoalfs.chunkserver.store.index import Row
 from shoalfs.chunkserver.store.reader import Reader
-from shoalfs.transport.base.ids import ChunkId, chunk_sequence
+from shoalfs.transport.base.ids import ChunkId
 
 Staged = tuple[ChunkId, Row]
 _TRIES: Final = 3
@@ -34,11 +34,10 @@ class Uploaded(NamedTuple):
 
 
 def grouped(staged: Iterable[Staged]) -> Iterator[list[Staged]]:
-    """The chunks of each object, in the order in which they were made, which keeps those of a file together. The order
-    of their ids would not: these begin with the placement group."""
+    """The chunks of each object, in their order: neighbours in a file lie together."""
     group: list[Staged] = []
     room = OBJECT_BYTES_MAX
-    for chunk, row in sorted(staged, key=lambda one: chunk_sequence(one[0])):
+    for chunk, row in staged:
         if group and (row.chunk_bytes > room or len(group) == RECORDS_MAX):
             yield group
             group, room = [], OBJECT_BYTES_MAX
@@ -63,7 +62,6 @@ class Uploader:
 
     def upload(self, group: Sequence[Staged]) -> Uploaded:
         """Steps 1 and 2. Raises StoreAway, and ChunkMissing or ChunkCorrupt if a staged chunk is not there any more."""
-        group = sorted(group, key=self._place_in_file)  # so that one request reads neighbours (runs.py)
         for _ in range(_TRIES):
             number = self._ownership.new_number()
             plain, found, begun = self._pack(number, group)
@@ -79,10 +77,6 @@ class Uploader:
                 raise
             return Uploaded(number, group, found, encoded)
         raise StoreAway(f"{self._bucket.url}: says of new objects that they exist")
-
-    def _place_in_file(self, staged: Staged) -> tuple[int, int]:
-        first = self._staged.get(staged[0], 0, 1)
-        return first.ino, first.file_offset_bytes
 
     def _make_heads(self, number: int, encoded: bytes) -> None:
         """Only who made the data object makes them, so what is there already is ours."""

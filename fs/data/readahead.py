@@ -10,8 +10,7 @@ were all longer than the read that begins a new one, as much as the shortest of 
 until that is used up.
 
 In an object store a request is slow and a byte costs money. So there the window is a multiple of what the stream has
-read: nothing for a look at a file's header, and all after a few MiB. It ends where a chunk does, and moves by several
-chunks at a time, because the chunkserver joins requests for neighbours that come together.
+read: nothing for a look at a file's header, and all after a few MiB. It ends where a chunk does.
 """
 
 from dataclasses import dataclass
@@ -29,7 +28,6 @@ from shoalfs.transport.base.limits import (
 STREAMS_MAX: Final = 8
 _LEARNT_FROM: Final = 3  # streams
 _COLD_GROWTH: Final = 16  # bytes of window for each byte read
-_COLD_STEP_BYTES: Final = 4 * COLD_FETCH_BYTES_MAX  # of a wide window, asked for at once
 
 
 @dataclass(slots=True)
@@ -95,7 +93,7 @@ class Readahead:
             return self._ask(stream)
         start = max(stream.next, stream.asked)
         end = (stream.next + stream.window) // COLD_FETCH_BYTES_MAX * COLD_FETCH_BYTES_MAX
-        if end - start < min(stream.window // 4, _COLD_STEP_BYTES):
+        if end <= start:
             return None
         stream.asked = end
         return start, end
