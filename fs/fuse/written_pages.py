@@ -78,7 +78,7 @@ class WrittenPages:
             try:
                 await self._run_process()
             except (OSError, trio.BrokenResourceError) as error:
-                log.warning("large files that were just written are read from their chunks for a while: %s", error)
+                log.warning("large files that were just written are read from their chunks for a while: %r", error)
                 pause_s = _AGAIN_S
             else:
                 log.info("large files that were just written are read from their chunks: CAP_DAC_READ_SEARCH is needed")
