@@ -16,6 +16,7 @@ from harness.scale import files
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import Proposal
 from shoalfs.mds.leader.compare_worker import framed
+from shoalfs.mds.messages.heartbeat import encoded_ids
 from shoalfs.mds.ops.namespace.unlink import unlink
 from shoalfs.mds.query import scans
 from shoalfs.mds.redundancy.used_chunks import Part, compare, memberships
@@ -47,8 +48,9 @@ def measure(store: LmdbStore) -> None:
     cluster.beat()
     files.fill(store, FILLED_GROUPS, FILES)
     epoch = cluster.index().epoch
-    chunks = tuple(c for group in range(1, FILLED_GROUPS + 1) for c in files.chunks_of(group, FILLED_GROUPS, FILES))
-    listed = (chunks, 0, U64_MAX, b"".join(map(files.hash_of, chunks)), epoch)
+    ids = tuple(c for group in range(1, FILLED_GROUPS + 1) for c in files.chunks_of(group, FILLED_GROUPS, FILES))
+    chunks = encoded_ids(ids)
+    listed = (chunks, 0, U64_MAX, b"".join(map(files.hash_of, ids)), epoch)
     inventory = m.Heartbeat("server-0", (m.TargetReport(1, 1, CAPACITY, 0, 0, "", (), *listed),))
     plain = m.Heartbeat("server-0", tuple(m.TargetReport(d.id, 1, CAPACITY, 0, 0) for d in disks[:DISKS_PER_SERVER]))
 

@@ -223,6 +223,7 @@ def server_options(config: Config, settings: Settings | None = None) -> "MdsOpti
         repair_bytes_per_s=int(table.repair_bytes_per_s),
         scrub_period_ms=table.scrub_period_ms,
         scrub_bytes_per_s=int(table.scrub_bytes_per_s),
+        background_percent=table.background_percent,
         store_bytes_max=int(table.store_bytes_max),
         backup=BackupOptions(table.backup_dir, table.backup_interval_ms, table.backup_keep),
         settings=settings,

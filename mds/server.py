@@ -61,6 +61,7 @@ from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.transport.base.errors import DamagedRecord, StorageFailed, UserError
 from shoalfs.transport.base.ids import NodeId, PoolId
 from shoalfs.transport.base.limits import (
+    BACKGROUND_PERCENT_DEFAULT,
     CHUNK_BYTES_DEFAULT,
     GARBAGE_GRACE_MS_DEFAULT,
     INLINE_BYTES_DEFAULT,
@@ -123,6 +124,7 @@ class MdsOptions:
     repair_bytes_per_s: int = REPAIR_BYTES_PER_S_DEFAULT
     scrub_period_ms: int = SCRUB_PERIOD_MS_DEFAULT
     scrub_bytes_per_s: int = SCRUB_BYTES_PER_S_DEFAULT
+    background_percent: int = BACKGROUND_PERCENT_DEFAULT
     store_bytes_max: int = STORE_BYTES_MAX_DEFAULT
     backup: BackupOptions | None = None
     settings: Settings | None = None
@@ -376,6 +378,7 @@ def _take_reloaded(state: LeaderState, plan: BackgroundPlan, config: Config) -> 
     state.repairs.bytes_per_s = int(config.mds.repair_bytes_per_s)
     state.scrub_bytes_per_s = int(config.mds.scrub_bytes_per_s)
     state.scrub_period_ms = config.mds.scrub_period_ms
+    state.background_percent = config.mds.background_percent
     plan.out_ms = config.mds.target_out_ms
 
 
@@ -386,6 +389,7 @@ def _leader_state(options: MdsOptions) -> LeaderState:
         evictions=MisplacedReplicas(options.garbage_grace_ms),
         scrub_period_ms=options.scrub_period_ms,
         scrub_bytes_per_s=options.scrub_bytes_per_s,
+        background_percent=options.background_percent,
     )
 
 

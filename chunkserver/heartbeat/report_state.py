@@ -35,6 +35,7 @@ from shoalfs.mds.messages import (
     TargetOrders,
     TargetReport,
 )
+from shoalfs.mds.messages.heartbeat import encoded_ids
 from shoalfs.transport.base.ids import ChunkId, TargetId
 from shoalfs.transport.base.limits import (
     HEARTBEAT_MS,
@@ -186,7 +187,7 @@ class ReportState:
             chunks=condition.chunks,
             failed=condition.failed,
             deleted=tuple(islice(member.deleted, ORDERS_PER_HEARTBEAT_MAX // self._sharers)),
-            inventory=inventory,
+            inventory=encoded_ids(inventory),
             inventory_after=part.after,
             inventory_through=through if condition.part is not None else _NO_CHUNK,
             inventory_hashes=condition.hashes,

@@ -3,12 +3,13 @@
 With thousands of targets, it takes a tenth of a second to read the whole map, and after the loss of a disk the map
 changes several times a second. So everything that is written to the store passes through here, and only the written
 rows are read again, or sent to clients that know an earlier epoch. Followers note them, too, for when they lead.
+The few other rows that each renewal and heartbeat needs are kept in the same way.
 """
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from itertools import takewhile
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
@@ -22,7 +23,11 @@ from shoalfs.transport.base.ids import PgId, TargetId
 
 _TARGET, _GROUP = b"TG"
 _OF_MAP: Final = frozenset(b"TGP")
+_SINGLE: Final = keys.MAP_EPOCH[0]  # of the rows that exist once
+_OF_SETTINGS: Final = frozenset({keys.FORMAT, keys.MAP_EPOCH, keys.MEMBERS, keys.UPKEEP})
 _UPDATES_KEPT_MAX: Final = 8
+
+T = TypeVar("T")
 
 
 class Store(Protocol):
@@ -45,12 +50,13 @@ def index_in(txn: ReadTxn) -> MapIndex:
 
 
 class MapCache:
-    """A store, for the state machine. All writes to the map must pass through here."""
+    """A store, for the state machine. All writes to the map and to the settings must pass through here."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._unread: set[bytes] = set()  # written since the index was last updated
         self._index: MapIndex | None = None
+        self._settings: dict[Callable[[ReadTxn], Any], Any] = {}
         self._updates: dict[int, msgspec.Raw] = {}  # from some epochs to that of the index
         self._changed_in: dict[bytes, int] = {}  # the epoch in which each row was written last, the oldest first
         with store.read() as txn:
@@ -65,6 +71,8 @@ class MapCache:
             with self._store.write() as txn:
                 noting = _Noting(txn, self, self._unread)
                 yield noting
+                if noting.has_changed_settings:
+                    self._settings.clear()
                 epoch = map_store.load_epoch(txn) if noting.written else 0
         except BaseException:
             self._index = None  # it may contain changes that are undone
@@ -76,11 +84,18 @@ class MapCache:
             self._changed_in.clear()
             self._complete_from = epoch
 
+    def setting(self, txn: ReadTxn, load: Callable[[ReadTxn], T]) -> T:
+        """What ``load`` returns, which reads no rows but those of _OF_SETTINGS. Not within a write transaction."""
+        if load not in self._settings:
+            self._settings[load] = load(txn)
+        found: T = self._settings[load]
+        return found
+
     def index(self, txn: ReadTxn) -> MapIndex:
         """The present map, including changes of the transaction that is open."""
         if self._index is None:
             self._index, self._updates = MapIndex(map_store.load_map(txn)), {}
-        elif self._unread or self._index.epoch != map_store.load_epoch(txn):
+        elif self._unread:
             # First, because a transaction that keeps rows in memory writes them when a range is read.
             pools = dict.fromkeys(self._index.pools) | {pool.id: pool for pool in map_store.load_pools(txn)}
             written = sorted(self._unread)
@@ -135,12 +150,15 @@ class _Noting:
         self.cache = cache
         self.written: set[bytes] = set()
         self.has_removed = False
+        self.has_changed_settings = False
         self.get = below.get
         self.range = below.range
 
     def put(self, key: bytes, value: bytes) -> None:
         if key[0] in _OF_MAP:
             self._note(key)
+        elif key[0] == _SINGLE:
+            self._note_single(key)
         self._put(key, value)
 
     def put_record(self, key: bytes, record: Any, encode: Callable[[Any], bytes]) -> None:
@@ -150,8 +168,16 @@ class _Noting:
         if key[0] in _OF_MAP:
             self._note(key)
             self.has_removed = True
+        elif key[0] == _SINGLE:
+            self._note_single(key)
         return self._delete(key)
 
     def _note(self, key: bytes) -> None:
         self._unread.add(key)
         self.written.add(key)
+
+    def _note_single(self, key: bytes) -> None:
+        if key == keys.MAP_EPOCH:
+            self._unread.add(key)
+        if key in _OF_SETTINGS:
+            self.has_changed_settings = True

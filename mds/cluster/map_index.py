@@ -265,7 +265,9 @@ class Rosters:
         self.usable = len(index.targets) - sum(t.state not in TAKES_NEW_DATA for t in index.unusual.values())
 
     def of(self, group: PlacementGroup) -> Roster:
-        pool = self._index.pools[group.pool]
+        return self.of_pool(self._index.pools[group.pool])
+
+    def of_pool(self, pool: Pool) -> Roster:
         roster = self._of_media.get(pool.media)
         if roster is None:
             roster = self._of_media[pool.media] = self._index.roster(pool, self._memberships)

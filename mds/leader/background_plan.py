@@ -17,13 +17,14 @@ from typing import Final, NamedTuple, Protocol, TypeAlias
 import msgspec
 
 from shoalfs.mds import messages as m
-from shoalfs.mds.cluster import map_store
+from shoalfs.mds.cluster import map_store, new_groups
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases import fair_share
 from shoalfs.mds.model import usage
 from shoalfs.mds.query import scans, trash
 from shoalfs.mds.redundancy import deletion_guard, map_planner, trash_reclaim
+from shoalfs.mds.redundancy.map_change import Change
 from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.transport.base.ids import ChunkId, InodeId
 from shoalfs.transport.base.limits import TRASH_LIST_MAX
@@ -36,6 +37,10 @@ TRASH_TALLIED_MAX: Final = 500  # removed files whose sizes the leader adds up i
 _REBALANCE_MS: Final = 5_000  # after a check of all groups that found nothing to move, the pause until the next
 # It is a millisecond for each group if that is longer: a check takes a two-hundredth of that.
 _PAUSED_TARGETS_MIN: Final = 200  # with more, each task that looks at them takes milliseconds
+# A large map is looked at less often, and changed more at a time: each epoch costs a copy of it, here and in mounts.
+_MAP_REST_MS_MAX: Final = 900
+_MAP_REST_US_PER_TARGET: Final = 400
+_PLANNED_STEPS: Final = 500  # of the map's planner between two pauses: 2 to 6 ms
 _ORPHANS_PER_ROUND: Final = 4_000
 _REAPED_TOGETHER: Final = 100  # in one entry, so that clients and Raft get their turns
 _RELIEVED_PER_ROUND: Final = 4  # sessions, of each a sixteenth of its share of leases
@@ -62,6 +67,19 @@ PAUSE: Final = Proposal(m.Op.SET_UPKEEP, ())
 """No commands: other tasks of the thread get their turn."""
 
 Steps: TypeAlias = Generator[Proposal, Sequence[m.Outcome], None]
+
+
+def _with_pauses(planning: map_planner.Planning) -> Generator[Proposal, Sequence[m.Outcome], list[Change]]:
+    steps = 0
+    while True:
+        try:
+            steps += next(planning)
+        except StopIteration as end:
+            changes: list[Change] = end.value
+            return changes
+        if steps >= _PLANNED_STEPS:
+            steps = 0
+            yield PAUSE
 
 
 class Readable(Protocol):
@@ -102,6 +120,8 @@ class BackgroundPlan:
         self._orphans_after = 0  # where the next pass goes on, so that open ones hide no others
         self._open_since_ms: dict[InodeId, int] = {}  # of orphans, while there are quotas
         self._planner = map_planner.Planner()
+        self._map_at_ms = 0
+        self._share_at_ms = 0
         self._rebalance_at_ms = 0
         self._yield_at_ms = 0
         self._yield_after = 0, 0
@@ -109,23 +129,36 @@ class BackgroundPlan:
     def one(self) -> Steps:
         """All tasks, in this order."""
         yield from self.expire_sessions()
-        if self._state.coherence is not None:
-            self._state.coherence.keep_within(fair_share.LEASES_MAX, _RELIEVED_PER_ROUND)
-        yield from self.note_lost_targets()
-        yield from self._pause_if_large()
-        yield from self.change_map()
-        yield from self._pause_if_large()
+        self.share_leases()
+        yield from self.look_at_map()
         yield from self.empty_trash()
         yield from self.yield_trash()
         yield from self.reap_orphans()
         yield from self.trim_files()
         yield from self.collect_garbage()
 
-    def _pause_if_large(self) -> Steps:
+    def share_leases(self) -> None:
+        """Counting them looks at every session. If none holds too many, that rests for a millisecond for each."""
+        coherence, now_ms = self._state.coherence, self._clock.now_ms()
+        if coherence is None or now_ms < self._share_at_ms:
+            return
+        if not coherence.keep_within(fair_share.LEASES_MAX, _RELIEVED_PER_ROUND):
+            self._share_at_ms = now_ms + self._state.sessions.count
+
+    def look_at_map(self) -> Steps:
+        """While a pool waits for its groups, there is no rest."""
+        now_ms = self._clock.now_ms()
+        if now_ms < self._map_at_ms:
+            return
         with self._store.read() as txn:
-            targets = len(self._state.map_index(txn).targets)
-        if targets > _PAUSED_TARGETS_MIN:
-            yield PAUSE
+            index = self._state.map_index(txn)
+        is_large = len(index.targets) > _PAUSED_TARGETS_MIN
+        if is_large and new_groups.lacking(index) is None:
+            self._map_at_ms = now_ms + min(_MAP_REST_MS_MAX, len(index.targets) * _MAP_REST_US_PER_TARGET // 1000)
+        for task in (self.note_lost_targets, self.change_map):
+            yield from task()
+            if is_large:
+                yield PAUSE
 
     def follow(self) -> None:
         """Instead of a pass, while another node leads: keep up with the map, so that a new leader need not read all
@@ -164,7 +197,7 @@ class BackgroundPlan:
                 rebalance=now_ms >= self._rebalance_at_ms and not map_store.load_upkeep(txn).rebalance_paused,
             )
         self._state.absences = view.absences
-        changes = self._planner.changes(view)
+        changes = yield from _with_pauses(self._planner.changes(view))
         # After moves, the next ones are looked for as soon as these have ended.
         if view.rebalance and not (self._planner.is_rebalancing or changes or view.index.moving):
             self._rebalance_at_ms = now_ms + max(_REBALANCE_MS, len(view.index.groups))

@@ -13,8 +13,9 @@ from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.cluster.new_groups import SMALL_POOL_TARGETS_MAX
 from shoalfs.mds.leader import peer_pace
 from shoalfs.mds.leader.state import LeaderState
+from shoalfs.mds.messages.heartbeat import id_count
 from shoalfs.mds.redundancy import deletion_guard, used_chunks
-from shoalfs.mds.redundancy.inventory_pace import Pace, usual_count
+from shoalfs.mds.redundancy.inventory_pace import Pace, hurried_us_per_s, usual_count
 from shoalfs.mds.redundancy.map_planner import is_whole
 from shoalfs.mds.redundancy.re_replication import Comparison
 from shoalfs.mds.store.txn import ReadTxn
@@ -58,13 +59,15 @@ class Heartbeats:
     def heartbeat(self, txn: ReadTxn, request: m.Heartbeat) -> m.HeartbeatReply:
         """Raises BadMessage and DamagedRecord."""
         state, now_ms = self._state, self._now_ms()
-        index, upkeep = state.map_index(txn), map_store.load_upkeep(txn)
+        index, upkeep = state.map_index(txn), state.setting(txn, map_store.load_upkeep)
         known = {r.target: r for r in request.targets if (t := index.targets.get(r.target)) and t.epoch == r.epoch}
         is_large = sum(report.chunks for report in known.values()) >= BESIDE_CHUNKS_MIN
         beside = self._beside if is_large and self._beside is not None and self._beside.works else None
         asked = [found for report in known.values() if (found := self._hear(txn, index, report, now_ms))]
         if asked:
             self._compare(txn, asked, beside)
+        if any(report.copied for report in request.targets):
+            self._pace.heard_of_copies()
         parts = self._next_parts(txn, index, known, request, beside)
         scrub = m.ScrubOrder(state.scrub_period_ms, upkeep.scrub_requested_ns or 0, state.scrub_bytes_per_s)
         copies_max = min(COPIES_PER_REPLY_MAX // max(1, len(request.targets)), COPIES_ORDERED_MAX)
@@ -84,7 +87,8 @@ class Heartbeats:
 
     def _hear(self, txn: ReadTxn, index: MapIndex, report: m.TargetReport, now_ms: int) -> Comparison | None:
         state, target = self._state, report.target
-        if len(report.inventory_hashes) not in (0, used_chunks.HASH_BYTES * len(report.inventory)):
+        hash_bytes = len(report.inventory_hashes)
+        if hash_bytes and hash_bytes != used_chunks.HASH_BYTES * id_count(report.inventory):
             raise BadMessage("an inventory has a hash of 16 bytes for each chunk")
         state.targets.report(report, now_ms)
         if report.deleted:
@@ -114,7 +118,7 @@ class Heartbeats:
                 self._take(later, asked[at], found)
 
         # Servers of older releases list one chunk of each target when none is asked for.
-        if beside is None or all(len(one.part.chunks) == 1 for one in asked):
+        if beside is None or all(id_count(one.part.chunks) == 1 for one in asked):
             for one in asked:
                 self._take(txn, one, used_chunks.compare(txn, one.part))
         elif beside.begin([one.part for one in asked], compared):
@@ -158,13 +162,18 @@ class Heartbeats:
         if may_ask and (count := usual_count(now_ms, request.node, servers, is_beside=is_beside, period_ms=period_ms)):
             due = (t for t, after in afters.items() if after or t in urgent or pace.may_begin(now_ms, t, index.members))
             counts = {target: count for target in due if target not in self._comparing}
-        is_hurried = may_ask and bool(urgent) and pace.may_hurry(now_ms, awaited=awaited)
+        is_hurried = may_ask and bool(urgent) and pace.may_hurry(now_ms, self._spare_us_per_s(index), awaited=awaited)
         if is_hurried:
             useful = {t: repairs.useful_chunks(index, t) for t in urgent if t not in self._comparing}
             counts |= pace.hurry(useful, len(request.targets), is_beside=is_beside)
         # With a high count the next heartbeat comes soon, and by then the part that is being compared is done.
         idle = INVENTORY_HURRIED_MAX if is_hurried and not counts else 1
         return {target: (after, counts.get(target, idle), target not in counts) for target, after in afters.items()}
+
+    def _spare_us_per_s(self, index: MapIndex) -> int:
+        sessions = self._state.sessions
+        requests_per_s = peer_pace.requests_per_s(index.servers, sessions.count, sessions.ttl_ms)
+        return hurried_us_per_s(self._state.background_percent, requests_per_s)
 
     def answers(self, target: TargetId) -> bool:
         """Whether a target has sent a heartbeat recently, and is in service."""

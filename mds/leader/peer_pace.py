@@ -2,17 +2,18 @@
 
 A request that wakes the leader's thread costs more than one that follows another: the thread returns from the kernel,
 and finds little in the processor's caches. So peers are told to come together, at the beginning of slots that are short
-enough for a client's request to wait behind one of them. Many chunkservers also come less often.
+enough for a client's request to wait behind one of them. Many peers also come less often.
 
 A pause counts from when the peer sent its request. 0 leaves it to the peer. Peers of older releases ignore it.
 """
 
 from typing import Final
 
-from shoalfs.transport.base.limits import HEARTBEAT_MS, HEARTBEAT_MS_MAX, SESSION_RENEWALS_PER_TTL
+from shoalfs.transport.base.limits import HEARTBEAT_MS, HEARTBEAT_MS_MAX, LEASE_TTLS, SESSION_RENEWALS_PER_TTL
 
-SLOT_MS: Final = 50
+SLOT_MS: Final = 100
 FEW_PEERS_MAX: Final = 100  # of one kind; they are told nothing
+RENEWALS_PER_S: Final = 125  # of all mounts together, as far as their leases allow
 
 _SLOTS_MIN: Final = 10  # in a period; a slot would change a shorter one too much
 
@@ -27,9 +28,20 @@ def heartbeat_pause_ms(now_ms: int, servers: int, *, has_orders: bool) -> int:
     return _to_slot(now_ms, HEARTBEAT_MS if has_orders else heartbeat_period_ms(servers), servers)
 
 
+def renewal_period_ms(sessions: int, ttl_ms: int) -> int:
+    """At most half of the time for which a mount may use its leases: the other half is how long it can do without the
+    leader, and has room for a renewal that is lost."""
+    usual_ms, longest_ms = ttl_ms // SESSION_RENEWALS_PER_TTL, round(ttl_ms * LEASE_TTLS / 2)
+    return min(max(usual_ms, 1000 * sessions // RENEWALS_PER_S), longest_ms)
+
+
 def renewal_pause_ms(now_ms: int, sessions: int, ttl_ms: int) -> int:
-    """As often as in a small cluster, because the rest of the TTL is how long a mount can do without the leader."""
-    return _to_slot(now_ms, ttl_ms // SESSION_RENEWALS_PER_TTL, sessions)
+    return _to_slot(now_ms, renewal_period_ms(sessions, ttl_ms), sessions)
+
+
+def requests_per_s(servers: int, sessions: int, ttl_ms: int) -> int:
+    """The heartbeats and renewals of a cluster at rest."""
+    return 1000 * servers // heartbeat_period_ms(servers) + 1000 * sessions // renewal_period_ms(sessions, ttl_ms)
 
 
 def _to_slot(now_ms: int, period_ms: int, peers: int) -> int:

@@ -293,7 +293,7 @@ class MdsService:
         if reports:
             self._coherence.restore_writes(request.session, request.writes)
         self._coherence.table.used(request.session, request.used)
-        sessions, epoch = self._state.sessions, reads.map_epoch(txn)
+        sessions, epoch = self._state.sessions, self._state.setting(txn, reads.map_epoch)
         lacks_map = request.map_epoch < epoch and not want_opens and not self._is_overdue()  # GET_MAP can wait
         return m.Renewed(
             sessions.ttl_ms,
@@ -301,8 +301,8 @@ class MdsService:
             want_opens,
             self._state.term,
             takes_steps=True,
-            voters=reads.inline_voters(txn),
-            takes_links=reads.takes_links(txn),
+            voters=self._state.setting(txn, reads.inline_voters),
+            takes_links=self._state.setting(txn, reads.takes_links),
             map_update=self._state.map_changes(txn, request.map_epoch) if lacks_map else None,
             pause_ms=peer_pace.renewal_pause_ms(self._now_ms(), sessions.count, sessions.ttl_ms),
         )

@@ -1,7 +1,8 @@
 """What the leader remembers besides the replicated state. Each leadership begins with an empty memory."""
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final, cast
+from typing import Final, TypeVar, cast
 
 import msgspec
 
@@ -20,6 +21,7 @@ from shoalfs.mds.redundancy.trash_reclaim import Tally
 from shoalfs.mds.store.txn import ReadTxn
 from shoalfs.transport.base.ids import InodeId, SessionId
 from shoalfs.transport.base.limits import (
+    BACKGROUND_PERCENT_DEFAULT,
     CONTROL_BYTES_MAX,
     GARBAGE_GRACE_MS_DEFAULT,
     REPAIR_BYTES_PER_S_DEFAULT,
@@ -28,6 +30,8 @@ from shoalfs.transport.base.limits import (
 )
 
 CARRIED_BYTES_MAX: Final = CONTROL_BYTES_MAX // 2  # of the map's changes in the reply to a renewal
+
+T = TypeVar("T")
 
 
 @dataclass
@@ -52,9 +56,10 @@ class LeaderState:
     absences: tuple[Absence, ...] = ()
     nearly_full: tuple[NearlyFull, ...] = ()
     trash_tally: Tally = field(default_factory=Tally)
-    # Settings for chunkservers; the same for all leaderships of this process.
+    # Settings; the same for all leaderships of this process.
     scrub_period_ms: int = SCRUB_PERIOD_MS_DEFAULT
     scrub_bytes_per_s: int = SCRUB_BYTES_PER_S_DEFAULT
+    background_percent: int = BACKGROUND_PERCENT_DEFAULT
     # Keeps the cluster map in memory; None: the whole map is read again for each epoch.
     map_rows: MapCache | None = None
     _index: MapIndex | None = None
@@ -66,6 +71,10 @@ class LeaderState:
         if self._index is None or self._index.epoch != map_store.load_epoch(txn):
             self._index = MapIndex(map_store.load_map(txn))
         return self._index
+
+    def setting(self, txn: ReadTxn, load: Callable[[ReadTxn], T]) -> T:
+        """As :meth:`MapCache.setting`."""
+        return load(txn) if self.map_rows is None else self.map_rows.setting(txn, load)
 
     def map_update(self, txn: ReadTxn, request: GetMap) -> MapUpdate | msgspec.Raw:
         """The reply to GET_MAP."""

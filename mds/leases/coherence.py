@@ -224,10 +224,13 @@ class Coherence:
         changed = stepped.union(directory for directory, _ in change.touched.names)
         return tuple(ino for ino in changed if self.table.lease_inode(change.session, ino, change))
 
-    def keep_within(self, total_max: int, sessions_max: int) -> None:
-        """Recall old leases of some sessions, also of idle ones, while all together hold more than ``total_max``."""
-        for session in self.table.share_out(total_max)[:sessions_max]:
+    def keep_within(self, total_max: int, sessions_max: int) -> bool:
+        """Recall old leases of some sessions, also of idle ones, while all together hold more than ``total_max``.
+        Returns whether there were any."""
+        crowded = self.table.share_out(total_max)
+        for session in crowded[:sessions_max]:
             self._relieve(session)
+        return bool(crowded)
 
     def _relieve(self, session: SessionId) -> None:
         """Recall old leases of a session that holds too many, in the background."""

@@ -1,7 +1,11 @@
 """Reports of chunkservers and clients about copies of chunks, and the leader's orders to chunkservers."""
 
+from collections.abc import Sequence
 from typing import Final
 
+import msgspec
+
+from shoalfs.transport.base.errors import BadMessage
 from shoalfs.transport.base.fragments import Fragment
 from shoalfs.transport.base.ids import ChunkId, TargetId
 from shoalfs.transport.base.method import Message
@@ -10,6 +14,37 @@ BEING_OPENED: Final = "is being opened"
 """Instead of a failure: the target will be back by itself, so it is not replaced, however long that takes."""
 ABSENCE_TOLD_MS: Final = 15_000  # between two reports of a target that its server does not serve
 INVENTORY_CHUNKS_MAX: Final = 32_000  # of all targets in one heartbeat: 800 KB
+
+_decode: Final = msgspec.msgpack.Decoder(tuple[ChunkId, ...]).decode
+_SHORT_ARRAYS: Final = range(0x90, 0xA0)  # first bytes in msgpack
+_LENGTH_BYTES: Final = {0xDC: 2, 0xDD: 4}  # after the first byte of a longer array
+
+
+def encoded_ids(chunks: Sequence[ChunkId]) -> msgspec.Raw:
+    """An inventory stays encoded until it is compared: the leader passes billions of ids on to other processes."""
+    return msgspec.Raw(msgspec.msgpack.encode(chunks))
+
+
+def decoded_ids(encoded: msgspec.Raw) -> tuple[ChunkId, ...]:
+    """Raises BadMessage."""
+    try:
+        chunks: tuple[ChunkId, ...] = _decode(encoded)
+    except msgspec.DecodeError as error:
+        raise BadMessage(f"an inventory lists what is no chunk: {error}") from None
+    return chunks
+
+
+def id_count(encoded: msgspec.Raw) -> int:
+    """Without decoding them. Raises BadMessage."""
+    head = memoryview(encoded)
+    if head[0] in _SHORT_ARRAYS:
+        return head[0] - _SHORT_ARRAYS.start
+    if head[0] not in _LENGTH_BYTES:
+        raise BadMessage("an inventory is a list of chunks")
+    return int.from_bytes(head[1 : 1 + _LENGTH_BYTES[head[0]]], "big")
+
+
+NO_IDS: Final = encoded_ids(())
 
 
 class CopyFailed(Message, frozen=True):
@@ -48,7 +83,7 @@ class TargetReport(Message, frozen=True):
     chunks: int
     failed: str = ""  # why the target is out of service; empty: it is in service
     deleted: tuple[ChunkId, ...] = ()
-    inventory: tuple[ChunkId, ...] = ()
+    inventory: msgspec.Raw = NO_IDS  # see encoded_ids
     inventory_after: int = 0
     inventory_through: int = 0  # not above inventory_after: no inventory in this report
     inventory_hashes: bytes = b""

@@ -200,7 +200,8 @@ class GuardedRaft:
 
     # --- stepping -------------------------------------------------------------------------------------------
     def tick(self, now: float) -> None:
-        """Let time pass: elections, heartbeats, stepping down. Call it at least every fifth of a heartbeat."""
+        """Let time pass: elections, heartbeats, stepping down. Call it five times a heartbeat; twice will do for a
+        leader."""
         self._enter(now)
         self._step()
 

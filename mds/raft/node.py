@@ -53,8 +53,9 @@ LOG_SYNC_MS_MAX: Final = 10_000  # a disk whose sync takes longer has failed: th
 log: Final = logging.getLogger("shoal.mds.raft")
 
 _TICK_SECONDS: Final = 0.02  # a fifth of a heartbeat
+_RESTING_TICK_SECONDS: Final = 0.05  # of a leader without proposals: it has no timer but that of its heartbeats
 _SHORT_SYNC_SECONDS: Final = 0.001
-_OVERDUE_SECONDS: Final = 0.05  # since the last tick; far from an election
+_OVERDUE_SECONDS: Final = 0.03  # since a tick was due; far from an election
 _COMPACT_SECONDS: Final = 5.0
 _MEMBERS_SECONDS: Final = 0.1
 _FAREWELL_SECONDS: Final = 1.0  # a removed node still answers the request, and sends the rest to its followers
@@ -136,8 +137,8 @@ class RaftNode:
         self._stepped = trio.lowlevel.ParkingLot()  # woken at every step
         self._readers: deque[tuple[float, trio.Event]] = deque()  # at the barrier, and since when
         self._syncing = trio.CancelScope()  # of the write that the disk thread does now, or did last
-        self._ticked_at = math.inf
-        self._sync_ticks = 0  # since that write began
+        self._tick_at = math.inf
+        self._sync_s = 0.0  # of ticks since that write began
         self._unsynced = trio.Event()
         self._unsent = trio.Event()
         self._reports = Reports(self._guard, journal, self._group_clock, clock())
@@ -179,7 +180,7 @@ class RaftNode:
 
     def is_overdue(self) -> bool:
         """Whether other tasks have kept this one from its timer, so that they should make room."""
-        return self._clock() - self._ticked_at > _OVERDUE_SECONDS
+        return self._clock() - self._tick_at > _OVERDUE_SECONDS
 
     async def read_barrier(self) -> None:
         """See ReplicatedLog. Ends at the latest when this node steps down because it has no quorum.
@@ -357,20 +358,22 @@ class RaftNode:
     async def _tick_loop(self) -> None:
         try:
             while True:
-                self._ticked_at = self._clock()
-                self._guard.tick(self._ticked_at)
+                now = self._clock()
+                self._guard.tick(now)
                 self._settle()
-                self._look_at_sync()
-                await trio.sleep(_TICK_SECONDS)
+                pause_s = _RESTING_TICK_SECONDS if self._leading_term and not self._waiting else _TICK_SECONDS
+                self._tick_at = now + pause_s
+                self._look_at_sync(pause_s)
+                await trio.sleep(pause_s)
         finally:
             # The timer no longer checks the sync, and the node must not wait for a disk that hangs before it ends.
             self._syncing.deadline = trio.current_time() + LOG_SYNC_MS_MAX / 1000
 
-    def _look_at_sync(self) -> None:
+    def _look_at_sync(self, tick_s: float) -> None:
         """Give up a write that takes LOG_SYNC_MS_MAX. This counts ticks, because time in which this process is stopped
         or starved says nothing about the disk."""
-        self._sync_ticks += 1
-        if self._sync_ticks * _TICK_SECONDS * 1000 >= LOG_SYNC_MS_MAX:
+        self._sync_s += tick_s
+        if self._sync_s * 1000 >= LOG_SYNC_MS_MAX:
             self._syncing.cancel()
 
     async def _sync_loop(self) -> None:
@@ -382,7 +385,7 @@ class RaftNode:
                 await self._unsynced.wait()
                 continue
             # Shielded: the journal must not be closed while the thread uses it, unless the disk hangs.
-            self._sync_ticks, began = 0, self._clock()
+            self._sync_s, began = 0.0, self._clock()
             is_alone = len(self._waiting) == 1 and len(self._guard.members.members) == 1  # nothing to do meanwhile
             blocking_s = _SHORT_SYNC_SECONDS if is_alone and took_s < _SHORT_SYNC_SECONDS else 0
             with trio.CancelScope(shield=True) as self._syncing:

@@ -1,10 +1,10 @@
 """How much of their inventories chunkservers report at a time, so that the leader has time for other requests. Pure.
 
 The thread that takes inventories also answers all metadata requests. A new leader knows nothing of any target, and all
-servers together could keep this thread busy for hours. So urgent reports get HURRIED_US_PER_S_MAX of its time, by the
-costs below, and so do the copies that they lead to. Half of what is saved up is reserved for targets on which a change
-of the map waits: those that came back, and members that joined a group. All other reports come at a slow rate, and many
-servers take turns with them.
+servers together could keep this thread busy for hours. So urgent reports, and the copies that they lead to, get
+what heartbeats and renewals leave of `mds.background_percent`, by the costs below. Half of what is saved up is reserved
+for targets on which a change of the map waits: those that came back, and members that joined a group. All other reports
+come at a slow rate, and many servers take turns with them.
 
 "Beside": other processes compare the inventories, and the thread only passes them on.
 """
@@ -18,18 +18,26 @@ from shoalfs.mds.messages import INVENTORY_CHUNKS_MAX
 from shoalfs.transport.base.ids import TargetId
 from shoalfs.transport.base.limits import HEARTBEAT_MS, INVENTORY_HURRIED_MAX, INVENTORY_PER_HEARTBEAT_MAX
 
-HURRIED_US_PER_S_MAX: Final = 70_000
+HURRIED_US_PER_S_MIN: Final = 30_000  # repairs go on, however many peers there are
 USUAL_PER_S_MAX: Final = 15_000  # chunks of all servers together
 USUAL_BESIDE_PER_S_MAX: Final = 64_000
 
-# What it costs the thread (bench/scale_units.py).
+# What it costs the thread of a large cluster's leader on a slow processor, with little in its caches (bench/scale).
 CHUNK_US: Final = 2.0
-CHUNK_BESIDE_US: Final = 0.07
-_PART_US: Final = 50
-_HEARTBEAT_US: Final = 400
-_COPY_US: Final = 25  # from finding that it is missing to hearing that it was made
+CHUNK_BESIDE_US: Final = 0.05
+_PART_US: Final = 250
+_HEARTBEAT_US: Final = 1_200  # one more than at rest, and passing its parts on
+_COPY_US: Final = 70  # from finding that it is missing to hearing that it was made
+_REQUEST_US: Final = 650  # a heartbeat or renewal at rest, with what background passes do for its sender
+_RAFT_US_PER_S: Final = 10_000
 
+_DEBT_S_MAX: Final = 30  # reports that are not urgent lead to copies, too, and may do so for hours
 _REST_MS_PER_MEMBER: Final = 1  # finding a group's rows takes a hundredth of this
+
+
+def hurried_us_per_s(background_percent: int, requests_per_s: int) -> int:
+    """The time for urgent reports. ``requests_per_s``: heartbeats and renewals at rest."""
+    return max(HURRIED_US_PER_S_MIN, 10_000 * background_percent - _RAFT_US_PER_S - requests_per_s * _REQUEST_US)
 
 
 class Pace:
@@ -48,11 +56,12 @@ class Pace:
         """The first part of a sweep has come."""
         self._rests_until_ms[target] = now_ms + members * _REST_MS_PER_MEMBER
 
-    def may_hurry(self, now_ms: int, *, awaited: bool) -> bool:
+    def may_hurry(self, now_ms: int, us_per_s: int, *, awaited: bool) -> bool:
         """Whether there is time for urgent reports. ``awaited``: a change of the map waits for the result."""
-        gained_us = (now_ms - self._now_ms) * HURRIED_US_PER_S_MAX / 1000
-        self._room_us, self._now_ms = min(self._room_us + gained_us, float(HURRIED_US_PER_S_MAX)), now_ms
-        return self._room_us > (0 if awaited else HURRIED_US_PER_S_MAX // 2)
+        gained_us = (now_ms - self._now_ms) * us_per_s / 1000
+        self._room_us = min(max(self._room_us, -_DEBT_S_MAX * us_per_s) + gained_us, float(us_per_s))
+        self._now_ms = now_ms
+        return self._room_us > (0 if awaited else us_per_s // 2)
 
     def hurry(self, useful: Mapping[TargetId, int], sharers: int, *, is_beside: bool) -> dict[TargetId, int]:
         """The counts for urgent reports in the next heartbeat of a server with ``sharers`` targets. ``useful``: the
@@ -67,6 +76,10 @@ class Pace:
     def found_missing(self, copies: int) -> None:
         """Ordering them will take time, too."""
         self._room_us -= copies * _COPY_US
+
+    def heard_of_copies(self) -> None:
+        """A heartbeat with results has come before its time."""
+        self._room_us -= _HEARTBEAT_US
 
 
 def usual_count(now_ms: int, node: str, servers: int, *, is_beside: bool, period_ms: int = HEARTBEAT_MS) -> int:

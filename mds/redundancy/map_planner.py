@@ -10,7 +10,8 @@ release the old one; delete its copies after the grace period. A chunk can alway
 as before.
 
 This runs in the thread that answers clients and renews the leadership. So one pass looks at a bounded number of targets
-and groups (``*_STEPS``), and the next one continues from there.
+and groups (``*_MAX``), and the next one continues from there. Within a pass it yields how much it has done, in steps of
+some microseconds, so that its caller can let others have their turn.
 """
 
 from bisect import bisect_right
@@ -19,7 +20,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain, islice
 from operator import attrgetter
-from typing import Final, TypeVar
+from typing import Final, TypeAlias, TypeVar
 
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import new_groups, placement
@@ -37,12 +38,17 @@ CHANGES_PER_ROUND_MAX: Final = 128  # of each kind: the same thread applies them
 _IN_SERVICE = placement.TAKES_NEW_DATA
 _HOLDING = _IN_SERVICE | {TargetState.DRAINING}
 
-# How much one pass looks at, for each kind of change: a few milliseconds.
-CAUGHT_UP_STEPS: Final = 2_500  # groups of targets that are syncing
-SETTLED_STEPS: Final = 250  # groups that move
-REPLACED_STEPS: Final = 12_000  # targets that could replace others
-RESIZED_STEPS: Final = 5_000  # groups whose size is looked at
-REBALANCED_STEPS: Final = 1_500  # as rebalancing counts them
+# How much one pass looks at, for each kind of change: 10 to 20 ms.
+CAUGHT_UP_MAX: Final = 7_500  # groups of targets that are syncing
+SETTLED_MAX: Final = 500  # groups that move
+RANKED_MAX: Final = 30_000  # targets that could replace others
+RESIZED_MAX: Final = 20_000  # groups whose size is looked at
+REBALANCING_STEPS_MAX: Final = 2_000
+
+_RANKED_PER_STEP: Final = 10
+
+Planning: TypeAlias = Generator[int, None, list[Change]]
+"""Yields the steps that it has done since the last time, and returns what is due."""
 
 N = TypeVar("N", bound=int)
 
@@ -110,7 +116,7 @@ class Planner:
         self._syncing, self._moving, self._urgent, self._draining = _Turn(), _Turn(), _Turn(), _Turn()
         self._resizing = _Turn()
         self._calm: MapIndex | None = None  # a map in which nothing but rebalancing can become due
-        self._rebalancing: Generator[int, None, list[Change]] | None = None
+        self._rebalancing: Planning | None = None
         self._rebalanced_epoch = 0
         self._apart_epoch = 0  # of a map in which no copies are to be moved apart
 
@@ -119,90 +125,96 @@ class Planner:
         """Whether it will continue to look for moves that even out the targets."""
         return self._rebalancing is not None
 
-    def changes(self, view: View) -> list[Change]:
+    def changes(self, view: View) -> Planning:
         """What is due and was found in this pass. Changes of targets come alone: what follows from them is decided from
-        the new map."""
-        found = [] if view.index is self._calm else self._needed_changes(view)
+        the new map. It may be closed at any step."""
+        found = [] if view.index is self._calm else (yield from self._needed_changes(view))
         if found or view.index.moving or view.index.resizing or not view.rebalance:
             self._rebalancing = None
             return found
-        return self._rebalanced(view)
+        return (yield from self._rebalanced(view))
 
-    def _needed_changes(self, view: View) -> list[Change]:
+    def _needed_changes(self, view: View) -> Planning:
         index = view.index
-        found = [*_out(view), *self._caught_up(view)]
+        found = [*_out(view), *(yield from self._caught_up(view))]
         if not found:
-            found = [*self._settled(view), *self._replaced(view), *_grown(index)]
+            found = [*(yield from self._settled(view)), *(yield from self._replaced(view)), *_grown(index)]
         if not found and index.resizing:
-            found = [*self._resized(index)]
+            found = yield from self._resized(index)
         if not (found or index.moving or index.resizing) and all(_is_calm(index, t) for t in index.unusual.values()):
             self._calm = index
         return found
 
-    def _caught_up(self, view: View) -> Iterator[Change]:
-        steps = found = 0
+    def _caught_up(self, view: View) -> Planning:
+        found: list[Change] = []
+        looked = 0
         syncing = sorted(t for t, target in view.index.unusual.items() if target.state is TargetState.SYNCING)
         for number in self._syncing.of(syncing):
-            target = view.index.targets[number]
+            steps = 1 + len(view.index.member_of(number))
+            yield steps
             if view.repairs.is_in_sync(view.index, number):
-                found += 1
-                text = f"target {number} on {target.node} has all that it should and is up"
-                yield Change(m.Op.SET_TARGET_STATE, m.SetTargetState(number, TargetState.UP), text)
-            steps += 1 + len(view.index.member_of(number))
-            if steps >= CAUGHT_UP_STEPS or found == CHANGES_PER_ROUND_MAX:
-                return
+                text = f"target {number} on {view.index.targets[number].node} has all that it should and is up"
+                found.append(Change(m.Op.SET_TARGET_STATE, m.SetTargetState(number, TargetState.UP), text))
+            looked += steps
+            if looked >= CAUGHT_UP_MAX or len(found) == CHANGES_PER_ROUND_MAX:
+                break
+        return found
 
-    def _settled(self, view: View) -> Iterator[Change]:
-        found = 0
-        for number in islice(self._moving.of(list(view.index.moving)), SETTLED_STEPS):
+    def _settled(self, view: View) -> Planning:
+        found: list[Change] = []
+        for number in islice(self._moving.of(list(view.index.moving)), SETTLED_MAX):
             group = view.index.groups[number]
+            yield len(group.targets)
             kept = _needed(view, group)
             if kept != group.leaving:
-                found += 1
                 went = [target for target in group.leaving if target not in kept]
                 text = f"group {group.id} has moved: {went} is needed no more"
-                yield Change(m.Op.SETTLE_GROUP, m.SettleGroup(group.id, group.epoch, kept), text)
-                if found == CHANGES_PER_ROUND_MAX:
-                    return
+                found.append(Change(m.Op.SETTLE_GROUP, m.SettleGroup(group.id, group.epoch, kept), text))
+                if len(found) == CHANGES_PER_ROUND_MAX:
+                    break
+        return found
 
-    def _replaced(self, view: View) -> Iterator[Change]:
+    def _replaced(self, view: View) -> Planning:
         """Groups with members that are out, or down and draining, come first and all at once, because a copy is
         missing. Those with members that are only draining follow, a few at a time."""
         index = view.index
         leaving = [target for target in index.unusual.values() if target.leaves]
         if not any(index.member_of(target.id) for target in leaving):
-            return
+            return []
         draining = {target.id for target in leaving if target.state is TargetState.DRAINING}
         gone = {target.id for target in leaving} - draining
         urgent = sorted({group for target in gone for group in index.member_of(target)})
         usual = sorted({group for target in draining for group in index.member_of(target)}.difference(urgent))
-        rosters = index.rosters()
-        found, moving = 0, len(index.moving)
-        looks = max(1, REPLACED_STEPS // max(1, rosters.usable))
+        rosters = yield from rebalancing.rosters_of(index)
+        found: list[Change] = []
+        moving, looks = len(index.moving), max(1, RANKED_MAX // max(1, rosters.usable))
         for number in islice(chain(self._urgent.of(urgent), self._draining.of(usual)), looks):
             group = index.groups[number]
             is_urgent = not gone.isdisjoint(group.targets)
             if not is_urgent:
                 if moving >= GROUPS_MOVING_MAX:
-                    return
+                    break
                 if group.leaving:
                     continue
             members = placement.with_replacements(rosters.of(group), group, gone | draining)
+            yield 1 + rosters.usable // _RANKED_PER_STEP
             if members == group.targets:
                 continue
-            found += 1
             moving += not group.leaving
             rosters.moved(group.targets, members)
             is_out = any(index.targets[target].state is TargetState.OUT for target in gone.intersection(group.targets))
-            yield Change.of_members(group, members, "is out" if is_out else "is draining")
-            if found == CHANGES_PER_ROUND_MAX:
-                return
+            found.append(Change.of_members(group, members, "is out" if is_out else "is draining"))
+            if len(found) == CHANGES_PER_ROUND_MAX:
+                break
+        return found
 
-    def _resized(self, index: MapIndex) -> Iterator[Change]:
+    def _resized(self, index: MapIndex) -> Planning:
         """Groups of a pool whose number of replicas was changed. Those that shrink count as moving."""
-        rosters = index.rosters()
-        steps, found, moving = 0, 0, len(index.moving)
-        for number in islice(self._resizing.of(list(index.groups)), RESIZED_STEPS):
+        rosters = yield from rebalancing.rosters_of(index)
+        ranked, moving = 0, len(index.moving)
+        found: list[Change] = []
+        for number in islice(self._resizing.of(list(index.groups)), RESIZED_MAX):
+            yield 1
             group = index.groups[number]
             pool = index.pools[group.pool]
             lacking = pool.replicas - len(group.targets)
@@ -214,30 +226,34 @@ class Planner:
             members = placement.resized(roster, group, pool)
             rosters.moved(group.targets, members)
             text = f"group {number} goes from {list(group.targets)} to {list(members)}: it is to have {pool.redundancy}"
-            yield Change(m.Op.CHANGE_GROUP, m.ChangeGroup(number, group.epoch, members), text)
-            steps, found, moving = steps + max(0, lacking) * roster.usable, found + 1, moving + (lacking < 0)
-            if steps >= REPLACED_STEPS or found == CHANGES_PER_ROUND_MAX:
-                return
+            found.append(Change(m.Op.CHANGE_GROUP, m.ChangeGroup(number, group.epoch, members), text))
+            ranked, moving = ranked + max(0, lacking) * roster.usable, moving + (lacking < 0)
+            yield len(members) + max(0, lacking) * roster.usable // _RANKED_PER_STEP
+            if ranked >= RANKED_MAX or len(found) == CHANGES_PER_ROUND_MAX:
+                break
+        return found
 
-    def _rebalanced(self, view: View) -> list[Change]:
+    def _rebalanced(self, view: View) -> Planning:
         """Starts again if the map has changed since the last pass. If it takes many passes, it waits for one without a
         change."""
         has_changed, self._rebalanced_epoch = self._rebalanced_epoch != view.index.epoch, view.index.epoch
         if self._rebalancing is None or has_changed:
             self._rebalancing = self._rebalancing_of(view)
-        if has_changed and len(view.index.groups) > REBALANCED_STEPS:
+        if has_changed and len(view.index.groups) > REBALANCING_STEPS_MAX:
             return []
-        steps = 0
-        while steps < REBALANCED_STEPS:
+        done = 0
+        while done < REBALANCING_STEPS_MAX:
             try:
-                steps += next(self._rebalancing)
+                steps = next(self._rebalancing)
             except StopIteration as end:
                 self._rebalancing = None
                 found: list[Change] = end.value
                 return found
+            done += steps
+            yield steps
         return []
 
-    def _rebalancing_of(self, view: View) -> Generator[int, None, list[Change]]:
+    def _rebalancing_of(self, view: View) -> Planning:
         if view.index.epoch != self._apart_epoch:
             if moves := (yield from rebalancing.moved_apart(view.index)):
                 return moves

@@ -36,6 +36,7 @@ from shoalfs.mds.messages import (
     TargetReport,
     TargetState,
 )
+from shoalfs.mds.messages.heartbeat import decoded_ids
 from shoalfs.mds.redundancy import used_chunks
 from shoalfs.mds.redundancy.group_sweeps import Detour
 from shoalfs.mds.redundancy.target_view import LACK_CERTAIN_MS, NEVER, Lack, TargetView
@@ -150,7 +151,7 @@ class ReReplication:
         through, used_bytes = view.note_lacks(part.after, found, since_ms, self._lacks_max(target, view))
         if view.lacks:
             self._lack_counts[target] = len(view.lacks)
-        view.useful = bisect_right(part.chunks, through) if through < part.through else None
+        view.useful = bisect_right(decoded_ids(part.chunks), through) if through < part.through else None
         if asked.is_detour:
             detour = view.groups.detour
             assert detour is not None, "only its last part ends it"
@@ -172,8 +173,9 @@ class ReReplication:
             view.expected, view.swept_epoch, view.seen_epoch = 0, view.began_epoch, NEVER
             view.groups.forget_through(view.swept_epoch)
             # Of a group that it joined meanwhile, the sweep has seen a part at most.
-            seen = (group for group in index.member_of(asked.target) if index.groups[group].epoch <= view.swept_epoch)
-            self.group_bytes.update((group, view.sweep_bytes[group]) for group in seen)
+            joined = {group.id for group in index.changed_since(asked.target, view.swept_epoch)}
+            seen = [*filterfalse(joined.__contains__, index.member_of(asked.target))]
+            self.group_bytes.update(zip(seen, map(view.sweep_bytes.__getitem__, seen), strict=True))
 
     def _pass_over_dead(self, index: MapIndex) -> None:
         """A target that is down or out copies nothing, so it takes no share of LACKS_SHARED. What it lacks stays known
@@ -233,7 +235,8 @@ class ReReplication:
         if view is None or view.swept_epoch == NEVER or view.has_seen_all(index, target):
             return
         for group in view.unseen(index, target):
-            if not used_chunks.is_empty(txn, group.id):
+            if group.id == view.used_group or not used_chunks.is_empty(txn, group.id):
+                view.used_group = group.id
                 return
             view.groups.swept[group.id], self.group_bytes[group.id] = group.epoch, 0
 
@@ -284,6 +287,10 @@ class ReReplication:
             wanted += self._choose(index, view, count - len(wanted), now_ms, answers)
         orders: list[CopyOrder] = []
         room = count * COPY_SOURCES_PER_ORDER
+        sources: dict[ChunkId, list[CopySource]] = {}
+        for alike in self._copies_of(index, wanted, answers):
+            good = [CopySource(source, index.targets[source].address) for source in alike.good if source != target]
+            sources |= dict.fromkeys(alike.chunks, good)
         for chunk in wanted:
             if room <= 0:
                 break  # they stay ordered, and are sent when others are done
@@ -291,9 +298,8 @@ class ReReplication:
             if use is None:
                 view.drop(chunk)
                 continue
-            good = [source for source in self.good_copies(index, chunk, answers) if source != target]
-            orders.append(_order(index, target, chunk, use, view.lacks[chunk], good))
-            room -= len(good)
+            orders.append(_order(index, target, chunk, use, view.lacks[chunk], sources[chunk]))
+            room -= len(sources[chunk])
         return tuple(orders)
 
     def _choose(self, index: MapIndex, view: TargetView, count: int, now_ms: int, answers: Answers) -> list[ChunkId]:
@@ -433,31 +439,22 @@ class ReReplication:
 
 
 def _order(
-    index: MapIndex, target: TargetId, chunk: ChunkId, use: records.ChunkUse, lack: Lack, good: list[TargetId]
+    index: MapIndex, target: TargetId, chunk: ChunkId, use: records.ChunkUse, lack: Lack, good: list[CopySource]
 ) -> CopyOrder:
     """The order for a chunk of which the targets ``good`` have what they should."""
-    piece = index.piece(target, chunk, use)
-    exact = [source for source in good if index.piece(source, chunk, use) == piece]
-    # The inventories of outgoing members are not compared, so any of them may have the only copy: after a failure the
-    # order names others.
-    first = lack.failures * COPY_SOURCES_MAX % max(1, len(exact))
-    named = [*exact[first:], *exact[:first]][:COPY_SOURCES_MAX]
-    asked = tuple(CopySource(source, index.targets[source].address) for source in named)
-    fragment = None
-    if use.fragments:
-        pool, place = index.pool_of(chunk_pg(chunk)), index.groups[chunk_pg(chunk)].place(target)
-        fragment = Fragment(place, pool.data, pool.parity, use.chunk_bytes, use.fragments)
-    return CopyOrder(chunk, *piece, asked, lack.deep, _rebuild(index, target, chunk, use, good), fragment)
-
-
-def _rebuild(
-    index: MapIndex, target: TargetId, chunk: ChunkId, use: records.ChunkUse, good: list[TargetId]
-) -> Rebuild | None:
     if not use.fragments:
-        return None
-    group, pool = index.groups[chunk_pg(chunk)], index.pool_of(chunk_pg(chunk))
-    sources = tuple(
-        FragmentSource(group.place(source), source, index.targets[source].address, index.piece(source, chunk, use)[1])
-        for source in good
-    )
-    return Rebuild(group.place(target), pool.data, pool.parity, sources)
+        return CopyOrder(chunk, use.chunk_bytes, use.chunk_hash, _named(good, lack), lack.deep)
+    group, pool, piece = index.groups[chunk_pg(chunk)], index.pool_of(chunk_pg(chunk)), index.piece(target, chunk, use)
+    pieces = {source: index.piece(source.target, chunk, use) for source in good}
+    exact = [source for source in good if pieces[source] == piece]
+    others = tuple(FragmentSource(group.place(one.target), one.target, one.address, pieces[one][1]) for one in good)
+    rebuild = Rebuild(group.place(target), pool.data, pool.parity, others)
+    fragment = Fragment(group.place(target), pool.data, pool.parity, use.chunk_bytes, use.fragments)
+    return CopyOrder(chunk, *piece, _named(exact, lack), lack.deep, rebuild, fragment)
+
+
+def _named(sources: list[CopySource], lack: Lack) -> tuple[CopySource, ...]:
+    """The inventories of outgoing members are not compared, so any of them may have the only copy: after a failure the
+    order names others."""
+    first = lack.failures * COPY_SOURCES_MAX % max(1, len(sources))
+    return (*sources[first:], *sources[:first])[:COPY_SOURCES_MAX]

@@ -10,7 +10,7 @@ from collections.abc import Generator, Mapping
 from typing import Final
 
 from shoalfs.mds.cluster import placement
-from shoalfs.mds.cluster.map_index import MapIndex
+from shoalfs.mds.cluster.map_index import MapIndex, Rosters
 from shoalfs.mds.messages import PlacementGroup, Pool, TargetState
 from shoalfs.mds.redundancy.map_change import Change
 from shoalfs.transport.base.ids import PgId, TargetId
@@ -26,9 +26,21 @@ _PAIRS_MAX: Final = 256  # pairs of targets that are tried for one move
 _Move = tuple[PlacementGroup, TargetId, TargetId]
 
 
+def rosters_of(index: MapIndex) -> Generator[int, None, Rosters]:
+    """Making them goes through all targets once, and again for each class."""
+    steps = len(index.targets) // 4
+    yield steps
+    rosters = index.rosters()
+    for pool in {pool.media: pool for pool in index.pools.values()}.values():
+        yield steps
+        rosters.of_pool(pool)
+    yield steps
+    return rosters
+
+
 def moved_apart(index: MapIndex) -> Generator[int, None, list[Change]]:
     """Some moves of copies that are too close to another, or on the wrong class of target. Only the map decides."""
-    rosters = index.rosters()
+    rosters = yield from rosters_of(index)
     moves: list[Change] = []
     for group in index.groups.values():
         yield 1

@@ -91,6 +91,10 @@ class TargetTable:
     def usage(self, target: TargetId) -> Usage | None:
         return self._usage.get(target)
 
+    def has_filled(self, percent: int) -> bool:
+        """Whether any target has reported to be so full."""
+        return any(100 * usage.used_bytes >= percent * usage.capacity_bytes for usage in self._usage.values())
+
     def space(self, index: MapIndex, pool: Pool, now_ms: int) -> tuple[int, int]:
         """Capacity and free bytes of the targets that the pool uses, at most a heartbeat old. A target that is out does
         not count; one that has not reported yet counts as full."""

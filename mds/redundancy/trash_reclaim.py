@@ -36,6 +36,8 @@ class Step:
 
 def nearly_full(index: MapIndex, targets: TargetTable) -> tuple[m.NearlyFull, ...]:
     """Pools in which every group has a target that is nearly full, as far as targets have reported."""
+    if not targets.has_filled(TRASH_YIELDS_PERCENT):
+        return ()
     fill = {t: _percent(usage) for t, usage in _usages(index, targets)}
     found: list[m.NearlyFull] = []
     full = {target for target, percent in fill.items() if percent >= TRASH_YIELDS_PERCENT}

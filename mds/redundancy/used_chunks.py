@@ -12,8 +12,11 @@ from collections.abc import Iterator, Sequence
 from itertools import islice, repeat
 from typing import Final, NamedTuple
 
+import msgspec
+
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import ChunkClass
+from shoalfs.mds.messages.heartbeat import decoded_ids, id_count
 from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
@@ -28,7 +31,8 @@ _RUN_CHUNKS_MAX: Final = 128
 _HASH: Final = re.compile(b".{%d}" % HASH_BYTES, re.DOTALL)  # the quickest way to cut bytes into pieces
 
 Membership = tuple[PgId, int, int]
-"""A group, the number of data fragments of its chunks (1: it has copies), and the target's place in it."""
+"""A group, the number of data fragments of its chunks (1: it has copies), and, if there are more, the target's
+place in it."""
 
 
 class Part(Message, frozen=True):
@@ -38,7 +42,7 @@ class Part(Message, frozen=True):
 
     after: int
     through: int
-    chunks: tuple[ChunkId, ...]
+    chunks: msgspec.Raw  # see encoded_ids
     hashes: bytes
     groups: tuple[Membership, ...]
     missing_max: int
@@ -79,7 +83,10 @@ def memberships(index: MapIndex, target: TargetId, after: int, through: int) -> 
     """For :class:`Part`."""
     numbers = index.member_of(target)
     first = bisect_left(numbers, after + 1 >> CHUNK_SEQUENCE_BITS)
-    groups = map(index.groups.__getitem__, numbers[first : bisect_right(numbers, through >> CHUNK_SEQUENCE_BITS)])
+    numbers = numbers[first : bisect_right(numbers, through >> CHUNK_SEQUENCE_BITS)]
+    if not any(pool.data > 1 and index.memberships_in(pool.id)[target] for pool in index.pools.values()):
+        return tuple(zip(numbers, repeat(1), repeat(0)))  # without a look at each group, which is not in a cache
+    groups = map(index.groups.__getitem__, numbers)
     return tuple([(group.id, index.pools[group.pool].data, group.targets.index(target)) for group in groups])
 
 
@@ -88,7 +95,8 @@ def compare(txn: ReadTxn, part: Part) -> Difference:
     inventory, through = _Inventory(part), part.through
     missing: list[Missing] = []
     used_bytes: dict[PgId, int] = {}
-    last, rows_left = part.after, len(part.chunks) + 2 * part.missing_max  # old rows without a hash are never missing
+    last = part.after
+    rows_left = id_count(part.chunks) + 2 * part.missing_max  # old rows without a hash are never missing
     for run in _runs(txn, part):
         if last > part.after and (rows_left <= 0 or len(missing) >= part.missing_max):
             through = last
@@ -120,7 +128,7 @@ class _Inventory:
     """A part of an inventory, gone through along with the runs."""
 
     def __init__(self, part: Part) -> None:
-        self._chunks, self._hashes = part.chunks, part.hashes
+        self._chunks, self._hashes = decoded_ids(part.chunks), part.hashes
         self._at = 0
         self._unused: list[ChunkId] = []
 

@@ -21,6 +21,7 @@ from shoalfs.mds.model.store_format import format_store
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.redundancy import used_chunks
+from shoalfs.mds.redundancy.map_planner import Planner
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.memory_store import MemoryStore
 
@@ -68,6 +69,16 @@ def hear(repairs, txn, index, report, now_ms):
     """A report, with the comparison of its inventory."""
     if (asked := repairs.heard(txn, index, report, now_ms)) is not None:
         repairs.compared(index, asked, used_chunks.compare(txn, asked.part), now_ms)
+
+
+def planned(view):
+    """What the first pass of a planner finds."""
+    planning = Planner().changes(view)
+    try:
+        while True:
+            next(planning)
+    except StopIteration as end:
+        return end.value
 
 
 class InventedCluster:

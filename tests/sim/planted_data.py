@@ -17,6 +17,7 @@ from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.data.extent_mover import ExtentMover
 from shoalfs.mds.leader import background_plan, heartbeats
 from shoalfs.mds.messages import ChunkClass, TargetState
+from shoalfs.mds.messages.heartbeat import decoded_ids
 from shoalfs.mds.model import extents
 from shoalfs.mds.ops.cluster import change_group, register_target, set_target_state
 from shoalfs.mds.ops.data import add_garbage, commit_extents, merge_extents
@@ -242,10 +243,10 @@ def inventories_are_compared_without_hashes(stack: ExitStack) -> None:
 
     def make(heard: Any) -> Any:
         def with_right_hashes(self: Any, txn: Any, index: Any, report: Any, now_ms: int) -> Any:
-            uses = [records.CHUNK_USE.load(txn, keys.chunk_use(chunk)) for chunk in report.inventory]
+            uses = [records.CHUNK_USE.load(txn, keys.chunk_use(chunk)) for chunk in decoded_ids(report.inventory)]
             hashes = b"".join(
                 index.piece(report.target, chunk, use)[1] if use else bytes(16)
-                for chunk, use in zip(report.inventory, uses, strict=True)
+                for chunk, use in zip(decoded_ids(report.inventory), uses, strict=True)
             )
             return heard(self, txn, index, msgspec.structs.replace(report, inventory_hashes=hashes), now_ms)
 

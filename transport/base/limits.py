@@ -127,6 +127,7 @@ INVENTORY_PER_HEARTBEAT_MAX: Final = 1_000  # chunks in one heartbeat, while not
 INVENTORY_HURRIED_MAX: Final = 8_000  # while it is unknown what a target lacks: a million chunks in two minutes
 COPIES_ORDERED_MAX: Final = 64  # copies that one target is ordered to make at one time
 COPY_RETRY_MS_MAX: Final = 60_000
+BACKGROUND_PERCENT_DEFAULT: Final = 20  # of the leader's thread
 REPAIR_BYTES_PER_S_DEFAULT: Final = 64 * MIB  # read from or written to one target: half of what a hard disk does
 TARGET_OUT_MS_DEFAULT: Final = 600_000  # a target that is down for this long is replaced; longer than a reboot
 BAD_REPLICAS_MAX: Final = 1_000  # in one report of a client

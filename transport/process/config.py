@@ -20,6 +20,7 @@ from msgspec import Meta, inspect
 
 from shoalfs.transport.base.errors import UserError
 from shoalfs.transport.base.limits import (
+    BACKGROUND_PERCENT_DEFAULT,
     BACKUP_INTERVAL_MS_DEFAULT,
     BACKUPS_KEPT_DEFAULT,
     BLOCK_BYTES,
@@ -123,6 +124,9 @@ class MdsTable(_Table, frozen=True, kw_only=True):
     """A target that is down for this long is replaced: its data is copied to other targets."""
     repair_bytes_per_s: ByteSize = ByteSize(REPAIR_BYTES_PER_S_DEFAULT)
     """Limit, per target and second, for copying chunks that are missing elsewhere or that move."""
+    background_percent: Annotated[int, Meta(ge=10, le=80)] = BACKGROUND_PERCENT_DEFAULT
+    """Share of the leader's thread for background work, by estimated costs. Finding and ordering missing copies gets
+    what heartbeats and renewals leave of it. Raise it to repair a large cluster sooner."""
     scrub_period_ms: Annotated[int, Meta(ge=1_000)] = SCRUB_PERIOD_MS_DEFAULT
     """Every stored byte is verified once in this time."""
     scrub_bytes_per_s: ByteSize = ByteSize(SCRUB_BYTES_PER_S_DEFAULT)
@@ -314,6 +318,7 @@ TAKEN_AGAIN: Final = frozenset({"tls.ca", "tls.cert", "tls.key"})
 
 RELOADED: Final = frozenset(
     {"log.level", "log.format"}
+    | {"mds.background_percent"}
     | {"mds.repair_bytes_per_s", "mds.scrub_bytes_per_s", "mds.scrub_period_ms", "mds.target_out_ms"}
 )
 """Keys that count from the next SIGHUP. All others count from the next start."""

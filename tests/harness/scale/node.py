@@ -35,8 +35,8 @@ KINDS = {
     "applying": [(Machine, "apply")],
     "maps": [(LeaderState, "map_update")],  # changes that a renewal carries count for renewals
     "renewals": [(MdsService, "_renew")],
-    "asked": [(MdsService, "_status"), (MdsService, "_statfs"), (MdsService, "_lookup_many")],  # and see timed_replies
-    "collector": [],  # Python's, of cycles; its time is also in the kind that it has interrupted
+    "asked": [],  # see timed_requests
+    "collector": [],  # Python's, of cycles; its time is in no other kind
 }
 ASKED = {method.number for method in (m.STATUS, m.STATFS, m.LOOKUP_MANY)}
 
@@ -45,20 +45,26 @@ class Meter(trio.abc.Instrument):
     def __init__(self):
         self._begin()
         self._turn_began = self._collection_began = time.thread_time()
+        self._collected_s = 0.0
+        self.is_asked = False
 
     def _begin(self):
         self._spent_s, self._longest_s = Counter(), Counter()
         self._began = time.thread_time(), time.monotonic()
 
-    def note(self, kind, began):
-        now = time.thread_time()
+    def now(self):
+        """The thread's time without the collector's."""
+        return time.thread_time() - self._collected_s
+
+    def note(self, kind, began, now=None):
+        now = now or self.now()
         self._spent_s[kind] += now - began
         self._longest_s[kind] = max(self._longest_s[kind], now - began)
         return now
 
     def before_io_wait(self, timeout):
         """Once in each turn, and not for each task: a look at this clock is a system call."""
-        self._turn_began = self.note("turns", self._turn_began)
+        self._turn_began = self.note("turns", self._turn_began, time.thread_time())
 
     def collecting(self, phase, _):
         if threading.current_thread() is not threading.main_thread():
@@ -66,7 +72,8 @@ class Meter(trio.abc.Instrument):
         if phase == "start":
             self._collection_began = time.thread_time()
         else:
-            self.note("collector", self._collection_began)
+            began = self._collection_began
+            self._collected_s += self.note("collector", began, time.thread_time()) - began
 
     def take(self):
         told = {
@@ -83,7 +90,7 @@ class Meter(trio.abc.Instrument):
 def timed(meter, kind, function):
     @functools.wraps(function)
     def call(*arguments):
-        began = time.thread_time()
+        began = meter.now()
         try:
             return function(*arguments)
         finally:
@@ -92,14 +99,28 @@ def timed(meter, kind, function):
     return call
 
 
-def timed_replies(meter, done):
-    """Encoding the replies that a program or an operator has asked for, and handing them to the socket."""
-    noted = timed(meter, "asked", done)
+def timed_requests(meter, dispatch):
+    """Those that a program or an operator has asked for, from decoding to handing the reply to the socket. Waking up
+    and receiving their bytes is not included."""
 
-    def send(connection, asked, result):
-        return (noted if asked.method.number in ASKED else done)(connection, asked, result)
+    async def dispatched(connection, frame, nursery):
+        began, meter.is_asked = meter.now(), True
+        try:
+            await dispatch(connection, frame, nursery)  # for a request it does not wait
+        finally:
+            meter.is_asked = False
+        meter.note("asked", began)
 
-    return send
+    def either(connection, frame, nursery):
+        return (dispatched if frame.header.method in ASKED else dispatch)(connection, frame, nursery)
+
+    return either
+
+
+def timed_later(meter, function):
+    """The same requests, if they had to wait."""
+    noted = timed(meter, "asked", function)
+    return lambda *arguments: (function if meter.is_asked else noted)(*arguments)
 
 
 def timed_steps(meter, one):
@@ -139,7 +160,9 @@ def main():
         for owner, name in places:
             setattr(owner, name, timed(meter, kind, getattr(owner, name)))
     BackgroundPlan.one = timed_steps(meter, BackgroundPlan.one)
-    Connection._done = timed_replies(meter, Connection._done)
+    Connection._dispatch = timed_requests(meter, Connection._dispatch)
+    for name in ("_status", "_statfs", "_lookup_many"):
+        setattr(MdsService, name, timed_later(meter, getattr(MdsService, name)))
     daemon._collect_seldom(in_short_pauses=True)
     gc.callbacks.append(meter.collecting)
     trio.run(serve, server.MdsOptions(**told), meter, instruments=[meter])

@@ -17,8 +17,10 @@ from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.messages import TargetState
+from shoalfs.mds.messages.heartbeat import decoded_ids, encoded_ids, id_count
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
-from shoalfs.transport.base.errors import ShoalError
+from shoalfs.mds.redundancy import used_chunks
+from shoalfs.transport.base.errors import BadMessage, ShoalError
 
 
 def change(md, chance):
@@ -117,3 +119,41 @@ def test_what_is_undone_was_never_in_the_map():
         raise RuntimeError
     with md.store.read() as txn:
         assert rows.index(txn).map == before == map_store.load_map(txn)
+
+
+def test_a_setting_is_read_again_after_it_was_written_and_only_then():
+    md, loads = Metadata(), []
+    rows = MapCache(md.store)
+    md.machine = Machine(rows, OnDamage.REFUSE)
+
+    def load(txn):
+        loads.append(None)
+        return map_store.load_epoch(txn), map_store.load_upkeep(txn).rebalance_paused
+
+    def setting():
+        with md.store.read() as txn:
+            return rows.setting(txn, load)
+
+    epoch, _ = setting()
+    md.do(m.OpenSession(bytes(16), "mount"), session=0)
+    assert (setting(), len(loads)) == ((epoch, False), 1)
+    md.do(m.Upkeep(rebalance_paused=True), session=0)
+    assert setting() == (epoch, True)
+    md.add_targets(1)
+    assert setting() == (md.map().epoch, True)
+
+
+@given(st.sampled_from([0, 1, 15, 16, 65_535, 65_536]), st.integers(0, (1 << 64) - 1))
+@settings(max_examples=20, deadline=None)
+def test_an_inventory_is_an_array_on_the_wire_and_is_counted_without_decoding(count, chunk):
+    sent = msgspec.msgpack.encode([1, 1, 0, 0, 0, "", [], [chunk] * count])
+    inventory = msgspec.msgpack.decode(sent, type=m.TargetReport).inventory
+    assert (id_count(inventory), decoded_ids(inventory)) == (count, (chunk,) * count)
+    assert inventory == encoded_ids([chunk] * count)
+
+
+@pytest.mark.parametrize("junk", [None, 7, "text", b"bytes", {"a": 1}, ["text"], [[1]], [1.5]])
+def test_an_inventory_of_other_things_is_refused(junk):
+    part = used_chunks.Part(0, 1, msgspec.Raw(msgspec.msgpack.encode(junk)), b"", (), 1)
+    with pytest.raises(BadMessage), Metadata().store.read() as txn:
+        used_chunks.compare(txn, part)

@@ -17,6 +17,7 @@ from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.target.target import DISK_THREADS_PER_TARGET
 from shoalfs.chunkserver.target.target_manager import TargetOptions
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages.heartbeat import decoded_ids
 from shoalfs.transport.base.errors import TargetDown
 from shoalfs.transport.base.ids import ChunkId, TargetId
 from shoalfs.transport.base.limits import COPIES_AT_ONCE_MAX, TARGET_DOWN_MS
@@ -157,7 +158,7 @@ async def test_what_is_said_of_a_target_that_has_not_answered_yet(tmp_path, monk
     """What it said last, and nothing of its chunks: what it does not name is not missing."""
     async with shaky(tmp_path, monkeypatch) as cluster:
         await cluster.put(HUNG, 5, b"abc")
-        await cluster.until(lambda: cluster.mds.of(HUNG)[-1][1].inventory == (5,))
+        await cluster.until(lambda: decoded_ids(cluster.mds.of(HUNG)[-1][1].inventory) == (5,))
         before = cluster.mds.of(HUNG)[-1][1]
         assert before.inventory_through > 5
         cluster.hang("space")
@@ -166,7 +167,7 @@ async def test_what_is_said_of_a_target_that_has_not_answered_yet(tmp_path, monk
         between = [report for when, report in cluster.mds.of(HUNG) if when > at + 1.0 and not report.failed]
         assert len(between) > 3
         for report in between:
-            assert (report.inventory, report.inventory_after, report.inventory_through) == ((), 0, 0)
+            assert (decoded_ids(report.inventory), report.inventory_after, report.inventory_through) == ((), 0, 0)
             assert (report.capacity_bytes, report.chunks) == (before.capacity_bytes, before.chunks)
 
 

@@ -15,6 +15,7 @@ from shoalfs.chunkserver.client.messages import SYNC, ChunksRead, FoundChunk, Sy
 from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.record import record_bytes
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages.heartbeat import decoded_ids
 from shoalfs.transport.base.checksum import block_hashes
 from shoalfs.transport.base.errors import (
     BadMessage,
@@ -249,12 +250,12 @@ async def test_delete_orders_are_carried_out_and_reported(tmp_path, patient_cloc
         for chunk in (1, 2, 3):
             await cluster.put(1, chunk, b"abc")
         report = (await cluster.mds.wait_beats(2)).targets[0]
-        assert report.inventory == (1, 2, 3)
+        assert decoded_ids(report.inventory) == (1, 2, 3)
         cluster.mds.delete[TargetId(1)] = (ChunkId(1), ChunkId(3), ChunkId(77))
         while cluster.mds.delete[TargetId(1)]:
             await cluster.mds.wait_beats(1)
         report = (await cluster.mds.wait_beats(1)).targets[0]
-        assert (report.inventory, report.chunks, report.deleted) == ((2,), 1, ())
+        assert (decoded_ids(report.inventory), report.chunks, report.deleted) == ((2,), 1, ())
         with refused(ChunkMissing):
             await cluster.get(1, 1, b"abc")
 

@@ -2,6 +2,7 @@
 
 from shoalfs.chunkserver.heartbeat.report_state import DAMAGED_REPORTED_MAX, Condition, Part, ReportState
 from shoalfs.mds.messages import INVENTORY_CHUNKS_MAX, CopyFailed, CopyOrder, CopySource, HeartbeatReply, TargetOrders
+from shoalfs.mds.messages.heartbeat import decoded_ids
 from shoalfs.transport.base.ids import ChunkId, TargetId
 from shoalfs.transport.base.limits import INVENTORY_PER_HEARTBEAT_MAX, ORDERS_PER_HEARTBEAT_MAX
 
@@ -45,7 +46,7 @@ def test_only_registered_targets_are_reported():
     assert membership.unregistered() == [A]
     sent = membership.heartbeat({A: condition(), B: condition(5, failed="broken")})
     assert [(report.target, report.epoch, report.failed) for report in sent.targets] == [(7, 3, "broken")]
-    assert (sent.targets[0].inventory, sent.targets[0].inventory_hashes) == ((5,), b"h" * 16)
+    assert (decoded_ids(sent.targets[0].inventory), sent.targets[0].inventory_hashes) == ((5,), b"h" * 16)
 
 
 def test_unknown_target_registers_again_and_forgets_its_orders():
@@ -115,8 +116,8 @@ def test_parts_that_came_late_do_not_make_a_heartbeat_too_long():
     chunks = tuple(range(1, INVENTORY_CHUNKS_MAX + 1))
     listed = Condition(1, 1, len(chunks), "", Part(0, len(chunks), 1), chunks, bytes(16 * len(chunks)))
     first, second = registered(A, B).heartbeat({A: listed, B: listed}).targets
-    assert (first.inventory, first.inventory_through) == (chunks, chunks[-1])
-    assert (second.inventory, second.inventory_through) == ((), 0)
+    assert (decoded_ids(first.inventory), first.inventory_through) == (chunks, chunks[-1])
+    assert (decoded_ids(second.inventory), second.inventory_through) == ((), 0)
 
 
 def test_the_service_says_which_part_of_the_inventory_is_next():

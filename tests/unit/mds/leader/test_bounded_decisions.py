@@ -6,12 +6,13 @@ import pytest
 from harness.counted import Steps
 from harness.invented import CAPACITY, DISKS_PER_SERVER, InventedCluster, groups, targets
 from shoalfs.mds import messages as m
+from shoalfs.mds.leader.background_plan import PAUSE
 from shoalfs.mds.messages import TargetState
 from shoalfs.mds.redundancy import rebalancing
 from shoalfs.mds.redundancy.map_planner import TARGET_RETURN_MS
 
 DISKS = 2_400
-STEPS_MAX = 1_200_000
+STEPS_MAX = 400_000
 ROUNDS = 3
 ROUNDS_OF_COPIES = 20  # until it is known that no copies are too close
 
@@ -77,7 +78,7 @@ def test_targets_that_come_and_go(disks, spread, state, lost):
 def test_servers_that_came_one_by_one(disks):
     """The groups of the first have all their copies there."""
     cluster = InventedCluster(disks, groups(disks, one_by_one=True))
-    steps, changes = steps_of(cluster)
+    steps, changes = steps_of(cluster, 2 * ROUNDS)
     assert 0 < steps < STEPS_MAX
     assert changes
 
@@ -143,3 +144,27 @@ def test_those_that_report_in_time_are_not_looked_at(disks, spread):
         cluster.decide(cluster.rounds.expire_sessions())
         cluster.decide(cluster.rounds.note_lost_targets())
     assert counted.count < 1_000
+
+
+def test_a_large_map_is_changed_once_a_second_and_by_many_groups(disks, spread):
+    cluster = InventedCluster(disks, spread)
+    cluster.set_states(TargetState.OUT, *range(1, DISKS_PER_SERVER + 1))
+    cluster.beat()
+    changes = []
+    for _ in range(10):
+        cluster.now_ms += 200
+        changes.append(cluster.decide(cluster.rounds.one()))
+    assert [at for at, count in enumerate(changes) if count] == [0, 5]
+    assert changes[0] >= 12
+
+
+def test_a_pass_that_ends_at_a_pause_loses_nothing():
+    """As when the log is full."""
+    disks = targets(30 * DISKS_PER_SERVER)
+    cluster = InventedCluster(disks, groups(disks))
+    cluster.set_states(TargetState.OUT, 1)
+    steps = cluster.rounds.change_map()
+    assert next(steps) is PAUSE
+    steps.close()
+    cluster.rest(60, quiet_s=3)
+    assert all(1 not in group.holders for group in cluster.map().groups)

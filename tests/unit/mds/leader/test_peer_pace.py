@@ -24,12 +24,17 @@ def test_no_pause_is_longer_than_the_timeouts_allow(servers):
     for now_ms in range(2 * SLOT_MS):
         assert HEARTBEAT_MS - SLOT_MS < heartbeat_pause_ms(now_ms, servers, has_orders=False) <= HEARTBEAT_MS_MAX
         assert abs(heartbeat_pause_ms(now_ms, servers, has_orders=True) - HEARTBEAT_MS) <= SLOT_MS // 2
-        assert abs(renewal_pause_ms(now_ms, servers, SESSION_TTL_MS) - RENEWAL_MS) <= SLOT_MS // 2
+
+
+@pytest.mark.parametrize(("mounts", "period_ms"), [(101, 4_000), (500, 4_000), (750, 6_000), (10_000, 8_000)])
+def test_many_mounts_renew_less_often_but_in_the_middle_of_their_leases(mounts, period_ms):
+    for now_ms in range(2 * SLOT_MS):
+        assert abs(renewal_pause_ms(now_ms, mounts, SESSION_TTL_MS) - period_ms) <= SLOT_MS // 2
 
 
 def test_mounts_come_in_slots_and_stay_spread_over_all_of_them():
     chance = random.Random(1)
-    times_ms = [chance.randrange(RENEWAL_MS) for _ in range(1_000)]
+    times_ms = [chance.randrange(RENEWAL_MS) for _ in range(500)]
     for _ in range(200):
         arrivals_ms = [at_ms + chance.randrange(-10, 10) for at_ms in times_ms]
         times_ms = [at_ms + renewal_pause_ms(at_ms, len(times_ms), SESSION_TTL_MS) for at_ms in arrivals_ms]

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from harness.invented import planned
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import TargetState
@@ -31,8 +32,8 @@ def view(*states, replicas=2, now_s=100, groups=(), led_ms=1_000_000, since_s=40
 
 def test_who_is_down_is_replaced_in_time():
     assert view(UP, UP, DOWN, DRAINING, OUT).absences == (m.Absence(3, 60_000, 540_000),)
-    assert map_planner.Planner().changes(view(UP, UP, DOWN, now_s=639)) == []
-    ((_, request, text),) = map_planner.Planner().changes(view(UP, UP, DOWN, now_s=640))
+    assert planned(view(UP, UP, DOWN, now_s=639)) == []
+    ((_, request, text),) = planned(view(UP, UP, DOWN, now_s=640))
     assert request == m.SetTargetState(3, OUT)
     assert text == "target 3 on n3 was down for 600 s and is out: it is replaced"
 
@@ -43,7 +44,7 @@ def test_target_is_not_replaced_for_as_long_as_its_server_is_opening_it():
 
     def changes(now_ms):
         seen = replace(view(UP, UP, DOWN, now_s=10_000), is_opening=lambda target: table.is_opening(target, now_ms))
-        return [request for _, request, _ in map_planner.Planner().changes(seen)]
+        return [request for _, request, _ in planned(seen)]
 
     assert changes(2 * m.ABSENCE_TOLD_MS) == []
     assert changes(5 * m.ABSENCE_TOLD_MS) == [m.SetTargetState(3, OUT)], "its server has fallen silent"
@@ -57,7 +58,7 @@ def test_nobody_is_replaced_while_most_are_down():
         (2, 0, "2 of 3 targets are down, which may be the network"),
         (3, 0, "2 of 3 targets are down, which may be the network"),
     ]
-    assert map_planner.Planner().changes(found) == []
+    assert planned(found) == []
 
 
 def test_who_cannot_be_replaced_in_any_group_is_not_out():
@@ -65,7 +66,7 @@ def test_who_cannot_be_replaced_in_any_group_is_not_out():
     found = view(UP, DRAINING, DOWN, now_s=10_000, groups=((1, 3), (3, 1)))
     (absence,) = found.absences
     assert absence.kept == "all that are up are in the same groups already: add a target"
-    assert not any(op is m.Op.SET_TARGET_STATE for op, _, _ in map_planner.Planner().changes(found))
+    assert not any(op is m.Op.SET_TARGET_STATE for op, _, _ in planned(found))
 
 
 def test_an_object_store_that_is_away_is_never_out():
@@ -76,7 +77,7 @@ def test_an_object_store_that_is_away_is_never_out():
 
 def test_pool_too_wide_for_the_remaining_targets_delays_no_other():
     found = view(UP, UP, UP, DOWN, now_s=10_000, groups=((1, 2, 3, 4), (4, 2)))
-    ((_, request, _),) = map_planner.Planner().changes(found)
+    ((_, request, _),) = planned(found)
     assert request == m.SetTargetState(4, OUT)
 
 
@@ -88,7 +89,7 @@ def test_a_new_leader_gives_servers_time_to_start():
     for led_ms, left_ms in ((0, 30_000), (29_999, 1), (30_000, 0)):
         found = view(UP, UP, DOWN, now_s=10_000, led_ms=led_ms)
         assert found.absences == (m.Absence(3, 9_960_000, left_ms),)
-        assert bool(map_planner.Planner().changes(found)) is (led_ms == 30_000)
+        assert bool(planned(found)) is (led_ms == 30_000)
     assert view(UP, UP, DOWN, led_ms=0).absences == (m.Absence(3, 60_000, 540_000),), "as before"
 
 
@@ -96,5 +97,5 @@ def test_targets_of_rebuilt_metadata_are_away_since_the_election():
     """Not since 1970: half of them were out as soon as the others had registered."""
     found = view(UP, UP, DOWN, now_s=10_000_000, since_s=0, led_ms=200_000)
     assert found.absences == (m.Absence(3, 200_000, 400_000),)
-    assert map_planner.Planner().changes(found) == []
-    assert map_planner.Planner().changes(view(UP, UP, DOWN, now_s=10_000_000, since_s=0, led_ms=OUT_MS)) != []
+    assert planned(found) == []
+    assert planned(view(UP, UP, DOWN, now_s=10_000_000, since_s=0, led_ms=OUT_MS)) != []

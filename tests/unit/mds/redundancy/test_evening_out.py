@@ -2,6 +2,7 @@
 
 import pytest
 
+from harness.invented import planned
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import TargetState
@@ -22,7 +23,7 @@ def moves(racks, groups, bytes_of):
     repairs.group_bytes = dict(enumerate(bytes_of, start=1))
     map_ = m.ClusterMap(b"c" * 16, 1, (m.Pool(1, "hot", 2, 1),), targets, made)
     view = map_planner.View(MapIndex(map_), repairs, lambda _: True, 0, 1, rebalance=True, led_ms=0)
-    return {change.group: change.targets for _, change, _ in map_planner.Planner().changes(view)}
+    return {change.group: change.targets for _, change, _ in planned(view)}
 
 
 def test_from_the_fullest_to_the_emptiest():

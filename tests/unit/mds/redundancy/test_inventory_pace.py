@@ -5,10 +5,24 @@ import heapq
 import pytest
 
 from shoalfs.chunkserver.heartbeat.report_state import HURRIED_BEAT_MS
+from shoalfs.mds.leader import peer_pace
 from shoalfs.mds.messages import INVENTORY_CHUNKS_MAX
 from shoalfs.mds.redundancy import inventory_pace
-from shoalfs.mds.redundancy.inventory_pace import HURRIED_US_PER_S_MAX, USUAL_PER_S_MAX, Pace, usual_count
-from shoalfs.transport.base.limits import HEARTBEAT_MS, INVENTORY_PER_HEARTBEAT_MAX
+from shoalfs.mds.redundancy.inventory_pace import (
+    HURRIED_US_PER_S_MIN,
+    USUAL_PER_S_MAX,
+    Pace,
+    hurried_us_per_s,
+    usual_count,
+)
+from shoalfs.transport.base.limits import (
+    BACKGROUND_PERCENT_DEFAULT,
+    HEARTBEAT_MS,
+    INVENTORY_PER_HEARTBEAT_MAX,
+    SESSION_TTL_MS,
+)
+
+SPARE_US_PER_S = hurried_us_per_s(BACKGROUND_PERCENT_DEFAULT, peer_pace.requests_per_s(200, 1_000, SESSION_TTL_MS))
 
 
 def sweeps(servers, chunks_of, awaited=frozenset(), seconds=600, *, is_beside=False):
@@ -26,7 +40,7 @@ def sweeps(servers, chunks_of, awaited=frozenset(), seconds=600, *, is_beside=Fa
             done.setdefault(server, now_ms - 1_000_000)
             continue
         count = usual_count(now_ms, str(server), servers, is_beside=is_beside)
-        if pace.may_hurry(now_ms, awaited=server in awaited):
+        if pace.may_hurry(now_ms, SPARE_US_PER_S, awaited=server in awaited):
             count = pace.hurry({1: left[server]}, 1, is_beside=is_beside)[1]
         pause_ms = HURRIED_BEAT_MS if count > INVENTORY_PER_HEARTBEAT_MAX else HEARTBEAT_MS
         heapq.heappush(beats, (now_ms + pause_ms, server, count))
@@ -42,7 +56,7 @@ def test_a_small_cluster_is_looked_through_at_once():
 def test_inventories_after_an_election_do_not_fill_the_thread():
     done, compared = sweeps(200, 50_000)
     assert len(done) == 200
-    hurried_per_s = HURRIED_US_PER_S_MAX / inventory_pace.CHUNK_US
+    hurried_per_s = SPARE_US_PER_S / inventory_pace.CHUNK_US
     # What the first beats report was told by the leader before; and what was saved up is spent first.
     for second in range(5, len(compared) - 10):
         assert sum(compared[second : second + 10]) <= 10 * (hurried_per_s + USUAL_PER_S_MAX) + hurried_per_s
@@ -56,16 +70,22 @@ def test_beside_the_thread_a_hundredth_of_three_billion_copies_takes_a_minute():
 
 def test_whom_somebody_waits_for_comes_first():
     done, _ = sweeps(200, 50_000, awaited={150})
-    assert done[150] < 5_000
+    assert done[150] < 8_000
     assert sorted(done.values())[100] > 50_000
 
 
 def test_copies_that_were_found_missing_hold_back_the_search_for_more():
     pace = Pace()
-    assert pace.may_hurry(1_000, awaited=True)
+    assert pace.may_hurry(1_000, SPARE_US_PER_S, awaited=True)
     pace.found_missing(16_000)
-    assert not pace.may_hurry(2_000, awaited=True)
-    assert pace.may_hurry(20_000, awaited=True)
+    assert not pace.may_hurry(2_000, SPARE_US_PER_S, awaited=True)
+    assert pace.may_hurry(40_000, SPARE_US_PER_S, awaited=True)
+
+
+def test_hours_of_copying_hold_back_urgent_reports_for_half_a_minute_only():
+    pace = Pace()
+    pace.found_missing(10**7)
+    assert pace.may_hurry(31_000, SPARE_US_PER_S, awaited=True)
 
 
 @pytest.mark.parametrize(
@@ -86,3 +106,9 @@ def test_in_a_large_cluster_a_target_rests_between_sweeps():
         pace.began(0, members, members)
         assert pace.may_begin(rest_ms, members, members)
         assert pace.may_begin(rest_ms - 1, members, members) == (not rest_ms)
+
+
+def test_urgent_reports_get_what_the_peers_leave_and_never_nothing():
+    shares = [hurried_us_per_s(20, requests_per_s) for requests_per_s in (0, 100, 200, 10_000)]
+    assert 200_000 > shares[0] > shares[1] > shares[2] > shares[3] == HURRIED_US_PER_S_MIN
+    assert hurried_us_per_s(50, 200) == shares[2] + 300_000

@@ -10,6 +10,7 @@ from harness.scale.peers import Disk
 from shoalfs.chunkserver.heartbeat.report_state import Part
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import Proposal
+from shoalfs.mds.messages.heartbeat import encoded_ids
 from shoalfs.mds.redundancy import re_replication
 from shoalfs.mds.store import keys
 from shoalfs.transport.base.limits import COPIES_ORDERED_MAX
@@ -34,7 +35,8 @@ class Large:
         after, _ = self.repairs.next_part(index, target)
         found = self.disks[target].condition(Part(after, count, 0))
         through = found.inventory[-1] if len(found.inventory) == count else keys.U64_MAX
-        listed = (found.inventory, after, through, found.hashes, index.epoch if map_epoch is None else map_epoch)
+        known_epoch = index.epoch if map_epoch is None else map_epoch
+        listed = (encoded_ids(found.inventory), after, through, found.hashes, known_epoch)
         with self.cluster.store.read() as txn:
             report = m.TargetReport(target, 1, 1, 0, found.chunks, "", (), *listed, **fields)
             hear(self.repairs, txn, index, report, self.cluster.now_ms)
