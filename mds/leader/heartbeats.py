@@ -71,14 +71,16 @@ class Heartbeats:
         parts = self._next_parts(txn, index, known, request, beside)
         scrub = m.ScrubOrder(state.scrub_period_ms, upkeep.scrub_requested_ns or 0, state.scrub_bytes_per_s)
         copies_max = min(COPIES_PER_REPLY_MAX // max(1, len(request.targets)), COPIES_ORDERED_MAX)
+        may_delete = not upkeep.deletions_held and (state.garbage.has_orders or state.evictions.has_any)
+        answers = partial(state.targets.answers, now_ms=now_ms)
         orders: list[m.TargetOrders] = []
         for report in request.targets:
             target = report.target
             if known.get(target) is not report:
                 orders.append(m.TargetOrders(target, known=False))
                 continue
-            delete = () if upkeep.deletions_held else self._deletions(txn, index, target, now_ms)
-            copy = state.repairs.orders(txn, index, target, now_ms, self.answers, copies_max)
+            delete = self._deletions(txn, index, target, now_ms) if may_delete else ()
+            copy = state.repairs.orders(txn, index, target, now_ms, answers, copies_max)
             after, count, is_paused = parts[target]
             orders.append(m.TargetOrders(target, True, delete, copy, after, count, scrub, is_paused))
         has_orders = any(one.delete or one.copy or not one.known for one in orders)
@@ -150,8 +152,7 @@ class Heartbeats:
         urgent: list[TargetId] = []
         for target in known:
             afters[target], is_urgent = repairs.next_part(index, target)
-            if is_urgent and len(index.targets) > SMALL_POOL_TARGETS_MAX:
-                repairs.pass_empty(txn, index, target)
+            if is_urgent and len(index.targets) > SMALL_POOL_TARGETS_MAX and repairs.pass_empty(txn, index, target):
                 afters[target], is_urgent = repairs.next_part(index, target)
             if is_urgent:
                 urgent.append(target)

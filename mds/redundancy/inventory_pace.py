@@ -25,10 +25,11 @@ USUAL_BESIDE_PER_S_MAX: Final = 64_000
 # What it costs the thread of a large cluster's leader on a slow processor, with little in its caches (bench/scale).
 CHUNK_US: Final = 2.0
 CHUNK_BESIDE_US: Final = 0.05
-_PART_US: Final = 250
+_PART_US: Final = 80
+_LAST_PART_US: Final = 170  # more: that of a small target has all its groups
 _HEARTBEAT_US: Final = 1_200  # one more than at rest, and passing its parts on
 _COPY_US: Final = 70  # from finding that it is missing to hearing that it was made
-_REQUEST_US: Final = 650  # a heartbeat or renewal at rest, with what background passes do for its sender
+_REQUEST_US: Final = 690  # a heartbeat or renewal at rest, with what background passes do for its sender
 _RAFT_US_PER_S: Final = 10_000
 
 _DEBT_S_MAX: Final = 30  # reports that are not urgent lead to copies, too, and may do so for hours
@@ -70,6 +71,7 @@ class Pace:
         chunks = {target: min(share, count) for target, count in useful.items()}
         chunk_us = CHUNK_BESIDE_US if is_beside else CHUNK_US
         self._room_us -= _HEARTBEAT_US + len(chunks) * _PART_US + sum(chunks.values()) * chunk_us
+        self._room_us -= sum(count < share for count in chunks.values()) * _LAST_PART_US
         # The server divides the count among its targets, and hurries if it is above the usual one.
         return {target: max(count * sharers, INVENTORY_PER_HEARTBEAT_MAX + 1) for target, count in chunks.items()}
 

@@ -40,7 +40,7 @@ _HOLDING = _IN_SERVICE | {TargetState.DRAINING}
 
 # How much one pass looks at, for each kind of change: 10 to 20 ms.
 CAUGHT_UP_MAX: Final = 7_500  # groups of targets that are syncing
-SETTLED_MAX: Final = 500  # groups that move
+SETTLED_MAX: Final = 250  # groups that move
 RANKED_MAX: Final = 30_000  # targets that could replace others
 RESIZED_MAX: Final = 20_000  # groups whose size is looked at
 REBALANCING_STEPS_MAX: Final = 2_000

@@ -60,5 +60,10 @@ class MisplacedReplicas:
         for chunk in deleted:
             seen.pop(chunk, None)
 
+    @property
+    def has_any(self) -> bool:
+        """False: there is none."""
+        return bool(self._seen)
+
     def waiting(self, target: TargetId) -> int:
         return len(self._seen.get(target, {}))

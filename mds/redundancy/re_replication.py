@@ -151,6 +151,7 @@ class ReReplication:
         through, used_bytes = view.note_lacks(part.after, found, since_ms, self._lacks_max(target, view))
         if view.lacks:
             self._lack_counts[target] = len(view.lacks)
+        view.has_used_group = False
         view.useful = bisect_right(decoded_ids(part.chunks), through) if through < part.through else None
         if asked.is_detour:
             detour = view.groups.detour
@@ -228,17 +229,19 @@ class ReReplication:
 
     # --- orders ------------------------------------------------------------------------------------------------------
 
-    def pass_empty(self, txn: ReadTxn, index: MapIndex, target: TargetId) -> None:
+    def pass_empty(self, txn: ReadTxn, index: MapIndex, target: TargetId) -> bool:
         """Take groups that no file uses as seen, without asking the target: a new pool has dozens on each. What is
-        committed later has receipts of the present members, as after any comparison."""
+        committed later has receipts of the present members, as after any comparison. Returns whether there were any."""
         view = self._views.get(target)
-        if view is None or view.swept_epoch == NEVER or view.has_seen_all(index, target):
-            return
+        if view is None or view.swept_epoch == NEVER or view.has_used_group:
+            return False
+        passed = False
         for group in view.unseen(index, target):
-            if group.id == view.used_group or not used_chunks.is_empty(txn, group.id):
-                view.used_group = group.id
-                return
-            view.groups.swept[group.id], self.group_bytes[group.id] = group.epoch, 0
+            if not used_chunks.is_empty(txn, group.id):
+                view.has_used_group = True
+                break
+            view.groups.swept[group.id], self.group_bytes[group.id], passed = group.epoch, 0, True
+        return passed
 
     def next_part(self, index: MapIndex, target: TargetId) -> tuple[int, bool]:
         """Where the target's next part of the inventory begins, and whether it is urgent, because its missing copies

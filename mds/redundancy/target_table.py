@@ -206,6 +206,10 @@ class GarbageWindow:
             self._early.popleft()
         return sum(count for _, count in self._early)
 
+    @property
+    def has_orders(self) -> bool:
+        return bool(self._waiting)
+
     def orders(self, target: TargetId) -> tuple[ChunkId, ...]:
         """What the target must delete now; repeated until it confirms."""
         pending = self._by_target.get(target)

@@ -51,7 +51,7 @@ class TargetView:
     full_at_bytes: int | None = None  # what it held when a copy did not fit; None: it has space, as far as is known
     chunks: int = 0  # that it has
     useful: int | None = None  # chunks of its last part that were compared, if missing copies ended that early
-    used_group: int = 0  # an unseen group that was found to have chunks, and so waits for a comparison
+    has_used_group: bool = False  # since its last comparison, an unseen group was found that is not empty
     groups: GroupSweeps = field(default_factory=GroupSweeps)
 
     def has_seen(self, group: PlacementGroup) -> bool:

@@ -7,6 +7,7 @@ memory now, without the pages of the store.
 
 import functools
 import gc
+import itertools
 import json
 import logging
 import re
@@ -38,6 +39,7 @@ KINDS = {
     "asked": [],  # see timed_requests
     "collector": [],  # Python's, of cycles; its time is in no other kind
 }
+SAMPLED, SAMPLED_OF = {"heartbeats", "renewals"}, 7
 ASKED = {method.number for method in (m.STATUS, m.STATFS, m.LOOKUP_MANY)}
 
 
@@ -56,9 +58,9 @@ class Meter(trio.abc.Instrument):
         """The thread's time without the collector's."""
         return time.thread_time() - self._collected_s
 
-    def note(self, kind, began, now=None):
+    def note(self, kind, began, now=None, weight=1):
         now = now or self.now()
-        self._spent_s[kind] += now - began
+        self._spent_s[kind] += weight * (now - began)
         self._longest_s[kind] = max(self._longest_s[kind], now - began)
         return now
 
@@ -87,16 +89,22 @@ class Meter(trio.abc.Instrument):
         return told
 
 
-def timed(meter, kind, function):
+def timed(meter, kind, function, weight=1):
     @functools.wraps(function)
     def call(*arguments):
         began = meter.now()
         try:
             return function(*arguments)
         finally:
-            meter.note(kind, began)
+            meter.note(kind, began, weight=weight)
 
     return call
+
+
+def sampled(meter, kind, function):
+    """For short and frequent calls, to which timing each would add a tenth."""
+    noted, calls = timed(meter, kind, function, SAMPLED_OF), itertools.cycle(range(SAMPLED_OF))
+    return lambda *arguments: (function if next(calls) else noted)(*arguments)
 
 
 def timed_requests(meter, dispatch):
@@ -158,7 +166,7 @@ def main():
     meter = Meter()
     for kind, places in KINDS.items():
         for owner, name in places:
-            setattr(owner, name, timed(meter, kind, getattr(owner, name)))
+            setattr(owner, name, (sampled if kind in SAMPLED else timed)(meter, kind, getattr(owner, name)))
     BackgroundPlan.one = timed_steps(meter, BackgroundPlan.one)
     Connection._dispatch = timed_requests(meter, Connection._dispatch)
     for name in ("_status", "_statfs", "_lookup_many"):

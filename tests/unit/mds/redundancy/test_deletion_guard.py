@@ -9,6 +9,7 @@ from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.leader.heartbeats import Heartbeats
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.session_table import SessionTable
+from shoalfs.mds.messages.heartbeat import encoded_ids
 from shoalfs.mds.model import extents as extent_rows
 from shoalfs.mds.query import reads, scans
 from shoalfs.mds.redundancy import deletion_guard
@@ -168,7 +169,8 @@ def test_held_deletion_orders_nothing_and_adds_no_garbage(md):
     def orders():
         state.garbage.add([gone.chunk], MapIndex(md.map()))
         target = group.targets[0]
-        inventory = {"inventory": (stray,), "inventory_through": keys.U64_MAX, "inventory_hashes": b"h" * 16}
+        listed = encoded_ids([stray])
+        inventory = {"inventory": listed, "inventory_through": keys.U64_MAX, "inventory_hashes": b"h" * 16}
         request = m.Heartbeat("node", (report(md, target, 1, **inventory),))
         with md.store.read() as txn:
             return beats.heartbeat(txn, request).orders[0].delete
