@@ -36,6 +36,7 @@ KIB, MIB = 1 << 10, 1 << 20
 SMALL_BYTES, MEDIUM_BYTES = 100 * KIB, 10 * MIB
 PARTS: Final = ("read", "move", "policy")
 ROUNDS: Final = 5
+LARGE_FILES: Final = 9
 FIRST_BYTES: Final = 21  # files whose first byte is read
 HOT_MIB: Final = 1024  # four times the mount's cache
 
@@ -147,13 +148,13 @@ def read_all(path: Path) -> None:
             pass
 
 
-def read_first(path: Path) -> None:
-    with open(path, "rb", buffering=0) as file:
-        assert file.read(4096)
+def read_first(path: Path, opened: contextlib.ExitStack) -> None:
+    """It is closed later: the byte has come by then."""
+    assert opened.enter_context(open(path, "rb", buffering=0)).read(4096)  # noqa: SIM115
 
 
 def reads(cluster: Cluster, store: Store, mib: int, swift: Swift | None, delay_ms: int) -> Iterator[Row]:
-    large, begun = cluster.fill("large", ROUNDS, mib * MIB), cluster.fill("begun", FIRST_BYTES, 4 * MIB)
+    large, begun = cluster.fill("large", LARGE_FILES, mib * MIB), cluster.fill("begun", FIRST_BYTES, 4 * MIB)
     obstore.put(store.client, "plain", large[0].read_bytes(), use_multipart=False)
     cluster.move("", "cold")
     os.sync()
@@ -168,7 +169,8 @@ def reads(cluster: Cluster, store: Store, mib: int, swift: Swift | None, delay_m
 def _reads(cluster: Cluster, store: Store, large: list[Path], begun: list[Path], where: str) -> Iterator[Row]:
     mib = large[0].stat().st_size // MIB
     cluster.mount_anew()
-    turns = [{"ranged GET": store.get_first, "open and read": partial(read_first, path)} for path in begun]
+    opened = contextlib.ExitStack()
+    turns = [{"ranged GET": store.get_first, "open and read": partial(read_first, path, opened)} for path in begun]
     turns += [
         {"obstore": store.get, "rclone cat": store.rclone_cat, "mount": partial(read_all, path)} for path in large
     ]
@@ -176,7 +178,8 @@ def _reads(cluster: Cluster, store: Store, large: list[Path], begun: list[Path],
     for turn in turns:
         for name, work in turn.items():
             time.sleep(0.1)  # readahead of the one before has ended
-            times_s[name].append(seconds(work))
+            with opened:
+                times_s[name].append(seconds(work))
     took_s = {name: median(times) for name, times in times_s.items()}
     for name in ("obstore", "rclone cat", "mount"):
         yield Row(f"{where}{mib} MiB, {name}", mib / took_s[name], "MiB/s")

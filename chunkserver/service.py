@@ -60,7 +60,7 @@ from shoalfs.chunkserver.store.reader import Blocks
 from shoalfs.chunkserver.target.target import Target
 from shoalfs.chunkserver.target.target_manager import TargetSet
 from shoalfs.mds.messages import Receipt
-from shoalfs.transport.base.buffers import Buffer
+from shoalfs.transport.base.buffers import Buffer, Payload
 from shoalfs.transport.base.errors import BadMessage, ChunkCorrupt, ChunkMissing, ShoalError, TargetDown, wire_code
 from shoalfs.transport.base.ids import ChunkId, TargetId
 from shoalfs.transport.base.limits import CHUNK_LIST_MAX, CONDITION_PATIENCE_MS, GET_MANY_CHUNKS_MAX, REPLICAS_MAX
@@ -166,9 +166,15 @@ class ChunkService:
         done(_told(blocks))
         return True
 
-    async def _get(self, call: Call, request: GetChunk, payload: memoryview) -> tuple[ChunkRead, memoryview]:
+    async def _get(self, call: Call, request: GetChunk, payload: memoryview) -> tuple[ChunkRead, Payload]:
         _check_ids(request.chunk)
-        return _told(await self._target(request.target).get(request.chunk, request.offset_bytes, request.length_bytes))
+        target, wanted = self._target(request.target), (request.chunk, request.offset_bytes, request.length_bytes)
+        came = await target.joined.get(*wanted) if request.may_be_unverified and target.joined is not None else None
+        if came is None:
+            return _told(await target.get(*wanted))
+        header = came.head.header
+        told = ChunkRead(came.offset_bytes, header.chunk_bytes, came.head.hashes, header.ino, header.offset_bytes)
+        return told, came.pieces
 
     async def _get_many(self, call: Call, request: GetChunks, payload: memoryview) -> tuple[ChunksRead, list[Buffer]]:
         _check_ids(*request.chunks)

@@ -6,7 +6,7 @@ hashed in a thread, small data in place.
 
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -70,6 +70,11 @@ from shoalfs.transport.wire.link import buffers_of, size_of
 
 # Hashed in the event loop, in about 0.2 ms. A thread waits for the interpreter lock after each block, which costs more.
 HASH_INLINE_BYTES_MAX: Final = CHUNK_BYTES_DEFAULT
+UNVERIFIED_BYTES_MIN: Final = GET_MANY_CHUNK_BYTES_MAX  # smaller reads of an object store do not wait for neighbours
+
+
+class _CameWrong(Exception):
+    """The answer to a GET is not what the extent describes."""
 
 
 async def hash_chunk(payload: Payload) -> bytes:
@@ -201,19 +206,34 @@ class ChunkClient:
             blocks = await self._local.get(target, Wanted(chunk, chunk_bytes, chunk_hash), start, stop)
             if blocks is not None:
                 return blocks[offset_bytes - start : end - start]
+        request = GetChunk(target.id, chunk, offset_bytes, length_bytes, self._permits.of(chunk))
+        ask = partial(self._ask, target, Wanted(chunk, chunk_bytes, chunk_hash), start, stop)
         if target.media == OBJECT_STORE:
             timeout_ms = max(timeout_ms, COLD_GET_TIMEOUT_MS)
-        request = GetChunk(target.id, chunk, offset_bytes, length_bytes, self._permits.of(chunk))
+            if stop - start >= UNVERIFIED_BYTES_MIN:
+                with suppress(_CameWrong):  # the chunkserver finds out whether the store or the way has damaged it
+                    blocks = await ask(msgspec.structs.replace(request, may_be_unverified=True), timeout_ms)
+                    return blocks[offset_bytes - start : end - start]
+        try:
+            return (await ask(request, timeout_ms))[offset_bytes - start : end - start]
+        except _CameWrong as error:
+            raise ChunkCorrupt(str(error)) from None
+
+    async def _ask(
+        self, target: Target, wanted: Wanted, start: int, stop: int, request: GetChunk, timeout_ms: int
+    ) -> memoryview:
+        """The verified bytes [start, stop) of a chunk, which are whole blocks. Raises _CameWrong."""
+        chunk, chunk_bytes, chunk_hash = wanted
         body, payload = await self._call(target.address, GET, request, timeout_ms=timeout_ms)
         if body.offset_bytes != start or len(payload) != stop - start:
-            raise ChunkCorrupt(f"target {target.id} answered with another range of chunk {chunk:#x}")
+            raise _CameWrong(f"target {target.id} answered with another range of chunk {chunk:#x}")
         if not hashes_fit(body.block_hashes, chunk_bytes, chunk_hash):
-            raise ChunkCorrupt(f"target {target.id} has another chunk {chunk:#x} than the file")
+            raise _CameWrong(f"target {target.id} has another chunk {chunk:#x} than the file")
         find = partial(damaged_block, payload, body.block_hashes, start // BLOCK_BYTES)
         damaged = find() if len(payload) <= HASH_INLINE_BYTES_MAX else await trio.to_thread.run_sync(find)
         if damaged is not None:
-            raise ChunkCorrupt(f"block {damaged} of chunk {chunk:#x} came damaged from target {target.id}")
-        return payload[offset_bytes - start : end - start]
+            raise _CameWrong(f"block {damaged} of chunk {chunk:#x} came damaged from target {target.id}")
+        return payload
 
     async def get_many(self, target: Target, wanted: Sequence[Wanted]) -> list[memoryview | ShoalError]:
         """Several small chunks whole, in their order: each in memory of its own, or its error (ChunkMissing,

@@ -67,13 +67,15 @@ class ChunksStored(Message, frozen=True):
 
 class GetChunk(Message, frozen=True):
     """Read ``length_bytes`` from ``offset_bytes`` on. The answer begins and ends at the block boundaries around this
-    range."""
+    range. ``may_be_unverified``: a target in an object store may pass on what the store sends, and fetch it together
+    with its neighbours; if it is wrong, the client asks again without this."""
 
     target: TargetId
     chunk: ChunkId
     offset_bytes: int
     length_bytes: int
     permit: bytes = b""
+    may_be_unverified: bool = False
 
 
 class ChunkRead(Message, frozen=True):

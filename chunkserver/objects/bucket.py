@@ -6,7 +6,7 @@ small objects that ``replace`` is for. All calls block, for a limited time; they
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple, Protocol
 
 from shoalfs.transport.base.buffers import Buffer
@@ -60,6 +60,10 @@ class Bucket(Protocol):
     def read_ranges(self, name: str, ranges: Sequence[tuple[int, int]]) -> list[memoryview]:
         """The bytes of each (offset, length). They are shorter where the object ends before. Neighbours are fetched
         together if that takes less time. Raises NoSuchObject."""
+
+    def stream(self, name: str, start: int, length: int) -> Iterator[memoryview]:
+        """The bytes of a range in pieces, none empty, as they come. They are fewer if the object ends before. Nothing
+        happens until the first is asked for. Raises NoSuchObject."""
 
     def listed(self, folder: str) -> list[Listed]:
         """All objects below the folder, in the order of their names."""

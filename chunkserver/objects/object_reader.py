@@ -1,4 +1,5 @@
-"""Reads chunks from objects. Every byte that it returns was verified against the chunk's hash in the index.
+"""Reads chunks from objects. Every byte that it returns was verified against the chunk's hash in the index, unless its
+type says otherwise.
 
 One read is one request for exactly the blocks that are needed. If they are wrong they are read once more, because a
 connection can damage them, too; then the chunk is damaged. A store that does not answer damages nothing.
@@ -6,13 +7,15 @@ connection can damage them, too; then the chunk is damaged. A store that does no
 
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
 
-from shoalfs.chunkserver.objects import frames, heads
+from shoalfs.chunkserver.objects import frames, heads, runs
 from shoalfs.chunkserver.objects.bucket import Bucket, NoSuchObject, StoreAway
 from shoalfs.chunkserver.objects.catalogue import Catalogue
 from shoalfs.chunkserver.objects.heads import Head
+from shoalfs.chunkserver.objects.runs import Part
 from shoalfs.chunkserver.store.index import Row
 from shoalfs.chunkserver.store.reader import Blocks, Reader
 from shoalfs.transport.base.checksum import damaged_block
@@ -21,6 +24,14 @@ from shoalfs.transport.base.ids import ChunkId
 from shoalfs.transport.base.limits import BLOCK_BYTES
 
 _log: Final = logging.getLogger("shoal.chunkserver.object_reader")
+
+
+class Unverified(NamedTuple):
+    """What the store has sent for the blocks of a chunk from ``offset_bytes`` on."""
+
+    offset_bytes: int
+    head: Head
+    pieces: list[memoryview]
 
 
 class ObjectReader:
@@ -65,6 +76,30 @@ class ObjectReader:
             for (at, _), one in zip(parts, self._read([part for _, part in parts]), strict=True):
                 found[at] = one
         return found
+
+    def parts(self, wanted: Sequence[tuple[ChunkId, int, int]]) -> list[Part | None]:
+        """Where the blocks lie that cover each (chunk, offset, length). None: :meth:`get` has to read them, or say what
+        is wrong. Does not ask the store."""
+        return [self._part(*one) for one in wanted]
+
+    def _part(self, chunk: ChunkId, offset_bytes: int, length_bytes: int) -> Part | None:
+        row = None if self._staged.has(chunk) else self._catalogue.index.get(chunk)
+        with suppress(BadMessage):
+            return None if row is None else Part(chunk, row, *_blocks(chunk, row, offset_bytes, length_bytes))
+        return None
+
+    def stream(self, run: Sequence[Part]) -> Iterator[Unverified]:
+        """Each part as soon as it has come, with one request for all. It ends early where :meth:`get` has to read, or
+        say what is wrong. Raises StoreAway."""
+        with suppress(NoSuchObject, ChunkCorrupt):
+            known = [self._catalogue.head(part.chunk, part.row) for part in run]
+            if known[0].borders:
+                return
+            name, start = heads.data_name(run[0].row.segment), run[0].position_bytes
+            pieces = self._bucket.stream(name, start, run[-1].end_bytes - start)
+            for part, head, views in zip(run, known, runs.cut(run, pieces), strict=False):
+                self._counters["gets"] += 1
+                yield Unverified(part.start, head, views)
 
     def check(self, chunk: ChunkId, row: Row) -> str:
         """Read the whole chunk. Returns what is wrong; empty if nothing is. Raises StoreAway."""

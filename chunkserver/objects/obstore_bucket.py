@@ -14,7 +14,7 @@ import os
 import re
 import threading
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
@@ -24,7 +24,7 @@ from shoalfs.chunkserver.objects.bucket import Listed, NoSuchObject, ObjectExist
 from shoalfs.chunkserver.objects.location import ObjectLocation
 from shoalfs.transport.base.buffers import Buffer
 from shoalfs.transport.base.errors import UserError
-from shoalfs.transport.base.limits import KIB
+from shoalfs.transport.base.limits import KIB, MIB
 
 if TYPE_CHECKING:
     from obstore.store import ObjectStore
@@ -34,6 +34,8 @@ WRITE_S: Final = 60.0
 _BEAT_S: Final = 8.0  # for small objects that are written again and again: the next one is as good
 _JOINED_BYTES: Final = 256 * KIB  # ranges closer than this are one request: the gap costs less than a round trip
 _TRIED_BYTES_MAX: Final = 64 * KIB  # small objects, such as that of each term, show what the ETags of a store are
+_PIECE_BYTES: Final = 512 * KIB  # of a stream, at least: obstore clears and fills each, best in the processor's cache
+_FILE_PIECE_BYTES: Final = 4 * MIB
 _LISTED_AT_ONCE: Final = 1_000
 _T = TypeVar("_T")
 _STATUS: Final = re.compile(r"status code: (\d+)")
@@ -137,6 +139,23 @@ class ObstoreBucket:
             return memoryview(b"")
         self._count(received=len(data))
         return memoryview(data)
+
+    def stream(self, name: str, start: int, length: int) -> Iterator[memoryview]:
+        end = start + length
+        if self._location.scheme == "file":  # obstore would stream it 8 KiB at a time
+            while start < end and (piece := self._read_range(name, start, min(_FILE_PIECE_BYTES, end - start))):
+                start += len(piece)
+                yield piece
+            return
+        self._count("get")
+        try:
+            answer = self._call("read", lambda store: self._api.get(store, name, options={"range": (start, end)}))
+        except _EndsBefore:
+            return
+        pieces = answer.stream(min_chunk_size=_PIECE_BYTES)
+        while data := self._call("read", lambda store: next(pieces, b"")):
+            self._count(received=len(data))
+            yield memoryview(data)
 
     def listed(self, folder: str) -> list[Listed]:
         def ask(store: "ObjectStore") -> list[Listed]:

@@ -18,7 +18,7 @@ from shoalfs.chunkserver.objects.ownership import Ownership
 from shoalfs.chunkserver.store import record
 from shoalfs.chunkserver.store.index import Row
 from shoalfs.chunkserver.store.reader import Reader
-from shoalfs.transport.base.ids import ChunkId
+from shoalfs.transport.base.ids import ChunkId, chunk_sequence
 
 Staged = tuple[ChunkId, Row]
 _TRIES: Final = 3
@@ -34,10 +34,11 @@ class Uploaded(NamedTuple):
 
 
 def grouped(staged: Iterable[Staged]) -> Iterator[list[Staged]]:
-    """The chunks of each object, in their order: neighbours in a file lie together."""
+    """The chunks of each object, in the order in which they were made, which keeps those of a file together. The order
+    of their ids would not: these begin with the placement group."""
     group: list[Staged] = []
     room = OBJECT_BYTES_MAX
-    for chunk, row in staged:
+    for chunk, row in sorted(staged, key=lambda one: chunk_sequence(one[0])):
         if group and (row.chunk_bytes > room or len(group) == RECORDS_MAX):
             yield group
             group, room = [], OBJECT_BYTES_MAX
@@ -62,6 +63,7 @@ class Uploader:
 
     def upload(self, group: Sequence[Staged]) -> Uploaded:
         """Steps 1 and 2. Raises StoreAway, and ChunkMissing or ChunkCorrupt if a staged chunk is not there any more."""
+        group = sorted(group, key=self._place_in_file)  # so that one request reads neighbours (runs.py)
         for _ in range(_TRIES):
             number = self._ownership.new_number()
             plain, found, begun = self._pack(number, group)
@@ -77,6 +79,10 @@ class Uploader:
                 raise
             return Uploaded(number, group, found, encoded)
         raise StoreAway(f"{self._bucket.url}: says of new objects that they exist")
+
+    def _place_in_file(self, staged: Staged) -> tuple[int, int]:
+        first = self._staged.get(staged[0], 0, 1)
+        return first.ino, first.file_offset_bytes
 
     def _make_heads(self, number: int, encoded: bytes) -> None:
         """Only who made the data object makes them, so what is there already is ours."""

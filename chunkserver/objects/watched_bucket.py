@@ -7,7 +7,7 @@ still serves reads. While reads fail, those of data fail at once, and hold no th
 
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, ParamSpec, TypeVar
 
 from shoalfs.chunkserver.objects.bucket import Bucket, Listed, StoreAway
@@ -77,6 +77,13 @@ class WatchedBucket:
         if reason := self._away("read"):
             raise StoreAway(reason)
         return self._noted("read", self._bucket.read_ranges, name, ranges)
+
+    def stream(self, name: str, start: int, length: int) -> Iterator[memoryview]:
+        if reason := self._away("read"):
+            raise StoreAway(reason)
+        pieces = self._bucket.stream(name, start, length)
+        while (piece := self._noted("read", lambda: next(pieces, None))) is not None:
+            yield piece
 
     def listed(self, folder: str) -> list[Listed]:
         return self._noted("read", self._bucket.listed, folder)

@@ -91,6 +91,9 @@ class Reader:
                     raise
                 row = now  # it was moved (moving.py), or stored again
 
+    def has(self, chunk: ChunkId) -> bool:
+        return self._index.get(chunk) is not None
+
     def known_row(self, chunk: ChunkId) -> Row | None:
         """As :meth:`Index.known`."""
         return self._index.known(chunk)

@@ -41,6 +41,7 @@ from shoalfs.chunkserver.store.reader import Blocks
 from shoalfs.chunkserver.store.storage import Storage, Usage
 from shoalfs.chunkserver.store.target_dir import ScrubFile
 from shoalfs.chunkserver.target.job_queue import JobQueue
+from shoalfs.chunkserver.target.joined_reads import JoinedReads
 from shoalfs.chunkserver.target.sharing import Sharing
 from shoalfs.mds.messages import Receipt
 from shoalfs.transport.base.buffers import Buffer
@@ -92,6 +93,7 @@ class Target:
         self.refused: ShoalError | None = None  # why it never will have one
         self.last_usage = Usage(0, 0, 0, 0, 0)  # the last known one
         self.sharing = Sharing(store, self._in_thread) if isinstance(store, ChunkStore) else None
+        self.joined = JoinedReads(store, self._in_thread) if isinstance(store, ObjectStore) else None
         self._store = store
         self._watch = watch
         self._waiting: set[trio.CancelScope] = set()  # of the requests that wait for a thread
@@ -472,6 +474,8 @@ async def open_target(
             nursery.start_soon(target.run_small_puts)
             nursery.start_soon(target.run_reclaiming)
             nursery.start_soon(target.watch_over)
+            if target.joined is not None:
+                nursery.start_soon(target.joined.run)
             yield target
             nursery.cancel_scope.cancel()
     finally:

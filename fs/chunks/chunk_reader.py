@@ -11,7 +11,7 @@ read is rebuilt from the others at once (`fs/chunks/degraded_read.py`), without 
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from itertools import takewhile
+from itertools import repeat, takewhile
 from typing import Final, TypeAlias
 
 import trio
@@ -190,18 +190,19 @@ class ChunkReader:
 
     async def _read(self, piece: Piece, start: int, end: int) -> list[memoryview]:
         """The bytes [start, end) of a piece."""
-        view = self.cache.span(piece.id, start, end, keep=piece.place is None)  # see :meth:`cached` for the last use
+        which = piece.id
+        view = self.cache.span(which, start, end, keep=piece.place is None)  # see :meth:`cached` for the last use
         if view is not None:
             return [view]
         blocks = range(start // BLOCK_BYTES, -(-end // BLOCK_BYTES))
         views: dict[int, memoryview] = {}
         while missing := [block for block in blocks if block not in views]:
             for block in missing:
-                view = self.cache.get(piece.id, block)
+                view = self.cache.get(which, block)
                 if view is not None:
                     views[block] = view
             missing = [block for block in missing if block not in views]
-            runs = await all_of([partial(self._fetch, piece, blocks) for blocks in self._split(piece, missing)])
+            runs = await all_of([partial(self._fetch, piece, blocks) for blocks in self._split(which, missing)])
             for run in runs:
                 if run is not None and blocks[0] in run.blocks and blocks[-1] in run.blocks:
                     base = run.first * BLOCK_BYTES
@@ -213,15 +214,16 @@ class ChunkReader:
         pieces[0] = pieces[0][start - blocks[0] * BLOCK_BYTES :]
         return pieces
 
-    def _split(self, piece: Piece, missing: list[int]) -> Iterator[range]:
+    def _split(self, which: PieceId, missing: list[int]) -> Iterator[range]:
         """Group adjacent blocks into requests. Blocks that are being fetched already form groups of their own."""
-        first = 0
-        for at in range(1, len(missing) + 1):
+        flights = [*map(self._flights.get, zip(repeat(which), missing))]
+        first, count = 0, len(missing)
+        for at in range(1, count + 1):
             if (
-                at == len(missing)
+                at == count
                 or missing[at] != missing[at - 1] + 1
                 or at - first == _FETCH_BLOCKS
-                or self._flights.get((piece.id, missing[at])) is not self._flights.get((piece.id, missing[first]))
+                or flights[at] is not flights[first]
             ):
                 yield range(missing[first], missing[at - 1] + 1)
                 first = at
@@ -235,7 +237,9 @@ class ChunkReader:
                 raise from_wire(wire_code(on_its_way.error), str(on_its_way.error))
             return on_its_way.run
         # Other tasks may have sent requests since the blocks were split. Fetch only the blocks before theirs.
-        keys = list(takewhile(lambda key: key not in self._flights, ((piece.id, block) for block in blocks)))
+        keys = list(zip(repeat(piece.id), blocks))
+        if not self._flights.keys().isdisjoint(keys):
+            keys = list(takewhile(lambda key: key not in self._flights, keys))
         blocks = range(blocks[0], blocks[0] + len(keys))
         flight = _Flight()
         self._flights.update(dict.fromkeys(keys, flight))

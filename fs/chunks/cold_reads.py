@@ -17,7 +17,7 @@ from shoalfs.transport.base.ids import ChunkId, InodeId, TargetId
 from shoalfs.transport.base.limits import MIB, READAHEAD_BYTES_MIN
 
 COLD_GETS_IN_FLIGHT_MAX: Final = 32
-COLD_READAHEAD_BYTES_MAX: Final = 64 * MIB
+COLD_READAHEAD_BYTES_MAX: Final = 112 * MIB  # leaves four of the slots to reads for which a program waits
 COLD_PATIENCE_S: Final = 60.0  # longer than a chunkserver needs to take over a bucket
 _PAUSE_S: Final = 1.0
 _REPEATED_S: Final = 1.0  # the mount and the kernel both repeat a failed read at once; they get the same error

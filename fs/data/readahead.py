@@ -10,7 +10,8 @@ were all longer than the read that begins a new one, as much as the shortest of 
 until that is used up.
 
 In an object store a request is slow and a byte costs money. So there the window is a multiple of what the stream has
-read: nothing for a look at a file's header, and all after a few MiB. It ends where a chunk does.
+read: nothing for a look at a file's header, and all after a few MiB. It ends where a chunk does, and moves by several
+chunks at a time, because the chunkserver joins requests for neighbours that come together.
 """
 
 from dataclasses import dataclass
@@ -28,6 +29,7 @@ from shoalfs.transport.base.limits import (
 STREAMS_MAX: Final = 8
 _LEARNT_FROM: Final = 3  # streams
 _COLD_GROWTH: Final = 16  # bytes of window for each byte read
+_COLD_STEP_BYTES: Final = 8 * COLD_FETCH_BYTES_MAX  # of a wide window, asked for at once
 
 
 @dataclass(slots=True)
@@ -93,7 +95,7 @@ class Readahead:
             return self._ask(stream)
         start = max(stream.next, stream.asked)
         end = (stream.next + stream.window) // COLD_FETCH_BYTES_MAX * COLD_FETCH_BYTES_MAX
-        if end <= start:
+        if end - start < min(stream.window // 2, _COLD_STEP_BYTES):
             return None
         stream.asked = end
         return start, end

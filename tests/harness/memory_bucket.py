@@ -2,9 +2,11 @@
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from shoalfs.chunkserver.objects.bucket import Listed, NoSuchObject, ObjectExists, StoreAway
+
+_PIECE_BYTES = 300_001  # so that pieces end anywhere in blocks and records
 
 
 class MemoryBucket:
@@ -66,6 +68,16 @@ class MemoryBucket:
             raise NoSuchObject
         data = memoryview(self.altered(name, self.objects[name]))
         return [data[start : start + length] for start, length in ranges]
+
+    def stream(self, name: str, start: int, length: int) -> Iterator[memoryview]:
+        """Each piece is a call of its own, "piece", after the one of the request."""
+        self._call("stream", name)
+        if name not in self.objects:
+            raise NoSuchObject
+        data = memoryview(self.altered(name, self.objects[name]))[start : start + length]
+        for at in range(0, len(data), _PIECE_BYTES):
+            self._call("piece", name)
+            yield data[at : at + _PIECE_BYTES]
 
     def listed(self, folder: str) -> list[Listed]:
         self._call("listed", folder)

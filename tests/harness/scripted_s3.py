@@ -7,6 +7,7 @@ is for; then all is well again.
 import re
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from email.utils import formatdate
 from hashlib import md5
@@ -19,7 +20,7 @@ from xml.sax.saxutils import escape
 class Fault:
     """Answer one request with ``status`` and the S3 error ``code``. ``cut``: end the connection instead; in the middle
     of the body if the status is 200. ``delay_s``: answer later. ``flip``: change a byte of the body. ``etag``: say
-    this."""
+    this. ``halfway``: call this in the middle of the body."""
 
     method: str
     status: int = 0
@@ -28,6 +29,7 @@ class Fault:
     delay_s: float = 0.0
     flip: bool = False
     etag: str = ""
+    halfway: Callable[[], object] | None = None
     path: str = ""  # only of objects whose name has this in it
 
 
@@ -119,13 +121,16 @@ class _Handler(BaseHTTPRequestHandler):
             return
         headers = {"ETag": f'"{md5(data).hexdigest()}"', "Last-Modified": formatdate(usegmt=True)}
         status, wanted = 200, re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("range") or "")
+        if wanted and int(wanted[1]) >= len(data):
+            self._answer(416, _error("InvalidRange"))
+            return
         if wanted:
             first, last = int(wanted[1]), min(int(wanted[2]), len(data) - 1)
             headers["Content-Range"] = f"bytes {first}-{last}/{len(data)}"
             status, data = 206, data[first : last + 1]
         if fault is not None and fault.flip:
             data = data[:-1] + bytes([data[-1] ^ 1])
-        self._answer(status, data, headers, cut=fault is not None and fault.cut)
+        self._answer(status, data, headers, fault)
 
     _head = _get
 
@@ -159,7 +164,10 @@ class _Handler(BaseHTTPRequestHandler):
         deleted = "".join(f"<Deleted><Key>{key}</Key></Deleted>" for key in keys)
         self._answer(200, f"<DeleteResult>{deleted}</DeleteResult>".encode())
 
-    def _answer(self, status: int, data: bytes, headers: dict[str, str] | None = None, *, cut: bool = False) -> None:
+    def _answer(
+        self, status: int, data: bytes, headers: dict[str, str] | None = None, fault: Fault | None = None
+    ) -> None:
+        cut = fault is not None and fault.cut
         self.send_response(status)
         for key, value in (headers or {}).items():
             self.send_header(key, value)
@@ -167,7 +175,10 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_header("Content-Length", str(len(data)))
         self.end_headers()
         if self.command != "HEAD":
-            self.wfile.write(data[: len(data) // 2] if cut else data)
+            self.wfile.write(data[: len(data) // 2])
+            if fault is not None and fault.halfway is not None:
+                fault.halfway()
+            self.wfile.write(b"" if cut else data[len(data) // 2 :])
         self.close_connection = self.close_connection or cut
 
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from harness.object_targets import chunks, content, get, put
+from harness.object_targets import chunks, content, get, hash_of, put
 from shoalfs.chunkserver.objects import heads, kept_headers, uploads
 from shoalfs.chunkserver.objects.bucket import StoreAway
 from shoalfs.chunkserver.store import header_export
@@ -17,7 +17,7 @@ from shoalfs.transport.base.errors import (
     TargetFull,
     UserError,
 )
-from shoalfs.transport.base.ids import ChunkId
+from shoalfs.transport.base.ids import ChunkId, chunk_id
 from shoalfs.transport.base.limits import KIB, MIB
 
 
@@ -42,6 +42,20 @@ def test_more_than_an_object_holds_goes_into_several(world):
     assert len(sizes) == 2
     assert 64 * MIB < max(sizes) < 65 * MIB, "a mover syncs 64 MiB at a time, and that should be one object"
     assert get(store, 9) == content(9, 8 * MIB)
+
+
+def test_chunks_of_a_file_lie_together_and_in_order_whatever_their_groups(world, monkeypatch):
+    monkeypatch.setattr(uploads, "OBJECT_BYTES_MAX", 4_000)
+    store, data = world.open(), content(1, 1_000)
+    places = [(1, 2), (1, 0), (1, 3), (1, 1), (2, 1), (3, 0), (2, 0), (2, 2)]  # inode and offset, as they were made
+    ids = {place: chunk_id(1 + sequence % 3, sequence) for sequence, place in enumerate(places, 1)}
+    for (ino, offset), chunk in ids.items():
+        store.put(chunk=chunk, ino=ino, offset_bytes=offset, data=[data], expected_hash=hash_of(data))
+    store.sync(0)
+    rows = [store.verify(ids[place], deep=False) for place in sorted(places)]
+    for together in rows[:4], rows[4:]:
+        assert len({row.segment for row in together}) == 1
+        assert together == sorted(together)
 
 
 def test_a_read_fetches_only_the_blocks_that_it_needs(world):

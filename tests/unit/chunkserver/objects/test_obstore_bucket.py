@@ -2,6 +2,7 @@
 
 import os
 import sys
+import threading
 
 import pytest
 
@@ -51,6 +52,40 @@ def test_both_kinds_of_bucket_behave_the_same(either):
     for read in (either.read, lambda name: either.read_ranges(name, [(0, 1)])):
         with pytest.raises(NoSuchObject):
             read("data/1/a")
+
+
+def test_both_kinds_of_bucket_stream_a_range(either):
+    data = os.urandom(5_000_000)
+    either.create("a", data)
+    for start, length in (3, 4_900_000), (4_000_000, 2_000_000), (5_000_000, 10):
+        assert b"".join(either.stream("a", start, length)) == data[start : start + length]
+    assert either.counters["object_received_bytes"] == 5_900_000
+    with pytest.raises(NoSuchObject):
+        next(either.stream("b", 0, 1))
+
+
+def test_a_stream_is_one_request_and_yields_before_its_end(server):
+    bucket = ObstoreBucket(ObjectLocation("s3://bucket/pre/fix", server.endpoint, "eu-1"), KEYS)
+    data, goes_on = os.urandom(4_000_000), threading.Event()
+    bucket.create("a", data)
+    server.faults.append(Fault("GET", halfway=goes_on.wait))
+    pieces = bucket.stream("a", 0, len(data))
+    try:
+        first = next(pieces)
+    finally:
+        threading.Timer(0.2, goes_on.set).start()  # which needs the interpreter while the stream waits
+    assert b"".join([first, *pieces]) == data
+    assert server.requests("GET") == bucket.counters["object_get_requests"] == 1
+
+
+def test_a_stream_that_stops_halfway_ends_within_the_limit(server, bucket):
+    server.objects["pre/fix/a"], ended = bytes(4_000_000), threading.Event()
+    server.faults.append(Fault("GET", 200, cut=True, halfway=ended.wait))
+    try:
+        with pytest.raises(StoreAway, match="no answer within 2 s"):
+            list(bucket.stream("a", 0, 4_000_000))
+    finally:
+        ended.set()
 
 
 def test_distant_ranges_are_several_requests_and_near_ones_one(server, bucket):

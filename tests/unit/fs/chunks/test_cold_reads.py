@@ -1,6 +1,7 @@
 """Reads from an object store: large, side by side, within a limit of time, and in nobody's way."""
 
 import errno
+from collections import Counter
 
 import pytest
 import trio
@@ -38,6 +39,24 @@ async def test_a_scan_fetches_whole_chunks_side_by_side(autojump_clock):
     assert sum(get[3] for get in world.servers.gets) == 64 * MIB
     assert len(world.servers.gets) <= 16 + 4, "a request for each chunk; the first may come in parts"
     assert world.servers.getting_max > 8
+
+
+async def test_a_long_scan_asks_for_neighbours_at_once_so_that_they_can_be_joined(autojump_clock):
+    world, asked = cold_world(), Counter()
+    async with world.running(cache_bytes=128 * MIB) as mount:
+        file, data = await stored(world, mount, 100 * MIB, chunk_bytes=4 * MIB)
+        get = world.servers.get
+
+        async def note(target, **wanted):
+            asked[at] += 1
+            return await get(target, **wanted)
+
+        world.servers.get = note
+        for at in range(0, len(data), MIB):
+            assert bytes(await file.read(at, MIB)) == data[at : at + MIB]
+            await trio.sleep(0.1)
+    assert min(list(asked.values())[:-1]) >= 4, asked
+    assert sum(get[3] for get in world.servers.gets) == len(data)
 
 
 async def test_a_look_at_the_header_is_one_small_request(autojump_clock):
