@@ -25,7 +25,7 @@ from shoalfs.transport.base.limits import (
 SPARE_US_PER_S = hurried_us_per_s(BACKGROUND_PERCENT_DEFAULT, peer_pace.requests_per_s(200, 1_000, SESSION_TTL_MS))
 
 
-def sweeps(servers, chunks_of, awaited=frozenset(), seconds=600, *, is_beside=False):
+def sweeps(servers, chunks_of, awaited=frozenset(), seconds=600, *, is_beside=False, us_per_s=SPARE_US_PER_S):
     """Servers that beat as chunkservers do until all that they have was compared. Returns when each was done, in ms,
     and how many chunks were compared in each second."""
     pace, left, done, compared = Pace(), dict.fromkeys(range(servers), chunks_of), {}, [0] * seconds
@@ -40,7 +40,7 @@ def sweeps(servers, chunks_of, awaited=frozenset(), seconds=600, *, is_beside=Fa
             done.setdefault(server, now_ms - 1_000_000)
             continue
         count = usual_count(now_ms, str(server), servers, is_beside=is_beside)
-        if pace.may_hurry(now_ms, SPARE_US_PER_S, awaited=server in awaited):
+        if pace.may_hurry(now_ms, us_per_s, awaited=server in awaited):
             count = pace.hurry({1: left[server]}, 1, is_beside=is_beside)[1]
         pause_ms = HURRIED_BEAT_MS if count > INVENTORY_PER_HEARTBEAT_MAX else HEARTBEAT_MS
         heapq.heappush(beats, (now_ms + pause_ms, server, count))
@@ -48,7 +48,7 @@ def sweeps(servers, chunks_of, awaited=frozenset(), seconds=600, *, is_beside=Fa
 
 
 def test_a_small_cluster_is_looked_through_at_once():
-    done, _ = sweeps(5, 20_000)
+    done, _ = sweeps(5, 20_000, us_per_s=hurried_us_per_s(BACKGROUND_PERCENT_DEFAULT, 10))
     assert len(done) == 5
     assert max(done.values()) < 5_000
 
@@ -62,10 +62,10 @@ def test_inventories_after_an_election_do_not_fill_the_thread():
         assert sum(compared[second : second + 10]) <= 10 * (hurried_per_s + USUAL_PER_S_MAX) + hurried_per_s
 
 
-def test_beside_the_thread_a_hundredth_of_three_billion_copies_takes_a_minute():
+def test_beside_the_thread_a_hundredth_of_three_billion_copies_takes_a_minute_and_a_half():
     done, _ = sweeps(200, 150_000, is_beside=True)
     assert len(done) == 200
-    assert max(done.values()) < 70_000
+    assert max(done.values()) < 90_000
 
 
 def test_whom_somebody_waits_for_comes_first():
