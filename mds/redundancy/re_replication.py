@@ -448,12 +448,20 @@ def _order(
     if not use.fragments:
         return CopyOrder(chunk, use.chunk_bytes, use.chunk_hash, _named(good, lack), lack.deep)
     group, pool, piece = index.groups[chunk_pg(chunk)], index.pool_of(chunk_pg(chunk)), index.piece(target, chunk, use)
-    pieces = {source: index.piece(source.target, chunk, use) for source in good}
-    exact = [source for source in good if pieces[source] == piece]
-    others = tuple(FragmentSource(group.place(one.target), one.target, one.address, pieces[one][1]) for one in good)
-    rebuild = Rebuild(group.place(target), pool.data, pool.parity, others)
+    exact = [source for source in good if index.piece(source.target, chunk, use) == piece]
     fragment = Fragment(group.place(target), pool.data, pool.parity, use.chunk_bytes, use.fragments)
-    return CopyOrder(chunk, *piece, _named(exact, lack), lack.deep, rebuild, fragment)
+    return CopyOrder(chunk, *piece, _named(exact, lack), lack.deep, _rebuild(index, target, chunk, use, good), fragment)
+
+
+def _rebuild(
+    index: MapIndex, target: TargetId, chunk: ChunkId, use: records.ChunkUse, good: list[CopySource]
+) -> Rebuild:
+    group, pool = index.groups[chunk_pg(chunk)], index.pool_of(chunk_pg(chunk))
+    sources = tuple(
+        FragmentSource(group.place(one.target), one.target, one.address, index.piece(one.target, chunk, use)[1])
+        for one in good
+    )
+    return Rebuild(group.place(target), pool.data, pool.parity, sources)
 
 
 def _named(sources: list[CopySource], lack: Lack) -> tuple[CopySource, ...]:
