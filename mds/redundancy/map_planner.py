@@ -43,7 +43,7 @@ CAUGHT_UP_MAX: Final = 7_500  # groups of targets that are syncing
 SETTLED_MAX: Final = 250  # groups that move
 RANKED_MAX: Final = 30_000  # targets that could replace others
 RESIZED_MAX: Final = 20_000  # groups whose size is looked at
-REBALANCING_STEPS_MAX: Final = 2_000
+REBALANCING_STEPS_MAX: Final = 1_500
 
 _RANKED_PER_STEP: Final = 10
 

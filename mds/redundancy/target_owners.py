@@ -53,5 +53,7 @@ def check_reports(index: MapIndex, request: m.Heartbeat, who: str) -> None:
     epoch."""
     for report in request.targets:
         target = index.targets.get(report.target)
-        if target is not None and target.epoch == report.epoch and holders_differ(target.owner, who):
+        if target is None or target.owner == who:
+            continue
+        if target.epoch == report.epoch and holders_differ(target.owner, who):
             raise NotAllowed(f"target {target.id} was registered by {target.node} at {target.address}")
