@@ -197,7 +197,7 @@ class BackgroundPlan:
                 rebalance=now_ms >= self._rebalance_at_ms and not map_store.load_upkeep(txn).rebalance_paused,
             )
         self._state.absences = view.absences
-        changes = yield from _with_pauses(self._planner.changes(view))
+        changes = self._still_due((yield from _with_pauses(self._planner.changes(view))), view.index)
         # After moves, the next ones are looked for as soon as these have ended.
         if view.rebalance and not (self._planner.is_rebalancing or changes or view.index.moving):
             self._rebalance_at_ms = now_ms + max(_REBALANCE_MS, len(view.index.groups))
@@ -205,6 +205,19 @@ class BackgroundPlan:
         for op in dict.fromkeys(change.op for change in changes):
             same = [change for change in changes if change.op is op]
             yield Proposal(op, [change.request for change in same], "\n".join(change.text for change in same))
+
+    def _still_due(self, changes: list[Change], planned: MapIndex) -> list[Change]:
+        """Without those of targets that have changed during a pause. Changes of groups name their epoch."""
+        if not changes:
+            return changes
+        with self._store.read() as txn:
+            targets = self._state.map_index(txn).targets
+        return [
+            change
+            for change in changes
+            if not isinstance(change.request, m.SetTargetState)
+            or targets.get(change.request.target) == planned.targets[change.request.target]
+        ]
 
     def empty_trash(self) -> Steps:
         with self._store.read() as txn:

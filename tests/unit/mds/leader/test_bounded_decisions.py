@@ -168,3 +168,15 @@ def test_a_pass_that_ends_at_a_pause_loses_nothing():
     steps.close()
     cluster.rest(60, quiet_s=3)
     assert all(1 not in group.holders for group in cluster.map().groups)
+
+
+def test_a_target_that_changes_during_a_pause_keeps_its_new_state():
+    disks = targets(30 * DISKS_PER_SERVER)
+    cluster = InventedCluster(disks, groups(disks))
+    cluster.set_states(TargetState.SYNCING, *range(1, 31))
+    cluster.beat()
+    steps = cluster.rounds.change_map()
+    assert next(steps) is PAUSE
+    cluster.set_states(TargetState.DOWN, 1)
+    cluster.decide(steps)
+    assert [cluster.index().targets[number].state for number in (1, 2)] == [TargetState.DOWN, TargetState.UP]
