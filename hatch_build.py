@@ -1,4 +1,4 @@
-"""Builds the one native extension, fs/native/*.c, when the package is installed (editable too).
+"""Builds the one native extension, fs/native/*/*.c, when the package is installed (editable too).
 
 Where it cannot be built the installation ends and says what is missing: pyfuse3 is compiled with the same tools, and
 without this part a mount's locks hold on its own machine only. ``SHOAL_WITHOUT_NATIVE=1`` in the environment leaves it

@@ -67,8 +67,8 @@ install_python() {
     find_python
     # With PYTHONDONTWRITEBYTECODE each of thousands of processes would compile the source again. A module with a
     # syntax error is reported by whatever imports it.
-    "$PYTHON" -m compileall -qq "$ROOT"/{src/shoalfs,fs,mds,chunkserver,transport} || true
-    wanted="$(cat "$ROOT"/{pyproject.toml,hatch_build.py,fs/native/*.{c,h,py}} | sha256sum | cut -c -64) $ROOT"
+    "$PYTHON" -m compileall -qq "$ROOT"/src/shoalfs/{,*/} || true
+    wanted="$(cat "$ROOT"/{pyproject.toml,hatch_build.py,fs/native/*.py,fs/native/*/*.[ch]} | sha256sum | cut -c -64) $ROOT"
     if [ -x "$VENV/bin/shoal" ] && grep -qxF "$wanted $extras" "$stamp" 2>/dev/null; then
         return 0
     fi

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from multiprocessing.synchronize import Event
 from pathlib import Path
 
-from shoalfs.fs.admin.state_dir import StateDir
+from shoalfs.host.state_dir import StateDir
 
 _WORKERS = 8  # mutations are committed in batches: one process alone would wait for each
 

@@ -19,17 +19,17 @@ from pathlib import Path
 import trio
 from bench.namespace_check import CLUSTER, _await_socket, fill
 
-from shoalfs.fs.admin.connection import Reach, connect
-from shoalfs.fs.admin.operator_calls import ask_status, mutate
-from shoalfs.fs.api.connect import connect_async
-from shoalfs.fs.tiers.index_file import open_index
-from shoalfs.fs.tiers.policy import Policy
-from shoalfs.fs.tiers.records import Records
-from shoalfs.fs.tiers.runner import Runner
-from shoalfs.fs.tiers.throttle import Rates
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.client.connect import connect_async
+from shoalfs.host.connection import Reach, connect
+from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.mds import messages as m
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.ids import ROOT_INODE
+from shoalfs.tiers.index_file import open_index
+from shoalfs.tiers.policy import Policy
+from shoalfs.tiers.records import Records
+from shoalfs.tiers.runner import Runner
+from shoalfs.tiers.throttle import Rates
 
 _AGED = 100
 _YEAR_S = 365 * 86_400

@@ -18,7 +18,7 @@ sys.path[:0] = [str(ROOT / "tests")]
 
 from harness.data_cluster import data_cluster  # noqa: E402
 from harness.data_nemesis import DataLoad, DataNemesis, gib_rate  # noqa: E402
-from shoalfs.transport.base.limits import SESSION_TTL_MS  # noqa: E402
+from shoalfs.base.limits import SESSION_TTL_MS  # noqa: E402
 
 
 def write(path: Path, data: bytes) -> None:

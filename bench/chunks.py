@@ -19,6 +19,9 @@ from functools import partial
 
 import trio
 
+from shoalfs.base.checksum import block_hashes, chunk_hash
+from shoalfs.base.ids import ChunkId, InodeId, TargetId
+from shoalfs.base.limits import KIB, MIB
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.forwarder import Addresses, Forwarder
 from shoalfs.chunkserver.service import ChunkService
@@ -28,9 +31,6 @@ from shoalfs.chunkserver.target.target import open_target
 from shoalfs.chunkserver.target.target_manager import TargetSet
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
-from shoalfs.transport.base.checksum import block_hashes, chunk_hash
-from shoalfs.transport.base.ids import ChunkId, InodeId, TargetId
-from shoalfs.transport.base.limits import KIB, MIB
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve

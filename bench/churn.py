@@ -11,10 +11,10 @@ import sys
 import tempfile
 import time
 
+from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.base.limits import CHECKPOINT_LOG_BYTES, INLINE_BYTES_DEFAULT
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
-from shoalfs.transport.base.limits import CHECKPOINT_LOG_BYTES, INLINE_BYTES_DEFAULT
 
 FILES = 50_000
 TOGETHER = 50  # in one transaction

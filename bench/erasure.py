@@ -19,9 +19,9 @@ from random import Random
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
 
 from harness.cluster import Cluster
-from shoalfs.transport.base.checksum import block_hashes, chunk_hash
-from shoalfs.transport.base.erasure import encode, rebuild
-from shoalfs.transport.base.limits import MIB
+from shoalfs.base.checksum import block_hashes, chunk_hash
+from shoalfs.base.erasure import encode, rebuild
+from shoalfs.base.limits import MIB
 
 CHUNK = 4 * MIB
 POOLS = {"2 replicas": "hot", "2+1": "small", "4+2": "cold"}

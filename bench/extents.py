@@ -14,12 +14,12 @@ import time
 import msgspec
 from bench.metadata import Log
 
+from shoalfs.base.ids import ROOT_INODE, ChunkId, InodeId, TargetId, chunk_id
 from shoalfs.fs.data.committer import divide
 from shoalfs.mds import messages as m
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.ids import ROOT_INODE, ChunkId, InodeId, TargetId, chunk_id
 
 _WHO = m.Credentials(0, 0)
 _PIECE_BYTES = 8

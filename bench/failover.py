@@ -17,9 +17,9 @@ from pathlib import Path
 import trio
 from bench.group import Client, Nodes, clients_of, group
 
+from shoalfs.base.errors import ShoalError
 from shoalfs.mds.messages import ADMIN
 from shoalfs.mds.messages.membership import GET_GROUP, GetGroup
-from shoalfs.transport.base.errors import ShoalError
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import Network, open_network
 from shoalfs.transport.wire.session import Hello

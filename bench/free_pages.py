@@ -12,9 +12,9 @@ import tempfile
 import time
 from unittest import mock
 
+from shoalfs.base.limits import INLINE_BYTES_DEFAULT
 from shoalfs.mds.store import long_values
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.limits import INLINE_BYTES_DEFAULT
 
 SECONDS = 2.0
 ROW = bytes(long_values.PIECE_BYTES - 8)

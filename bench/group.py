@@ -22,9 +22,9 @@ from typing import Any
 
 import trio
 
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient, caches_nothing, open_session
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello

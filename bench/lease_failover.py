@@ -20,9 +20,9 @@ import trio
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
 
 from harness.vfs_world import Client, world
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.ids import ROOT_INODE
 
 
 def counted(client: Client) -> Counter[str]:

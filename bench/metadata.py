@@ -12,14 +12,14 @@ import time
 
 import msgspec
 
+from shoalfs.base.ids import ROOT_INODE, PoolId, SessionId
+from shoalfs.base.limits import SLOTS_PER_SESSION
 from shoalfs.mds import messages as m
 from shoalfs.mds.model.store_format import Layout, format_store
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.query import reads
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.ids import ROOT_INODE, PoolId, SessionId
-from shoalfs.transport.base.limits import SLOTS_PER_SESSION
 
 FILES = 20_000
 _SESSION = SessionId(1)

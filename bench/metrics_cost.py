@@ -20,8 +20,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 from harness.cluster import Cluster
 from harness.echo_server import ECHO, Number, Place
 from harness.scraping import get, own_host
+from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.metrics.registry import REGISTRY
 
 ROUNDS = 40
 TIMES = 200

@@ -21,15 +21,15 @@ import msgspec
 import trio
 from bench.extents import Bench
 
-from shoalfs.fs.admin.connection import Operator
-from shoalfs.fs.cli.fsck import Report, open_check, read_check
+from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId, chunk_id
+from shoalfs.cli.commands.fsck import Report, open_check, read_check
+from shoalfs.host.connection import Operator
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.model import usage
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId, SessionId, chunk_id
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello

@@ -18,6 +18,8 @@ import msgspec
 from bench.metadata import Log
 
 from harness.cluster import Cluster
+from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
+from shoalfs.base.limits import CHANGES_TOGETHER_MAX, INODE_RANGE_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.quota_leases import TIGHT_FILES
 from shoalfs.mds.model import dentry, usage
@@ -26,8 +28,6 @@ from shoalfs.mds.model.upgrade import upgrade
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.write_batch import WriteBatch
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId, SessionId
-from shoalfs.transport.base.limits import CHANGES_TOGETHER_MAX, INODE_RANGE_MAX
 
 _DATA = bytes(100)
 _PER_DIRECTORY = 1_000

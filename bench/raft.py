@@ -16,12 +16,12 @@ from typing import Any
 
 import trio
 
+from shoalfs.base.ids import NodeId
 from shoalfs.mds.messages.membership import Member, Members
 from shoalfs.mds.raft.journal import Journal, create_journal
 from shoalfs.mds.raft.membership import founders
 from shoalfs.mds.raft.messages import PEER, peer_name
 from shoalfs.mds.raft.node import RaftNode
-from shoalfs.transport.base.ids import NodeId
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve

@@ -12,7 +12,7 @@ import time
 import trio
 from transport import measure  # noqa: TID251 - the program beside this one
 
-from shoalfs.transport.base.limits import RDMA_BULK_SLOT_BYTES
+from shoalfs.base.limits import RDMA_BULK_SLOT_BYTES
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rdma.port_table import choose_port
 from shoalfs.transport.rdma.ports import device_table

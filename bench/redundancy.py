@@ -33,11 +33,11 @@ import trio  # noqa: E402
 
 from harness.cluster import Cluster, wait_until  # noqa: E402
 from harness.parts import configuration, running  # noqa: E402
-from shoalfs.fs.admin.connection import connect, locate  # noqa: E402
-from shoalfs.fs.cli.targets import ask_status  # noqa: E402
+from shoalfs.base.errors import ShoalError  # noqa: E402
+from shoalfs.base.limits import MIB, REPAIR_BYTES_PER_S_DEFAULT, TARGET_OUT_MS_DEFAULT  # noqa: E402
+from shoalfs.cli.commands.targets import ask_status  # noqa: E402
+from shoalfs.host.connection import connect, locate  # noqa: E402
 from shoalfs.mds.messages import MdsStatus, TargetState  # noqa: E402
-from shoalfs.transport.base.errors import ShoalError  # noqa: E402
-from shoalfs.transport.base.limits import MIB, REPAIR_BYTES_PER_S_DEFAULT, TARGET_OUT_MS_DEFAULT  # noqa: E402
 
 GIB = 1024 * MIB
 FILE_BYTES = 16 * MIB

@@ -13,13 +13,13 @@ import tempfile
 import time
 from pathlib import Path
 
+from shoalfs.base.checksum import block_hashes, chunk_hash
+from shoalfs.base.ids import ChunkId, InodeId, PgId, chunk_id
 from shoalfs.chunkserver.store import record
 from shoalfs.chunkserver.store.chunk_store import ChunkStore
 from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.index import row_of
 from shoalfs.chunkserver.store.index_checkpoint import CHECKPOINT_FILE
-from shoalfs.transport.base.checksum import block_hashes, chunk_hash
-from shoalfs.transport.base.ids import ChunkId, InodeId, PgId, chunk_id
 
 GROUPS = 48
 TAIL = 2_000  # what each of 12 disks gets between two checkpoints if their server stores 4,800 chunks a second

@@ -13,6 +13,7 @@ import msgspec
 
 from harness.invented import CAPACITY, DISKS_PER_SERVER, InventedCluster, groups, targets
 from harness.scale import files
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import Proposal
 from shoalfs.mds.leader.compare_worker import framed
@@ -25,8 +26,7 @@ from shoalfs.mds.store.keys import U64_MAX
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.records import Counters
 from shoalfs.mds.store.write_batch import WriteBatch
-from shoalfs.transport.base.ids import ROOT_INODE
-from shoalfs.transport.process import daemon
+from shoalfs.process import daemon
 
 DISKS = 2_400
 FILLED_GROUPS = 16  # those that the first disk leads

@@ -16,6 +16,8 @@ from pathlib import Path
 import trio
 from bench.metadata import Log
 
+from shoalfs.base.ids import ROOT_INODE, InodeId, NodeId
+from shoalfs.base.limits import SNAPSHOT_CHUNK_BYTES
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.snapshot import OPEN_SNAPSHOT, READ_SNAPSHOT
 from shoalfs.mds.raft.journal import create_journal
@@ -24,8 +26,6 @@ from shoalfs.mds.snapshot import fetch, install
 from shoalfs.mds.snapshot.source import SnapshotSource
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId, NodeId
-from shoalfs.transport.base.limits import SNAPSHOT_CHUNK_BYTES
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve

@@ -19,7 +19,7 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path[:0] = [str(ROOT / "tests")]
 
 from harness.cluster import Cluster  # noqa: E402
-from shoalfs.fs.admin import processes  # noqa: E402
+from shoalfs.host import processes  # noqa: E402
 
 LOGS, LINES_PER_S = 4, 10
 KEPT, DATA_SET, DIRECTORIES = 1_000, 500, 20

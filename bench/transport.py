@@ -16,8 +16,8 @@ import time
 
 import trio
 
-from shoalfs.transport.base.limits import CHUNK_BYTES_DEFAULT, PAYLOAD_BYTES_MAX
-from shoalfs.transport.base.method import Message, Method
+from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, PAYLOAD_BYTES_MAX
+from shoalfs.base.method import Message, Method
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network

@@ -16,13 +16,13 @@ from typing import Final
 import msgspec
 import trio
 
+from shoalfs.base.errors import DeadlineExceeded, Overloaded, PeerUnreachable, ShoalError, UserError
+from shoalfs.base.ids import TargetId
+from shoalfs.base.limits import FORWARDED_BYTES_MAX
 from shoalfs.chunkserver.client.chain import checked, failed, pass_on
 from shoalfs.chunkserver.client.messages import PUT_CHAIN, ChainLink, PutChain
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages import GET_MAP, GetMap
-from shoalfs.transport.base.errors import DeadlineExceeded, Overloaded, PeerUnreachable, ShoalError, UserError
-from shoalfs.transport.base.ids import TargetId
-from shoalfs.transport.base.limits import FORWARDED_BYTES_MAX
 from shoalfs.transport.rpc.client_pool import Network
 
 FORWARD_MAP_MS_MIN: Final = 1_000  # a cluster map that was stale is fetched again no more often than this

@@ -1,4 +1,4 @@
-"""Gate: lets a narrowed client use only the chunks for which it shows a permit (transport/base/permit.py).
+"""Gate: lets a narrowed client use only the chunks for which it shows a permit (base/permit.py).
 
 The leader says which names are narrowed, and has the key. The gate asks it every second, and again before it refuses,
 so a new grant holds at once. It also asks again after a change, which confirms it: the command that withdraws a grant
@@ -17,15 +17,15 @@ from typing import Any, Final
 
 import trio
 
+from shoalfs.base import permit
+from shoalfs.base.errors import NotAllowed, ShoalError, TargetDown, UnknownMethod
+from shoalfs.base.ids import ChunkId
+from shoalfs.base.method import AnyMethod
 from shoalfs.chunkserver.client.messages import GET, GET_MANY, PUT, PUT_CHAIN, PUT_MANY, SYNC
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages import CLIENT
 from shoalfs.mds.messages.grants import GET_CHUNK_RULES, ChunkRules, GetChunkRules, GrantPolicy
 from shoalfs.mds.messages.roster import REVOCATION_MS
-from shoalfs.transport.base import permit
-from shoalfs.transport.base.errors import NotAllowed, ShoalError, TargetDown, UnknownMethod
-from shoalfs.transport.base.ids import ChunkId
-from shoalfs.transport.base.method import AnyMethod
 from shoalfs.transport.rpc.service import Call, Done, Handler, Prompt, Service
 
 log: Final = logging.getLogger("shoal.chunkserver.gate")

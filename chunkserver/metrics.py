@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from typing import Final
 
+from shoalfs.base.metrics.families import Family, counter, gauge, histogram
+from shoalfs.base.metrics.timings import Timing
 from shoalfs.chunkserver.target.target_manager import TargetSet
-from shoalfs.transport.metrics.families import Family, counter, gauge, histogram
-from shoalfs.transport.metrics.timings import Timing
 
 _SHOWN_CALLS: Final = ("read", "write", "fdatasync")  # each takes 15 series for each target
 

@@ -16,6 +16,9 @@ from typing import Final, Never
 import outcome
 import trio
 
+from shoalfs.base.errors import PeerUnreachable, TargetDown, UserError
+from shoalfs.base.limits import DISK_CALL_MS_MAX, OPEN_PATIENCE_MS, TARGETS_PER_SERVER_MAX
+from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.chunkserver import metrics
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.messages import ADD_TARGET
@@ -33,12 +36,9 @@ from shoalfs.chunkserver.target.target_options import TargetOptions
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.machine_upkeep import follow_revocations
 from shoalfs.mds.messages import CHUNKSERVER, GET_MAP, GetMap
-from shoalfs.transport.base.errors import PeerUnreachable, TargetDown, UserError
-from shoalfs.transport.base.limits import DISK_CALL_MS_MAX, OPEN_PATIENCE_MS, TARGETS_PER_SERVER_MAX
+from shoalfs.process.machine_files import MachineFiles
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tcp import is_everywhere
-from shoalfs.transport.metrics.registry import REGISTRY
-from shoalfs.transport.process.machine_files import MachineFiles
 from shoalfs.transport.rpc.activity import disk_time
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve

@@ -11,6 +11,10 @@ from typing import Final
 import msgspec
 import trio
 
+from shoalfs.base.buffers import Buffer, Payload
+from shoalfs.base.errors import BadMessage, ChunkCorrupt, ChunkMissing, ShoalError, TargetDown, wire_code
+from shoalfs.base.ids import ChunkId, TargetId
+from shoalfs.base.limits import CHUNK_LIST_MAX, CONDITION_PATIENCE_MS, GET_MANY_CHUNKS_MAX, REPLICAS_MAX
 from shoalfs.chunkserver.client.bucket_messages import SURVEY_BUCKET, BucketSurveyed, SurveyBucket
 from shoalfs.chunkserver.client.chain import failed
 from shoalfs.chunkserver.client.local_messages import (
@@ -60,10 +64,6 @@ from shoalfs.chunkserver.store.reader import Blocks
 from shoalfs.chunkserver.target.target import Target
 from shoalfs.chunkserver.target.target_manager import TargetSet
 from shoalfs.mds.messages import Receipt
-from shoalfs.transport.base.buffers import Buffer, Payload
-from shoalfs.transport.base.errors import BadMessage, ChunkCorrupt, ChunkMissing, ShoalError, TargetDown, wire_code
-from shoalfs.transport.base.ids import ChunkId, TargetId
-from shoalfs.transport.base.limits import CHUNK_LIST_MAX, CONDITION_PATIENCE_MS, GET_MANY_CHUNKS_MAX, REPLICAS_MAX
 from shoalfs.transport.rpc.service import Call, Done, Service
 
 _ID_MAX: Final = (1 << 64) - 1

@@ -2,7 +2,7 @@
 
 Commands and options come from the command line's parser. Keys of JSON come from the functions behind `-o json`, called
 with an example of each record. Configuration keys, their defaults and limits come from the schema; their meaning is the
-text below each of them in transport/process/config.py.
+text below each of them in process/config.py.
 """
 
 import ast
@@ -18,31 +18,32 @@ import msgspec
 from typer.main import get_command
 
 from shoalfs.__main__ import app
+from shoalfs.base.ids import ChunkId, InodeId, PgId, TargetId, chunk_id
+from shoalfs.base.versions import Feature
 from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed
-from shoalfs.fs.admin.connections import Server
-from shoalfs.fs.admin.fsck_findings import Finding
-from shoalfs.fs.admin.host_checks import Line, Mark
-from shoalfs.fs.admin.readable import duration, size
+from shoalfs.cli.cluster import operating, upgrading
+from shoalfs.cli.cluster.join_token import JoinToken
+from shoalfs.cli.commands import client as grants_cli
+from shoalfs.cli.commands import doctor, fsck, gc, info, pool, raft, repair, s3, scrub, session, status, targets, trash
+from shoalfs.cli.commands.quotas import du, quota
+from shoalfs.cli.commands.tiers import policy as policy_cli
+from shoalfs.cli.commands.tiers import tier
+from shoalfs.cli.help import SECTIONS
+from shoalfs.cli.readable import duration, size
+from shoalfs.cli.reports import config_check, origins, profile, rates
+from shoalfs.cli.reports.connections import Server
+from shoalfs.cli.reports.fsck_findings import Finding
+from shoalfs.cli.reports.host_checks import Line, Mark
 from shoalfs.fs.base.profile import Profile, Spent
-from shoalfs.fs.cli import doctor, fsck, gc, info, pool, raft, repair, s3, scrub, session, status, targets, trash
-from shoalfs.fs.cli.help import SECTIONS
-from shoalfs.fs.cli.quotas import du, quota
-from shoalfs.fs.fuse.mountinfo import Mount
-from shoalfs.fs.machines import grants_cli, operating, upgrading
-from shoalfs.fs.machines.join_token import JoinToken
-from shoalfs.fs.operate import config_check, origins, profile, rates
-from shoalfs.fs.s3.keys import AccessKey
-from shoalfs.fs.tiers import cli as tier
-from shoalfs.fs.tiers import policy_cli
-from shoalfs.fs.tiers.policy import Policy
+from shoalfs.host.mountinfo import Mount
 from shoalfs.mds.messages import AccountStatus, ClusterMap, Extent, Inode, MdsStatus, Trashed
 from shoalfs.mds.messages.grants import GrantListing, GrantsChanged
 from shoalfs.mds.messages.membership import GroupStatus
 from shoalfs.mds.messages.roster import Machine, Roster, Token
 from shoalfs.mds.messages.upgrades import Process, Versions
-from shoalfs.transport.base.ids import ChunkId, InodeId, PgId, TargetId, chunk_id
-from shoalfs.transport.base.versions import Feature
-from shoalfs.transport.process import config
+from shoalfs.process import config
+from shoalfs.s3.keys import AccessKey
+from shoalfs.tiers.policy import Policy
 from shoalfs.transport.wire.link_status import Activity, Links
 
 DOCS: Final = Path(__file__).resolve().parent
@@ -82,7 +83,7 @@ _COMPLETION: Final = "| `--install-completion`, `--show-completion` | Completion
 _CONFIGURATION_HEAD: Final = f"""\
 # Configuration
 
-`docs/references.py` writes this page from the schema in `transport/process/config.py`. `shoal cluster` writes such a
+`docs/references.py` writes this page from the schema in `process/config.py`. `shoal cluster` writes such a
 file; [the set-up by hand](own_pki.md#configuration) has an example.
 
 One TOML file can serve all machines: each process reads the tables that it needs. An option of a command wins over the

@@ -8,9 +8,9 @@ from typing import Final, Protocol
 
 import trio
 
+from shoalfs.base.limits import CHECKPOINT_LOG_BYTES
 from shoalfs.mds.model.store_format import load_applied
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.limits import CHECKPOINT_LOG_BYTES
 
 CHECKPOINT_MS: Final = 30_000  # between checkpoints of the store; bounds the log that is replayed after a power loss
 

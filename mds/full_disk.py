@@ -13,7 +13,7 @@ from typing import Final
 
 import trio
 
-from shoalfs.transport.base.errors import StorageFailed, leaves
+from shoalfs.base.errors import StorageFailed, leaves
 
 log: Final = logging.getLogger("shoal.mds.full_disk")
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from shoalfs.base.metrics.families import Family, counter, gauge, histogram
 from shoalfs.mds.client.availability import unreadable_groups
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.service import MdsService
@@ -9,7 +10,6 @@ from shoalfs.mds.messages import MdsStatus, RepairStatus, StoreRoom, TargetState
 from shoalfs.mds.messages.membership import GroupStatus
 from shoalfs.mds.raft.node import RaftNode
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.metrics.families import Family, counter, gauge, histogram
 
 
 def of_node(raft: RaftNode, store: LmdbStore, batcher: GroupCommit, service: MdsService) -> Iterator[Family]:

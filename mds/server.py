@@ -19,6 +19,22 @@ from typing import Final
 import msgspec
 import trio
 
+from shoalfs.base.errors import DamagedRecord, StorageFailed, UserError
+from shoalfs.base.ids import NodeId, PoolId
+from shoalfs.base.limits import (
+    BACKGROUND_PERCENT_DEFAULT,
+    CHUNK_BYTES_DEFAULT,
+    GARBAGE_GRACE_MS_DEFAULT,
+    INLINE_BYTES_DEFAULT,
+    REPAIR_BYTES_PER_S_DEFAULT,
+    SCRUB_BYTES_PER_S_DEFAULT,
+    SCRUB_PERIOD_MS_DEFAULT,
+    SESSION_TTL_MS,
+    STORE_BYTES_MAX_DEFAULT,
+    TARGET_OUT_MS_DEFAULT,
+)
+from shoalfs.base.metrics.registry import REGISTRY
+from shoalfs.base.versions import FEATURES
 from shoalfs.mds import checkpoints, full_disk, metrics
 from shoalfs.mds.backup import periodic
 from shoalfs.mds.backup.dump_server import DumpServer
@@ -58,26 +74,10 @@ from shoalfs.mds.snapshot.join import joined_number
 from shoalfs.mds.snapshot.source import SnapshotSource
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.errors import DamagedRecord, StorageFailed, UserError
-from shoalfs.transport.base.ids import NodeId, PoolId
-from shoalfs.transport.base.limits import (
-    BACKGROUND_PERCENT_DEFAULT,
-    CHUNK_BYTES_DEFAULT,
-    GARBAGE_GRACE_MS_DEFAULT,
-    INLINE_BYTES_DEFAULT,
-    REPAIR_BYTES_PER_S_DEFAULT,
-    SCRUB_BYTES_PER_S_DEFAULT,
-    SCRUB_PERIOD_MS_DEFAULT,
-    SESSION_TTL_MS,
-    STORE_BYTES_MAX_DEFAULT,
-    TARGET_OUT_MS_DEFAULT,
-)
-from shoalfs.transport.base.versions import FEATURES
+from shoalfs.process.config import Config
+from shoalfs.process.machine_files import MachineFiles
+from shoalfs.process.settings import Settings
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.metrics.registry import REGISTRY
-from shoalfs.transport.process.config import Config
-from shoalfs.transport.process.machine_files import MachineFiles
-from shoalfs.transport.process.settings import Settings
 from shoalfs.transport.rpc.activity import disk_time
 from shoalfs.transport.rpc.client_pool import Network, open_network
 from shoalfs.transport.rpc.crowd_gate import CrowdGate

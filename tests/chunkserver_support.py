@@ -5,12 +5,12 @@ import random
 import threading
 from pathlib import Path
 
+from shoalfs.base.buffers import aligned
+from shoalfs.base.checksum import block_hashes, chunk_hash
+from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.chunkserver.store.chunk_store import ChunkStore
 from shoalfs.chunkserver.store.index_checkpoint import INDEX_FILE
 from shoalfs.chunkserver.store.memory_disk import MemoryDisk
-from shoalfs.transport.base.buffers import aligned
-from shoalfs.transport.base.checksum import block_hashes, chunk_hash
-from shoalfs.transport.base.ids import ChunkId, InodeId
 
 CLUSTER = b"cluster-cluster-"
 UUID = b"target--target--"

@@ -3,8 +3,8 @@
 import re
 from typing import Final
 
-from shoalfs.transport.base.ids import TargetId
-from shoalfs.transport.base.method import Message, Method
+from shoalfs.base.ids import TargetId
+from shoalfs.base.method import Message, Method
 
 
 def directory_for(url: str, parent: str = "/var/lib/shoalfs/objects") -> str:

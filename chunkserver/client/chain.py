@@ -8,8 +8,7 @@ one. So a chain that breaks somewhere still reaches all targets behind the break
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple, TypeVar
 
-from shoalfs.chunkserver.client.messages import ChainLink, PutChain
-from shoalfs.transport.base.errors import (
+from shoalfs.base.errors import (
     ChunkCorrupt,
     ProtocolViolation,
     ShoalError,
@@ -17,7 +16,8 @@ from shoalfs.transport.base.errors import (
     from_wire,
     wire_code,
 )
-from shoalfs.transport.base.ids import TargetId
+from shoalfs.base.ids import TargetId
+from shoalfs.chunkserver.client.messages import ChainLink, PutChain
 
 T = TypeVar("T")
 _PATH_CODES = range(1000, 2000)  # errors of the transport, which say nothing about the target

@@ -13,6 +13,26 @@ from typing import Final, NamedTuple
 import msgspec
 import trio
 
+from shoalfs.base.buffers import Payload
+from shoalfs.base.checksum import block_hashes, chunk_hash, damaged_block, hashes_fit
+from shoalfs.base.errors import (
+    ChunkCorrupt,
+    PeerUnreachable,
+    ProtocolViolation,
+    ShoalError,
+    UserError,
+    from_wire,
+)
+from shoalfs.base.fragments import Fragment
+from shoalfs.base.ids import ChunkId, InodeId
+from shoalfs.base.limits import (
+    BLOCK_BYTES,
+    CHUNK_BYTES_DEFAULT,
+    COLD_GET_TIMEOUT_MS,
+    GET_MANY_CHUNK_BYTES_MAX,
+    REQUEST_TIMEOUT_MS_DEFAULT,
+)
+from shoalfs.base.method import A, Method, Q
 from shoalfs.chunkserver.client.chain import checked, error_of
 from shoalfs.chunkserver.client.local_reads import LocalReads
 from shoalfs.chunkserver.client.messages import (
@@ -44,26 +64,6 @@ from shoalfs.chunkserver.client.messages import (
 from shoalfs.chunkserver.client.put_batcher import Put, PutBatcher
 from shoalfs.mds.client.permits import Permits
 from shoalfs.mds.messages import OBJECT_STORE, CopyOrder, CopySource, Receipt, Target
-from shoalfs.transport.base.buffers import Payload
-from shoalfs.transport.base.checksum import block_hashes, chunk_hash, damaged_block, hashes_fit
-from shoalfs.transport.base.errors import (
-    ChunkCorrupt,
-    PeerUnreachable,
-    ProtocolViolation,
-    ShoalError,
-    UserError,
-    from_wire,
-)
-from shoalfs.transport.base.fragments import Fragment
-from shoalfs.transport.base.ids import ChunkId, InodeId
-from shoalfs.transport.base.limits import (
-    BLOCK_BYTES,
-    CHUNK_BYTES_DEFAULT,
-    COLD_GET_TIMEOUT_MS,
-    GET_MANY_CHUNK_BYTES_MAX,
-    REQUEST_TIMEOUT_MS_DEFAULT,
-)
-from shoalfs.transport.base.method import A, Method, Q
 from shoalfs.transport.rpc.client_pool import Network
 from shoalfs.transport.rpc.server import Reply
 from shoalfs.transport.wire.link import buffers_of, size_of

@@ -4,9 +4,9 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
-from shoalfs.transport.base.ids import ChunkId, TargetId
-from shoalfs.transport.base.limits import BLOCK_BYTES, GET_MANY_CHUNKS_MAX
-from shoalfs.transport.base.method import Message, Method
+from shoalfs.base.ids import ChunkId, TargetId
+from shoalfs.base.limits import BLOCK_BYTES, GET_MANY_CHUNKS_MAX
+from shoalfs.base.method import Message, Method
 
 _Number = Annotated[int, Meta(ge=0, le=1 << 62)]
 _InHead = Annotated[int, Meta(ge=0, le=BLOCK_BYTES)]

@@ -18,15 +18,11 @@ from typing import Final, Never, Protocol
 
 import trio
 
-from shoalfs.chunkserver.client.local_messages import LOCATE, OPEN_SEGMENT, LocateChunks, Location, OpenSegment
-from shoalfs.chunkserver.client.messages import Wanted
-from shoalfs.chunkserver.client.shared_segments import Borrower, Read, Segment, SegmentId, SharedSegments
-from shoalfs.mds.messages import OBJECT_STORE, Target
-from shoalfs.transport.base.buffers import aligned, unfilled
-from shoalfs.transport.base.checksum import BLOCK_HASH_BYTES, block_count, damaged_block, hashes_fit
-from shoalfs.transport.base.errors import ChunkMissing, NotAllowed, ProtocolViolation, UnknownMethod
-from shoalfs.transport.base.ids import ChunkId, TargetId
-from shoalfs.transport.base.limits import (
+from shoalfs.base.buffers import aligned, unfilled
+from shoalfs.base.checksum import BLOCK_HASH_BYTES, block_count, damaged_block, hashes_fit
+from shoalfs.base.errors import ChunkMissing, NotAllowed, ProtocolViolation, UnknownMethod
+from shoalfs.base.ids import ChunkId, TargetId
+from shoalfs.base.limits import (
     BLOCK_BYTES,
     CHUNK_BYTES_DEFAULT,
     DIRECT_BYTES_MIN,
@@ -34,7 +30,11 @@ from shoalfs.transport.base.limits import (
     GET_MANY_CHUNK_BYTES_MAX,
     PAGE_BYTES,
 )
-from shoalfs.transport.base.method import A, Method, Q
+from shoalfs.base.method import A, Method, Q
+from shoalfs.chunkserver.client.local_messages import LOCATE, OPEN_SEGMENT, LocateChunks, Location, OpenSegment
+from shoalfs.chunkserver.client.messages import Wanted
+from shoalfs.chunkserver.client.shared_segments import Borrower, Read, Segment, SegmentId, SharedSegments
+from shoalfs.mds.messages import OBJECT_STORE, Target
 from shoalfs.transport.carriers.descriptors import Taker
 from shoalfs.transport.rpc.server import Reply
 

@@ -2,11 +2,11 @@
 
 from typing import Final, NamedTuple
 
+from shoalfs.base.fragments import Fragment
+from shoalfs.base.ids import ChunkId, InodeId, TargetId
+from shoalfs.base.limits import CHUNK_BYTES_MAX, GET_MANY_BYTES_MAX, PAYLOAD_BYTES_MAX
+from shoalfs.base.method import Message, Method
 from shoalfs.mds.messages import Receipt
-from shoalfs.transport.base.fragments import Fragment
-from shoalfs.transport.base.ids import ChunkId, InodeId, TargetId
-from shoalfs.transport.base.limits import CHUNK_BYTES_MAX, GET_MANY_BYTES_MAX, PAYLOAD_BYTES_MAX
-from shoalfs.transport.base.method import Message, Method
 
 
 class PutChunk(Message, frozen=True):
@@ -20,7 +20,7 @@ class PutChunk(Message, frozen=True):
     chunk_hash: bytes  # xxh3-128 over the xxh3-64 of each 64 KiB block of the payload
     durable: bool  # answer only when it is on disk
     fragment: Fragment | None = None  # set if this is a fragment; stored beside it
-    permit: bytes = b""  # of a narrowed client: transport/base/permit.py
+    permit: bytes = b""  # of a narrowed client: base/permit.py
 
 
 class ChunkStored(Message, frozen=True):

@@ -10,13 +10,13 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import ShoalError, UnknownMethod
+from shoalfs.base.ids import TargetId
+from shoalfs.base.limits import GET_MANY_BYTES_MAX, GET_MANY_CHUNKS_MAX
 from shoalfs.chunkserver.client.chain import failed
 from shoalfs.chunkserver.client.messages import ChainLink, PutChunk
 from shoalfs.mds.messages import Target
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import ShoalError, UnknownMethod
-from shoalfs.transport.base.ids import TargetId
-from shoalfs.transport.base.limits import GET_MANY_BYTES_MAX, GET_MANY_CHUNKS_MAX
 from shoalfs.transport.wire.link import size_of
 
 GATHER_MS: Final = 20

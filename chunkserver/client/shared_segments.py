@@ -16,7 +16,7 @@ from weakref import WeakSet
 import outcome
 import trio
 
-from shoalfs.transport.base.ids import TargetId
+from shoalfs.base.ids import TargetId
 
 KEPT_MS: Final = 2_000
 SEGMENTS_OPEN_MAX: Final = 128

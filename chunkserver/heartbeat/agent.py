@@ -18,6 +18,20 @@ from typing import Final, NoReturn
 import msgspec
 import trio
 
+from shoalfs.base.errors import (
+    DeadlineExceeded,
+    NotAllowed,
+    Overloaded,
+    ProtocolViolation,
+    ShoalError,
+    TargetDown,
+    TargetFull,
+    TargetRemoved,
+    WrongCluster,
+    from_wire,
+)
+from shoalfs.base.ids import ChunkId, SessionId
+from shoalfs.base.limits import COPIES_AT_ONCE_MAX, HEARTBEAT_MS
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.heartbeat import replicator
 from shoalfs.chunkserver.heartbeat.report_state import ReportState, reports_of_absent
@@ -41,20 +55,6 @@ from shoalfs.mds.messages import (
     RegisterTarget,
     TargetRegistered,
 )
-from shoalfs.transport.base.errors import (
-    DeadlineExceeded,
-    NotAllowed,
-    Overloaded,
-    ProtocolViolation,
-    ShoalError,
-    TargetDown,
-    TargetFull,
-    TargetRemoved,
-    WrongCluster,
-    from_wire,
-)
-from shoalfs.transport.base.ids import ChunkId, SessionId
-from shoalfs.transport.base.limits import COPIES_AT_ONCE_MAX, HEARTBEAT_MS
 
 BEAT_MS_MIN: Final = 50  # pause between heartbeats when ordered copies are done early
 

@@ -15,12 +15,12 @@ from typing import Final
 
 import trio
 
+from shoalfs.base import erasure
+from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, ShoalError, wire_code
+from shoalfs.base.ids import TargetId
 from shoalfs.chunkserver.client.chunk_client import ChunkClient, Fetched, hash_chunk
 from shoalfs.chunkserver.target.target import Target
 from shoalfs.mds.messages import CopyFailed, CopyOrder, CopySource, FragmentSource
-from shoalfs.transport.base import erasure
-from shoalfs.transport.base.errors import ChunkCorrupt, ChunkMissing, ShoalError, wire_code
-from shoalfs.transport.base.ids import TargetId
 
 COPY_TIMEOUT_MS: Final = 60_000  # enough for the largest chunk at 1 MiB/s
 

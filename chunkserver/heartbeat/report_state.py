@@ -23,6 +23,13 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, NamedTuple
 
+from shoalfs.base.ids import ChunkId, TargetId
+from shoalfs.base.limits import (
+    HEARTBEAT_MS,
+    HEARTBEAT_MS_MAX,
+    INVENTORY_PER_HEARTBEAT_MAX,
+    ORDERS_PER_HEARTBEAT_MAX,
+)
 from shoalfs.mds.messages import (
     INVENTORY_CHUNKS_MAX,
     CopyFailed,
@@ -36,13 +43,6 @@ from shoalfs.mds.messages import (
     TargetReport,
 )
 from shoalfs.mds.messages.heartbeat import encoded_ids
-from shoalfs.transport.base.ids import ChunkId, TargetId
-from shoalfs.transport.base.limits import (
-    HEARTBEAT_MS,
-    HEARTBEAT_MS_MAX,
-    INVENTORY_PER_HEARTBEAT_MAX,
-    ORDERS_PER_HEARTBEAT_MAX,
-)
 
 DAMAGED_REPORTED_MAX: Final = 1_000  # damaged chunks found by scrubbing, in one heartbeat
 HURRIED_BEAT_MS: Final = 200  # between heartbeats while the metadata service waits for inventories

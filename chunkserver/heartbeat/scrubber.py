@@ -16,11 +16,11 @@ from typing import Final, Never
 import msgspec
 import trio
 
+from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, TargetDown, TargetFull
+from shoalfs.base.ids import ChunkId
 from shoalfs.chunkserver.store.target_dir import ScrubFile
 from shoalfs.chunkserver.target.target import Target
 from shoalfs.mds.messages import ScrubOrder, ScrubReport
-from shoalfs.transport.base.errors import ChunkCorrupt, ChunkMissing, TargetDown, TargetFull
-from shoalfs.transport.base.ids import ChunkId
 
 _log: Final = logging.getLogger("shoal.chunkserver.scrubber")
 _CHUNKS_PER_STEP: Final = 64

@@ -13,11 +13,11 @@ from collections.abc import Callable, Iterable
 
 import trio
 
+from shoalfs.base.errors import TargetDown
+from shoalfs.base.limits import CONDITION_PATIENCE_MS
 from shoalfs.chunkserver.heartbeat.report_state import Condition, ReportState
 from shoalfs.chunkserver.target.target import Target
 from shoalfs.mds.messages import ScrubReport
-from shoalfs.transport.base.errors import TargetDown
-from shoalfs.transport.base.limits import CONDITION_PATIENCE_MS
 
 
 class UsageReports:

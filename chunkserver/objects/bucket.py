@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple, Protocol
 
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import TargetDown
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import TargetDown
 
 
 class StoreAway(TargetDown):

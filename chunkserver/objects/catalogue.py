@@ -24,14 +24,14 @@ from collections.abc import Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
+from shoalfs.base.errors import ChunkCorrupt
+from shoalfs.base.ids import ChunkId
 from shoalfs.chunkserver.objects import heads
 from shoalfs.chunkserver.objects.bucket import Bucket, NoSuchObject
 from shoalfs.chunkserver.objects.heads import Head
 from shoalfs.chunkserver.store import index as index_module
 from shoalfs.chunkserver.store.index import Changes, Index, IndexDamaged, Row, SegmentRow
 from shoalfs.chunkserver.store.io_watchdog import Watch
-from shoalfs.transport.base.errors import ChunkCorrupt
-from shoalfs.transport.base.ids import ChunkId
 
 _CLEAN: Final = "clean"
 _DEAD: Final = "dead"

@@ -16,6 +16,7 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.base.errors import ChunkCorrupt, ShoalError
 from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed
 from shoalfs.chunkserver.objects import heads
 from shoalfs.chunkserver.objects.bucket import Bucket, NoSuchObject
@@ -24,7 +25,6 @@ from shoalfs.chunkserver.objects.heads import OBJECT_BYTES_MAX
 from shoalfs.chunkserver.objects.orphans import Orphans
 from shoalfs.chunkserver.objects.ownership import Ownership
 from shoalfs.chunkserver.store.index import SegmentRow
-from shoalfs.transport.base.errors import ChunkCorrupt, ShoalError
 
 LOOK_S: Final = 6 * 3600.0  # between looks at all names, which cost a request for each 1,000
 _FIRST_LOOK_S: Final = 120.0

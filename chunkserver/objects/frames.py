@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from types import ModuleType
 from typing import Final
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.limits import KIB
 from shoalfs.chunkserver.objects.bucket import StoreAway
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.limits import KIB
 
 FRAME_BYTES: Final = 256 * KIB
 MAGIC: Final = b"\x28\xb5\x2f\xfd"  # of every zstd frame

@@ -21,13 +21,13 @@ from typing import Final, NamedTuple
 
 import xxhash
 
+from shoalfs.base.checksum import damaged_block, hashes_fit
+from shoalfs.base.errors import ChunkCorrupt
+from shoalfs.base.fragments import Fragment
+from shoalfs.base.limits import CHUNK_BYTES_MAX, MIB
 from shoalfs.chunkserver.objects import frames
 from shoalfs.chunkserver.store import record
 from shoalfs.chunkserver.store.index import Row, row_of
-from shoalfs.transport.base.checksum import damaged_block, hashes_fit
-from shoalfs.transport.base.errors import ChunkCorrupt
-from shoalfs.transport.base.fragments import Fragment
-from shoalfs.transport.base.limits import CHUNK_BYTES_MAX, MIB
 
 OBJECT_BYTES_MAX: Final = 64 * MIB  # of data in an object with more than one record; the heads come on top
 RECORDS_MAX: Final = 4_096  # in an object; each takes up to 8 KiB beside its data

@@ -6,15 +6,15 @@ The target's directory of the machine that served it last has them all, so the o
 import os
 from collections.abc import Iterator, Mapping
 
+from shoalfs.base.errors import ChunkCorrupt
+from shoalfs.base.fragments import Fragment
+from shoalfs.base.ids import ChunkId
+from shoalfs.base.limits import DISK_CALL_MS_MAX
 from shoalfs.chunkserver.objects import heads
 from shoalfs.chunkserver.objects.heads import Head
 from shoalfs.chunkserver.store.index import Index
 from shoalfs.chunkserver.store.io_watchdog import Watch
 from shoalfs.chunkserver.store.record import Header
-from shoalfs.transport.base.errors import ChunkCorrupt
-from shoalfs.transport.base.fragments import Fragment
-from shoalfs.transport.base.ids import ChunkId
-from shoalfs.transport.base.limits import DISK_CALL_MS_MAX
 
 _ROWS_AT_ONCE = 10_000
 

@@ -8,7 +8,7 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
-from shoalfs.transport.base.errors import UserError
+from shoalfs.base.errors import UserError
 
 SCHEMES: Final = ("s3", "gs", "az", "file")
 _URL: Final = re.compile(r"(s3|gs|az)://([a-zA-Z0-9][a-zA-Z0-9._-]{1,62})((?:/[a-zA-Z0-9!_.*'()-]+)*)/?")

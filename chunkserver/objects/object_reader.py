@@ -11,6 +11,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from shoalfs.base.checksum import damaged_block
+from shoalfs.base.errors import BadMessage, ChunkCorrupt, ChunkMissing, ShoalError
+from shoalfs.base.ids import ChunkId
+from shoalfs.base.limits import BLOCK_BYTES
 from shoalfs.chunkserver.objects import frames, heads, runs
 from shoalfs.chunkserver.objects.bucket import Bucket, NoSuchObject, StoreAway
 from shoalfs.chunkserver.objects.catalogue import Catalogue
@@ -18,10 +22,6 @@ from shoalfs.chunkserver.objects.heads import Head
 from shoalfs.chunkserver.objects.runs import Part
 from shoalfs.chunkserver.store.index import Row
 from shoalfs.chunkserver.store.reader import Blocks, Reader
-from shoalfs.transport.base.checksum import damaged_block
-from shoalfs.transport.base.errors import BadMessage, ChunkCorrupt, ChunkMissing, ShoalError
-from shoalfs.transport.base.ids import ChunkId
-from shoalfs.transport.base.limits import BLOCK_BYTES
 
 _log: Final = logging.getLogger("shoal.chunkserver.object_reader")
 

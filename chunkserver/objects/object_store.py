@@ -17,6 +17,18 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import (
+    ChunkConflict,
+    ChunkCorrupt,
+    ChunkMissing,
+    ShoalError,
+    TargetDown,
+    TargetFull,
+)
+from shoalfs.base.fragments import Fragment
+from shoalfs.base.ids import ChunkId, InodeId
+from shoalfs.base.limits import MIB, TARGET_FULL_PERCENT
 from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed
 from shoalfs.chunkserver.objects.bucket import StoreAway
 from shoalfs.chunkserver.objects.catalogue import Catalogue
@@ -32,18 +44,6 @@ from shoalfs.chunkserver.store.index import Row, SegmentRow
 from shoalfs.chunkserver.store.storage import Usage
 from shoalfs.chunkserver.store.target_dir import ScrubFile
 from shoalfs.mds.messages import OBJECT_STORE
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import (
-    ChunkConflict,
-    ChunkCorrupt,
-    ChunkMissing,
-    ShoalError,
-    TargetDown,
-    TargetFull,
-)
-from shoalfs.transport.base.fragments import Fragment
-from shoalfs.transport.base.ids import ChunkId, InodeId
-from shoalfs.transport.base.limits import MIB, TARGET_FULL_PERCENT
 
 CAPACITY_BYTES_DEFAULT: Final = 1 << 50
 STAGED_BYTES_MAX: Final = 1024 * MIB  # who stores more waits for uploads

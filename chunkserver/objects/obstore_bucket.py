@@ -19,12 +19,12 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import UserError
+from shoalfs.base.limits import KIB, MIB
 from shoalfs.chunkserver.objects import credentials
 from shoalfs.chunkserver.objects.bucket import Listed, NoSuchObject, ObjectExists, StoreAway
 from shoalfs.chunkserver.objects.location import ObjectLocation
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import UserError
-from shoalfs.transport.base.limits import KIB, MIB
 
 if TYPE_CHECKING:
     from obstore.store import ObjectStore

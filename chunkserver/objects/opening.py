@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.base.errors import UserError
 from shoalfs.chunkserver.objects import frames
 from shoalfs.chunkserver.objects.bucket import Bucket, NoSuchObject, ObjectExists, StoreAway
 from shoalfs.chunkserver.objects.catalogue import Catalogue
@@ -22,7 +23,6 @@ from shoalfs.chunkserver.store.chunk_store import ChunkStore
 from shoalfs.chunkserver.store.disk import Disk
 from shoalfs.chunkserver.store.io_watchdog import Watch
 from shoalfs.chunkserver.store.target_dir import FORMAT, MAGIC, TargetFile
-from shoalfs.transport.base.errors import UserError
 
 _TARGET: Final = "target.json"
 _FORMAT_COMPRESSED: Final = 2  # a program that knows only FORMAT would remove compressed objects as leftovers

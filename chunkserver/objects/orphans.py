@@ -10,13 +10,13 @@ import logging
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, Protocol
 
+from shoalfs.base.errors import ChunkCorrupt
 from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed, Orphan
 from shoalfs.chunkserver.objects import heads
 from shoalfs.chunkserver.objects.bucket import Bucket, NoSuchObject
 from shoalfs.chunkserver.objects.catalogue import Catalogue
 from shoalfs.chunkserver.objects.heads import Head
 from shoalfs.chunkserver.store.index import SegmentRow
-from shoalfs.transport.base.errors import ChunkCorrupt
 
 ORPHANS_TOLD_MAX: Final = 1_000
 _log: Final = logging.getLogger("shoal.chunkserver.orphans")

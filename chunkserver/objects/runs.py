@@ -8,10 +8,10 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
+from shoalfs.base.ids import ChunkId
+from shoalfs.base.limits import BLOCK_BYTES, CHUNK_BYTES_DEFAULT, MIB
 from shoalfs.chunkserver.store import record
 from shoalfs.chunkserver.store.index import Row
-from shoalfs.transport.base.ids import ChunkId
-from shoalfs.transport.base.limits import BLOCK_BYTES, CHUNK_BYTES_DEFAULT, MIB
 
 RUN_BYTES_MAX: Final = 32 * MIB
 LEARNT_S: Final = 600.0  # then a store is measured anew: among many connections it cannot be seen what one alone gets

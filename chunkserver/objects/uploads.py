@@ -11,6 +11,7 @@ In durable order:
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
+from shoalfs.base.ids import ChunkId, chunk_sequence
 from shoalfs.chunkserver.objects import frames, heads
 from shoalfs.chunkserver.objects.bucket import Bucket, ObjectExists, StoreAway
 from shoalfs.chunkserver.objects.heads import OBJECT_BYTES_MAX, RECORDS_MAX, Head
@@ -18,7 +19,6 @@ from shoalfs.chunkserver.objects.ownership import Ownership
 from shoalfs.chunkserver.store import record
 from shoalfs.chunkserver.store.index import Row
 from shoalfs.chunkserver.store.reader import Reader
-from shoalfs.transport.base.ids import ChunkId, chunk_sequence
 
 Staged = tuple[ChunkId, Row]
 _TRIES: Final = 3

@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, ParamSpec, TypeVar
 
+from shoalfs.base.buffers import Buffer
 from shoalfs.chunkserver.objects.bucket import Bucket, Listed, StoreAway
-from shoalfs.transport.base.buffers import Buffer
 
 AWAY_S: Final = 15.0
 _P = ParamSpec("_P")

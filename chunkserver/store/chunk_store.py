@@ -30,6 +30,12 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.checksum import block_hashes, chunk_hash
+from shoalfs.base.errors import BadMessage, ChunkConflict, ChunkCorrupt, ChunkMissing, TargetDown, TargetFull
+from shoalfs.base.fragments import Fragment
+from shoalfs.base.ids import ChunkId, InodeId
+from shoalfs.base.limits import CHUNK_BYTES_MAX, DIRECT_BYTES_MIN, DISK_CALL_MS_MAX, MIB, TARGET_FULL_PERCENT
 from shoalfs.chunkserver.store import faults, record, segment_scan
 from shoalfs.chunkserver.store.dead_records import DeadRecords
 from shoalfs.chunkserver.store.disk import Disk, Space
@@ -43,12 +49,6 @@ from shoalfs.chunkserver.store.saved_rows import SavedRows
 from shoalfs.chunkserver.store.segments import Place, Segments
 from shoalfs.chunkserver.store.storage import Usage
 from shoalfs.chunkserver.store.target_dir import ScrubFile, TargetDirectory
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.checksum import block_hashes, chunk_hash
-from shoalfs.transport.base.errors import BadMessage, ChunkConflict, ChunkCorrupt, ChunkMissing, TargetDown, TargetFull
-from shoalfs.transport.base.fragments import Fragment
-from shoalfs.transport.base.ids import ChunkId, InodeId
-from shoalfs.transport.base.limits import CHUNK_BYTES_MAX, DIRECT_BYTES_MIN, DISK_CALL_MS_MAX, MIB, TARGET_FULL_PERCENT
 
 SEGMENT_BYTES_MAX: Final = 1024 * MIB  # a segment is sealed at this size
 

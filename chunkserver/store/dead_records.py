@@ -24,12 +24,12 @@ import threading
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from shoalfs.base.limits import MIB
 from shoalfs.chunkserver.store import segment_scan
 from shoalfs.chunkserver.store.disk import Disk
 from shoalfs.chunkserver.store.index import Index, Row, row_of
 from shoalfs.chunkserver.store.record import Header, State, record_bytes
 from shoalfs.chunkserver.store.segments import Segments
-from shoalfs.transport.base.limits import MIB
 
 SEGMENTS_PER_STEP: Final = 16
 RECORDS_PER_STEP: Final = 2_000

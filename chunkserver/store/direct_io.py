@@ -1,15 +1,15 @@
 """Arranges a record's bytes for a write with O_DIRECT, past the page cache. Pure.
 
 The kernel then takes the bytes from the caller's memory. Each buffer must begin at a page boundary, in memory and in
-the file, and be whole pages long. A received chunk lies so (transport/base/buffers.py). The head of its record and the
+the file, and be whole pages long. A received chunk lies so (base/buffers.py). The head of its record and the
 end of its last page do not, and are copied.
 """
 
 from collections.abc import Sequence
 from typing import Final
 
-from shoalfs.transport.base.buffers import Buffer, aligned, is_aligned
-from shoalfs.transport.base.limits import KIB, PAGE_BYTES
+from shoalfs.base.buffers import Buffer, aligned, is_aligned
+from shoalfs.base.limits import KIB, PAGE_BYTES
 
 _COPIED_BYTES_MAX: Final = 64 * KIB  # of one record; beyond, a write through the page cache is cheaper
 

@@ -16,11 +16,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, NamedTuple, Protocol
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.limits import DISK_RESERVE_BYTES, DISK_RESERVE_SHARE, TARGET_FULL_PERCENT
 from shoalfs.chunkserver.store.direct_io import in_pages
 from shoalfs.chunkserver.store.faults import SyncFailed
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.limits import DISK_RESERVE_BYTES, DISK_RESERVE_SHARE, TARGET_FULL_PERCENT
-from shoalfs.transport.process import system
+from shoalfs.process import system
 
 _IOV_MAX: Final = 1024  # buffers in one call, sysconf(_SC_IOV_MAX) on Linux
 _FALLOC_FL_KEEP_SIZE: Final = 0x01

@@ -18,12 +18,12 @@ from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Any, Final
 
+from shoalfs.base.errors import UserError
+from shoalfs.base.fragments import Fragment
 from shoalfs.chunkserver.store import record, segment_scan
 from shoalfs.chunkserver.store.disk import Disk
 from shoalfs.chunkserver.store.segments import parse_name
 from shoalfs.chunkserver.store.target_dir import read_target_file
-from shoalfs.transport.base.errors import UserError
-from shoalfs.transport.base.fragments import Fragment
 
 VERSION: Final = 1
 

@@ -33,12 +33,12 @@ from typing import Any, Final, NamedTuple
 
 import lmdb
 
+from shoalfs.base.ids import ChunkId
+from shoalfs.base.limits import MIB
 from shoalfs.chunkserver.store import index_checkpoint
 from shoalfs.chunkserver.store.index_checkpoint import INDEX_FILE, Checkpoint, encode_change
 from shoalfs.chunkserver.store.io_watchdog import Call, Watch
 from shoalfs.chunkserver.store.record import Header, record_bytes
-from shoalfs.transport.base.ids import ChunkId
-from shoalfs.transport.base.limits import MIB
 
 INDEX_ROWS_KNOWN_MAX: Final = 65_536  # of one target, kept for reads that must not wait; about 16 MiB
 INDEX_MAP_BYTES: Final = 256 * 1024 * MIB  # address space for a target's index: 10^9 chunks of about 200 bytes each

@@ -25,9 +25,9 @@ from typing import Final
 
 import lmdb
 
+from shoalfs.base.limits import MIB
 from shoalfs.chunkserver.store import faults
 from shoalfs.chunkserver.store.io_watchdog import Watch
-from shoalfs.transport.base.limits import MIB
 
 _log: Final = logging.getLogger("shoal.chunkserver.checkpoint")
 INDEX_FILE: Final = "data.mdb"

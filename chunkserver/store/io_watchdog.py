@@ -17,12 +17,12 @@ from typing import Final, TypeVar
 import outcome
 import trio
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import TargetDown
+from shoalfs.base.metrics.registry import REGISTRY
+from shoalfs.base.metrics.timings import Timing, Timings
 from shoalfs.chunkserver.store.disk import Disk, Space
 from shoalfs.chunkserver.store.faults import Meaning, meaning
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import TargetDown
-from shoalfs.transport.metrics.registry import REGISTRY
-from shoalfs.transport.metrics.timings import Timing, Timings
 
 _T = TypeVar("_T")
 _LOOKS_PER_LIMIT: Final = 16

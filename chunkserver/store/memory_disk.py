@@ -19,9 +19,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from shoalfs.base.buffers import Buffer
 from shoalfs.chunkserver.store.direct_io import in_pages
 from shoalfs.chunkserver.store.disk import Space, as_sync
-from shoalfs.transport.base.buffers import Buffer
 
 SECTOR_BYTES: Final = 512  # what a disk writes whole or not at all
 _PAGE_BYTES: Final = 4096  # the filesystem's unit of allocation

@@ -23,13 +23,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
+from shoalfs.base.ids import ChunkId
+from shoalfs.base.limits import MIB
 from shoalfs.chunkserver.store import record, segment_scan
 from shoalfs.chunkserver.store.disk import Disk
 from shoalfs.chunkserver.store.index import Index, Row, row_of
 from shoalfs.chunkserver.store.saved_rows import SavedRows
 from shoalfs.chunkserver.store.segments import Place, Segments
-from shoalfs.transport.base.ids import ChunkId
-from shoalfs.transport.base.limits import MIB
 
 _log: Final = logging.getLogger("shoal.chunkserver.moving")
 LIVE_SHARE: Final = 4  # a segment is emptied when at most one of this many bytes is alive

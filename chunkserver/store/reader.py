@@ -12,16 +12,16 @@ from contextlib import suppress
 from itertools import groupby
 from typing import Final, NamedTuple
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.checksum import damaged_block, hashes_fit
+from shoalfs.base.errors import BadMessage, ChunkCorrupt, ChunkMissing, ShoalError, TargetDown
+from shoalfs.base.fragments import Fragment
+from shoalfs.base.ids import ChunkId, InodeId
+from shoalfs.base.limits import BLOCK_BYTES
 from shoalfs.chunkserver.store import faults, record, segment_scan
 from shoalfs.chunkserver.store.disk import Disk
 from shoalfs.chunkserver.store.index import Index, Row, row_of
 from shoalfs.chunkserver.store.segments import Segments
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.checksum import damaged_block, hashes_fit
-from shoalfs.transport.base.errors import BadMessage, ChunkCorrupt, ChunkMissing, ShoalError, TargetDown
-from shoalfs.transport.base.fragments import Fragment
-from shoalfs.transport.base.ids import ChunkId, InodeId
-from shoalfs.transport.base.limits import BLOCK_BYTES
 
 _log: Final = logging.getLogger("shoal.chunkserver.reader")
 DEAD: Final = "the record is dead"

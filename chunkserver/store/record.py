@@ -24,12 +24,12 @@ from typing import Final
 
 import xxhash
 
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.checksum import BLOCK_HASH_BYTES, CHUNK_HASH_BYTES, block_count
-from shoalfs.transport.base.errors import ChunkCorrupt
-from shoalfs.transport.base.fragments import Fragment
-from shoalfs.transport.base.ids import ChunkId, InodeId
-from shoalfs.transport.base.limits import CHUNK_BYTES_MAX, RECORD_ALIGN_BYTES
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.checksum import BLOCK_HASH_BYTES, CHUNK_HASH_BYTES, block_count
+from shoalfs.base.errors import ChunkCorrupt
+from shoalfs.base.fragments import Fragment
+from shoalfs.base.ids import ChunkId, InodeId
+from shoalfs.base.limits import CHUNK_BYTES_MAX, RECORD_ALIGN_BYTES
 
 MAGIC: Final = b"SHOALCHK"
 FORMAT: Final = 1

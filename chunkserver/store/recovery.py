@@ -24,6 +24,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from shoalfs.base.errors import ChunkCorrupt
+from shoalfs.base.ids import ChunkId
+from shoalfs.base.limits import RECORD_ALIGN_BYTES
 from shoalfs.chunkserver.store import index as index_module
 from shoalfs.chunkserver.store import index_checkpoint, segment_scan
 from shoalfs.chunkserver.store.disk import Disk
@@ -34,9 +37,6 @@ from shoalfs.chunkserver.store.record import Header, State, aligned, encode
 from shoalfs.chunkserver.store.saved_rows import SavedRows
 from shoalfs.chunkserver.store.segments import Segments, parse_name
 from shoalfs.chunkserver.store.target_dir import StateFile, TargetDirectory
-from shoalfs.transport.base.errors import ChunkCorrupt
-from shoalfs.transport.base.ids import ChunkId
-from shoalfs.transport.base.limits import RECORD_ALIGN_BYTES
 
 _log: Final = logging.getLogger("shoal.chunkserver.recovery")
 

@@ -22,14 +22,14 @@ from typing import Final
 
 import xxhash
 
+from shoalfs.base.errors import ChunkCorrupt
+from shoalfs.base.ids import ChunkId
+from shoalfs.base.limits import MIB, RECORD_ALIGN_BYTES
 from shoalfs.chunkserver.store import faults, segment_scan
 from shoalfs.chunkserver.store.disk import Disk, read_file, replace_file
 from shoalfs.chunkserver.store.faults import Meaning, SyncFailed
 from shoalfs.chunkserver.store.index import PACKED_ROW_BYTES, Row, pack, row_of, unpack
 from shoalfs.chunkserver.store.record import State, record_bytes
-from shoalfs.transport.base.errors import ChunkCorrupt
-from shoalfs.transport.base.ids import ChunkId
-from shoalfs.transport.base.limits import MIB, RECORD_ALIGN_BYTES
 
 _log: Final = logging.getLogger("shoal.chunkserver.saved_rows")
 _MAGIC: Final = b"SHOALROW"

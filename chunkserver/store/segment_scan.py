@@ -15,11 +15,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from shoalfs.base.checksum import damaged_block, hashes_fit
+from shoalfs.base.errors import ChunkCorrupt
+from shoalfs.base.limits import BLOCK_BYTES, MIB, RECORD_ALIGN_BYTES
 from shoalfs.chunkserver.store import record
 from shoalfs.chunkserver.store.disk import Disk
-from shoalfs.transport.base.checksum import damaged_block, hashes_fit
-from shoalfs.transport.base.errors import ChunkCorrupt
-from shoalfs.transport.base.limits import BLOCK_BYTES, MIB, RECORD_ALIGN_BYTES
 
 _SEARCH_BYTES: Final = 1 * MIB  # read at a time in the search for the next header
 _VERIFY_BLOCKS: Final = 16  # read at a time while verifying: bounds memory

@@ -31,11 +31,11 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.limits import MIB
 from shoalfs.chunkserver.store.descriptors import Descriptors, process_descriptors
 from shoalfs.chunkserver.store.disk import Disk, after
 from shoalfs.chunkserver.store.faults import SyncFailed
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.limits import MIB
 
 _log: Final = logging.getLogger("shoal.chunkserver.segments")
 OPEN_SUFFIX = ".open"

@@ -8,13 +8,13 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, Protocol
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import ShoalError, TargetDown, TargetFull
+from shoalfs.base.fragments import Fragment
+from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.chunkserver.store.index import Row
 from shoalfs.chunkserver.store.reader import Blocks
 from shoalfs.chunkserver.store.target_dir import ScrubFile
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import ShoalError, TargetDown, TargetFull
-from shoalfs.transport.base.fragments import Fragment
-from shoalfs.transport.base.ids import ChunkId, InodeId
 
 
 class Usage(NamedTuple):

@@ -30,10 +30,10 @@ from typing import Final, NoReturn, TypeVar
 import msgspec
 import xxhash
 
+from shoalfs.base.errors import TargetDown, UserError
+from shoalfs.base.limits import PAGE_BYTES
 from shoalfs.chunkserver.store import faults
 from shoalfs.chunkserver.store.disk import Disk, Space, read_file, replace_file
-from shoalfs.transport.base.errors import TargetDown, UserError
-from shoalfs.transport.base.limits import PAGE_BYTES
 
 _log: Final = logging.getLogger("shoal.chunkserver.directory")
 FORMAT: Final = 1

@@ -12,12 +12,12 @@ from typing import Any, Final, Never
 
 import trio
 
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import ChunkId
 from shoalfs.chunkserver.objects import runs
 from shoalfs.chunkserver.objects.object_reader import Unverified
 from shoalfs.chunkserver.objects.object_store import ObjectStore
 from shoalfs.chunkserver.objects.runs import Part
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.ids import ChunkId
 
 _GATHER_S: Final = 0.001  # a client sends its readahead at once, but not always with one write
 

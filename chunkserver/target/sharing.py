@@ -5,13 +5,13 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
+from shoalfs.base.errors import ChunkMissing
+from shoalfs.base.ids import ChunkId
+from shoalfs.base.limits import DIRECT_BYTES_MIN
 from shoalfs.chunkserver.client.local_messages import Location
 from shoalfs.chunkserver.store import record
 from shoalfs.chunkserver.store.chunk_store import ChunkStore
 from shoalfs.chunkserver.store.index import Row
-from shoalfs.transport.base.errors import ChunkMissing
-from shoalfs.transport.base.ids import ChunkId
-from shoalfs.transport.base.limits import DIRECT_BYTES_MIN
 from shoalfs.transport.carriers import descriptors
 
 LOCATED_KEPT_MAX: Final = 32_768  # large chunks of a target: 128 GiB, about what its share of a page cache may hold

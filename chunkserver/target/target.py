@@ -32,6 +32,20 @@ from typing import Final, Never, TypeVar
 
 import trio
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import ChunkMissing, ShoalError, TargetDown, TargetFull
+from shoalfs.base.fragments import Fragment
+from shoalfs.base.ids import ChunkId, InodeId, TargetId
+from shoalfs.base.limits import (
+    DIRECT_BYTES_MIN,
+    DISK_CALL_MS_MAX,
+    DISK_SHED_MS,
+    DISK_STALL_MS,
+    GET_MANY_BYTES_MAX,
+    GET_MANY_CHUNK_BYTES_MAX,
+    KIB,
+    STALLED_BYTES_MAX,
+)
 from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed
 from shoalfs.chunkserver.objects.object_store import ObjectStore
 from shoalfs.chunkserver.store.chunk_store import ChunkStore
@@ -44,20 +58,6 @@ from shoalfs.chunkserver.target.job_queue import JobQueue
 from shoalfs.chunkserver.target.joined_reads import JoinedReads
 from shoalfs.chunkserver.target.sharing import Sharing
 from shoalfs.mds.messages import Receipt
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import ChunkMissing, ShoalError, TargetDown, TargetFull
-from shoalfs.transport.base.fragments import Fragment
-from shoalfs.transport.base.ids import ChunkId, InodeId, TargetId
-from shoalfs.transport.base.limits import (
-    DIRECT_BYTES_MIN,
-    DISK_CALL_MS_MAX,
-    DISK_SHED_MS,
-    DISK_STALL_MS,
-    GET_MANY_BYTES_MAX,
-    GET_MANY_CHUNK_BYTES_MAX,
-    KIB,
-    STALLED_BYTES_MAX,
-)
 
 DISK_THREADS_PER_TARGET: Final = 8
 OBJECT_THREADS_PER_TARGET: Final = 32  # an object store answers later than a disk, and any number at a time

@@ -14,10 +14,10 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
+from shoalfs.base.errors import UserError
+from shoalfs.base.limits import TARGET_PATH_BYTES_MAX, TARGETS_PER_SERVER_MAX
 from shoalfs.chunkserver.objects.location import ObjectLocation
 from shoalfs.chunkserver.store.disk import Disk, read_file, replace_file
-from shoalfs.transport.base.errors import UserError
-from shoalfs.transport.base.limits import TARGET_PATH_BYTES_MAX, TARGETS_PER_SERVER_MAX
 
 _FILE_BYTES_MAX: Final = TARGETS_PER_SERVER_MAX * (6 * TARGET_PATH_BYTES_MAX + 200)  # one byte may be 6 in JSON
 

@@ -27,11 +27,11 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
+from shoalfs.base.errors import TargetDown, UserError
+from shoalfs.base.limits import PATH_BYTES_MAX, TARGETS_PER_SERVER_MAX
 from shoalfs.chunkserver.store.disk import Disk, read_file, replace_file
 from shoalfs.chunkserver.store.target_dir import target_in
 from shoalfs.chunkserver.target import mount_tables
-from shoalfs.transport.base.errors import TargetDown, UserError
-from shoalfs.transport.base.limits import PATH_BYTES_MAX, TARGETS_PER_SERVER_MAX
 
 _log: Final = logging.getLogger("shoal.chunkserver.places")
 _PLACES_MAX: Final = 4 * TARGETS_PER_SERVER_MAX  # some of them of targets that were moved

@@ -34,6 +34,14 @@ from typing import Final, TypeVar
 
 import trio
 
+from shoalfs.base.errors import Overloaded, PosixError, ShoalError, TargetDown, TargetRemoved, UserError
+from shoalfs.base.ids import TargetId
+from shoalfs.base.limits import (
+    DISK_CALL_MS_MAX,
+    OPEN_PATIENCE_MS,
+    TARGET_PATH_BYTES_MAX,
+    TARGETS_PER_SERVER_MAX,
+)
 from shoalfs.chunkserver.client.messages import AddTarget, TargetAdded
 from shoalfs.chunkserver.objects.bucket import StoreAway, StoredElsewhere
 from shoalfs.chunkserver.store import faults
@@ -49,14 +57,6 @@ from shoalfs.chunkserver.target.target_list import AddedTarget, AddedTargets
 from shoalfs.chunkserver.target.target_locations import TargetLocations, TargetMissing
 from shoalfs.chunkserver.target.target_options import TargetOptions, requested
 from shoalfs.mds.messages import BEING_OPENED
-from shoalfs.transport.base.errors import Overloaded, PosixError, ShoalError, TargetDown, TargetRemoved, UserError
-from shoalfs.transport.base.ids import TargetId
-from shoalfs.transport.base.limits import (
-    DISK_CALL_MS_MAX,
-    OPEN_PATIENCE_MS,
-    TARGET_PATH_BYTES_MAX,
-    TARGETS_PER_SERVER_MAX,
-)
 from shoalfs.transport.rpc.service import Call
 
 _log: Final = logging.getLogger("shoal.chunkserver.keeper")

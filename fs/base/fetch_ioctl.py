@@ -1,7 +1,8 @@
 """The ioctl by which a program names the files that it reads next. Both ends use this module. Pure.
 
 It is made on a directory of a mount. Its argument is paths relative to that directory, each ended by a zero byte; the
-request's number holds the length, as `_IOC(_IOC_WRITE, 0xD5, 1, length)`. fs/native/fuse_shim.c knows the number, too.
+request's number holds the length, as `_IOC(_IOC_WRITE, 0xD5, 1, length)`. fs/native/core/fuse_shim.c knows the number,
+too.
 """
 
 from collections.abc import Iterable, Iterator

@@ -5,7 +5,7 @@ from typing import TypeVar
 
 import trio
 
-from shoalfs.transport.base.errors import ShoalError
+from shoalfs.base.errors import ShoalError
 
 T = TypeVar("T")
 

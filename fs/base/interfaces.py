@@ -2,7 +2,7 @@
 
 `mds/client/session.py` and `chunkserver/client/chunk_client.py` implement the first two over the network. Tests
 implement them over a dictionary and over the real state machine. Both interfaces raise only errors of
-`transport/base/errors.py`.
+`base/errors.py`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -10,13 +10,13 @@ from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.fragments import Fragment
+from shoalfs.base.ids import ChunkId, InodeId, SessionId, TargetId
+from shoalfs.base.method import A, Message, Method, Q
 from shoalfs.chunkserver.client.messages import ChainLink, PutChain, Wanted
 from shoalfs.mds.messages import ClusterMap, Inode, Op, Receipt, Target
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.fragments import Fragment
-from shoalfs.transport.base.ids import ChunkId, InodeId, SessionId, TargetId
-from shoalfs.transport.base.method import A, Message, Method, Q
 
 BodyT = TypeVar("BodyT", bound=msgspec.Struct, covariant=True)
 M = TypeVar("M", bound=Message)

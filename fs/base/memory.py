@@ -7,7 +7,7 @@ workload reaches in all of them at once. With a ceiling each is lowered, so that
 from dataclasses import dataclass, replace
 from typing import Final
 
-from shoalfs.transport.base.limits import CHUNK_BYTES_DEFAULT, DIRTY_BYTES_DEFAULT, MIB, READ_CACHE_BYTES_DEFAULT
+from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, DIRTY_BYTES_DEFAULT, MIB, READ_CACHE_BYTES_DEFAULT
 
 GETS_IN_FLIGHT_MAX: Final = 32  # from disks, and as many from object stores; a chunk each at most
 

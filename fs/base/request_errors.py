@@ -16,8 +16,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from shoalfs.transport.base.errors import PosixError, ShoalError, leaves
-from shoalfs.transport.base.printable import printable
+from shoalfs.base.errors import PosixError, ShoalError, leaves
+from shoalfs.base.printable import printable
 
 log = logging.getLogger("shoal.fs.answers")
 

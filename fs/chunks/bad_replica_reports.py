@@ -10,11 +10,11 @@ from typing import Final, Never
 
 import trio
 
+from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, ShoalError, wire_code
+from shoalfs.base.ids import ChunkId, TargetId
+from shoalfs.base.limits import BAD_REPLICAS_MAX
 from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.mds.messages import REPORT_REPLICAS, BadReplica, ReportReplicas
-from shoalfs.transport.base.errors import ChunkCorrupt, ChunkMissing, ShoalError, wire_code
-from shoalfs.transport.base.ids import ChunkId, TargetId
-from shoalfs.transport.base.limits import BAD_REPLICAS_MAX
 
 _PAUSE_S: Final = 1.0
 

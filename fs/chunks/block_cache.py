@@ -13,8 +13,8 @@ one another: however much is written, the rest keeps what was fetched. One that 
 from collections import OrderedDict
 from typing import Final, NamedTuple, TypeAlias
 
-from shoalfs.transport.base.ids import ChunkId
-from shoalfs.transport.base.limits import BLOCK_BYTES, MIB
+from shoalfs.base.ids import ChunkId
+from shoalfs.base.limits import BLOCK_BYTES, MIB
 
 PieceId: TypeAlias = ChunkId | tuple[ChunkId, int]
 """A whole chunk, or the fragment of a chunk at a place."""

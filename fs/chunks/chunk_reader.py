@@ -16,6 +16,16 @@ from typing import Final, TypeAlias
 
 import trio
 
+from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, ShoalError, TargetDown, from_wire, wire_code
+from shoalfs.base.fragments import cut
+from shoalfs.base.ids import ChunkId, TargetId
+from shoalfs.base.limits import (
+    BLOCK_BYTES,
+    CHUNK_BYTES_DEFAULT,
+    GET_MANY_BYTES_MAX,
+    GET_MANY_CHUNK_BYTES_MAX,
+    GET_MANY_CHUNKS_MAX,
+)
 from shoalfs.chunkserver.client.messages import Wanted
 from shoalfs.fs.base.backoff import Backoff
 from shoalfs.fs.base.gather import all_of, settle_all
@@ -28,16 +38,6 @@ from shoalfs.fs.chunks.degraded_read import DegradedReads, Piece, fragment
 from shoalfs.fs.chunks.failed_targets import ANSWERS, FailedTargets
 from shoalfs.fs.chunks.placement import Placement
 from shoalfs.mds.messages import OBJECT_STORE, Extent, Target
-from shoalfs.transport.base.errors import ChunkCorrupt, ChunkMissing, ShoalError, TargetDown, from_wire, wire_code
-from shoalfs.transport.base.fragments import cut
-from shoalfs.transport.base.ids import ChunkId, TargetId
-from shoalfs.transport.base.limits import (
-    BLOCK_BYTES,
-    CHUNK_BYTES_DEFAULT,
-    GET_MANY_BYTES_MAX,
-    GET_MANY_CHUNK_BYTES_MAX,
-    GET_MANY_CHUNKS_MAX,
-)
 
 GET_BYTES_MAX: Final = CHUNK_BYTES_DEFAULT  # a request costs as much as moving a MiB; a mount reads less at a time
 _BATCHES_IN_FLIGHT: Final = 3  # to one target: its disk reads one while it sends another, and a third is verified here

@@ -14,6 +14,9 @@ from typing import Final, NamedTuple
 
 import trio
 
+from shoalfs.base.errors import ChunkMissing, PosixError, Retry, ShoalError, TargetDown, TargetFull
+from shoalfs.base.ids import ChunkId, PoolId, TargetId, chunk_id
+from shoalfs.base.limits import CLOSED_BYTES_MAX, GET_MANY_CHUNK_BYTES_MAX, KIB
 from shoalfs.fs.base.backoff import Backoff
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.interfaces import Chunks, Metadata, Stored
@@ -24,9 +27,6 @@ from shoalfs.fs.chunks.failed_targets import FailedTargets
 from shoalfs.fs.chunks.placement import Placement
 from shoalfs.fs.chunks.replication import Copies, Replication, Replicator
 from shoalfs.mds.messages import Inode, PlacementGroup, Receipt
-from shoalfs.transport.base.errors import ChunkMissing, PosixError, Retry, ShoalError, TargetDown, TargetFull
-from shoalfs.transport.base.ids import ChunkId, PoolId, TargetId, chunk_id
-from shoalfs.transport.base.limits import CLOSED_BYTES_MAX, GET_MANY_CHUNK_BYTES_MAX, KIB
 
 STORE_ATTEMPTS_MAX: Final = 32  # groups tried for one chunk, with pauses if targets do not answer
 PUTS_IN_FLIGHT_MAX: Final = 16  # chunks that one mount stores at one time; 64 MiB of default chunks fill 10 Gbit/s

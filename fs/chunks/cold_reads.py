@@ -11,10 +11,10 @@ from typing import Final, NamedTuple
 
 import trio
 
+from shoalfs.base.errors import ChunkMissing, ShoalError, TargetDown
+from shoalfs.base.ids import ChunkId, InodeId, TargetId
+from shoalfs.base.limits import MIB, READAHEAD_BYTES_MIN
 from shoalfs.fs.chunks.failed_targets import ANSWERS
-from shoalfs.transport.base.errors import ChunkMissing, ShoalError, TargetDown
-from shoalfs.transport.base.ids import ChunkId, InodeId, TargetId
-from shoalfs.transport.base.limits import MIB, READAHEAD_BYTES_MIN
 
 COLD_GETS_IN_FLIGHT_MAX: Final = 32
 COLD_READAHEAD_BYTES_MAX: Final = 112 * MIB  # leaves four of the slots to reads for which a program waits

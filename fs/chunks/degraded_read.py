@@ -11,6 +11,12 @@ from typing import Final, NamedTuple, TypeAlias
 
 import trio
 
+from shoalfs.base import erasure
+from shoalfs.base.checksum import block_hashes, chunk_hash
+from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, ShoalError
+from shoalfs.base.fragments import fragment_bytes, fragment_hash
+from shoalfs.base.ids import ChunkId, TargetId
+from shoalfs.base.limits import BLOCK_BYTES
 from shoalfs.fs.base.backoff import Backoff
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.interfaces import Metadata
@@ -18,12 +24,6 @@ from shoalfs.fs.chunks.block_cache import BlockCache, PieceId, Run
 from shoalfs.fs.chunks.failed_targets import FailedTargets
 from shoalfs.fs.chunks.placement import Placement
 from shoalfs.mds.messages import Extent, Pool, Target
-from shoalfs.transport.base import erasure
-from shoalfs.transport.base.checksum import block_hashes, chunk_hash
-from shoalfs.transport.base.errors import ChunkCorrupt, ChunkMissing, ShoalError
-from shoalfs.transport.base.fragments import fragment_bytes, fragment_hash
-from shoalfs.transport.base.ids import ChunkId, TargetId
-from shoalfs.transport.base.limits import BLOCK_BYTES
 
 REBUILDS_AT_ONCE_MAX: Final = 4  # of one mount; each takes about twice the size of its chunk
 

@@ -9,12 +9,12 @@ from typing import Final, NamedTuple
 
 import trio
 
+from shoalfs.base import erasure
+from shoalfs.base.checksum import block_hashes, chunk_hash
+from shoalfs.base.errors import PosixError
+from shoalfs.base.fragments import Fragment
 from shoalfs.chunkserver.client.chunk_client import hash_chunk
 from shoalfs.mds.messages import Pool
-from shoalfs.transport.base import erasure
-from shoalfs.transport.base.checksum import block_hashes, chunk_hash
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.fragments import Fragment
 from shoalfs.transport.wire.link import size_of
 
 _log: Final = logging.getLogger("shoal.fs.pieces")

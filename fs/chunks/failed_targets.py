@@ -5,9 +5,9 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, NotAllowed
+from shoalfs.base.ids import TargetId
 from shoalfs.mds.messages import Target
-from shoalfs.transport.base.errors import ChunkCorrupt, ChunkMissing, NotAllowed
-from shoalfs.transport.base.ids import TargetId
 
 TARGET_AVOID_MS: Final = 5_000  # a target that failed is tried last for this long; then TARGET_DOWN_MS decides
 ANSWERS: Final = (ChunkMissing, ChunkCorrupt, NotAllowed)

@@ -8,9 +8,9 @@ so that many small files spread as well.
 from collections.abc import Collection
 from typing import Final
 
+from shoalfs.base.errors import TargetDown
+from shoalfs.base.ids import ChunkId, InodeId, PgId, PoolId, TargetId, chunk_pg, chunk_sequence
 from shoalfs.mds.messages import OBJECT_STORE, ClusterMap, PlacementGroup, Pool, Target, TargetState
-from shoalfs.transport.base.errors import TargetDown
-from shoalfs.transport.base.ids import ChunkId, InodeId, PgId, PoolId, TargetId, chunk_pg, chunk_sequence
 
 _UP: Final = frozenset({TargetState.UP, TargetState.SYNCING})
 _LAST_ASKED: Final = {TargetState.SYNCING: 1, TargetState.DOWN: 2, TargetState.OUT: 3}

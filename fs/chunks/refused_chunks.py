@@ -6,11 +6,11 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from typing import Protocol
 
+from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.limits import CHUNK_LIST_MAX
+from shoalfs.base.method import Nothing
 from shoalfs.fs.base.interfaces import Metadata, Stored
 from shoalfs.mds.messages import DiscardChunks, Op
-from shoalfs.transport.base.errors import PosixError, ShoalError
-from shoalfs.transport.base.limits import CHUNK_LIST_MAX
-from shoalfs.transport.base.method import Nothing
 
 log = logging.getLogger("shoal.fs.refused_chunks")
 

@@ -13,15 +13,15 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Literal, NamedTuple
 
+from shoalfs.base.errors import DeadlineExceeded, ShoalError
+from shoalfs.base.ids import ChunkId, InodeId, TargetId
+from shoalfs.base.limits import REQUEST_TIMEOUT_MS_DEFAULT
 from shoalfs.chunkserver.client.chain import error_of, pass_on, worth_a_direct_try
 from shoalfs.chunkserver.client.messages import ChainLink, PutChain
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.interfaces import Chunks
 from shoalfs.fs.chunks.encoding import Pieces
 from shoalfs.mds.messages import Receipt, Target
-from shoalfs.transport.base.errors import DeadlineExceeded, ShoalError
-from shoalfs.transport.base.ids import ChunkId, InodeId, TargetId
-from shoalfs.transport.base.limits import REQUEST_TIMEOUT_MS_DEFAULT
 
 Replication = Literal["fanout", "chain"]
 Outcome = Receipt | ShoalError

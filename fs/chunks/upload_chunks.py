@@ -11,13 +11,13 @@ from typing import Any
 
 import msgspec
 
+from shoalfs.base.buffers import Buffer, Payload, aligned
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import ChunkId
+from shoalfs.base.limits import DIRECT_BYTES_MIN
 from shoalfs.chunkserver.client.messages import ChainLink, PutChain, Wanted
 from shoalfs.fs.base.interfaces import Chunks
 from shoalfs.mds.messages import Extent, Receipt, Target
-from shoalfs.transport.base.buffers import Buffer, Payload, aligned
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.ids import ChunkId
-from shoalfs.transport.base.limits import DIRECT_BYTES_MIN
 from shoalfs.transport.wire.link import buffers_of, size_of, unsent_part
 
 

@@ -8,10 +8,10 @@ appended since. The price: a commit whose reply never comes cannot be repeated, 
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.limits import DIRTY_RUN_COST_BYTES, MIB
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.committer import Committer
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.limits import DIRTY_RUN_COST_BYTES, MIB
 
 APPENDED_BYTES_MAX: Final = 4 * MIB  # of one file; one commit links them all, so that no record is torn
 

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import trio
 
-from shoalfs.transport.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError
+from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError
 
 _NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 

@@ -6,6 +6,8 @@ from collections import Counter
 from functools import partial
 from typing import NamedTuple
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.fs.base.gather import all_of, settle_all
 from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
@@ -14,8 +16,6 @@ from shoalfs.fs.data.extent_fetcher import ExtentFetcher
 from shoalfs.fs.data.extent_map import Span
 from shoalfs.fs.data.read_merge import extents_of, join, place
 from shoalfs.mds.messages import Extent
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import PosixError, ShoalError
 
 log = logging.getLogger("shoal.fs.file")
 

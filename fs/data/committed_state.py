@@ -7,10 +7,10 @@ client the bytes of the file are unknown until they are fetched again.
 
 from collections.abc import Callable, Iterable, Sequence
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.limits import EXTENTS_CACHED_MAX, FILE_SIZE_BYTES_MAX
 from shoalfs.fs.data.extent_map import ExtentMap
 from shoalfs.mds.messages import Committed, Extent, Inode, Patch, Storage
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.limits import EXTENTS_CACHED_MAX, FILE_SIZE_BYTES_MAX
 
 
 class CommittedState:

@@ -32,6 +32,9 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 import trio
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import ChunkNotReserved, LayoutConflict, PosixError, ShoalError, StaleReceipt
+from shoalfs.base.limits import CREATE_EXTENTS_MAX, FILE_SIZE_BYTES_MAX
 from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced
@@ -50,12 +53,9 @@ from shoalfs.mds.messages import (
     Patch,
     Receipt,
 )
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import ChunkNotReserved, LayoutConflict, PosixError, ShoalError, StaleReceipt
-from shoalfs.transport.base.limits import CREATE_EXTENTS_MAX, FILE_SIZE_BYTES_MAX
 
 if TYPE_CHECKING:
-    from shoalfs.transport.base.ids import ChunkId, TargetId
+    from shoalfs.base.ids import ChunkId, TargetId
 from typing import Final
 
 COMMIT_ATTEMPTS_MAX: Final = 8  # a flush fails after it has met this many layout conflicts or stale receipts

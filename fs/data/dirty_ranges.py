@@ -13,9 +13,9 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator
 from typing import Final
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.limits import DIRTY_RUN_COST_BYTES, KIB, UNITS_EXTENTS_MAX
 from shoalfs.fs.data.pending_writes import Unit
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.limits import DIRTY_RUN_COST_BYTES, KIB, UNITS_EXTENTS_MAX
 
 _LARGE_BYTES: Final = 64 * KIB  # a write of this size is kept without a copy, if its buffer cannot change
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from shoalfs.transport.base.errors import ShoalError
+from shoalfs.base.errors import ShoalError
 
 
 @dataclass(eq=False)

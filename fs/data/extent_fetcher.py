@@ -5,13 +5,13 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ChunkId
+from shoalfs.base.limits import EXTENTS_CACHED_MAX, FILE_SIZE_BYTES_MAX
 from shoalfs.fs.base.interfaces import Answer, Metadata
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.extent_map import Span, cut, first_data, first_hole
 from shoalfs.mds.messages import GET_EXTENTS, ExtentMap, GetExtents
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ChunkId
-from shoalfs.transport.base.limits import EXTENTS_CACHED_MAX, FILE_SIZE_BYTES_MAX
 
 STALE_PAGES_MAX: Final = 16  # pages of extents that may become stale during one read; then the read fails
 

@@ -7,9 +7,9 @@ that it has is of one version of the file; `fs/data/committed_state.py` ensures 
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple, TypeAlias
 
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.fs.base.range_map import RangeMap
 from shoalfs.mds.messages import Extent
-from shoalfs.transport.base.limits import FILE_SIZE_BYTES_MAX
 
 
 class Hole(NamedTuple):

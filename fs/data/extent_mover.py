@@ -21,12 +21,7 @@ from typing import Final, NamedTuple
 import msgspec
 import trio
 
-from shoalfs.fs.base.gather import settle_all
-from shoalfs.fs.base.interfaces import Metadata, Stored
-from shoalfs.fs.chunks.chunk_reader import ChunkReader
-from shoalfs.fs.chunks.chunk_writer import ChunkWriter
-from shoalfs.mds.messages import GET_EXTENTS, Committed, Extent, ExtentMap, GetExtents, Inode, MergeExtents, Op, Storage
-from shoalfs.transport.base.errors import (
+from shoalfs.base.errors import (
     ChunkNotReserved,
     DeadlineExceeded,
     LayoutConflict,
@@ -39,8 +34,13 @@ from shoalfs.transport.base.errors import (
     StaleReceipt,
     TargetDown,
 )
-from shoalfs.transport.base.ids import ChunkId, InodeId, PgId, PoolId, chunk_pg
-from shoalfs.transport.base.limits import CHUNK_BYTES_MAX, FILE_SIZE_BYTES_MAX, MERGED_EXTENTS_MAX, MIB
+from shoalfs.base.ids import ChunkId, InodeId, PgId, PoolId, chunk_pg
+from shoalfs.base.limits import CHUNK_BYTES_MAX, FILE_SIZE_BYTES_MAX, MERGED_EXTENTS_MAX, MIB
+from shoalfs.fs.base.gather import settle_all
+from shoalfs.fs.base.interfaces import Metadata, Stored
+from shoalfs.fs.chunks.chunk_reader import ChunkReader
+from shoalfs.fs.chunks.chunk_writer import ChunkWriter
+from shoalfs.mds.messages import GET_EXTENTS, Committed, Extent, ExtentMap, GetExtents, Inode, MergeExtents, Op, Storage
 
 BATCH_BYTES: Final = 64 * MIB  # synced together: an object store makes one object of them
 

@@ -22,6 +22,9 @@ from functools import partial
 import msgspec
 import trio
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import PosixError, SessionGone, ShoalError
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.fs.base.request_errors import errno_of
@@ -40,9 +43,6 @@ from shoalfs.fs.data.merging.merger import Merger
 from shoalfs.fs.data.pending_writes import Backlog, Held, Unit
 from shoalfs.fs.data.readahead import Readahead
 from shoalfs.mds.messages import NOW, Allocate, Cloned, CloneRange, Committed, Entry, Inode, Op, SetAttr
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import PosixError, SessionGone, ShoalError
-from shoalfs.transport.base.limits import FILE_SIZE_BYTES_MAX
 
 log = logging.getLogger("shoal.fs.file")
 

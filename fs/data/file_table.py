@@ -13,6 +13,9 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import ChunkId, InodeId
+from shoalfs.base.limits import DIRTY_BYTES_DEFAULT, FLUSHES_IN_FLIGHT_MAX, MIB, READ_CACHE_BYTES_DEFAULT
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.interfaces import Chunks, Metadata
 from shoalfs.fs.base.memory import GETS_IN_FLIGHT_MAX
@@ -26,9 +29,6 @@ from shoalfs.fs.data.merging.compactor import Compactor
 from shoalfs.fs.data.prefetch import Prefetcher
 from shoalfs.fs.data.writeback import WriteBack
 from shoalfs.mds.messages import Extent, Inode
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.ids import ChunkId, InodeId
-from shoalfs.transport.base.limits import DIRTY_BYTES_DEFAULT, FLUSHES_IN_FLIGHT_MAX, MIB, READ_CACHE_BYTES_DEFAULT
 
 FILES_KEPT_MAX: Final = 16_384  # closed files whose extents or unsynced chunks are remembered
 SPENT_RUNS_MAX: Final = 4  # for readers that follow each other closely, past the page cache

@@ -6,6 +6,8 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.chunks.chunk_writer import Unsynced
 from shoalfs.fs.data.appends import Appends
@@ -15,8 +17,6 @@ from shoalfs.fs.data.dirty_ranges import DirtyRanges
 from shoalfs.fs.data.pending_writes import Backlog
 from shoalfs.fs.data.read_merge import gaps_in, join
 from shoalfs.mds.messages import Extent, Inode
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.ids import ChunkId, InodeId
 
 YOUNG_BYTES_MAX: Final = 1 << 20
 UNDURABLE_CHUNKS_MAX: Final = 65_536  # of one file; beyond, write-back syncs what it stores, to keep fsync short

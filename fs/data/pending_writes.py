@@ -11,11 +11,11 @@ The main rule: units are committed in the order in which they were taken, so tha
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.ids import TargetId
+from shoalfs.base.limits import DIRTY_RUN_COST_BYTES, EXTENTS_PER_COMMIT_MAX, FILE_SIZE_BYTES_MAX
 from shoalfs.fs.base.range_map import RangeMap
 from shoalfs.mds.messages import Extent, Patch, Receipt
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.ids import TargetId
-from shoalfs.transport.base.limits import DIRTY_RUN_COST_BYTES, EXTENTS_PER_COMMIT_MAX, FILE_SIZE_BYTES_MAX
 
 if TYPE_CHECKING:
     from shoalfs.fs.base.interfaces import Stored

@@ -9,10 +9,10 @@ from typing import Final, NoReturn, TypeAlias
 
 import trio
 
+from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, FETCH_BYTES_MAX
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.chunks.cold_reads import COLD_READAHEAD_BYTES_MAX
 from shoalfs.fs.data.file_data import FileData
-from shoalfs.transport.base.limits import CHUNK_BYTES_DEFAULT, FETCH_BYTES_MAX
 
 PREFETCHES_QUEUED_MAX: Final = 64  # further readahead is skipped, because it is only a hint
 PREFETCHES_IN_FLIGHT_MAX: Final = 8

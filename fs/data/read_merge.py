@@ -2,10 +2,10 @@
 
 from collections.abc import Iterable, Iterator
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import ShoalError
 from shoalfs.fs.data.extent_map import Span
 from shoalfs.mds.messages import Extent
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import ShoalError
 
 
 def extents_of(spans: Iterable[Span]) -> list[Extent]:

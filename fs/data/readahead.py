@@ -17,7 +17,7 @@ chunks at a time, because the chunkserver joins requests for neighbours that com
 from dataclasses import dataclass
 from typing import Final
 
-from shoalfs.transport.base.limits import (
+from shoalfs.base.limits import (
     BLOCK_BYTES,
     CHUNK_BYTES_DEFAULT,
     COLD_FETCH_BYTES_MAX,

@@ -17,11 +17,11 @@ from typing import Final, NoReturn
 
 import trio
 
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.limits import FLUSHES_IN_FLIGHT_MAX
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.data.dirty_throttle import DirtyThrottle
 from shoalfs.fs.data.file_data import FileData
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.limits import FLUSHES_IN_FLIGHT_MAX
 
 WRITE_BACK_MS: Final = 5_000  # written data is committed after this time at the latest
 

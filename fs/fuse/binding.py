@@ -1,7 +1,7 @@
 """Imports pyfuse3 for all other modules, after the native extension, which has to be loaded before it."""
 
 from shoalfs.fs.native import loader  # isort: skip - the order is the point
-from shoalfs.transport.base.errors import UserError
+from shoalfs.base.errors import UserError
 
 try:
     import pyfuse3

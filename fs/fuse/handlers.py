@@ -12,6 +12,9 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import trio
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import TIME_NS_MAX, TIME_NS_MIN
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
@@ -28,9 +31,6 @@ from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.fs.vfs.open_files import Caching
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.messages import NOW, Credentials, Inode, SetAttr
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import TIME_NS_MAX, TIME_NS_MIN
 
 P = ParamSpec("P")
 T = TypeVar("T")

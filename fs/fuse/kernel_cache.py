@@ -33,8 +33,8 @@ from typing import Final
 
 import trio
 
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import FUSE_IO_BYTES_MAX, KIB
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import FUSE_IO_BYTES_MAX, KIB
 
 log = logging.getLogger("shoal.fs.kernel_cache")
 

@@ -18,12 +18,13 @@ from typing import Final
 
 import trio
 
-from shoalfs.fs.fuse import errands, mountinfo
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import KIB, MIB
+from shoalfs.fs.fuse import errands
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.native.read_interface import Seen
 from shoalfs.fs.vfs.connection import Connection
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import KIB, MIB
+from shoalfs.host import mountinfo
 
 log = logging.getLogger("shoal.fs.mapped_files")
 

@@ -9,13 +9,13 @@ from collections.abc import Awaitable, Callable, Iterator
 from time import perf_counter
 from typing import Any, Final
 
+from shoalfs.base.metrics.families import Family, counter, gauge, timed
+from shoalfs.base.metrics.timings import Timing, Timings
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.raw_handlers import Handler, NativeOps
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.vfs.connection import Connection
-from shoalfs.transport.metrics.families import Family, counter, gauge, timed
-from shoalfs.transport.metrics.timings import Timing, Timings
 
 _FAILURES: Final = frozenset({errno.EIO, errno.ETIMEDOUT, errno.ENOSPC})  # others, such as ENOENT, are answers
 _requests: Final = Timings(Timing)  # a process has one mount

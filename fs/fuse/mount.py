@@ -6,7 +6,7 @@ closed files, closes the session, and closes the connections. So each part lasts
 Cancelling keeps this order: once the filesystem is mounted, it only requests the unmount.
 
 A killed process skips all that. Bytes that were not flushed are lost, as documented. The next mount at the same point
-closes the session (`fs/fuse/previous_session.py`), or it ends after its TTL. That is different under a holder
+closes the session (`host/previous_session.py`), or it ends after its TTL. That is different under a holder
 (`fs/holder/process.py`): there the next process takes the mount over.
 """
 
@@ -21,12 +21,15 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.base.limits import DIRTY_BYTES_DEFAULT, READ_CACHE_BYTES_DEFAULT, SCAN_CHUNK_BYTES_MAX
+from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.fs.base.interfaces import Chunks
 from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.chunks.replication import Replication
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.data.file_table import FileTable
-from shoalfs.fs.fuse import metrics, mountinfo, request_loop, takeover
+from shoalfs.fs.fuse import metrics, request_loop, takeover
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.handlers import Operations
@@ -34,7 +37,6 @@ from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.mapped_files import MappedFiles
 from shoalfs.fs.fuse.native_reads import NativeReads
 from shoalfs.fs.fuse.no_open import KnownFiles
-from shoalfs.fs.fuse.previous_session import session_file
 from shoalfs.fs.fuse.profiler import Profiler
 from shoalfs.fs.fuse.raw_handlers import NativeOps
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
@@ -50,10 +52,9 @@ from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.fs.vfs.memory_guard import MemoryGuard
 from shoalfs.fs.vfs.page_versions import PageVersions
 from shoalfs.fs.vfs.parts import Parts
-from shoalfs.transport.base.errors import ShoalError, UserError
-from shoalfs.transport.base.limits import DIRTY_BYTES_DEFAULT, READ_CACHE_BYTES_DEFAULT, SCAN_CHUNK_BYTES_MAX
+from shoalfs.host import mountinfo
+from shoalfs.host.previous_session import session_file
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.metrics.registry import REGISTRY
 
 log = logging.getLogger("shoal.fs.mount")
 
@@ -90,7 +91,7 @@ class MountOptions:
     sync: bool = False  # as if all files were opened with O_SYNC
     no_lock: bool = False  # locks are local to this machine
     subdir: str = ""  # the directory of the cluster that becomes the root of the mount; empty: the cluster's root
-    session_file_path: str = ""  # see fs/fuse/previous_session.py; empty: the next mount cannot close this session
+    session_file_path: str = ""  # see host/previous_session.py; empty: the next mount cannot close this session
     start_ms: int = START_MS
     is_held: bool = False  # a successor must be able to take over: nothing is acknowledged that only this process knows
     memory_bytes: int = 0  # the ceiling; 0: none

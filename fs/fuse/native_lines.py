@@ -1,8 +1,8 @@
 """NativeLines: dials chunkservers for the threads of the native extension, and lends them the connections.
 
-Such a connection is a *line* (fs/native/line.h). It is dialled and greeted as any other, so certificates, users and
-versions are checked in one place. No READ waits for a dial: Python serves it until the line is there. An address whose
-line has failed rests, and its chunks are offered at other replicas meanwhile.
+Such a connection is a *line* (fs/native/remote/line.h). It is dialled and greeted as any other, so certificates, users
+and versions are checked in one place. No READ waits for a dial: Python serves it until the line is there. An address
+whose line has failed rests, and its chunks are offered at other replicas meanwhile.
 """
 
 import _ssl
@@ -17,9 +17,9 @@ from typing import Final, Never
 
 import trio
 
+from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.native.read_interface import Lines, LineState
-from shoalfs.transport.base.errors import ShoalError, UserError
 from shoalfs.transport.carriers.bare_link import bare
 from shoalfs.transport.wire.link import Link
 

@@ -1,8 +1,8 @@
 """NativeReads: offers large files to the native extension, which reads them from local disks and from chunkservers.
 
-The extension reports the READs that it had to leave to Python (fs/native/read_log.h). The part of the file around such
-a READ is located and offered, if all of it lies here: in a mix of local and remote chunks Python's readahead would see
-only some reads. Otherwise, once the part has had several small READs, it is offered at its chunkservers
+The extension reports the READs that it had to leave to Python (fs/native/read/read_log.h). The part of the file around
+such a READ is located and offered, if all of it lies here: in a mix of local and remote chunks Python's readahead would
+see only some reads. Otherwise, once the part has had several small READs, it is offered at its chunkservers
 (`fs/fuse/native_lines.py`); there the extension takes only scattered READs. Nothing is remembered of an offer. What the
 extension lacks shows as another READ that it leaves.
 
@@ -22,6 +22,9 @@ from typing import Final, NamedTuple, Never
 import trio
 import xxhash
 
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import BLOCK_BYTES, DISK_SHED_MS, GET_MANY_CHUNKS_MAX, KIB, MIB
 from shoalfs.chunkserver.client.local_messages import Location
 from shoalfs.chunkserver.client.messages import Wanted
 from shoalfs.chunkserver.client.shared_segments import SegmentId
@@ -36,9 +39,6 @@ from shoalfs.fs.native.read_interface import Piece, Reads, Seen
 from shoalfs.fs.vfs.connection import Connection
 from shoalfs.fs.vfs.page_versions import PageVersions
 from shoalfs.mds.messages import OBJECT_STORE, Extent, Inode, Target
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import BLOCK_BYTES, DISK_SHED_MS, GET_MANY_CHUNKS_MAX, KIB, MIB
 
 log = logging.getLogger("shoal.fs.native_reads")
 
@@ -54,7 +54,7 @@ _FULL_S: Final = 30.0  # all offers are not withdrawn more often to make room
 _PAUSE_S: Final = 0.02  # between looks at READs that lead to no offer: a mount without local disks has only such
 _TRIED_MAX: Final = 4_096
 _OFFERS_AT_ONCE: Final = 4
-_SMALL_BYTES: Final = 256 * KIB  # SCATTERED_BYTES_MAX of fs/native/scattered.h
+_SMALL_BYTES: Final = 256 * KIB  # SCATTERED_BYTES_MAX of fs/native/remote/scattered.h
 _SMALL_READS: Final = 16  # in a window, before it is offered at chunkservers: fewer do not pay for dials and offers
 
 

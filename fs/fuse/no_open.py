@@ -1,7 +1,7 @@
 """KnownFiles: the files that the kernel knows, on a mount for which it reports no opens (``ro,nolock``).
 
-The kernel opens such files, reads them from its page cache and closes them without a request (fs/native/opens.h). Two
-things that otherwise depend on opens are handled here (docs/leases.md):
+The kernel opens such files, reads them from its page cache and closes them without a request (fs/native/cache/opens.h).
+Two things that otherwise depend on opens are handled here (docs/leases.md):
 
 * **Which files are open?** Any file that the kernel knows may be, from the first reply that names it until the kernel
   forgets it. For that time it counts as held, once. Before the kernel opens a file whose attributes it may not cache,
@@ -16,12 +16,12 @@ from dataclasses import dataclass
 
 import trio
 
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, OpenHandles
 from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.fs.vfs.page_versions import PageVersions
 from shoalfs.mds.messages import Inode
-from shoalfs.transport.base.ids import InodeId
 
 
 @dataclass(slots=True)

@@ -16,6 +16,8 @@ from typing import Any, Final
 import msgspec
 import trio
 
+from shoalfs.base.ids import InodeId
+from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.fs.base.profile import ATTRIBUTE, END, FILES_SHOWN_MAX, LAST, LEASE_S, Profile, Recording, SlowFile
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.handlers import Operations
@@ -24,8 +26,6 @@ from shoalfs.fs.fuse.root_inode import Root
 from shoalfs.fs.meta.lease_table import LeaseCache
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.native.protocol import Opcode, Request
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.metrics.registry import REGISTRY
 
 _PROFILES_MAX: Final = 4
 _PATH_BYTES_MAX: Final = 4_096  # so that an answer fits the 64 KiB of an attribute

@@ -16,6 +16,8 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.fs.base import fetch_ioctl
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.fuse.credentials import CredentialsCache
@@ -30,8 +32,6 @@ from shoalfs.fs.vfs.file_locks import FileLocks, whole_file
 from shoalfs.fs.vfs.file_ranges import FileRanges
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.messages import Credentials, Lock, LockKind
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import FILE_SIZE_BYTES_MAX
 
 log = logging.getLogger("shoal.fs.native_ops")
 

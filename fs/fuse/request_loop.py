@@ -6,10 +6,10 @@ waits in the event loop only if there is no request. While its handler runs to t
 reader, so a busy mount answers request after request without a task switch. When a handler suspends, a trio instrument
 sees it, and the next parked worker becomes the reader.
 
-If the native extension is there, it receives the requests (fs/native/serve.h). Those that it can answer itself never
-get here. While trio is idle, the extension waits for the kernel and for trio's events in one system call, so such an
-answer does not cost a turn of the event loop either. Nor does a request for Python, if no other task can run: then the
-reader waits in the same way, without returning to the event loop.
+If the native extension is there, it receives the requests (fs/native/core/serve.h). Those that it can answer itself
+never get here. While trio is idle, the extension waits for the kernel and for trio's events in one system call, so such
+an answer does not cost a turn of the event loop either. Nor does a request for Python, if no other task can run: then
+the reader waits in the same way, without returning to the event loop.
 
 :func:`install` replaces a private name of pyfuse3, and checks that it exists; therefore pyproject.toml pins the exact
 version. One rule: a worker for which ``wait`` returns True must receive exactly one request next.

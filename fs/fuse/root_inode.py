@@ -9,10 +9,10 @@ import errno
 from dataclasses import dataclass
 from typing import Final
 
+from shoalfs.base.errors import PosixError, UserError
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.messages import ROOT_CREDENTIALS
-from shoalfs.transport.base.errors import PosixError, UserError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
 
 _KERNEL_ROOT: Final = 1  # FUSE_ROOT_ID
 

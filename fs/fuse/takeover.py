@@ -13,6 +13,7 @@ import struct
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from shoalfs.base.errors import UserError
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.kernel_cache import KernelCache, resend_requests
@@ -23,7 +24,6 @@ from shoalfs.fs.handover.requests import RESENT
 from shoalfs.fs.handover.succession import Inheritance, Mounted, Succession
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.vfs.directory_stream import DirectoryStreams
-from shoalfs.transport.base.errors import UserError
 
 _HEADER: Final = struct.Struct("=IIQ24x")  # struct fuse_in_header: length, opcode, number
 _INIT: Final = 26  # FUSE_INIT

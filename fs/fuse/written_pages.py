@@ -17,14 +17,14 @@ from typing import Final, Never
 
 import trio
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import CLOSED_BYTES_MAX
 from shoalfs.fs.fuse import errands
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.connection import Connection
 from shoalfs.mds.messages import Inode
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import CLOSED_BYTES_MAX
 
 log = logging.getLogger("shoal.fs.written_pages")
 

@@ -11,6 +11,10 @@ from functools import partial
 
 import msgspec
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import FLUSHES_IN_FLIGHT_MAX
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.data.file_table import FileTable
@@ -20,10 +24,6 @@ from shoalfs.fs.handover.journal import Journal
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.mds.messages import Inode, SetAttr
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import PosixError, ShoalError
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import FLUSHES_IN_FLIGHT_MAX
 
 
 class KeptFiles:

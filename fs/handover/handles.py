@@ -4,7 +4,7 @@ A handle is recorded before the reply that names it, with the kernel's number of
 before the reply to its release. If an open comes again whose handle is recorded, the kernel has never got that handle:
 it is released, and another is made.
 
-The native extension records the handles that it opens in an array of its own (`fs/native/kept_opens.h`).
+The native extension records the handles that it opens in an array of its own (`fs/native/cache/kept_opens.h`).
 """
 
 import enum
@@ -14,12 +14,12 @@ import struct
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.handover import requests
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle, OpenHandles
 from shoalfs.fs.native.interface import Tables
 from shoalfs.mds.messages import Credentials, Inode
-from shoalfs.transport.base.ids import InodeId
 
 _NATIVE: Final = struct.Struct("=QQ")  # struct kept_open: handle, inode
 _NATIVE_MAX: Final = 16_384  # if the place of a handle is taken, Python opens the file

@@ -13,10 +13,10 @@ import os
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import KIB, MIB
 from shoalfs.fs.handover.records import Records, Table
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import KIB, MIB
 
 JOURNAL_BYTES: Final = 32 * MIB
 _ENTRY_BYTES_MIN: Final = 4 * KIB  # bounds the number of records, and so the time of a takeover

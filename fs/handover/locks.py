@@ -11,11 +11,11 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple, Protocol
 
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.vfs.file_locks import FileLocks, Locks
 from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.mds.messages import Lock, LockKind
-from shoalfs.transport.base.ids import InodeId
 
 _Owner = tuple[InodeId, int, bool]  # file, lock owner, whether of flock(2)
 

@@ -18,10 +18,10 @@ from typing import Final, NamedTuple
 
 import trio
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import SessionId
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.mds.messages import Command, Op, Outcome
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import SessionId
 
 RESENT: Final = 1 << 63  # FUSE_UNIQUE_RESEND of linux/fuse.h, in the number of a request
 APPEND: Final = 0  # in the place of an operation: the commit of an append, whichever operation that is

@@ -21,6 +21,9 @@ from typing import Final, NamedTuple, NoReturn
 
 import trio
 
+from shoalfs.base.errors import SessionGone, ShoalError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import MIB
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.handover.files import KeptFiles, lost_before
 from shoalfs.fs.handover.handles import KeptHandles, Loss, first_number
@@ -34,10 +37,7 @@ from shoalfs.fs.vfs.connection import Connection
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.mds.client.session import PreviousSession
-from shoalfs.transport.base.errors import SessionGone, ShoalError
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import MIB
-from shoalfs.transport.process import system
+from shoalfs.process import system
 
 log = logging.getLogger("shoal.fs.handover")
 

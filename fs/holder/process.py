@@ -27,25 +27,25 @@ from typing import IO, Final
 
 import msgspec
 
-from shoalfs.fs.admin import processes
+from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.fs.fuse import takeover
 from shoalfs.fs.fuse.kernel_cache import refuse_requests, resend_requests
-from shoalfs.fs.fuse.previous_session import SessionFile, locked_session_file
 from shoalfs.fs.handover.journal import Journal
 from shoalfs.fs.handover.records import FORMAT, Records
 from shoalfs.fs.handover.succession import Inheritance, Memory
 from shoalfs.fs.holder import status
 from shoalfs.fs.holder.patience import Patience
 from shoalfs.fs.holder.server import GAVE_WAY, GIVE_WAY, Server
+from shoalfs.host import processes
+from shoalfs.host.previous_session import SessionFile, locked_session_file
 from shoalfs.mds.client.session import NoPreviousSession
-from shoalfs.transport.base.errors import ShoalError, UserError
-from shoalfs.transport.process.daemon import READY, WAITING, Readiness
-from shoalfs.transport.process.log_file import LogFile
+from shoalfs.process.daemon import READY, WAITING, Readiness
+from shoalfs.process.log_file import LogFile
 
 log = logging.getLogger("shoal.fs.holder")
 
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2, signal.SIGCHLD)
-_IMPORTED_LATE: Final = ("shoalfs.mds.client.renewal", "shoalfs.transport.process.metrics")  # by other mounts
+_IMPORTED_LATE: Final = ("shoalfs.mds.client.renewal", "shoalfs.process.metrics")  # by other mounts
 _LOOK_S: Final = 0.2  # no signal tells that only the main thread of the server has ended
 _GIVE_WAY_S: Final = 1.0  # then the server is killed
 _TRIAL_S: Final = 60.0

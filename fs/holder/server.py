@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
-from shoalfs.fs.admin import processes
+from shoalfs.host import processes
 
 GIVE_WAY: Final = signal.SIGUSR2  # the server ends at once, but not inside a system call
 GAVE_WAY: Final = 75  # its exit code then
@@ -16,7 +16,7 @@ _MESSAGE_BYTES_MAX: Final = 8_192
 
 class Server:
     """A child of the holder. Over ``channel`` it sends /dev/fuse, and the lines of a
-    :class:`~shoalfs.transport.process.daemon.Readiness`."""
+    :class:`~shoalfs.process.daemon.Readiness`."""
 
     def __init__(self, pid: int, channel: socket.socket, *, is_serving: bool = False) -> None:
         identity = processes.identity(pid)

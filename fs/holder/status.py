@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from shoalfs.fs.admin.processes import Identity
+from shoalfs.host.processes import Identity
 
 log = logging.getLogger("shoal.fs.holder")
 

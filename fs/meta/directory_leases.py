@@ -18,11 +18,11 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.release_queue import ReleaseQueue
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.ids import InodeId
 
 DIRECTORIES_WRITTEN_MAX: Final = 1_024  # directories of one mount with a write lease
 

@@ -14,14 +14,14 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import LEASES_PER_SESSION_MAX
 from shoalfs.fs.meta.directory_leases import DirectoryLeases
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.release_queue import ReleaseQueue
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import LEASES_PER_SESSION_MAX
 
 ENTRIES_LEASED_MAX: Final = LEASES_PER_SESSION_MAX // 2  # the rest is for open files and directories
 

@@ -14,9 +14,9 @@ from itertools import islice
 from types import MappingProxyType
 from typing import Final
 
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import NAME_BYTES_MAX
 from shoalfs.mds.messages import Inode
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import NAME_BYTES_MAX
 
 Name = tuple[InodeId, bytes]
 

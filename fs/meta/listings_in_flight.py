@@ -19,8 +19,8 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.native.interface import Threads
-from shoalfs.transport.base.ids import InodeId
 
 TAKEN_IN_S: Final = 1.0
 _LOOK_S: Final = 0.005  # between checks: the native extension, which records the threads' requests, wakes no task

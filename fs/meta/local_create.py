@@ -15,6 +15,10 @@ from typing import Any, Final, Protocol, TypeVar
 import msgspec
 import trio
 
+from shoalfs.base.errors import PosixError, SessionGone, ShoalError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import INODE_RANGE_MAX, NEW_FILES_MAX
+from shoalfs.base.method import Message
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.pending_writes import NOTHING, Held
@@ -27,10 +31,6 @@ from shoalfs.fs.meta.step_list import StepList
 from shoalfs.fs.native.interface import Made
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient
-from shoalfs.transport.base.errors import PosixError, SessionGone, ShoalError
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import INODE_RANGE_MAX, NEW_FILES_MAX
-from shoalfs.transport.base.method import Message
 
 log = logging.getLogger("shoal.fs.making")
 

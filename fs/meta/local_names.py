@@ -17,6 +17,10 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final
 
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import INLINE_BYTES_MAX, LINK_COUNT_MAX
+from shoalfs.base.method import Message
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.meta import step_effects as effects
 from shoalfs.fs.meta.lease_table import LeaseCache, Name
@@ -28,10 +32,6 @@ from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.partners import Partners
 from shoalfs.fs.meta.step_list import step_of
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import INLINE_BYTES_MAX, LINK_COUNT_MAX
-from shoalfs.transport.base.method import Message
 
 log = logging.getLogger("shoal.fs.names")
 

@@ -1,9 +1,9 @@
 """Looks up many names with one request, and caches what the reply leases."""
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import UnknownMethod
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import UnknownMethod
 
 
 async def lookup_many(metadata: MetadataCache, request: m.LookupMany) -> tuple[tuple[m.Found, ...], Buffer]:

@@ -10,8 +10,8 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final, Protocol
 
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import InodeId
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import InodeId
 
 _UNTOLD_MAX: Final = 65_536  # inodes; beyond, the oldest are forgotten
 

@@ -17,6 +17,10 @@ from typing import Final, NamedTuple, TypeVar, cast
 import msgspec
 import trio
 
+from shoalfs.base.errors import PosixError, SessionGone, ShoalError, StaleReceipt
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.limits import LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX, WRITE_BACK_TTLS
+from shoalfs.base.method import A, Message, Method, Q
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.meta.lease_table import Asking, LeaseCache, Unknown
 from shoalfs.fs.meta.listings_in_flight import TAKEN_IN_S, ListingsInFlight
@@ -28,10 +32,6 @@ from shoalfs.fs.meta.partners import Partners
 from shoalfs.fs.meta.write_leases import WriteLeases
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient, boot_time
-from shoalfs.transport.base.errors import PosixError, SessionGone, ShoalError, StaleReceipt
-from shoalfs.transport.base.ids import InodeId, SessionId
-from shoalfs.transport.base.limits import LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX, WRITE_BACK_TTLS
-from shoalfs.transport.base.method import A, Message, Method, Q
 from shoalfs.transport.rpc.server import Reply
 from shoalfs.transport.rpc.service import Call
 

@@ -15,9 +15,9 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.base.errors import BadMessage, PosixError, ShoalError
 from shoalfs.fs.data.pending_writes import NOTHING, Held
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import BadMessage, PosixError, ShoalError
 
 _SPECIAL: Final = stat.S_ISUID | stat.S_ISGID
 _FOR_NOW: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EAGAIN})

@@ -4,10 +4,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from shoalfs.base.ids import InodeId
+from shoalfs.base.method import Message
 from shoalfs.fs.meta.lease_table import UNKNOWN, Name, Unknown
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.method import Message
 
 _ONE_NAME: Final = frozenset({m.Lookup, m.Create, m.Mknod, m.Mkdir, m.Symlink, m.Unlink, m.Rmdir})
 """Looked up by type, because isinstance() with a union of classes takes longer than all other checks of a request

@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import NAME_BYTES_MAX
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.native.interface import NothingNative, Shown, Tables
 from shoalfs.fs.native.read_interface import NoPieces, Withdrawals
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import NAME_BYTES_MAX
 
 REPORTED_MAX: Final = 65_536  # inodes of nine bytes each; transport.base.limits.CONTROL_BYTES_MAX holds them
 OPENED_NATIVELY: Final = 1 << 63  # the first number of handles that the native extension opens

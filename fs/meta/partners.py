@@ -8,10 +8,10 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import Files
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.ids import InodeId
 
 
 class Closes(Protocol):

@@ -10,10 +10,10 @@ from collections.abc import Callable
 
 import trio
 
+from shoalfs.base.errors import SessionGone, ShoalError
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.mds.messages import RELEASE, Release
-from shoalfs.transport.base.errors import SessionGone, ShoalError
-from shoalfs.transport.base.ids import InodeId
 
 log = logging.getLogger("shoal.fs.releases")
 

@@ -9,9 +9,9 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import NAME_BYTES_MAX, PATH_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import NAME_BYTES_MAX, PATH_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
 
 _SET_ID: Final = stat.S_ISUID | stat.S_ISGID
 _ID_MAX: Final = (1 << 32) - 2

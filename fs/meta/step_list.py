@@ -30,10 +30,7 @@ from typing import ClassVar, Final, Protocol
 import msgspec
 import trio
 
-from shoalfs.fs.data.pending_writes import NOTHING, Held
-from shoalfs.fs.meta.new_file import Attempt, NewFile, is_final
-from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import (
+from shoalfs.base.errors import (
     DeadlineExceeded,
     NotAllowed,
     NotLeader,
@@ -42,15 +39,18 @@ from shoalfs.transport.base.errors import (
     ShoalError,
     from_wire,
 )
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import (
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import (
     CHANGES_TOGETHER_MAX,
     COMMAND_BYTES_MAX,
     COMMAND_OVERHEAD_BYTES,
     MIB,
     NEW_FILE_MS,
 )
-from shoalfs.transport.base.method import Message
+from shoalfs.base.method import Message
+from shoalfs.fs.data.pending_writes import NOTHING, Held
+from shoalfs.fs.meta.new_file import Attempt, NewFile, is_final
+from shoalfs.mds import messages as m
 
 STEPS_MS: Final = 50  # steps and closed files of this time are sent together, unless a batch is full sooner
 STEPS_MAX: Final = 2_048  # of one mount; beyond, calls go to the leader, and wait for the list first

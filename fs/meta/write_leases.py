@@ -7,14 +7,14 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import WRITE_BACK_TTLS
 from shoalfs.fs.meta.lease_table import LeaseCache
 from shoalfs.fs.meta.local_create import LocalCreates
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.partners import Partners
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import WRITE_BACK_TTLS
 from shoalfs.transport.rpc.service import Call
 
 

@@ -11,7 +11,8 @@ import sysconfig
 from pathlib import Path
 
 MODULE = "_fuse_shim"
-SOURCES = tuple(sorted(Path(__file__).parent.glob("*.c")))
+FOLDER = Path(__file__).parent
+SOURCES = tuple(sorted(FOLDER.glob("*/*.c")))
 
 
 def compile_shim(directory: Path, extra: tuple[str, ...] = ()) -> Path:
@@ -23,9 +24,9 @@ def compile_shim(directory: Path, extra: tuple[str, ...] = ()) -> Path:
     target = directory / f"{MODULE}{sysconfig.get_config_var('EXT_SUFFIX')}"
     made = target.with_suffix(f".{os.getpid()}")
     flags = ["-O2", "-g", "-Wall", "-Wextra", "-fPIC", "-shared", "-fvisibility=hidden", "-std=c11", *extra]
-    include = f"-I{sysconfig.get_path('include')}"
+    include = [f"-I{sysconfig.get_path('include')}", f"-I{FOLDER}"]
     # libfuse must be a dependency of this library even where no symbol asks for it: RTLD_NEXT looks there.
-    command = ["gcc", *flags, include, *map(str, SOURCES), "-o", str(made), "-Wl,--no-as-needed"]
+    command = ["gcc", *flags, *include, *map(str, SOURCES), "-o", str(made), "-Wl,--no-as-needed"]
     subprocess.run([*command, *shlex.split(found.stdout), "-ldl"], check=True, capture_output=True, text=True)
     os.replace(made, target)
     return target

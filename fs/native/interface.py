@@ -5,9 +5,9 @@ from collections.abc import Callable, Sequence
 from mmap import mmap
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.native.read_interface import Reads
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.ids import InodeId
 
 Shown: TypeAlias = tuple[bytes, m.Inode, int, bool, bool]
 """An entry as the kernel is told of it: the name, the inode as programs here see it, the cookie, and whether the kernel
@@ -17,7 +17,7 @@ _NOTHING_SET = (None,) * 6
 
 
 class Made(NamedTuple):
-    """A file that the native extension made: the fields of `take_made` in `fs/native/made_handover.c`."""
+    """A file that the native extension made: the fields of `take_made` in `fs/native/create/made_handover.c`."""
 
     parent_node: int
     name: bytes

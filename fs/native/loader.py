@@ -9,8 +9,8 @@ import os
 import sys
 from typing import cast
 
+from shoalfs.base.errors import UserError
 from shoalfs.fs.native.interface import Shim
-from shoalfs.transport.base.errors import UserError
 
 WITHOUT = "SHOAL_WITHOUT_NATIVE"
 LOST = "locks hold on this machine only; no fallocate, holes, clones, O_TMPFILE"

@@ -8,9 +8,9 @@ import enum
 import struct
 from typing import Final, NamedTuple
 
+from shoalfs.base.errors import BadMessage
+from shoalfs.base.limits import NAME_BYTES_MAX
 from shoalfs.mds.messages import FsStat, Inode
-from shoalfs.transport.base.errors import BadMessage
-from shoalfs.transport.base.limits import NAME_BYTES_MAX
 
 SECTOR_BYTES: Final = 512
 BLOCK_SIZE_BYTES: Final = 64 * 1024  # st_blksize: what stdio and cp read and write at a time

@@ -24,15 +24,15 @@ from typing import Final
 import msgspec
 import trio
 
+from shoalfs.base.errors import NotAllowed, ShoalError, UnknownMethod
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import READS_NOTED_MAX
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.native.interface import Shown
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import NotAllowed, ShoalError, UnknownMethod
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import READS_NOTED_MAX
 
 log = logging.getLogger("shoal.fs.access_times")
 

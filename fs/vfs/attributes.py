@@ -1,5 +1,7 @@
 """The attributes of files as programs on this mount see them: committed ones, with uncommitted writes applied."""
 
+from shoalfs.base.ids import InodeId
+from shoalfs.base.method import Message
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.metadata_cache import MetadataCache
@@ -7,8 +9,6 @@ from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.vfs.access_times import AccessTimes
 from shoalfs.fs.vfs.deferred_close import DeferredCloses
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.method import Message
 
 
 class Attributes:

@@ -12,6 +12,8 @@ from typing import TypeVar
 
 import trio
 
+from shoalfs.base.errors import PeerUnreachable, SessionGone, ShoalError
+from shoalfs.base.limits import DIAL_TIMEOUT_MS
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.local_reads import LocalReads
 from shoalfs.fs.base.interfaces import Chunks, Kernel
@@ -21,8 +23,6 @@ from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.mds.client.ledger import Ledger
 from shoalfs.mds.client.session import MdsClient, PreviousSession, open_session
 from shoalfs.mds.messages import CLIENT, INVALIDATE, LIST_WRITTEN, WRITE_BACK, InodeList
-from shoalfs.transport.base.errors import PeerUnreachable, SessionGone, ShoalError
-from shoalfs.transport.base.limits import DIAL_TIMEOUT_MS
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc import connection as rpc
 from shoalfs.transport.rpc.client_pool import open_network

@@ -30,6 +30,9 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.errors import ChunkNotReserved, LayoutConflict, PosixError, ShoalError, StaleReceipt
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import CHANGES_TOGETHER_MAX, CLOSE_MS, CLOSED_BYTES_MAX, MIB
 from shoalfs.fs.base.gather import all_of, settle_all
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.committer import WholeFile
@@ -38,9 +41,6 @@ from shoalfs.fs.data.pending_writes import Held
 from shoalfs.fs.meta.local_create import LocalCreates
 from shoalfs.fs.meta.step_list import STEPS_MS
 from shoalfs.mds.messages import Created
-from shoalfs.transport.base.errors import ChunkNotReserved, LayoutConflict, PosixError, ShoalError, StaleReceipt
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import CHANGES_TOGETHER_MAX, CLOSE_MS, CLOSED_BYTES_MAX, MIB
 
 CLOSED_FILES_MAX: Final = 256  # of one mount, closed and not committed; further closes wait for the commit
 CLOSED_WAITING_BYTES_MAX: Final = 16 * MIB  # likewise; chunkservers with two cores store it in some tenths of a second

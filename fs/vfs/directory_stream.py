@@ -7,7 +7,7 @@ and the kernel caches those that it gets. So callers that pass an entry on must 
 
 A directory of one page is listed again from memory while it and all its entries are leased and its names are unchanged:
 rm(1) lists each directory twice, and Python's imports and `git status` list the same ones again and again. The root
-of the mount is not, because commands list it to learn whether the mount reaches the leader (`fs/admin/mountpoint.py`).
+of the mount is not, because commands list it to learn whether the mount reaches the leader (`host/mountpoint.py`).
 """
 
 from bisect import bisect_right
@@ -19,12 +19,12 @@ from typing import Final, NamedTuple
 
 import trio
 
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import READDIR_ENTRIES_MAX
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import READDIR_ENTRIES_MAX
 
 _AHEAD_MAX: Final = 16  # pages that are being fetched ahead at a time
 _KEPT_MAX: Final = 32_768  # entries of whole listings, about 100 bytes each; a directory counts as one more

@@ -19,10 +19,10 @@ from typing import Protocol
 import msgspec
 import trio
 
+from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.mds.messages import LOCK_END, Lock, LockKind
-from shoalfs.transport.base.errors import PosixError, ShoalError
-from shoalfs.transport.base.ids import InodeId
 
 log = logging.getLogger("shoal.fs.file_locks")
 

@@ -4,10 +4,10 @@ import errno
 import os
 from collections.abc import Awaitable, Callable
 
+from shoalfs.base.errors import LayoutConflict, PosixError
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.open_handles import FileHandle, OpenHandles
 from shoalfs.mds.messages import Allocate, AllocateMode, CloneRange, FsStat, Inode
-from shoalfs.transport.base.errors import LayoutConflict, PosixError
-from shoalfs.transport.base.ids import InodeId
 
 _HOLE = AllocateMode.PUNCH_HOLE | AllocateMode.ZERO_RANGE
 _KNOWN = _HOLE | AllocateMode.KEEP_SIZE

@@ -9,8 +9,8 @@ from dataclasses import replace
 from itertools import count
 from typing import Final
 
+from shoalfs.base.buffers import Buffer
 from shoalfs.fs.meta.open_handles import OpenHandles
-from shoalfs.transport.base.buffers import Buffer
 
 _FIRST: Final = 1 << 62  # first number of handles that exist for one write only; other handles never get so far
 

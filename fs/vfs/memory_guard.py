@@ -12,10 +12,10 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.limits import MIB
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.metadata_cache import MetadataCache
-from shoalfs.transport.base.limits import MIB
-from shoalfs.transport.process import heap
+from shoalfs.process import heap
 
 log = logging.getLogger("shoal.fs.memory")
 

@@ -8,12 +8,12 @@ links, `..`, names that do not exist.
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import FETCH_BATCH_MAX
 from shoalfs.fs.meta.lease_table import Name
 from shoalfs.fs.meta.lookup_many import lookup_many
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import FETCH_BATCH_MAX
 
 
 class NamedFile(NamedTuple):

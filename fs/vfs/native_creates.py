@@ -1,4 +1,5 @@
-"""NativeCreates: lets the native extension create files in some directories (`fs/native/makes.h`), and takes them over.
+"""NativeCreates: lets the native extension create files in some directories (`fs/native/create/makes.h`), and takes
+them over.
 
 In a directory under a write lease of this mount, programs create, write and close files without any Python code. The
 mount takes over such files CLOSE_MS after their close, many at a time. Each becomes a step, if it can
@@ -18,6 +19,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import CLOSE_MS, NEW_FILE_MS
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.metadata_cache import MetadataCache
@@ -27,9 +31,6 @@ from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import Creates, Made
 from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.fs.vfs.page_versions import PageVersions
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import CLOSE_MS, NEW_FILE_MS
 
 if TYPE_CHECKING:
     from shoalfs.mds import messages as m
@@ -40,7 +41,7 @@ _TICK_S: Final = CLOSE_MS / 1000
 _OPEN_NS: Final = NEW_FILE_MS * 1_000_000 // 2  # a file of this age is taken over even if it is open
 _NUMBERS: Final = 1_024  # inode numbers that are given at a time
 _NUMBERS_LEFT: Final = 256  # if fewer are left, more are given
-_GRANTS_MAX: Final = 320  # as in `fs/native/granted.c`
+_GRANTS_MAX: Final = 320  # as in `fs/native/create/granted.c`
 _OWNER_MAKES: Final = stat.S_IWUSR | stat.S_IXUSR
 _ENTRIES_MAX: Final = 262_144  # of a directory, when the native extension begins to create files in it
 _NO_USER: Final = 0xFFFF_FFFF  # (uid_t) -1, which means "no change" to chown(2): no user has it

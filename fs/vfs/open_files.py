@@ -16,6 +16,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import NamedTuple
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.data.file_table import FileTable
@@ -30,9 +33,6 @@ from shoalfs.fs.vfs.deferred_close import DeferredCloses
 from shoalfs.fs.vfs.page_versions import PageVersions
 from shoalfs.fs.vfs.scan_prefetch import ScanPrefetch
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import PosixError, ShoalError
-from shoalfs.transport.base.ids import InodeId
 
 log = logging.getLogger("shoal.fs.open_files")
 

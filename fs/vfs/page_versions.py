@@ -8,8 +8,8 @@ pages current; a commit of another client in between does not.
 from collections import OrderedDict
 from collections.abc import Callable
 
+from shoalfs.base.ids import InodeId
 from shoalfs.mds.messages import Inode
-from shoalfs.transport.base.ids import InodeId
 
 _ENTRIES_MAX = 262_144  # about 30 MiB; inodes beyond are only read again
 

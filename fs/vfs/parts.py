@@ -7,6 +7,8 @@ import logging
 
 import trio
 
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.limits import SCAN_CHUNK_BYTES_MAX
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.directory_leases import DirectoryLeases
@@ -22,8 +24,6 @@ from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.fs.vfs.page_versions import PageVersions
 from shoalfs.fs.vfs.scan_prefetch import ScanPrefetch
 from shoalfs.fs.vfs.vfs import Vfs
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.limits import SCAN_CHUNK_BYTES_MAX
 
 log = logging.getLogger("shoal.fs.parts")
 

@@ -1,8 +1,8 @@
 """RepeatedAnswers: lets the native extension repeat what the kernel was told of a name or an inode.
 
 A kernel before Linux 6.16 may cache no names (`fs/fuse/kernel_cache.py`), so it looks up each part of a path at each
-use. What it could cache otherwise, the native extension caches in its place (`fs/native/names.h`). It is withdrawn
-before this mount would answer differently:
+use. What it could cache otherwise, the native extension caches in its place (`fs/native/cache/names.h`). It is
+withdrawn before this mount would answer differently:
 
 * `fs/meta/lease_table.py` withdraws names and inodes in the step in which it drops or replaces them, and therefore
   before a recall is acknowledged;
@@ -12,12 +12,12 @@ before this mount would answer differently:
 * `fs/vfs/access_times.py` withdraws a file when it shows a new access time.
 """
 
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import Shown
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.mds.messages import Inode
-from shoalfs.transport.base.ids import InodeId
 
 
 class RepeatedAnswers:

@@ -27,13 +27,13 @@ from typing import Final, Protocol
 
 import trio
 
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import ChunkId, InodeId
+from shoalfs.base.limits import FETCH_BATCH_MAX, GET_MANY_CHUNK_BYTES_MAX, MIB, SCAN_CHUNK_BYTES_MAX
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.metadata_cache import FetchedFile, MetadataCache
 from shoalfs.fs.vfs.named_files import NamedFile, find_files
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.ids import ChunkId, InodeId
-from shoalfs.transport.base.limits import FETCH_BATCH_MAX, GET_MANY_CHUNK_BYTES_MAX, MIB, SCAN_CHUNK_BYTES_MAX
 
 SCAN_BYTES_MAX: Final = 64 * MIB  # small files of one mount that were fetched before a program opened them
 SCAN_FILES_MAX: Final = 131_072  # files whose numbers are remembered for this; as many as the leader leases

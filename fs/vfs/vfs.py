@@ -2,7 +2,7 @@
 
 Each FUSE handler translates to one method of Vfs, its ``files`` or its ``attributes``; tests call the same methods.
 Names are bytes, inodes are :class:`~shoalfs.mds.messages.Inode` values, failures are
-:class:`~shoalfs.transport.base.errors.ShoalError`.
+:class:`~shoalfs.base.errors.ShoalError`.
 
 Cancelled: every method leaves the mount usable; a mutation may or may not have been applied.
 """
@@ -11,6 +11,8 @@ import errno
 import os
 from collections.abc import Iterable
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.listings_in_flight import ListingsInFlight
@@ -23,8 +25,6 @@ from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
 from shoalfs.fs.vfs.scan_prefetch import ScanPrefetch
 from shoalfs.fs.vfs.xattrs import Xattrs
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
 
 
 class Vfs:

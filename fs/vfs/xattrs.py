@@ -4,10 +4,10 @@ import errno
 import struct
 from collections.abc import Callable
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import InodeId
 
 _NAMESPACES = (b"user.", b"trusted.", b"security.")
 _LIST = struct.Struct("<I" + 3 * "HHI")
@@ -18,7 +18,7 @@ _LAYOUT = b"trusted.shoal."  # attributes that the metadata service derives from
 
 def _may_be_absent(name: bytes) -> bool:
     """Whether an inode without attributes results in ENODATA: the metadata service has other errors for invalid names.
-    fs/native/bare.c has the same rule."""
+    fs/native/cache/bare.c has the same rule."""
     return name.startswith(_NAMESPACES) and not name.startswith(_LAYOUT) and not name.endswith(b".")
 
 

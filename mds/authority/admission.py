@@ -8,9 +8,9 @@ from collections.abc import Collection
 
 import msgspec
 
+from shoalfs.base.certificate import RIGHTS, SERVER_ROLES
+from shoalfs.base.errors import NotAllowed
 from shoalfs.mds.messages.roster import Machine, Roster, check_address, check_name, digest_of, token_id
-from shoalfs.transport.base.certificate import RIGHTS, SERVER_ROLES
-from shoalfs.transport.base.errors import NotAllowed
 
 _MAKE_ANOTHER = "make another with `shoal cluster token create`"
 _JOIN_AGAIN = "run `shoal cluster leave`, then join again"

@@ -8,13 +8,13 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
+from shoalfs.base.errors import NotLeader, Overloaded, PeerUnreachable
 from shoalfs.mds.authority.enrolment_service import EnrolmentService
 from shoalfs.mds.authority.roster_service import RosterService
 from shoalfs.mds.raft.node import RaftNode
 from shoalfs.mds.store.txn import Store
-from shoalfs.transport.base.errors import NotLeader, Overloaded, PeerUnreachable
+from shoalfs.process.machine_files import MachineFiles
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.process.machine_files import MachineFiles
 from shoalfs.transport.rpc.service import Service
 from shoalfs.transport.wire.session import Hello
 

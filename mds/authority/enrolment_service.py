@@ -15,6 +15,9 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.errors import NotAllowed, Overloaded, UserError
+from shoalfs.base.method import AnyMethod, Nothing
+from shoalfs.base.metrics.families import Family
 from shoalfs.mds.authority import admission
 from shoalfs.mds.client.enrolment import ANSWER_MS, enrolment_address, host_of
 from shoalfs.mds.client.roster import RosterClient, open_roster, read_roster
@@ -32,14 +35,11 @@ from shoalfs.mds.messages.roster import (
     Roster,
     Token,
 )
-from shoalfs.transport.base.errors import NotAllowed, Overloaded, UserError
-from shoalfs.transport.base.method import AnyMethod, Nothing
+from shoalfs.process.machine_files import MachineFiles
 from shoalfs.transport.carriers import signing
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tcp import TcpCarrier
 from shoalfs.transport.carriers.tls import TlsContexts, TlsPaths
-from shoalfs.transport.metrics.families import Family
-from shoalfs.transport.process.machine_files import MachineFiles
 from shoalfs.transport.rpc.server import Connection, serve
 from shoalfs.transport.rpc.service import Call, Service
 from shoalfs.transport.wire.session import Hello

@@ -7,6 +7,8 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.errors import DamagedRecord
+from shoalfs.base.method import Nothing
 from shoalfs.mds.messages.roster import (
     GET_REVOKED,
     GET_ROSTER,
@@ -17,8 +19,6 @@ from shoalfs.mds.messages.roster import (
 )
 from shoalfs.mds.model.access import roster
 from shoalfs.mds.store.txn import Store
-from shoalfs.transport.base.errors import DamagedRecord
-from shoalfs.transport.base.method import Nothing
 from shoalfs.transport.rpc.service import Call, Service
 
 log: Final = logging.getLogger("shoal.mds.authority")

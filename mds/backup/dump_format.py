@@ -24,14 +24,14 @@ from typing import Any, Final, TypeVar
 import msgspec
 import xxhash
 
+from shoalfs.base.errors import DamagedRecord, UserError
+from shoalfs.base.method import Message
 from shoalfs.mds.messages import Extent, Inode, PlacementGroup, Pool, Quota, Target, Upkeep, Usage
 from shoalfs.mds.messages.grants import GrantPolicy, Grants
 from shoalfs.mds.model.store_format import FORMAT_VERSION, load_applied
 from shoalfs.mds.raft.incarnations import restored_ns
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.errors import DamagedRecord, UserError
-from shoalfs.transport.base.method import Message
 
 VERSION: Final = 1
 LINE_BYTES_MAX: Final = 1 << 20

@@ -16,11 +16,11 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.errors import BadMessage, DamagedRecord, Overloaded, PosixError, StorageFailed
+from shoalfs.base.limits import DUMP_PIECE_BYTES
 from shoalfs.mds.backup import dump_file
 from shoalfs.mds.messages import OPEN_DUMP, READ_DUMP, DumpOffer, DumpPiece, OpenDump, ReadDump
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.errors import BadMessage, DamagedRecord, Overloaded, PosixError, StorageFailed
-from shoalfs.transport.base.limits import DUMP_PIECE_BYTES
 from shoalfs.transport.rpc.service import Call, Service
 
 DUMP_LEASE_MS: Final = 60_000  # a dump is removed if no client reads from it for this long

@@ -2,7 +2,7 @@
 
 Each node that is configured for it writes its own, of what it has applied, so a backup does not depend on the leader.
 The order: write a temporary file, sync it, rename it, sync the directory, and only then remove the oldest backup. A
-crash leaves an incomplete file, which the next backup removes (`transport/process/new_file.py`), and never fewer
+crash leaves an incomplete file, which the next backup removes (`process/new_file.py`), and never fewer
 complete backups than are to be kept. If a backup fails, the node logs that, tries again at the next time, and goes on.
 """
 
@@ -17,12 +17,12 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.errors import DamagedRecord, StorageFailed
+from shoalfs.base.limits import BACKUP_INTERVAL_MS_DEFAULT, BACKUPS_KEPT_DEFAULT
 from shoalfs.mds.backup import dump_file
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.errors import DamagedRecord, StorageFailed
-from shoalfs.transport.base.limits import BACKUP_INTERVAL_MS_DEFAULT, BACKUPS_KEPT_DEFAULT
-from shoalfs.transport.process.new_file import new_file
+from shoalfs.process.new_file import new_file
 
 log: Final = logging.getLogger("shoal.mds.backup")
 _PART_OF_0_1: Final = "backup.part"  # what a crash of release 0.1 left

@@ -28,6 +28,8 @@ from typing import BinaryIO, Final
 
 import msgspec
 
+from shoalfs.base.errors import UserError
+from shoalfs.base.ids import CHUNK_SEQUENCE_MAX
 from shoalfs.mds.backup import dump_format
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages.membership import Members
@@ -41,9 +43,7 @@ from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.records import Applied
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import UserError
-from shoalfs.transport.base.ids import CHUNK_SEQUENCE_MAX
-from shoalfs.transport.process.new_file import sync_directory
+from shoalfs.process.new_file import sync_directory
 
 LOADING: Final = "loading"
 _ROWS_PER_TRANSACTION: Final = 5_000

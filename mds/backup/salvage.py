@@ -28,6 +28,9 @@ from typing import BinaryIO, Final
 
 import msgspec
 
+from shoalfs.base.errors import UserError
+from shoalfs.base.ids import ROOT_INODE, ChunkId, InodeId, PgId, PoolId, TargetId, chunk_pg, chunk_sequence
+from shoalfs.base.limits import CHUNK_BYTES_MAX, FILE_SIZE_BYTES_MAX, LOST_FOUND
 from shoalfs.mds.backup import salvage_fragments
 from shoalfs.mds.backup.restore import LOADING, SKIPPED, SKIPPED_EPOCHS
 from shoalfs.mds.backup.salvage_fragments import Fragmented, FragmentLine, Piece, Pieces
@@ -44,10 +47,7 @@ from shoalfs.mds.store import keys
 from shoalfs.mds.store.bounds import UNBOUNDED
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import UserError
-from shoalfs.transport.base.ids import ROOT_INODE, ChunkId, InodeId, PgId, PoolId, TargetId, chunk_pg, chunk_sequence
-from shoalfs.transport.base.limits import CHUNK_BYTES_MAX, FILE_SIZE_BYTES_MAX, LOST_FOUND
-from shoalfs.transport.process.new_file import sync_directory
+from shoalfs.process.new_file import sync_directory
 
 _VERSION: Final = 1
 _LINE_BYTES_MAX: Final = 4096

@@ -17,11 +17,11 @@ from typing import NamedTuple
 
 import msgspec
 
+from shoalfs.base.fragments import Fragment
+from shoalfs.base.ids import ChunkId, InodeId, PgId, PoolId, TargetId, chunk_pg
 from shoalfs.mds.backup.restore import SKIPPED_EPOCHS
 from shoalfs.mds.cluster.pools import usual_min_ack
 from shoalfs.mds.messages import Extent, PlacementGroup, Pool
-from shoalfs.transport.base.fragments import Fragment
-from shoalfs.transport.base.ids import ChunkId, InodeId, PgId, PoolId, TargetId, chunk_pg
 
 
 class FragmentLine(msgspec.Struct, frozen=True):

@@ -2,14 +2,14 @@
 
 from collections.abc import Iterator
 
+from shoalfs.base.errors import DamagedRecord
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.mds.check.findings import Findings
 from shoalfs.mds.messages import Inode
 from shoalfs.mds.messages.grants import PERMIT_KEY_BYTES, GrantPolicy
 from shoalfs.mds.model.access import realm
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.errors import DamagedRecord
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
 
 
 def check_realm(txn: ReadTxn, inode: Inode, parents: list[InodeId], findings: Findings) -> None:

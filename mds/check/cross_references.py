@@ -13,13 +13,13 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
+from shoalfs.base.ids import ChunkId, InodeId, SessionId, chunk_sequence
 from shoalfs.mds.check import usage
 from shoalfs.mds.check.access import check_grants
 from shoalfs.mds.check.external_sort import Buckets, Ranges
 from shoalfs.mds.check.findings import TICK_ROWS, Findings, NewFile
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.ids import ChunkId, InodeId, SessionId, chunk_sequence
 
 _NONE: Final = InodeId(0)  # for findings that belong to no inode
 _CHUNKS_PER_RANGE = 100_000

@@ -14,11 +14,11 @@ from typing import Final
 
 import lmdb
 
+from shoalfs.base.errors import StorageFailed
 from shoalfs.mds.store import long_values
 from shoalfs.mds.store.lmdb_store import open_beside
 from shoalfs.mds.store.row_checksum import unseal
 from shoalfs.mds.store.undo_log import Before, UndoReader
-from shoalfs.transport.base.errors import StorageFailed
 
 _ABSENT: Final = b"-"  # in the scratch file: there was no such row
 _PRESENT: Final = b"+"  # in front of its value

@@ -7,12 +7,12 @@ inodes, and for those of the directories above them. Memory is proportional to t
 from collections.abc import Generator, Iterator, Sequence
 from typing import Final
 
+from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.base.limits import LISTING_BYTES_MAX
 from shoalfs.mds.check.findings import TICK_ROWS, Findings
 from shoalfs.mds.messages import FoundPaths, Inode
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
-from shoalfs.transport.base.limits import LISTING_BYTES_MAX
 
 _DEPTH_MAX: Final = 4096
 _ROW_BYTES: Final = 16  # of a path in a page, at most, besides its characters

@@ -4,12 +4,12 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from typing import IO, Final, TypeVar
 
+from shoalfs.base.errors import DamagedRecord
+from shoalfs.base.ids import InodeId
+from shoalfs.base.method import Message
 from shoalfs.mds.messages import Finding
 from shoalfs.mds.store.records import Codec
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.errors import DamagedRecord
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.method import Message
 
 T = TypeVar("T", bound=Message)
 

@@ -14,6 +14,9 @@ from collections.abc import Generator, Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from shoalfs.base.errors import DamagedRecord, PosixError
+from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.base.limits import CONTROL_BYTES_MAX
 from shoalfs.mds.check import access, cross_references
 from shoalfs.mds.check.external_sort import Buckets, Ranges
 from shoalfs.mds.check.findings import TICK_ROWS, Findings, NewFile
@@ -22,9 +25,6 @@ from shoalfs.mds.model import acl
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.records import Dentry
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.errors import DamagedRecord, PosixError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
-from shoalfs.transport.base.limits import CONTROL_BYTES_MAX
 
 _LISTED_BYTES_MAX = CONTROL_BYTES_MAX // 2  # for extents in one page; the findings have the other half
 _EXTENT_BYTES: Final = 80  # of an extent, at most, encoded with its inode and without its fragments

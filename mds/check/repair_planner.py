@@ -21,14 +21,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
+from shoalfs.base.errors import BadMessage, DamagedRecord
+from shoalfs.base.limits import MEND_ROWS_MAX, PLANS_MAX
 from shoalfs.mds.check import repair_inodes, repair_rows, repair_usage
 from shoalfs.mds.check.repair_view import Change, Unread, View, unrepaired
 from shoalfs.mds.messages import Finding, Mend, MendPlans, Plan, PlanMend
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.errors import BadMessage, DamagedRecord
-from shoalfs.transport.base.limits import MEND_ROWS_MAX, PLANS_MAX
 
 
 @dataclass(frozen=True, slots=True)

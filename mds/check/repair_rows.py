@@ -1,9 +1,9 @@
 """Repairs of rows that belong to no single inode: chunks, garbage, sessions, counters. Pure."""
 
+from shoalfs.base.ids import ChunkId, SessionId
 from shoalfs.mds.check.repair_view import Change, View, gone, unrepaired
 from shoalfs.mds.messages import Finding
 from shoalfs.mds.store import keys, records
-from shoalfs.transport.base.ids import ChunkId, SessionId
 
 
 def chunk_use(view: View, finding: Finding) -> Change:

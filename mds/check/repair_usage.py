@@ -2,11 +2,11 @@
 
 from collections import Counter
 
+from shoalfs.base.ids import InodeId
 from shoalfs.mds.check.repair_view import Change, View, gone
 from shoalfs.mds.messages import Account, AccountKind, Finding, Usage
 from shoalfs.mds.model import usage
 from shoalfs.mds.store import keys, records
-from shoalfs.transport.base.ids import InodeId
 
 
 def links(view: View, finding: Finding) -> Change:

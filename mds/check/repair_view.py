@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.mds.check import cross_references
 from shoalfs.mds.check.findings import TICK_ROWS, Findings
 from shoalfs.mds.check.usage import shares
@@ -19,7 +20,6 @@ from shoalfs.mds.messages import Account, Extent, Inode, Usage
 from shoalfs.mds.model.usage import ZERO, Shifts, Sums, added
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.ids import ChunkId, InodeId
 
 
 @dataclass(slots=True)

@@ -11,13 +11,13 @@ and neither does any operation, not even the move of a tree. So it stays right w
 from collections.abc import Generator, Iterator
 from typing import Final
 
+from shoalfs.base.ids import InodeId
 from shoalfs.mds.check.external_sort import Buckets, Ranges
 from shoalfs.mds.check.findings import TICK_ROWS, Findings, NewFile
 from shoalfs.mds.messages import AccountKind, Inode
 from shoalfs.mds.model import usage
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.ids import InodeId
 
 _NONE: Final = InodeId(0)
 _DIRECTORIES_PER_RANGE = 100_000

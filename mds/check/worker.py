@@ -19,14 +19,14 @@ from typing import BinaryIO, Final
 
 import msgspec
 
+from shoalfs.base.errors import BadMessage, StorageFailed
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import CONTROL_BYTES_MAX
+from shoalfs.base.method import Message
 from shoalfs.mds.check import find_paths, namespace, repair_planner
 from shoalfs.mds.check.earlier_state import EarlierState, read_earlier
 from shoalfs.mds.messages import Finding, FoundPaths, MendPlans, NamespaceChecked, PlanMend
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.errors import BadMessage, StorageFailed
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import CONTROL_BYTES_MAX
-from shoalfs.transport.base.method import Message
 
 INSPECTION_STEP_MS: Final = 500  # it answers after this time, with an empty page if it has no result yet
 

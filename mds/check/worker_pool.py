@@ -23,6 +23,8 @@ from typing import Any, Final
 import msgspec
 import trio
 
+from shoalfs.base.errors import BadMessage, Overloaded, PosixError
+from shoalfs.base.limits import CONTROL_BYTES_MAX, INSPECTION_LEASE_MS, INSPECTIONS_MAX, PATHS_MAX
 from shoalfs.mds.check.worker import ERROR, LAST, LENGTH_BYTES, Task, framed
 from shoalfs.mds.messages import (
     FIND_PATHS,
@@ -43,8 +45,6 @@ from shoalfs.mds.messages import (
 from shoalfs.mds.store.keys import U64_MAX
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.undo_log import FILE_BYTES, UndoLog
-from shoalfs.transport.base.errors import BadMessage, Overloaded, PosixError
-from shoalfs.transport.base.limits import CONTROL_BYTES_MAX, INSPECTION_LEASE_MS, INSPECTIONS_MAX, PATHS_MAX
 from shoalfs.transport.rpc.service import Call, Service
 
 log: Final = logging.getLogger("shoal.mds.inspections")

@@ -2,8 +2,8 @@
 
 from typing import Final
 
+from shoalfs.base.ids import PgId
 from shoalfs.mds.messages import ClusterMap, TargetState
-from shoalfs.transport.base.ids import PgId
 
 _SERVING: Final = (TargetState.UP, TargetState.DRAINING, TargetState.SYNCING)
 

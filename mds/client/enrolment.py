@@ -8,6 +8,9 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
+from shoalfs.base.errors import DeadlineExceeded, NotAllowed, Overloaded, PeerUnreachable, UserError
+from shoalfs.base.limits import DIAL_TIMEOUT_MS
+from shoalfs.base.method import A, AnyMethod, Method, Nothing, Q
 from shoalfs.mds.client.roster import single_error
 from shoalfs.mds.messages import CLIENT, MDS
 from shoalfs.mds.messages.roster import (
@@ -22,14 +25,11 @@ from shoalfs.mds.messages.roster import (
     Enrolled,
     Proof,
 )
-from shoalfs.transport.base.errors import DeadlineExceeded, NotAllowed, Overloaded, PeerUnreachable, UserError
-from shoalfs.transport.base.limits import DIAL_TIMEOUT_MS
-from shoalfs.transport.base.method import A, AnyMethod, Method, Nothing, Q
+from shoalfs.process.machine_files import MachineFiles
 from shoalfs.transport.carriers import signing
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tcp import TcpCarrier, address_of, host_and_port
 from shoalfs.transport.carriers.tls import WithoutCertificate
-from shoalfs.transport.process.machine_files import MachineFiles
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
 

@@ -7,6 +7,9 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.base.errors import PosixError, from_wire
+from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
+from shoalfs.base.limits import READDIR_ENTRIES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages.grants import (
@@ -24,9 +27,6 @@ from shoalfs.mds.messages.grants import (
     MarkRealm,
     Withdraw,
 )
-from shoalfs.transport.base.errors import PosixError, from_wire
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId, SessionId
-from shoalfs.transport.base.limits import READDIR_ENTRIES_MAX
 
 _PASSES_MAX: Final = 10
 _Name = tuple[InodeId, bytes]

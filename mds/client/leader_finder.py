@@ -20,9 +20,9 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 import trio
 
+from shoalfs.base.errors import DeadlineExceeded, NotLeader, PeerUnreachable, Retry, ShoalError
+from shoalfs.base.method import Method
 from shoalfs.mds.messages.membership import WHO_LEADS, LeaderIs, WhoLeads
-from shoalfs.transport.base.errors import DeadlineExceeded, NotLeader, PeerUnreachable, Retry, ShoalError
-from shoalfs.transport.base.method import Method
 from shoalfs.transport.carriers.tcp import is_everywhere
 from shoalfs.transport.rpc.server import Reply
 

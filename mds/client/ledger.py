@@ -3,8 +3,8 @@
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
+from shoalfs.base.ids import SessionId
 from shoalfs.mds.messages import Command, Outcome
-from shoalfs.transport.base.ids import SessionId
 
 
 class Ledger(Protocol):

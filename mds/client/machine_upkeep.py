@@ -6,11 +6,11 @@ from typing import Any, Final
 
 import trio
 
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.method import Nothing
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages.roster import GET_REVOKED, REVOCATION_MS
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.method import Nothing
-from shoalfs.transport.process.machine_files import MachineFiles
+from shoalfs.process.machine_files import MachineFiles
 from shoalfs.transport.rpc.service import Service
 
 log: Final = logging.getLogger("shoal.mds.machine")
@@ -19,7 +19,7 @@ Serve = Callable[..., Awaitable[Any]]
 
 
 def with_upkeep(serve: Serve, files: MachineFiles | None) -> Serve:
-    """``serve`` (see transport/process/daemon.py), with the renewal of ``files`` beside it if there are any."""
+    """``serve`` (see process/daemon.py), with the renewal of ``files`` beside it if there are any."""
     if files is None:
         return serve
     from shoalfs.mds.client import renewal  # cryptography takes a tenth of a second to load

@@ -5,9 +5,9 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Final
 
+from shoalfs.base.ids import ChunkId, chunk_sequence
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import PermittedChunks
-from shoalfs.transport.base.ids import ChunkId, chunk_sequence
 
 PERMITS_KEPT_MAX: Final = 131_072  # 25 MiB. A read of a chunk whose permit was dropped fetches its extents again
 

@@ -5,11 +5,11 @@ from collections.abc import AsyncIterator
 
 import msgspec
 
+from shoalfs.base.errors import PosixError, from_wire
+from shoalfs.base.ids import SessionId
+from shoalfs.base.method import Message
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
-from shoalfs.transport.base.errors import PosixError, from_wire
-from shoalfs.transport.base.ids import SessionId
-from shoalfs.transport.base.method import Message
 
 
 class QuotaClient:

@@ -11,14 +11,14 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.errors import PeerUnreachable, ShoalError, UserError
 from shoalfs.mds.client import enrolment
 from shoalfs.mds.client.roster import single_error
 from shoalfs.mds.messages import CLIENT
-from shoalfs.transport.base.errors import PeerUnreachable, ShoalError, UserError
+from shoalfs.process.machine_files import MachineFiles
 from shoalfs.transport.carriers import signing
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tls import TlsPaths
-from shoalfs.transport.process.machine_files import MachineFiles
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
 

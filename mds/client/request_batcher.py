@@ -13,11 +13,11 @@ from typing import Final, NamedTuple, Protocol
 
 import trio
 
+from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.ids import SessionId
+from shoalfs.base.limits import COMMAND_BYTES_MAX, COMMAND_OVERHEAD_BYTES
+from shoalfs.base.method import Method
 from shoalfs.mds.messages import MUTATE, Command, Inode, Mutate, Mutated, Outcome
-from shoalfs.transport.base.errors import PosixError, ShoalError
-from shoalfs.transport.base.ids import SessionId
-from shoalfs.transport.base.limits import COMMAND_BYTES_MAX, COMMAND_OVERHEAD_BYTES
-from shoalfs.transport.base.method import Method
 from shoalfs.transport.rpc.server import Reply
 
 MUTATES_IN_FLIGHT_MAX: Final = 4  # requests of one client; mutations that come meanwhile share the next request

@@ -7,13 +7,13 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.base.errors import PosixError, ShoalError, leaves
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.method import Nothing
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.session import MdsClient, caches_nothing, open_session
 from shoalfs.mds.messages.roster import GET_ROSTER, KINDS, ROSTER_PREFIX, Machine, Record, Revocation, Roster
-from shoalfs.transport.base.errors import PosixError, ShoalError, leaves
-from shoalfs.transport.base.ids import ROOT_INODE
-from shoalfs.transport.base.method import Nothing
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello

@@ -22,6 +22,17 @@ from typing import Final, Protocol, TypeVar
 import msgspec
 import trio
 
+from shoalfs.base.errors import SessionGone, ShoalError, from_wire, wire_code
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.limits import (
+    CHANGES_TOGETHER_MAX,
+    INODE_RANGE_MAX,
+    LEASE_TTLS,
+    SESSION_RENEWALS_PER_TTL,
+    SESSION_TTL_MS,
+    SLOTS_PER_SESSION,
+)
+from shoalfs.base.method import Message, Method, Nothing
 from shoalfs.mds.client import map_updates
 from shoalfs.mds.client.leader_finder import PATIENCE_MS, LeaderFinder
 from shoalfs.mds.client.ledger import Ledger, NoLedger
@@ -58,17 +69,6 @@ from shoalfs.mds.messages import (
 )
 from shoalfs.mds.messages.grants import PermittedChunks
 from shoalfs.mds.raft.incarnations import SESSIONS_SKIPPED
-from shoalfs.transport.base.errors import SessionGone, ShoalError, from_wire, wire_code
-from shoalfs.transport.base.ids import InodeId, SessionId
-from shoalfs.transport.base.limits import (
-    CHANGES_TOGETHER_MAX,
-    INODE_RANGE_MAX,
-    LEASE_TTLS,
-    SESSION_RENEWALS_PER_TTL,
-    SESSION_TTL_MS,
-    SLOTS_PER_SESSION,
-)
-from shoalfs.transport.base.method import Message, Method, Nothing
 from shoalfs.transport.rpc.client_pool import Network
 from shoalfs.transport.rpc.server import Reply
 from shoalfs.transport.rpc.service import Call, Service

@@ -13,13 +13,13 @@ from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
+from shoalfs.base.ids import PgId, TargetId
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import GetMap, MapUpdate
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn, Txn
 from shoalfs.mds.store.write_batch import WriteBatch
-from shoalfs.transport.base.ids import PgId, TargetId
 
 _TARGET, _GROUP = b"TG"
 _OF_MAP: Final = frozenset(b"TGP")

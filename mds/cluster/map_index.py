@@ -14,11 +14,11 @@ from typing import TypeVar
 
 import msgspec
 
+from shoalfs.base.fragments import fragment_bytes, fragment_hash
+from shoalfs.base.ids import PG_MAX, ChunkId, PgId, PoolId, TargetId, chunk_pg
 from shoalfs.mds.cluster.placement import TAKES_NEW_DATA, Roster, coming, stuck
 from shoalfs.mds.messages import ClusterMap, PlacementGroup, Pool, StuckGroups, Target, TargetState
 from shoalfs.mds.store.records import ChunkUse
-from shoalfs.transport.base.fragments import fragment_bytes, fragment_hash
-from shoalfs.transport.base.ids import PG_MAX, ChunkId, PgId, PoolId, TargetId, chunk_pg
 
 K = TypeVar("K", bound=int)
 V = TypeVar("V")

@@ -6,11 +6,11 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.limits import CONTROL_BYTES_MAX
 from shoalfs.mds.messages import ClusterMap, PlacementGroup, Pool, Target, Upkeep
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.limits import CONTROL_BYTES_MAX
 
 MAP_BYTES_MAX: Final = CONTROL_BYTES_MAX // 2  # of a map in which one command may change all groups of a pool
 

@@ -20,10 +20,10 @@ from typing import Final
 import msgspec
 from xxhash import xxh3_64_intdigest
 
+from shoalfs.base.ids import PG_MAX, PgId, TargetId
 from shoalfs.mds.cluster import placement
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import PlacementGroup, Pool, Target
-from shoalfs.transport.base.ids import PG_MAX, PgId, TargetId
 
 SMALL_POOL_TARGETS_MAX: Final = 48
 DRAWN_TARGETS: Final = 8  # for each member of a group

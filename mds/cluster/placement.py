@@ -20,9 +20,9 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import PG_MAX, PgId, TargetId
 from shoalfs.mds.messages import ClusterMap, PlacementGroup, Pool, StuckGroups, Target, TargetState
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import PG_MAX, PgId, TargetId
 
 PGS_PER_TARGET: Final = 16  # groups that a target leads: enough to spread data, and its repair
 

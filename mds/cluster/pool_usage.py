@@ -3,11 +3,11 @@
 from itertools import islice
 from typing import Final
 
+from shoalfs.base.errors import BadMessage
+from shoalfs.base.ids import InodeId
 from shoalfs.mds.messages import ListPoolUsers, PoolUsers
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.errors import BadMessage
-from shoalfs.transport.base.ids import InodeId
 
 _PAGE: Final = 10_000  # inodes in one page: some tens of milliseconds
 

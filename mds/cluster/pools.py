@@ -3,9 +3,9 @@
 import errno
 from collections.abc import Iterable
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.limits import FRAGMENTS_MAX, REPLICAS_MAX
 from shoalfs.mds.messages import MEDIA, Pool
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.limits import FRAGMENTS_MAX, REPLICAS_MAX
 
 _NAME_CHARACTERS_MAX = 64
 _COST_CHARACTERS_MAX = 32

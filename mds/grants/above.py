@@ -9,13 +9,13 @@ import stat
 from contextlib import suppress
 from typing import Final
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.method import Message, Nothing
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants.reach import Reach
 from shoalfs.mds.model import dentry, permission
 from shoalfs.mds.model.inode import FIRST_COOKIE
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.method import Message, Nothing
 
 _MODE: Final = stat.S_IFDIR | 0o555
 

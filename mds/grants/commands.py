@@ -10,6 +10,9 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from shoalfs.base.errors import BadMessage, ChunkNotReserved, NotAllowed, ShoalError, wire_code
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.limits import SLOTS_PER_SESSION
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants import ids
 from shoalfs.mds.grants.reach import Reach
@@ -19,9 +22,6 @@ from shoalfs.mds.model.permission import READ, WRITE
 from shoalfs.mds.model.step import request_of
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.store import keys, records
-from shoalfs.transport.base.errors import BadMessage, ChunkNotReserved, NotAllowed, ShoalError, wire_code
-from shoalfs.transport.base.ids import InodeId, SessionId
-from shoalfs.transport.base.limits import SLOTS_PER_SESSION
 
 CHANGED: Final[dict[type, tuple[str, ...]]] = {
     **dict.fromkeys((m.OpenSession, m.EndSession, m.ReserveChunks, m.DiscardChunks, m.ReserveInodes, m.Steps), ()),

@@ -9,6 +9,10 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
+from shoalfs.base.errors import BadMessage, NotAllowed, SessionGone, ShoalError
+from shoalfs.base.ids import SessionId
+from shoalfs.base.limits import ENTRY_COMMANDS_MAX
+from shoalfs.base.method import AnyMethod
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants import commands, replies
 from shoalfs.mds.grants.reach import Narrowed, Reach
@@ -17,10 +21,6 @@ from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.model.access import grants
 from shoalfs.mds.ops.session.open_session import SESSIONS_MAX
 from shoalfs.mds.store.txn import ReadTxn, Store
-from shoalfs.transport.base.errors import BadMessage, NotAllowed, SessionGone, ShoalError
-from shoalfs.transport.base.ids import SessionId
-from shoalfs.transport.base.limits import ENTRY_COMMANDS_MAX
-from shoalfs.transport.base.method import AnyMethod
 from shoalfs.transport.rpc.service import Call, Done, Handler, Prompt, Service
 
 _NOTHING_PROPOSED: Final = m.Mutated(0, ())

@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterator
 
 from msgspec.structs import replace
 
+from shoalfs.base.errors import PosixError
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import NOBODY, Grant, IdRange
 from shoalfs.mds.model import acl, permission
 from shoalfs.mds.model.access.grants import last_stored
-from shoalfs.transport.base.errors import PosixError
 
 Ranges = tuple[IdRange, ...]
 

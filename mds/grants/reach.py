@@ -6,6 +6,8 @@ holds when a request is admitted still holds when it is applied.
 
 import errno
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants import ids
 from shoalfs.mds.messages.grants import Grant, Grants
@@ -14,8 +16,6 @@ from shoalfs.mds.model import permission
 from shoalfs.mds.model.access import realm
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import InodeId, SessionId
 
 
 class Narrowed:

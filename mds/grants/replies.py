@@ -10,6 +10,9 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from shoalfs.base import permit
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.method import AnyMethod
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants import ids
 from shoalfs.mds.grants.reach import Reach
@@ -17,9 +20,6 @@ from shoalfs.mds.messages.grants import Grant, PermittedChunks
 from shoalfs.mds.model.access.grants import load_policy
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.store import keys, records
-from shoalfs.transport.base import permit
-from shoalfs.transport.base.ids import InodeId, SessionId
-from shoalfs.transport.base.method import AnyMethod
 
 _WITH_PERMITS: Final = frozenset({m.GET_EXTENTS, m.FETCH_FILES})
 _LEASES: Final = ("leased", "write_leased")

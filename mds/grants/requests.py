@@ -11,6 +11,10 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import FETCH_BATCH_MAX, READS_NOTED_MAX
+from shoalfs.base.method import AnyMethod, Message
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants import above, ids
 from shoalfs.mds.grants.reach import Reach
@@ -18,10 +22,6 @@ from shoalfs.mds.messages.membership import WHO_LEADS
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.permission import READ, WRITE
 from shoalfs.mds.query.reads import LOOKUP_BATCH_MAX
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import FETCH_BATCH_MAX, READS_NOTED_MAX
-from shoalfs.transport.base.method import AnyMethod, Message
 
 _NO_INODE: Final = InodeId(0)
 

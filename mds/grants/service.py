@@ -14,6 +14,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import trio
 
+from shoalfs.base import certificate
+from shoalfs.base.errors import DamagedRecord, PosixError, ShoalError, from_wire
+from shoalfs.base.ids import SessionId
+from shoalfs.base.limits import LISTING_BYTES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants.guard import Guard
 from shoalfs.mds.grants.reach import Narrowed, Reach
@@ -39,10 +43,6 @@ from shoalfs.mds.model.access import grants, roster
 from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn, Store
-from shoalfs.transport.base import certificate
-from shoalfs.transport.base.errors import DamagedRecord, PosixError, ShoalError, from_wire
-from shoalfs.transport.base.ids import SessionId
-from shoalfs.transport.base.limits import LISTING_BYTES_MAX
 from shoalfs.transport.rpc.service import Call, Service
 
 if TYPE_CHECKING:

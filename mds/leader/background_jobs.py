@@ -12,14 +12,14 @@ from contextlib import closing
 import msgspec
 import trio
 
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import SessionId
+from shoalfs.base.method import Message
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import BackgroundPlan
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.raft.interfaces import ReplicatedLog
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.ids import SessionId
-from shoalfs.transport.base.method import Message
 
 log = logging.getLogger("shoal.mds.duties")
 

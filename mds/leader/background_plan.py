@@ -16,6 +16,9 @@ from typing import Final, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 
+from shoalfs.base.ids import ChunkId, InodeId
+from shoalfs.base.limits import TRASH_LIST_MAX
+from shoalfs.base.method import Message
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store, new_groups
 from shoalfs.mds.cluster.map_index import MapIndex
@@ -26,9 +29,6 @@ from shoalfs.mds.query import scans, trash
 from shoalfs.mds.redundancy import deletion_guard, map_planner, trash_reclaim
 from shoalfs.mds.redundancy.map_change import Change
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.ids import ChunkId, InodeId
-from shoalfs.transport.base.limits import TRASH_LIST_MAX
-from shoalfs.transport.base.method import Message
 
 TRASH_YIELD_MS: Final = 5_000  # pause between two steps of this purge
 COUNT_OPEN_MS: Final = 3_000  # a removed file that is open for so long counts again; unused leases end before

@@ -13,9 +13,9 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.base.errors import BadMessage, DamagedRecord, StorageFailed
 from shoalfs.mds.redundancy.used_chunks import Difference, Part, compare
 from shoalfs.mds.store.lmdb_store import LmdbView, open_beside
-from shoalfs.transport.base.errors import BadMessage, DamagedRecord, StorageFailed
 
 LENGTH_BYTES: Final = 4
 _NICENESS: Final = 5  # the service comes first

@@ -20,11 +20,11 @@ from typing import Final, NamedTuple
 import msgspec
 import trio
 
+from shoalfs.base.limits import CONTROL_BYTES_MAX
 from shoalfs.mds.leader.compare_worker import LENGTH_BYTES, framed
 from shoalfs.mds.leader.heartbeats import Compared
 from shoalfs.mds.redundancy.used_chunks import Difference, Part
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.limits import CONTROL_BYTES_MAX
 
 log: Final = logging.getLogger("shoal.mds.comparers")
 

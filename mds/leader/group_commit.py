@@ -16,19 +16,19 @@ from typing import Final, cast
 
 import trio
 
-from shoalfs.mds.messages import Command, Op, Outcome
-from shoalfs.mds.ops.log_entry import encode_entry
-from shoalfs.mds.raft.interfaces import ReplicatedLog
-from shoalfs.transport.base.errors import NotLeader, Overloaded, PosixError, ShoalError
-from shoalfs.transport.base.ids import SessionId
-from shoalfs.transport.base.limits import (
+from shoalfs.base.errors import NotLeader, Overloaded, PosixError, ShoalError
+from shoalfs.base.ids import SessionId
+from shoalfs.base.limits import (
     COMMAND_BYTES_MAX,
     COMMAND_OVERHEAD_BYTES,
     ENTRY_BYTES_MAX,
     ENTRY_COMMANDS_MAX,
     PROPOSALS_QUEUED_MAX,
 )
-from shoalfs.transport.base.versions import FIRST_VERSION
+from shoalfs.base.versions import FIRST_VERSION
+from shoalfs.mds.messages import Command, Op, Outcome
+from shoalfs.mds.ops.log_entry import encode_entry
+from shoalfs.mds.raft.interfaces import ReplicatedLog
 
 ENTRIES_IN_FLIGHT_MAX: Final = 2
 REGISTRATIONS_QUEUED_MAX: Final = 256  # answered in two seconds or so; a server that waits longer asks again

@@ -7,6 +7,10 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final, Protocol
 
+from shoalfs.base.errors import BadMessage
+from shoalfs.base.ids import ChunkId, TargetId, chunk_pg
+from shoalfs.base.limits import BAD_REPLICAS_MAX, COPIES_ORDERED_MAX, INVENTORY_HURRIED_MAX
+from shoalfs.base.method import Nothing
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.cluster.map_index import MapIndex
@@ -19,10 +23,6 @@ from shoalfs.mds.redundancy.inventory_pace import Pace, hurried_us_per_s, usual_
 from shoalfs.mds.redundancy.map_planner import is_whole
 from shoalfs.mds.redundancy.re_replication import Comparison
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.errors import BadMessage
-from shoalfs.transport.base.ids import ChunkId, TargetId, chunk_pg
-from shoalfs.transport.base.limits import BAD_REPLICAS_MAX, COPIES_ORDERED_MAX, INVENTORY_HURRIED_MAX
-from shoalfs.transport.base.method import Nothing
 
 COPIES_PER_REPLY_MAX: Final = 256  # for all targets of one server, so that its orders fit one message
 STRAYS_MAX: Final = 100_000  # that wait to be added to the garbage; the next sweep finds more

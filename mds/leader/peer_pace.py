@@ -9,7 +9,7 @@ A pause counts from when the peer sent its request. 0 leaves it to the peer. Pee
 
 from typing import Final
 
-from shoalfs.transport.base.limits import HEARTBEAT_MS, HEARTBEAT_MS_MAX, LEASE_TTLS, SESSION_RENEWALS_PER_TTL
+from shoalfs.base.limits import HEARTBEAT_MS, HEARTBEAT_MS_MAX, LEASE_TTLS, SESSION_RENEWALS_PER_TTL
 
 SLOT_MS: Final = 100
 FEW_PEERS_MAX: Final = 100  # of one kind; they are told nothing

@@ -20,6 +20,9 @@ from typing import Final
 import msgspec
 import trio
 
+from shoalfs.base.errors import DamagedRecord
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.method import Message
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.coherence import Coherence
@@ -27,9 +30,6 @@ from shoalfs.mds.model import quota, usage
 from shoalfs.mds.model.inode import is_id
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.errors import DamagedRecord
-from shoalfs.transport.base.ids import InodeId, SessionId
-from shoalfs.transport.base.method import Message
 
 # More than a mount's steps, pending files and closed bytes, in Python and in the native extension.
 TIGHT_BYTES: Final = quota.OVERDRAFT_BYTES // 2

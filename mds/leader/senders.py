@@ -12,12 +12,12 @@ from typing import Any, Final
 
 import msgspec
 
+from shoalfs.base import certificate
+from shoalfs.base.errors import BadMessage, NotAllowed, PosixError
+from shoalfs.base.limits import ENTRY_COMMANDS_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.roster import ROSTER_PREFIX
 from shoalfs.mds.ops.table import NEVER, OPERATIONS
-from shoalfs.transport.base import certificate
-from shoalfs.transport.base.errors import BadMessage, NotAllowed, PosixError
-from shoalfs.transport.base.limits import ENTRY_COMMANDS_MAX
 
 _ALLOWED: Final = {
     (role, in_session): frozenset(

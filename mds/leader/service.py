@@ -15,6 +15,11 @@ from typing import Any, Final, TypeVar
 import msgspec
 import trio
 
+from shoalfs.base.buffers import Payload
+from shoalfs.base.errors import NotAllowed, NotLeader, PosixError, SessionGone, ShoalError
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.limits import READS_NOTED_MAX
+from shoalfs.base.method import Method, Nothing
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store, pool_usage
 from shoalfs.mds.leader import peer_pace
@@ -36,11 +41,6 @@ from shoalfs.mds.raft.interfaces import ReplicatedLog
 from shoalfs.mds.redundancy.target_owners import check_registrations, check_reports
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.buffers import Payload
-from shoalfs.transport.base.errors import NotAllowed, NotLeader, PosixError, SessionGone, ShoalError
-from shoalfs.transport.base.ids import InodeId, SessionId
-from shoalfs.transport.base.limits import READS_NOTED_MAX
-from shoalfs.transport.base.method import Method, Nothing
 from shoalfs.transport.rpc.service import Call, Done, Prompt, Service
 
 Q = TypeVar("Q", bound=msgspec.Struct)

@@ -6,6 +6,15 @@ from typing import Final, TypeVar, cast
 
 import msgspec
 
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.limits import (
+    BACKGROUND_PERCENT_DEFAULT,
+    CONTROL_BYTES_MAX,
+    GARBAGE_GRACE_MS_DEFAULT,
+    REPAIR_BYTES_PER_S_DEFAULT,
+    SCRUB_BYTES_PER_S_DEFAULT,
+    SCRUB_PERIOD_MS_DEFAULT,
+)
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.cluster.map_cache import MapCache
 from shoalfs.mds.cluster.map_index import MapIndex
@@ -19,15 +28,6 @@ from shoalfs.mds.redundancy.re_replication import ReReplication
 from shoalfs.mds.redundancy.target_table import GarbageWindow, TargetTable
 from shoalfs.mds.redundancy.trash_reclaim import Tally
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.ids import InodeId, SessionId
-from shoalfs.transport.base.limits import (
-    BACKGROUND_PERCENT_DEFAULT,
-    CONTROL_BYTES_MAX,
-    GARBAGE_GRACE_MS_DEFAULT,
-    REPAIR_BYTES_PER_S_DEFAULT,
-    SCRUB_BYTES_PER_S_DEFAULT,
-    SCRUB_PERIOD_MS_DEFAULT,
-)
 
 CARRIED_BYTES_MAX: Final = CONTROL_BYTES_MAX // 2  # of the map's changes in the reply to a renewal
 

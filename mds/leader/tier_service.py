@@ -11,13 +11,13 @@ from typing import Final
 import msgspec
 import trio
 
+from shoalfs.base.errors import BadMessage, ShoalError, UnknownMethod
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.method import Nothing
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.query.change_feed import ChangeFeed
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.errors import BadMessage, ShoalError, UnknownMethod
-from shoalfs.transport.base.ids import InodeId, SessionId
-from shoalfs.transport.base.method import Nothing
 from shoalfs.transport.rpc.server import Connection
 from shoalfs.transport.rpc.service import Call, Service
 

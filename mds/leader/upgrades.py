@@ -12,6 +12,9 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.errors import NotAllowed, ShoalError
+from shoalfs.base.method import Nothing
+from shoalfs.base.versions import FEATURES, NEWEST_VERSION
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.messages.membership import GET_GROUP, GetGroup, Member
@@ -20,9 +23,6 @@ from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.state_machine import Machine
 from shoalfs.mds.raft.node import RaftNode
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.errors import NotAllowed, ShoalError
-from shoalfs.transport.base.method import Nothing
-from shoalfs.transport.base.versions import FEATURES, NEWEST_VERSION
 from shoalfs.transport.rpc.client_pool import Network
 from shoalfs.transport.rpc.service import Call, Service
 from shoalfs.transport.wire.session import Hello

@@ -30,6 +30,10 @@ from typing import Final
 import msgspec
 import trio
 
+from shoalfs.base.errors import NotLeader
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.limits import LEASES_PER_SESSION_MAX
+from shoalfs.base.method import Message
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.lease_table import Change, LeaseTable
 from shoalfs.mds.leases.recalls import Recalls
@@ -39,10 +43,6 @@ from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.mds.query.stored_replies import StoredFetchedMany, StoredFoundMany, StoredListing
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.errors import NotLeader
-from shoalfs.transport.base.ids import InodeId, SessionId
-from shoalfs.transport.base.limits import LEASES_PER_SESSION_MAX
-from shoalfs.transport.base.method import Message
 
 GRACE_QUESTION_TTLS: Final = 0.25  # of the TTL: in the grace period, a read waits this long for sessions' reports
 

@@ -37,9 +37,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
+from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds.leases import fair_share
 from shoalfs.mds.ops.write_set import Name, WriteSet
-from shoalfs.transport.base.ids import InodeId, SessionId
 
 T = TypeVar("T")
 

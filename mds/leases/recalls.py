@@ -18,13 +18,13 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.limits import RECALL_PATIENCE_TTLS, WRITE_BACK_ATTEMPT_TTLS
+from shoalfs.base.method import A, Method, Q
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.messages import INVALIDATE, WRITE_BACK, Invalidate, WriteBack
 from shoalfs.mds.ops.write_set import WriteSet
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.ids import InodeId, SessionId
-from shoalfs.transport.base.limits import RECALL_PATIENCE_TTLS, WRITE_BACK_ATTEMPT_TTLS
-from shoalfs.transport.base.method import A, Method, Q
 from shoalfs.transport.rpc.server import Connection
 
 RECALLED_PER_MESSAGE_MAX: Final = 4_096  # names and inodes in one invalidation, so that it fits a frame

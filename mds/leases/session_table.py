@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Final
 
-from shoalfs.transport.base.certificate import is_proof
-from shoalfs.transport.base.ids import InodeId, SessionId
+from shoalfs.base.certificate import is_proof
+from shoalfs.base.ids import InodeId, SessionId
 
 OPENS_PER_SESSION_MAX: Final = 1_000_000  # inodes that one session may have open; ENFILE beyond
 

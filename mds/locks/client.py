@@ -13,6 +13,9 @@ from typing import Final, Protocol, TypeVar
 import msgspec
 import trio
 
+from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.method import Method
 from shoalfs.mds.locks.table import LockTable
 from shoalfs.mds.messages import (
     CANCEL_LOCK,
@@ -28,9 +31,6 @@ from shoalfs.mds.messages import (
     SetLock,
     TellLocks,
 )
-from shoalfs.transport.base.errors import PosixError, ShoalError
-from shoalfs.transport.base.ids import InodeId, SessionId
-from shoalfs.transport.base.method import Method
 from shoalfs.transport.rpc.server import Reply
 
 LOCK_GRACE_RETRY_MS: Final = 200  # pause between attempts while a new leader does not know all locks yet

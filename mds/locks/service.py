@@ -15,13 +15,13 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.errors import BadMessage, PosixError, SessionGone
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.limits import LOCK_PARK_MS
+from shoalfs.base.method import Nothing
 from shoalfs.mds import messages as m
 from shoalfs.mds.locks.table import LockTable, Refusal, Wait, restored
 from shoalfs.mds.locks.turns import Turns
-from shoalfs.transport.base.errors import BadMessage, PosixError, SessionGone
-from shoalfs.transport.base.ids import InodeId, SessionId
-from shoalfs.transport.base.limits import LOCK_PARK_MS
-from shoalfs.transport.base.method import Nothing
 from shoalfs.transport.rpc.service import Call, Service
 
 LOCKS_PER_SESSION_MAX: Final = 16_384  # one message reclaims them all from a new leader; ENOLCK beyond

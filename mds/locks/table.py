@@ -12,8 +12,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple, TypeAlias
 
+from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds.messages import Lock, LockKind
-from shoalfs.transport.base.ids import InodeId, SessionId
 
 Owner: TypeAlias = tuple[SessionId, int]
 _Place: TypeAlias = tuple[InodeId, bool]  # (inode, of flock)

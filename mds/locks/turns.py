@@ -8,7 +8,7 @@ than others that wanted one waits before it takes the next such lock, and the ot
 from collections import Counter, deque
 from typing import Final, NamedTuple
 
-from shoalfs.transport.base.ids import InodeId, SessionId
+from shoalfs.base.ids import InodeId, SessionId
 
 LOCK_TURNS_MS: Final = 2_000  # how long a turn counts with a lock file that is removed and created again
 LOCK_TURN_PAUSE_MS: Final = 10  # for each turn more than others had; others learn of the new file in less time

@@ -2,11 +2,11 @@
 
 import enum
 
+from shoalfs.base.ids import ChunkId, InodeId, PoolId, SessionId, TargetId
+from shoalfs.base.method import Message
 from shoalfs.mds.messages.cluster import Mend, Upkeep
 from shoalfs.mds.messages.heartbeat import ScrubReport
 from shoalfs.mds.messages.records import ClusterMap, Extent, Inode
-from shoalfs.transport.base.ids import ChunkId, InodeId, PoolId, SessionId, TargetId
-from shoalfs.transport.base.method import Message
 
 
 class GetStatus(Message, frozen=True):

@@ -1,9 +1,9 @@
 """Mutations of the cluster map, the maintenance settings, the trash and the garbage; metadata repairs."""
 
+from shoalfs.base.ids import ChunkId, InodeId, PgId, TargetId
+from shoalfs.base.method import Message
 from shoalfs.mds.messages.quotas import Account, Usage
 from shoalfs.mds.messages.records import ClusterMap, Pool, Target, TargetState
-from shoalfs.transport.base.ids import ChunkId, InodeId, PgId, TargetId
-from shoalfs.transport.base.method import Message
 
 
 class MapUpdate(ClusterMap, frozen=True):

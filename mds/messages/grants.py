@@ -4,10 +4,10 @@ from typing import Annotated, Final
 
 from msgspec import Meta, field
 
+from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.base.method import Message, Method
 from shoalfs.mds.messages.methods import CHUNKSERVER, OPERATORS
 from shoalfs.mds.messages.namespace import ChunksReserved
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
-from shoalfs.transport.base.method import Message, Method
 
 NOBODY: Final = 65_534  # the user and the group of a squashed root, and of ids that no range maps
 ID_MAX: Final = (1 << 32) - 2

@@ -5,10 +5,10 @@ from typing import Final
 
 import msgspec
 
-from shoalfs.transport.base.errors import BadMessage
-from shoalfs.transport.base.fragments import Fragment
-from shoalfs.transport.base.ids import ChunkId, TargetId
-from shoalfs.transport.base.method import Message
+from shoalfs.base.errors import BadMessage
+from shoalfs.base.fragments import Fragment
+from shoalfs.base.ids import ChunkId, TargetId
+from shoalfs.base.method import Message
 
 BEING_OPENED: Final = "is being opened"
 """Instead of a failure: the target will be back by itself, so it is not replaced, however long that takes."""

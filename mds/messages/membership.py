@@ -2,9 +2,9 @@
 
 from typing import Final
 
+from shoalfs.base.ids import NodeId
+from shoalfs.base.method import Message, Method, Nothing
 from shoalfs.mds.messages import ADMIN, ANY_CLIENT, MDS
-from shoalfs.transport.base.ids import NodeId
-from shoalfs.transport.base.method import Message, Method, Nothing
 
 
 class Member(Message, frozen=True):

@@ -5,6 +5,8 @@ For the operations within MUTATE, `mds/ops/table.py` lists the roles.
 
 from typing import Final
 
+from shoalfs.base.limits import PAYLOAD_BYTES_MAX
+from shoalfs.base.method import Method, Nothing
 from shoalfs.mds.messages.admin import (
     ChunkClasses,
     ClassifyChunks,
@@ -81,8 +83,6 @@ from shoalfs.mds.messages.sessions import (
     WrittenBack,
 )
 from shoalfs.mds.messages.tiers import Changes, CountReads, FeedCursor, InodeList
-from shoalfs.transport.base.limits import PAYLOAD_BYTES_MAX
-from shoalfs.transport.base.method import Method, Nothing
 
 CLIENT: Final = "client"
 CHUNKSERVER: Final = "chunkserver"

@@ -3,9 +3,9 @@
 import enum
 from typing import Final
 
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.method import Message
 from shoalfs.mds.messages.records import ClusterMap, Credentials, Extent, Inode, Receipt
-from shoalfs.transport.base.ids import InodeId, SessionId
-from shoalfs.transport.base.method import Message
 
 
 class Entry(Message, frozen=True):

@@ -5,9 +5,9 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.method import Message
 from shoalfs.mds.messages.records import Inode
-from shoalfs.transport.base.ids import InodeId, SessionId
-from shoalfs.transport.base.method import Message
 
 
 class Op(enum.IntEnum):
@@ -75,7 +75,7 @@ class Command(Message, frozen=True):
 
 
 class Outcome(Message, frozen=True):
-    """``code`` 0: ``body`` is the operation's reply struct. Else: see transport/base/errors.py."""
+    """``code`` 0: ``body`` is the operation's reply struct. Else: see base/errors.py."""
 
     code: int
     text: str = ""

@@ -3,9 +3,9 @@
 import enum
 from typing import Final
 
+from shoalfs.base.ids import InodeId
+from shoalfs.base.method import Message
 from shoalfs.mds.messages.records import Credentials
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.method import Message
 
 USAGE_XATTR: Final = b"system.shoal.usage"  # not listed, so that no program copies it
 LIMIT_MAX: Final = 1 << 62

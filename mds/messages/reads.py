@@ -1,8 +1,8 @@
 """Read requests and their replies. The leader answers them from its store, without Raft."""
 
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.method import Message
 from shoalfs.mds.messages.records import Credentials, Extent, Inode
-from shoalfs.transport.base.ids import InodeId, SessionId
-from shoalfs.transport.base.method import Message
 
 
 class Lookup(Message, frozen=True):
@@ -168,7 +168,7 @@ class ExtentMap(Message, frozen=True):
     inode: Inode
     extents: tuple[Extent, ...]
     eof: bool  # the requested range has no further extent
-    permits: tuple[bytes, ...] = ()  # for a narrowed client, one for each extent: transport/base/permit.py
+    permits: tuple[bytes, ...] = ()  # for a narrowed client, one for each extent: base/permit.py
 
 
 class GetXattr(Message, frozen=True):

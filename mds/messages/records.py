@@ -6,8 +6,8 @@ from typing import Final
 
 import msgspec
 
-from shoalfs.transport.base.ids import ChunkId, InodeId, PgId, PoolId, TargetId
-from shoalfs.transport.base.method import Message
+from shoalfs.base.ids import ChunkId, InodeId, PgId, PoolId, TargetId
+from shoalfs.base.method import Message
 
 ACL_ACCESS: Final = b"system.posix_acl_access"
 ACL_DEFAULT: Final = b"system.posix_acl_default"
@@ -141,7 +141,7 @@ class Extent(Message, frozen=True):
 
     ``chunk_hash`` is the 16-byte hash of the *whole* chunk, whose length is ``chunk_bytes``: readers verify the blocks
     that they fetch against it. Extents of a file never overlap; what none covers below the size is a hole.
-    ``fragments``: in an erasure-coded pool, the hashes of the fragments (transport/base/fragments.py); ``chunk_hash``
+    ``fragments``: in an erasure-coded pool, the hashes of the fragments (base/fragments.py); ``chunk_hash``
     is then the hash of these.
 
     An *inline extent* has its bytes in ``data``, and the chunk number 0 (docs/data_path.md). The other fields describe

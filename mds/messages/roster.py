@@ -13,9 +13,9 @@ from typing import Final
 
 from msgspec import field
 
+from shoalfs.base.certificate import RIGHTS, machine_peer
+from shoalfs.base.method import Message, Method, Nothing
 from shoalfs.mds.messages import CHUNKSERVER, CLIENT, OPERATORS
-from shoalfs.transport.base.certificate import RIGHTS, machine_peer
-from shoalfs.transport.base.method import Message, Method, Nothing
 
 ROSTER_PREFIX: Final = b"trusted.shoal-roster."
 SECRET_BYTES: Final = 16

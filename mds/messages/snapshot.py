@@ -6,9 +6,9 @@ nothing for a while.
 
 from typing import Final
 
-from shoalfs.transport.base.ids import NodeId
-from shoalfs.transport.base.limits import SNAPSHOT_CHUNK_BYTES
-from shoalfs.transport.base.method import Message, Method
+from shoalfs.base.ids import NodeId
+from shoalfs.base.limits import SNAPSHOT_CHUNK_BYTES
+from shoalfs.base.method import Message, Method
 
 
 class OpenSnapshot(Message, frozen=True):

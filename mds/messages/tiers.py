@@ -2,9 +2,9 @@
 
 from typing import Final
 
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.method import Message
 from shoalfs.mds.messages.records import Inode, Storage
-from shoalfs.transport.base.ids import InodeId, SessionId
-from shoalfs.transport.base.method import Message
 
 INODES_LISTED_MAX: Final = 16_384  # in one CountReads or InodeList
 

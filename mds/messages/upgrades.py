@@ -2,9 +2,9 @@
 
 from typing import Final
 
+from shoalfs.base.method import Message, Method, Nothing
+from shoalfs.base.versions import Feature
 from shoalfs.mds.messages import CLIENT, OPERATORS
-from shoalfs.transport.base.method import Message, Method, Nothing
-from shoalfs.transport.base.versions import Feature
 
 
 class Process(Message, frozen=True):

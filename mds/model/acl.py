@@ -13,9 +13,9 @@ import errno
 import struct
 from typing import Final, NamedTuple
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.limits import KIB
 from shoalfs.mds.messages import Credentials
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.limits import KIB
 
 ACL_BYTES_MAX: Final = 4 * KIB  # one page, as Linux takes from FUSE: 511 entries; stored in the inode record
 

@@ -7,9 +7,9 @@ its lists; its owner may set them.
 import errno
 import stat
 
+from shoalfs.base.errors import PosixError
 from shoalfs.mds.messages import ACL_DEFAULT, Credentials, Inode
 from shoalfs.mds.model import acl, permission
-from shoalfs.transport.base.errors import PosixError
 
 
 def change(who: Credentials, inode: Inode, name: bytes, value: bytes | None) -> dict[str, object]:

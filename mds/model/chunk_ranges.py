@@ -1,8 +1,8 @@
 """Ranges of chunk numbers that are reserved for sessions. Pure."""
 
+from shoalfs.base.ids import ChunkId, SessionId, chunk_sequence
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.ids import ChunkId, SessionId, chunk_sequence
 
 
 def reserved_by(txn: ReadTxn, chunk: ChunkId) -> SessionId | None:

@@ -7,15 +7,15 @@ changed parent and do not store it, so that an operation which changes a directo
 import errno
 import stat
 
+from shoalfs.base.errors import DamagedRecord, PosixError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import LINK_COUNT_MAX, NAME_BYTES_MAX
 from shoalfs.mds.messages import Credentials, Inode
 from shoalfs.mds.model import permission
 from shoalfs.mds.model.inode import content_changed, load
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.records import Dentry, ListingRow
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.errors import DamagedRecord, PosixError
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import LINK_COUNT_MAX, NAME_BYTES_MAX
 
 DOTS = (b".", b"..")
 

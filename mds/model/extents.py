@@ -23,6 +23,9 @@ from itertools import islice
 
 import msgspec
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ChunkId, InodeId
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages import NOT_CUT_OFF, Extent, Inode
 from shoalfs.mds.model import inode as inodes
@@ -30,9 +33,6 @@ from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import Bounds
 from shoalfs.mds.store.records import ChunkUse, GarbageRow
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ChunkId, InodeId
-from shoalfs.transport.base.limits import FILE_SIZE_BYTES_MAX
 
 
 class ChunkDelta:

@@ -5,10 +5,10 @@ If the row is shorter than the file, the rest reads as zeros (truncate(2) made t
 
 import msgspec
 
+from shoalfs.base.ids import InodeId
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.ids import InodeId
 
 
 def load(txn: ReadTxn, ino: InodeId) -> bytes:

@@ -9,12 +9,12 @@ import stat
 
 import msgspec
 
+from shoalfs.base.errors import BadMessage, PosixError
+from shoalfs.base.ids import ROOT_INODE, InodeId, PoolId
 from shoalfs.mds.messages import Credentials, Inode, new_inode
 from shoalfs.mds.model import links, trash, usage
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.errors import BadMessage, PosixError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId, PoolId
 
 FIRST_COOKIE = 3  # 0, 1 and 2 stand for the start, "." and ".."
 _ID_MAX = (1 << 32) - 2  # of users and groups; 2^32 - 1 means "no change" to chown(2)

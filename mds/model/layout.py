@@ -11,9 +11,9 @@ import errno
 from collections.abc import Sequence
 from typing import Final
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.limits import BLOCK_BYTES, CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, INLINE_BYTES_MAX
 from shoalfs.mds.messages import OBJECT_STORE, Inode, Pool
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.limits import BLOCK_BYTES, CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, INLINE_BYTES_MAX
 
 PREFIX: Final = b"trusted.shoal."
 _POOL: Final = PREFIX + b"pool"

@@ -11,11 +11,11 @@ removed while it is still open.
 from itertools import islice
 from typing import Final
 
+from shoalfs.base.ids import InodeId
 from shoalfs.mds.messages import Inode
 from shoalfs.mds.model import usage
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.ids import InodeId
 
 NOWHERE: Final = InodeId(0)
 

@@ -13,9 +13,9 @@ import errno
 import stat
 from typing import Final
 
+from shoalfs.base.errors import PosixError
 from shoalfs.mds.messages import Credentials, Inode
 from shoalfs.mds.model import acl
-from shoalfs.transport.base.errors import PosixError
 
 READ: Final = 4
 WRITE: Final = 2

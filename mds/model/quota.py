@@ -18,15 +18,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import CLOSED_BYTES_MAX, MIB
 from shoalfs.mds.messages import Account, AccountKind, Inode, Quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import trash, usage
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context, Quotas
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import CLOSED_BYTES_MAX, MIB
 
 # Of one account, for each open session. All nodes must agree on them: they change only with the version of log entries.
 OVERDRAFT_BYTES: Final = 128 * MIB

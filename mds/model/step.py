@@ -4,10 +4,10 @@ from typing import Any, Final
 
 import msgspec
 
+from shoalfs.base.errors import BadMessage
+from shoalfs.base.ids import InodeId
+from shoalfs.base.versions import LINK_STEPS, NEWEST_VERSION
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import BadMessage
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.versions import LINK_STEPS, NEWEST_VERSION
 
 _REQUESTS: Final = {
     m.Op.CREATE: m.Create,

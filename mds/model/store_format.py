@@ -5,6 +5,16 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.base.errors import StorageFailed, WrongCluster
+from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.base.limits import (
+    CHUNK_BYTES_DEFAULT,
+    CHUNK_BYTES_MAX,
+    CHUNK_BYTES_MIN,
+    INLINE_BYTES_DEFAULT,
+    INLINE_BYTES_MAX,
+)
+from shoalfs.base.versions import NEWEST_VERSION, OLDEST_VERSION
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages import Inode, Pool
 from shoalfs.mds.messages.membership import Members
@@ -12,16 +22,6 @@ from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.records import Applied
 from shoalfs.mds.store.txn import ReadTxn, Store
-from shoalfs.transport.base.errors import StorageFailed, WrongCluster
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
-from shoalfs.transport.base.limits import (
-    CHUNK_BYTES_DEFAULT,
-    CHUNK_BYTES_MAX,
-    CHUNK_BYTES_MIN,
-    INLINE_BYTES_DEFAULT,
-    INLINE_BYTES_MAX,
-)
-from shoalfs.transport.base.versions import NEWEST_VERSION, OLDEST_VERSION
 
 FORMAT_VERSION: Final = 4
 _NOTHING_APPLIED: Final = Applied(0, 0, 0)

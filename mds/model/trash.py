@@ -11,10 +11,10 @@ the tree can be restored from the top.
 
 import msgspec
 
+from shoalfs.base.ids import InodeId
 from shoalfs.mds.messages import Inode
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.ids import InodeId
 
 
 def row_of(txn: ReadTxn, ino: InodeId) -> records.TrashRow | None:

@@ -23,13 +23,13 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
+from shoalfs.base.errors import DamagedRecord
+from shoalfs.base.ids import InodeId
 from shoalfs.mds.messages import Storage
 from shoalfs.mds.model import links, usage
 from shoalfs.mds.model.store_format import FORMAT_VERSION
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.errors import DamagedRecord
-from shoalfs.transport.base.ids import InodeId
 
 log = logging.getLogger("shoal.mds.upgrade")
 

@@ -15,11 +15,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.mds.messages import AccountKind, Inode, Quota, Usage
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn, Txn
 from shoalfs.mds.store.write_batch import WriteBatch
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
 
 Sums = tuple[int, int, int]
 """The fields of a Usage, or how they change."""

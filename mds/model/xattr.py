@@ -9,10 +9,10 @@ import errno
 import stat
 from typing import Final
 
+from shoalfs.base.errors import PosixError
 from shoalfs.mds.messages import ACL_NAMES, Credentials, Inode
 from shoalfs.mds.messages.roster import ROSTER_PREFIX
 from shoalfs.mds.model import permission
-from shoalfs.transport.base.errors import PosixError
 
 XATTR_NAME_BYTES_MAX: Final = 255  # Linux XATTR_NAME_MAX
 

@@ -7,11 +7,11 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.base.ids import InodeId
+from shoalfs.base.method import Message
 from shoalfs.mds.messages import Renamed, Stepped
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.ops.write_set import nothing
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.method import Message
 
 
 class Told(Message, frozen=True):

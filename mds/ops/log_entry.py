@@ -15,7 +15,7 @@ An entry is a version byte, then msgpack. Each version adds something to the one
 9      inline extents; a step may be a link
 ====== ====================================================================================================
 
-Version 8 is written in a cluster of the first version (:mod:`shoalfs.transport.base.versions`). Each later
+Version 8 is written in a cluster of the first version (:mod:`shoalfs.base.versions`). Each later
 version of the cluster has the next number, and the first entry with that number raises the cluster's version.
 
 A program that does not know a version must not apply such an entry, because it would reach another state. Older
@@ -28,11 +28,11 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.base.errors import StorageFailed
+from shoalfs.base.ids import SessionId
+from shoalfs.base.method import Message
+from shoalfs.base.versions import FIRST_VERSION, NEWEST_VERSION
 from shoalfs.mds.messages import Command
-from shoalfs.transport.base.errors import StorageFailed
-from shoalfs.transport.base.ids import SessionId
-from shoalfs.transport.base.method import Message
-from shoalfs.transport.base.versions import FIRST_VERSION, NEWEST_VERSION
 
 _UNBOUNDED_VERSION: Final = b"\x01"
 _VERSION: Final = b"\x08"

@@ -18,6 +18,16 @@ from typing import Any, Final
 
 import msgspec
 
+from shoalfs.base.errors import (
+    BadMessage,
+    DamagedRecord,
+    NotAllowed,
+    SessionGone,
+    ShoalError,
+    StaleOperation,
+    wire_code,
+)
+from shoalfs.base.limits import ERROR_TEXT_BYTES_MAX, OUTCOME_BYTES_MAX, SLOTS_PER_SESSION
 from shoalfs.mds.messages import Command, Op, Outcome
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.model.store_format import check_format, load_applied
@@ -36,16 +46,6 @@ from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.records import Applied, Recorded
 from shoalfs.mds.store.txn import Store
 from shoalfs.mds.store.write_batch import WriteBatch
-from shoalfs.transport.base.errors import (
-    BadMessage,
-    DamagedRecord,
-    NotAllowed,
-    SessionGone,
-    ShoalError,
-    StaleOperation,
-    wire_code,
-)
-from shoalfs.transport.base.limits import ERROR_TEXT_BYTES_MAX, OUTCOME_BYTES_MAX, SLOTS_PER_SESSION
 
 _OPS: Final = {int(op): op for op in Op}
 _FEATURES: Final = {int(op): row.feature for op, row in OPERATIONS.items() if row.feature is not None}

@@ -9,6 +9,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
+from shoalfs.base.method import Message, Nothing
+from shoalfs.base.versions import Feature
 from shoalfs.mds.messages import (
     CHUNKSERVER,
     CLIENTS,
@@ -122,8 +124,6 @@ from shoalfs.mds.ops.session.reserve_inodes import reserve_inodes
 from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.method import Message, Nothing
-from shoalfs.transport.base.versions import Feature
 
 CHUNKSERVERS: Final = frozenset({CHUNKSERVER})
 LEADER_ONLY: Final = frozenset[str]()  # the leader proposes them itself

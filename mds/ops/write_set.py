@@ -11,15 +11,15 @@ as if it were applied.
 from dataclasses import dataclass, field
 from typing import Any
 
+from shoalfs.base.errors import BadMessage
+from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.base.limits import LOST_FOUND, NAME_BYTES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import MarkRealm
 from shoalfs.mds.model import trash
 from shoalfs.mds.model.step import names_of, request_of
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.errors import BadMessage
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
-from shoalfs.transport.base.limits import LOST_FOUND, NAME_BYTES_MAX
 
 Name = tuple[InodeId, bytes]
 """A directory, and a name in it, whether the name exists or not."""

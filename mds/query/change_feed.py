@@ -8,11 +8,11 @@ import struct
 from contextlib import suppress
 from typing import Final
 
+from shoalfs.base.errors import BadMessage, DamagedRecord
+from shoalfs.base.ids import InodeId
 from shoalfs.mds import messages as m
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.errors import BadMessage, DamagedRecord
-from shoalfs.transport.base.ids import InodeId
 
 KEPT_MAX: Final = 2_000_000  # changes, and as many reads: 50 MB
 

@@ -11,6 +11,17 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError
+from shoalfs.base.ids import ROOT_INODE, InodeId, chunk_pg
+from shoalfs.base.limits import (
+    FETCH_BATCH_MAX,
+    FILE_SIZE_BYTES_MAX,
+    LISTING_BYTES_MAX,
+    PATH_BYTES_MAX,
+    READDIR_ENTRIES_MAX,
+)
+from shoalfs.base.method import Nothing
+from shoalfs.base.versions import INLINE_EXTENTS, LINK_STEPS
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.model import dentry, extents, inline, layout, permission, xattr
@@ -27,17 +38,6 @@ from shoalfs.mds.query.stored_replies import (
 )
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId, chunk_pg
-from shoalfs.transport.base.limits import (
-    FETCH_BATCH_MAX,
-    FILE_SIZE_BYTES_MAX,
-    LISTING_BYTES_MAX,
-    PATH_BYTES_MAX,
-    READDIR_ENTRIES_MAX,
-)
-from shoalfs.transport.base.method import Nothing
-from shoalfs.transport.base.versions import INLINE_EXTENTS, LINK_STEPS
 
 LOOKUP_BATCH_MAX: Final = 1_000
 FETCH_EXTENTS_MAX: Final = 4  # of one file in that answer

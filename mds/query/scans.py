@@ -4,14 +4,14 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 
+from shoalfs.base.errors import BadMessage, DamagedRecord
+from shoalfs.base.ids import ChunkId, InodeId, SessionId, chunk_sequence
+from shoalfs.base.limits import CHUNK_LIST_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.chunk_ranges import reserved_by
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.errors import BadMessage, DamagedRecord
-from shoalfs.transport.base.ids import ChunkId, InodeId, SessionId, chunk_sequence
-from shoalfs.transport.base.limits import CHUNK_LIST_MAX
 
 
 def counts(txn: ReadTxn) -> records.Counters:

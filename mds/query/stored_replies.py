@@ -3,9 +3,9 @@ docstring names. To decode and encode the records again would be half the cost o
 
 import msgspec
 
+from shoalfs.base.ids import InodeId
+from shoalfs.base.method import Message
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.method import Message
 
 
 class StoredEntry(Message, frozen=True, gc=False):

@@ -2,12 +2,12 @@
 
 from itertools import islice
 
+from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.base.limits import TRASH_LIST_MAX
 from shoalfs.mds.messages import ListTrash, Trashed, TrashListing
 from shoalfs.mds.model import trash
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
-from shoalfs.transport.base.limits import TRASH_LIST_MAX
 
 _DEPTH_MAX = 256
 _PATH_BYTES_MAX = 4096

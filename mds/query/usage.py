@@ -5,13 +5,13 @@ from itertools import islice
 
 import msgspec
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import InodeId
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import permission, quota, usage
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import InodeId
 
 
 def get_usage(txn: ReadTxn, request: m.GetUsage) -> m.AccountStatus:

@@ -7,6 +7,9 @@ node joins as a learner, which cannot harm, and becomes a voter once it has caug
 import logging
 from typing import Final
 
+from shoalfs.base.errors import BadMessage, NotAllowed
+from shoalfs.base.ids import NodeId
+from shoalfs.base.method import Nothing
 from shoalfs.mds.messages.membership import (
     GET_GROUP,
     JOIN,
@@ -25,9 +28,6 @@ from shoalfs.mds.messages.membership import (
 )
 from shoalfs.mds.raft.membership import with_learner, without
 from shoalfs.mds.raft.node import RaftNode
-from shoalfs.transport.base.errors import BadMessage, NotAllowed
-from shoalfs.transport.base.ids import NodeId
-from shoalfs.transport.base.method import Nothing
 from shoalfs.transport.rpc.service import Call, Done, Service
 
 ADDRESS_BYTES_MAX: Final = 262  # tcp:, a host name of 253 bytes and a port

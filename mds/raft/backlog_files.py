@@ -10,11 +10,11 @@ from typing import Final
 import msgspec
 import trio
 
+from shoalfs.base.errors import DamagedRecord
+from shoalfs.base.limits import MIB, PAGE_BYTES
 from shoalfs.mds.raft.backlog import Backlog, Piece
 from shoalfs.mds.raft.journal import Entry
 from shoalfs.mds.store.row_checksum import seal, unseal
-from shoalfs.transport.base.errors import DamagedRecord
-from shoalfs.transport.base.limits import MIB, PAGE_BYTES
 
 PIECE_BYTES: Final = 4 * MIB  # decoding one holds the interpreter for a few milliseconds
 

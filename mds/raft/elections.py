@@ -13,11 +13,11 @@ A vote, and the request for one, is sent only after term and vote are on this di
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
+from shoalfs.base.ids import NodeId
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.raft.journal import Journal
 from shoalfs.mds.raft.messages import AskVote, Body, StandNow, TermPassed, Vote
 from shoalfs.mds.raft.pysyncobj_core import Core, RaftTimes
-from shoalfs.transport.base.ids import NodeId
 
 NOW_OR_NEVER: Final = float("-inf")
 

@@ -12,7 +12,7 @@ only while its messages have kept coming.
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
-from shoalfs.transport.base.ids import NodeId
+from shoalfs.base.ids import NodeId
 
 OFF_NS: Final = 10 * 10**9  # smaller differences are normal: messages take time, and clocks drift in weeks without NTP
 _ABSURD_NS: Final = 100 * 365 * 86_400 * 10**9  # no clock is a century off, and no entry can have such a time

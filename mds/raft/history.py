@@ -23,6 +23,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from shoalfs.base.ids import NodeId
+from shoalfs.base.limits import NODE_MAX
 from shoalfs.mds.messages.membership import Member, Members
 from shoalfs.mds.raft import incarnations
 from shoalfs.mds.raft.interfaces import StateMachine
@@ -32,8 +34,6 @@ from shoalfs.mds.raft.membership import encode_members
 from shoalfs.mds.raft.messages import MEMBERS, Apart, Append, AskVote, Dismissed, PeerMessage
 from shoalfs.mds.raft.progress import contradicts
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
-from shoalfs.transport.base.ids import NodeId
-from shoalfs.transport.base.limits import NODE_MAX
 
 _NOT_FOUNDED: Final = "nothing is founded until that is cleared"
 _REMARKS_MAX: Final = 1_000

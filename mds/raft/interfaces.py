@@ -7,9 +7,9 @@
 from collections.abc import Sequence
 from typing import Any, Protocol
 
+from shoalfs.base.ids import NodeId
 from shoalfs.mds.messages import RaftStatus
 from shoalfs.mds.messages.membership import Members
-from shoalfs.transport.base.ids import NodeId
 
 
 class StateMachine(Protocol):

@@ -5,7 +5,7 @@ records are never cut off; a log that has lost such bytes refuses to open.
 
 The event loop appends in memory, and takes a batch of all that is new. One worker thread writes and syncs it, and the
 loop then records that it is durable. One batch at a time is in flight; what is appended meanwhile is in the next one.
-The loop waits for the disk a millisecond at most (`transport/process/short_call.py`).
+The loop waits for the disk a millisecond at most (`process/short_call.py`).
 
 Durable steps, and what a crash between them leaves:
 
@@ -40,6 +40,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from shoalfs.base.errors import StorageFailed, UserError
+from shoalfs.base.ids import NodeId
+from shoalfs.base.limits import MIB, NODE_MAX
 from shoalfs.mds.raft.journal_files import begin_segment, make_segment, segment_name, write_all, write_room
 from shoalfs.mds.raft.journal_format import (
     FORMAT_VERSION,
@@ -52,11 +55,8 @@ from shoalfs.mds.raft.journal_format import (
     encode_record,
     scan_segment,
 )
-from shoalfs.transport.base.errors import StorageFailed, UserError
-from shoalfs.transport.base.ids import NodeId
-from shoalfs.transport.base.limits import MIB, NODE_MAX
-from shoalfs.transport.process import system
-from shoalfs.transport.process.new_file import sync_directory
+from shoalfs.process import system
+from shoalfs.process.new_file import sync_directory
 
 LOG_SEGMENT_BYTES: Final = 16 * MIB  # the log is deleted by whole segments; reading one back takes 10 ms
 

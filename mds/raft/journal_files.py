@@ -9,7 +9,7 @@ import os
 from pathlib import Path
 
 from shoalfs.mds.raft.journal_format import SegmentHeader, encode_header
-from shoalfs.transport.process.new_file import sync_directory
+from shoalfs.process.new_file import sync_directory
 
 
 def segment_name(first_number: int) -> str:

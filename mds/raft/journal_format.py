@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 import msgspec
 import xxhash
 
-from shoalfs.transport.base.limits import ENTRY_BYTES_MAX
+from shoalfs.base.limits import ENTRY_BYTES_MAX
 
 FORMAT_VERSION: Final = 2
 _SEGMENT_MAGIC: Final = b"SHOALLOG"

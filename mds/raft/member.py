@@ -18,6 +18,16 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
+from shoalfs.base.errors import BadMessage, Overloaded
+from shoalfs.base.ids import NodeId
+from shoalfs.base.limits import (
+    APPEND_ENTRIES_MAX,
+    ENTRY_BYTES_MAX,
+    LOG_BYTES_MAX,
+    NODE_MAX,
+    PEER_QUEUE_MAX,
+    SNAPSHOT_HELD_BYTES_MAX,
+)
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.raft.backlog import Backlog
 from shoalfs.mds.raft.elections import NOW_OR_NEVER, Elections
@@ -42,16 +52,6 @@ from shoalfs.mds.raft.messages import (
 from shoalfs.mds.raft.progress import Fit, Follower, fit, kept_for_others
 from shoalfs.mds.raft.pysyncobj_core import Core, RaftTimes, step_clock
 from shoalfs.mds.raft.replication import Leadership
-from shoalfs.transport.base.errors import BadMessage, Overloaded
-from shoalfs.transport.base.ids import NodeId
-from shoalfs.transport.base.limits import (
-    APPEND_ENTRIES_MAX,
-    ENTRY_BYTES_MAX,
-    LOG_BYTES_MAX,
-    NODE_MAX,
-    PEER_QUEUE_MAX,
-    SNAPSHOT_HELD_BYTES_MAX,
-)
 
 LEADER_TRANSFER_MS_MAX: Final = 2_000  # mutations wait at most this long until the next leader has the whole log
 

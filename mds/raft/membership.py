@@ -17,11 +17,11 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from shoalfs.base.errors import BadMessage, NotAllowed
+from shoalfs.base.ids import NodeId
+from shoalfs.base.limits import NODE_MAX
 from shoalfs.mds.messages.membership import Member, Members
 from shoalfs.mds.raft.incarnations import INCARNATION_BYTES, made_of
-from shoalfs.transport.base.errors import BadMessage, NotAllowed
-from shoalfs.transport.base.ids import NodeId
-from shoalfs.transport.base.limits import NODE_MAX
 
 MEMBERS_MAX: Final = 15  # of the metadata group, with learners; more voters only make it slower
 

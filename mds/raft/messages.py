@@ -9,13 +9,13 @@ current one. `mds/raft/member.py` translates.
 
 from typing import Final, NewType
 
+from shoalfs.base.errors import BadMessage
+from shoalfs.base.ids import NodeId
+from shoalfs.base.limits import APPEND_BYTES_MAX, APPEND_ENTRIES_MAX
+from shoalfs.base.method import Message, Method, Nothing
 from shoalfs.mds.raft.journal import Entry
 from shoalfs.mds.raft.journal_format import PAYLOAD_BYTES_MAX as COMMAND_BYTES_MAX
 from shoalfs.mds.raft.membership import decode_members
-from shoalfs.transport.base.errors import BadMessage
-from shoalfs.transport.base.ids import NodeId
-from shoalfs.transport.base.limits import APPEND_BYTES_MAX, APPEND_ENTRIES_MAX
-from shoalfs.transport.base.method import Message, Method, Nothing
 
 COMMAND: Final = b"\x00"  # the first byte of an entry says what follows; pysyncobj's numbers
 NO_OP: Final = b"\x01"  # a leader's first entry; nothing follows
@@ -121,7 +121,7 @@ class PeerMessage(Message, frozen=True):
 _MEMBERS_ONLY: Final = frozenset({"mds"})
 PEER: Final = Method(303, "raft.peer", PeerMessage, Nothing, APPEND_BYTES_MAX, 0, _MEMBERS_ONLY)
 """Releases before 0.2.0 make other rows of the same entries, so their members and these must not accept each other's
-messages. Later ones keep this number, and change rows by a feature (:mod:`shoalfs.transport.base.versions`)."""
+messages. Later ones keep this number, and change rows by a feature (:mod:`shoalfs.base.versions`)."""
 PEER_BEFORE: Final = Method(300, "raft.peer_before_0_2", PeerMessage, Nothing, APPEND_BYTES_MAX, 0, _MEMBERS_ONLY)
 """The method of releases before 0.2.0."""
 

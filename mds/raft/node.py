@@ -20,6 +20,19 @@ from typing import Any, Final, Protocol
 import msgspec
 import trio
 
+from shoalfs.base.errors import (
+    BadMessage,
+    DeadlineExceeded,
+    NotLeader,
+    Overloaded,
+    PeerUnreachable,
+    UserError,
+)
+from shoalfs.base.ids import NodeId
+from shoalfs.base.limits import NODE_MAX, PEER_QUEUE_MAX, PROPOSALS_QUEUED_MAX
+from shoalfs.base.method import Method, Nothing
+from shoalfs.base.metrics.timings import Timing
+from shoalfs.base.printable import printable
 from shoalfs.mds.messages import RaftStatus
 from shoalfs.mds.messages.membership import FollowerStatus, GroupStatus, Members
 from shoalfs.mds.raft.backlog_files import BacklogFiles
@@ -32,20 +45,7 @@ from shoalfs.mds.raft.messages import PEER, PeerMessage, peer_name
 from shoalfs.mds.raft.progress import Follower
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
 from shoalfs.mds.raft.reports import Reports
-from shoalfs.transport.base.errors import (
-    BadMessage,
-    DeadlineExceeded,
-    NotLeader,
-    Overloaded,
-    PeerUnreachable,
-    UserError,
-)
-from shoalfs.transport.base.ids import NodeId
-from shoalfs.transport.base.limits import NODE_MAX, PEER_QUEUE_MAX, PROPOSALS_QUEUED_MAX
-from shoalfs.transport.base.method import Method, Nothing
-from shoalfs.transport.base.printable import printable
-from shoalfs.transport.metrics.timings import Timing
-from shoalfs.transport.process.short_call import short_call
+from shoalfs.process.short_call import short_call
 from shoalfs.transport.rpc.service import Call
 
 LOG_SYNC_MS_MAX: Final = 10_000  # a disk whose sync takes longer has failed: the node ends, and another can lead

@@ -9,14 +9,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from shoalfs.mds.raft.journal import Entry
-from shoalfs.mds.raft.messages import SendNumber
-from shoalfs.transport.base.limits import (
+from shoalfs.base.limits import (
     APPEND_BYTES_MAX,
     APPEND_ENTRIES_MAX,
     APPEND_IN_FLIGHT_BYTES_MAX,
     LOG_BEHIND_BYTES_MAX,
 )
+from shoalfs.mds.raft.journal import Entry
+from shoalfs.mds.raft.messages import SendNumber
 
 LOG_BEHIND_ENTRIES_MAX: Final = 50_000  # likewise; at most 5 s of small entries
 APPEND_IN_FLIGHT_MAX: Final = 64  # messages with entries that are under way to one follower

@@ -19,9 +19,9 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 from pysyncobj.version import VERSION
 
+from shoalfs.base.ids import NodeId
+from shoalfs.base.limits import APPEND_BYTES_MAX
 from shoalfs.mds.raft.journal import Journal
-from shoalfs.transport.base.ids import NodeId
-from shoalfs.transport.base.limits import APPEND_BYTES_MAX
 
 _KNOWN_VERSION: Final = "0.3.17"
 _PRIVATE_METHODS: Final = (

@@ -8,15 +8,15 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final, Protocol
 
+from shoalfs.base.errors import BadMessage
+from shoalfs.base.ids import NodeId
+from shoalfs.base.limits import APPEND_ENTRIES_MAX
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.raft.backlog import Backlog
 from shoalfs.mds.raft.journal import Entry, Journal
 from shoalfs.mds.raft.membership import bound, of_majority, promoted
 from shoalfs.mds.raft.messages import Append, Appended, Body
 from shoalfs.mds.raft.progress import Follower, fitting
-from shoalfs.transport.base.errors import BadMessage
-from shoalfs.transport.base.ids import NodeId
-from shoalfs.transport.base.limits import APPEND_ENTRIES_MAX
 
 PROMOTE_LAG_ENTRIES_MAX: Final = 1_024  # a learner that is no further behind votes; it catches up in milliseconds
 

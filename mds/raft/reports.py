@@ -3,10 +3,10 @@
 import logging
 from typing import Final
 
+from shoalfs.base.ids import NodeId
 from shoalfs.mds.raft.group_clock import GroupClock
 from shoalfs.mds.raft.history import RaftMember
 from shoalfs.mds.raft.journal import Journal
-from shoalfs.transport.base.ids import NodeId
 
 log: Final = logging.getLogger("shoal.mds.raft")
 

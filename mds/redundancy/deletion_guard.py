@@ -14,13 +14,13 @@ they may be all that is left of newer files.
 
 from typing import Final
 
+from shoalfs.base.limits import BRAKE_PERCENT_DEFAULT
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import TargetState, Upkeep
 from shoalfs.mds.query import scans
 from shoalfs.mds.redundancy.target_table import TargetTable
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.limits import BRAKE_PERCENT_DEFAULT
 
 BRAKE_CHUNKS_MIN: Final = 10_000
 

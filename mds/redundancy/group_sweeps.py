@@ -9,8 +9,8 @@ knew a map with the group's present members.
 from collections import Counter
 from dataclasses import dataclass, field
 
+from shoalfs.base.ids import CHUNK_SEQUENCE_BITS, PgId
 from shoalfs.mds.messages import PlacementGroup
-from shoalfs.transport.base.ids import CHUNK_SEQUENCE_BITS, PgId
 
 
 @dataclass(slots=True)

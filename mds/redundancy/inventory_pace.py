@@ -14,9 +14,9 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
+from shoalfs.base.ids import TargetId
+from shoalfs.base.limits import HEARTBEAT_MS, INVENTORY_HURRIED_MAX, INVENTORY_PER_HEARTBEAT_MAX
 from shoalfs.mds.messages import INVENTORY_CHUNKS_MAX
-from shoalfs.transport.base.ids import TargetId
-from shoalfs.transport.base.limits import HEARTBEAT_MS, INVENTORY_HURRIED_MAX, INVENTORY_PER_HEARTBEAT_MAX
 
 HURRIED_US_PER_S_MIN: Final = 30_000  # repairs go on, however many peers there are
 USUAL_PER_S_MAX: Final = 15_000  # chunks of all servers together

@@ -2,10 +2,10 @@
 
 from typing import NamedTuple
 
+from shoalfs.base.ids import TargetId
+from shoalfs.base.method import Message
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import PlacementGroup
-from shoalfs.transport.base.ids import TargetId
-from shoalfs.transport.base.method import Message
 
 
 class Change(NamedTuple):

@@ -22,6 +22,7 @@ from itertools import chain, islice
 from operator import attrgetter
 from typing import Final, TypeAlias, TypeVar
 
+from shoalfs.base.ids import PgId, TargetId
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import new_groups, placement
 from shoalfs.mds.cluster.map_index import MapIndex
@@ -29,7 +30,6 @@ from shoalfs.mds.messages import TargetState
 from shoalfs.mds.redundancy import rebalancing
 from shoalfs.mds.redundancy.map_change import Change
 from shoalfs.mds.redundancy.re_replication import Answers, ReReplication
-from shoalfs.transport.base.ids import PgId, TargetId
 
 TARGET_RETURN_MS: Final = 30_000  # a new leader declares no target out before this: servers may be starting
 GROUPS_MOVING_MAX: Final = 32  # placement groups that move at one time, unless a copy is missing

@@ -9,12 +9,12 @@ copy is never deleted, whatever was lost since the move. Chunks that a live sess
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from shoalfs.base.ids import ChunkId, PgId, TargetId, chunk_pg
+from shoalfs.base.limits import ORDERS_PER_HEARTBEAT_MAX
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import ChunkClass
 from shoalfs.mds.query import scans
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.ids import ChunkId, PgId, TargetId, chunk_pg
-from shoalfs.transport.base.limits import ORDERS_PER_HEARTBEAT_MAX
 
 EVICTIONS_PER_TARGET_MAX: Final = 4_000  # remembered copies that are on a target where they do not belong any more
 

@@ -24,6 +24,10 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import filterfalse
 from typing import Final, NamedTuple
 
+from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, TargetFull
+from shoalfs.base.fragments import Fragment
+from shoalfs.base.ids import CHUNK_SEQUENCE_BITS, ChunkId, PgId, TargetId, chunk_pg
+from shoalfs.base.limits import COPIES_ORDERED_MAX, COPY_RETRY_MS_MAX, INVENTORY_HURRIED_MAX
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import (
     CopyFailed,
@@ -42,10 +46,6 @@ from shoalfs.mds.redundancy.group_sweeps import Detour
 from shoalfs.mds.redundancy.target_view import LACK_CERTAIN_MS, NEVER, Lack, TargetView
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.errors import ChunkCorrupt, ChunkMissing, TargetFull
-from shoalfs.transport.base.fragments import Fragment
-from shoalfs.transport.base.ids import CHUNK_SEQUENCE_BITS, ChunkId, PgId, TargetId, chunk_pg
-from shoalfs.transport.base.limits import COPIES_ORDERED_MAX, COPY_RETRY_MS_MAX, INVENTORY_HURRIED_MAX
 
 LACKS_PER_TARGET_MAX: Final = 4_000  # known missing chunks of a target; at this number its inventory pauses
 LACKS_SHARED: Final = 16_000  # about the same for all targets together: each heartbeat and each status looks at them

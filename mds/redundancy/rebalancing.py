@@ -9,11 +9,11 @@ enough. Both are for a map in which no group moves.
 from collections.abc import Generator, Mapping
 from typing import Final
 
+from shoalfs.base.ids import PgId, TargetId
 from shoalfs.mds.cluster import placement
 from shoalfs.mds.cluster.map_index import MapIndex, Rosters
 from shoalfs.mds.messages import PlacementGroup, Pool, TargetState
 from shoalfs.mds.redundancy.map_change import Change
-from shoalfs.transport.base.ids import PgId, TargetId
 
 GROUPS_REBALANCING_MIN: Final = 4  # groups that may move at one time, in the smallest cluster
 GROUPS_REBALANCING_MAX: Final = 128  # in the largest

@@ -7,15 +7,15 @@ other may register it, or report what it holds.
 
 import msgspec
 
+from shoalfs.base.certificate import holders_differ
+from shoalfs.base.errors import NotAllowed
+from shoalfs.base.ids import TargetId
+from shoalfs.base.limits import TARGET_DOWN_MS
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.redundancy.target_table import TargetTable
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.certificate import holders_differ
-from shoalfs.transport.base.errors import NotAllowed
-from shoalfs.transport.base.ids import TargetId
-from shoalfs.transport.base.limits import TARGET_DOWN_MS
 
 _UUID_BYTES = 16
 

@@ -10,10 +10,10 @@ from itertools import filterfalse, islice, takewhile
 
 import msgspec
 
+from shoalfs.base.ids import ChunkId, PoolId, TargetId, chunk_pg
+from shoalfs.base.limits import HEARTBEAT_MS, ORDERS_PER_HEARTBEAT_MAX, TARGET_DOWN_MS
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import ABSENCE_TOLD_MS, BEING_OPENED, Pool, ScrubReport, Target, TargetReport, TargetState
-from shoalfs.transport.base.ids import ChunkId, PoolId, TargetId, chunk_pg
-from shoalfs.transport.base.limits import HEARTBEAT_MS, ORDERS_PER_HEARTBEAT_MAX, TARGET_DOWN_MS
 
 GARBAGE_WINDOW_MAX = 60_000  # chunks whose deletion is ordered and not yet confirmed, which takes two heartbeats
 _REWIND_CHUNKS_MAX = 1_000  # so few are looked at again in each pass

@@ -6,11 +6,11 @@ from dataclasses import dataclass, field
 from itertools import filterfalse
 from typing import Final
 
+from shoalfs.base.ids import ChunkId, PgId, TargetId, chunk_pg
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import PlacementGroup
 from shoalfs.mds.redundancy.group_sweeps import GroupSweeps
 from shoalfs.mds.redundancy.used_chunks import Difference
-from shoalfs.transport.base.ids import ChunkId, PgId, TargetId, chunk_pg
 
 LACK_CERTAIN_MS: Final = 2_000  # a chunk that is missing for this long was not just stored during the inventory
 NEVER: Final = -1

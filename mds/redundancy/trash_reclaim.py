@@ -11,6 +11,8 @@ than that stays in the trash, for operators to purge.
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from shoalfs.base.ids import InodeId, TargetId
+from shoalfs.base.limits import TRASH_LIST_MAX, TRASH_YIELDED_PERCENT, TRASH_YIELDS_PERCENT
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.model import trash
@@ -19,8 +21,6 @@ from shoalfs.mds.redundancy import deletion_guard
 from shoalfs.mds.redundancy.target_table import TargetTable, Usage
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.ids import InodeId, TargetId
-from shoalfs.transport.base.limits import TRASH_LIST_MAX, TRASH_YIELDED_PERCENT, TRASH_YIELDS_PERCENT
 
 _LOOKED_AT_MAX = 4 * TRASH_LIST_MAX  # inodes looked at in one step, including those without chunks
 

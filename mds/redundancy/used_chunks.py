@@ -14,15 +14,15 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from shoalfs.base.fragments import fragment_bytes, fragment_hash
+from shoalfs.base.ids import CHUNK_SEQUENCE_BITS, ChunkId, PgId, TargetId, chunk_pg
+from shoalfs.base.method import Message
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import ChunkClass
 from shoalfs.mds.messages.heartbeat import decoded_ids, id_count
 from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.fragments import fragment_bytes, fragment_hash
-from shoalfs.transport.base.ids import CHUNK_SEQUENCE_BITS, ChunkId, PgId, TargetId, chunk_pg
-from shoalfs.transport.base.method import Message
 
 HASH_BYTES: Final = 16
 OTHERS_MAX: Final = 4_000  # in one difference; the next sweep finds the rest

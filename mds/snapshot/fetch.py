@@ -16,6 +16,10 @@ from typing import Any, Final, Protocol
 import trio
 from xxhash import xxh3_128, xxh3_128_digest
 
+from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, ShoalError, StorageFailed
+from shoalfs.base.ids import NodeId
+from shoalfs.base.limits import SNAPSHOT_CHUNK_BYTES, SNAPSHOT_LEASE_MS, SNAPSHOT_RETRY_MS
+from shoalfs.base.method import Method
 from shoalfs.mds.messages.snapshot import (
     OPEN_SNAPSHOT,
     READ_SNAPSHOT,
@@ -26,10 +30,6 @@ from shoalfs.mds.messages.snapshot import (
 )
 from shoalfs.mds.snapshot.install import RECEIVING, stage
 from shoalfs.mds.store.lmdb_store import DATA_FILE
-from shoalfs.transport.base.errors import DeadlineExceeded, PeerUnreachable, ShoalError, StorageFailed
-from shoalfs.transport.base.ids import NodeId
-from shoalfs.transport.base.limits import SNAPSHOT_CHUNK_BYTES, SNAPSHOT_LEASE_MS, SNAPSHOT_RETRY_MS
-from shoalfs.transport.base.method import Method
 from shoalfs.transport.rpc.server import Reply
 
 log: Final = logging.getLogger("shoal.mds.catch_up")

@@ -35,16 +35,16 @@ from typing import Final, Protocol
 
 import xxhash
 
+from shoalfs.base.errors import StorageFailed
+from shoalfs.base.ids import NodeId
+from shoalfs.base.limits import SNAPSHOT_CHUNK_BYTES
 from shoalfs.mds.messages.snapshot import SnapshotOffer
 from shoalfs.mds.model.store_format import check_format, load_applied
 from shoalfs.mds.model.upgrade import upgrade
 from shoalfs.mds.raft.journal import Journal, JournalRefused, read_owner
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import DATA_FILE, LmdbStore
-from shoalfs.transport.base.errors import StorageFailed
-from shoalfs.transport.base.ids import NodeId
-from shoalfs.transport.base.limits import SNAPSHOT_CHUNK_BYTES
-from shoalfs.transport.process.new_file import sync_directory
+from shoalfs.process.new_file import sync_directory
 
 log: Final = logging.getLogger("shoal.mds.install")
 

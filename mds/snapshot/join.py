@@ -25,6 +25,9 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.errors import Overloaded, UserError
+from shoalfs.base.ids import NodeId
+from shoalfs.base.limits import REQUEST_TIMEOUT_MS_DEFAULT, SNAPSHOT_LEASE_MS, SNAPSHOT_RETRY_MS
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages import MDS
 from shoalfs.mds.messages.membership import JOIN, Join, Joined
@@ -33,11 +36,8 @@ from shoalfs.mds.raft.journal import create_journal, read_owner
 from shoalfs.mds.raft.messages import peer_name
 from shoalfs.mds.snapshot import fetch
 from shoalfs.mds.snapshot.install import INSTALLING, LOG, STORE
-from shoalfs.transport.base.errors import Overloaded, UserError
-from shoalfs.transport.base.ids import NodeId
-from shoalfs.transport.base.limits import REQUEST_TIMEOUT_MS_DEFAULT, SNAPSHOT_LEASE_MS, SNAPSHOT_RETRY_MS
+from shoalfs.process.new_file import sync_directory
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.process.new_file import sync_directory
 from shoalfs.transport.rpc.client_pool import Network, open_network
 from shoalfs.transport.wire.session import Hello
 

@@ -16,12 +16,12 @@ from typing import Final
 import trio
 from xxhash import xxh3_128_digest
 
+from shoalfs.base.errors import BadMessage, DamagedRecord, NotAllowed, Overloaded, StorageFailed
+from shoalfs.base.ids import NodeId
+from shoalfs.base.limits import SNAPSHOT_CHUNK_BYTES, SNAPSHOT_LEASE_MS
 from shoalfs.mds.messages.snapshot import OpenSnapshot, ReadSnapshot, SnapshotOffer, SnapshotPiece
 from shoalfs.mds.raft.messages import peer_name
 from shoalfs.mds.store.lmdb_store import Image, LmdbStore
-from shoalfs.transport.base.errors import BadMessage, DamagedRecord, NotAllowed, Overloaded, StorageFailed
-from shoalfs.transport.base.ids import NodeId
-from shoalfs.transport.base.limits import SNAPSHOT_CHUNK_BYTES, SNAPSHOT_LEASE_MS
 from shoalfs.transport.rpc.service import Call
 
 SNAPSHOTS_KEPT_MAX: Final = 2  # on one node at one time; Overloaded beyond

@@ -11,8 +11,8 @@ applied in any case.
 
 from typing import Final
 
+from shoalfs.base.limits import DISK_RESERVE_BYTES, DISK_RESERVE_SHARE, MIB, STORE_FULL_PERCENT
 from shoalfs.mds.messages import StoreRoom
-from shoalfs.transport.base.limits import DISK_RESERVE_BYTES, DISK_RESERVE_SHARE, MIB, STORE_FULL_PERCENT
 
 STORE_SLACK_BYTES: Final = 1024 * MIB  # how far the file may exceed its limit, at least: checkpoint pages, and the log
 

@@ -4,12 +4,12 @@ import enum
 import errno
 from dataclasses import dataclass, field
 
+from shoalfs.base.errors import BadMessage, PosixError
+from shoalfs.base.ids import SessionId
+from shoalfs.base.limits import TIME_NS_MAX, TIME_NS_MIN
+from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.mds.messages import Inode
 from shoalfs.mds.store.bounds import BOUNDS, Bounds
-from shoalfs.transport.base.errors import BadMessage, PosixError
-from shoalfs.transport.base.ids import SessionId
-from shoalfs.transport.base.limits import TIME_NS_MAX, TIME_NS_MIN
-from shoalfs.transport.base.versions import NEWEST_VERSION
 
 
 class Quotas(enum.Enum):

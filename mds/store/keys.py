@@ -40,7 +40,7 @@ key   fields (bits)                  value
 import struct
 from typing import Final
 
-from shoalfs.transport.base.ids import ChunkId, InodeId, PgId, PoolId, SessionId, TargetId
+from shoalfs.base.ids import ChunkId, InodeId, PgId, PoolId, SessionId, TargetId
 
 U64_MAX: Final = (1 << 64) - 1
 _U64: Final = struct.Struct(">cQ")

@@ -9,7 +9,7 @@ import struct
 from dataclasses import dataclass
 from typing import Final
 
-from shoalfs.transport.base.errors import StorageFailed
+from shoalfs.base.errors import StorageFailed
 
 PAGE_BYTES_MIN: Final = 4096
 _MAGIC: Final = 0xBEEFC0DE

@@ -37,6 +37,8 @@ from typing import Any, Final
 
 import lmdb
 
+from shoalfs.base.errors import StorageFailed
+from shoalfs.base.limits import STORE_BYTES_MAX_DEFAULT, XATTR_VALUE_BYTES_MAX
 from shoalfs.mds.messages import StoreRoom
 from shoalfs.mds.store import capacity, keys, lmdb_meta, long_values, records, store_files
 from shoalfs.mds.store.row_checksum import SEAL_BYTES, seal, unseal
@@ -44,9 +46,7 @@ from shoalfs.mds.store.store_files import DATA_FILE, SavedMeta, SyncFailed
 from shoalfs.mds.store.txn import Txn
 from shoalfs.mds.store.undo_log import RecordingTxn, UndoLog
 from shoalfs.mds.store.watched_txn import WatchedTxn
-from shoalfs.transport.base.errors import StorageFailed
-from shoalfs.transport.base.limits import STORE_BYTES_MAX_DEFAULT, XATTR_VALUE_BYTES_MAX
-from shoalfs.transport.process import system
+from shoalfs.process import system
 
 __all__ = ["DATA_FILE", "Checkpoint", "Image", "LmdbStore", "LmdbTxn", "LmdbView", "open_beside"]
 

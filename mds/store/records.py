@@ -9,15 +9,15 @@ from typing import Final, Generic, TypeVar
 
 import msgspec
 
+from shoalfs.base.errors import DamagedRecord
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.method import Message
+from shoalfs.base.versions import FIRST_VERSION
 from shoalfs.mds.messages import Extent, Inode, Outcome, PlacementGroup, Pool, Quota, Target, Upkeep, Usage
 from shoalfs.mds.messages.grants import GrantPolicy, Grants
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.store.row_checksum import readable
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.errors import DamagedRecord
-from shoalfs.transport.base.ids import InodeId, SessionId
-from shoalfs.transport.base.method import Message
-from shoalfs.transport.base.versions import FIRST_VERSION
 
 T = TypeVar("T", bound=Message)
 
@@ -93,7 +93,7 @@ class Recorded(Message, frozen=True):
 
 
 class Format(Message, frozen=True):
-    """``version``: of the store. ``cluster_version``: see :mod:`shoalfs.transport.base.versions`."""
+    """``version``: of the store. ``cluster_version``: see :mod:`shoalfs.base.versions`."""
 
     cluster_id: bytes
     version: int

@@ -10,7 +10,7 @@ from typing import Final
 
 from xxhash import xxh3_64_digest
 
-from shoalfs.transport.base.errors import DamagedRecord
+from shoalfs.base.errors import DamagedRecord
 
 SEAL_BYTES: Final = 8
 

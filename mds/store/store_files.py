@@ -28,11 +28,11 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.base.errors import DamagedRecord, StorageFailed, UserError
+from shoalfs.base.method import Message
 from shoalfs.mds.store import lmdb_meta, page_cache
 from shoalfs.mds.store.row_checksum import seal, unseal
-from shoalfs.transport.base.errors import DamagedRecord, StorageFailed, UserError
-from shoalfs.transport.base.method import Message
-from shoalfs.transport.process import system
+from shoalfs.process import system
 
 log = logging.getLogger("shoal.mds.store")
 

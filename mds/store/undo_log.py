@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from shoalfs.transport.base.limits import MIB
+from shoalfs.base.limits import MIB
 
 if TYPE_CHECKING:
     import lmdb

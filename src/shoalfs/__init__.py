@@ -1,19 +1,21 @@
 """shoalfs: a POSIX parallel filesystem for machine-learning clusters.
 
-The code lives in the checkout's top-level folders ``fs``, ``mds``, ``chunkserver`` and ``transport``; the links
-beside this file make them ``shoalfs.fs`` and so on. Import them by that name only.
+The code lives in the checkout's top-level folders (``fs``, ``mds``, ``chunkserver`` and so on); the links beside this
+file make them ``shoalfs.fs`` and so on. Import them by that name only.
 """
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
+from shoalfs.moved_modules import MovedModules
 from shoalfs.version import __version__
 
 if TYPE_CHECKING:
-    from shoalfs.fs.api.client import AsyncClient
-    from shoalfs.fs.api.connect import connect_async
-    from shoalfs.fs.api.shared import Budget
-    from shoalfs.fs.api.sync_client import Client, connect
+    from shoalfs.client.client import AsyncClient
+    from shoalfs.client.connect import connect_async
+    from shoalfs.client.shared import Budget
+    from shoalfs.client.sync_client import Client, connect
 
 __all__ = ["AsyncClient", "Budget", "Client", "__version__", "connect", "connect_async"]
 
@@ -25,9 +27,11 @@ _MODULES: Final = {
     "connect_async": "connect",
 }
 
+sys.meta_path.insert(0, MovedModules())
+
 
 def __getattr__(name: str) -> Any:
     """Programs that only need the version do not wait for the client's modules."""
     if name in _MODULES:
-        return getattr(import_module(f"shoalfs.fs.api.{_MODULES[name]}"), name)
+        return getattr(import_module(f"shoalfs.client.{_MODULES[name]}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

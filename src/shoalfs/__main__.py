@@ -1,8 +1,8 @@
-"""The command ``shoal``: puts the commands of all parts together, and turns errors into lines.
+"""The command ``shoal``: its own options, and errors as lines. `cli/table.py` has the commands.
 
-The only module that may import everything, and the one place where an error becomes an exit code: 0 ok, 1
-failed, 2 usage. What is expected (UserError, ShoalError, StorageFailed, OSError, a wrong option) is one line on stderr,
-"shoal: what: where: what to do next". Anything else is a fault of ours and keeps its traceback.
+This is the one place where an error becomes an exit code: 0 ok, 1 failed, 2 usage. What is expected (UserError,
+ShoalError, StorageFailed, OSError, a wrong option) is one line on stderr, "shoal: what: where: what to do next".
+Anything else is a fault of ours and keeps its traceback.
 """
 
 import io
@@ -13,19 +13,12 @@ from typing import Annotated, Final
 
 import typer
 
-from shoalfs.chunkserver.cli import app as chunkserver_app
-from shoalfs.fs.cli import mount_helper, register, register_members
-from shoalfs.fs.cli.help import Sections
-from shoalfs.fs.csi.cli import app as csi_app
-from shoalfs.fs.machines.cli import app as cluster_app
-from shoalfs.fs.machines.grants_cli import app as client_app
-from shoalfs.mds.cli import app as mds_app
-from shoalfs.mds.cli import load_dump
-from shoalfs.transport.base import errors
-from shoalfs.transport.base.printable import printable
-from shoalfs.transport.process import umask
-from shoalfs.transport.process.daemon import Readiness, set_up_logging
-from shoalfs.transport.process.log_format import FORMAT_ENV, LEVEL_ENV, write_failure
+from shoalfs.base import errors
+from shoalfs.base.printable import printable
+from shoalfs.cli.help import Sections
+from shoalfs.process import umask
+from shoalfs.process.daemon import Readiness, set_up_logging
+from shoalfs.process.log_format import FORMAT_ENV, LEVEL_ENV, write_failure
 from shoalfs.version import __version__
 
 _DEBUG: Final = "SHOAL_DEBUG"
@@ -49,14 +42,6 @@ app = typer.Typer(
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
 )
-app.command("load")(load_dump)
-app.add_typer(mds_app, name="mds")
-app.add_typer(chunkserver_app, name="chunkserver")
-app.add_typer(cluster_app, name="cluster")
-app.add_typer(client_app, name="client")
-app.add_typer(csi_app, name="csi")
-register(app)
-register_members(mds_app)
 
 
 def _print_version(wanted: bool) -> None:
@@ -137,6 +122,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def mount_shoal() -> int:
     """The command ``mount.shoal``, which mount(8) runs."""
+    from shoalfs.cli import mount_helper
+
     return mount_helper.mount(sys.argv[1:], main)
 
 

@@ -1,5 +1,5 @@
 """``shoal://`` for fsspec. See docs/python.md."""
 
-from shoalfs.fs.adapters.filesystem import ShoalFileSystem
+from shoalfs.client.adapters.filesystem import ShoalFileSystem
 
 __all__ = ["ShoalFileSystem"]

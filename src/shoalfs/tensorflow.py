@@ -1,5 +1,5 @@
 """A tf.data source of files. See docs/pytorch.md."""
 
-from shoalfs.fs.adapters.tf_files import file_dataset
+from shoalfs.client.adapters.tf_files import file_dataset
 
 __all__ = ["file_dataset"]

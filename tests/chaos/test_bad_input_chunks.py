@@ -30,9 +30,9 @@ from harness.parts import (
     write_configuration,
 )
 from harness.refusals import failing
+from shoalfs.base.limits import BLOCK_BYTES, MIB
 from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.target_dir import TargetDirectory
-from shoalfs.transport.base.limits import BLOCK_BYTES, MIB
 
 DATA = Random(3).randbytes(6 * MIB + 1234)
 OTHER = b"another  cluster"

@@ -29,10 +29,10 @@ from harness.parts import (
     write_configuration,
 )
 from harness.refusals import failing
+from shoalfs.base.ids import InodeId, NodeId
 from shoalfs.mds.raft.journal import create_journal
 from shoalfs.mds.raft.journal_format import decode_header, scan_segment
 from shoalfs.mds.store import keys
-from shoalfs.transport.base.ids import InodeId, NodeId
 
 HUNG_S = 300.0
 SMALL, LARGE = b"small " * 100, Random(8).randbytes(3_000_000)

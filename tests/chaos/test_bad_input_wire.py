@@ -26,13 +26,13 @@ from harness.cluster import Cluster, require_fuse, shoal, wait_until
 from harness.load import Workload
 from harness.parts import assert_no_traceback, configuration, one_line, write_configuration
 from harness.refusals import failing
+from shoalfs.base.errors import BadMessage, ChunkNotReserved, PosixError, ShoalError, StaleReceipt
+from shoalfs.base.ids import ROOT_INODE, ChunkId, TargetId, chunk_id, chunk_pg, chunk_sequence
+from shoalfs.base.limits import BLOCK_BYTES, CHUNK_BYTES_MAX, EXTENTS_PER_COMMIT_MAX, FILE_SIZE_BYTES_MAX, MIB
 from shoalfs.chunkserver.client import messages as c
 from shoalfs.chunkserver.client.chunk_client import ChunkClient, hash_chunk
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient, caches_nothing, open_session
-from shoalfs.transport.base.errors import BadMessage, ChunkNotReserved, PosixError, ShoalError, StaleReceipt
-from shoalfs.transport.base.ids import ROOT_INODE, ChunkId, TargetId, chunk_id, chunk_pg, chunk_sequence
-from shoalfs.transport.base.limits import BLOCK_BYTES, CHUNK_BYTES_MAX, EXTENTS_PER_COMMIT_MAX, FILE_SIZE_BYTES_MAX, MIB
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import Network, open_network
 from shoalfs.transport.wire.session import Hello

@@ -21,7 +21,7 @@ from harness.hosts import run
 from harness.load import Workload
 from harness.loops import mount_image
 from harness.parts import assert_no_traceback, configuration, running
-from shoalfs.transport.base.limits import MIB
+from shoalfs.base.limits import MIB
 
 
 class FailingDisk:

@@ -11,8 +11,8 @@ import pytest
 
 from chaos.test_chaos_redundancy import HUNG_S, damage, give_up, is_whole, rows
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
-from shoalfs.transport.base.erasure import is_there
-from shoalfs.transport.base.limits import KIB, MIB
+from shoalfs.base.erasure import is_there
+from shoalfs.base.limits import KIB, MIB
 
 SIZES = (100, 9_000, 64 * KIB, 100_001, 3 * MIB + 17, 9 * MIB)
 pytestmark = pytest.mark.skipif(not is_there(), reason="NO FRAGMENTS ARE TESTED HERE: libisal2 is not installed")

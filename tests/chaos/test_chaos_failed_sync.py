@@ -7,11 +7,11 @@ import pytest
 
 from harness.metadata import contents
 from harness.thin_disk import ThinDisk, require_thin_disk, thin_disk
+from shoalfs.base.errors import StorageFailed
+from shoalfs.base.ids import NodeId
 from shoalfs.mds.raft.journal import Journal, JournalFailed, create_journal
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.errors import StorageFailed
-from shoalfs.transport.base.ids import NodeId
 
 CLUSTER = bytes(range(16))
 

@@ -18,8 +18,8 @@ from harness.cluster import require_fuse, shoal, wait_until
 from harness.hosts import run
 from harness.loops import mount_image
 from harness.thin_disk import require_thin_disk
-from shoalfs.fs.admin import mountpoint
-from shoalfs.transport.process.config import render
+from shoalfs.host import mountpoint
+from shoalfs.process.config import render
 
 MIB = 1 << 20
 READY_S = 60.0

@@ -19,7 +19,7 @@ from harness.cluster import Cluster, require_fuse, shoal, wait_until
 from harness.hosts import run
 from harness.load import Workload
 from harness.parts import assert_no_traceback, configuration, running, small_disk
-from shoalfs.fs.admin import processes
+from shoalfs.host import processes
 
 LIMIT_MS = 4_000  # one call to a disk; the servers' default would make the test long
 SLACK_S = 6.0

@@ -21,10 +21,10 @@ import pytest
 from harness.cluster import Cluster, require_fuse, wait_until
 from harness.parts import configuration, running
 from harness.refusals import failing
-from shoalfs.fs.cli import session
+from shoalfs.base.limits import SESSION_TTL_MS
+from shoalfs.cli.commands import session
 from shoalfs.fs.native import loader
 from shoalfs.mds.client.session import SESSION_RENEWALS_PER_TTL
-from shoalfs.transport.base.limits import SESSION_TTL_MS
 
 TTL_S = 3.0
 HUNG_S = 400.0

@@ -16,12 +16,12 @@ from harness.damage import occurrences
 from harness.load import Workload
 from harness.parts import configuration, one_line, running
 from harness.workload import stored_bytes
-from shoalfs.fs.admin.connection import call, locate
-from shoalfs.fs.admin.operator_calls import ask_status, mutate
-from shoalfs.fs.cli.targets import describe
+from shoalfs.base.ids import TargetId
+from shoalfs.base.limits import MIB
+from shoalfs.cli.commands.targets import describe
+from shoalfs.host.connection import call, locate
+from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.mds.messages import Op, SetTargetState, TargetState
-from shoalfs.transport.base.ids import TargetId
-from shoalfs.transport.base.limits import MIB
 
 OUT_MS = 3_000
 HUNG_S = 400.0

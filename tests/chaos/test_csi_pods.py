@@ -16,7 +16,7 @@ from harness.csi import BLOCK, SHARED, Socket, capability, refused
 from harness.hosts import Hosts, require_hosts
 from harness.machines import Machine, boot
 from harness.pods import KUBELET, Pod, start_kubelet
-from shoalfs.fs.csi import messages as m
+from shoalfs.csi import messages as m
 
 pytestmark = pytest.mark.long
 

@@ -12,8 +12,8 @@ import pytest
 from harness import data_workload, next_release, workload
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
 from harness.load import Workload
-from shoalfs.fs.admin import processes
-from shoalfs.transport.base.versions import NEWEST_VERSION
+from shoalfs.base.versions import NEWEST_VERSION
+from shoalfs.host import processes
 
 pytestmark = pytest.mark.long
 

@@ -5,7 +5,7 @@ import re
 import subprocess
 from pathlib import Path
 
-from shoalfs.fs.operate import shipped
+from shoalfs.cli.cluster import shipped
 
 RULES = shipped.text("alerts.yml")
 CASES = {  # series -> its values when all is well, and when not; "A+B" begins at A and rises by B each minute

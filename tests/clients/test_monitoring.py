@@ -16,7 +16,7 @@ import pytest
 
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
 from harness.scraping import get, own_host, scrape, value
-from shoalfs.fs.operate import shipped
+from shoalfs.cli.cluster import shipped
 
 DOCS = Path(__file__).parents[2] / "docs"
 RULES = shipped.text("alerts.yml")

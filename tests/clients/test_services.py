@@ -12,8 +12,8 @@ from contextlib import ExitStack, contextmanager
 
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
 from harness.scraping import own_host, value
-from shoalfs.fs.operate import shipped
-from shoalfs.transport.process.config import render
+from shoalfs.cli.cluster import shipped
+from shoalfs.process.config import render
 
 UNITS = ("shoal-mds.service", "shoal-chunkserver.service", "shoal-mount@.service")
 

@@ -12,7 +12,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from harness.cluster import wait_until
-from shoalfs.fs.api.sync_client import Client
+from shoalfs.client.sync_client import Client
 from shoalfs.torch import EpochLoader, FileDataset, MountedDataset
 
 FILES = 300

@@ -15,9 +15,8 @@ import shoalfs
 from harness.cluster import COMMAND_S, shoal, wait_until
 from harness.scraping import own_host
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
-from shoalfs.fs.admin import mountpoint
-from shoalfs.fs.admin.connection import locate
-from shoalfs.fs.fuse import mountinfo
+from shoalfs.host import mountinfo, mountpoint
+from shoalfs.host.connection import locate
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.roster import single_error
 from shoalfs.mds.client.session import caches_nothing, open_session

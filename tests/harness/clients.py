@@ -6,13 +6,13 @@ from contextlib import asynccontextmanager
 import msgspec
 
 from harness.vfs_world import MDS, World
-from shoalfs.fs.api.client import AsyncClient
-from shoalfs.fs.api.errors import ungrouped
-from shoalfs.fs.api.shared import Budget, share
+from shoalfs.base.ids import SessionId
+from shoalfs.base.method import Message
+from shoalfs.client.client import AsyncClient
+from shoalfs.client.errors import ungrouped
+from shoalfs.client.shared import Budget, share
 from shoalfs.fs.vfs.connection import Cluster
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.ids import SessionId
-from shoalfs.transport.base.method import Message
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
 

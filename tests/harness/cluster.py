@@ -22,14 +22,13 @@ from typing import Any
 import pytest
 
 from harness.commands import run_command
-from shoalfs.fs.admin import mountpoint, processes
-from shoalfs.fs.admin.connection import Operator, call, locate
-from shoalfs.fs.admin.state_dir import RunRecord, StateDir
-from shoalfs.fs.cli import fsck
-from shoalfs.fs.fuse import mountinfo
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import InodeId
+from shoalfs.cli.commands import fsck
+from shoalfs.host import mountinfo, mountpoint, processes
+from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host.state_dir import RunRecord, StateDir
 from shoalfs.mds.messages import GETATTR, GetAttr
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import InodeId
 
 COMMAND_S = 90.0  # longer than any command is allowed to wait for a process to become ready
 HUNG_S = 450.0  # below pytest's own limit, which cannot interrupt a call that hangs in the kernel

@@ -192,13 +192,12 @@ def _enter(namespace: str) -> None:
 
 def _import_everything() -> None:
     """Also what commands import when they need it, and what the parser of the command line makes when it is used."""
-    import shoalfs.fs.admin
-    import shoalfs.fs.cli
-    import shoalfs.fs.machines
+    import shoalfs.cli
+    import shoalfs.host
     from shoalfs.__main__ import app
 
-    for package in (shoalfs.fs.admin, shoalfs.fs.cli, shoalfs.fs.machines):
-        for module in pkgutil.iter_modules(package.__path__, f"{package.__name__}."):
+    for package in (shoalfs.host, shoalfs.cli):
+        for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             importlib.import_module(module.name)
     typer.main.get_command(app).make_context("shoal", ["status"])
     gc.freeze()  # or the first collection of each fork would copy every page

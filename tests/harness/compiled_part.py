@@ -1,5 +1,5 @@
-"""What the native extension does by itself (fs/native/opens.h, names.h, bare.h, makes.h), in Python: for tests and
-simulations without a kernel. shim_driver.py tests the real one."""
+"""What the native extension does by itself (fs/native/cache/opens.h, names.h, bare.h, makes.h), in Python: for tests
+and simulations without a kernel. shim_driver.py tests the real one."""
 
 import os
 import struct
@@ -9,12 +9,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import Shown
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.messages import ROOT_CREDENTIALS, Inode, SetAttr
-from shoalfs.transport.base.ids import InodeId
 
 MADE_NATIVELY = 1 << 62
 MADE_FILES_MAX = 256
@@ -50,7 +50,7 @@ class Grant:
 
 @dataclass
 class MadeFile:
-    """The fields are those of `take_made` in fs/native/made_handover.c."""
+    """The fields are those of `take_made` in fs/native/create/made_handover.c."""
 
     parent: int
     name: bytes

@@ -14,10 +14,9 @@ import grpc
 import pytest
 
 from harness.cluster import COMMAND_S, Cluster, wait_until
-from shoalfs.fs.admin import processes
-from shoalfs.fs.csi import bind_mounts, encoding
-from shoalfs.fs.csi import messages as m
-from shoalfs.fs.fuse import mountinfo
+from shoalfs.csi import bind_mounts, encoding
+from shoalfs.csi import messages as m
+from shoalfs.host import mountinfo, processes
 
 MANY_WRITERS = m.Mode.MULTI_NODE_MULTI_WRITER
 GIB = 1 << 30

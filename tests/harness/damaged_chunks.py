@@ -6,9 +6,9 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
+from shoalfs.base.checksum import block_hashes, chunk_hash
+from shoalfs.base.errors import ChunkCorrupt
 from shoalfs.chunkserver.store import record
-from shoalfs.transport.base.checksum import block_hashes, chunk_hash
-from shoalfs.transport.base.errors import ChunkCorrupt
 
 PAGE = 4096
 

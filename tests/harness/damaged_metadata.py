@@ -5,11 +5,11 @@ import stat
 import msgspec
 
 from harness.metadata import ROOT, Metadata, bounded
+from shoalfs.base.ids import ROOT_INODE, ChunkId, InodeId, SessionId
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import Grant, GrantPolicy, Grants
 from shoalfs.mds.model import acl, usage
 from shoalfs.mds.store import keys, records
-from shoalfs.transport.base.ids import ROOT_INODE, ChunkId, InodeId, SessionId
 
 replace = msgspec.structs.replace
 

@@ -17,8 +17,8 @@ from typing import Any
 from harness import server_counters
 from harness.cluster import shoal, wait_until
 from harness.hosts import Host, Hosts, run
-from shoalfs.fs.admin import mountpoint
-from shoalfs.transport.process.config import render
+from shoalfs.host import mountpoint
+from shoalfs.process.config import render
 
 CLUSTER = "da" * 16
 MDS_PORT, PORT = 7400, 7410

@@ -11,9 +11,9 @@ import sys
 from pathlib import Path
 
 from shoalfs.__main__ import main
-from shoalfs.fs.api.client import AsyncClient
-from shoalfs.fs.csi import bind_mounts
-from shoalfs.fs.csi.node_records import NodeRecords
+from shoalfs.client.client import AsyncClient
+from shoalfs.csi import bind_mounts
+from shoalfs.csi.node_records import NodeRecords
 from shoalfs.mds.client.quotas import QuotaClient
 
 CHANGES = {

@@ -8,9 +8,9 @@ from typing import Any
 
 import trio
 
-from shoalfs.transport.base.errors import NotLeader, PosixError
-from shoalfs.transport.base.limits import MIB
-from shoalfs.transport.base.method import Message, Method
+from shoalfs.base.errors import NotLeader, PosixError
+from shoalfs.base.limits import MIB
+from shoalfs.base.method import Message, Method
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import Network, open_network
 from shoalfs.transport.rpc.server import serve

@@ -23,11 +23,10 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster, wait_until
-from shoalfs.fs.admin import mountpoint, processes
-from shoalfs.fs.admin.stale_session import end_session
-from shoalfs.fs.admin.state_dir import StateDir
-from shoalfs.fs.fuse import mountinfo
 from shoalfs.fs.holder import status
+from shoalfs.host import mountinfo, mountpoint, processes
+from shoalfs.host.stale_session import end_session
+from shoalfs.host.state_dir import StateDir
 
 SAMPLES = 200
 MIB = 1 << 20

@@ -5,8 +5,9 @@ from types import SimpleNamespace
 
 import msgspec
 
+from shoalfs.base.errors import BadMessage
 from shoalfs.chunkserver.client.messages import LIST, VERIFY, ChunksListed, ChunksVerified, VerifiedChunk
-from shoalfs.fs.cli.repair import carry_out
+from shoalfs.cli.commands.repair import carry_out
 from shoalfs.mds import messages as m
 from shoalfs.mds.check import find_paths, repair_planner
 from shoalfs.mds.check.namespace import check
@@ -14,7 +15,6 @@ from shoalfs.mds.cluster import map_store
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.query import reads, scans, trash
 from shoalfs.mds.store import keys, records
-from shoalfs.transport.base.errors import BadMessage
 
 _READS = {
     m.GET_MAP: lambda txn, _: map_store.load_map(txn),

@@ -23,10 +23,10 @@ from typing import Any
 
 import trio
 
+from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient, caches_nothing, open_session
-from shoalfs.transport.base.errors import PosixError, ShoalError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tls import TlsPaths
 from shoalfs.transport.rpc.client_pool import Network, open_network

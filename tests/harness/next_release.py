@@ -15,14 +15,14 @@ RELEASE = f"{shoalfs.__version__}+next"
 FEATURE = "sticky-fifos"
 _ADDED = {
     "version.py": f"__version__ = {RELEASE!r}",
-    "transport/base/versions.py": f"""
+    "base/versions.py": f"""
 NEWEST_VERSION += 1
 STICKY_FIFOS = Feature({FEATURE!r}, NEWEST_VERSION)
 FEATURES += (STICKY_FIFOS,)
 """,
     "mds/ops/namespace/mknod.py": """
 import msgspec
-from shoalfs.transport.base.versions import STICKY_FIFOS
+from shoalfs.base.versions import STICKY_FIFOS
 
 def mknod(txn, context, request, before=mknod):
     if STICKY_FIFOS.is_in(context.cluster_version) and stat.S_ISFIFO(request.mode):

@@ -6,11 +6,11 @@ from pathlib import Path
 
 from chunkserver_support import CLUSTER, content, hash_of
 from harness.memory_bucket import MemoryBucket
+from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.chunkserver.objects.object_store import ObjectStore
 from shoalfs.chunkserver.objects.opening import ObjectTarget
 from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.io_watchdog import Watch
-from shoalfs.transport.base.ids import ChunkId, InodeId
 
 
 class World:

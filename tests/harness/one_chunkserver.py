@@ -6,15 +6,15 @@ import msgspec
 import trio
 
 from chunkserver_support import CLUSTER, hash_of
+from shoalfs.base.errors import (
+    NotLeader,
+)
+from shoalfs.base.ids import ChunkId, InodeId, TargetId
 from shoalfs.chunkserver import server
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.server import ServerOptions
 from shoalfs.chunkserver.target.target_manager import TargetOptions
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import (
-    NotLeader,
-)
-from shoalfs.transport.base.ids import ChunkId, InodeId, TargetId
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.carriers.unix import UnixCarrier

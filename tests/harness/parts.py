@@ -15,9 +15,9 @@ import msgspec
 from harness import short_grace_mds
 from harness.cluster import COMMAND_S, Cluster, shoal, wait_until
 from harness.loops import mount_image
-from shoalfs.fs.admin.processes import Starting, identity
-from shoalfs.fs.admin.state_dir import RunRecord, StateDir
-from shoalfs.transport.process.config import render
+from shoalfs.host.processes import Starting, identity
+from shoalfs.host.state_dir import RunRecord, StateDir
+from shoalfs.process.config import render
 
 
 def configuration(cluster: Cluster, name: str) -> dict[str, dict[str, Any]]:

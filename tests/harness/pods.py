@@ -13,7 +13,7 @@ from pathlib import Path
 
 from harness.cluster import COMMAND_S, wait_until
 from harness.machines import Machine
-from shoalfs.fs.admin import processes
+from shoalfs.host import processes
 
 KUBELET = "/var/lib/kubelet"
 _OF_MACHINES = (("mount", "mnt"), ("net", "net"), ("uts", "uts"))

@@ -12,11 +12,11 @@ from botocore.config import Config
 
 from harness.clients import connected
 from harness.vfs_world import World
-from shoalfs.fs.api.client import AsyncClient
-from shoalfs.fs.s3.gateway import Gateway
-from shoalfs.fs.s3.http.server import HttpServer
-from shoalfs.fs.s3.keys import AccessKey, AccessKeys, secret
-from shoalfs.fs.s3.operations.table import Operations
+from shoalfs.client.client import AsyncClient
+from shoalfs.s3.gateway import Gateway
+from shoalfs.s3.http.server import HttpServer
+from shoalfs.s3.keys import AccessKey, AccessKeys, secret
+from shoalfs.s3.operations.table import Operations
 
 MASTER = bytes(range(32))
 DOMAIN = "s3.localhost"

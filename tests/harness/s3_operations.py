@@ -10,12 +10,12 @@ from xml.etree import ElementTree
 
 from harness.clients import connected
 from harness.vfs_world import World
-from shoalfs.fs.api.client import AsyncClient
-from shoalfs.fs.s3 import checksums
-from shoalfs.fs.s3.errors import Code, S3Error
-from shoalfs.fs.s3.messages import Caller, Checksum, Piece, Request
-from shoalfs.fs.s3.operations.table import Operations
-from shoalfs.fs.s3.routing import Routes, about
+from shoalfs.client.client import AsyncClient
+from shoalfs.s3 import checksums
+from shoalfs.s3.errors import Code, S3Error
+from shoalfs.s3.messages import Caller, Checksum, Piece, Request
+from shoalfs.s3.operations.table import Operations
+from shoalfs.s3.routing import Routes, about
 
 
 class Sent:

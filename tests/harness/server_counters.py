@@ -4,7 +4,7 @@ import json
 import sys
 
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
-from shoalfs.fs.admin.connection import Operator, call, locate
+from shoalfs.host.connection import Operator, call, locate
 
 
 def main(config: str, address: str) -> None:

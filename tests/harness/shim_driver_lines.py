@@ -21,11 +21,11 @@ import msgspec
 import xxhash
 
 from harness.shim_driver_reads import KIB, MIB, NODE, PIECES_MAX, Rig, until
+from shoalfs.base.checksum import block_hashes, chunk_hash
+from shoalfs.base.limits import BLOCK_BYTES
+from shoalfs.base.permit import PERMIT_BYTES
 from shoalfs.chunkserver.client.messages import GET, ChunkRead, GetChunk
 from shoalfs.fs.native.read_interface import LineState, Piece
-from shoalfs.transport.base.checksum import block_hashes, chunk_hash
-from shoalfs.transport.base.limits import BLOCK_BYTES
-from shoalfs.transport.base.permit import PERMIT_BYTES
 from shoalfs.transport.carriers import signing
 from shoalfs.transport.carriers.tls import TlsContexts, TlsPaths
 from shoalfs.transport.wire.frame import HEADER_BYTES, Header, Kind, decode_header, encode_head

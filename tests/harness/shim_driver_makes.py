@@ -1,5 +1,5 @@
 """Files that the native extension makes, as the kernel sees it and as Python does: the part of shim_driver.py for
-fs/native/makes.h."""
+fs/native/create/makes.h."""
 
 import errno
 import os

@@ -17,8 +17,8 @@ from pathlib import Path
 
 from harness.gated_hashes import Gate
 from harness.shim_driver import FOREVER_S, READ, Buf, begun, load
+from shoalfs.base.checksum import block_hashes, chunk_hash
 from shoalfs.fs.native.read_interface import Piece, Seen
-from shoalfs.transport.base.checksum import block_hashes, chunk_hash
 
 NODE, SEGMENT = 7, 5
 KIB, MIB = 1 << 10, 1 << 20

@@ -8,11 +8,11 @@ import sys
 from dataclasses import replace
 from functools import partial
 
+from shoalfs.cli.commands.mds import server_options
 from shoalfs.mds import server
-from shoalfs.mds.cli import server_options
+from shoalfs.process import daemon
+from shoalfs.process.config import load
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.process import daemon
-from shoalfs.transport.process.config import load
 
 if __name__ == "__main__":
     daemon.set_up_logging("info")

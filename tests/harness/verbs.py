@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 import pytest
 import trio
 
-from shoalfs.transport.base.errors import PeerUnreachable
+from shoalfs.base.errors import PeerUnreachable
 from shoalfs.transport.rdma import negotiation
 from shoalfs.transport.rdma.link import Event, What
 from shoalfs.transport.rdma.memory import SEND_SLOTS, Block, Pool

@@ -9,6 +9,8 @@ from pathlib import Path
 import trio
 
 from harness.compiled_part import CompiledPart
+from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.base.limits import SESSION_TTL_MS
 from shoalfs.chunkserver.server import ServerOptions
 from shoalfs.chunkserver.server import run as run_chunkserver
 from shoalfs.chunkserver.target.target_manager import TargetOptions
@@ -24,8 +26,6 @@ from shoalfs.mds.client.session import MdsClient
 from shoalfs.mds.messages import ROOT_CREDENTIALS
 from shoalfs.mds.server import MdsOptions
 from shoalfs.mds.server import run as run_mds
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
-from shoalfs.transport.base.limits import SESSION_TTL_MS
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 

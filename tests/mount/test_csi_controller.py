@@ -12,9 +12,9 @@ import pytest
 
 from harness.cluster import shoal, wait_until
 from harness.csi import BLOCK, GIB, SHARED, Site, capability, refused, site_of
-from shoalfs.fs.admin import connection
-from shoalfs.fs.csi import encoding
-from shoalfs.fs.csi import messages as m
+from shoalfs.csi import encoding
+from shoalfs.csi import messages as m
+from shoalfs.host import connection
 from shoalfs.mds.client.quotas import QuotaClient
 from shoalfs.mds.messages.quotas import Limits
 from shoalfs.version import __version__

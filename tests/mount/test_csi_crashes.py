@@ -12,7 +12,7 @@ import pytest
 
 from harness.cluster import COMMAND_S, wait_until
 from harness.csi import GIB, Site, refused, site_of
-from shoalfs.fs.csi import messages as m
+from shoalfs.csi import messages as m
 
 _DYING = Path(__file__).parents[1] / "harness" / "dying_driver.py"
 

@@ -12,8 +12,8 @@ import pytest
 
 from harness.cluster import wait_until
 from harness.csi import BLOCK, SHARED, capability, refused, site_of
-from shoalfs.fs.csi import bind_mounts
-from shoalfs.fs.csi import messages as m
+from shoalfs.csi import bind_mounts
+from shoalfs.csi import messages as m
 
 MIB = 1 << 20
 _numbers = itertools.count()

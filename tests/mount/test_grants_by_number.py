@@ -10,6 +10,8 @@ import pytest
 
 from harness.certified import Certified
 from harness.metadata import OP_OF, command
+from shoalfs.base.errors import BadMessage, ChunkNotReserved, NotAllowed, PosixError, ShoalError
+from shoalfs.base.ids import ROOT_INODE, chunk_id, chunk_pg
 from shoalfs.chunkserver.client import local_messages
 from shoalfs.chunkserver.client import messages as c
 from shoalfs.chunkserver.client.chunk_client import hash_chunk
@@ -18,8 +20,6 @@ from shoalfs.mds.client import grants, permits
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages.grants import IdRange, PermittedChunks
 from shoalfs.mds.ops.table import OPERATIONS
-from shoalfs.transport.base.errors import BadMessage, ChunkNotReserved, NotAllowed, PosixError, ShoalError
-from shoalfs.transport.base.ids import ROOT_INODE, chunk_id, chunk_pg
 
 ROOT = m.ROOT_CREDENTIALS
 LARGE = random.Random(20).randbytes(200_000)

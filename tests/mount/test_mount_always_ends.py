@@ -15,9 +15,8 @@ import pytest
 
 from harness.cluster import Cluster, wait_until
 from harness.waits import waits_for_a_mount
-from shoalfs.fs.admin import processes
-from shoalfs.fs.fuse import mountinfo
-from shoalfs.transport.base.limits import MIB
+from shoalfs.base.limits import MIB
+from shoalfs.host import mountinfo, processes
 
 SOON_S = 15.0  # less than a session takes to end by itself
 MANY = 45  # more than trio has threads for everything together

@@ -9,7 +9,7 @@ import pytest
 
 from harness.cluster import COMMAND_S, Cluster
 from harness.users import run_as
-from shoalfs.fs.admin import mountpoint
+from shoalfs.host import mountpoint
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="a process namespace and other users take root")
 

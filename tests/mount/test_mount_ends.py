@@ -14,7 +14,7 @@ import pytest
 
 from harness.cluster import Cluster
 from harness.refusals import failing
-from shoalfs.fs.fuse import mountinfo
+from shoalfs.host import mountinfo
 
 DEAD = (errno.ENOTCONN, errno.ECONNABORTED)  # what calls into a mount without a process get
 SOON_S = 15.0  # less than a session takes to end by itself

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import COMMAND_S, Cluster
-from shoalfs.fs.fuse import mountinfo
+from shoalfs.host import mountinfo
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="mount(8) takes root")
 

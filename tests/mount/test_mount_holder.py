@@ -18,7 +18,7 @@ import pytest
 
 from harness.cluster import Cluster, shoal, wait_until
 from harness.held import Held, kill_during_work, needs_resend
-from shoalfs.fs.admin import processes
+from shoalfs.host import processes
 
 MIB = 1 << 20
 DYING = Path(__file__).parents[1] / "harness" / "dying_mount.py"

@@ -6,7 +6,7 @@ import random
 import pytest
 
 from harness.users import run_as
-from shoalfs.fs.adapters.mounted_files import read_into_kernel, tell_mount
+from shoalfs.client.adapters.mounted_files import read_into_kernel, tell_mount
 
 SIZES = (0, 100, 5_000, 100_000, 2_000_000)
 

@@ -17,10 +17,9 @@ import pytest
 
 from harness.cluster import COMMAND_S, Cluster
 from harness.refusals import failing
-from shoalfs.fs.admin import processes
-from shoalfs.fs.admin.state_dir import StateDir
-from shoalfs.fs.fuse import mountinfo
 from shoalfs.fs.native import loader
+from shoalfs.host import mountinfo, processes
+from shoalfs.host.state_dir import StateDir
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="mount(8) takes root")
 

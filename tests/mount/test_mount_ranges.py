@@ -14,7 +14,7 @@ from harness import libc
 from harness.cluster import Cluster, wait_until
 from harness.refusals import failing
 from harness.users import run_as
-from shoalfs.transport.base.limits import EXTENT_ROWS_MAX
+from shoalfs.base.limits import EXTENT_ROWS_MAX
 
 KEEP, PUNCH, ZERO = libc.FALLOC_FL_KEEP_SIZE, libc.FALLOC_FL_PUNCH_HOLE, libc.FALLOC_FL_ZERO_RANGE
 MIB = 1 << 20

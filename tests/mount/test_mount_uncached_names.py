@@ -1,6 +1,7 @@
 """Mounts of which the kernel caches no names, as before Linux 6.16: each path is looked up part by part at each use.
 
-The native extension repeats answers (fs/native/names.h), so it must know of every change, here and on other mounts.
+The native extension repeats answers (fs/native/cache/names.h), so it must know of every change, here and on other
+mounts.
 """
 
 import os

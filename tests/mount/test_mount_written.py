@@ -12,11 +12,11 @@ import pytest
 from harness.cluster import Cluster, wait_until
 from harness.refusals import failing
 from harness.scraping import MOUNT_METRICS, value
+from shoalfs.base.limits import KIB, MIB
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
-from shoalfs.fs.admin import processes
-from shoalfs.fs.admin.connection import Operator, call, locate
 from shoalfs.fs.fuse.errands import TOUCH_ATIME_NS
-from shoalfs.transport.base.limits import KIB, MIB
+from shoalfs.host import processes
+from shoalfs.host.connection import Operator, call, locate
 
 LARGE = random.Random(1).randbytes(20 * MIB + 1234)
 

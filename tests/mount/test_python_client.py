@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import shoalfs
-from shoalfs.transport.base.limits import SESSION_TTL_MS
+from shoalfs.base.limits import SESSION_TTL_MS
 
 
 @pytest.fixture

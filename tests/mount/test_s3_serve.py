@@ -15,7 +15,7 @@ from botocore.exceptions import ClientError
 
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
 from harness.scraping import own_host
-from shoalfs.fs.admin import processes
+from shoalfs.host import processes
 
 HOST, PORT = own_host(), 19_780  # below those that the kernel gives out
 

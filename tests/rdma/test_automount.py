@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from shoalfs.fs.admin.processes import Starting
-from shoalfs.transport.process.config import render
+from shoalfs.host.processes import Starting
+from shoalfs.process.config import render
 
 READY, FAIL = 0x9360, 0x9361  # AUTOFS_IOC_READY and AUTOFS_IOC_FAIL of linux/auto_fs.h
 PACKET = struct.Struct("=iiI")  # the beginning of struct autofs_v5_packet: version, type, token

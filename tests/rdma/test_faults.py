@@ -12,9 +12,9 @@ import pytest
 import trio
 
 from harness.echo_server import ANYBODY, ECHO, KEEP, Number, Place
-from shoalfs.transport.base.errors import PeerUnreachable
-from shoalfs.transport.base.limits import KIB, MIB, RDMA_BULK_SLOT_BYTES, RDMA_CREDITS
-from shoalfs.transport.base.method import Method
+from shoalfs.base.errors import PeerUnreachable
+from shoalfs.base.limits import KIB, MIB, RDMA_BULK_SLOT_BYTES, RDMA_CREDITS
+from shoalfs.base.method import Method
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rdma.link import VerbsLink
 from shoalfs.transport.rdma.memory import OUT_AT, Pool
@@ -81,8 +81,8 @@ PEER = """
 import os, signal, sys, trio
 from harness.echo_server import Place, Server
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.base.limits import MIB
-from shoalfs.transport.base.method import Method
+from shoalfs.base.limits import MIB
+from shoalfs.base.method import Method
 from harness.echo_server import ANYBODY, ANYBODY, Number
 
 transport, dies_when = sys.argv[1:]

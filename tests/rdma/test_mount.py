@@ -14,11 +14,12 @@ import pytest
 import trustme
 
 from shoalfs.__main__ import main
-from shoalfs.fs.admin import connections, mountpoint, processes
-from shoalfs.fs.admin.connection import call, locate
-from shoalfs.fs.cli import fsck, status
-from shoalfs.transport.base.limits import GARBAGE_GRACE_MS_DEFAULT, KIB, MIB
-from shoalfs.transport.process.config import render
+from shoalfs.base.limits import GARBAGE_GRACE_MS_DEFAULT, KIB, MIB
+from shoalfs.cli.commands import fsck, status
+from shoalfs.cli.reports import connections
+from shoalfs.host import mountpoint, processes
+from shoalfs.host.connection import call, locate
+from shoalfs.process.config import render
 
 START_S = 180.0  # a process takes ten seconds to start in a guest that is emulated, on a busy machine a minute
 WAIT_S = 180.0

@@ -5,9 +5,9 @@ from typing import Any
 
 import msgspec
 
+from shoalfs.base.ids import SessionId
 from shoalfs.mds import messages as m
 from shoalfs.mds.ops.table import OPERATIONS
-from shoalfs.transport.base.ids import SessionId
 
 Answer = tuple[int, Any]
 """(code, reply struct or None); code 0 is success, see transport.errors."""

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from shoalfs.base.errors import SessionGone
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import SessionGone
 from sim.broken import Broken
 from sim.calls import Call
 

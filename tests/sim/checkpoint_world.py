@@ -25,11 +25,11 @@ from dataclasses import dataclass
 import trio
 
 from harness.metadata import command
+from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId, TargetId
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.ops.log_entry import encode_entry
-from shoalfs.transport.base.errors import PosixError, ShoalError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId, SessionId, TargetId
 from sim.broken import Broken
 from sim.check_registers import RegisterCall, is_linearizable
 from sim.file_histories import LogCall

@@ -6,8 +6,8 @@ Nothing here asks the code under test whether it is right; it is told what each 
 from collections.abc import Sequence
 from typing import Protocol
 
+from shoalfs.base.ids import NodeId
 from shoalfs.mds.messages.membership import Members
-from shoalfs.transport.base.ids import NodeId
 from sim.broken import Broken
 
 LoggedEntry = tuple[int, int, bytes]

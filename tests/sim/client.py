@@ -6,9 +6,9 @@ whichever member leads, until it is answered or the client gives up; then its re
 
 from typing import TYPE_CHECKING, Any
 
+from shoalfs.base.errors import NotLeader, SessionGone
+from shoalfs.base.ids import NodeId, SessionId
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import NotLeader, SessionGone
-from shoalfs.transport.base.ids import NodeId, SessionId
 from sim.calls import Call, answer_of
 from sim.frontend import Reply
 from sim.workload import Workload

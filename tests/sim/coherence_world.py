@@ -19,6 +19,8 @@ from typing import Any
 
 import trio
 
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.op_effects import doubtful
 from shoalfs.fs.meta.open_handles import OpenHandles
@@ -27,8 +29,6 @@ from shoalfs.mds.client.session import MdsClient
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.model import dentry
 from shoalfs.mds.query import reads
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
 from sim.broken import Broken
 from sim.hindered import HeldBack, Hindered
 from sim.lease_group import ADDRESSES, NODES, TTL_MS, Group, end_after, run_history, serve_node

@@ -17,6 +17,8 @@ from unittest.mock import patch
 import msgspec
 import trio
 
+from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, ShoalError
+from shoalfs.base.ids import ChunkId, InodeId, PoolId, chunk_pg
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.fs.chunks import chunk_writer, encoding
 from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
@@ -26,8 +28,6 @@ from shoalfs.fs.data.extent_mover import Control, ExtentMover
 from shoalfs.mds import messages as m
 from shoalfs.mds.query import reads
 from shoalfs.mds.store import keys, records
-from shoalfs.transport.base.errors import DeadlineExceeded, PeerUnreachable, ShoalError
-from shoalfs.transport.base.ids import ChunkId, InodeId, PoolId, chunk_pg
 from shoalfs.transport.rpc.server import Reply
 from sim import data_promises as promises
 from sim.broken import Broken

@@ -8,13 +8,13 @@ nothing that is used, or younger than the grace, is deleted.
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from shoalfs.base.ids import ChunkId, chunk_pg
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.leader.background_plan import Proposal
 from shoalfs.mds.messages import TargetState
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.ids import ChunkId, chunk_pg
 from sim.broken import Broken
 from sim.data_server import Server
 

@@ -1,9 +1,9 @@
 """What has to become of the data world once all faults have ended: it comes to rest, and then everything is in its
 place."""
 
+from shoalfs.base.ids import InodeId, chunk_pg
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import TargetState
-from shoalfs.transport.base.ids import InodeId, chunk_pg
 from sim.broken import Broken
 from sim.data_world import DataWorld
 

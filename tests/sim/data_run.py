@@ -12,12 +12,12 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import chunk_id
 from shoalfs.mds import messages as m
 from shoalfs.mds.check import repair_planner
 from shoalfs.mds.messages import TargetState
 from shoalfs.mds.store import keys, records
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import chunk_id
 from sim.broken import Broken
 from sim.data_rest import come_to_rest
 from sim.data_server import Server, copy_of

@@ -14,15 +14,15 @@ from typing import Any, NamedTuple
 
 import trio
 
+from shoalfs.base.checksum import block_hashes, chunk_hash
+from shoalfs.base.errors import ChunkConflict, ChunkCorrupt, ChunkMissing, PeerUnreachable
+from shoalfs.base.ids import ChunkId
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.messages import GET, ChunkRead
 from shoalfs.chunkserver.heartbeat import replicator
 from shoalfs.chunkserver.heartbeat.report_state import Condition, ReportState
 from shoalfs.chunkserver.store.index import Row
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.checksum import block_hashes, chunk_hash
-from shoalfs.transport.base.errors import ChunkConflict, ChunkCorrupt, ChunkMissing, PeerUnreachable
-from shoalfs.transport.base.ids import ChunkId
 from shoalfs.transport.rpc.server import Reply
 
 CAPACITY = 1 << 30

@@ -11,12 +11,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from unittest.mock import patch
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE, PgId, TargetId
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import placement
 from shoalfs.mds.cluster.map_store import store_group
 from shoalfs.mds.messages import TargetState
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE, PgId, TargetId
 from sim.data_fork import LEADER, MD, NOW_MS, digest, fill_rooms, fork, let_time_pass, own_sessions, what_is_stored
 from sim.data_rest import come_to_rest
 from sim.data_server import Copy, Server, copy_of

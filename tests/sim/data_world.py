@@ -16,6 +16,17 @@ from types import MappingProxyType
 
 import msgspec
 
+from shoalfs.base.errors import (
+    ChunkConflict,
+    ChunkNotReserved,
+    PosixError,
+    SessionGone,
+    ShoalError,
+    StaleReceipt,
+)
+from shoalfs.base.fragments import fragment_hash
+from shoalfs.base.ids import ChunkId, InodeId, TargetId, chunk_pg
+from shoalfs.base.limits import SESSION_TTL_MS
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.fs.chunks.placement import Placement
 from shoalfs.fs.data.pending_writes import syncs_needed
@@ -28,17 +39,6 @@ from shoalfs.mds.messages import TargetState
 from shoalfs.mds.redundancy.misplaced_replicas import MisplacedReplicas
 from shoalfs.mds.redundancy.re_replication import ReReplication
 from shoalfs.mds.store import keys, records
-from shoalfs.transport.base.errors import (
-    ChunkConflict,
-    ChunkNotReserved,
-    PosixError,
-    SessionGone,
-    ShoalError,
-    StaleReceipt,
-)
-from shoalfs.transport.base.fragments import fragment_hash
-from shoalfs.transport.base.ids import ChunkId, InodeId, TargetId, chunk_pg
-from shoalfs.transport.base.limits import SESSION_TTL_MS
 from sim import data_promises as promises
 from sim.broken import Broken
 from sim.data_clock import Timed

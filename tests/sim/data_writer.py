@@ -8,15 +8,15 @@ from typing import NamedTuple
 
 from xxhash import xxh3_128_digest
 
+from shoalfs.base import erasure
+from shoalfs.base.checksum import chunk_hash
+from shoalfs.base.errors import TargetDown
+from shoalfs.base.ids import ROOT_INODE, ChunkId, InodeId, PoolId, SessionId, TargetId, chunk_id, chunk_pg
+from shoalfs.base.limits import REPLICAS_MAX
 from shoalfs.fs.base.interfaces import Stored
 from shoalfs.fs.chunks.placement import Placement
 from shoalfs.fs.data.pending_writes import Unit, give_up_refused
 from shoalfs.mds import messages as m
-from shoalfs.transport.base import erasure
-from shoalfs.transport.base.checksum import chunk_hash
-from shoalfs.transport.base.errors import TargetDown
-from shoalfs.transport.base.ids import ROOT_INODE, ChunkId, InodeId, PoolId, SessionId, TargetId, chunk_id, chunk_pg
-from shoalfs.transport.base.limits import REPLICAS_MAX
 from sim.data_server import digest
 
 WRITE_BYTES = 12

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import trio
 
-from shoalfs.transport.base.errors import ShoalError
+from shoalfs.base.errors import ShoalError
 from sim.broken import Broken
 from sim.file_world import TTL_S
 from sim.name_world import NameProgram, NameWorld

@@ -9,8 +9,8 @@ from typing import Any
 
 import trio
 
+from shoalfs.base.errors import PeerUnreachable, PosixError
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.errors import PeerUnreachable, PosixError
 from sim.broken import Broken
 from sim.file_world import TTL_S
 from sim.name_world import LARGE

@@ -1,6 +1,6 @@
 """What goes wrong in a simulated world, and its healing."""
 
-from shoalfs.transport.base.ids import NodeId
+from shoalfs.base.ids import NodeId
 from sim.world import World
 
 KINDS = {

@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 
 import trio
 
+from shoalfs.base.ids import InodeId
 from shoalfs.mds.messages import Inode
-from shoalfs.transport.base.ids import InodeId
 from sim.hindered import HeldBack
 
 _PAGES_S = 1.0  # as of KernelCache: nobody waits longer for a page that is locked

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from harness.compiled_part import CompiledPart, Programs
+from shoalfs.base.errors import SessionGone, ShoalError
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.metadata_cache import MetadataCache
@@ -20,8 +22,6 @@ from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.errors import SessionGone, ShoalError
-from shoalfs.transport.base.ids import InodeId
 from sim.broken import Broken
 from sim.file_histories import LogCall
 from sim.file_kernel import FileKernel

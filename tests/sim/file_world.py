@@ -26,6 +26,9 @@ from typing import Any
 import trio
 
 from harness.metadata import command
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_store import load_map
 from shoalfs.mds.leases.coherence import GRACE_QUESTION_TTLS
@@ -34,9 +37,6 @@ from shoalfs.mds.model import extents, inline
 from shoalfs.mds.model.store_format import Layout
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.query import reads, scans
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId, SessionId
-from shoalfs.transport.base.limits import FILE_SIZE_BYTES_MAX
 from sim.broken import Broken
 from sim.file_histories import FileCall, Histories, Register, check_log, check_registers
 from sim.file_mount import FIRST, LOG, PLACES, VALUE_BYTES, FileMount, Program, Running

@@ -3,10 +3,10 @@
 import shutil
 from pathlib import Path
 
+from shoalfs.base.ids import NodeId
 from shoalfs.mds.messages.membership import Member, Members
 from shoalfs.mds.raft import incarnations
 from shoalfs.mds.raft.membership import founders
-from shoalfs.transport.base.ids import NodeId
 from sim.broken import Broken
 from sim.checks import Promises
 from sim.process import Process

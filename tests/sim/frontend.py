@@ -10,13 +10,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from shoalfs.base.errors import NotLeader, PeerUnreachable, ShoalError, wire_code
+from shoalfs.base.ids import NodeId, SessionId
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.group_commit import ENTRIES_IN_FLIGHT_MAX
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.query import reads
 from shoalfs.mds.raft.member import Applied
-from shoalfs.transport.base.errors import NotLeader, PeerUnreachable, ShoalError, wire_code
-from shoalfs.transport.base.ids import NodeId, SessionId
 from sim.calls import Answer
 from sim.machines import StoreMachine
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import trio
 
-from shoalfs.transport.base.ids import InodeId
+from shoalfs.base.ids import InodeId
 from sim.lease_network import Line
 
 

@@ -14,6 +14,7 @@ import trio.testing
 
 from harness import compiled_part
 from harness.metadata import CLUSTER, LAYOUT, POOLS
+from shoalfs.base.errors import NotLeader, PeerUnreachable
 from shoalfs.fs.data import file_data as file_module
 from shoalfs.fs.meta import local_create, local_names
 from shoalfs.fs.vfs import native_creates
@@ -30,7 +31,6 @@ from shoalfs.mds.model.store_format import Layout, format_store
 from shoalfs.mds.ops.log_entry import decode_entry, encode_entry
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.store.memory_store import MemoryStore
-from shoalfs.transport.base.errors import NotLeader, PeerUnreachable
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.server import serve

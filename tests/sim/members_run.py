@@ -8,10 +8,10 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
+from shoalfs.base.errors import NotAllowed, Overloaded
+from shoalfs.base.ids import NodeId
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.raft.membership import with_learner, without
-from shoalfs.transport.base.errors import NotAllowed, Overloaded
-from shoalfs.transport.base.ids import NodeId
 from sim.broken import Broken
 from sim.checks import check_members_step
 from sim.faults import Faults, heal

@@ -9,9 +9,9 @@ import stat
 from dataclasses import dataclass, field
 from typing import Any
 
+from shoalfs.base.errors import LayoutConflict, PosixError, SessionGone, ShoalError, StaleOperation
+from shoalfs.base.limits import INLINE_BYTES_DEFAULT
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import LayoutConflict, PosixError, SessionGone, ShoalError, StaleOperation
-from shoalfs.transport.base.limits import INLINE_BYTES_DEFAULT
 
 Summary = tuple[Any, ...]
 Judged = tuple[int, Summary]

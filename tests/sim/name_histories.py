@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from shoalfs.transport.base.ids import InodeId
+from shoalfs.base.ids import InodeId
 from sim.broken import Broken
 
 STEPS_MAX = 500_000

@@ -16,13 +16,13 @@ from typing import Any
 import trio
 
 from harness.compiled_part import Programs
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId, SessionId
 from sim.broken import Broken
 from sim.file_mount import FileMount, Running
 from sim.file_world import MOUNTS, FileWorld

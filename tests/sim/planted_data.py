@@ -10,6 +10,7 @@ from unittest.mock import patch
 
 import msgspec
 
+from shoalfs.base.ids import ChunkId
 from shoalfs.chunkserver.client import chunk_client
 from shoalfs.chunkserver.heartbeat import replicator
 from shoalfs.chunkserver.heartbeat.report_state import ReportState
@@ -29,7 +30,6 @@ from shoalfs.mds.redundancy.misplaced_replicas import MisplacedReplicas
 from shoalfs.mds.redundancy.re_replication import ReReplication
 from shoalfs.mds.redundancy.target_table import GarbageWindow
 from shoalfs.mds.store import keys, records
-from shoalfs.transport.base.ids import ChunkId
 from sim import data_writer
 from sim.planted import Bug, replaced
 

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from harness.compiled_part import CompiledPart
+from shoalfs.base.ids import SessionId
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.data.pending_writes import NOTHING
 from shoalfs.fs.meta.directory_leases import DirectoryLeases
@@ -17,7 +18,6 @@ from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader import service
 from shoalfs.mds.leases import coherence
-from shoalfs.transport.base.ids import SessionId
 from sim.planted_leases import Patch, Plant
 
 MISTAKES: dict[str, Plant] = {}

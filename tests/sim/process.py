@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING
 import msgspec
 import trio
 
+from shoalfs.base.errors import BadMessage
+from shoalfs.base.ids import NodeId
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.raft.backlog_files import BacklogFiles
 from shoalfs.mds.raft.history import RaftMember
@@ -20,8 +22,6 @@ from shoalfs.mds.raft.member import Applied
 from shoalfs.mds.raft.messages import PeerMessage
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
 from shoalfs.mds.snapshot import install
-from shoalfs.transport.base.errors import BadMessage
-from shoalfs.transport.base.ids import NodeId
 from sim.broken import Broken
 from sim.disk import leave_torn
 from sim.machines import Image, SimulatedMachine

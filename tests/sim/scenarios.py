@@ -12,14 +12,14 @@ from unittest.mock import patch
 
 import msgspec
 
+from shoalfs.base.errors import Overloaded
+from shoalfs.base.ids import NodeId
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.raft import progress
 from shoalfs.mds.raft.member import Outgoing
 from shoalfs.mds.raft.membership import with_learner, without
 from shoalfs.mds.raft.messages import Append, Appended, AskVote, PeerMessage, SendNumber, Vote
 from shoalfs.mds.raft.replication import Leadership
-from shoalfs.transport.base.errors import Overloaded
-from shoalfs.transport.base.ids import NodeId
 from sim.broken import Broken
 from sim.process import Process
 from sim.world import World

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from shoalfs.transport.base.ids import NodeId
+from shoalfs.base.ids import NodeId
 from sim.broken import Broken
 from sim.calls import Call
 from sim.check_exactly_once import check_exactly_once

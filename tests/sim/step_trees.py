@@ -8,8 +8,8 @@ that follow one another may come in any order, with the modes and names that the
 import stat
 from dataclasses import dataclass, field
 
+from shoalfs.base.ids import InodeId
 from shoalfs.mds.messages import Inode
-from shoalfs.transport.base.ids import InodeId
 from sim.broken import Broken
 
 Stored = dict[tuple[InodeId, bytes], tuple[InodeId, int]]

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from harness import data_workload
+from shoalfs.base.ids import InodeId, NodeId, SessionId
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.membership import Member
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.raft.membership import founders
-from shoalfs.transport.base.ids import InodeId, NodeId, SessionId
 from sim.broken import Broken
 from sim.calls import Call
 from sim.check_exactly_once import check_ids

@@ -7,9 +7,9 @@ import os
 
 import pytest
 
+from shoalfs.base.limits import TARGET_DOWN_MS
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import TargetState
-from shoalfs.transport.base.limits import TARGET_DOWN_MS
 from sim.data_run import POOLS, history
 from sim.data_server import copy_of
 from sim.data_world import OUT_MS, DataWorld

@@ -7,8 +7,8 @@ appends an id of its own: it shows afterwards what happened, and how often.
 import random
 from typing import Any
 
+from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId, SessionId
 from sim.calls import Call
 
 NAMES = (b"a", b"b", b"c")

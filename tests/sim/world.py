@@ -6,11 +6,11 @@ from pathlib import Path
 
 import msgspec
 
+from shoalfs.base.ids import NodeId
 from shoalfs.mds.messages.membership import Member, Members
 from shoalfs.mds.raft import incarnations
 from shoalfs.mds.raft.member import Outgoing
 from shoalfs.mds.raft.membership import founders
-from shoalfs.transport.base.ids import NodeId
 from sim.broken import Broken
 from sim.checks import Promises, check_log_matching
 from sim.machines import Image, ListMachine, SimulatedMachine

@@ -19,20 +19,20 @@ from harness.damaged_chunks import Disk
 from harness.damaged_metadata import FAULTS, World
 from harness.mending import Desk
 from harness.vfs_world import MDS, world
+from shoalfs.base.checksum import block_hashes, chunk_hash
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE, chunk_id
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.heartbeat import scrubber
-from shoalfs.fs.admin.connection import Operator
-from shoalfs.fs.admin.operator_calls import mutate
-from shoalfs.fs.cli import repair
-from shoalfs.fs.cli.fsck import check
+from shoalfs.cli.commands import repair
+from shoalfs.cli.commands.fsck import check
+from shoalfs.host.connection import Operator
+from shoalfs.host.operator_calls import mutate
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.server import MdsOptions
 from shoalfs.mds.server import run as run_mds
 from shoalfs.mds.store import keys, records
-from shoalfs.transport.base.checksum import block_hashes, chunk_hash
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE, chunk_id
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network
@@ -292,7 +292,7 @@ def test_every_class_is_injected_and_every_injection_is_a_class():
 
 
 def test_every_kind_of_finding_is_in_the_catalogue():
-    from shoalfs.fs.admin.fsck_findings import Kind
+    from shoalfs.cli.reports.fsck_findings import Kind
     from shoalfs.mds.check.repair_planner import WAYS
 
     listed = set().union(*(kinds for kinds, _ in CATALOGUE.values()))

@@ -10,20 +10,20 @@ import trio
 
 from harness.damaged_chunks import Disk
 from harness.vfs_world import MDS, world
+from shoalfs.base.erasure import is_there
+from shoalfs.base.errors import UserError
+from shoalfs.base.ids import ROOT_INODE, NodeId, PoolId
 from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.header_export import lines
-from shoalfs.fs.admin.connection import Operator
-from shoalfs.fs.admin.operator_calls import mutate
-from shoalfs.fs.cli.fsck import check
+from shoalfs.cli.commands.fsck import check
+from shoalfs.host.connection import Operator
+from shoalfs.host.operator_calls import mutate
 from shoalfs.mds import messages as m
 from shoalfs.mds.backup import salvage, salvage_fragments
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages.membership import Member
 from shoalfs.mds.model.store_format import Layout
 from shoalfs.mds.raft.membership import founders
-from shoalfs.transport.base.erasure import is_there
-from shoalfs.transport.base.errors import UserError
-from shoalfs.transport.base.ids import ROOT_INODE, NodeId, PoolId
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
 

@@ -8,7 +8,7 @@ import pytest
 from typer.main import get_command
 
 from shoalfs.__main__ import app
-from shoalfs.transport.process import config
+from shoalfs.process import config
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 REMEDY = "run .venv/bin/python docs/references.py"

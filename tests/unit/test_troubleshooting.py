@@ -23,7 +23,7 @@ def texts():
     found = []
     for path in [
         *ROOT.glob("src/shoalfs/*.py"),
-        *(path for name in ("fs", "mds", "chunkserver", "transport") for path in (ROOT / name).rglob("*.py")),
+        *(path for folder in ROOT.glob("src/shoalfs/*/") for path in folder.rglob("*.py")),
     ]:
         found += [
             node.value

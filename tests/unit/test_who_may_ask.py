@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 import shoalfs
+from shoalfs.base.method import Method
 from shoalfs.chunkserver.client import messages as chunks
 from shoalfs.mds import messages as m
 from shoalfs.mds.ops.table import ALWAYS, OPERATIONS
-from shoalfs.transport.base.method import Method
 
 ROLES = {m.CLIENT, m.CHUNKSERVER, m.MDS, m.ADMIN}
 MODULES = [name for _, name, _ in pkgutil.walk_packages(shoalfs.__path__, "shoalfs.") if "messages" in name]

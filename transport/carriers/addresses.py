@@ -3,7 +3,7 @@
 "unix:/path/to.sock", "tcp:127.0.0.1:7400", "tcp:[::1]:7400"; in tests "memory:name", with ``Carriers(MemoryFabric())``.
 """
 
-from shoalfs.transport.base.errors import UserError
+from shoalfs.base.errors import UserError
 from shoalfs.transport.carriers.tcp import TcpCarrier
 from shoalfs.transport.carriers.tls import TlsPaths
 from shoalfs.transport.carriers.unix import UnixCarrier

@@ -20,7 +20,7 @@ import struct
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from shoalfs.transport.base.errors import NotAllowed
+from shoalfs.base.errors import NotAllowed
 
 # include/net/tcp_states.h
 ESTABLISHED: Final = 1

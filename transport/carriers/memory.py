@@ -10,9 +10,9 @@ from typing import Final
 
 import trio
 
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import PeerUnreachable, UserError
-from shoalfs.transport.base.limits import KIB, LISTEN_BACKLOG
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import PeerUnreachable, UserError
+from shoalfs.base.limits import KIB, LISTEN_BACKLOG
 from shoalfs.transport.wire.link import LinkInfo, stall_limit, unsent_part
 
 _PIPE_BYTES_MAX: Final = 256 * KIB

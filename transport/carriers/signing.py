@@ -1,7 +1,7 @@
 """Keys, certificates and signatures of a cluster's own authority. All keys are ECDSA on P-256, and travel as PEM.
 
 A machine's certificate has its name (commonName), the id of its key (serialNumber in the subject), its role (a URI,
-see transport/base/certificate.py) and, for a server, its address. The authority's has the cluster's name and id.
+see base/certificate.py) and, for a server, its address. The authority's has the cluster's name and id.
 
 Input that is not what it should be raises ValueError. Times are seconds since 1970.
 """
@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from shoalfs.transport.base.certificate import RIGHTS, ROLE_URI, SERVER_ROLES
+from shoalfs.base.certificate import RIGHTS, ROLE_URI, SERVER_ROLES
 
 CLOCK_SKEW_S_MAX: Final = 300  # certificates are valid from this long before they are issued
 AUTHORITY_LIFE_S: Final = 30 * 365 * 86_400

@@ -11,8 +11,8 @@ from typing import Final
 
 import trio
 
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import PeerUnreachable
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import PeerUnreachable
 from shoalfs.transport.wire.link import LinkInfo, stall_limit, unsent_part
 
 _BUFFERS_PER_SEND: Final = 1024  # IOV_MAX of Linux

@@ -16,9 +16,9 @@ from typing import Final
 
 import trio
 
-from shoalfs.transport.base import certificate
-from shoalfs.transport.base.errors import PeerUnreachable, UserError
-from shoalfs.transport.base.limits import LISTEN_BACKLOG
+from shoalfs.base import certificate
+from shoalfs.base.errors import PeerUnreachable, UserError
+from shoalfs.base.limits import LISTEN_BACKLOG
 from shoalfs.transport.carriers import socket_link
 from shoalfs.transport.carriers.local_peer import Stranger, as_peer, user_of_peer
 from shoalfs.transport.carriers.socket_link import SocketLink, connect

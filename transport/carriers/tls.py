@@ -15,10 +15,10 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final, Protocol, cast
 
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.certificate import ends_at
-from shoalfs.transport.base.errors import NotAllowed, PeerUnreachable, ShoalError, UserError
-from shoalfs.transport.base.limits import KIB
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.certificate import ends_at
+from shoalfs.base.errors import NotAllowed, PeerUnreachable, ShoalError, UserError
+from shoalfs.base.limits import KIB
 from shoalfs.transport.wire.link import Link, LinkInfo, unsent_part
 
 log: Final = logging.getLogger("shoal.transport.tls")

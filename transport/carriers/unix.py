@@ -12,8 +12,8 @@ from typing import Final
 
 import trio
 
-from shoalfs.transport.base.errors import NotAllowed, PeerUnreachable, UserError
-from shoalfs.transport.base.limits import LISTEN_BACKLOG
+from shoalfs.base.errors import NotAllowed, PeerUnreachable, UserError
+from shoalfs.base.limits import LISTEN_BACKLOG
 from shoalfs.transport.carriers import socket_link
 from shoalfs.transport.carriers.local_peer import as_peer
 from shoalfs.transport.carriers.socket_link import SocketLink, connect, widen_buffers

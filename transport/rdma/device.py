@@ -11,7 +11,7 @@ from pyverbs.qp import QP, QPAttr, QPInitAttr
 from pyverbs.srq import SRQ, SrqAttr, SrqInitAttr
 from pyverbs.wr import SGE, RecvWR
 
-from shoalfs.transport.base.limits import RDMA_CREDITS, RDMA_MESSAGE_BYTES
+from shoalfs.base.limits import RDMA_CREDITS, RDMA_MESSAGE_BYTES
 from shoalfs.transport.rdma.memory import BLOCK_BYTES, Block, Pool
 from shoalfs.transport.rdma.port_table import NoVerbs
 from shoalfs.transport.rdma.ports import verbs

@@ -6,7 +6,7 @@ every new connection would break.
 
 from typing import Final
 
-from shoalfs.transport.base.limits import CONNECTIONS_MAX
+from shoalfs.base.limits import CONNECTIONS_MAX
 
 RDMA_REST_MS: Final = 60_000  # "auto" uses TCP for a place for this long after verbs to it failed
 

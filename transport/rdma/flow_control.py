@@ -17,8 +17,8 @@ than RDMA_CREDITS_KEPT credits are left.
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from shoalfs.transport.base.errors import ProtocolViolation
-from shoalfs.transport.base.limits import KIB, RDMA_BULK_SLOT_BYTES, RDMA_BULK_SLOTS, RDMA_CREDITS, RDMA_CREDITS_KEPT
+from shoalfs.base.errors import ProtocolViolation
+from shoalfs.base.limits import KIB, RDMA_BULK_SLOT_BYTES, RDMA_BULK_SLOTS, RDMA_CREDITS, RDMA_CREDITS_KEPT
 from shoalfs.transport.rdma.messages import INLINE_BYTES_MAX, MessageHeader
 
 RDMA_BULK_BYTES_MIN: Final = 8 * KIB  # less is sent inline, which needs no second operation

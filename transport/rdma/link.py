@@ -19,8 +19,8 @@ from typing import Final, NamedTuple, Protocol
 
 import trio
 
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import PeerUnreachable, ShoalError
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import PeerUnreachable, ShoalError
 from shoalfs.transport.rdma.flow_control import Flow, next_portion
 from shoalfs.transport.rdma.messages import HEADER_BYTES, decode_header, encode_header
 from shoalfs.transport.wire.link import LinkInfo, stall_limit

@@ -12,7 +12,7 @@ import os
 from contextlib import suppress
 from typing import Final
 
-from shoalfs.transport.base.limits import (
+from shoalfs.base.limits import (
     KIB,
     MIB,
     RDMA_BULK_SLOT_BYTES,

@@ -17,9 +17,9 @@ from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
-from shoalfs.transport.base.errors import ProtocolViolation
-from shoalfs.transport.base.limits import RDMA_BULK_SLOT_BYTES, RDMA_BULK_SLOTS, RDMA_CREDITS, RDMA_MESSAGE_BYTES
-from shoalfs.transport.base.method import Message
+from shoalfs.base.errors import ProtocolViolation
+from shoalfs.base.limits import RDMA_BULK_SLOT_BYTES, RDMA_BULK_SLOTS, RDMA_CREDITS, RDMA_MESSAGE_BYTES
+from shoalfs.base.method import Message
 
 RDMA_SETUP_BYTES_MAX: Final = 1_024  # one message of the set-up, which comes before the hello
 

@@ -19,9 +19,9 @@ from typing import Final, Protocol, TypeVar
 
 import trio
 
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import PeerUnreachable, ProtocolViolation
-from shoalfs.transport.base.method import Message
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import PeerUnreachable, ProtocolViolation
+from shoalfs.base.method import Message
 from shoalfs.transport.rdma.fallback import Rests
 from shoalfs.transport.rdma.link import QueuePair, VerbsLink
 from shoalfs.transport.rdma.memory import blocks_of_machine

@@ -39,8 +39,8 @@ from pyverbs.pyverbs_error import PyverbsError, PyverbsRDMAError
 from pyverbs.qp import QPAttr, QPCap, QPInitAttr
 from pyverbs.wr import SGE, RecvWR, SendWR
 
-from shoalfs.transport.base.errors import PeerUnreachable
-from shoalfs.transport.base.limits import (
+from shoalfs.base.errors import PeerUnreachable
+from shoalfs.base.limits import (
     RDMA_BULK_SLOT_BYTES,
     RDMA_BULK_SLOTS,
     RDMA_CREDITS,

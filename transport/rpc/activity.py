@@ -5,9 +5,9 @@ import time
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Final
 
-from shoalfs.transport.base.method import Nothing
-from shoalfs.transport.metrics.registry import REGISTRY
-from shoalfs.transport.metrics.timings import Timing
+from shoalfs.base.method import Nothing
+from shoalfs.base.metrics.registry import REGISTRY
+from shoalfs.base.metrics.timings import Timing
 from shoalfs.transport.wire.link_status import ACTIVITY, Activity, Traffic
 
 if TYPE_CHECKING:

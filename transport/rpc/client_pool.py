@@ -13,16 +13,16 @@ from typing import Final
 
 import trio
 
-from shoalfs.transport.base.buffers import Payload
-from shoalfs.transport.base.errors import DeadlineExceeded, Overloaded, PeerUnreachable, ShoalError, UserError
-from shoalfs.transport.base.limits import (
+from shoalfs.base.buffers import Payload
+from shoalfs.base.errors import DeadlineExceeded, Overloaded, PeerUnreachable, ShoalError, UserError
+from shoalfs.base.limits import (
     CONNECTIONS_MAX,
     DIAL_TIMEOUT_MS,
     PAYLOAD_IN_FLIGHT_BYTES_MAX,
     REDIAL_MS_MAX,
     REQUEST_TIMEOUT_MS_DEFAULT,
 )
-from shoalfs.transport.base.method import A, Method, Q
+from shoalfs.base.method import A, Method, Q
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.connection import Connection, Reply
 from shoalfs.transport.rpc.payload_budget import PayloadBudget

@@ -16,9 +16,9 @@ from typing import Any, Final, Generic, NamedTuple
 import msgspec
 import trio
 
-from shoalfs.transport.base.buffers import Buffer, Payload
-from shoalfs.transport.base.certificate import RIGHTS, ROLE_URI, SERVER_ROLES, is_proof, name_of
-from shoalfs.transport.base.errors import (
+from shoalfs.base.buffers import Buffer, Payload
+from shoalfs.base.certificate import RIGHTS, ROLE_URI, SERVER_ROLES, is_proof, name_of
+from shoalfs.base.errors import (
     DeadlineExceeded,
     NotLeader,
     PeerUnreachable,
@@ -28,16 +28,16 @@ from shoalfs.transport.base.errors import (
     VersionMismatch,
     WrongCluster,
 )
-from shoalfs.transport.base.limits import (
+from shoalfs.base.limits import (
     LINK_REASON_CHARS_MAX,
     REQUEST_TIMEOUT_MS_DEFAULT,
     REQUEST_TIMEOUT_MS_MAX,
     STALL_TIMEOUT_MS,
 )
-from shoalfs.transport.base.method import A, AnyMethod, Method, Q
+from shoalfs.base.method import A, AnyMethod, Method, Q
+from shoalfs.base.metrics.registry import REGISTRY
+from shoalfs.base.metrics.timings import Timing
 from shoalfs.transport.carriers.local_peer import Stranger
-from shoalfs.transport.metrics.registry import REGISTRY
-from shoalfs.transport.metrics.timings import Timing
 from shoalfs.transport.rpc.outbox import Outbox
 from shoalfs.transport.rpc.payload_budget import PayloadBudget
 from shoalfs.transport.rpc.refusals import Refusals

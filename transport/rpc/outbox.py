@@ -8,9 +8,9 @@ from collections.abc import Callable
 
 import trio
 
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.limits import SEND_QUEUED_BYTES_MAX
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.limits import SEND_QUEUED_BYTES_MAX
 from shoalfs.transport.wire.link import Link, size_of
 
 

@@ -3,7 +3,7 @@
 import logging
 from typing import Final
 
-from shoalfs.transport.base.errors import NotAllowed, UnknownMethod
+from shoalfs.base.errors import NotAllowed, UnknownMethod
 
 log: Final = logging.getLogger("shoal.transport.refusals")
 

@@ -8,10 +8,10 @@ from typing import Final, Never
 import msgspec
 import trio
 
-from shoalfs.transport.base.errors import PeerUnreachable, ProtocolViolation, ShoalError
-from shoalfs.transport.base.limits import CONNECTIONS_MAX, PAYLOAD_IN_FLIGHT_BYTES_MAX
+from shoalfs.base.errors import PeerUnreachable, ProtocolViolation, ShoalError
+from shoalfs.base.limits import CONNECTIONS_MAX, PAYLOAD_IN_FLIGHT_BYTES_MAX
+from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.metrics.registry import REGISTRY
 from shoalfs.transport.rpc.connection import Connection, Reply
 from shoalfs.transport.rpc.payload_budget import PayloadBudget
 from shoalfs.transport.rpc.service import Service

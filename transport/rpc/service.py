@@ -11,12 +11,12 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from shoalfs.transport.base.buffers import Payload
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.limits import LINKS_TOLD_MAX
-from shoalfs.transport.base.method import A, AnyMethod, Method, Q
-from shoalfs.transport.base.versions import OLDEST_VERSION
-from shoalfs.transport.metrics.families import Family, counter, gauge
+from shoalfs.base.buffers import Payload
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.limits import LINKS_TOLD_MAX
+from shoalfs.base.method import A, AnyMethod, Method, Q
+from shoalfs.base.metrics.families import Family, counter, gauge
+from shoalfs.base.versions import OLDEST_VERSION
 from shoalfs.transport.rpc import activity
 from shoalfs.transport.wire.link_status import ACTIVITY, LINKS, Activity, GetActivity, GetLinks, Links
 from shoalfs.transport.wire.session import Hello

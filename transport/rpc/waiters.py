@@ -10,7 +10,7 @@ from typing import Never
 
 import trio
 
-from shoalfs.transport.base.errors import ShoalError
+from shoalfs.base.errors import ShoalError
 from shoalfs.transport.wire.session import Answered
 
 

@@ -18,9 +18,9 @@ from typing import Final
 import msgspec
 import xxhash
 
-from shoalfs.transport.base.buffers import Buffer, aligned
-from shoalfs.transport.base.errors import ProtocolViolation
-from shoalfs.transport.base.limits import (
+from shoalfs.base.buffers import Buffer, aligned
+from shoalfs.base.errors import ProtocolViolation
+from shoalfs.base.limits import (
     ALIGNED_PAYLOAD_BYTES_MIN,
     CONTROL_BYTES_MAX,
     PAYLOAD_BYTES_MAX,

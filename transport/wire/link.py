@@ -12,9 +12,9 @@ from typing import Protocol
 
 import trio
 
-from shoalfs.transport.base.buffers import Buffer, Payload
-from shoalfs.transport.base.errors import PeerUnreachable
-from shoalfs.transport.base.limits import STALL_TIMEOUT_MS
+from shoalfs.base.buffers import Buffer, Payload
+from shoalfs.base.errors import PeerUnreachable
+from shoalfs.base.limits import STALL_TIMEOUT_MS
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ own, and the dialler's from the hello. For `shoal top` it reports what each has 
 
 from typing import Final
 
-from shoalfs.transport.base.method import Message, Method, Nothing
+from shoalfs.base.method import Message, Method, Nothing
 
 
 class GetLinks(Message, frozen=True):

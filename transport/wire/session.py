@@ -28,7 +28,7 @@ from typing import Any, Final
 
 import msgspec
 
-from shoalfs.transport.base.errors import (
+from shoalfs.base.errors import (
     BadMessage,
     NotAllowed,
     PeerUnreachable,
@@ -40,7 +40,7 @@ from shoalfs.transport.base.errors import (
     from_wire,
     wire_code,
 )
-from shoalfs.transport.base.limits import (
+from shoalfs.base.limits import (
     CONTROL_BYTES_MAX,
     CREDITS_DEFAULT,
     CREDITS_MAX,
@@ -49,8 +49,8 @@ from shoalfs.transport.base.limits import (
     LINK_REASON_CHARS_MAX,
     REQUEST_TIMEOUT_MS_MAX,
 )
-from shoalfs.transport.base.method import AnyMethod, Message
-from shoalfs.transport.base.versions import NEWEST_VERSION, OLDEST_VERSION
+from shoalfs.base.method import AnyMethod, Message
+from shoalfs.base.versions import NEWEST_VERSION, OLDEST_VERSION
 from shoalfs.transport.wire.frame import Frame, Header, Kind, encode_head
 from shoalfs.version import __version__
 

@@ -8,9 +8,9 @@ once for each doubling and not for each append, and n bytes written one by one a
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from shoalfs.base.limits import MERGED_BYTES_MAX, MERGED_EXTENTS_MAX
 from shoalfs.fs.data.extent_map import Span
 from shoalfs.mds.messages import Extent
-from shoalfs.transport.base.limits import MERGED_BYTES_MAX, MERGED_EXTENTS_MAX
 
 PIECES_MIN = 16  # fewer extents are not merged
 

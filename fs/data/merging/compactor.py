@@ -13,9 +13,9 @@ from typing import Final, NamedTuple, NoReturn
 
 import trio
 
+from shoalfs.base.errors import LayoutConflict, ShoalError
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.file_data import FileData
-from shoalfs.transport.base.errors import LayoutConflict, ShoalError
 
 MERGES_QUEUED_MAX: Final = 64
 TAIL_S: Final = 10.0

@@ -8,6 +8,8 @@ after it the old ones are. No lock is held: programs go on writing.
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.limits import INLINE_BYTES_MAX, MERGED_BYTES_MAX
 from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
@@ -18,8 +20,6 @@ from shoalfs.fs.data.extent_map import Span
 from shoalfs.fs.data.merging import compaction_policy, tail
 from shoalfs.fs.data.pending_writes import Unit
 from shoalfs.mds.messages import Committed, Extent, MergeExtents, Op
-from shoalfs.transport.base.errors import ShoalError
-from shoalfs.transport.base.limits import INLINE_BYTES_MAX, MERGED_BYTES_MAX
 
 
 class Merger:

@@ -10,12 +10,12 @@ The main rule: bytes go there only if they survive as many lost disks as in the 
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.checksum import block_hashes, chunk_hash
+from shoalfs.base.ids import ChunkId
+from shoalfs.base.limits import KIB, MERGED_BYTES_MAX, MERGED_EXTENTS_MAX
 from shoalfs.fs.data.extent_map import Span
 from shoalfs.mds.messages import Extent, Inode, Pool
-from shoalfs.transport.base.buffers import Buffer
-from shoalfs.transport.base.checksum import block_hashes, chunk_hash
-from shoalfs.transport.base.ids import ChunkId
-from shoalfs.transport.base.limits import KIB, MERGED_BYTES_MAX, MERGED_EXTENTS_MAX
 
 TAIL_BYTES: Final = 256 * KIB  # a tail is merged each time the file has grown by so much
 TAIL_BYTES_MAX: Final = 4 * TAIL_BYTES  # if merging fails or lags, writes go into chunks again, and get their errors

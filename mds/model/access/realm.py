@@ -11,11 +11,11 @@ then (mds/ops/access/mark_realm.py).
 import errno
 from collections.abc import Iterator
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.mds.messages import Inode
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
 
 
 def is_root(inode: Inode) -> bool:

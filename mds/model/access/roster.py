@@ -4,12 +4,12 @@ from typing import Any, Final
 
 import msgspec
 
+from shoalfs.base.errors import DamagedRecord
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.limits import KIB
 from shoalfs.mds.messages.roster import KINDS, ROSTER_PREFIX, Machine, Revocation, Roster, Token
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.errors import DamagedRecord
-from shoalfs.transport.base.ids import ROOT_INODE
-from shoalfs.transport.base.limits import KIB
 
 ROSTER_BYTES_MAX: Final = 512 * KIB  # about 5,000 machines. As much again is kept for revocations
 

@@ -9,6 +9,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from shoalfs.base.errors import BadMessage, PosixError
+from shoalfs.base.method import Nothing
 from shoalfs.mds.messages.grants import (
     PERMIT_KEY_BYTES,
     ChangeGrants,
@@ -20,8 +22,6 @@ from shoalfs.mds.ops.access import new_grant
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import BadMessage, PosixError
-from shoalfs.transport.base.method import Nothing
 
 _NAME_BYTES_MAX: Final = 255
 

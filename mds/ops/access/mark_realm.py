@@ -9,6 +9,9 @@ from collections import defaultdict
 
 import msgspec
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.base.method import Nothing
 from shoalfs.mds.messages import Inode
 from shoalfs.mds.messages.grants import MarkRealm
 from shoalfs.mds.model import dentry
@@ -17,9 +20,6 @@ from shoalfs.mds.model.access import realm
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
-from shoalfs.transport.base.method import Nothing
 
 
 def mark_realm(txn: Txn, context: Context, request: MarkRealm) -> Nothing:

@@ -5,6 +5,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.limits import KIB
 from shoalfs.mds.messages.grants import (
     GRANTS_PER_NAME_MAX,
     ID_MAX,
@@ -15,9 +18,6 @@ from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.access import grants
 from shoalfs.mds.store import records
 from shoalfs.mds.store.txn import ReadTxn
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE
-from shoalfs.transport.base.limits import KIB
 
 ROW_BYTES_MAX: Final = 128 * KIB
 

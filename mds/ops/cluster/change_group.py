@@ -9,14 +9,14 @@ import errno
 
 import msgspec
 
+from shoalfs.base.errors import BadMessage, PosixError
+from shoalfs.base.ids import PG_MAX, PgId
+from shoalfs.base.limits import TARGET_ID_MAX
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages import ChangeGroup, MapChanged, PlacementGroup, SettleGroup, TargetState
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.errors import BadMessage, PosixError
-from shoalfs.transport.base.ids import PG_MAX, PgId
-from shoalfs.transport.base.limits import TARGET_ID_MAX
 
 
 def change_group(txn: Txn, context: Context, request: ChangeGroup) -> MapChanged:

@@ -5,13 +5,13 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import PoolId
 from shoalfs.mds.cluster import map_store, new_groups, placement, pools
 from shoalfs.mds.cluster.map_cache import index_in
 from shoalfs.mds.messages import CreatePool, Pool, PoolChanged
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import PoolId
 
 POOLS_MAX: Final = 16
 

@@ -6,6 +6,9 @@ as the removal, and the operator does not want it back.
 
 import msgspec
 
+from shoalfs.base.errors import BadMessage, Overloaded, TargetRemoved
+from shoalfs.base.ids import TargetId
+from shoalfs.base.limits import TARGET_ID_MAX
 from shoalfs.mds.cluster import map_store, new_groups, placement
 from shoalfs.mds.cluster.map_cache import index_in
 from shoalfs.mds.messages import MEDIA, RegisterTarget, Target, TargetRegistered, TargetState
@@ -13,9 +16,6 @@ from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.errors import BadMessage, Overloaded, TargetRemoved
-from shoalfs.transport.base.ids import TargetId
-from shoalfs.transport.base.limits import TARGET_ID_MAX
 
 _UUID_BYTES = 16
 _NAME_CHARACTERS_MAX = 255

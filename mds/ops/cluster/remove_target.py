@@ -6,14 +6,14 @@ emptied directory it is a new target.
 
 import errno
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.limits import TARGET_ID_MAX
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages import MapChanged, RemoveTarget, TargetState
 from shoalfs.mds.ops.cluster.register_target import REMOVED
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.limits import TARGET_ID_MAX
 
 
 def remove_target(txn: Txn, context: Context, request: RemoveTarget) -> MapChanged:

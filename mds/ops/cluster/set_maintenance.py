@@ -8,12 +8,12 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.base.errors import BadMessage
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages import NOW, Upkeep
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import BadMessage
 
 TRASH_RETENTION_MS_MAX: Final = 10 * 365 * 86_400_000
 

@@ -17,14 +17,14 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import CHUNK_SEQUENCE_MAX, chunk_id
 from shoalfs.mds.cluster import map_store, new_groups, placement, pools
 from shoalfs.mds.cluster.map_cache import index_in
 from shoalfs.mds.messages import ClusterMap, MapChanged, PlacementGroup, Pool, PoolChanged, RemovePool, SetPool
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import CHUNK_SEQUENCE_MAX, chunk_id
 
 _WAITING: Final = "still to be deleted: try again when `shoal gc status` shows that none waits"
 

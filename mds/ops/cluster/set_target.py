@@ -5,13 +5,13 @@ import errno
 
 import msgspec
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.limits import TARGET_ID_MAX
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages import MEDIA, MapChanged, SetTarget
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.limits import TARGET_ID_MAX
 
 
 def set_target(txn: Txn, context: Context, request: SetTarget) -> MapChanged:

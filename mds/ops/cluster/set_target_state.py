@@ -4,13 +4,13 @@ import errno
 
 import msgspec
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.limits import TARGET_ID_MAX
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages import MapChanged, SetTargetState, Target, TargetState
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.limits import TARGET_ID_MAX
 
 _UP, _DOWN, _DRAINING = TargetState.UP, TargetState.DOWN, TargetState.DRAINING
 _OUT, _SYNCING = TargetState.OUT, TargetState.SYNCING

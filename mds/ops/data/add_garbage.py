@@ -3,6 +3,10 @@
 Chunks that a file uses, or that a session may still commit, are left out.
 """
 
+from shoalfs.base.errors import BadMessage
+from shoalfs.base.ids import ChunkId, chunk_sequence
+from shoalfs.base.limits import CHUNK_LIST_MAX
+from shoalfs.base.method import Nothing
 from shoalfs.mds.messages import ChunkList
 from shoalfs.mds.model import extents
 from shoalfs.mds.model import inode as inodes
@@ -10,10 +14,6 @@ from shoalfs.mds.model.chunk_ranges import reserved_by
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.errors import BadMessage
-from shoalfs.transport.base.ids import ChunkId, chunk_sequence
-from shoalfs.transport.base.limits import CHUNK_LIST_MAX
-from shoalfs.transport.base.method import Nothing
 
 
 def add_garbage(txn: Txn, context: Context, request: ChunkList) -> Nothing:

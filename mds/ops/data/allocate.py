@@ -7,6 +7,8 @@ bits, as file_modified() does on Linux.
 
 import errno
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.mds.messages import Allocate, AllocateMode, Committed
 from shoalfs.mds.model import extents, holes, killpriv
 from shoalfs.mds.model import inode as inodes
@@ -14,8 +16,6 @@ from shoalfs.mds.ops.data.commit_extents import check_quotas
 from shoalfs.mds.ops.data.commit_inline import load_file
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.limits import FILE_SIZE_BYTES_MAX
 
 _HOLE = AllocateMode.PUNCH_HOLE | AllocateMode.ZERO_RANGE
 _MODES = (

@@ -9,6 +9,13 @@ import errno
 
 import msgspec
 
+from shoalfs.base.errors import LayoutConflict, PosixError
+from shoalfs.base.limits import (
+    CLONE_EXTENTS_MAX,
+    CLONE_INLINE_BYTES_MAX,
+    FILE_SIZE_BYTES_MAX,
+    INLINE_BYTES_MAX,
+)
 from shoalfs.mds.messages import Cloned, CloneRange, Extent, Inode, Storage
 from shoalfs.mds.model import extents, holes, inline, killpriv, quota
 from shoalfs.mds.model import inode as inodes
@@ -16,13 +23,6 @@ from shoalfs.mds.ops.data.commit_extents import check_quotas
 from shoalfs.mds.ops.data.commit_inline import load_file
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.errors import LayoutConflict, PosixError
-from shoalfs.transport.base.limits import (
-    CLONE_EXTENTS_MAX,
-    CLONE_INLINE_BYTES_MAX,
-    FILE_SIZE_BYTES_MAX,
-    INLINE_BYTES_MAX,
-)
 
 
 def clone_range(txn: Txn, context: Context, request: CloneRange) -> Cloned:

@@ -17,6 +17,18 @@ from itertools import islice, pairwise
 
 import msgspec
 
+from shoalfs.base.checksum import CHUNK_HASH_BYTES, chunk_hash
+from shoalfs.base.errors import BadMessage, ChunkNotReserved, LayoutConflict, PosixError, StaleReceipt
+from shoalfs.base.fragments import fragment_hash
+from shoalfs.base.ids import ChunkId, InodeId, PoolId, SessionId, TargetId, chunk_pg, chunk_sequence
+from shoalfs.base.limits import (
+    CHUNK_BYTES_MAX,
+    CREATE_EXTENTS_MAX,
+    EXTENTS_PER_COMMIT_MAX,
+    FILE_SIZE_BYTES_MAX,
+    INLINE_BYTES_MAX,
+)
+from shoalfs.base.versions import INLINE_EXTENTS
 from shoalfs.mds.messages import CommitExtents, Committed, Extent, Inode, Pool, Receipt, Storage
 from shoalfs.mds.model import extents, inline, killpriv, quota
 from shoalfs.mds.model import inode as inodes
@@ -26,18 +38,6 @@ from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import Bounds
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.checksum import CHUNK_HASH_BYTES, chunk_hash
-from shoalfs.transport.base.errors import BadMessage, ChunkNotReserved, LayoutConflict, PosixError, StaleReceipt
-from shoalfs.transport.base.fragments import fragment_hash
-from shoalfs.transport.base.ids import ChunkId, InodeId, PoolId, SessionId, TargetId, chunk_pg, chunk_sequence
-from shoalfs.transport.base.limits import (
-    CHUNK_BYTES_MAX,
-    CREATE_EXTENTS_MAX,
-    EXTENTS_PER_COMMIT_MAX,
-    FILE_SIZE_BYTES_MAX,
-    INLINE_BYTES_MAX,
-)
-from shoalfs.transport.base.versions import INLINE_EXTENTS
 
 Range = tuple[int, int]
 """The first byte, and the one behind the last."""

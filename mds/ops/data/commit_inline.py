@@ -6,14 +6,14 @@ say which user wrote. A client that wants to set them after a write commits firs
 
 import errno
 
+from shoalfs.base.errors import BadMessage, LayoutConflict, PosixError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, INLINE_BYTES_MAX
 from shoalfs.mds.messages import CommitInline, Committed, Inode, Storage
 from shoalfs.mds.model import inline, killpriv, quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.errors import BadMessage, LayoutConflict, PosixError
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import FILE_SIZE_BYTES_MAX, INLINE_BYTES_MAX
 
 
 def commit_inline(txn: Txn, context: Context, request: CommitInline) -> Committed:

@@ -3,6 +3,8 @@
 Otherwise they would take space outside of any quota for as long as the session lives.
 """
 
+from shoalfs.base.ids import chunk_pg
+from shoalfs.base.method import Nothing
 from shoalfs.mds.messages import DiscardChunks
 from shoalfs.mds.model import extents
 from shoalfs.mds.model.chunk_ranges import reserved_by
@@ -10,8 +12,6 @@ from shoalfs.mds.ops.data.add_garbage import check_list
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.ids import chunk_pg
-from shoalfs.transport.base.method import Nothing
 
 
 def discard_chunks(txn: Txn, context: Context, request: DiscardChunks) -> Nothing:

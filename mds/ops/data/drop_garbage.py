@@ -1,12 +1,12 @@
 """DROP_GARBAGE: remove the records of garbage chunks that all their targets have deleted."""
 
+from shoalfs.base.method import Nothing
 from shoalfs.mds.messages import ChunkList
 from shoalfs.mds.model import extents
 from shoalfs.mds.ops.data.add_garbage import check_list
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.method import Nothing
 
 
 def drop_garbage(txn: Txn, context: Context, request: ChunkList) -> Nothing:

@@ -12,6 +12,9 @@ from itertools import islice, pairwise
 
 import msgspec
 
+from shoalfs.base.errors import BadMessage, LayoutConflict
+from shoalfs.base.ids import PoolId, chunk_pg
+from shoalfs.base.limits import MERGED_EXTENTS_MAX
 from shoalfs.mds.messages import NOT_CUT_OFF, Committed, Extent, MergeExtents, Storage
 from shoalfs.mds.model import extents
 from shoalfs.mds.model import inode as inodes
@@ -20,9 +23,6 @@ from shoalfs.mds.ops.data.commit_inline import load_file
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.errors import BadMessage, LayoutConflict
-from shoalfs.transport.base.ids import PoolId, chunk_pg
-from shoalfs.transport.base.limits import MERGED_EXTENTS_MAX
 
 
 def merge_extents(txn: Txn, context: Context, request: MergeExtents) -> Committed:

@@ -5,13 +5,13 @@ The leader proposes it. No client can read these bytes; only the space that the 
 
 import msgspec
 
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.mds.messages import NOT_CUT_OFF, Trim, Trimmed
 from shoalfs.mds.model import extents
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.limits import FILE_SIZE_BYTES_MAX
 
 
 def trim(txn: Txn, context: Context, request: Trim) -> Trimmed:

@@ -10,16 +10,16 @@ from typing import Any, Final
 
 import msgspec
 
+from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError
+from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.base.limits import LOST_FOUND, MEND_ROWS_MAX
+from shoalfs.base.method import Nothing
 from shoalfs.mds.messages import LIMIT_MAX, Account, AccountKind, Inode, Mend, Usage
 from shoalfs.mds.model import dentry, usage
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import BadMessage, DamagedRecord, PosixError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
-from shoalfs.transport.base.limits import LOST_FOUND, MEND_ROWS_MAX
-from shoalfs.transport.base.method import Nothing
 
 _WRITTEN: Final[dict[bytes, records.Codec[Any] | None]] = {
     b"D": records.DENTRY,

@@ -11,6 +11,8 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.base.errors import BadMessage, LayoutConflict, PosixError
+from shoalfs.base.limits import INLINE_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
 from shoalfs.mds.messages import CommitInline, Create, Created, Inode, NewAttributes, Patch, SetAttr
 from shoalfs.mds.model import dentry, permission, quota
 from shoalfs.mds.model import inode as inodes
@@ -20,8 +22,6 @@ from shoalfs.mds.ops.namespace import make_entry
 from shoalfs.mds.ops.namespace.setattr import setattr_
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.errors import BadMessage, LayoutConflict, PosixError
-from shoalfs.transport.base.limits import INLINE_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
 
 _PLAIN_BITS: Final = make_entry.PERMISSION_BITS & ~(stat.S_ISUID | stat.S_ISGID)
 _NO_ATTRIBUTES: Final = NewAttributes()

@@ -2,6 +2,8 @@
 
 import errno
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.limits import LINK_COUNT_MAX
 from shoalfs.mds.messages import Entry, Link
 from shoalfs.mds.model import dentry, links, quota
 from shoalfs.mds.model import inode as inodes
@@ -9,8 +11,6 @@ from shoalfs.mds.model.access import realm
 from shoalfs.mds.ops.namespace import make_entry
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.limits import LINK_COUNT_MAX
 
 
 def link(txn: Txn, context: Context, request: Link) -> Entry:

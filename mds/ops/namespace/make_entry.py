@@ -3,14 +3,14 @@
 import errno
 import stat
 
+from shoalfs.base.errors import BadMessage, PosixError
+from shoalfs.base.ids import InodeId
 from shoalfs.mds.messages import Credentials, Inode
 from shoalfs.mds.model import acl, dentry, permission, quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.errors import BadMessage, PosixError
-from shoalfs.transport.base.ids import InodeId
 
 PERMISSION_BITS = 0o7777
 

@@ -3,12 +3,12 @@
 import errno
 import stat
 
+from shoalfs.base.errors import PosixError
 from shoalfs.mds.messages import Entry, Mknod
 from shoalfs.mds.model import permission
 from shoalfs.mds.ops.namespace import make_entry
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import PosixError
 
 _DEVICES = (stat.S_IFBLK, stat.S_IFCHR)
 _RDEV_MAX = (1 << 32) - 1  # Linux's device numbers have 12 + 20 bits

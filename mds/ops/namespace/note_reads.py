@@ -5,14 +5,14 @@ The leader proposes it for the mounts.
 
 import msgspec
 
+from shoalfs.base.errors import BadMessage
+from shoalfs.base.limits import READS_NOTED_MAX, TIME_NS_MAX
+from shoalfs.base.method import Nothing
 from shoalfs.mds.messages import NoteReads, ReadFile
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.errors import BadMessage
-from shoalfs.transport.base.limits import READS_NOTED_MAX, TIME_NS_MAX
-from shoalfs.transport.base.method import Nothing
 
 
 def note_reads(txn: Txn, context: Context, request: NoteReads) -> Nothing:

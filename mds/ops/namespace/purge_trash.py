@@ -1,13 +1,13 @@
 """PURGE_TRASH: remove inodes from the trash, which makes them orphans."""
 
+from shoalfs.base.errors import BadMessage
+from shoalfs.base.limits import TRASH_LIST_MAX
+from shoalfs.base.method import Nothing
 from shoalfs.mds.messages import PurgeTrash
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import trash
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import BadMessage
-from shoalfs.transport.base.limits import TRASH_LIST_MAX
-from shoalfs.transport.base.method import Nothing
 
 
 def purge_trash(txn: Txn, context: Context, request: PurgeTrash) -> Nothing:

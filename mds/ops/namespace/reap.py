@@ -7,15 +7,15 @@ import errno
 
 import msgspec
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import REAP_EXTENTS_MAX
 from shoalfs.mds.messages import Inode, Reap, Reaped
 from shoalfs.mds.model import extents, inline, trash, usage
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import REAP_EXTENTS_MAX
 
 
 def reap(txn: Txn, context: Context, request: Reap) -> Reaped:

@@ -2,13 +2,13 @@
 
 import errno
 
+from shoalfs.base.errors import PosixError
 from shoalfs.mds.messages import ACL_NAMES, Entry, RemoveXattr
 from shoalfs.mds.model import acl_xattr, xattr
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import PosixError
 
 
 def removexattr(txn: Txn, context: Context, request: RemoveXattr) -> Entry:

@@ -10,6 +10,9 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import LINK_COUNT_MAX
 from shoalfs.mds.messages import Credentials, Inode, Rename, Renamed, RenameFlags
 from shoalfs.mds.model import dentry, links, permission, quota
 from shoalfs.mds.model import inode as inodes
@@ -18,9 +21,6 @@ from shoalfs.mds.ops.namespace import make_entry
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.records import Dentry
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import LINK_COUNT_MAX
 
 _KNOWN_FLAGS = {
     int(f): f

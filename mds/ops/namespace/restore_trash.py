@@ -2,6 +2,7 @@
 
 import errno
 
+from shoalfs.base.errors import PosixError
 from shoalfs.mds.messages import ROOT_CREDENTIALS, Entry, RestoreTrash
 from shoalfs.mds.model import dentry, quota, trash
 from shoalfs.mds.model import inode as inodes
@@ -9,7 +10,6 @@ from shoalfs.mds.model.access import realm
 from shoalfs.mds.ops.namespace import make_entry
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import PosixError
 
 
 def restore_trash(txn: Txn, context: Context, request: RestoreTrash) -> Entry:

@@ -5,12 +5,12 @@ It becomes an orphan, because it may be the working directory of a process.
 
 import errno
 
+from shoalfs.base.errors import PosixError
 from shoalfs.mds.messages import Rmdir, Unlinked
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import PosixError
 
 
 def rmdir(txn: Txn, context: Context, request: Rmdir) -> Unlinked:

@@ -6,14 +6,14 @@ from typing import Any
 
 import msgspec
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
 from shoalfs.mds.messages import NOW, Entry, Inode, SetAttr, Storage
 from shoalfs.mds.model import acl, extents, inline, killpriv, permission, quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.namespace.make_entry import PERMISSION_BITS
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.limits import FILE_SIZE_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
 
 
 def setattr_(txn: Txn, context: Context, request: SetAttr) -> Entry:

@@ -3,6 +3,9 @@
 import errno
 from typing import Final
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.limits import KIB, XATTR_VALUE_BYTES_MAX
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages import ACL_NAMES, Entry, Inode, SetXattr, XattrFlags
 from shoalfs.mds.model import acl_xattr, layout, xattr
@@ -11,9 +14,6 @@ from shoalfs.mds.model.access import roster
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE
-from shoalfs.transport.base.limits import KIB, XATTR_VALUE_BYTES_MAX
 
 XATTR_TOTAL_BYTES_MAX: Final = 64 * KIB + 255  # of one inode, names included: one value of the largest size fits
 

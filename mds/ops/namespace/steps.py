@@ -15,6 +15,9 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
+from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError, wire_code
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import OUTCOME_BYTES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model.inode import load
@@ -30,9 +33,6 @@ from shoalfs.mds.ops.namespace.symlink import symlink
 from shoalfs.mds.ops.namespace.unlink import unlink
 from shoalfs.mds.store.context import Context, Quotas
 from shoalfs.mds.store.txn import ReadTxn, Txn
-from shoalfs.transport.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError, wire_code
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import OUTCOME_BYTES_MAX
 
 if TYPE_CHECKING:
     from shoalfs.mds.store.write_batch import WriteBatch

@@ -6,13 +6,13 @@ Its target is stored like the bytes of a small file.
 import errno
 import stat
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.limits import PATH_BYTES_MAX
 from shoalfs.mds.messages import Entry, Symlink
 from shoalfs.mds.ops.namespace import make_entry
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.limits import PATH_BYTES_MAX
 
 
 def symlink(txn: Txn, context: Context, request: Symlink, ino: int = 0) -> Entry:

@@ -2,12 +2,12 @@
 
 import errno
 
+from shoalfs.base.errors import PosixError
 from shoalfs.mds.messages import Unlink, Unlinked
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import PosixError
 
 
 def unlink(txn: Txn, context: Context, request: Unlink) -> Unlinked:

@@ -6,13 +6,13 @@ stays open, and proposes this. It is never refused; no cache is invalidated, bec
 
 import msgspec
 
+from shoalfs.base.method import Nothing
 from shoalfs.mds.messages import CountOpen
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import usage
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.method import Nothing
 
 
 def count_open(txn: Txn, context: Context, request: CountOpen) -> Nothing:

@@ -1,10 +1,10 @@
 """REMOVE_QUOTA: take all limits from a directory, a user or a group."""
 
+from shoalfs.base.method import Nothing
 from shoalfs.mds.messages import RemoveQuota
 from shoalfs.mds.model import quota, usage
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.method import Nothing
 
 
 def remove_quota(txn: Txn, context: Context, request: RemoveQuota) -> Nothing:

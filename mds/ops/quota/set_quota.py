@@ -4,13 +4,13 @@ import errno
 
 import msgspec
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.method import Nothing
 from shoalfs.mds.messages import LIMIT_MAX, Limits, Quota, SetQuota
 from shoalfs.mds.model import quota as quotas
 from shoalfs.mds.model import usage
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.method import Nothing
 
 
 def set_quota(txn: Txn, context: Context, request: SetQuota) -> Nothing:

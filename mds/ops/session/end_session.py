@@ -6,13 +6,13 @@ unreferenced; the leader finds them in the chunkservers' inventories.
 
 import msgspec
 
+from shoalfs.base.errors import NotAllowed
+from shoalfs.base.method import Nothing
 from shoalfs.mds.messages import EndSession
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import NotAllowed
-from shoalfs.transport.base.method import Nothing
 
 
 def end_session(txn: Txn, context: Context, request: EndSession) -> Nothing:

@@ -8,15 +8,15 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.base.errors import BadMessage, Overloaded
+from shoalfs.base.ids import SessionId
+from shoalfs.base.limits import SESSION_TTL_MS
 from shoalfs.mds.cluster.map_cache import index_in
 from shoalfs.mds.messages import ClusterMap, OpenSession, SessionOpened
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import BadMessage, Overloaded
-from shoalfs.transport.base.ids import SessionId
-from shoalfs.transport.base.limits import SESSION_TTL_MS
 
 SESSIONS_MAX: Final = 16_384
 

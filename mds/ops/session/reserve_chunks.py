@@ -4,14 +4,14 @@ import errno
 
 import msgspec
 
+from shoalfs.base.errors import BadMessage, PosixError
+from shoalfs.base.ids import CHUNK_SEQUENCE_MAX
+from shoalfs.base.limits import CHUNK_RANGE_MAX
 from shoalfs.mds.messages import ChunksReserved, ReserveChunks
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import BadMessage, PosixError
-from shoalfs.transport.base.ids import CHUNK_SEQUENCE_MAX
-from shoalfs.transport.base.limits import CHUNK_RANGE_MAX
 
 
 def reserve_chunks(txn: Txn, context: Context, request: ReserveChunks) -> ChunksReserved:

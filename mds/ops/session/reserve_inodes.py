@@ -4,14 +4,14 @@ import errno
 
 import msgspec
 
+from shoalfs.base.errors import BadMessage, PosixError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import INODE_RANGE_MAX, INODE_RANGES_KEPT
 from shoalfs.mds.messages import InodesReserved, ReserveInodes
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
-from shoalfs.transport.base.errors import BadMessage, PosixError
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import INODE_RANGE_MAX, INODE_RANGES_KEPT
 
 
 def reserve_inodes(txn: Txn, context: Context, request: ReserveInodes) -> InodesReserved:

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from harness.echo_server import CLUSTER, ECHO, KEEP, WAIT, Number
-from shoalfs.transport.base.errors import ShoalError, from_wire
-from shoalfs.transport.base.limits import MIB
+from shoalfs.base.errors import ShoalError, from_wire
+from shoalfs.base.limits import MIB
 from shoalfs.transport.rpc import outbox
 from shoalfs.transport.rpc import server as rpc
 from shoalfs.transport.wire.frame import HEADER_BYTES, Decoder, Kind, encode_head

@@ -26,7 +26,7 @@ from harness.echo_server import (
     Server,
     Text,
 )
-from shoalfs.transport.base.errors import (
+from shoalfs.base.errors import (
     BadMessage,
     DeadlineExceeded,
     NotAllowed,
@@ -37,7 +37,7 @@ from shoalfs.transport.base.errors import (
     VersionMismatch,
     WrongCluster,
 )
-from shoalfs.transport.base.limits import KIB, MIB
+from shoalfs.base.limits import KIB, MIB
 from shoalfs.transport.rpc import outbox
 from shoalfs.transport.rpc import server as rpc
 from shoalfs.transport.rpc.service import Service

@@ -4,11 +4,11 @@ import stat
 
 from msgspec.structs import replace
 
+from shoalfs.base.ids import ROOT_INODE, chunk_id
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
-from shoalfs.transport.base.ids import ROOT_INODE, chunk_id
 
 CHUNK_BYTES = 1 << 20
 FIRST_SEQUENCE = 1 << 32  # above what sessions have reserved

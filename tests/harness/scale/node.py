@@ -26,8 +26,8 @@ from shoalfs.mds.leader.heartbeats import Heartbeats
 from shoalfs.mds.leader.service import MdsService
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.ops.state_machine import Machine
+from shoalfs.process import daemon
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.process import daemon
 from shoalfs.transport.rpc.connection import Connection
 
 KINDS = {

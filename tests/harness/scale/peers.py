@@ -11,16 +11,16 @@ import msgspec
 import trio
 
 from harness.scale import files
+from shoalfs.base.errors import DeadlineExceeded, Overloaded, Retry, ShoalError, from_wire
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.limits import HEARTBEAT_MS, SESSION_RENEWALS_PER_TTL
+from shoalfs.base.method import Message
 from shoalfs.chunkserver.heartbeat.agent import BEAT_MS_MIN
 from shoalfs.chunkserver.heartbeat.report_state import Condition, ReportState
 from shoalfs.chunkserver.server import HEARTBEAT_PATIENCE_MS
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.session import caches_nothing
-from shoalfs.transport.base.errors import DeadlineExceeded, Overloaded, Retry, ShoalError, from_wire
-from shoalfs.transport.base.ids import ROOT_INODE
-from shoalfs.transport.base.limits import HEARTBEAT_MS, SESSION_RENEWALS_PER_TTL
-from shoalfs.transport.base.method import Message
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello

@@ -7,6 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from shoalfs.base.ids import ChunkId
+from shoalfs.base.limits import BLOCK_BYTES, DIRTY_RUN_COST_BYTES, READAHEAD_BYTES_MAX, UNITS_EXTENTS_MAX
 from shoalfs.fs.base.interfaces import Stored
 from shoalfs.fs.base.range_map import RangeMap
 from shoalfs.fs.chunks.block_cache import BlockCache, Run
@@ -15,8 +17,6 @@ from shoalfs.fs.data.extent_map import ExtentMap, Hole
 from shoalfs.fs.data.pending_writes import Backlog, Unit
 from shoalfs.fs.data.readahead import Readahead
 from shoalfs.mds.messages import Extent
-from shoalfs.transport.base.ids import ChunkId
-from shoalfs.transport.base.limits import BLOCK_BYTES, DIRTY_RUN_COST_BYTES, READAHEAD_BYTES_MAX, UNITS_EXTENTS_MAX
 
 SIZE = 200
 spans = st.tuples(st.integers(0, SIZE), st.integers(1, 60)).map(lambda s: (s[0], min(SIZE, s[0] + s[1])))

@@ -21,6 +21,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.metadata import bounded
+from shoalfs.base.errors import LayoutConflict, PeerUnreachable, ShoalError, TargetFull, from_wire
+from shoalfs.base.ids import ROOT_INODE, InodeId, PoolId, SessionId, TargetId
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.data.merging import compaction_policy
@@ -33,8 +35,6 @@ from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.query import reads, scans
 from shoalfs.mds.store.memory_store import MemoryStore
-from shoalfs.transport.base.errors import LayoutConflict, PeerUnreachable, ShoalError, TargetFull, from_wire
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId, PoolId, SessionId, TargetId
 from unit.fs.world import CHUNK, INLINE, WHO, Reply, Servers, hash_of
 
 TARGETS = 4

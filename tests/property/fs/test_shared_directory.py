@@ -10,10 +10,10 @@ import pytest
 import trio
 
 from harness.vfs_world import Client, world
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
 from unit.fs.meta.test_metadata_cache import leased
 
 NAMES = (b"a", b"b", b"c", b"d", b"e")

@@ -12,14 +12,14 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from harness.metadata import ROOT, Metadata, bounded
+from shoalfs.base.errors import LayoutConflict
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.fs.data.committer import divide
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import extents
 from shoalfs.mds.query import reads
 from shoalfs.mds.store import keys
-from shoalfs.transport.base.errors import LayoutConflict
-from shoalfs.transport.base.ids import ROOT_INODE
-from shoalfs.transport.base.limits import FILE_SIZE_BYTES_MAX
 
 BYTES = 40
 FILES = 2

@@ -9,9 +9,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
+from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds.leases.lease_table import Change, LeaseTable
 from shoalfs.mds.ops.write_set import WriteSet
-from shoalfs.transport.base.ids import InodeId, SessionId
 
 SESSIONS = [SessionId(number) for number in (1, 2, 3)]
 INODES = [InodeId(number) for number in (10, 11, 12)]

@@ -6,9 +6,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
+from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds.locks.table import LockTable, Refusal, restored
 from shoalfs.mds.messages import LOCK_END, Lock, LockKind
-from shoalfs.transport.base.ids import InodeId, SessionId
 
 BYTES = 12
 OWNERS = [(SessionId(s), o) for s in (1, 2, 3) for o in (10, 11)]

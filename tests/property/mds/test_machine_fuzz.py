@@ -8,11 +8,11 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from harness.metadata import ALICE, ROOT, Metadata
+from shoalfs.base.errors import ShoalError
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import Op
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.query import reads, scans
-from shoalfs.transport.base.errors import ShoalError
 
 _INTS = st.one_of(
     st.integers(-2, 12),

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from harness.invented import CAPACITY, InventedCluster, groups
 from harness.metadata import Metadata
+from shoalfs.base.errors import BadMessage, ShoalError
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import map_updates
 from shoalfs.mds.cluster import map_store
@@ -20,7 +21,6 @@ from shoalfs.mds.messages import TargetState
 from shoalfs.mds.messages.heartbeat import decoded_ids, encoded_ids, id_count
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.redundancy import used_chunks
-from shoalfs.transport.base.errors import BadMessage, ShoalError
 
 
 def change(md, chance):

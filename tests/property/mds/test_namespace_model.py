@@ -19,11 +19,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from harness.metadata import ALICE, BOB, LAYOUT, ROOT, Metadata
+from shoalfs.base.errors import LayoutConflict, PosixError
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.query import reads
 from shoalfs.mds.query.usage import get_usage
-from shoalfs.transport.base.errors import LayoutConflict, PosixError
-from shoalfs.transport.base.ids import ROOT_INODE
 
 USERS = st.sampled_from([ROOT, ROOT, ALICE, BOB])
 ODD_NAMES = [b".", b"..", b"x/y", b"", b"n" * 256]

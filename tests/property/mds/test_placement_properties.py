@@ -7,10 +7,10 @@ import msgspec
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from shoalfs.base.ids import PgId, PoolId, TargetId
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import placement
 from shoalfs.mds.messages import TargetState
-from shoalfs.transport.base.ids import PgId, PoolId, TargetId
 
 STATES = st.sampled_from(TargetState)
 CAPACITIES = st.integers(0, 1 << 44)

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoalfs.transport.base.erasure import encode, rebuild
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.fragments import cut, fragment_bytes
+from shoalfs.base.erasure import encode, rebuild
+from shoalfs.base.errors import PosixError
+from shoalfs.base.fragments import cut, fragment_bytes
 
 SHAPES = [(2, 1), (2, 2), (3, 2), (4, 2), (4, 3), (8, 3)]
 
@@ -97,7 +97,7 @@ def test_a_range_is_cut_at_the_fragments(start, length, each_bytes):
 
 
 def test_without_the_library_it_is_one_line(monkeypatch):
-    from shoalfs.transport.base import erasure
+    from shoalfs.base import erasure
 
     erasure._library.cache_clear()
     erasure._tables.cache_clear()

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shoalfs.transport.base.errors import ProtocolViolation
-from shoalfs.transport.base.limits import CONTROL_BYTES_MAX, KIB, PAYLOAD_BYTES_MAX, RECEIVE_SCRATCH_BYTES
+from shoalfs.base.errors import ProtocolViolation
+from shoalfs.base.limits import CONTROL_BYTES_MAX, KIB, PAYLOAD_BYTES_MAX, RECEIVE_SCRATCH_BYTES
 from shoalfs.transport.wire.frame import HEADER_BYTES, LARGE_BODY_BYTES, Decoder, Kind, decode_header, encode_head
 
 U16, U32, U64 = (st.integers(0, 2**bits - 1) for bits in (16, 32, 64))

@@ -18,8 +18,8 @@ from hypothesis.stateful import (
     rule,
 )
 
-from shoalfs.transport.base.errors import ProtocolViolation, ShoalError, TargetFull, VersionMismatch, WrongCluster
-from shoalfs.transport.base.method import Message, Method
+from shoalfs.base.errors import ProtocolViolation, ShoalError, TargetFull, VersionMismatch, WrongCluster
+from shoalfs.base.method import Message, Method
 from shoalfs.transport.wire.frame import Decoder, Frame, Header, Kind
 from shoalfs.transport.wire.session import Answered, Asked, Greeted, Hello, Late, Refused, Rejected, Session, State
 

@@ -7,12 +7,12 @@ from types import SimpleNamespace
 import pytest
 
 from harness.verbs import SimulatedDevices, be_patient
+from shoalfs.base import permit
+from shoalfs.base.errors import NotAllowed, PeerUnreachable, TargetDown, UnknownMethod
 from shoalfs.chunkserver.client.messages import GET, ChunkRead, GetChunk
 from shoalfs.chunkserver.gate import Gate
 from shoalfs.mds.client.roster import single_error
 from shoalfs.mds.messages.grants import ChunkRules, ChunkRulesTold, GrantPolicy
-from shoalfs.transport.base import permit
-from shoalfs.transport.base.errors import NotAllowed, PeerUnreachable, TargetDown, UnknownMethod
 from shoalfs.transport.carriers import signing
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tcp import TcpCarrier

@@ -10,6 +10,9 @@ import trio
 
 from chunkserver_support import CLUSTER, HangingDisk, content, hash_of
 from harness.one_chunkserver import MIB, Cluster, FakeMds
+from shoalfs.base.errors import TargetDown
+from shoalfs.base.ids import ChunkId, TargetId
+from shoalfs.base.limits import COPIES_AT_ONCE_MAX, TARGET_DOWN_MS
 from shoalfs.chunkserver import server
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.heartbeat import agent, report_state
@@ -18,9 +21,6 @@ from shoalfs.chunkserver.target.target import DISK_THREADS_PER_TARGET
 from shoalfs.chunkserver.target.target_manager import TargetOptions
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.heartbeat import decoded_ids
-from shoalfs.transport.base.errors import TargetDown
-from shoalfs.transport.base.ids import ChunkId, TargetId
-from shoalfs.transport.base.limits import COPIES_AT_ONCE_MAX, TARGET_DOWN_MS
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
 

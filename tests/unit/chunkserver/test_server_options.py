@@ -2,9 +2,9 @@
 
 import pytest
 
+from shoalfs.base.errors import UserError
 from shoalfs.chunkserver.server import ServerOptions, run
 from shoalfs.chunkserver.target.target_manager import TargetOptions
-from shoalfs.transport.base.errors import UserError
 from shoalfs.transport.carriers.addresses import Carriers
 
 

@@ -9,15 +9,8 @@ import trio
 
 from chunkserver_support import CLUSTER, content, hash_of
 from harness.one_chunkserver import Cluster, FakeMds, running
-from shoalfs.chunkserver import server
-from shoalfs.chunkserver.client.chunk_client import ChunkClient, hash_chunk
-from shoalfs.chunkserver.client.messages import SYNC, ChunksRead, FoundChunk, SyncChunks, Wanted
-from shoalfs.chunkserver.store.disk import RealDisk
-from shoalfs.chunkserver.store.record import record_bytes
-from shoalfs.mds import messages as m
-from shoalfs.mds.messages.heartbeat import decoded_ids
-from shoalfs.transport.base.checksum import block_hashes
-from shoalfs.transport.base.errors import (
+from shoalfs.base.checksum import block_hashes
+from shoalfs.base.errors import (
     BadMessage,
     ChunkConflict,
     ChunkCorrupt,
@@ -30,14 +23,21 @@ from shoalfs.transport.base.errors import (
     UserError,
     wire_code,
 )
-from shoalfs.transport.base.ids import ChunkId, TargetId
-from shoalfs.transport.base.limits import (
+from shoalfs.base.ids import ChunkId, TargetId
+from shoalfs.base.limits import (
     BLOCK_BYTES,
     DIRECT_BYTES_MIN,
     GET_MANY_BYTES_MAX,
     GET_MANY_CHUNK_BYTES_MAX,
     GET_MANY_CHUNKS_MAX,
 )
+from shoalfs.chunkserver import server
+from shoalfs.chunkserver.client.chunk_client import ChunkClient, hash_chunk
+from shoalfs.chunkserver.client.messages import SYNC, ChunksRead, FoundChunk, SyncChunks, Wanted
+from shoalfs.chunkserver.store.disk import RealDisk
+from shoalfs.chunkserver.store.record import record_bytes
+from shoalfs.mds import messages as m
+from shoalfs.mds.messages.heartbeat import decoded_ids
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network

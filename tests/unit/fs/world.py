@@ -16,11 +16,8 @@ from typing import Any, NamedTuple
 import msgspec
 import trio
 
-from shoalfs.chunkserver.client.messages import ChainLink, PutChain
-from shoalfs.fs.data.file_table import FileTable
-from shoalfs.mds import messages as m
-from shoalfs.transport.base.checksum import block_hashes, chunk_hash
-from shoalfs.transport.base.errors import (
+from shoalfs.base.checksum import block_hashes, chunk_hash
+from shoalfs.base.errors import (
     ChunkConflict,
     ChunkCorrupt,
     ChunkMissing,
@@ -31,9 +28,12 @@ from shoalfs.transport.base.errors import (
     ShoalError,
     StaleReceipt,
 )
-from shoalfs.transport.base.ids import ChunkId, InodeId, PgId, PoolId, SessionId, TargetId, chunk_pg, chunk_sequence
-from shoalfs.transport.base.limits import EXTENTS_PER_COMMIT_MAX
-from shoalfs.transport.base.method import Nothing
+from shoalfs.base.ids import ChunkId, InodeId, PgId, PoolId, SessionId, TargetId, chunk_pg, chunk_sequence
+from shoalfs.base.limits import EXTENTS_PER_COMMIT_MAX
+from shoalfs.base.method import Nothing
+from shoalfs.chunkserver.client.messages import ChainLink, PutChain
+from shoalfs.fs.data.file_table import FileTable
+from shoalfs.mds import messages as m
 
 KIB = 1024
 CHUNK = 64 * KIB

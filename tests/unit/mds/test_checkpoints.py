@@ -7,13 +7,13 @@ import trio
 import trio.testing
 
 from harness.metadata import CLUSTER
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import checkpoints
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import open_session
 from shoalfs.mds.server import MdsOptions, run
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.ids import ROOT_INODE
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network

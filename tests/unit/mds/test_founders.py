@@ -6,6 +6,7 @@ import logging
 import pytest
 import trio
 
+from shoalfs.base.errors import UserError
 from shoalfs.mds import messages as m
 from shoalfs.mds.backup import dump_format
 from shoalfs.mds.backup.restore import load
@@ -16,7 +17,6 @@ from shoalfs.mds.server import MdsOptions, run
 from shoalfs.mds.snapshot import join
 from shoalfs.mds.snapshot.install import STORE
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.errors import UserError
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network

@@ -12,6 +12,8 @@ from trio.lowlevel import current_task
 from harness.invented import CAPACITY, InventedCluster, groups, targets
 from harness.metadata import CLUSTER
 from harness.scale.peers import mutate
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.limits import CONTROL_BYTES_MAX
 from shoalfs.chunkserver import server as chunkserver
 from shoalfs.chunkserver.target.target_options import TargetOptions
 from shoalfs.mds import messages as m
@@ -28,8 +30,6 @@ from shoalfs.mds.redundancy import target_table
 from shoalfs.mds.server import MdsOptions, run
 from shoalfs.mds.snapshot.install import STORE
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.ids import ROOT_INODE
-from shoalfs.transport.base.limits import CONTROL_BYTES_MAX
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network

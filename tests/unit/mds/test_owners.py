@@ -8,12 +8,12 @@ import pytest
 import trio
 import trustme
 
+from shoalfs.base.errors import NotAllowed
+from shoalfs.base.ids import ROOT_INODE, SessionId
+from shoalfs.base.method import Method
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import caches_nothing, open_session
 from shoalfs.mds.server import MdsOptions, run
-from shoalfs.transport.base.errors import NotAllowed
-from shoalfs.transport.base.ids import ROOT_INODE, SessionId
-from shoalfs.transport.base.method import Method
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tls import TlsPaths
 from shoalfs.transport.rpc.client_pool import open_network

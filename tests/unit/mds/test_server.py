@@ -7,13 +7,13 @@ import msgspec
 import pytest
 import trio
 
+from shoalfs.base.errors import NotAllowed, PosixError, SessionGone, UserError, WrongCluster
+from shoalfs.base.ids import ROOT_INODE, SessionId
+from shoalfs.base.method import Nothing
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.session import MdsClient, caches_nothing, open_session
 from shoalfs.mds.server import MdsOptions, run
-from shoalfs.transport.base.errors import NotAllowed, PosixError, SessionGone, UserError, WrongCluster
-from shoalfs.transport.base.ids import ROOT_INODE, SessionId
-from shoalfs.transport.base.method import Nothing
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network

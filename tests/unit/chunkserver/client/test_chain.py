@@ -7,13 +7,7 @@ import trio
 
 from chunkserver_support import CLUSTER, content, hash_of
 from harness.one_chunkserver import FakeMds
-from shoalfs.chunkserver import forwarder, server
-from shoalfs.chunkserver.client.chunk_client import ChunkClient
-from shoalfs.chunkserver.client.messages import PUT_CHAIN, PutChain
-from shoalfs.chunkserver.server import ServerOptions
-from shoalfs.chunkserver.target.target_manager import TargetOptions
-from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import (
+from shoalfs.base.errors import (
     BadMessage,
     ChunkConflict,
     ChunkCorrupt,
@@ -23,7 +17,13 @@ from shoalfs.transport.base.errors import (
     TargetDown,
     TargetFull,
 )
-from shoalfs.transport.base.ids import ChunkId, InodeId, TargetId
+from shoalfs.base.ids import ChunkId, InodeId, TargetId
+from shoalfs.chunkserver import forwarder, server
+from shoalfs.chunkserver.client.chunk_client import ChunkClient
+from shoalfs.chunkserver.client.messages import PUT_CHAIN, PutChain
+from shoalfs.chunkserver.server import ServerOptions
+from shoalfs.chunkserver.target.target_manager import TargetOptions
+from shoalfs.mds import messages as m
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network

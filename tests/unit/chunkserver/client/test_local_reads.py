@@ -13,13 +13,13 @@ import trio
 
 from chunkserver_support import content, hash_of
 from harness.one_chunkserver import running
+from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, UnknownMethod
+from shoalfs.base.limits import BLOCK_BYTES, MIB
 from shoalfs.chunkserver.client import local_reads, shared_segments
 from shoalfs.chunkserver.client.local_messages import LOCATE
 from shoalfs.chunkserver.client.messages import Wanted
 from shoalfs.chunkserver.store import disk
 from shoalfs.chunkserver.store.record import data_offset
-from shoalfs.transport.base.errors import ChunkCorrupt, ChunkMissing, UnknownMethod
-from shoalfs.transport.base.limits import BLOCK_BYTES, MIB
 from shoalfs.transport.carriers import descriptors
 from shoalfs.transport.rpc.client_pool import Network
 

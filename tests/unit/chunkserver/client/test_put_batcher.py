@@ -8,9 +8,9 @@ import trio
 
 from chunkserver_support import content, hash_of
 from harness.one_chunkserver import running
+from shoalfs.base.errors import BadMessage, ChunkCorrupt, PeerUnreachable, TargetFull, UnknownMethod
 from shoalfs.chunkserver.client.messages import PUT_MANY, PutChunk, PutChunks
 from shoalfs.fs.base.gather import all_of, settle_all
-from shoalfs.transport.base.errors import BadMessage, ChunkCorrupt, PeerUnreachable, TargetFull, UnknownMethod
 from shoalfs.transport.rpc.client_pool import Network
 
 CHUNKS = {chunk: content(chunk, 1000 * chunk) for chunk in range(1, 41)}

@@ -7,13 +7,13 @@ import trio
 from msgspec.structs import replace
 
 from chunkserver_support import SEGMENTS, content, hash_of
+from shoalfs.base import erasure
+from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, PeerUnreachable, TargetFull
+from shoalfs.base.ids import ChunkId, InodeId, TargetId
 from shoalfs.chunkserver.client.chunk_client import Fetched
 from shoalfs.chunkserver.heartbeat import replicator
 from shoalfs.chunkserver.target.target import open_target
 from shoalfs.mds.messages import CopyFailed, CopyOrder, CopySource, FragmentSource, Rebuild
-from shoalfs.transport.base import erasure
-from shoalfs.transport.base.errors import ChunkCorrupt, ChunkMissing, PeerUnreachable, TargetFull
-from shoalfs.transport.base.ids import ChunkId, InodeId, TargetId
 
 DATA = content(1, 100_000)
 CHUNK = ChunkId(77)

@@ -1,10 +1,10 @@
 """What a chunkserver says to the metadata service, beat by beat."""
 
+from shoalfs.base.ids import ChunkId, TargetId
+from shoalfs.base.limits import INVENTORY_PER_HEARTBEAT_MAX, ORDERS_PER_HEARTBEAT_MAX
 from shoalfs.chunkserver.heartbeat.report_state import DAMAGED_REPORTED_MAX, Condition, Part, ReportState
 from shoalfs.mds.messages import INVENTORY_CHUNKS_MAX, CopyFailed, CopyOrder, CopySource, HeartbeatReply, TargetOrders
 from shoalfs.mds.messages.heartbeat import decoded_ids
-from shoalfs.transport.base.ids import ChunkId, TargetId
-from shoalfs.transport.base.limits import INVENTORY_PER_HEARTBEAT_MAX, ORDERS_PER_HEARTBEAT_MAX
 
 A, B = b"a" * 16, b"b" * 16
 ALL_IDS = (1 << 64) - 1

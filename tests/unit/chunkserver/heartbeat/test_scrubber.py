@@ -7,11 +7,11 @@ import pytest
 import trio
 
 from chunkserver_support import SEGMENTS, content
+from shoalfs.base.limits import MIB
 from shoalfs.chunkserver.heartbeat.scrubber import Scrubber, bytes_per_s, is_due
 from shoalfs.chunkserver.store.target_dir import ScrubFile
 from shoalfs.chunkserver.target.target import open_target
 from shoalfs.mds.messages import ScrubOrder
-from shoalfs.transport.base.limits import MIB
 
 HOUR_MS = 3_600_000
 HOUR_NS = HOUR_MS * 1_000_000

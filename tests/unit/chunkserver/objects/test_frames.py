@@ -11,12 +11,12 @@ import zstandard
 
 from chunkserver_support import CLUSTER
 from harness.object_targets import content, get, put
+from shoalfs.base.errors import ChunkCorrupt
+from shoalfs.base.ids import ChunkId
+from shoalfs.base.limits import BLOCK_BYTES, MIB
 from shoalfs.chunkserver.objects import frames, heads
 from shoalfs.chunkserver.objects.bucket import StoreAway
 from shoalfs.chunkserver.store import record
-from shoalfs.transport.base.errors import ChunkCorrupt
-from shoalfs.transport.base.ids import ChunkId
-from shoalfs.transport.base.limits import BLOCK_BYTES, MIB
 
 TEXT = content(1, MIB + 7).hex().encode()
 

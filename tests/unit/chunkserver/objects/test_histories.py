@@ -11,11 +11,11 @@ import random
 import pytest
 
 from harness.object_targets import World, chunks, content, get, put
+from shoalfs.base.errors import ShoalError, TargetDown
+from shoalfs.base.ids import ChunkId
 from shoalfs.chunkserver.objects.bucket import StoreAway
 from shoalfs.chunkserver.objects.object_store import ObjectStore
 from shoalfs.chunkserver.objects.ownership import SILENT_S, Ownership
-from shoalfs.transport.base.errors import ShoalError, TargetDown
-from shoalfs.transport.base.ids import ChunkId
 
 SEEDS = range(int(os.environ.get("SHOAL_SIM_SEEDS", "12")))
 NODES = ("one", "two", "three")

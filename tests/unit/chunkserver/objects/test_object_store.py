@@ -5,11 +5,7 @@ import json
 import pytest
 
 from harness.object_targets import chunks, content, get, hash_of, put
-from shoalfs.chunkserver.objects import heads, kept_headers, uploads
-from shoalfs.chunkserver.objects.bucket import StoreAway
-from shoalfs.chunkserver.store import header_export
-from shoalfs.chunkserver.store.disk import RealDisk
-from shoalfs.transport.base.errors import (
+from shoalfs.base.errors import (
     ChunkConflict,
     ChunkCorrupt,
     ChunkMissing,
@@ -17,8 +13,12 @@ from shoalfs.transport.base.errors import (
     TargetFull,
     UserError,
 )
-from shoalfs.transport.base.ids import ChunkId, chunk_id
-from shoalfs.transport.base.limits import KIB, MIB
+from shoalfs.base.ids import ChunkId, chunk_id
+from shoalfs.base.limits import KIB, MIB
+from shoalfs.chunkserver.objects import heads, kept_headers, uploads
+from shoalfs.chunkserver.objects.bucket import StoreAway
+from shoalfs.chunkserver.store import header_export
+from shoalfs.chunkserver.store.disk import RealDisk
 
 
 def test_staged_chunks_are_uploaded_together_by_one_sync(world):

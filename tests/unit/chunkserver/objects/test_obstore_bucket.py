@@ -7,10 +7,10 @@ import threading
 import pytest
 
 from harness.scripted_s3 import Fault, ScriptedS3
+from shoalfs.base.errors import UserError
 from shoalfs.chunkserver.objects.bucket import NoSuchObject, ObjectExists, StoreAway
 from shoalfs.chunkserver.objects.location import ObjectLocation
 from shoalfs.chunkserver.objects.obstore_bucket import ObstoreBucket
-from shoalfs.transport.base.errors import UserError
 
 KEY, SECRET = "key-of-the-test", "secret-of-the-test"
 KEYS = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}

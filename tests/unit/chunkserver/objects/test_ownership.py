@@ -3,10 +3,10 @@
 import pytest
 
 from harness.object_targets import chunks, content, get, put
+from shoalfs.base.errors import ChunkMissing, TargetDown
+from shoalfs.base.ids import ChunkId
 from shoalfs.chunkserver.objects.bucket import StoredElsewhere
 from shoalfs.chunkserver.objects.ownership import SILENT_S
-from shoalfs.transport.base.errors import ChunkMissing, TargetDown
-from shoalfs.transport.base.ids import ChunkId
 
 
 def test_another_server_takes_over_once_the_owner_is_silent(world):

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from shoalfs.base.limits import MIB
 from shoalfs.chunkserver.objects.runs import LEARNT_S, Connections, Part, cut, joined
 from shoalfs.chunkserver.store import record
 from shoalfs.chunkserver.store.index import Row
-from shoalfs.transport.base.limits import MIB
 
 
 def whole(place: int, *, number: int = 1, size_bytes: int = 4 * MIB) -> Part:

@@ -12,16 +12,16 @@ import msgspec
 import pytest
 
 from chunkserver_support import SEGMENTS, TARGET, Rig, content, hash_of
+from shoalfs.base.checksum import block_hashes
+from shoalfs.base.errors import BadMessage, ChunkConflict, ChunkCorrupt, ChunkMissing, TargetDown, TargetFull
+from shoalfs.base.fragments import Fragment
+from shoalfs.base.ids import ChunkId, InodeId
+from shoalfs.base.limits import BLOCK_BYTES
 from shoalfs.chunkserver.store.disk import Space
 from shoalfs.chunkserver.store.index import Row
 from shoalfs.chunkserver.store.memory_disk import MemoryDisk
 from shoalfs.chunkserver.store.record import record_bytes
 from shoalfs.mds.store.capacity import lacks_disk
-from shoalfs.transport.base.checksum import block_hashes
-from shoalfs.transport.base.errors import BadMessage, ChunkConflict, ChunkCorrupt, ChunkMissing, TargetDown, TargetFull
-from shoalfs.transport.base.fragments import Fragment
-from shoalfs.transport.base.ids import ChunkId, InodeId
-from shoalfs.transport.base.limits import BLOCK_BYTES
 
 SIZES = [1, 4095, 4096, 4097, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 1, 5 * BLOCK_BYTES + 17]
 

@@ -5,10 +5,10 @@ import random
 import pytest
 
 from chunkserver_support import SEGMENTS, Rig, content
+from shoalfs.base.ids import ChunkId
 from shoalfs.chunkserver.store import dead_records
 from shoalfs.chunkserver.store.memory_disk import MemoryDisk
 from shoalfs.chunkserver.store.record import MAGIC, record_bytes
-from shoalfs.transport.base.ids import ChunkId
 
 LINE = b"a line of a log\n"
 PAGE = 4096

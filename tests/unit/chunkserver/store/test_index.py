@@ -8,10 +8,10 @@ import threading
 
 import lmdb
 
+from shoalfs.base.ids import ChunkId
+from shoalfs.base.limits import DISK_CALL_MS_MAX
 from shoalfs.chunkserver.store.index import Index, Row
 from shoalfs.chunkserver.store.io_watchdog import Watch
-from shoalfs.transport.base.ids import ChunkId
-from shoalfs.transport.base.limits import DISK_CALL_MS_MAX
 
 CHUNKS = 400  # several pages of LMDB
 ROUNDS = 300

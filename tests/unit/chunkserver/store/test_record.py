@@ -4,12 +4,12 @@ import msgspec
 import pytest
 
 from chunkserver_support import CLUSTER
+from shoalfs.base.checksum import BLOCK_HASH_BYTES, block_count
+from shoalfs.base.errors import ChunkCorrupt
+from shoalfs.base.fragments import Fragment
+from shoalfs.base.ids import ChunkId, InodeId
+from shoalfs.base.limits import BLOCK_BYTES, CHUNK_BYTES_MAX
 from shoalfs.chunkserver.store import record
-from shoalfs.transport.base.checksum import BLOCK_HASH_BYTES, block_count
-from shoalfs.transport.base.errors import ChunkCorrupt
-from shoalfs.transport.base.fragments import Fragment
-from shoalfs.transport.base.ids import ChunkId, InodeId
-from shoalfs.transport.base.limits import BLOCK_BYTES, CHUNK_BYTES_MAX
 
 HEADER = record.Header(
     record.State.LIVE, 3, 8192, CLUSTER, ChunkId(1 << 63 | 5), InodeId(9), 1 << 40, 70_000, b"h" * 16, 123

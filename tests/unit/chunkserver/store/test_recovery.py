@@ -6,8 +6,8 @@ import shutil
 import pytest
 
 from chunkserver_support import CLUSTER, SEGMENTS, TARGET, Rig, content, hash_of
+from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.chunkserver.store.record import HEADER_BYTES, Header, State, decode, encode, record_bytes
-from shoalfs.transport.base.ids import ChunkId, InodeId
 
 ACTIVE = f"{SEGMENTS}/00000001.open"
 

@@ -8,8 +8,8 @@ import pytest
 import xxhash
 
 from chunkserver_support import SEGMENTS, TARGET, content
+from shoalfs.base.ids import ChunkId
 from shoalfs.chunkserver.store.memory_disk import MemoryDisk
-from shoalfs.transport.base.ids import ChunkId
 
 ROWS = f"{TARGET}/rows"
 

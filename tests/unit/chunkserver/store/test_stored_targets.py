@@ -9,10 +9,10 @@ import pytest
 
 from chunkserver_support import content
 from harness import stored
+from shoalfs.base.ids import ChunkId
 from shoalfs.chunkserver.store.chunk_store import ChunkStore
 from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.target_dir import cluster_of
-from shoalfs.transport.base.ids import ChunkId
 
 
 def opened(path: Path, boot_id: str) -> ChunkStore:

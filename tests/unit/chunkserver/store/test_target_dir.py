@@ -7,12 +7,12 @@ import stat
 import pytest
 
 from chunkserver_support import CLUSTER, TARGET, UUID, Rig, hash_of
+from shoalfs.base.errors import UserError
+from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.chunkserver.store.chunk_store import ChunkStore
 from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.memory_disk import MemoryDisk
 from shoalfs.chunkserver.store.target_dir import ScrubFile, TargetDirectory, cluster_of
-from shoalfs.transport.base.errors import UserError
-from shoalfs.transport.base.ids import ChunkId, InodeId
 
 
 def one_line(error: pytest.ExceptionInfo) -> str:

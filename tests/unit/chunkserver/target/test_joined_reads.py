@@ -12,6 +12,8 @@ from chunkserver_support import content
 from harness.memory_bucket import MemoryBucket
 from harness.object_targets import World, put
 from harness.one_chunkserver import running
+from shoalfs.base.errors import BadMessage, ChunkCorrupt, ChunkMissing, TargetDown
+from shoalfs.base.limits import MIB
 from shoalfs.chunkserver.client import chunk_client
 from shoalfs.chunkserver.objects.bucket import StoreAway
 from shoalfs.chunkserver.objects.location import ObjectLocation
@@ -19,8 +21,6 @@ from shoalfs.chunkserver.target import joined_reads, object_targets
 from shoalfs.chunkserver.target.target_options import TargetOptions
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.mds.messages import OBJECT_STORE
-from shoalfs.transport.base.errors import BadMessage, ChunkCorrupt, ChunkMissing, TargetDown
-from shoalfs.transport.base.limits import MIB
 
 DATA = {chunk: content(chunk, MIB) for chunk in (1, 2, 3, 4)}
 

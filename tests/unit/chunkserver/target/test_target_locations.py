@@ -10,12 +10,12 @@ import trio
 
 from chunkserver_support import CLUSTER
 from harness.one_chunkserver import MIB
+from shoalfs.base.errors import UserError
 from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.target_dir import TargetDirectory, target_in
 from shoalfs.chunkserver.target import mount_tables, target_manager
 from shoalfs.chunkserver.target.target_locations import TargetLocations, TargetMissing
 from shoalfs.chunkserver.target.target_manager import TargetOptions
-from shoalfs.transport.base.errors import UserError
 from unit.chunkserver.target.test_target_manager import growing
 
 MOUNTINFO = """22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/root rw

@@ -11,6 +11,7 @@ import trio
 
 from chunkserver_support import CLUSTER, hash_of
 from harness.one_chunkserver import MIB, Cluster, FakeMds
+from shoalfs.base.errors import NotAllowed, PosixError, ShoalError, TargetDown, TargetRemoved, UserError
 from shoalfs.chunkserver import server
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.messages import ADD_TARGET, SERVER_STATUS, AddTarget, GetServerStatus
@@ -23,7 +24,6 @@ from shoalfs.chunkserver.target.target import open_target
 from shoalfs.chunkserver.target.target_list import AddedTarget, AddedTargets
 from shoalfs.chunkserver.target.target_manager import TargetOptions
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import NotAllowed, PosixError, ShoalError, TargetDown, TargetRemoved, UserError
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
 

@@ -4,8 +4,8 @@ import errno
 
 import pytest
 
+from shoalfs.base.errors import DeadlineExceeded, PosixError, UnknownMethod, from_wire
 from shoalfs.fs.base.request_errors import Faults, errno_of
-from shoalfs.transport.base.errors import DeadlineExceeded, PosixError, UnknownMethod, from_wire
 
 # What Linux takes for "succeeds, and need not be asked again" after one ENOSYS: fs/fuse/file.c, dir.c, xattr.c.
 SWITCHED_OFF = ["open", "opendir", "flush", "fsync", "fsyncdir", "access", "create", "rename", "statx", "lseek"]

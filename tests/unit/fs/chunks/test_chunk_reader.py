@@ -8,11 +8,11 @@ import pytest
 import trio
 import trio.testing
 
+from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, PeerUnreachable, PosixError
+from shoalfs.base.limits import BLOCK_BYTES, FETCH_BYTES_MAX, READAHEAD_BYTES_MAX
 from shoalfs.fs.chunks.block_cache import BlockCache, Run
 from shoalfs.fs.chunks.chunk_reader import GETS_IN_FLIGHT_MAX
 from shoalfs.mds.messages import Extent
-from shoalfs.transport.base.errors import ChunkCorrupt, ChunkMissing, PeerUnreachable, PosixError
-from shoalfs.transport.base.limits import BLOCK_BYTES, FETCH_BYTES_MAX, READAHEAD_BYTES_MAX
 from unit.fs.world import CHUNK, KIB, World
 
 MIB = 1024 * KIB

@@ -7,10 +7,10 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from shoalfs.base.errors import ChunkCorrupt, PeerUnreachable, PosixError, TargetDown
+from shoalfs.base.limits import BLOCK_BYTES, MIB
 from shoalfs.fs.chunks.cold_reads import COLD_PATIENCE_S
 from shoalfs.mds.messages import OBJECT_STORE, TargetState
-from shoalfs.transport.base.errors import ChunkCorrupt, PeerUnreachable, PosixError, TargetDown
-from shoalfs.transport.base.limits import BLOCK_BYTES, MIB
 from unit.fs.chunks.test_chunk_reader import stored
 from unit.fs.world import CHUNK, World
 

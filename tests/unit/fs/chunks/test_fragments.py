@@ -8,14 +8,14 @@ import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from shoalfs.base import erasure
+from shoalfs.base.checksum import chunk_hash
+from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, PeerUnreachable, PosixError, ShoalError
+from shoalfs.base.fragments import fragment_bytes, fragment_hash
+from shoalfs.base.ids import TargetId
+from shoalfs.base.limits import BLOCK_BYTES
 from shoalfs.fs.chunks.placement import Placement
 from shoalfs.mds import messages as m
-from shoalfs.transport.base import erasure
-from shoalfs.transport.base.checksum import chunk_hash
-from shoalfs.transport.base.errors import ChunkCorrupt, ChunkMissing, PeerUnreachable, PosixError, ShoalError
-from shoalfs.transport.base.fragments import fragment_bytes, fragment_hash
-from shoalfs.transport.base.ids import TargetId
-from shoalfs.transport.base.limits import BLOCK_BYTES
 from unit.fs.chunks.test_chunk_reader import stored
 from unit.fs.world import CHUNK, KIB, World, hash_of
 

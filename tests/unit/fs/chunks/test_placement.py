@@ -5,9 +5,9 @@ from itertools import pairwise
 
 import msgspec
 
+from shoalfs.base.ids import InodeId, PgId, PoolId, TargetId, chunk_id
 from shoalfs.fs.chunks.placement import Placement
 from shoalfs.mds.messages import ClusterMap, TargetState
-from shoalfs.transport.base.ids import InodeId, PgId, PoolId, TargetId, chunk_id
 from unit.fs.world import make_map
 
 POOL = PoolId(1)

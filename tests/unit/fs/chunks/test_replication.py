@@ -4,8 +4,7 @@ import random
 
 import pytest
 
-from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import (
+from shoalfs.base.errors import (
     ChunkCorrupt,
     DeadlineExceeded,
     Overloaded,
@@ -15,7 +14,8 @@ from shoalfs.transport.base.errors import (
     TargetFull,
     UnknownMethod,
 )
-from shoalfs.transport.base.ids import TargetId, chunk_pg
+from shoalfs.base.ids import TargetId, chunk_pg
+from shoalfs.mds import messages as m
 from unit.fs.world import CHUNK, World
 
 DATA = random.Random(1).randbytes(CHUNK)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from shoalfs.transport.base.limits import KIB, MIB
+from shoalfs.base.limits import KIB, MIB
 from unit.fs.world import World, new_file, noise
 
 SIZE = 100 * KIB

@@ -6,10 +6,10 @@ import random
 import pytest
 import trio
 
+from shoalfs.base.errors import DeadlineExceeded, PosixError, TargetFull
 from shoalfs.fs.data.appends import APPENDED_BYTES_MAX
 from shoalfs.fs.data.writeback import WRITE_BACK_MS
 from shoalfs.mds.messages import SetAttr
-from shoalfs.transport.base.errors import DeadlineExceeded, PosixError, TargetFull
 from unit.fs.world import CHUNK, INLINE, WHO, World, durable_copies, new_file, noise
 
 RECORDS = pytest.mark.parametrize("record", [b"line", noise(2 * INLINE)], ids=["inline", "chunks"])

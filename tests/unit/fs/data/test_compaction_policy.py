@@ -9,12 +9,12 @@ import trio.testing
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from shoalfs.base.errors import LayoutConflict, PeerUnreachable
+from shoalfs.base.limits import MERGED_BYTES_MAX, MERGED_EXTENTS_MAX
 from shoalfs.fs.data.extent_map import Hole
 from shoalfs.fs.data.merging import compaction_policy
 from shoalfs.fs.data.merging.compactor import MERGES_QUEUED_MAX, Compactor
 from shoalfs.mds.messages import Extent
-from shoalfs.transport.base.errors import LayoutConflict, PeerUnreachable
-from shoalfs.transport.base.limits import MERGED_BYTES_MAX, MERGED_EXTENTS_MAX
 
 
 def spans(*lengths, start=0):

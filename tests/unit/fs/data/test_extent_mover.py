@@ -9,10 +9,10 @@ import trio
 
 from harness.clients import administer, connected
 from harness.vfs_world import world
-from shoalfs.fs.api.tiers import Tiers
+from shoalfs.base.ids import chunk_pg
+from shoalfs.client.tiers import Tiers
 from shoalfs.fs.data.extent_mover import Run, batches, runs
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.ids import chunk_pg
 
 LARGE = random.Random(1).randbytes(9_000_000)
 

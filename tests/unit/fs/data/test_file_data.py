@@ -7,10 +7,10 @@ import trio
 import trio.lowlevel
 import trio.testing
 
+from shoalfs.base.errors import LayoutConflict, PosixError
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.fs.data.committer import COMMIT_ATTEMPTS_MAX
 from shoalfs.mds.messages import Op, SetAttr, Storage
-from shoalfs.transport.base.errors import LayoutConflict, PosixError
-from shoalfs.transport.base.limits import FILE_SIZE_BYTES_MAX
 from unit.fs.world import CHUNK, INLINE, KIB, WHO, World, new_file, noise
 
 

@@ -8,9 +8,9 @@ import trio
 import trio.lowlevel
 import trio.testing
 
+from shoalfs.base.errors import PeerUnreachable, PosixError
+from shoalfs.base.ids import chunk_pg
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import PeerUnreachable, PosixError
-from shoalfs.transport.base.ids import chunk_pg
 from unit.fs.world import CHUNK, World, durable_copies, new_file, noise
 
 

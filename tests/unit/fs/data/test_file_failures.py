@@ -8,9 +8,7 @@ import trio
 import trio.lowlevel
 import trio.testing
 
-from shoalfs.fs.data.writeback import WRITE_BACK_MS
-from shoalfs.mds.messages import ROOT_CREDENTIALS, SetAttr, TargetState
-from shoalfs.transport.base.errors import (
+from shoalfs.base.errors import (
     ChunkCorrupt,
     ChunkMissing,
     DeadlineExceeded,
@@ -20,7 +18,9 @@ from shoalfs.transport.base.errors import (
     TargetDown,
     TargetFull,
 )
-from shoalfs.transport.base.ids import TargetId
+from shoalfs.base.ids import TargetId
+from shoalfs.fs.data.writeback import WRITE_BACK_MS
+from shoalfs.mds.messages import ROOT_CREDENTIALS, SetAttr, TargetState
 from unit.fs.world import CHUNK, World, durable_copies, new_file, noise
 
 

@@ -7,9 +7,9 @@ import trio
 import trio.lowlevel
 import trio.testing
 
+from shoalfs.base.errors import PeerUnreachable, StaleReceipt
 from shoalfs.fs.data.writeback import WRITE_BACK_MS
 from shoalfs.mds.messages import Op, SetAttr
-from shoalfs.transport.base.errors import PeerUnreachable, StaleReceipt
 from unit.fs.world import CHUNK, KIB, WHO, World, durable_copies, new_file, noise
 
 

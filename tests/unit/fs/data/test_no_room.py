@@ -6,9 +6,9 @@ from collections import Counter
 import pytest
 import trio
 
+from shoalfs.base.errors import DamagedRecord, PosixError, ShoalError, TargetFull
 from shoalfs.fs.data.dirty_ranges import DirtyRanges
 from shoalfs.mds.messages import Op, SetAttr
-from shoalfs.transport.base.errors import DamagedRecord, PosixError, ShoalError, TargetFull
 from unit.fs.world import CHUNK, WHO, World, new_file, noise
 
 

@@ -10,12 +10,12 @@ import trio
 from harness.clients import connected
 from harness.s3_gateway import gateway
 from harness.vfs_world import world
+from shoalfs.base.errors import PosixError
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.data.extent_map import ExtentMap, Hole
 from shoalfs.fs.data.extent_mover import Control
 from shoalfs.fs.data.merging import compactor, tail
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import PosixError
 from unit.fs.world import noise
 
 HEAD = noise(30_000)

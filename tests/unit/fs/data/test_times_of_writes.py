@@ -8,9 +8,9 @@ import trio
 from msgspec.structs import replace
 
 from harness.vfs_world import world
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds.messages import GETATTR, CommitInline, Committed, GetAttr, Op, Patch, SetAttr
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.ids import ROOT_INODE
 from unit.fs.meta.test_directory_leases import TTL_MS, alone
 
 

@@ -7,9 +7,9 @@ import struct
 import pytest
 import trio
 
+from shoalfs.base.limits import MIB
 from shoalfs.chunkserver.client.chunk_client import hash_chunk
 from shoalfs.fs.fuse.kernel_cache import KernelCache
-from shoalfs.transport.base.limits import MIB
 
 MANY = 100  # more than there are threads
 SOON_S = 10.0

@@ -6,10 +6,10 @@ from contextlib import asynccontextmanager
 
 import trio
 
+from shoalfs.base.errors import PeerUnreachable
 from shoalfs.fs.fuse.binding import loader
 from shoalfs.fs.fuse.native_lines import IDLE_S, LINES_MAX, REST_S, SLOW_REST_S, UNFIT_REST_S, NativeLines
 from shoalfs.fs.native.read_interface import LineState
-from shoalfs.transport.base.errors import PeerUnreachable
 from shoalfs.transport.carriers.socket_link import SocketLink
 from shoalfs.transport.rdma.negotiation import Choice, Dialled, Transport
 

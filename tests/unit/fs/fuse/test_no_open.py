@@ -5,14 +5,14 @@ import trio
 import trio.testing
 
 from harness.vfs_world import Client, world
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.meta.open_handles import REPORTED_MAX, OpenHandles
 from shoalfs.fs.meta.release_queue import _DELAY_S
 from shoalfs.fs.vfs.page_versions import PageVersions
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.messages import SetAttr
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
 from unit.fs.meta.test_metadata_cache import live_sessions
 
 

@@ -7,14 +7,14 @@ import pytest
 import trio
 import trio.testing
 
+from shoalfs.base.errors import DeadlineExceeded, PosixError
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.raw_handlers import NativeOps
 from shoalfs.fs.fuse.readdirplus import Timeouts
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.protocol import Opcode
 from shoalfs.mds.messages import Lock, LockKind
-from shoalfs.transport.base.errors import DeadlineExceeded, PosixError
-from shoalfs.transport.base.ids import InodeId
 
 LSEEK = struct.Struct("=QQII")
 LOCK = struct.Struct("=4Q4I")

@@ -8,14 +8,14 @@ from msgspec.structs import replace
 
 from harness.metadata import Metadata
 from harness.vfs_world import world
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.limits import TIME_NS_MAX, TIME_NS_MIN
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
 from shoalfs.fs.native import loader
 from shoalfs.fs.native import protocol as wire
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.messages import DirEntry, SetAttr
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE
-from shoalfs.transport.base.limits import TIME_NS_MAX, TIME_NS_MIN
 from unit.fs.meta.test_metadata_cache import leased
 
 TIMEOUTS = Timeouts(1.5, 0.25)

@@ -10,6 +10,8 @@ import trio
 
 from harness.compiled_part import CompiledPart
 from harness.vfs_world import MDS, Kernel, world
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.fuse.takeover import can_resend
 from shoalfs.fs.handover.succession import Inheritance, Memory, Succession
@@ -17,8 +19,6 @@ from shoalfs.fs.vfs.connection import Cluster, connect
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.mds.client.session import MdsClient, NoPreviousSession
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE
 
 
 @pytest.fixture

@@ -10,12 +10,12 @@ import trio
 
 from harness.clients import administer
 from harness.vfs_world import world
+from shoalfs.base.errors import PeerUnreachable, PosixError
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.meta import directory_leases
 from shoalfs.fs.vfs import native_creates
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.errors import PeerUnreachable, PosixError
-from shoalfs.transport.base.ids import ROOT_INODE
 from unit.fs.meta.test_metadata_cache import leased, live_sessions
 from unit.fs.meta.test_write_leases import counted
 

@@ -6,10 +6,10 @@ import msgspec
 import pytest
 import trio
 
+from shoalfs.base.limits import INLINE_BYTES_DEFAULT
 from shoalfs.fs.meta import step_list
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.limits import INLINE_BYTES_DEFAULT
 from unit.fs.meta.test_directory_leases import changes, opens_are
 from unit.fs.meta.test_local_names import alone, cluster, sync  # noqa: F401
 from unit.fs.meta.test_write_leases import counted

@@ -4,12 +4,12 @@ from random import Random
 
 import pytest
 
+from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta import lease_table
 from shoalfs.fs.meta.lease_table import UNKNOWN, LeaseCache
 from shoalfs.fs.meta.op_effects import doubtful, effects
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.ids import InodeId
 
 DIR, FILE, OTHER = InodeId(10), InodeId(11), InodeId(12)
 

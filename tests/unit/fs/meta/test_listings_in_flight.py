@@ -5,10 +5,10 @@ import pytest
 import trio
 
 from harness.vfs_world import world
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
 from shoalfs.fs.meta.listings_in_flight import ListingsInFlight
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
 from unit.fs.meta.test_metadata_cache import leased
 
 A, B = InodeId(10), InodeId(11)

@@ -9,11 +9,11 @@ import pytest
 import trio
 
 from harness.vfs_world import world
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.meta import directory_leases, entry_leases, step_list
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE
 from unit.fs.meta.test_directory_leases import changes, listed, opens_are
 from unit.fs.meta.test_metadata_cache import leased
 from unit.fs.meta.test_write_leases import counted

@@ -8,11 +8,11 @@ import pytest
 import trio
 
 from harness.vfs_world import MDS, world
+from shoalfs.base.errors import PosixError, SessionGone
+from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ADMIN
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.errors import PosixError, SessionGone
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
 

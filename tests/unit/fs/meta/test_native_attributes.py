@@ -6,10 +6,10 @@ import pytest
 import trio
 
 from harness.vfs_world import Client, world
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.mds.messages import ACL_ACCESS, SetAttr
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
 from unit.fs.meta.test_metadata_cache import leased
 
 # user::rw-, user:5:r--, group::r--, mask::r--, other::r--; version 2 (linux/posix_acl_xattr.h)

@@ -6,11 +6,11 @@ import pytest
 import trio
 
 from harness.vfs_world import Client, world
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.fs.meta.release_queue import _DELAY_S
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.messages import SetAttr
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
 
 
 @pytest.fixture

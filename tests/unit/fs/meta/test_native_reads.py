@@ -8,10 +8,10 @@ import pytest
 import trio
 
 from harness.vfs_world import world
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.native import protocol as wire
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.messages import SetAttr
-from shoalfs.transport.base.ids import ROOT_INODE
 from unit.fs.meta.test_metadata_cache import leased
 from unit.fs.vfs.test_scan_prefetch import asked, content, filled, list_root, read_all
 

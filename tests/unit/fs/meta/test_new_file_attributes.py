@@ -8,9 +8,9 @@ import struct
 import pytest
 
 from harness.vfs_world import world
+from shoalfs.base.errors import PosixError
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.errors import PosixError
 from unit.fs.meta.test_directory_leases import TTL_MS, alone, changes
 from unit.fs.meta.test_write_leases import counted
 

@@ -8,10 +8,10 @@ import pytest
 import trio
 import trio.testing
 
+from shoalfs.base.errors import PeerUnreachable, PosixError
 from shoalfs.fs.meta import step_list
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.errors import PeerUnreachable, PosixError
 from unit.fs.meta.test_directory_leases import changes
 from unit.fs.meta.test_local_names import alone, cluster, sync  # noqa: F401
 from unit.fs.meta.test_write_leases import counted

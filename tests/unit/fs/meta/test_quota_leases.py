@@ -7,14 +7,14 @@ import pytest
 import trio
 
 from harness.vfs_world import MDS, world
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.limits import MIB
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.quotas import QuotaClient
 from shoalfs.mds.leader import quota_leases
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE
-from shoalfs.transport.base.limits import MIB
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
 from unit.fs.meta.test_metadata_cache import leased

@@ -2,10 +2,10 @@
 
 import trio
 
+from shoalfs.base.errors import PeerUnreachable
+from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.fs.meta.release_queue import ReleaseQueue
 from shoalfs.mds.messages import RELEASE, Release
-from shoalfs.transport.base.errors import PeerUnreachable
-from shoalfs.transport.base.ids import InodeId, SessionId
 
 ONE, TWO = InodeId(11), InodeId(12)
 

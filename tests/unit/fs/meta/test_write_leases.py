@@ -6,10 +6,10 @@ import pytest
 import trio
 
 from harness.vfs_world import world
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.lease_table import CONTENDED_WRITES
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.ids import ROOT_INODE
 from unit.fs.meta.test_metadata_cache import for_ever, leased, live_sessions
 
 TTL_MS = 2_000

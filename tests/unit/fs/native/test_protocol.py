@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from harness.metadata import Metadata
+from shoalfs.base.errors import BadMessage
 from shoalfs.fs.native import protocol as wire
-from shoalfs.transport.base.errors import BadMessage
 
 INODE = Metadata().create(b"f", mode=0o640)
 

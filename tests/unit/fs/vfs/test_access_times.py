@@ -8,10 +8,10 @@ import pytest
 import trio
 
 from harness.vfs_world import world
+from shoalfs.base.errors import UnknownMethod
 from shoalfs.fs.vfs.access_times import DAY_NS
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.errors import UnknownMethod
 
 
 @pytest.fixture

@@ -8,11 +8,11 @@ import trio
 import trio.testing
 
 from harness.vfs_world import world
+from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, PosixError
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.vfs.deferred_close import CLOSED_BYTES_MAX
 from shoalfs.mds import messages as m
-from shoalfs.transport.base.errors import DeadlineExceeded, PeerUnreachable, PosixError
-from shoalfs.transport.base.ids import ROOT_INODE
 from unit.fs.meta.test_directory_leases import ROOT, TTL_MS, alone, changes, listed
 from unit.fs.meta.test_metadata_cache import leased
 from unit.fs.meta.test_write_leases import counted

@@ -7,9 +7,9 @@ import trio
 import trio.testing
 
 from harness.vfs_world import world
+from shoalfs.base.errors import DeadlineExceeded, StaleReceipt, TargetDown
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.errors import DeadlineExceeded, StaleReceipt, TargetDown
 from unit.fs.meta.test_directory_leases import TTL_MS, alone, changes
 from unit.fs.meta.test_write_leases import counted
 from unit.fs.vfs.test_deferred_close import requests, wait_until

@@ -6,11 +6,11 @@ import pytest
 import trio
 
 from harness.vfs_world import world
+from shoalfs.base.errors import PeerUnreachable, PosixError
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.meta import directory_leases, step_list
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.errors import PeerUnreachable, PosixError
-from shoalfs.transport.base.ids import ROOT_INODE
 from unit.fs.meta.test_local_names import alone, at_rest, sync
 from unit.fs.meta.test_metadata_cache import leased
 from unit.fs.meta.test_write_leases import counted

@@ -6,10 +6,10 @@ import pytest
 import trio
 
 from harness.vfs_world import world
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.vfs.memory_guard import MemoryGuard, resident_bytes
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.ids import ROOT_INODE
 
 MIB = 1 << 20
 

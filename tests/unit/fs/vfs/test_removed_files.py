@@ -7,9 +7,9 @@ import pytest
 import trio
 
 from harness.vfs_world import world
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.ids import ROOT_INODE
 
 COUNT = 40
 LARGE = b"x" * 100_000  # in a chunk

@@ -10,11 +10,11 @@ import trio
 
 from harness.compiled_part import Programs
 from harness.vfs_world import Client, world
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.fs.native import protocol as wire
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.messages import SetAttr
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
 from unit.fs.meta.test_metadata_cache import leased
 
 NAMES = [b"a", b"b", b"c", b"d"]

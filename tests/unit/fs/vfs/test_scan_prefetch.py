@@ -9,13 +9,13 @@ import trio
 import trio.testing
 
 from harness.vfs_world import world
+from shoalfs.base.ids import ROOT_INODE, ChunkId, InodeId
+from shoalfs.base.limits import GET_MANY_CHUNK_BYTES_MAX
 from shoalfs.fs.meta.metadata_cache import FetchedFile
 from shoalfs.fs.vfs import scan_prefetch as scans_module
 from shoalfs.fs.vfs.scan_prefetch import ScanPrefetch
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.ids import ROOT_INODE, ChunkId, InodeId
-from shoalfs.transport.base.limits import GET_MANY_CHUNK_BYTES_MAX
 
 FILES = 40
 

@@ -8,11 +8,11 @@ import pytest
 import trio
 
 from harness.vfs_world import world
+from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.method import Nothing
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.transport.base.errors import PosixError, ShoalError
-from shoalfs.transport.base.ids import ROOT_INODE
-from shoalfs.transport.base.method import Nothing
 
 ALICE = m.Credentials(1000, 1000)
 LARGE = random.Random(1).randbytes(9_000_000)

@@ -13,6 +13,9 @@ import pytest
 import trio
 
 from harness.scraping import own_host
+from shoalfs.base.certificate import machine_peer
+from shoalfs.base.errors import NotAllowed, PeerUnreachable, PosixError
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds import server
 from shoalfs.mds.authority.enrolment_service import _record_new
@@ -25,14 +28,11 @@ from shoalfs.mds.messages import roster as r
 from shoalfs.mds.model.access import roster as stored_roster
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.memory_store import MemoryStore
-from shoalfs.transport.base.certificate import machine_peer
-from shoalfs.transport.base.errors import NotAllowed, PeerUnreachable, PosixError
-from shoalfs.transport.base.ids import ROOT_INODE
+from shoalfs.process.machine_files import MachineFiles
 from shoalfs.transport.carriers import signing
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tcp import TcpCarrier
 from shoalfs.transport.carriers.tls import TlsContexts, TlsPaths, WithoutCertificate
-from shoalfs.transport.process.machine_files import MachineFiles
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.rpc.service import Service

@@ -10,8 +10,10 @@ import pytest
 import trio
 
 from harness.metadata import ROOT, Metadata, bounded, contents
-from shoalfs.fs.admin.connection import Operator
-from shoalfs.fs.cli.dump import fetch
+from shoalfs.base.errors import DamagedRecord, NotAllowed, PosixError, UserError
+from shoalfs.base.ids import ROOT_INODE, NodeId
+from shoalfs.cli.commands.dump import fetch
+from shoalfs.host.connection import Operator
 from shoalfs.mds import messages
 from shoalfs.mds import messages as m
 from shoalfs.mds.backup import dump_format, periodic, restore
@@ -24,8 +26,6 @@ from shoalfs.mds.raft.membership import founders
 from shoalfs.mds.server import MdsOptions, run
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.errors import DamagedRecord, NotAllowed, PosixError, UserError
-from shoalfs.transport.base.ids import ROOT_INODE, NodeId
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network

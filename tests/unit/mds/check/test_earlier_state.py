@@ -6,12 +6,12 @@ from contextlib import closing, nullcontext
 
 import pytest
 
+from shoalfs.base.errors import DamagedRecord
 from shoalfs.mds.check import earlier_state
 from shoalfs.mds.store import undo_log
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.long_values import PIECE_BYTES
 from shoalfs.mds.store.undo_log import UndoLog, UndoReader
-from shoalfs.transport.base.errors import DamagedRecord
 
 KEYS = [b"k%03d" % number for number in range(120)]
 LENGTHS = (0, 1, 100, PIECE_BYTES - 8, PIECE_BYTES, 3 * PIECE_BYTES)

@@ -4,11 +4,11 @@ import msgspec
 import pytest
 
 from harness.damaged_metadata import World
+from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.base.limits import CONTROL_BYTES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.check import find_paths
 from shoalfs.mds.store import keys
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
-from shoalfs.transport.base.limits import CONTROL_BYTES_MAX
 
 
 def found(world, *inos):

@@ -6,13 +6,13 @@ import msgspec
 import pytest
 
 from harness.damaged_metadata import FAULTS, World, replace
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.limits import CONTROL_BYTES_MAX, FRAGMENTS_MAX
 from shoalfs.mds.check import cross_references, findings, namespace, usage
 from shoalfs.mds.check.findings import Findings
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.records import Dentry
 from shoalfs.mds.store.row_checksum import seal
-from shoalfs.transport.base.ids import ROOT_INODE
-from shoalfs.transport.base.limits import CONTROL_BYTES_MAX, FRAGMENTS_MAX
 
 
 @pytest.mark.parametrize("fault", FAULTS)

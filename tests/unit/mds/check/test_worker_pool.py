@@ -12,14 +12,14 @@ import pytest
 import trio
 
 from harness.metadata import ROOT, Metadata
+from shoalfs.base.errors import BadMessage, Overloaded, PosixError, StorageFailed
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.limits import INSPECTIONS_MAX, PLANS_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.check import worker, worker_pool
 from shoalfs.mds.check.worker_pool import CheckWorkers
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore, open_beside
-from shoalfs.transport.base.errors import BadMessage, Overloaded, PosixError, StorageFailed
-from shoalfs.transport.base.ids import ROOT_INODE
-from shoalfs.transport.base.limits import INSPECTIONS_MAX, PLANS_MAX
 
 
 class Desk:

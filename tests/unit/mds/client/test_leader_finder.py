@@ -3,10 +3,10 @@
 import pytest
 import trio
 
+from shoalfs.base.errors import DeadlineExceeded, NotLeader, PeerUnreachable
 from shoalfs.mds.client.leader_finder import LeaderFinder, pause_after
 from shoalfs.mds.messages import GET_MAP, GetMap
 from shoalfs.mds.messages.membership import WHO_LEADS, LeaderIs
-from shoalfs.transport.base.errors import DeadlineExceeded, NotLeader, PeerUnreachable
 from shoalfs.transport.rpc.server import Reply
 
 

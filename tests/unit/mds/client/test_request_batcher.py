@@ -7,11 +7,11 @@ import pytest
 import trio
 import trio.testing
 
+from shoalfs.base.errors import PeerUnreachable, PosixError, ShoalError
+from shoalfs.base.ids import SessionId
+from shoalfs.base.limits import COMMAND_BYTES_MAX, KIB
 from shoalfs.mds.client.request_batcher import MUTATES_IN_FLIGHT_MAX, SHARED_COMMANDS_MAX, RequestBatcher
 from shoalfs.mds.messages import MUTATE, Command, Mutate, Mutated, Op, Outcome
-from shoalfs.transport.base.errors import PeerUnreachable, PosixError, ShoalError
-from shoalfs.transport.base.ids import SessionId
-from shoalfs.transport.base.limits import COMMAND_BYTES_MAX, KIB
 from shoalfs.transport.rpc.server import Reply
 
 ONE, OTHER = SessionId(1), SessionId(2)

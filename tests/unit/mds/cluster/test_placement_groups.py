@@ -5,14 +5,14 @@ from collections import Counter
 import msgspec
 import pytest
 
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import PgId, PoolId, TargetId
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import placement
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.cluster.placement import PGS_PER_TARGET
 from shoalfs.mds.messages import TargetState
 from shoalfs.mds.redundancy import rebalancing
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import PgId, PoolId, TargetId
 
 
 def target(number, node=None, state=TargetState.UP):

@@ -5,12 +5,12 @@ import errno
 import pytest
 
 from harness.metadata import Metadata
+from shoalfs.base.errors import PosixError, StaleReceipt
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import placement
 from shoalfs.mds.cluster.pool_usage import pool_users
 from shoalfs.mds.query import reads, scans
-from shoalfs.transport.base.errors import PosixError, StaleReceipt
-from shoalfs.transport.base.ids import ROOT_INODE
 
 NAME = b"trusted.shoal.pool"
 ROOT = m.ROOT_CREDENTIALS

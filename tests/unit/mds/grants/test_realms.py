@@ -9,6 +9,8 @@ import msgspec
 import pytest
 
 from harness.metadata import ROOT, Metadata
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import grants as calls
 from shoalfs.mds.messages import grants as g
@@ -16,8 +18,6 @@ from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.access import grants, realm
 from shoalfs.mds.query import reads
 from shoalfs.mds.store import keys, records
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE
 
 KEY = bytes(g.PERMIT_KEY_BYTES)
 

@@ -6,15 +6,15 @@ import typing
 import pytest
 
 from harness.metadata import ROOT, Metadata, command
+from shoalfs.base import permit
+from shoalfs.base.ids import ROOT_INODE, InodeId, chunk_id
+from shoalfs.base.method import Method
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants import commands, ids, requests
 from shoalfs.mds.grants.reach import Narrowed, Reach
 from shoalfs.mds.messages.grants import NOBODY, Grant, Grants, IdRange, MarkRealm
 from shoalfs.mds.model import acl, permission
 from shoalfs.mds.ops.table import OPERATIONS
-from shoalfs.transport.base import permit
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId, chunk_id
-from shoalfs.transport.base.method import Method
 
 KEY = bytes(range(32))
 

@@ -12,6 +12,7 @@ import trio
 from harness.invented import InventedCluster, groups, targets
 from harness.scale import files
 from harness.scale.peers import Server
+from shoalfs.base.ids import chunk_id
 from shoalfs.chunkserver.heartbeat import report_state
 from shoalfs.chunkserver.heartbeat.report_state import ReportState
 from shoalfs.mds import messages as m
@@ -22,7 +23,6 @@ from shoalfs.mds.leader.heartbeats import Heartbeats
 from shoalfs.mds.redundancy import inventory_pace, re_replication, used_chunks
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.ids import chunk_id
 
 PER_GROUP = 6
 

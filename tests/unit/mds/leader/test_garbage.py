@@ -3,6 +3,7 @@
 import pytest
 
 from harness.metadata import ROOT, Metadata
+from shoalfs.base.ids import ROOT_INODE, chunk_id
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import BackgroundPlan, Clock
 from shoalfs.mds.leader.state import LeaderState
@@ -11,7 +12,6 @@ from shoalfs.mds.model import extents
 from shoalfs.mds.query import scans
 from shoalfs.mds.redundancy import deletion_guard
 from shoalfs.mds.redundancy.deletion_guard import BRAKE_CHUNKS_MIN
-from shoalfs.transport.base.ids import ROOT_INODE, chunk_id
 
 GRACE_MS = 900_000
 

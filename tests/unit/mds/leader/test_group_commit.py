@@ -7,12 +7,12 @@ import pytest
 import trio
 import trio.testing
 
+from shoalfs.base.errors import Overloaded, PeerUnreachable, PosixError
+from shoalfs.base.ids import SessionId
+from shoalfs.base.limits import COMMAND_BYTES_MAX, ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX
 from shoalfs.mds.leader.group_commit import ENTRIES_IN_FLIGHT_MAX, REGISTRATIONS_QUEUED_MAX, GroupCommit
 from shoalfs.mds.messages import Command, Op, Outcome
 from shoalfs.mds.ops.log_entry import decode_entry
-from shoalfs.transport.base.errors import Overloaded, PeerUnreachable, PosixError
-from shoalfs.transport.base.ids import SessionId
-from shoalfs.transport.base.limits import COMMAND_BYTES_MAX, ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX
 
 SESSION = SessionId(5)
 

@@ -5,11 +5,11 @@ import random
 import pytest
 
 from harness.invented import CAPACITY, DISKS_PER_SERVER, InventedCluster, groups, targets
+from shoalfs.base.ids import chunk_id
+from shoalfs.base.limits import HEARTBEAT_MS, HEARTBEAT_MS_MAX, SESSION_RENEWALS_PER_TTL, SESSION_TTL_MS
 from shoalfs.chunkserver.heartbeat.report_state import ReportState
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.peer_pace import FEW_PEERS_MAX, SLOT_MS, heartbeat_pause_ms, renewal_pause_ms
-from shoalfs.transport.base.ids import chunk_id
-from shoalfs.transport.base.limits import HEARTBEAT_MS, HEARTBEAT_MS_MAX, SESSION_RENEWALS_PER_TTL, SESSION_TTL_MS
 
 RENEWAL_MS = SESSION_TTL_MS // SESSION_RENEWALS_PER_TTL
 

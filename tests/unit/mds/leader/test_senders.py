@@ -4,12 +4,12 @@ import msgspec
 import pytest
 import trio
 
+from shoalfs.base.errors import BadMessage
+from shoalfs.base.ids import ROOT_INODE, SessionId
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import caches_nothing, open_session
 from shoalfs.mds.leader.senders import authorised
 from shoalfs.mds.server import MdsOptions, run
-from shoalfs.transport.base.errors import BadMessage
-from shoalfs.transport.base.ids import ROOT_INODE, SessionId
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network

@@ -2,13 +2,13 @@
 
 import trio
 
+from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.coherence import GRACE_LOOKERS_MAX, Coherence
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.ops.answers import Told
 from shoalfs.mds.query.stored_replies import StoredListing
-from shoalfs.transport.base.ids import InodeId, SessionId
 
 FILE, DIRECTORY = InodeId(5), InodeId(6)
 WRITER, OTHER = SessionId(1), SessionId(2)

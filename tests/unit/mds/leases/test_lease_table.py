@@ -3,11 +3,11 @@
 import pytest
 
 from harness.metadata import ALICE, ROOT, Metadata, command
+from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.lease_table import CONTENDED_MS, CONTENDED_NAMES, LeaseTable
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.write_set import WriteSet
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId, SessionId
 
 A, B, C = SessionId(1), SessionId(2), SessionId(3)
 DIR, FILE, OTHER = InodeId(10), InodeId(11), InodeId(12)

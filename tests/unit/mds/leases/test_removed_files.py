@@ -7,13 +7,13 @@ import pytest
 import trio
 
 from harness.vfs_world import MDS, world
+from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.fs.meta import metadata_cache
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.lease_table import LeaseTable
 from shoalfs.mds.messages import ADMIN
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.ops.write_set import WriteSet
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
 

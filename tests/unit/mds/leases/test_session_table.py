@@ -1,7 +1,7 @@
 """The leader's memory of sessions: TTL, opens, and the grace period of a new leader."""
 
+from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds.leases.session_table import SessionTable
-from shoalfs.transport.base.ids import InodeId, SessionId
 
 A, B = SessionId(7), SessionId(8)
 FILE, OTHER = InodeId(100), InodeId(101)

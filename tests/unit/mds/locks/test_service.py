@@ -6,12 +6,12 @@ import pytest
 import trio
 import trio.testing
 
+from shoalfs.base.errors import BadMessage, PosixError, SessionGone
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import LOCK_PARK_MS, SESSION_TTL_MS
 from shoalfs.mds import messages as m
 from shoalfs.mds.locks.client import LockClient
 from shoalfs.mds.locks.service import LOCK_WAITS_PER_SESSION_MAX, LeaderLocks, LockService
-from shoalfs.transport.base.errors import BadMessage, PosixError, SessionGone
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import LOCK_PARK_MS, SESSION_TTL_MS
 
 F = InodeId(7)
 

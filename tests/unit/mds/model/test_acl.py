@@ -9,13 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from harness.metadata import ALICE, BOB, ROOT, Metadata
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.limits import LISTING_BYTES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import acl, permission
 from shoalfs.mds.model.acl import ACL_BYTES_MAX, AclEntry, Tag
 from shoalfs.mds.query import reads
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE
-from shoalfs.transport.base.limits import LISTING_BYTES_MAX
 
 E = errno
 CAROL = m.Credentials(1002, 1002, (3000,))

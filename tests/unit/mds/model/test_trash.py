@@ -7,12 +7,12 @@ import pytest
 
 from harness.mending import Desk
 from harness.metadata import ROOT, Metadata
-from shoalfs.fs.cli import trash as command
+from shoalfs.base.errors import BadMessage, PosixError, UserError
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.cli.commands import trash as command
 from shoalfs.mds import messages as m
 from shoalfs.mds.query import reads, scans, trash
 from shoalfs.mds.store import keys
-from shoalfs.transport.base.errors import BadMessage, PosixError, UserError
-from shoalfs.transport.base.ids import ROOT_INODE
 
 HOUR_MS = 3_600_000
 

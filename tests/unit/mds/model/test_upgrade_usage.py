@@ -8,10 +8,10 @@ import pytest
 
 from harness.damaged_metadata import World
 from harness.metadata import ALICE, ROOT, contents
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import upgrade
 from shoalfs.mds.store import keys, records
-from shoalfs.transport.base.ids import ROOT_INODE
 
 
 @pytest.fixture

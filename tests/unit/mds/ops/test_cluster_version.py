@@ -4,6 +4,9 @@ import msgspec
 import pytest
 
 from harness.metadata import ROOT, Metadata, command, contents
+from shoalfs.base.errors import StorageFailed
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.versions import FIRST_VERSION, NEWEST_VERSION, Feature
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.upgrades import Process, Versions
 from shoalfs.mds.model import store_format
@@ -11,9 +14,6 @@ from shoalfs.mds.ops import log_entry, state_machine
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.store import keys, records
-from shoalfs.transport.base.errors import StorageFailed
-from shoalfs.transport.base.ids import ROOT_INODE
-from shoalfs.transport.base.versions import FIRST_VERSION, NEWEST_VERSION, Feature
 
 NEXT = NEWEST_VERSION + 1
 RAISING = encode_entry(1, [], cluster_version=NEXT)

@@ -8,6 +8,8 @@ import msgspec
 import pytest
 
 from harness.metadata import ALICE, ROOT, SECOND_NS, Metadata, command, contents
+from shoalfs.base.errors import BadMessage, PosixError
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.check.repair_planner import plan
 from shoalfs.mds.model import quota
@@ -15,8 +17,6 @@ from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.query import usage as reads
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.memory_store import MemoryTxn
-from shoalfs.transport.base.errors import BadMessage, PosixError
-from shoalfs.transport.base.ids import ROOT_INODE
 
 OF_ALICE = m.Account(m.AccountKind.USER, ALICE.uid)
 

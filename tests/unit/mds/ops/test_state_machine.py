@@ -8,6 +8,18 @@ import msgspec
 import pytest
 
 from harness.metadata import CLUSTER, LAYOUT, POOLS, ROOT, Metadata, command, contents
+from shoalfs.base.errors import (
+    BadMessage,
+    DamagedRecord,
+    NotAllowed,
+    PosixError,
+    SessionGone,
+    StaleOperation,
+    StorageFailed,
+    WrongCluster,
+)
+from shoalfs.base.ids import ROOT_INODE, InodeId, PoolId
+from shoalfs.base.limits import SLOTS_PER_SESSION
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import Op
 from shoalfs.mds.model import store_format
@@ -19,18 +31,6 @@ from shoalfs.mds.query import reads, scans
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.memory_store import MemoryStore
-from shoalfs.transport.base.errors import (
-    BadMessage,
-    DamagedRecord,
-    NotAllowed,
-    PosixError,
-    SessionGone,
-    StaleOperation,
-    StorageFailed,
-    WrongCluster,
-)
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId, PoolId
-from shoalfs.transport.base.limits import SLOTS_PER_SESSION
 
 
 @pytest.fixture

@@ -3,10 +3,10 @@
 import pytest
 
 from harness.metadata import Metadata
+from shoalfs.base.errors import BadMessage
 from shoalfs.mds import messages as m
 from shoalfs.mds.query.change_feed import ChangeFeed
 from shoalfs.mds.store import keys
-from shoalfs.transport.base.errors import BadMessage
 
 BEGINNING = m.FeedCursor(b"feed")
 

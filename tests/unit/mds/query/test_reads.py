@@ -6,10 +6,10 @@ import msgspec
 import pytest
 
 from harness.metadata import ALICE, BOB, ROOT, Metadata
+from shoalfs.base.errors import BadMessage, PosixError
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.mds import messages as m
 from shoalfs.mds.query import reads
-from shoalfs.transport.base.errors import BadMessage, PosixError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
 
 E = errno
 
@@ -75,7 +75,7 @@ def test_lookup_many_ends_where_the_payload_would_be_too_large(md, monkeypatch):
 
 
 def test_a_page_of_a_listing_fits_a_message(md):
-    from shoalfs.transport.base.limits import CONTROL_BYTES_MAX
+    from shoalfs.base.limits import CONTROL_BYTES_MAX
 
     big = (1 << 63) - 1
     inode = m.Inode(*([big] * 14), m.Storage.EXTENTS, *([big] * 6))

@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from shoalfs.base.limits import DISK_RESERVE_BYTES
 from shoalfs.mds.messages import StoreRoom
 from shoalfs.mds.raft import backlog_files
 from shoalfs.mds.raft import journal as journal_module
@@ -11,7 +12,6 @@ from shoalfs.mds.raft.backlog import Backlog
 from shoalfs.mds.raft.backlog_files import BacklogFiles
 from shoalfs.mds.raft.journal import Journal, create_journal
 from shoalfs.mds.store import capacity
-from shoalfs.transport.base.limits import DISK_RESERVE_BYTES
 
 
 class Log:

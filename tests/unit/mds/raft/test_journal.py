@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from shoalfs.base.ids import NodeId
 from shoalfs.mds.raft import journal as journal_module
 from shoalfs.mds.raft import journal_files
 from shoalfs.mds.raft.journal import Journal, JournalFailed, JournalRefused, create_journal, encode_batch
 from shoalfs.mds.raft.journal_files import write_all
 from shoalfs.mds.raft.journal_format import RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES
-from shoalfs.transport.base.ids import NodeId
 
 CLUSTER = bytes(range(16))
 ME = NodeId(3)

@@ -8,9 +8,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
+from shoalfs.base.ids import NodeId
 from shoalfs.mds.raft import journal as journal_module
 from shoalfs.mds.raft.journal import Journal, create_journal, encode_batch
-from shoalfs.transport.base.ids import NodeId
 
 CLUSTER = bytes(16)
 ME = NodeId(1)

@@ -7,6 +7,8 @@ import msgspec
 import pysyncobj.pickle
 import pytest
 
+from shoalfs.base.errors import BadMessage, Overloaded
+from shoalfs.base.ids import NodeId
 from shoalfs.mds.messages.membership import Member
 from shoalfs.mds.raft import member as guard_module
 from shoalfs.mds.raft import pysyncobj_core as raft_module
@@ -15,8 +17,6 @@ from shoalfs.mds.raft.member import GuardedRaft, Outgoing
 from shoalfs.mds.raft.membership import founders
 from shoalfs.mds.raft.messages import Append, Appended, AskVote, PeerMessage, TermPassed, Vote
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
-from shoalfs.transport.base.errors import BadMessage, Overloaded
-from shoalfs.transport.base.ids import NodeId
 
 CLUSTER = bytes(16)
 TIMES = RaftTimes()

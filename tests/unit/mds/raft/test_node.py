@@ -11,13 +11,13 @@ import pytest
 import trio
 import trio.testing
 
+from shoalfs.base.errors import NotLeader
+from shoalfs.base.ids import NodeId
 from shoalfs.mds.messages.membership import Member, Members
 from shoalfs.mds.raft import node as node_module
 from shoalfs.mds.raft.journal import Journal, JournalFailed, JournalRefused, create_journal
 from shoalfs.mds.raft.membership import founders
 from shoalfs.mds.raft.node import RaftNode
-from shoalfs.transport.base.errors import NotLeader
-from shoalfs.transport.base.ids import NodeId
 
 CLUSTER = bytes(range(16))
 ME = NodeId(1)

@@ -2,11 +2,11 @@
 
 import pytest
 
+from shoalfs.base.errors import BadMessage
+from shoalfs.base.limits import APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, ENTRY_BYTES_MAX
 from shoalfs.mds.raft.membership import of_majority
 from shoalfs.mds.raft.messages import Append, PeerMessage, entries_of
 from shoalfs.mds.raft.progress import APPEND_IN_FLIGHT_MAX, Fit, Follower, fit, fitting
-from shoalfs.transport.base.errors import BadMessage
-from shoalfs.transport.base.limits import APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, ENTRY_BYTES_MAX
 
 
 class Log:

@@ -10,6 +10,10 @@ import msgspec
 import pytest
 import trio
 
+from shoalfs.base.errors import NotLeader, PeerUnreachable, VersionMismatch
+from shoalfs.base.ids import NodeId
+from shoalfs.base.method import Message, Method, Nothing
+from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.mds.messages.membership import Member, Members
 from shoalfs.mds.raft import reports
 from shoalfs.mds.raft.journal import Journal, create_journal
@@ -17,10 +21,6 @@ from shoalfs.mds.raft.membership import founders
 from shoalfs.mds.raft.messages import PEER, PEER_BEFORE, PeerMessage, TermPassed, peer_name
 from shoalfs.mds.raft.node import RaftNode
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
-from shoalfs.transport.base.errors import NotLeader, PeerUnreachable, VersionMismatch
-from shoalfs.transport.base.ids import NodeId
-from shoalfs.transport.base.method import Message, Method, Nothing
-from shoalfs.transport.base.versions import NEWEST_VERSION
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve

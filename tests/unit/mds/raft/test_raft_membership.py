@@ -4,6 +4,8 @@ from functools import partial
 
 import pytest
 
+from shoalfs.base.errors import BadMessage, NotAllowed, Overloaded
+from shoalfs.base.limits import NODE_MAX
 from shoalfs.mds.messages.membership import Member, Members
 from shoalfs.mds.raft.member import LEADER_TRANSFER_MS_MAX
 from shoalfs.mds.raft.membership import (
@@ -20,8 +22,6 @@ from shoalfs.mds.raft.membership import (
     without,
 )
 from shoalfs.mds.raft.messages import Append, Appended, AskVote, Dismissed, PeerMessage, StandNow, Vote
-from shoalfs.transport.base.errors import BadMessage, NotAllowed, Overloaded
-from shoalfs.transport.base.limits import NODE_MAX
 from unit.mds.raft.test_member import EMPTY, Group, Node, bodies
 
 THREE = founders(Member(n, f"p{n}", f"c{n}") for n in (3, 1, 2))

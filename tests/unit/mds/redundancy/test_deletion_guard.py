@@ -4,6 +4,8 @@ import msgspec
 import pytest
 
 from harness.metadata import Metadata
+from shoalfs.base.errors import BadMessage
+from shoalfs.base.ids import TargetId, chunk_id
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.leader.heartbeats import Heartbeats
@@ -16,8 +18,6 @@ from shoalfs.mds.redundancy import deletion_guard
 from shoalfs.mds.redundancy.deletion_guard import BRAKE_CHUNKS_MIN
 from shoalfs.mds.redundancy.target_table import TargetTable
 from shoalfs.mds.store import keys, records
-from shoalfs.transport.base.errors import BadMessage
-from shoalfs.transport.base.ids import TargetId, chunk_id
 
 STORED = 300_000  # chunks, on each of two of the three targets
 

@@ -4,6 +4,12 @@ import heapq
 
 import pytest
 
+from shoalfs.base.limits import (
+    BACKGROUND_PERCENT_DEFAULT,
+    HEARTBEAT_MS,
+    INVENTORY_PER_HEARTBEAT_MAX,
+    SESSION_TTL_MS,
+)
 from shoalfs.chunkserver.heartbeat.report_state import HURRIED_BEAT_MS
 from shoalfs.mds.leader import peer_pace
 from shoalfs.mds.messages import INVENTORY_CHUNKS_MAX
@@ -14,12 +20,6 @@ from shoalfs.mds.redundancy.inventory_pace import (
     Pace,
     hurried_us_per_s,
     usual_count,
-)
-from shoalfs.transport.base.limits import (
-    BACKGROUND_PERCENT_DEFAULT,
-    HEARTBEAT_MS,
-    INVENTORY_PER_HEARTBEAT_MAX,
-    SESSION_TTL_MS,
 )
 
 SPARE_US_PER_S = hurried_us_per_s(BACKGROUND_PERCENT_DEFAULT, peer_pace.requests_per_s(200, 1_000, SESSION_TTL_MS))

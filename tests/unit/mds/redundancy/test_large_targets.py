@@ -7,13 +7,13 @@ import pytest
 from harness.invented import InventedCluster, groups, hear, targets
 from harness.scale import files
 from harness.scale.peers import Disk
+from shoalfs.base.limits import COPIES_ORDERED_MAX
 from shoalfs.chunkserver.heartbeat.report_state import Part
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import Proposal
 from shoalfs.mds.messages.heartbeat import encoded_ids
 from shoalfs.mds.redundancy import re_replication
 from shoalfs.mds.store import keys
-from shoalfs.transport.base.limits import COPIES_ORDERED_MAX
 
 PER_GROUP = 100
 

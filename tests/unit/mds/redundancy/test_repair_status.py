@@ -2,13 +2,13 @@
 
 from harness.invented import hear
 from harness.metadata import Metadata
+from shoalfs.base.errors import ChunkMissing, TargetFull
+from shoalfs.base.limits import COPY_RETRY_MS_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.redundancy.re_replication import COPY_RETRY_MS_MIN, ReReplication
 from shoalfs.mds.redundancy.target_view import LACK_CERTAIN_MS
 from shoalfs.mds.store import keys
-from shoalfs.transport.base.errors import ChunkMissing, TargetFull
-from shoalfs.transport.base.limits import COPY_RETRY_MS_MAX
 
 
 class OneLeader:

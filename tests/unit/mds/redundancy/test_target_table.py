@@ -1,11 +1,11 @@
 """Silence, failure and deletion orders of targets."""
 
 from harness.invented import CAPACITY, InventedCluster, groups, targets
+from shoalfs.base.ids import PgId, PoolId, TargetId, chunk_id
+from shoalfs.base.limits import TARGET_DOWN_MS
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import ClusterMap, PlacementGroup, Pool, Target, TargetReport, TargetState
 from shoalfs.mds.redundancy.target_table import GarbageWindow, TargetTable
-from shoalfs.transport.base.ids import PgId, PoolId, TargetId, chunk_id
-from shoalfs.transport.base.limits import TARGET_DOWN_MS
 
 ONE, TWO, THREE = TargetId(1), TargetId(2), TargetId(3)
 CHUNK = chunk_id(PgId(1), 10)

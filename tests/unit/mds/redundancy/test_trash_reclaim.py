@@ -5,6 +5,7 @@ import logging
 import pytest
 
 from harness.metadata import ROOT, Metadata
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.leader.background_plan import TRASH_YIELD_MS, BackgroundPlan, Clock
@@ -13,7 +14,6 @@ from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.query import scans, trash
 from shoalfs.mds.redundancy.deletion_guard import BRAKE_CHUNKS_MIN
 from shoalfs.mds.redundancy.trash_reclaim import Tally, nearly_full
-from shoalfs.transport.base.ids import ROOT_INODE
 
 CAPACITY = 100_000
 HOUR_MS = 3_600_000

@@ -6,13 +6,13 @@ from itertools import count
 import pytest
 
 from harness.metadata import Metadata, contents
+from shoalfs.base.errors import StorageFailed
 from shoalfs.mds.messages.snapshot import SnapshotOffer
 from shoalfs.mds.model.store_format import load_applied
 from shoalfs.mds.raft.journal import Journal, JournalRefused, create_journal
 from shoalfs.mds.raft.messages import COMMAND
 from shoalfs.mds.snapshot import install
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.errors import StorageFailed
 
 NODE = 3
 

@@ -6,6 +6,8 @@ import pytest
 import trio
 
 from harness.metadata import contents
+from shoalfs.base.errors import BadMessage, NotAllowed, ShoalError, UserError, WrongCluster
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import open_session
 from shoalfs.mds.messages.membership import GET_GROUP, JOIN, LEAVE, GetGroup, Join, Leave
@@ -14,8 +16,6 @@ from shoalfs.mds.server import MdsOptions, run
 from shoalfs.mds.snapshot import install
 from shoalfs.mds.snapshot import join as joining
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.errors import BadMessage, NotAllowed, ShoalError, UserError, WrongCluster
-from shoalfs.transport.base.ids import ROOT_INODE
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network

@@ -7,6 +7,9 @@ import pytest
 import trio
 
 from harness.metadata import CLUSTER, Metadata, contents
+from shoalfs.base import limits
+from shoalfs.base.errors import BadMessage, NotAllowed, Overloaded, PeerUnreachable, StorageFailed
+from shoalfs.base.ids import ROOT_INODE, NodeId
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import open_session
 from shoalfs.mds.messages.snapshot import OPEN_SNAPSHOT, READ_SNAPSHOT, OpenSnapshot, ReadSnapshot
@@ -16,9 +19,6 @@ from shoalfs.mds.snapshot import fetch, install
 from shoalfs.mds.snapshot.source import SNAPSHOTS_KEPT_MAX, SnapshotSource
 from shoalfs.mds.store import keys, store_files
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base import limits
-from shoalfs.transport.base.errors import BadMessage, NotAllowed, Overloaded, PeerUnreachable, StorageFailed
-from shoalfs.transport.base.ids import ROOT_INODE, NodeId
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network

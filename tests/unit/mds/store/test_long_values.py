@@ -4,12 +4,12 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from shoalfs.base.errors import DamagedRecord
 from shoalfs.mds.model.upgrade import upgrade
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.long_values import PIECE_BYTES, PIECES
 from shoalfs.mds.store.row_checksum import SEAL_BYTES, seal
-from shoalfs.transport.base.errors import DamagedRecord
 
 FULL = PIECE_BYTES - SEAL_BYTES
 

@@ -12,9 +12,9 @@ import lmdb
 import pytest
 
 from harness.metadata import contents
+from shoalfs.base.errors import StorageFailed, UserError
 from shoalfs.mds.store import capacity, keys, lmdb_meta, records, store_files
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.errors import StorageFailed, UserError
 
 PAGE = 4096
 

@@ -6,13 +6,13 @@ import msgspec
 import pytest
 
 from harness.metadata import ROOT, Metadata, command
+from shoalfs.base.errors import PosixError, StorageFailed
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.ops.log_entry import decode_entry, encode_entry
 from shoalfs.mds.store import capacity, keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.transport.base.errors import PosixError, StorageFailed
-from shoalfs.transport.base.ids import ROOT_INODE
-from shoalfs.transport.process.config import STORE_BYTES_MAX_MIN
+from shoalfs.process.config import STORE_BYTES_MAX_MIN
 
 MIB = 1 << 20
 

@@ -8,10 +8,10 @@ import pytest
 import trio
 
 from harness.echo_server import ECHO, Number, Place
-from shoalfs.transport.base.errors import DeadlineExceeded, NotAllowed, PeerUnreachable, UserError
+from shoalfs.base.errors import DeadlineExceeded, NotAllowed, PeerUnreachable, UserError
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tls import TlsPaths, own_certificate_ends
-from unit.transport.base.test_certificate import Authority
+from unit.base.test_certificate import Authority
 
 NOW = datetime.datetime.now(datetime.UTC).replace(microsecond=0)
 

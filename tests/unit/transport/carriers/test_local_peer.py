@@ -14,7 +14,7 @@ import trio
 
 from harness.echo_server import CLUSTER, ECHO, Number, Place
 from harness.users import NOBODY, run_as
-from shoalfs.transport.base.errors import NotAllowed, PeerUnreachable, from_wire
+from shoalfs.base.errors import NotAllowed, PeerUnreachable, from_wire
 from shoalfs.transport.carriers import local_peer
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.local_peer import Stranger, user_of_peer

@@ -11,8 +11,8 @@ import pytest
 import trio
 import trustme
 
-from shoalfs.transport.base.errors import NotAllowed, PeerUnreachable, UserError
-from shoalfs.transport.base.limits import MIB
+from shoalfs.base.errors import NotAllowed, PeerUnreachable, UserError
+from shoalfs.base.limits import MIB
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.carriers.socket_link import SocketLink

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from harness.verbs import simulated_pairs
-from shoalfs.transport.base.errors import PeerUnreachable
-from shoalfs.transport.base.limits import KIB, MIB, RDMA_BULK_SLOT_BYTES
+from shoalfs.base.errors import PeerUnreachable
+from shoalfs.base.limits import KIB, MIB, RDMA_BULK_SLOT_BYTES
 from shoalfs.transport.rdma.link import VerbsLink
 from shoalfs.transport.rdma.memory import Pool
 from shoalfs.transport.wire import link as link_module

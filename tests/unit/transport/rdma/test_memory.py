@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from shoalfs.transport.base.limits import MIB
+from shoalfs.base.limits import MIB
 from shoalfs.transport.rdma import memory
 from shoalfs.transport.rdma.memory import BLOCK_BYTES, SLAB_BLOCKS, Pool
 

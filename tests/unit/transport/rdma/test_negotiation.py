@@ -7,8 +7,8 @@ import trio
 
 from harness.echo_server import ECHO, Number, Place, Server
 from harness.verbs import SimulatedDevices
-from shoalfs.transport.base.errors import PeerUnreachable
-from shoalfs.transport.base.limits import KIB
+from shoalfs.base.errors import PeerUnreachable
+from shoalfs.base.limits import KIB
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tcp import TcpCarrier
 from shoalfs.transport.rdma import fallback, negotiation

@@ -7,9 +7,9 @@ import trio
 import trio.lowlevel
 
 from harness.echo_server import ANYBODY, ECHO, NOTE, WAIT, Number, Place, Server
-from shoalfs.transport.base.errors import DeadlineExceeded, Overloaded, PeerUnreachable, UserError
-from shoalfs.transport.base.limits import REDIAL_MS_MAX
-from shoalfs.transport.base.method import Method
+from shoalfs.base.errors import DeadlineExceeded, Overloaded, PeerUnreachable, UserError
+from shoalfs.base.limits import REDIAL_MS_MAX
+from shoalfs.base.method import Method
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc import client_pool as network_module

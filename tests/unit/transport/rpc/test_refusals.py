@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from harness.echo_server import ADMIN, FAIL, MISSING, Number, Place
-from shoalfs.transport.base.errors import NotAllowed, PosixError, UnknownMethod
+from shoalfs.base.errors import NotAllowed, PosixError, UnknownMethod
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.refusals import Refusals
@@ -49,7 +49,7 @@ def test_one_connection_cannot_fill_the_log(caplog):
 def test_a_name_makes_no_line_of_its_own_and_no_colours():
     program = f"""
 import logging
-from shoalfs.transport.process import daemon
+from shoalfs.process import daemon
 daemon.set_up_logging("info")
 logging.getLogger("shoal").warning("refused to %s", {HOSTILE!r})
 """

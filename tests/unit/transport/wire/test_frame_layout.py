@@ -2,9 +2,9 @@
 
 import pytest
 
-from shoalfs.transport.base.buffers import is_aligned
-from shoalfs.transport.base.errors import ProtocolViolation
-from shoalfs.transport.base.limits import ALIGNED_PAYLOAD_BYTES_MIN, CONTROL_BYTES_MAX, MIB, RECEIVE_SCRATCH_BYTES
+from shoalfs.base.buffers import is_aligned
+from shoalfs.base.errors import ProtocolViolation
+from shoalfs.base.limits import ALIGNED_PAYLOAD_BYTES_MIN, CONTROL_BYTES_MAX, MIB, RECEIVE_SCRATCH_BYTES
 from shoalfs.transport.wire.frame import (
     HEADER_BYTES,
     LARGE_BODY_BYTES,

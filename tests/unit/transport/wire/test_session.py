@@ -5,7 +5,7 @@ import itertools
 import msgspec
 import pytest
 
-from shoalfs.transport.base.errors import (
+from shoalfs.base.errors import (
     BadMessage,
     NotAllowed,
     PeerUnreachable,
@@ -16,14 +16,14 @@ from shoalfs.transport.base.errors import (
     WrongCluster,
     from_wire,
 )
-from shoalfs.transport.base.limits import (
+from shoalfs.base.limits import (
     CONTROL_BYTES_MAX,
     ERROR_TEXT_BYTES_MAX,
     HELLO_BYTES_MAX,
     REQUEST_TIMEOUT_MS_MAX,
 )
-from shoalfs.transport.base.method import Message, Method
-from shoalfs.transport.base.versions import NEWEST_VERSION
+from shoalfs.base.method import Message, Method
+from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.transport.wire.frame import Decoder, Frame, Header, Kind, decode_header, encode_head
 from shoalfs.transport.wire.session import (
     PROTOCOL_VERSION,

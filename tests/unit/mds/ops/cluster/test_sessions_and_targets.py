@@ -6,14 +6,7 @@ import msgspec
 import pytest
 
 from harness.metadata import ROOT, Metadata
-from shoalfs.mds import messages as m
-from shoalfs.mds.cluster import map_store
-from shoalfs.mds.cluster.map_index import MapIndex
-from shoalfs.mds.cluster.placement import PGS_PER_TARGET
-from shoalfs.mds.messages import TargetState
-from shoalfs.mds.query import reads, scans
-from shoalfs.mds.redundancy.target_table import TargetTable
-from shoalfs.transport.base.errors import (
+from shoalfs.base.errors import (
     BadMessage,
     NotAllowed,
     Overloaded,
@@ -22,8 +15,15 @@ from shoalfs.transport.base.errors import (
     StaleReceipt,
     TargetRemoved,
 )
-from shoalfs.transport.base.ids import ROOT_INODE, SessionId, TargetId, chunk_id
-from shoalfs.transport.base.limits import CHUNK_RANGE_MAX
+from shoalfs.base.ids import ROOT_INODE, SessionId, TargetId, chunk_id
+from shoalfs.base.limits import CHUNK_RANGE_MAX
+from shoalfs.mds import messages as m
+from shoalfs.mds.cluster import map_store
+from shoalfs.mds.cluster.map_index import MapIndex
+from shoalfs.mds.cluster.placement import PGS_PER_TARGET
+from shoalfs.mds.messages import TargetState
+from shoalfs.mds.query import reads, scans
+from shoalfs.mds.redundancy.target_table import TargetTable
 
 E = errno
 

@@ -6,12 +6,12 @@ import msgspec
 import pytest
 
 from harness.metadata import ROOT, Metadata
+from shoalfs.base.errors import BadMessage, ChunkNotReserved, LayoutConflict, PosixError, StaleReceipt
+from shoalfs.base.ids import ROOT_INODE, ChunkId, TargetId, chunk_id
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, REAP_EXTENTS_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.query import reads, scans
 from shoalfs.mds.store import keys
-from shoalfs.transport.base.errors import BadMessage, ChunkNotReserved, LayoutConflict, PosixError, StaleReceipt
-from shoalfs.transport.base.ids import ROOT_INODE, ChunkId, TargetId, chunk_id
-from shoalfs.transport.base.limits import FILE_SIZE_BYTES_MAX, REAP_EXTENTS_MAX
 
 E = errno
 HASH = b"h" * 16

@@ -8,6 +8,9 @@ import msgspec
 import pytest
 
 from harness.metadata import ROOT, Metadata, bounded, command, contents
+from shoalfs.base.errors import PosixError, StorageFailed
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.limits import EXTENT_ROWS_MAX, EXTENTS_PER_COMMIT_MAX, FILE_SIZE_BYTES_MAX, REAP_EXTENTS_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import _TRIMS_PER_ROUND, BackgroundPlan, Clock
 from shoalfs.mds.leader.state import LeaderState
@@ -19,9 +22,6 @@ from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.query import reads
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.memory_store import MemoryStore
-from shoalfs.transport.base.errors import PosixError, StorageFailed
-from shoalfs.transport.base.ids import ROOT_INODE
-from shoalfs.transport.base.limits import EXTENT_ROWS_MAX, EXTENTS_PER_COMMIT_MAX, FILE_SIZE_BYTES_MAX, REAP_EXTENTS_MAX
 
 HOLE = m.AllocateMode.PUNCH_HOLE | m.AllocateMode.KEEP_SIZE
 

@@ -4,11 +4,11 @@ import msgspec
 import pytest
 
 from harness.metadata import Metadata
+from shoalfs.base.checksum import chunk_hash
+from shoalfs.base.errors import BadMessage, StaleReceipt
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.store import keys, records
-from shoalfs.transport.base.checksum import chunk_hash
-from shoalfs.transport.base.errors import BadMessage, StaleReceipt
 
 WIDTH, DATA = 4, 2
 PLACES = [bytes([place]) * 16 for place in range(1, WIDTH + 1)]

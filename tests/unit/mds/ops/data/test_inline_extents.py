@@ -8,6 +8,9 @@ import msgspec
 import pytest
 
 from harness.metadata import ROOT, Metadata, contents
+from shoalfs.base.errors import BadMessage, LayoutConflict, PosixError
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.versions import FIRST_VERSION
 from shoalfs.fs.data.merging.tail import inline_extent
 from shoalfs.mds import messages as m
 from shoalfs.mds.backup import dump_format
@@ -17,9 +20,6 @@ from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.query import reads
 from shoalfs.mds.raft.membership import founders, with_learner
 from shoalfs.mds.store import keys, records
-from shoalfs.transport.base.errors import BadMessage, LayoutConflict, PosixError
-from shoalfs.transport.base.ids import ROOT_INODE
-from shoalfs.transport.base.versions import FIRST_VERSION
 
 HEAD = 200  # bytes of the file that are in a chunk
 replace = msgspec.structs.replace

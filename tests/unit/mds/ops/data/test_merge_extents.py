@@ -4,12 +4,12 @@ import msgspec
 import pytest
 
 from harness.metadata import ROOT, Metadata, bounded
+from shoalfs.base.errors import BadMessage, ChunkNotReserved, LayoutConflict, PosixError, StaleReceipt
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, MERGED_EXTENTS_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.query import reads, scans
 from shoalfs.mds.store import keys
-from shoalfs.transport.base.errors import BadMessage, ChunkNotReserved, LayoutConflict, PosixError, StaleReceipt
-from shoalfs.transport.base.ids import InodeId
-from shoalfs.transport.base.limits import FILE_SIZE_BYTES_MAX, MERGED_EXTENTS_MAX
 
 replace = msgspec.structs.replace
 

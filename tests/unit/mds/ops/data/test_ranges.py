@@ -7,12 +7,12 @@ import msgspec
 import pytest
 
 from harness.metadata import ALICE, BOB, LAYOUT, ROOT, Metadata
+from shoalfs.base.errors import LayoutConflict, PosixError
+from shoalfs.base.ids import ROOT_INODE, PoolId
+from shoalfs.base.limits import CLONE_EXTENTS_MAX, FILE_SIZE_BYTES_MAX, OUTCOME_BYTES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.query import reads, scans
 from shoalfs.mds.store import keys, records
-from shoalfs.transport.base.errors import LayoutConflict, PosixError
-from shoalfs.transport.base.ids import ROOT_INODE, PoolId
-from shoalfs.transport.base.limits import CLONE_EXTENTS_MAX, FILE_SIZE_BYTES_MAX, OUTCOME_BYTES_MAX
 
 E = errno
 

@@ -7,10 +7,7 @@ import msgspec
 import pytest
 
 from harness.metadata import ROOT, Metadata, command
-from shoalfs.mds import messages as m
-from shoalfs.mds.ops.invalidation import touched_by
-from shoalfs.mds.ops.log_entry import decode_entry, encode_entry
-from shoalfs.transport.base.errors import (
+from shoalfs.base.errors import (
     BadMessage,
     ChunkNotReserved,
     LayoutConflict,
@@ -18,8 +15,11 @@ from shoalfs.transport.base.errors import (
     StaleReceipt,
     StorageFailed,
 )
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId, PoolId, TargetId, chunk_id
-from shoalfs.transport.base.limits import CREATE_EXTENTS_MAX, TIME_NS_MAX
+from shoalfs.base.ids import ROOT_INODE, InodeId, PoolId, TargetId, chunk_id
+from shoalfs.base.limits import CREATE_EXTENTS_MAX, TIME_NS_MAX
+from shoalfs.mds import messages as m
+from shoalfs.mds.ops.invalidation import touched_by
+from shoalfs.mds.ops.log_entry import decode_entry, encode_entry
 from unit.mds.ops.data.test_contents import HASH, classes, content, layout, refused
 
 

@@ -7,10 +7,10 @@ import stat
 import pytest
 
 from harness.metadata import ALICE, BOB, ROOT, Metadata
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.mds import messages as m
 from shoalfs.mds.query import reads, scans
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
 
 E = errno
 

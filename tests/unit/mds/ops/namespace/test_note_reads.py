@@ -4,11 +4,11 @@ import msgspec
 import pytest
 
 from harness.metadata import ROOT, SECOND_NS, Metadata, command
+from shoalfs.base.errors import BadMessage
+from shoalfs.base.limits import READS_NOTED_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.query.reads import getattr_
-from shoalfs.transport.base.errors import BadMessage
-from shoalfs.transport.base.limits import READS_NOTED_MAX
 
 
 @pytest.fixture

@@ -6,11 +6,11 @@ import stat
 import pytest
 
 from harness.metadata import ALICE, BOB, ROOT, Metadata, command
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.mds import messages as m
 from shoalfs.mds.ops.log_entry import decode_entry, encode_entry
 from shoalfs.mds.query import reads, scans
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
 
 E = errno
 NOREPLACE, EXCHANGE, WHITEOUT = map(int, (m.RenameFlags.NOREPLACE, m.RenameFlags.EXCHANGE, m.RenameFlags.WHITEOUT))

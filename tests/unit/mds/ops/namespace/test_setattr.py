@@ -6,11 +6,11 @@ import stat
 import pytest
 
 from harness.metadata import ALICE, BOB, ROOT, SECOND_NS, Metadata
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.query import reads
-from shoalfs.transport.base.errors import PosixError
-from shoalfs.transport.base.ids import ROOT_INODE, InodeId
-from shoalfs.transport.base.limits import FILE_SIZE_BYTES_MAX
 
 E = errno
 STRANGER = m.Credentials(5000, 5000)

@@ -7,6 +7,10 @@ import msgspec
 import pytest
 
 from harness.metadata import ALICE, OP_OF, ROOT, SECOND_NS, Metadata, command, contents
+from shoalfs.base.errors import BadMessage, LayoutConflict
+from shoalfs.base.ids import ROOT_INODE as TOP
+from shoalfs.base.limits import OUTCOME_BYTES_MAX
+from shoalfs.base.versions import FIRST_VERSION, LINK_STEPS
 from shoalfs.mds import messages as m
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.log_entry import encode_entry
@@ -14,10 +18,6 @@ from shoalfs.mds.ops.namespace.steps import EARLIER_NS_MAX
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.query import reads
 from shoalfs.mds.store import keys, records
-from shoalfs.transport.base.errors import BadMessage, LayoutConflict
-from shoalfs.transport.base.ids import ROOT_INODE as TOP
-from shoalfs.transport.base.limits import OUTCOME_BYTES_MAX
-from shoalfs.transport.base.versions import FIRST_VERSION, LINK_STEPS
 
 
 @pytest.fixture

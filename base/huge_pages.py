@@ -1,0 +1,60 @@
+"""Large buffers in huge pages, which are used again when nothing refers to them any more.
+
+A disk needs an entry of its scatter list for each contiguous piece of a direct read or write. With ordinary memory
+that is one for each page, and a virtual disk is five times as slow by it. Where Linux gives no huge pages, these
+buffers are ordinary memory.
+"""
+
+import ctypes
+import mmap
+import weakref
+from contextlib import suppress
+from typing import Final
+
+from shoalfs.base.limits import MIB
+
+HUGE_PAGE_BYTES: Final = 2 * MIB
+KEPT_BYTES_MAX: Final = 64 * MIB  # of buffers of one size that are not in use
+SIZE_BYTES_MAX: Final = 8 * MIB  # so there are few sizes
+
+_kept_bytes_max: Final = [KEPT_BYTES_MAX]
+_unused: Final[dict[int, list[mmap.mmap]]] = {}  # by their number of huge pages; any thread appends and pops
+
+
+def buffer(size_bytes: int, at_bytes: int) -> memoryview:
+    """``size_bytes`` of whatever the memory held before, of which the byte at ``at_bytes`` begins a huge page. What
+    comes before it, and the rest behind the last whole one, are small pages: so no memory is wasted. Raises OSError."""
+    assert at_bytes < HUGE_PAGE_BYTES, at_bytes
+    pages = (size_bytes - at_bytes) // HUGE_PAGE_BYTES
+    unused = _unused.setdefault(pages, [])
+    try:
+        mapping = unused.pop()
+    except IndexError:
+        mapping = _mapped(pages)
+    owner = (ctypes.c_ubyte * len(mapping)).from_buffer(mapping)  # all views refer to it
+    weakref.finalize(owner, _keep, pages, mapping).atexit = False
+    start = _first_huge(mapping) - at_bytes
+    return memoryview(owner).cast("B")[start : start + size_bytes]
+
+
+def keep_at_most(size_bytes: int) -> None:
+    """From now on keep less than KEPT_BYTES_MAX."""
+    _kept_bytes_max[0] = min(size_bytes, KEPT_BYTES_MAX)
+
+
+def _mapped(pages: int) -> mmap.mmap:
+    mapping = mmap.mmap(-1, (pages + 3) * HUGE_PAGE_BYTES, flags=mmap.MAP_PRIVATE)
+    with suppress(OSError):  # a kernel without transparent huge pages
+        mapping.madvise(mmap.MADV_NOHUGEPAGE)
+        mapping.madvise(mmap.MADV_HUGEPAGE, _first_huge(mapping), pages * HUGE_PAGE_BYTES)
+    return mapping
+
+
+def _first_huge(mapping: mmap.mmap) -> int:
+    """The offset of the first boundary of a huge page that has room for one before it."""
+    return HUGE_PAGE_BYTES + -ctypes.addressof(ctypes.c_char.from_buffer(mapping)) % HUGE_PAGE_BYTES
+
+
+def _keep(pages: int, mapping: mmap.mmap) -> None:
+    if (len(_unused[pages]) + 1) * pages * HUGE_PAGE_BYTES <= _kept_bytes_max[0]:
+        _unused[pages].append(mapping)

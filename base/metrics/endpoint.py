@@ -1,0 +1,102 @@
+"""Serves ``GET /metrics`` in the event loop, where the values are consistent. One request for each connection.
+
+Anybody who reaches the port may ask, so all that a request costs is bounded: its size, its time, the number of
+connections, and how often the text is made.
+"""
+
+import http.client
+import io
+import logging
+from contextlib import suppress
+from http import HTTPStatus
+from math import inf
+from typing import Final
+
+import trio
+
+from shoalfs.base.errors import UserError
+from shoalfs.base.metrics.exposition import render
+from shoalfs.base.metrics.registry import Registry
+
+log: Final = logging.getLogger("shoal.transport.metrics")
+
+HEAD_BYTES_MAX: Final = 8_192
+CONNECTIONS_MAX: Final = 16  # one more ends the oldest, so that idle ones cannot keep Prometheus out
+EXCHANGE_S: Final = 10.0  # for request and answer; Prometheus waits as long by default
+PAUSE_S: Final = 0.1  # between two texts
+
+
+async def serve(
+    registry: Registry, host: str, port: int, *, task_status: "trio.TaskStatus[int]" = trio.TASK_STATUS_IGNORED
+) -> None:
+    """Serve until cancelled; reports the port once it listens. Raises UserError if it cannot listen."""
+    try:
+        listeners = await trio.open_tcp_listeners(port, host=host)
+    except (OSError, UnicodeError) as error:
+        why = error.strerror if isinstance(error, OSError) else "not the name of a host"
+        raise UserError(
+            f"metrics: cannot listen on port {port} of {host}: {why}: give each process of this machine its own "
+            "address in the key metrics (a mount: -o metrics=HOST:PORT)"
+        ) from error
+    port = listeners[0].socket.getsockname()[1]
+    log.info("metrics are served on port %d of %s, at /metrics", port, host)
+    task_status.started(port)
+    await trio.serve_listeners(_Endpoint(registry).exchange, listeners)
+
+
+class _Endpoint:
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+        self._open: list[trio.CancelScope] = []  # the oldest first
+        self._rendering = trio.Lock()
+        self._rendered_at = -inf
+
+    async def exchange(self, stream: trio.SocketStream) -> None:
+        with trio.move_on_after(EXCHANGE_S) as scope, suppress(trio.BrokenResourceError):
+            self._open.append(scope)
+            for oldest in self._open[:-CONNECTIONS_MAX]:
+                oldest.cancel()
+            try:
+                await stream.send_all(await self._answer(await _receive_head(stream)))
+            finally:
+                self._open.remove(scope)
+
+    async def _answer(self, head: bytes) -> bytes:
+        lines = io.BytesIO(head)
+        try:
+            method, target, _ = lines.readline().split()
+            accept = " ".join(http.client.parse_headers(lines).get("Accept", "").split())
+        except (ValueError, http.client.HTTPException):
+            return _response(HTTPStatus.BAD_REQUEST)
+        if method != b"GET":
+            return _response(HTTPStatus.METHOD_NOT_ALLOWED)
+        if target.partition(b"?")[0] != b"/metrics":
+            return _response(HTTPStatus.NOT_FOUND)
+        async with self._rendering:
+            await trio.sleep_until(self._rendered_at + PAUSE_S)
+            try:
+                return _response(HTTPStatus.OK, *await render(self._registry.collect(), accept))
+            except Exception as error:  # sources only read, so the process can go on with its work
+                log.error("the metrics cannot be collected: %s: %s", type(error).__name__, error)
+                log.debug("the traceback of it", exc_info=error)
+                return _response(HTTPStatus.INTERNAL_SERVER_ERROR, body=b"the log of this process says why\n")
+            finally:
+                self._rendered_at = trio.current_time()
+
+
+async def _receive_head(stream: trio.SocketStream) -> bytes:
+    """Request line and headers; empty if they are too long or not complete."""
+    head = b""
+    while b"\r\n\r\n" not in head:
+        if len(head) == HEAD_BYTES_MAX or not (more := await stream.receive_some(HEAD_BYTES_MAX - len(head))):
+            return b""
+        head += more
+    return head
+
+
+def _response(status: HTTPStatus, content_type: str = "text/plain", body: bytes = b"expected GET /metrics\n") -> bytes:
+    head = (
+        f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: {content_type}\r\nContent-Length: {len(body)}\r\n"
+        "Allow: GET\r\nConnection: close\r\n\r\n"
+    )
+    return head.encode() + body

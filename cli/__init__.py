@@ -1,0 +1,1 @@
+"""The command ``shoal``: its table of commands, their options, and their output."""

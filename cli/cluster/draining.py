@@ -1,0 +1,36 @@
+"""Waits until targets are drained, and shows the progress."""
+
+from collections.abc import Collection
+from typing import Final
+
+from shoalfs.base.errors import ShoalError
+from shoalfs.cli.reports.diagnosis import stuck_groups
+from shoalfs.host.connection import Operator
+from shoalfs.host.operator_calls import ask_status
+from shoalfs.process.progress import BYTES, Meter
+
+_POLL_S: Final = 0.5
+
+
+async def wait_drained(operator: Operator, targets: Collection[int], what: str) -> None:
+    """Return when no placement group needs these targets. The progress is that of all copying in the cluster. Raises
+    ShoalError, also if a group cannot leave or a target was resumed."""
+    import trio
+
+    with Meter(f"draining {what} (goes on after Ctrl-C)", BYTES) as meter:
+        before_bytes: int | None = None
+        while True:
+            status = await ask_status(operator)
+            held = {target for group in status.map.groups for target in group.holders if target in targets}
+            if not held:
+                return
+            if stuck := stuck_groups(status, targets):
+                raise ShoalError(f"{stuck[0]}; then repeat the command")
+            if resumed := [target.id for target in status.map.targets if target.id in held and not target.leaves]:
+                raise ShoalError(f"target {resumed[0]} was resumed meanwhile: repeat the command to drain it")
+            repair = status.repair
+            copied_bytes = 0 if before_bytes is None else max(0, repair.copied_bytes - before_bytes)  # a new leader
+            before_bytes = repair.copied_bytes
+            meter.total = meter.done + copied_bytes + repair.missing_bytes + repair.uncompared_bytes
+            meter.advance(copied_bytes)
+            await trio.sleep(_POLL_S)

@@ -1,0 +1,197 @@
+"""Installation: what `shoal cluster` puts on this machine for one cluster.
+
+    CONFIG/NAME.toml   the configuration. With it the machine is a member; it is written after the keys
+    CONFIG/NAME/       keys, certificates, the metadata nodes (process/machine_files.py)
+    STATE/joined       the path of the configuration, if this machine serves; it serves one cluster at most
+    STATE/mds/         the metadata, by default
+    DISK/shoal/        a target
+
+The configuration is the operator's from then on: a later command only appends the tables that it lacks.
+"""
+
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from shoalfs.base.errors import UserError
+from shoalfs.cli.cluster import addresses
+from shoalfs.cli.cluster.services import KINDS, services_of
+from shoalfs.host import joined, mount_helper_link
+from shoalfs.host.state_dir import StateDir
+from shoalfs.mds.messages.roster import ENROL_PORT_OFFSET
+from shoalfs.process.config import Config, load, read_tables, render
+from shoalfs.process.machine_files import MachineFiles
+from shoalfs.process.new_file import new_file
+from shoalfs.process.progress import say
+from shoalfs.transport.carriers.tcp import address_of, host_and_port
+
+Tables = dict[str, dict[str, Any]]
+
+_CHUNKSERVER_PORT_OFFSET: Final = 10
+_FIXED: Final = ("listen", "data_dir", "targets", "replicas")  # a repeated command must not mean other values
+
+
+@dataclass(frozen=True, slots=True)
+class Wishes:
+    """The options that `init` and `join` share. None: the default."""
+
+    name: str
+    address: str | None
+    disks: Sequence[str]
+    port: int
+    data_dir: str | None
+    rack: str
+
+
+class Installation:
+    """``config``: the path of the configuration, which need not exist yet."""
+
+    def __init__(self, config: str, state: StateDir) -> None:
+        self.config = os.path.abspath(config)
+        self.name = joined.name_of(config)
+        self.state = state
+        self.files = MachineFiles(self.config.removesuffix(".toml"))
+        self.services = services_of(self.config, state)
+
+    @classmethod
+    def named(cls, name: str, state: StateDir) -> "Installation":
+        return cls(os.path.join(joined.own_directory(), f"{name}.toml"), state)
+
+    @classmethod
+    def existing(cls, config: str | None, state: StateDir) -> "Installation":
+        """Raises UserError."""
+        config = config or joined.only_config(state)
+        if config is None:
+            raise UserError("this machine has joined no cluster: `shoal cluster init`, or `shoal cluster join TOKEN`")
+        found = cls(config, state)
+        if not found.written():
+            raise UserError(f"configuration: {config}: no such file: name one that `shoal cluster` has written")
+        if found.kinds() and joined.served_from(state) not in (None, found.config):
+            raise UserError(f"{state.path} is of another cluster than {config}: name its directory with --state")
+        return found
+
+    def written(self) -> Tables:
+        """The configuration's tables; none if this machine is no member. Raises UserError."""
+        if not os.path.exists(self.config):
+            return {}
+        tables = read_tables(self.config)
+        cluster = tables.get("cluster")
+        if not isinstance(cluster, dict) or cluster.get("directory") != str(self.files.directory):
+            raise UserError(f"{self.config} was not written by `shoal cluster`: move it away, or use another name")
+        return tables
+
+    def kinds(self) -> list[str]:
+        """The servers of this machine."""
+        return [kind for kind in KINDS if kind in self.written()]
+
+    def load(self) -> Config:
+        return load(self.config)
+
+    # --- what it is to be ---------------------------------------------------------------------------------------------
+    def common_tables(self, cluster_id: str) -> Tables:
+        files = self.files
+        return {
+            "cluster": {"id": cluster_id, "name": self.name, "directory": str(files.directory)},
+            "tls": {"ca": str(files.ca), "cert": str(files.cert), "key": str(files.key)},
+            "mount": {"names": "ordered"},
+        }
+
+    def mds_table(self, wishes: Wishes, host: str) -> dict[str, Any]:
+        data_dir = os.path.abspath(wishes.data_dir or self.state.at("mds"))
+        return {"listen": address_of(host, wishes.port), "data_dir": data_dir}
+
+    def chunkserver_table(self, wishes: Wishes, host: str, targets: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+        address = address_of(host, wishes.port + _CHUNKSERVER_PORT_OFFSET)
+        return {
+            "name": wishes.name,
+            "rack": wishes.rack,
+            "listen": address,
+            "advertise": address,  # as in the certificate; a DNS name would otherwise be told as its IP address
+            "added_targets": self.state.at("added.targets"),
+            "targets": list(targets),
+        }
+
+    def check(self, wanted: Tables, *, takes_over: bool = False) -> None:
+        """Raises UserError unless this machine can become that. Changes nothing. ``takes_over``: the data of the
+        cluster that `shoal up` made."""
+        written = self.written()
+        for kind in (kind for kind in KINDS if kind in wanted):
+            if kind in written:
+                self._check_same(kind, written[kind], wanted[kind])
+                continue
+            self._check_state(takes_over)
+            host, port = host_and_port(wanted[kind]["listen"].removeprefix("tcp:"))
+            for offset in (0, ENROL_PORT_OFFSET) if kind == "mds" else (0,):
+                addresses.check_free(host, port + offset)
+            data_dir = wanted[kind].get("data_dir")
+            if data_dir and not takes_over and os.path.exists(data_dir) and os.listdir(data_dir):
+                raise UserError(f"{data_dir} is not empty: remove it, or choose another place with --data-dir")
+            self.services.check(self._directories(wanted))
+
+    def _check_same(self, kind: str, written: Mapping[str, Any], wanted: Mapping[str, Any]) -> None:
+        for key in _FIXED:
+            if key in wanted and written.get(key) != wanted[key]:
+                how = "add disks with `shoal target add`" if key == "targets" else "give the same options as before"
+                raise UserError(f"{self.config}: {kind}.{key} is set already, to another value: {how}")
+
+    def _check_state(self, takes_over: bool) -> None:
+        if (served := joined.served_from(self.state)) not in (None, self.config):
+            raise UserError(f"this machine serves the cluster of {served}: first run `shoal cluster leave`")
+        if self.state.cluster is not None and not takes_over:
+            raise UserError(
+                f"{self.state.path} has a cluster of `shoal up`: keep its files with `shoal cluster init --grow`, or "
+                "remove it with `shoal down --purge`"
+            )
+
+    def _directories(self, tables: Tables) -> list[str]:
+        """Those that the servers write to."""
+        targets = [target["path"] for target in tables.get("chunkserver", {}).get("targets", ())]
+        data_dirs = [tables["mds"]["data_dir"]] if "data_dir" in tables.get("mds", {}) else []
+        return [str(self.files.directory), self.state.path, *data_dirs, *targets]
+
+    # --- making it so -------------------------------------------------------------------------------------------------
+    def make_directory(self) -> None:
+        _make_directories(self.files.directory)
+
+    def write(self, wanted: Tables) -> None:
+        """Add the tables that the configuration lacks. The keys must be there."""
+        path, written = Path(self.config), self.written()
+        missing = {name: table for name, table in wanted.items() if name not in written}
+        if missing.keys() & KINDS:
+            for directory in self._directories(missing):
+                _make_directories(Path(directory))
+            _write(Path(joined.marker_of(self.state)), os.fsencode(self.config), 0o600)
+        if missing:
+            before = path.read_bytes() + b"\n" if written else b""
+            _write(path, before + render(missing).encode(), 0o644)
+            say(f"wrote {path}")
+
+    def start(self, more_directories: Sequence[str] = ()) -> None:
+        """Install and start what the configuration has."""
+        if os.path.dirname(self.config) == joined.SYSTEM_DIRECTORY and not os.path.lexists(mount_helper_link.PLACE):
+            try:
+                say(mount_helper_link.link(mount_helper_link.PLACE, mount_helper_link.helper()))
+            except (OSError, UserError) as error:
+                say(f"lines in /etc/fstab will not work until `shoal install-mount-helper` does: {error}")
+        if kinds := self.kinds():
+            directories = filter(os.path.exists, [*self._directories(self.written()), *more_directories])
+            self.services.install(kinds, list(directories))
+            self.services.start(kinds)
+
+
+def _make_directories(directory: Path) -> None:
+    """For its owner alone, and those above it so that the servers' user can pass them."""
+    for above in reversed(directory.parents):
+        if not above.exists():
+            above.mkdir()
+            above.chmod(0o755)
+    directory.mkdir(mode=0o700, exist_ok=True)
+
+
+def _write(path: Path, content: bytes, mode: int) -> None:
+    with new_file(path.parent, f".{path.name}") as new:
+        new.file.write(content)
+        os.fchmod(new.file.fileno(), mode)
+        new.finish(path)

@@ -1,0 +1,57 @@
+"""JoinToken: the one word that a machine needs to join. Pure.
+
+``shoal1-`` and, in base64url without padding: msgpack of the fields, then their CRC-32. The checksum tells a token that
+was cut off in a terminal from one that the cluster does not know.
+"""
+
+import base64
+import binascii
+from typing import Annotated, Final
+
+import msgspec
+
+from shoalfs.base.certificate import RIGHTS
+from shoalfs.base.errors import UserError
+from shoalfs.base.method import Message
+from shoalfs.process.config import Address
+
+TEXT_CHARS_MAX: Final = 8192
+
+_PREFIX: Final = "shoal1-"
+_CHECKSUM_BYTES: Final = 4
+
+
+class JoinToken(Message, frozen=True):
+    """``role`` and ``expires_s`` are for checks before the cluster is asked; it decides by its own record."""
+
+    nodes: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]
+    fingerprint: bytes  # of the authority's certificate
+    secret: bytes
+    role: str
+    expires_s: int
+
+    def __str__(self) -> str:
+        body = msgspec.msgpack.encode(self)
+        return _PREFIX + base64.urlsafe_b64encode(body + _checksum(body)).decode().rstrip("=")
+
+
+def parse(text: str) -> JoinToken:
+    """Raises UserError, which never repeats the text: it may be most of a secret."""
+    text = text.strip()
+    if not text.startswith(_PREFIX) or len(text) > TEXT_CHARS_MAX:
+        raise UserError(f"token: expected a word that begins with {_PREFIX}, as `shoal cluster token create` prints it")
+    try:
+        whole = base64.urlsafe_b64decode(f"{text.removeprefix(_PREFIX)}==")
+        body = whole[:-_CHECKSUM_BYTES]
+        if whole[-_CHECKSUM_BYTES:] != _checksum(body):
+            raise ValueError("checksum")
+        token = msgspec.msgpack.decode(body, type=JoinToken)
+        if token.role not in RIGHTS or not all(Address.parse(node).startswith("tcp:") for node in token.nodes):
+            raise ValueError("role or address")
+    except (ValueError, RecursionError, msgspec.DecodeError):
+        raise UserError("token: it is cut off or changed: copy all of it again") from None
+    return token
+
+
+def _checksum(body: bytes) -> bytes:
+    return binascii.crc32(body).to_bytes(_CHECKSUM_BYTES, "big")

@@ -1,0 +1,124 @@
+"""`shoal cluster leave`: takes a cluster's mounts, services, keys and configuration off this machine.
+
+The configuration goes last but for the keys' directory, so a command that was interrupted can be repeated.
+"""
+
+import os
+import shutil
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from shoalfs.base.errors import NotAllowed, PeerUnreachable, ShoalError, UserError
+from shoalfs.cli.cluster import disks
+from shoalfs.cli.cluster.installation import Installation
+from shoalfs.cli.commands.down import FLUSH_S
+from shoalfs.host import joined, mount_helper_link, mountinfo, mountpoint
+from shoalfs.host.previous_session import session_file
+from shoalfs.mds.client import enrolment
+from shoalfs.process.config import Config, parse
+from shoalfs.process.progress import say
+
+_FSTAB: Final = "/etc/fstab"
+_POLL_S: Final = 0.05
+
+
+def leave(place: Installation, *, purge: bool, force: bool) -> None:
+    """``purge``: delete the data, too. ``force``: without asking the cluster. Raises UserError, ShoalError, OSError."""
+    config, kinds = parse(place.written(), place.config), place.kinds()
+    if not force:
+        _depart(place, is_trial=True)
+    _unmount_all(place)
+    if not force:
+        _depart(place, is_trial=False)
+    if kinds:
+        place.services.uninstall(kinds)
+        for directory in _data_of(config, kinds):
+            if os.path.islink(directory):  # the servers' user may have made it
+                say(f"kept {directory}, which is a link")
+            elif purge:
+                _delete(directory)
+                say(f"removed {directory}")
+            else:
+                say(f"kept {directory}")
+        added = config.chunkserver.added_targets
+        for path in (*((added, f"{added}.places") if added else ()), joined.marker_of(place.state)):
+            Path(path).unlink(missing_ok=True)
+    os.unlink(place.config)
+    if place.files.directory.exists():
+        shutil.rmtree(place.files.directory)
+    say(f"removed {place.config} and {place.files.directory}")
+    _tell_of_fstab(place)
+
+
+def drop_half_joined() -> list[str]:
+    """Remove the keys of clusters that have no configuration. Returns their directories."""
+    keys = sorted(Path(joined.own_directory()).glob("*/host.key"))
+    left = [str(key.parent) for key in keys if not os.path.exists(f"{key.parent}.toml")]
+    for directory in left:
+        shutil.rmtree(directory)
+    return left
+
+
+def _depart(place: Installation, *, is_trial: bool) -> None:
+    try:
+        trio.run(enrolment.depart, place.files, is_trial)
+    except NotAllowed as error:
+        raise UserError(f"{error}; to end the whole cluster, add --force") from error
+    except PeerUnreachable as error:
+        raise ShoalError(f"{error}: start the cluster, or leave without telling it: add --force") from error
+
+
+def _unmount_all(place: Installation) -> None:
+    """Raises ShoalError if one is in use."""
+    for mount in reversed(mountinfo.mounts()):
+        if mount.is_shoal and joined.config_with(mount.mds) == place.config:
+            answers = mountpoint.condition(mount.point) is mountpoint.Condition.SHOAL
+            mountpoint.unmount(mount.point, lazy=not answers)
+            if answers:
+                _wait_flushed(place.state.session_file(mount.point))
+            say(f"unmounted {mount.point}")
+
+
+def _wait_flushed(path: str) -> None:
+    """A mount's process has its session's file locked until it has committed all that was written."""
+    give_up = time.monotonic() + FLUSH_S
+    while os.path.exists(path) and time.monotonic() < give_up:
+        with session_file(path) as previous:
+            if previous is not None:
+                return
+        time.sleep(_POLL_S)
+
+
+def _data_of(config: Config, kinds: list[str]) -> list[str]:
+    """The directories that hold this cluster's data."""
+    table = config.chunkserver
+    targets = [*(target.path for target in table.targets), *disks.added_in(table.added_targets)]
+    found = [path for path in targets if disks.is_target_of(path, config.cluster.id_bytes)]
+    return [*found, config.mds.data_dir] if "mds" in kinds and os.path.isdir(config.mds.data_dir) else found
+
+
+def _delete(directory: str) -> None:
+    """A mount point is only emptied."""
+    for path in Path(directory).iterdir():
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
+    if not os.path.ismount(directory):
+        os.rmdir(directory)
+
+
+def _tell_of_fstab(place: Installation) -> None:
+    """The operator wrote it, and removes its lines. Until then mount(8) needs the helper to refuse them clearly."""
+    lines: list[list[str]] = []
+    with suppress(FileNotFoundError), open(_FSTAB, errors="replace") as file:
+        lines = [words for line in file if (words := line.split())[2:3] == ["shoal"] and not words[0].startswith("#")]
+    for source, point, *_ in lines:
+        if source.startswith(f"{place.name}:") or source == place.config:
+            say(f"{_FSTAB} still has a line for {point}: remove it")
+    if not lines and not joined.configs() and os.path.dirname(place.config) == joined.SYSTEM_DIRECTORY:
+        say(mount_helper_link.take_away(mount_helper_link.PLACE))

@@ -1,0 +1,78 @@
+"""Adds a target to running chunkservers: a directory to one, or an object store to one or all, with its pool."""
+
+from typing import Final
+
+import msgspec
+
+from shoalfs.base.errors import Overloaded, PeerUnreachable, PosixError, TargetDown, TargetRemoved, UserError
+from shoalfs.chunkserver.client.bucket_messages import directory_for
+from shoalfs.chunkserver.client.messages import ADD_TARGET, AddTarget, TargetAdded
+from shoalfs.host.connection import Operator
+from shoalfs.host.operator_calls import ask_status, mutate
+from shoalfs.host.state_dir import StateDir
+from shoalfs.mds.messages import OBJECT_STORE, ClusterMap, CreatePool, Op, TargetState
+from shoalfs.process.progress import say
+
+_ADD_MS: Final = 120_000  # a disk that belonged to another chunkserver has to be recovered first
+_PRESENT: Final = frozenset({TargetState.UP, TargetState.SYNCING, TargetState.DRAINING})  # its server was up recently
+
+
+async def add(request: AddTarget, node: str | None, pool: str, local: StateDir | None, operator: Operator) -> None:
+    """``node`` None: all that are up. ``local``: of a cluster that `shoal up` made. Raises UserError; the servers that
+    were told of until then keep the target."""
+    map_ = (await ask_status(operator)).map
+    media = {known.name: known.media for known in map_.pools}
+    if media.get(pool, OBJECT_STORE) != OBJECT_STORE:
+        raise UserError(f"--pool: {pool} is on disks: name a new pool, or one of the class `object`")
+    if node is None and local is None and request.object.startswith("file:"):
+        raise UserError(f"{request.object} may be another directory on each machine: add it to each NODE that has it")
+    nodes = [node] if node else sorted({target.node for target in map_.targets if target.state in _PRESENT})
+    if not nodes:
+        raise UserError("no chunkserver is up: start one first")
+    for at, name in enumerate(nodes):
+        try:
+            added = await _ask(operator, name, address_of(map_, name), _placed(request, name, local))
+        except UserError as error:
+            if not at:
+                raise
+            raise UserError(f"{error}; then add it with the NODE of each of {', '.join(nodes[at:])}") from error
+        say(_outcome(name, request, added))
+    if pool and pool not in media:
+        await mutate(operator, Op.CREATE_POOL, CreatePool(pool, 1, 1, 0, OBJECT_STORE))
+        say(f"pool {pool} was made: use it with `shoal tier move PATH {pool}`")
+
+
+def address_of(map_: ClusterMap, node: str) -> str:
+    """Raises UserError if the cluster has no such chunkserver."""
+    targets = [target for target in map_.targets if target.node == node]
+    if not targets:
+        raise UserError(f"node {node}: there is none in the cluster map: see `shoal target list`")
+    return max(targets, key=lambda target: (target.state in _PRESENT, target.id)).address
+
+
+def _placed(request: AddTarget, node: str, local: StateDir | None) -> AddTarget:
+    """The servers of `shoal up` share a machine, and keep everything in its directory."""
+    if local is None or not request.object or request.object_dir:
+        return request
+    directory = directory_for(request.object, local.at("data", f"{node}-objects"))
+    return msgspec.structs.replace(request, object_dir=directory)
+
+
+async def _ask(operator: Operator, node: str, address: str, request: AddTarget) -> TargetAdded:
+    """Raises UserError with the reason if it cannot be a target."""
+    try:
+        return (await operator.network.call(address, ADD_TARGET, request, timeout_ms=_ADD_MS)).body
+    except PeerUnreachable as error:
+        raise UserError(f"node {node}: its chunkserver does not answer: start it first ({error})") from error
+    except (PosixError, TargetDown, TargetRemoved, Overloaded) as error:
+        raise UserError(f"node {node}: {error}") from error
+
+
+def _outcome(node: str, request: AddTarget, added: TargetAdded) -> str:
+    what = f"{request.object or request.path} of {node}"
+    if added.stands_by:
+        return f"{node} stands by: {added.stands_by}"
+    if not added.target:
+        return f"{what} is added once the metadata service answers: see `shoal target list`"
+    use = "pools of the class `object` use it" if request.object else "data is moved to it if others are fuller"
+    return f"{what} is target {added.target}: {use}"

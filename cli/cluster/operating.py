@@ -1,0 +1,185 @@
+"""What an operator does with the roster: tokens, certificates, and taking a machine out of the cluster."""
+
+import secrets
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, Final
+
+from shoalfs.base.errors import UserError
+from shoalfs.base.ids import NodeId
+from shoalfs.base.method import Nothing
+from shoalfs.cli.cluster.draining import wait_drained
+from shoalfs.cli.cluster.installation import Installation
+from shoalfs.cli.cluster.join_token import JoinToken
+from shoalfs.host.connection import Operator, connect, locate, own_name
+from shoalfs.host.operator_calls import ask_status, mutate
+from shoalfs.mds import messages as m
+from shoalfs.mds.client.enrolment import host_of
+from shoalfs.mds.client.roster import RosterClient, open_roster, single_error
+from shoalfs.mds.messages.membership import LEAVE, Leave
+from shoalfs.mds.messages.roster import GET_ROSTER, SECRET_BYTES, Machine, Roster, Token, digest_of, token_id
+from shoalfs.process.progress import say
+from shoalfs.transport.carriers import signing
+
+_NS: Final = 1_000_000_000
+
+
+@asynccontextmanager
+async def _operator(place: Installation) -> AsyncIterator[Operator]:
+    with single_error():
+        async with connect(locate(None, place.config, None)) as operator:
+            yield operator
+
+
+@asynccontextmanager
+async def _roster(place: Installation, nodes: Sequence[str] = ()) -> AsyncIterator[RosterClient]:
+    reach = locate(None, place.config, None)
+    async with open_roster(reach.carriers(), nodes or reach.mds, reach.cluster_id, own_name()) as client:
+        yield client
+
+
+async def look(place: Installation) -> tuple[Roster, m.MdsStatus]:
+    """Raises ShoalError."""
+    async with _operator(place) as operator:
+        return (await operator.leader.call(GET_ROSTER, Nothing())).body, await ask_status(operator)
+
+
+# --- tokens -----------------------------------------------------------------------------------------------------------
+
+
+async def create_tokens(place: Installation, role: str, life_s: int, count: int = 1) -> list[JoinToken]:
+    """Raises ShoalError."""
+    _, status = await look(place)
+    nodes = tuple(dict.fromkeys((status.raft.leader_address, *(address for _, address in status.raft.members))))
+    fingerprint, made = signing.fingerprint(place.files.read(place.files.ca)), []
+    async with _roster(place) as client:
+        expires_s = (await client.tidy()).now_s + life_s
+        for secret in (secrets.token_bytes(SECRET_BYTES) for _ in range(count)):
+            await client.put(token_id(digest_of(secret)), Token(digest_of(secret), role, expires_s))
+            made.append(JoinToken(nodes, fingerprint, secret, role, expires_s))
+    return made
+
+
+def new_token_rows(tokens: Sequence[JoinToken]) -> list[dict[str, Any]]:
+    """As :func:`token_rows`, with the secret ``token``. Keys are only ever added."""
+    return [
+        {"id": token_id(digest_of(one.secret)), "role": one.role, "expires_ns": one.expires_s * _NS, "token": str(one)}
+        for one in tokens
+    ]
+
+
+def token_rows(roster: Roster) -> list[dict[str, Any]]:
+    """Keys are only ever added."""
+    tokens = sorted(roster.usable_tokens.items(), key=lambda item: item[1].expires_s)
+    return [{"id": ident, "role": token.role, "expires_ns": token.expires_s * _NS} for ident, token in tokens]
+
+
+async def revoke_token(place: Installation, ident: str) -> None:
+    """Raises UserError, ShoalError."""
+    async with _roster(place) as client:
+        was_there = ident in (await client.read()).tokens
+        if was_there:
+            await client.remove(Token, ident)
+        if (machine := (await client.read()).machines.get(ident)) is not None:
+            raise UserError(f"token {ident} was used by {machine.name}: `shoal cluster remove {machine.name}`")
+        if not was_there:
+            raise UserError(f"token {ident}: there is none: see `shoal cluster token list`")
+
+
+# --- certificates -----------------------------------------------------------------------------------------------------
+
+
+def certificate_rows(roster: Roster) -> list[dict[str, Any]]:
+    """Keys are only ever added."""
+
+    def state(machine: Machine) -> str:
+        if machine.key_id in roster.revocations:
+            return "revoked"
+        return "valid" if machine.ends_s > roster.now_s else "ended"
+
+    return [
+        {
+            "name": machine.name,
+            "role": machine.role,
+            "address": machine.address,
+            "state": state(machine),
+            "ends_ns": machine.ends_s * _NS,
+            "key_id": machine.key_id,
+        }
+        for machine in sorted(roster.current.values(), key=lambda machine: (machine.name, machine.ends_s))
+    ]
+
+
+async def revoke_certificate(place: Installation, name: str) -> None:
+    """Raises UserError, ShoalError."""
+    roster, status = await look(place)
+    machine = _named(roster, name)
+    if _node_of(machine, roster, status) is not None:
+        raise UserError(f"{name} is a metadata node, which the quorum counts on: `shoal cluster remove {name}`")
+    async with _roster(place) as client:
+        await client.revoke(machine)
+
+
+def _named(roster: Roster, name: str) -> Machine:
+    """A member, or else a revoked machine."""
+    found = next((one for one in (*roster.members.values(), *roster.current.values()) if one.name == name), None)
+    if found is None:
+        raise UserError(f"{name}: no such machine: see `shoal cluster cert list`")
+    return found
+
+
+def _node_of(machine: Machine, roster: Roster, status: m.MdsStatus) -> NodeId | None:
+    if machine.key_id in roster.revocations:
+        return None  # another machine may have its address by now
+    return next((NodeId(node) for node, address in status.raft.members if host_of(address) == machine.address), None)
+
+
+# --- machines ---------------------------------------------------------------------------------------------------------
+
+
+async def remove(place: Installation, name: str) -> Machine:
+    """Move a machine's data to others, take its metadata node out of the group, and revoke its certificate. It may be
+    dead. Can be interrupted and repeated. Raises UserError, ShoalError."""
+    roster, status = await look(place)
+    machine = _named(roster, name)
+    node = _node_of(machine, roster, status)
+    others = [address for number, address in status.raft.members if number != node]
+    if not others:
+        raise UserError(f"{name} has the only metadata node: first add another with `shoal cluster add-metadata`")
+    _check_room(name, status.map)
+    async with _operator(place) as operator:
+        await _drain(operator, name, status.map)
+        if node is not None:
+            await operator.leader.call(LEAVE, Leave(node))
+            say(f"metadata node {node} has left the group")
+    if machine.key_id not in roster.revocations:
+        async with _roster(place, others) as client:
+            await client.revoke(machine)
+    return machine
+
+
+def _check_room(name: str, map_: m.ClusterMap) -> None:
+    """Raises UserError if a pool would have too few targets."""
+    leaving = {target.id for target in map_.targets if target.node == name}
+    staying = sum(
+        target.id not in leaving and target.state in (m.TargetState.UP, m.TargetState.SYNCING)
+        for target in map_.targets
+    )
+    needed = {group.pool for group in map_.groups if leaving.intersection(group.holders)}
+    for pool in map_.pools:
+        if pool.id in needed and staying < pool.replicas:
+            raise UserError(
+                f"pool {pool.name} needs {pool.replicas} targets, and without {name} {staying} are up: first join "
+                "another storage machine"
+            )
+
+
+async def _drain(operator: Operator, name: str, map_: m.ClusterMap) -> None:
+    own = [target for target in map_.targets if target.node == name]
+    for target in own:
+        if not target.leaves:
+            await mutate(operator, m.Op.SET_TARGET_STATE, m.SetTargetState(target.id, m.TargetState.DRAINING))
+    await wait_drained(operator, {target.id for target in own}, name)
+    for target in own:
+        await mutate(operator, m.Op.REMOVE_TARGET, m.RemoveTarget(target.id))
+        say(f"target {target.id} is empty, and was removed")

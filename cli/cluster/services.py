@@ -1,0 +1,161 @@
+"""Starts and stops the servers of this machine: as units of systemd, or as plain background processes without it.
+
+Units are for root's clusters in /etc/shoalfs; their servers run as the user ``shoalfs``. Background processes run as
+the user who starts them, and nothing starts them again after a crash or a reboot but `shoal cluster start`.
+"""
+
+import os
+import pwd
+import stat
+import subprocess
+import sys
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Final, Protocol
+
+from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.cli.cluster import shipped
+from shoalfs.host import joined, processes
+from shoalfs.host.state_dir import RunRecord, StateDir
+from shoalfs.process.new_file import new_file
+from shoalfs.process.progress import say
+from shoalfs.transport.carriers.tls import everybody_reads
+
+KINDS: Final = ("mds", "chunkserver")  # in the order in which they start
+USER: Final = "shoalfs"
+
+_BOOTED: Final = "/run/systemd/system"  # sd_booted(3)
+_UNITS: Final = Path("/etc/systemd/system")
+_READY_S: Final = 3_600.0  # a metadata node that joins copies all metadata first
+_STOP_S: Final = 120.0
+
+
+class Services(Protocol):
+    """All methods can be repeated, and raise ShoalError, UserError and OSError."""
+
+    def check(self, directories: Iterable[str]) -> None:
+        """Whether servers could run with these directories, which may not exist yet. Changes nothing."""
+
+    def install(self, kinds: Sequence[str], directories: Iterable[str]) -> None:
+        """Make the servers known, and give them the directories with all that is in them."""
+
+    def start(self, kinds: Sequence[str]) -> None:
+        """Returns when they serve."""
+
+    def stop(self, kinds: Sequence[str]) -> None: ...
+
+    def uninstall(self, kinds: Sequence[str]) -> None:
+        """Stop them, and undo :meth:`install`. The directories stay."""
+
+    def log_of(self, kind: str) -> str:
+        """What to read, for a message."""
+
+
+def services_of(config: str, state: StateDir) -> Services:
+    if os.geteuid() == 0 and os.path.dirname(config) == joined.SYSTEM_DIRECTORY and os.path.isdir(_BOOTED):
+        return Systemd(config)
+    return Background(config, state)
+
+
+class Background:
+    def __init__(self, config: str, state: StateDir) -> None:
+        self._config = config
+        self._state = state
+
+    def check(self, directories: Iterable[str]) -> None:
+        pass
+
+    def install(self, kinds: Sequence[str], directories: Iterable[str]) -> None:
+        say("no systemd runs these servers: after a restart of this machine, run `shoal cluster start`")
+
+    def start(self, kinds: Sequence[str]) -> None:
+        self._state.create()
+        running = {record.name for record in self._state.records() if processes.is_running(record.process)}
+        for kind in (kind for kind in kinds if kind not in running):
+            log = self._state.log(kind)
+            starting = processes.Starting(kind, [kind, "run", "--config", self._config], log)
+            self._state.write_record(RunRecord(kind, kind, starting.identity, "", log))
+            starting.wait_ready(_READY_S)
+            say(f"started {kind}  pid {starting.process.pid}  log {log}")
+
+    def stop(self, kinds: Sequence[str]) -> None:
+        for record in reversed(self._state.records()):
+            if record.name in kinds:
+                if processes.stop(record.process, _STOP_S):
+                    say(f"stopped {record.name}")
+                self._state.remove_record(record.name)
+
+    def uninstall(self, kinds: Sequence[str]) -> None:
+        self.stop(kinds)
+
+    def log_of(self, kind: str) -> str:
+        return self._state.log(kind)
+
+
+class Systemd:
+    def __init__(self, config: str) -> None:
+        self._config = config
+
+    def check(self, directories: Iterable[str]) -> None:
+        for program in (sys.executable, __file__):
+            if not everybody_reads(program):
+                raise UserError(f"{program}: the user {USER} cannot run it: install shoalfs in /opt/shoalfs, for all")
+        own = [Path(directory).resolve() for directory in directories]
+        for directory in own:
+            for above in directory.parents:
+                if not above.exists() or any(map(above.is_relative_to, own)):
+                    continue
+                if not above.stat().st_mode & stat.S_IXOTH and above.stat().st_uid != _uid():
+                    raise UserError(f"{directory}: the user {USER} cannot reach it: chmod o+x {above}")
+
+    def install(self, kinds: Sequence[str], directories: Iterable[str]) -> None:
+        if _uid() is None:
+            _run("useradd", "--system", "--home-dir", StateDir().path, "--shell", "/usr/sbin/nologin", USER)
+        for directory in directories:
+            _run("chown", "--recursive", "--no-dereference", f"{USER}:", directory)
+        for kind in kinds:
+            with new_file(_UNITS, f".{_unit(kind)}") as new:
+                new.file.write(shipped.text(_unit(kind), config=self._config).encode())
+                os.fchmod(new.file.fileno(), 0o644)
+                new.finish(_UNITS / _unit(kind))
+        _run("systemctl", "daemon-reload")
+        _run("systemctl", "enable", *map(_unit, kinds))
+
+    def start(self, kinds: Sequence[str]) -> None:
+        for kind in kinds:
+            _run("systemctl", "start", _unit(kind), remedy=f"read {self.log_of(kind)}")
+            say(f"started {_unit(kind)}")
+
+    def stop(self, kinds: Sequence[str]) -> None:
+        for kind in reversed(kinds):
+            _run("systemctl", "stop", _unit(kind))
+            say(f"stopped {_unit(kind)}")
+
+    def uninstall(self, kinds: Sequence[str]) -> None:
+        installed = [kind for kind in kinds if (_UNITS / _unit(kind)).exists()]
+        self.stop(installed)
+        for kind in installed:
+            _run("systemctl", "disable", _unit(kind))
+            (_UNITS / _unit(kind)).unlink()
+        _run("systemctl", "daemon-reload")
+
+    def log_of(self, kind: str) -> str:
+        return f"`journalctl -u {_unit(kind)}`"
+
+
+def _unit(kind: str) -> str:
+    return f"shoal-{kind}.service"
+
+
+def _uid() -> int | None:
+    try:
+        return pwd.getpwnam(USER).pw_uid
+    except KeyError:
+        return None
+
+
+def _run(*command: str, remedy: str = "correct that, and repeat the command") -> None:
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    if done.returncode:
+        said = done.stderr.strip().partition("\n")[0] or f"exit status {done.returncode}"
+        raise ShoalError(f"{' '.join(command)}: {said}: {remedy}")

@@ -1,0 +1,72 @@
+"""What `shoal cluster upgrade` asks the leader, and how it shows the answer."""
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any, Final
+
+from shoalfs.base.errors import NotAllowed, UnknownMethod, UserError
+from shoalfs.base.method import Nothing
+from shoalfs.cli.output import print_line, print_table
+from shoalfs.cli.readable import cell
+from shoalfs.host.connection import Operator
+from shoalfs.mds.messages.upgrades import FINISH_UPGRADE, GET_VERSIONS, Versions
+
+_OBSTACLES_SHOWN_MAX: Final = 20
+
+
+async def ask(operator: Operator, *, finish: bool) -> Versions:
+    """Raises UserError if the leader refuses, ShoalError."""
+    try:
+        return (await operator.leader.call(FINISH_UPGRADE if finish else GET_VERSIONS, Nothing())).body
+    except NotAllowed as error:
+        raise UserError(str(error)) from error
+    except UnknownMethod as error:
+        raise UserError(
+            "the leader's release cannot be upgraded node by node: stop all metadata nodes, then start them again"
+        ) from error
+
+
+def as_json(found: Versions) -> dict[str, Any]:
+    """Keys are only ever added."""
+    state = "finished" if found.newest == found.cluster_version else "mixed" if found.obstacles else "ready"
+    return {
+        "state": state,
+        "cluster_version": found.cluster_version,
+        "newest_version": found.newest,
+        "features": [
+            {"name": one.name, "version": one.version, "is_on": one.is_in(found.cluster_version)}
+            for one in found.features
+        ],
+        "processes": [
+            {"role": one.role, "name": one.name, "release": one.release or None, "version": one.version}
+            for one in found.processes
+        ],
+        "obstacles": found.obstacles,
+    }
+
+
+def show(told: Mapping[str, Any]) -> None:
+    """Print what :func:`as_json` returns. Processes are counted: a cluster may have thousands."""
+    version, newest = told["cluster_version"], told["newest_version"]
+    print_line(
+        {
+            "finished": f"the cluster has version {version}, and no server has a newer one",
+            "mixed": f"the cluster has version {version}, some servers have {newest}; each can go back",
+            "ready": f"the cluster has version {version}, all processes have {newest}: shoal cluster upgrade finish",
+        }[told["state"]]
+    )
+    print_line()
+    kinds = Counter((one["role"], one["release"], one["version"]) for one in told["processes"])
+    print_table(
+        ("role", "processes", "release", "version"),
+        [
+            (role, count, cell("release", release), number or "not connected")
+            for (role, release, number), count in kinds.items()
+        ],
+    )
+    lines = [f"feature {one['name']}: {'on' if one['is_on'] else 'off'}" for one in told["features"]]
+    lines += told["obstacles"][:_OBSTACLES_SHOWN_MAX]
+    if more := told["obstacles"][_OBSTACLES_SHOWN_MAX:]:
+        lines.append(f"{len(more)} more: shoal cluster upgrade status -o json")
+    for line in ["", *lines] if lines else ():
+        print_line(line)

@@ -1,0 +1,125 @@
+"""`shoal chunkserver run`: one chunkserver with its targets."""
+
+import os
+import socket
+from functools import partial
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from shoalfs.base.errors import UserError
+from shoalfs.process import daemon
+from shoalfs.process.config import Config
+from shoalfs.process.settings import Settings
+
+if TYPE_CHECKING:
+    from shoalfs.chunkserver.server import ServerOptions
+
+app = typer.Typer(help="The servers that hold the files' data.", rich_markup_mode=None)
+
+
+@app.callback()
+def group() -> None:
+    """The servers that hold the files' data."""
+
+
+@app.command()
+def run(
+    context: typer.Context,
+    config: Annotated[
+        str | None,
+        typer.Option("--config", envvar="SHOAL_CONFIG", metavar="FILE", help="Configuration file (TOML)."),
+    ] = None,
+    name: Annotated[
+        str | None, typer.Option(help="Its name, and failure domain; default: chunkserver.name, or the host's name.")
+    ] = None,
+    listen: Annotated[
+        str | None, typer.Option(metavar="ADDRESS", help="Address to serve; default: chunkserver.listen.")
+    ] = None,
+    target: Annotated[
+        list[str] | None, typer.Option(metavar="DIR", help="A directory for chunks; may be repeated.")
+    ] = None,
+    mds: Annotated[list[str] | None, typer.Option(metavar="ADDRESS", help="A metadata node; may be repeated.")] = None,
+) -> None:
+    """Run a chunkserver in the foreground, until SIGTERM."""
+    settings = Settings(
+        "chunkserver",
+        config,
+        {
+            "chunkserver.name": name,
+            "chunkserver.listen": listen,
+            "chunkserver.targets": [{"path": path} for path in target] if target else None,
+            "chunkserver.mds": mds or None,
+        },
+    )
+    from shoalfs.chunkserver import server
+    from shoalfs.mds.client.machine_upkeep import with_upkeep
+    from shoalfs.process.heap import reuse_large_buffers
+    from shoalfs.transport.carriers.addresses import Carriers
+
+    chosen = settings.config
+    reuse_large_buffers()
+    options = server_options(chosen, config)
+    serve = partial(server.run, options, Carriers.standard(chosen.tls.paths, chosen.net.transport))
+    daemon.run(with_upkeep(serve, options.machine), context.obj, settings)
+
+
+@app.command()
+def headers(
+    target: Annotated[
+        str, typer.Argument(metavar="DIR", help="Directory of the target. Its chunkserver must not run.")
+    ],
+    deep: Annotated[bool, typer.Option("--deep", help="Read all data, and leave out damaged chunks.")] = False,
+) -> None:
+    """Print the headers of all chunks of a target, for `shoal mds rebuild`. Changes nothing."""
+    import sys
+
+    from shoalfs.chunkserver.objects import kept_headers
+    from shoalfs.chunkserver.store.disk import RealDisk
+    from shoalfs.chunkserver.store.header_export import lines
+
+    try:
+        for line in lines(RealDisk(), target, deep=deep, others=kept_headers.headers):
+            sys.stdout.buffer.write(line)
+        sys.stdout.buffer.flush()
+    except OSError as error:
+        raise UserError(f"headers: {target}: {error.strerror}") from error
+
+
+def server_options(config: Config, path: str | None = None) -> "ServerOptions":
+    """The server's options as it takes them, from a configuration that was read from the file at ``path``. Raises
+    UserError if targets or metadata nodes are missing."""
+    from shoalfs.chunkserver.objects.location import ObjectLocation
+    from shoalfs.chunkserver.server import ServerOptions
+    from shoalfs.chunkserver.target.target_options import TargetOptions
+
+    table = config.chunkserver
+    if not table.targets:
+        raise UserError("chunkserver.targets: none: name a directory with --target or in the configuration")
+    if not table.mds:
+        raise UserError("chunkserver.mds: none: name a metadata node with --mds ADDRESS or in the configuration")
+    added = table.added_targets or (path and f"{path}.targets")
+    return ServerOptions(
+        node=table.name or socket.gethostname(),
+        listen=str(table.listen),
+        targets=tuple(
+            TargetOptions(
+                target.path,
+                None if target.size is None else int(target.size),
+                ObjectLocation(
+                    target.object, target.endpoint, target.region, target.credentials_file, target.compression
+                )
+                if target.object
+                else None,
+            )
+            for target in table.targets
+        ),
+        mds=tuple(map(str, table.mds)),
+        advertise=None if table.advertise is None else str(table.advertise),
+        cluster_id=config.cluster.id_bytes or None,
+        rack=table.rack,
+        added_path=os.path.abspath(added) if added else None,
+        disk_call_ms_max=table.disk_call_ms_max,
+        local_reads=table.local_reads,
+        machine=config.cluster.files,
+    )

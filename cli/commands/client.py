@@ -1,0 +1,257 @@
+"""The commands of `shoal client`: what the machines that mount may do."""
+
+import enum
+import os
+import re
+import time
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from shoalfs.base.errors import PosixError, UserError
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.output import Format, OutputOption, print_json, print_table
+from shoalfs.host.connection import Operator, Reach, call, locate
+from shoalfs.process.progress import say
+
+if TYPE_CHECKING:
+    from shoalfs.mds.messages.grants import Grant, GrantListing, GrantsChanged, IdRange
+
+app = typer.Typer(help="Narrow machines to directories, to reading, or to some users.", rich_markup_mode=None)
+
+_RANGE: Final = re.compile(r"([0-9]{1,10})(?:-([0-9]{1,10}))?(?::([0-9]{1,10}))?")
+_NAME_CHARS_MAX: Final = 64
+_TELL_S: Final = 5.0
+_PATIENCE_MS: Final = 60_000  # the walk may have to wait until the session of a silent client has expired
+
+
+class Squash(enum.StrEnum):
+    NONE = "none"
+    ROOT = "root"
+
+
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The machine's name in its certificate.")]
+
+
+@app.command()
+def allow(
+    name: NameArgument,
+    path: Annotated[str, typer.Option("--path", metavar="DIR", help="A directory, from the cluster's root.")],
+    read_only: Annotated[bool, typer.Option("--read-only", help="It may change nothing there.")] = False,
+    squash: Annotated[Squash, typer.Option(help="root: its root is user and group 65534.")] = Squash.NONE,
+    uids: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="FIRST-LAST:TO", help="Its users FIRST to LAST are stored from TO on, others as 65534; repeatable."
+        ),
+    ] = None,
+    gids: Annotated[
+        list[str] | None, typer.Option(metavar="FIRST-LAST:TO", help="The same for groups; default: as --uids.")
+    ] = None,
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Give a machine a directory, or change its grant for it. From its first grant on, it reaches nothing else.
+    Sessions that a change concerns are ended at once: their uncommitted writes are lost, and their mounts go on."""
+    from shoalfs.mds.client import grants
+
+    users = _ranges("--uids", uids or [])
+    groups = _ranges("--gids", gids) if gids else users
+
+    async def give(operator: Operator) -> "GrantsChanged":
+        return await grants.allow(
+            operator.leader,
+            name,
+            os.fsencode(path),
+            read_only=read_only,
+            squashes_root=squash is Squash.ROOT,
+            uids=users,
+            gids=groups,
+            progress=_progress(path),
+        )
+
+    _change(locate(mds, config, state), name, f"--path {path}", give, output)
+
+
+@app.command()
+def revoke(
+    name: NameArgument,
+    path: Annotated[
+        str | None, typer.Option("--path", metavar="DIR", help="Only this grant, as it is listed; default: all.")
+    ] = None,
+    forget: Annotated[
+        bool, typer.Option("--forget", help="Remove the name, too: it is then like one that never had a grant.")
+    ] = False,
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Withdraw grants at once, also from mounts that use them. After its last one a machine reaches nothing."""
+    from shoalfs.mds.client import grants
+
+    if forget and path is not None:
+        raise UserError("--forget is for all grants of a name: leave out --path")
+
+    async def withdraw(operator: Operator) -> "GrantsChanged":
+        if path is None:
+            return await grants.revoke(operator.leader, name, forgets=forget)
+        held = await grants.grants_of(operator.leader, name)
+        if held is None or grants.normal(os.fsencode(path)) not in {grant.path for grant in held.grants}:
+            raise UserError(f"{name} has no grant for {path}: see `shoal client list`")
+        return await grants.revoke(operator.leader, name, os.fsencode(path))
+
+    _change(locate(mds, config, state), name, "revoke", withdraw, output)
+
+
+@app.command()
+def enforce(
+    off: Annotated[bool, typer.Option("--off", help="Clients without a grant reach everything again.")] = False,
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """From now on a client without a grant reaches nothing, and a certificate without a role is refused."""
+    from shoalfs.mds.client import grants
+
+    async def switch(operator: Operator) -> "GrantsChanged":
+        return await grants.enforce(operator.leader, not off)
+
+    _change(locate(mds, config, state), None, "enforce", switch, output)
+
+
+@app.command("list")
+def list_grants(
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """List the grants of all names."""
+    from shoalfs.mds.client import grants
+
+    listing = call(locate(mds, config, state), lambda operator: grants.list_all(operator.leader))
+    if output is Format.JSON:
+        print_json(as_json(listing))
+    else:
+        _print(listing)
+        say(_others(listing))
+
+
+def _change(
+    reach: Reach, name: str | None, what: str, work: "Callable[[Operator], Awaitable[GrantsChanged]]", output: Format
+) -> None:
+    """Then print what holds now: for the name, or without one for all."""
+    from shoalfs.mds.client import grants
+    from shoalfs.mds.client.leader_finder import LeaderFinder
+    from shoalfs.mds.messages.grants import LIST_GRANTS, GrantListing, ListGrants
+
+    if name is not None and not (0 < len(name) <= _NAME_CHARS_MAX and name.isprintable()):
+        raise UserError(f"name {name[:70]!r}: expected 1 to {_NAME_CHARS_MAX} printable characters")
+
+    async def change(operator: Operator) -> "tuple[GrantsChanged, GrantListing]":
+        await operator.leader.call(LIST_GRANTS, ListGrants(count=1))  # fails fast if there is no leader
+        try:
+            changed = await work(Operator(operator.network, LeaderFinder(operator.network, reach.mds, _PATIENCE_MS)))
+        except PosixError as error:
+            raise UserError(f"{what}: {error}") from error
+        if name is None:
+            return changed, await grants.list_all(operator.leader)
+        page = (await operator.leader.call(LIST_GRANTS, ListGrants(name, 1))).body
+        return changed, GrantListing(
+            {one: held for one, held in page.names.items() if one == name}, True, page.is_enforced
+        )
+
+    changed, listing = call(reach, change)
+    if changed.chunkservers_behind:
+        say(f"{changed.chunkservers_behind} chunkservers have not confirmed it yet; they follow when they can")
+    if output is Format.JSON:
+        print_json(change_as_json(listing, changed))
+        return
+    if listing.names:
+        _print(listing)
+    if name not in listing.names:
+        say(_others(listing))
+    if changed.sessions_ended:
+        say(f"sessions ended: {changed.sessions_ended}")
+
+
+def _progress(path: str) -> Callable[[int], None]:
+    tell_at = time.monotonic() + _TELL_S
+
+    def tell(names: int) -> None:
+        nonlocal tell_at
+        if time.monotonic() >= tell_at:
+            say(f"the first grant of {path} walks it three times: {names} names so far")
+            tell_at = time.monotonic() + _TELL_S
+
+    return tell
+
+
+def _ranges(option: str, texts: list[str]) -> "tuple[IdRange, ...]":
+    from shoalfs.mds.messages.grants import ID_MAX, ID_RANGES_MAX, IdRange
+
+    if len(texts) > ID_RANGES_MAX:
+        raise UserError(f"{option}: a grant has at most {ID_RANGES_MAX} ranges")
+    ranges = []
+    for text in texts:
+        found = _RANGE.fullmatch(text)
+        numbers = [int(number or found[1]) for number in found.groups()] if found else []
+        if not numbers or max(numbers) > ID_MAX or numbers[0] > numbers[1]:
+            raise UserError(f"{option} {text[:70]}: expected ids up to {ID_MAX}, such as 1000-1999:501000 or 1000-1999")
+        ranges.append(IdRange(*numbers))
+    return tuple(ranges)
+
+
+def _grant_as_json(grant: "Grant") -> dict[str, Any]:
+    def ranges(each: "tuple[IdRange, ...]") -> list[dict[str, int]]:
+        return [{"first": one.first, "last": one.last, "to": one.stored} for one in each]
+
+    return {
+        "path": os.fsdecode(grant.path),
+        "inode": grant.root,
+        "read_only": grant.read_only,
+        "squash": _squash(grant),
+        "uids": ranges(grant.uids),
+        "gids": ranges(grant.gids),
+    }
+
+
+def change_as_json(listing: "GrantListing", changed: "GrantsChanged") -> dict[str, Any]:
+    counts = {"sessions_ended": changed.sessions_ended, "chunkservers_behind": changed.chunkservers_behind}
+    return as_json(listing) | counts
+
+
+def as_json(listing: "GrantListing") -> dict[str, Any]:
+    """Keys are only ever added."""
+    clients = [
+        {"name": name, "grants": [_grant_as_json(grant) for grant in held.grants]}
+        for name, held in listing.names.items()
+    ]
+    return {"enforced": listing.is_enforced, "clients": clients}
+
+
+def _squash(grant: "Grant") -> str:
+    return (Squash.ROOT if grant.squashes_root else Squash.NONE).value
+
+
+def _print(listing: "GrantListing") -> None:
+    rows = []
+    for name, held in listing.names.items():
+        for grant in held.grants:
+            ranges = (",".join(map(str, each)) or "-" for each in (grant.uids, grant.gids))
+            access = "read" if grant.read_only else "write"
+            rows.append((name, os.fsdecode(grant.path), access, _squash(grant), *ranges))
+        if not held.grants:
+            rows.append((name, "-", "none", "-", "-", "-"))
+    print_table(("machine", "path", "access", "squash", "uids", "gids"), rows)
+
+
+def _others(listing: "GrantListing") -> str:
+    if listing.is_enforced:
+        return "clients that are not listed reach nothing"
+    return "clients that are not listed reach everything; `shoal client enforce` ends that"

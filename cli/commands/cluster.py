@@ -1,0 +1,349 @@
+"""The commands of `shoal cluster`. Each imports its work itself, so that `shoal --help` stays quick."""
+
+import enum
+import socket
+import sys
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from shoalfs.base.errors import UserError
+from shoalfs.cli.options import ConfigOption, MdsOption
+from shoalfs.cli.options import StateOption as UpStateOption
+from shoalfs.cli.output import Format, OutputOption, print_json, print_line, print_rows
+from shoalfs.cli.readable import date
+from shoalfs.host.connection import call, locate
+from shoalfs.host.state_dir import StateDir
+from shoalfs.process.progress import say
+
+if TYPE_CHECKING:
+    from shoalfs.cli.cluster.installation import Installation, Wishes
+
+app = typer.Typer(help="Found a cluster; let machines join and leave it.", rich_markup_mode=None)
+token_app = typer.Typer(help="Tokens: each lets one machine join.", rich_markup_mode=None)
+cert_app = typer.Typer(help="The machines' certificates. They are renewed by themselves.", rich_markup_mode=None)
+upgrade_app = typer.Typer(help="Change to a new release while the cluster is used.", rich_markup_mode=None)
+
+_PORT: Final = 7400
+_TOKEN_LIFE: Final = "24h"  # noqa: S105 - a duration
+_LIFE_S_MIN: Final = 10
+_LIFE_S_MAX: Final = 10 * 365 * 86_400
+
+
+class Role(enum.StrEnum):
+    METADATA = "metadata"
+    STORAGE = "storage"
+    CLIENT = "client"
+    OPERATOR = "operator"
+
+
+DiskOption = Annotated[
+    list[str] | None, typer.Option("--disk", metavar="PATH", help="Where a disk for data is mounted; may be repeated.")
+]
+NameOption = Annotated[
+    str | None, typer.Option("--name", metavar="NAME", help="Of this machine in the cluster; default: the host's name.")
+]
+AddressOption = Annotated[
+    str | None,
+    typer.Option(metavar="HOST", help="IP address or DNS name at which others reach this machine, if it has several."),
+]
+PortOption = Annotated[
+    int,
+    typer.Option(
+        min=1, max=65_525, help="Of the metadata node. Joining uses the next, the chunkserver the tenth after."
+    ),
+]
+DataDirOption = Annotated[
+    str | None, typer.Option(metavar="DIR", help="For the metadata, best on a fast disk; default: mds in --state.")
+]
+RackOption = Annotated[str, typer.Option(metavar="NAME", help="Copies go to different racks where that is possible.")]
+StateOption = Annotated[
+    str | None,
+    typer.Option(
+        "--state",
+        envvar="SHOAL_STATE",
+        metavar="DIR",
+        help="For the servers' state; default for root: /var/lib/shoalfs.",
+    ),
+]
+MachineArgument = Annotated[str, typer.Argument(metavar="NODE", help="A machine, from `shoal cluster cert list`.")]
+
+
+@app.command()
+def init(
+    disk: DiskOption = None,
+    cluster: Annotated[str, typer.Option(metavar="NAME", help="Its name, as in `shoal mount NAME: MNT`.")] = "shoal",
+    replicas: Annotated[int | None, typer.Option(min=1, max=8, help="Copies of each chunk; default: 2.")] = None,
+    grow: Annotated[bool, typer.Option("--grow", help="Go on with the cluster and the files of `shoal up`.")] = False,
+    certificate_life: Annotated[
+        str, typer.Option(metavar="TIME", help="How long certificates are valid; they are renewed after two thirds.")
+    ] = "365d",
+    name: NameOption = None,
+    address: AddressOption = None,
+    port: PortOption = _PORT,
+    data_dir: DataDirOption = None,
+    rack: RackOption = "",
+    state: StateOption = None,
+) -> None:
+    """Found a cluster on this machine: authority, configuration, services. Prints the command for the next machine."""
+    from shoalfs.cli.cluster import founding
+    from shoalfs.cli.cluster.installation import Installation
+    from shoalfs.cli.cluster.joining import check_cluster_name
+
+    wishes = _wishes(name, address, disk, port, data_dir, rack)
+    life_s = _seconds("--certificate-life", certificate_life, _LIFE_S_MIN)
+    place = Installation.named(check_cluster_name(cluster), StateDir(state))
+    if not grow:
+        founding.found(place, wishes, replicas or 2, life_s)
+    elif replicas or data_dir:
+        raise UserError("--grow keeps the metadata and the pools as they are: leave out --data-dir and --replicas")
+    else:
+        founding.grow(place, wishes, life_s)
+    say(f"cluster {cluster} runs: mount it with `shoal mount -d {cluster}: MNT`. On the next machine, with its --disk:")
+    _print_joins(place, Role.METADATA, _TOKEN_LIFE, 1)
+
+
+@app.command()
+def join(
+    token: Annotated[
+        str, typer.Argument(metavar="TOKEN", help="From `shoal cluster token create`; -: standard input.")
+    ],
+    disk: DiskOption = None,
+    name: NameOption = None,
+    address: AddressOption = None,
+    port: PortOption = _PORT,
+    data_dir: DataDirOption = None,
+    rack: RackOption = "",
+    state: StateOption = None,
+) -> None:
+    """Join a cluster in the role of the token: certificate, configuration, services. If it fails, it can be repeated. A
+    member joins again to get a role with more rights."""
+    from shoalfs.cli.cluster import join_token, joining
+
+    parsed = join_token.parse(sys.stdin.readline(join_token.TEXT_CHARS_MAX + 1) if token == "-" else token)  # noqa: S105
+    place = joining.join(parsed, _wishes(name, address, disk, port, data_dir, rack), StateDir(state))
+    say(f"joined {place.name} as {parsed.role}: mount it with `shoal mount -d {place.name}: MNT`")
+    nodes = len(place.load().mount.mds)
+    if parsed.role == Role.METADATA and nodes % 2 == 0:
+        say(f"{nodes} metadata nodes survive no more failures than {nodes - 1}: `shoal cluster add-metadata`")
+
+
+@app.command("add-metadata")
+def add_metadata(output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None) -> None:
+    """Print a command for each machine that it takes to survive one more failure: to get 3 metadata nodes, or 5. Run
+    each on a new machine, or on one that has joined as storage."""
+    import trio
+
+    from shoalfs.cli.cluster import operating
+
+    place = _existing(config, state)
+    nodes = len(trio.run(operating.look, place)[1].raft.members)
+    missing = 1 + nodes % 2
+    say(f"for {nodes + missing} metadata nodes, of which {(nodes + missing) // 2} may fail, run each on one machine:")
+    _print_joins(place, Role.METADATA, _TOKEN_LIFE, missing, output)
+
+
+@app.command()
+def remove(node: MachineArgument, config: ConfigOption = None, state: StateOption = None) -> None:
+    """Take a machine out of the cluster, dead or alive: move its data to others and wait for that, remove its metadata
+    node, revoke its certificate."""
+    import trio
+
+    from shoalfs.cli.cluster import operating
+
+    machine = trio.run(operating.remove, _existing(config, state), node)
+    keys = "; until then it has the authority's key" if machine.role == Role.METADATA else ""
+    say(f"{node} was removed: run `shoal cluster leave` there{keys}")
+
+
+@app.command()
+def leave(
+    purge: Annotated[bool, typer.Option("--purge", help="Also delete this machine's metadata and chunks.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="With --purge: do not ask for confirmation.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Do not ask the cluster, even if it needs this machine; revoke nothing.")
+    ] = False,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Remove a cluster's mounts, services, keys and configuration from this machine, and revoke its certificate. A
+    machine that serves must be taken out with `shoal cluster remove` first."""
+    from shoalfs.cli.cluster import leaving
+    from shoalfs.host import joined
+
+    if config is None and not joined.configs() and (left := leaving.drop_half_joined()):
+        say(f"removed {', '.join(left)}, of a join that was not finished")
+        return
+    place = _existing(config, state)
+    if purge and not yes:
+        if not sys.stdin.isatty():
+            raise UserError(f"--purge: deletes this machine's data of cluster {place.name}: add --yes to confirm")
+        typer.confirm(f"Delete this machine's metadata and chunks of cluster {place.name}?", abort=True, err=True)
+    leaving.leave(place, purge=purge, force=force)
+
+
+@app.command()
+def start(config: ConfigOption = None, state: StateOption = None) -> None:
+    """Start this machine's servers, if they do not run. Where there is no systemd, run it after each restart."""
+    place = _existing(config, state)
+    place.services.start(place.kinds())
+
+
+@app.command()
+def stop(config: ConfigOption = None, state: StateOption = None) -> None:
+    """Stop this machine's servers. It stays a member, and its mounts stay."""
+    place = _existing(config, state)
+    place.services.stop(place.kinds())
+
+
+app.add_typer(token_app, name="token")
+app.add_typer(cert_app, name="cert")
+app.add_typer(upgrade_app, name="upgrade")
+
+
+@token_app.command("create")
+def create_token(
+    role: Annotated[
+        Role, typer.Argument(metavar="ROLE", help="metadata, storage, client, or operator: a client with all commands.")
+    ],
+    life: Annotated[str, typer.Option(metavar="TIME", help="How long it can be used.")] = _TOKEN_LIFE,
+    output: OutputOption = Format.TABLE,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Print the command with which one machine joins. It is a secret, and is shown only now."""
+    _print_joins(_existing(config, state), role, life, 1, output)
+
+
+@token_app.command("list")
+def list_tokens(output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None) -> None:
+    """List the tokens that can be used."""
+    import trio
+
+    from shoalfs.cli.cluster import operating
+
+    rows = operating.token_rows(trio.run(operating.look, _existing(config, state))[0])
+    print_rows(output, rows, {"id": "token", "role": "role", "expires_ns": "expires"})
+
+
+@token_app.command("revoke")
+def revoke_token(
+    token: Annotated[str, typer.Argument(metavar="ID", help="From `shoal cluster token list`; or the whole token.")],
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Make a token useless."""
+    import trio
+
+    from shoalfs.cli.cluster import join_token, operating
+    from shoalfs.mds.messages.roster import digest_of, token_id
+
+    ident = token_id(digest_of(join_token.parse(token).secret)) if "-" in token else token
+    trio.run(operating.revoke_token, _existing(config, state), ident)
+    say(f"token {ident} was revoked")
+
+
+@cert_app.command("list")
+def list_certificates(
+    output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None
+) -> None:
+    """List all machines, with their roles and the ends of their certificates."""
+    import trio
+
+    from shoalfs.cli.cluster import operating
+
+    rows = operating.certificate_rows(trio.run(operating.look, _existing(config, state))[0])
+    titles = {"name": "machine", "role": "role", "address": "address", "state": "certificate", "ends_ns": "ends"}
+    print_rows(output, rows, titles)
+
+
+@cert_app.command("renew")
+def renew_certificate(config: ConfigOption = None, state: StateOption = None) -> None:
+    """Renew this machine's certificate now, also one that has ended. Servers and mounts do that by themselves."""
+    import trio
+
+    from shoalfs.mds.client import renewal
+
+    files = _existing(config, state).files
+    trio.run(renewal.check_clock, files)
+    trio.run(renewal.note_nodes, files)
+    renewed = trio.run(renewal.renew, files)
+    say(f"{files.cert} is valid until {date(renewed.ends_s * 10**9)}")
+
+
+@cert_app.command("revoke")
+def revoke_certificate(node: MachineArgument, config: ConfigOption = None, state: StateOption = None) -> None:
+    """Lock a machine out: within seconds all servers close its connections, and refuse new ones."""
+    import trio
+
+    from shoalfs.cli.cluster import operating
+
+    trio.run(operating.revoke_certificate, _existing(config, state), node)
+    say(f"the certificate of {node} was revoked")
+
+
+@upgrade_app.command("status")
+def upgrade_status(
+    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: UpStateOption = None
+) -> None:
+    """Show the version of the cluster and of its servers and clients, and what `finish` still waits for."""
+    from shoalfs.cli.cluster import upgrading
+
+    told = upgrading.as_json(call(locate(mds, config, state), partial(upgrading.ask, finish=False)))
+    (print_json if output is Format.JSON else upgrading.show)(told)
+
+
+@upgrade_app.command("finish")
+def finish_upgrade(mds: MdsOption = None, config: ConfigOption = None, state: UpStateOption = None) -> None:
+    """Switch on the features of the new release. Refused until all servers and clients run it. Afterwards none can go
+    back."""
+    from shoalfs.cli.cluster import upgrading
+
+    found = call(locate(mds, config, state), partial(upgrading.ask, finish=True))
+    say(f"the cluster has version {found.cluster_version}, with all its features")
+
+
+def _existing(config: str | None, state: str | None) -> "Installation":
+    from shoalfs.cli.cluster.installation import Installation
+
+    return Installation.existing(config, StateDir(state))
+
+
+def _wishes(
+    name: str | None, address: str | None, disks: list[str] | None, port: int, data_dir: str | None, rack: str
+) -> "Wishes":
+    from shoalfs.cli.cluster.installation import Wishes
+    from shoalfs.mds.messages.roster import check_name
+
+    try:
+        if rack:
+            check_name(rack)
+        return Wishes(check_name(name or socket.gethostname()), address, disks or (), port, data_dir, rack)
+    except ValueError as error:
+        raise UserError(f"{error}: choose another with --name or --rack") from error
+
+
+def _seconds(option: str, text: str, least_s: int) -> int:
+    from shoalfs.tiers.policy import seconds
+
+    try:
+        found_s = seconds(text)
+    except UserError as error:
+        raise UserError(f"{option} {error}") from error
+    if not least_s <= found_s <= _LIFE_S_MAX:
+        raise UserError(f"{option} {text}: expected {least_s}s to {_LIFE_S_MAX // 86_400}d")
+    return found_s
+
+
+def _print_joins(place: "Installation", role: Role, life: str, count: int, output: Format = Format.TABLE) -> None:
+    import trio
+
+    from shoalfs.cli.cluster import operating
+
+    tokens = trio.run(operating.create_tokens, place, role.value, _seconds("--life", life, 1), count)
+    if output is Format.JSON:
+        print_json(operating.new_token_rows(tokens))
+        return
+    for token in tokens:
+        print_line(f"shoal cluster join {token}")

@@ -1,0 +1,150 @@
+"""`shoal csi`: the driver, the mounter of a node, and the objects that install both in Kubernetes."""
+
+import enum
+import importlib.util
+import os
+import re
+import socket
+import sys
+from functools import partial
+from importlib import resources
+from string import Template
+from typing import Annotated, Final
+
+import typer
+
+from shoalfs.base.errors import UserError
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.csi import volume_ids
+from shoalfs.process import daemon
+from shoalfs.process.config import UNIX_PATH_BYTES_MAX
+from shoalfs.version import __version__
+
+NAME: Final = "csi.shoalfs"
+ROOT: Final = "/kubernetes"
+_EXTRA: Final = {"grpc": "grpcio", "google": "protobuf", "google.protobuf": "protobuf"}  # what only [csi] installs
+_NODE_ID_BYTES_MAX: Final = 256
+_LABEL: Final = r"[a-z0-9]([a-z0-9-]*[a-z0-9])?"
+
+app = typer.Typer(help="Volumes for Kubernetes: the CSI driver.", rich_markup_mode=None)
+
+NameOption = Annotated[str, typer.Option(metavar="NAME", help="Of the driver; one for each cluster of shoalfs.")]
+RootOption = Annotated[str, typer.Option(metavar="PATH", help="The directory of the cluster where volumes are made.")]
+
+
+class Role(enum.StrEnum):
+    ALL = "all"
+    CONTROLLER = "controller"
+    NODE = "node"
+
+
+@app.callback()
+def group() -> None:
+    """Volumes for Kubernetes: the CSI driver."""
+
+
+@app.command()
+def serve(
+    context: typer.Context,
+    endpoint: Annotated[str, typer.Option(envvar="CSI_ENDPOINT", metavar="unix:///PATH", help="Its socket.")],
+    role: Annotated[Role, typer.Option(metavar="all|controller|node", help="Which services it has.")] = Role.ALL,
+    node_id: Annotated[
+        str | None, typer.Option(metavar="NAME", help="With which this node has joined; default: the host's name.")
+    ] = None,
+    mounter: Annotated[
+        str | None,
+        typer.Option(metavar="unix:///PATH", help="Socket of `shoal csi mounter`; default: it starts mounts itself."),
+    ] = None,
+    root: RootOption = ROOT,
+    name: NameOption = NAME,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Serve the Container Storage Interface, until interrupted. Volumes stay mounted then."""
+    path, mounter = _socket("--endpoint", endpoint), mounter and _socket("--mounter", mounter)
+    _check_driver(name, root)
+    node_id = socket.gethostname() if node_id is None else node_id
+    if not (node_id.isprintable() and 0 < len(node_id.encode()) <= _NODE_ID_BYTES_MAX):
+        raise UserError(f"--node-id: expected a name of 1 to {_NODE_ID_BYTES_MAX} bytes")
+    _check_can_run("serve")
+    from shoalfs.csi import service
+    from shoalfs.csi.cluster import Cluster
+    from shoalfs.csi.controller import Controller
+    from shoalfs.mds.client.machine_upkeep import with_upkeep
+
+    where = Cluster(tuple(mds or ()), config, state)
+    machine = None if role is Role.NODE and mounter else where.reach().machine
+    controller = None if role is Role.NODE else Controller(where, root, gives_grants=machine is not None)
+    node = None if role is Role.CONTROLLER else service.node_of(node_id, where, mounter or None)
+    daemon.run(with_upkeep(partial(service.run_driver, path, name, controller, node), machine), context.obj)
+
+
+@app.command("mounter")
+def run_mounter(
+    context: typer.Context,
+    endpoint: Annotated[str, typer.Argument(metavar="unix:///PATH", help="Its socket.")],
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Start and end a node's mounts for the driver, so that they are not in the driver's container. When interrupted,
+    it goes on until the last volume is unstaged."""
+    path = _socket("endpoint", endpoint)
+    _check_can_run("mounter")
+    from shoalfs.csi import service
+    from shoalfs.csi.cluster import Cluster
+
+    daemon.run(partial(service.run_mounter, path, Cluster(tuple(mds or ()), config, state)), context.obj)
+
+
+@app.command()
+def manifest(
+    image: Annotated[
+        str, typer.Option(metavar="IMAGE", help="The container image of shoalfs.")
+    ] = f"localhost/shoalfs:{__version__}",
+    namespace: Annotated[str, typer.Option(metavar="NAME", help="For the driver alone; it is made.")] = "shoalfs",
+    storage_class: Annotated[str, typer.Option(metavar="NAME", help="Of the StorageClass.")] = "shoalfs",
+    keys: Annotated[
+        str, typer.Option("--secret", metavar="NAME", help="The Secret with the controller's keys; it is not made.")
+    ] = "shoalfs-controller",
+    kubelet_dir: Annotated[str, typer.Option(metavar="DIR", help="The kubelet's directory.")] = "/var/lib/kubelet",
+    root: RootOption = ROOT,
+    name: NameOption = NAME,
+) -> None:
+    """Print the objects that install the driver, for `kubectl apply -f -`."""
+    _check_driver(name, root)
+    _check("--image", image, r"\w[\w.:/@-]{0,500}", "a name such as HOST/shoalfs:1.0")
+    _check("--kubelet-dir", kubelet_dir, r"(/[\w.-]+)+", "an absolute path of letters, digits, '.', '_' and '-'")
+    for option, value in (("--namespace", namespace), ("--storage-class", storage_class), ("--secret", keys)):
+        _check(option, value, rf"(?=.{{1,63}}\Z){_LABEL}", "up to 63 small letters, digits and '-'")
+    template = Template((resources.files("shoalfs.csi") / "templates/driver.yaml").read_text())
+    values = {"image": image, "namespace": namespace, "storage_class": storage_class, "secret": keys}
+    sys.stdout.write(template.substitute(values, kubelet_dir=kubelet_dir, root=root, name=name))
+
+
+def _check(option: str, value: str, pattern: str, expected: str) -> None:
+    if not re.fullmatch(pattern, value, re.ASCII):
+        raise UserError(f"{option} {value!r}: expected {expected}")
+
+
+def _check_driver(name: str, root: str) -> None:
+    _check("--name", name, rf"(?=.{{1,63}}\Z){_LABEL}(\.{_LABEL})*", "a domain name of up to 63 characters")
+    most = volume_ids.ROOT_BYTES_MAX
+    _check("--root", root, rf"(?=.{{1,{most}}}\Z)(/\w[\w.-]*)+", f"a path such as {ROOT}, of up to {most} characters")
+
+
+def _socket(option: str, endpoint: str) -> str:
+    """The path in it. Raises UserError."""
+    found = re.fullmatch(r"unix:(?://)?(/[^/].*)", endpoint)
+    if found is None or not endpoint.isprintable() or len(found[1].encode()) > UNIX_PATH_BYTES_MAX:
+        raise UserError(f"{option} {endpoint!r}: expected unix:///PATH, of at most {UNIX_PATH_BYTES_MAX} bytes")
+    return found[1]
+
+
+def _check_can_run(command: str) -> None:
+    for module, package in _EXTRA.items():
+        if importlib.util.find_spec(module) is None:
+            raise UserError(f"csi {command}: the Python package {package} is missing: pip install grpcio protobuf")
+    if os.geteuid() != 0:
+        raise UserError(f"csi {command}: it mounts, and sets the owners of volumes: run it as root")

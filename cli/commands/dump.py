@@ -1,0 +1,54 @@
+"""`shoal dump`: all metadata as JSON lines, as of one moment."""
+
+import sys
+from functools import partial
+from typing import Annotated, BinaryIO
+
+import typer
+
+from shoalfs.base.errors import UserError
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.readable import size
+from shoalfs.host.connection import Operator, call, locate
+from shoalfs.process.new_file import new_file
+from shoalfs.process.progress import BYTES, Meter, say
+
+
+def dump(
+    file: Annotated[str, typer.Argument(metavar="FILE", help="File to write; -: standard output.")],
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Back up all metadata: names, attributes, small files, and where the chunks of large files are. `shoal load`
+    restores it. FILE appears when it is complete and on disk."""
+    from pathlib import Path
+
+    reach = locate(mds, config, state)
+    if file == "-":
+        call(reach, partial(fetch, into=sys.stdout.buffer))
+        return
+    path = Path(file)
+    try:
+        with new_file(path.parent, path.name) as new:
+            size_bytes = call(reach, partial(fetch, into=new.file))
+            new.finish(path)
+    except OSError as error:
+        raise UserError(f"dump: {path}: {error.strerror}") from error
+    say(f"{path}: {size(size_bytes)}")
+
+
+async def fetch(operator: Operator, into: BinaryIO) -> int:
+    """Write a dump to ``into`` and return its size in bytes. Raises ShoalError; then the written part is useless."""
+    from shoalfs.mds.messages import OPEN_DUMP, READ_DUMP, OpenDump, ReadDump
+
+    number = (await operator.leader.call(OPEN_DUMP, OpenDump())).body.number
+    eof = False
+    with Meter("dumping", BYTES) as meter:  # its size is known only at its end
+        while not eof:
+            reply = await operator.leader.call(READ_DUMP, ReadDump(number, meter.done))
+            into.write(reply.payload)
+            meter.advance(len(reply.payload))
+            eof = reply.body.eof
+    into.flush()
+    return meter.done

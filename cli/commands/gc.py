@@ -1,0 +1,124 @@
+"""`shoal gc`: controls the deletion of chunks that no file uses, and the limit for deleting many at once."""
+
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.base.limits import BRAKE_PERCENT_DEFAULT, REQUEST_TIMEOUT_MS_MAX
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.output import Format, OutputOption, print_json, print_line
+from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host.operator_calls import ask_status, mutate
+from shoalfs.process.progress import say
+
+if TYPE_CHECKING:
+    from shoalfs.mds.messages import MdsStatus, Target
+
+app = typer.Typer(help="Deleting chunks that no file uses.", rich_markup_mode=None)
+
+
+@app.callback()
+def group() -> None:
+    """Deleting chunks that no file uses."""
+
+
+@app.command()
+def status(
+    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
+) -> None:
+    """Show how many chunks wait for deletion, and whether deletion is suspended. Exit code 1 if it is."""
+    found = describe(call(locate(mds, config, state), ask_status))
+    if output is Format.JSON:
+        print_json(found)
+    else:
+        held = f"held: {found['reason']}" if found["held"] else "under way"
+        print_line(f"deletion is {held}")
+        print_line(f"{found['garbage_chunks']} chunks wait for it")
+        print_line(f"the brake is at {found['brake_percent']} % of all chunks")
+        if found["held"]:
+            print_line("if these may go: `shoal gc release`")
+    if found["held"]:
+        raise typer.Exit(1)
+
+
+@app.command()
+def hold(
+    reason: Annotated[str, typer.Option(help="Shown by `shoal status`.")] = "an operator holds it",
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Suspend the deletion of chunks until `release`. Files can still be removed, but their space is not freed."""
+    from shoalfs.mds.messages import Op, Upkeep
+
+    request = Upkeep(deletions_held=True, held_reason=" ".join(reason.split()))  # one line wherever it is shown
+    call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
+    say("no chunk is deleted until `shoal gc release`")
+
+
+@app.command()
+def release(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
+    """Resume the deletion of chunks. Those that wait now no longer count towards the limit that `brake` sets."""
+    from shoalfs.mds.messages import NOW, Op, Upkeep
+
+    request = Upkeep(deletions_held=False, deletions_released_ns=NOW)
+    call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
+    say("chunks that no file uses are deleted again")
+
+
+@app.command()
+def now(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
+    """Delete chunks that no file uses, without the grace period, and orphans in object stores. The trash stays."""
+    from shoalfs.mds.messages import NOW, OBJECT_STORE, Op, TargetState, Upkeep
+
+    reach = locate(mds, config, state)
+    found = call(reach, ask_status)
+    if found.upkeep.deletions_held:
+        raise UserError(f"deletion is held: {found.upkeep.held_reason}: if these may go: shoal gc release")
+    call(reach, lambda operator: mutate(operator, Op.SET_UPKEEP, Upkeep(deletions_due_ns=NOW)))
+    say(f"{found.garbage_chunks} chunks are deleted now")
+    for target in found.map.targets:
+        if target.media == OBJECT_STORE and target.state is not TargetState.OUT:
+            say(f"target {target.id}: {call(reach, partial(_clear_bucket, target))}")
+
+
+async def _clear_bucket(target: "Target", operator: Operator) -> str:
+    """Returns what came of it. A store that is away is no error: its server clears it by itself later."""
+    from shoalfs.chunkserver.client.bucket_messages import SURVEY_BUCKET, SurveyBucket
+
+    request = SurveyBucket(target.id, clears=True)
+    try:
+        reply = await operator.network.call(target.address, SURVEY_BUCKET, request, timeout_ms=REQUEST_TIMEOUT_MS_MAX)
+    except ShoalError as error:
+        return f"orphan objects are removed later: {error}"
+    left = f", {len(reply.body.orphans)} stay: see `shoal fsck`" if reply.body.orphans else ""
+    return f"{reply.body.removed} orphan objects were removed{left}"
+
+
+@app.command()
+def brake(
+    percent: Annotated[int, typer.Argument(min=1, max=100, help="Percentage of all chunks; 100: no limit.")],
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Set the mass-deletion limit: if more chunks than this wait for deletion, it is suspended until `release`."""
+    from shoalfs.mds.messages import Op, Upkeep
+
+    request = Upkeep(brake_percent=percent)
+    call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
+    say(f"the brake is at {percent} % of all chunks")
+
+
+def describe(found: "MdsStatus") -> dict[str, Any]:
+    """The values that `shoal gc status` shows."""
+    upkeep = found.upkeep
+    return {
+        "held": bool(upkeep.deletions_held),
+        "reason": upkeep.held_reason or "",
+        "garbage_chunks": found.garbage_chunks,
+        "brake_percent": BRAKE_PERCENT_DEFAULT if upkeep.brake_percent is None else upkeep.brake_percent,
+        "released_ns": upkeep.deletions_released_ns or 0,
+    }

@@ -1,0 +1,39 @@
+"""`shoal handover`."""
+
+import signal
+import time
+from typing import Annotated, Final
+
+import typer
+
+from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.cli.options import StateOption
+from shoalfs.fs.holder import status
+from shoalfs.host import mountpoint, processes
+from shoalfs.host.state_dir import StateDir
+from shoalfs.process.progress import say
+
+_PATIENCE_S: Final = 120.0
+_POLL_S: Final = 0.02
+
+
+def handover(
+    mnt: Annotated[str, typer.Argument(metavar="MNT", help="Where it is mounted, with -o holder.")],
+    state: StateOption = None,
+) -> None:
+    """Have the installed release take a mount over. Its programs see a pause."""
+    point = mountpoint.absolute(mnt)
+    path = status.path_of(StateDir(state).session_file(point))
+    before = status.read(path)
+    if before is None or not processes.send(before.identity, signal.SIGUSR2):
+        raise UserError(f"handover: {point}: no holder runs for it: mount it with -o holder, and name the same --state")
+    give_up = time.monotonic() + _PATIENCE_S
+    while (now := status.read(path)) is None or now.handovers == before.handovers:
+        if not processes.is_running(before.identity):
+            raise ShoalError(f"handover: {point}: its holder has ended: read the mount's log")
+        if time.monotonic() > give_up:
+            raise ShoalError(f"handover: {point}: not done after {_PATIENCE_S:g} s: read the mount's log")
+        time.sleep(_POLL_S)
+    if now.refusal:
+        raise ShoalError(f"handover: {point}: the mount goes on unchanged: {now.refusal}")
+    say(f"handed over {point}  pid {now.server}")

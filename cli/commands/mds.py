@@ -1,0 +1,237 @@
+"""`shoal mds run` and `shoal mds join`: one metadata node, of a new group or of one that exists."""
+
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from shoalfs.base.errors import UserError
+from shoalfs.cli.commands import raft
+from shoalfs.cli.output import print_line
+from shoalfs.process import daemon
+from shoalfs.process.config import Address, Config, load
+from shoalfs.process.progress import metered
+from shoalfs.process.settings import Settings
+
+if TYPE_CHECKING:
+    import trio
+
+    from shoalfs.mds.server import MdsOptions
+    from shoalfs.transport.carriers.addresses import Carriers
+
+app = typer.Typer(help="The metadata service.", rich_markup_mode=None)
+
+
+@app.callback()
+def group() -> None:
+    """The metadata service."""
+
+
+ConfigOption = Annotated[
+    str | None, typer.Option("--config", envvar="SHOAL_CONFIG", metavar="FILE", help="Configuration file (TOML).")
+]
+ListenOption = Annotated[str | None, typer.Option(metavar="ADDRESS", help="Address to serve; default: mds.listen.")]
+DataDirOption = Annotated[
+    str | None, typer.Option(metavar="DIR", help="Directory of the metadata; default: mds.data_dir.")
+]
+
+
+@app.command()
+def run(
+    context: typer.Context,
+    config: ConfigOption = None,
+    node: Annotated[int | None, typer.Option(help="Number of this node, 1 to 255; default: mds.node.")] = None,
+    listen: ListenOption = None,
+    data_dir: DataDirOption = None,
+    replicas: Annotated[int | None, typer.Option(help="Copies of each chunk, if this makes a new cluster.")] = None,
+) -> None:
+    """Run a metadata node in the foreground, until SIGTERM.
+
+    An empty data directory makes a new group; after `shoal cluster join` it joins that cluster's. To take the place of
+    a node that lost its disk, use `shoal mds join`.
+    """
+    settings = Settings(
+        "mds",
+        config,
+        {"mds.node": node, "mds.listen": listen, "mds.data_dir": data_dir, "mds.replicas": replicas},
+    )
+    from pathlib import Path
+
+    from shoalfs.mds import server
+    from shoalfs.mds.client.machine_upkeep import with_upkeep
+    from shoalfs.mds.snapshot.install import STORE
+    from shoalfs.transport.carriers.addresses import Carriers
+
+    chosen = settings.config
+    carriers = Carriers.standard(chosen.tls.paths, chosen.net.transport)
+    options = server_options(chosen, settings)
+    serve = partial(server.run, options, carriers)
+    others = [str(address) for address in chosen.mount.mds if address != options.listen]
+    if options.machine is not None and others and not Path(options.data_dir, STORE).exists():
+        serve = partial(_join_and_run, others, options.listen, options, carriers)
+    daemon.run(with_upkeep(serve, options.machine), context.obj, settings, has_short_timers=True)
+
+
+@app.command()
+def join(
+    context: typer.Context,
+    mds: Annotated[
+        list[str] | None,
+        typer.Option("--mds", metavar="ADDRESS", help="A node of the existing group; may be repeated."),
+    ] = None,
+    config: ConfigOption = None,
+    listen: ListenOption = None,
+    advertise: Annotated[
+        str | None, typer.Option(metavar="ADDRESS", help="Address that the other nodes use; default: that of --listen.")
+    ] = None,
+    data_dir: DataDirOption = None,
+) -> None:
+    """Join an existing metadata group, and run the node. It gets a new number, copies all metadata, and votes once it
+    has caught up. With a directory that has joined before, the same as `run`."""
+    settings = Settings("mds", config, {"mds.listen": listen, "mds.data_dir": data_dir})
+    chosen = settings.config
+    known = chosen.mount.mds or tuple(chosen.mds.peers.values())
+    asked = [str(_address("--mds", text)) for text in mds] if mds else [str(address) for address in known]
+    if not asked:
+        raise UserError("--mds: none: name a node of the group that this one is to join")
+    options = server_options(chosen, settings)
+    address = str(_address("--advertise", advertise)) if advertise else options.listen
+    from shoalfs.mds.client.machine_upkeep import with_upkeep
+    from shoalfs.transport.carriers.addresses import Carriers
+
+    carriers = Carriers.standard(chosen.tls.paths, chosen.net.transport)
+    serve = partial(_join_and_run, asked, address, options, carriers)
+    daemon.run(with_upkeep(serve, options.machine), context.obj, settings, has_short_timers=True)
+
+
+@app.command()
+def rebuild(
+    headers: Annotated[
+        list[str], typer.Argument(metavar="FILE...", help="Output of `shoal chunkserver headers`, for each target.")
+    ],
+    config: ConfigOption = None,
+    data_dir: DataDirOption = None,
+    replicas: Annotated[int | None, typer.Option(help="Copies of each chunk.")] = None,
+) -> None:
+    """Recover files from chunks when all metadata and dumps are lost. They appear in /lost+found, without names and
+    owners; small files are lost. Nothing is deleted from the chunkservers until `shoal gc release`."""
+    chosen = load(config, {"mds.data_dir": data_dir, "mds.replicas": replicas})
+    from pathlib import Path
+
+    from shoalfs.base.ids import PoolId
+    from shoalfs.mds.backup import salvage as making
+    from shoalfs.mds.messages import Pool
+    from shoalfs.mds.model.store_format import Layout
+    from shoalfs.mds.server import founders_of
+
+    options = server_options(chosen)
+    found = making.Headers()
+    for name in headers:
+        try:
+            with open(name, "rb") as file, metered(f"reading {name}", file) as counted:
+                making.read(found, counted, name)
+        except OSError as error:
+            raise UserError(f"rebuild: {name}: {error.strerror}") from error
+    pool = Pool(PoolId(1), "default", options.replicas, options.min_ack)
+    layout = Layout(options.chunk_bytes, options.inline_bytes)
+    alone = founders_of(replace(options, members=None))
+    made = making.rebuild(found, Path(options.data_dir), pool, layout, alone)
+    print_line(f"{options.data_dir}: {made.files} files of {made.chunks} chunks are in /lost+found")
+    if made.left_out:
+        print_line(f"{made.left_out} chunks are left out: their copies differ, or of their fragments there are too few")
+
+
+def load_dump(
+    source: Annotated[str, typer.Argument(metavar="FILE", help="Output of `shoal dump`; -: standard input.")],
+    config: ConfigOption = None,
+    data_dir: DataDirOption = None,
+) -> None:
+    """Restore metadata from a dump into an empty data directory; then start the node as usual. Nothing is deleted from
+    the chunkservers until `shoal gc release`."""
+    chosen = load(config, {"mds.data_dir": data_dir})
+    import contextlib
+    import sys
+    from pathlib import Path
+
+    from shoalfs.mds.backup.restore import load as load_into
+    from shoalfs.mds.server import founders_of
+
+    options = server_options(chosen)
+    with contextlib.ExitStack() as stack:
+        try:
+            file = sys.stdin.buffer if source == "-" else stack.enter_context(open(source, "rb"))
+        except OSError as error:
+            raise UserError(f"load: {source}: {error.strerror}") from error
+        members = founders_of(options)
+        header = load_into(
+            stack.enter_context(metered("loading", file)), Path(options.data_dir), options.cluster_id, members
+        )
+    print_line(f"{options.data_dir} holds the metadata of cluster {header.cluster_id} as of entry {header.index}")
+    if len(members.members) == 1:
+        print_line(
+            "load it on this node only and start it; every other node comes back with an empty data directory: "
+            f"shoal mds join --mds {options.listen}"
+        )
+    else:
+        print_line(f"load the same file on each of the nodes {members.described()}, then start all of them")
+    print_line("no chunk is deleted until `shoal gc release`: check first, with `shoal fsck`")
+
+
+async def _join_and_run(
+    asked: list[str],
+    address: str,
+    options: "MdsOptions",
+    carriers: "Carriers",
+    *,
+    task_status: "trio.TaskStatus[str]",
+) -> None:
+    from pathlib import Path
+
+    from shoalfs.mds import server
+    from shoalfs.mds.snapshot import join
+
+    await join.join(Path(options.data_dir), asked, address, options.cluster_id, carriers)
+    await server.run(options, carriers, task_status=task_status)
+
+
+def _address(flag: str, text: str) -> Address:
+    try:
+        return Address.parse(text)
+    except ValueError as error:
+        raise UserError(f"{flag}: {error}") from error
+
+
+def server_options(config: Config, settings: Settings | None = None) -> "MdsOptions":
+    """The node's options as its server takes them."""
+    from shoalfs.mds.backup.periodic import BackupOptions
+    from shoalfs.mds.server import MdsOptions
+
+    table = config.mds
+    return MdsOptions(
+        node=table.node,
+        listen=str(table.listen),
+        members={number: str(address) for number, address in table.peers.items()} or None,
+        data_dir=table.data_dir,
+        cluster_id=config.cluster.id_bytes,
+        replicas=table.replicas,
+        min_ack=table.acknowledgements,
+        chunk_bytes=int(table.chunk_bytes),
+        inline_bytes=int(table.inline_bytes),
+        garbage_grace_ms=table.garbage_grace_ms,
+        read_lease=table.read_lease,
+        session_ttl_ms=table.session_ttl_ms,
+        target_out_ms=table.target_out_ms,
+        repair_bytes_per_s=int(table.repair_bytes_per_s),
+        scrub_period_ms=table.scrub_period_ms,
+        scrub_bytes_per_s=int(table.scrub_bytes_per_s),
+        background_percent=table.background_percent,
+        store_bytes_max=int(table.store_bytes_max),
+        backup=BackupOptions(table.backup_dir, table.backup_interval_ms, table.backup_keep),
+        settings=settings,
+        machine=config.cluster.files,
+    )
+
+
+app.command("leave")(raft.leave)
+app.command("transfer-leader")(raft.transfer_leader)

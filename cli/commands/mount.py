@@ -1,0 +1,203 @@
+"""`shoal mount` and `shoal umount`."""
+
+import dataclasses
+import os
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.cli.commands.down import FLUSH_S
+from shoalfs.cli.options import ConfigOption, StateOption
+from shoalfs.cli.reports.this_machine import require_fuse
+from shoalfs.fs.holder.status import is_upgrade
+from shoalfs.host import joined, mountinfo, mountpoint, processes
+from shoalfs.host.connection import locate
+from shoalfs.host.mount_options import parse_options
+from shoalfs.host.stale_session import end_session
+from shoalfs.host.state_dir import StateDir
+from shoalfs.process import daemon
+from shoalfs.process.config import Config
+from shoalfs.process.progress import say
+from shoalfs.process.settings import Settings
+
+if TYPE_CHECKING:
+    from shoalfs.fs.fuse.mount import MountOptions
+
+_ITSELF_S: Final = 15.0  # extra time, so that a mount which finds no cluster can report the cause itself
+
+
+def mount(
+    context: typer.Context,
+    places: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="[SOURCE] MNT", help="A cluster, or addresses of its metadata nodes; an empty directory."
+        ),
+    ],
+    background: Annotated[
+        bool, typer.Option("-d", "--daemon", help="Run in the background: return once it is mounted.")
+    ] = False,
+    wait_s: Annotated[
+        float, typer.Option("--wait", metavar="S", min=0, max=86_400, help="Seconds to wait for the cluster.")
+    ] = 30.0,
+    options: Annotated[
+        str,
+        typer.Option(
+            "-o",
+            metavar="OPTIONS",
+            help="Keys of [mount] and [tls] as key=value,...; ro, noexec, nolock, subdir=PATH, ca=FILE.",
+        ),
+    ] = "",
+    config: ConfigOption = None,
+    state: StateOption = None,
+    mkdir: Annotated[bool, typer.Option("--mkdir", help="Create MNT if it is missing.")] = False,
+) -> None:
+    """Mount a cluster. SOURCE is "NAME:" or "NAME:/DIRECTORY" of one that this machine has joined; or "unix:/path" or
+    "tcp:host:port", of which several are separated by commas."""
+    if len(places) > 2:
+        raise typer.BadParameter("expected [SOURCE] MNT", param_hint="MNT")
+    point = mountpoint.absolute(places[-1])
+    source = places[0].removeprefix(mountinfo.SOURCE_PREFIX) if len(places) == 2 else None
+    if source is None:
+        config = config or joined.default_config(StateDir(state))
+    elif named := joined.split_source(source):
+        source, config, options = None, named[0], f"{options},subdir={named[1]}" if named[1] else options
+    overrides = parse_options(options)
+    if source is not None:
+        overrides["mount.mds"] = source.split(",")
+    settings = Settings("mount", config, overrides)
+    if not settings.config.mount.mds:
+        reach = locate(None, config, state)
+        overrides |= {"mount.mds": list(reach.mds), "cluster.id": reach.cluster_id.hex() or None}
+        if config is None and "mount.names" not in overrides and (local := StateDir(state).cluster) is not None:
+            overrides["mount.names"], options = local.names, f"{options},names={local.names}".lstrip(",")
+        settings = Settings("mount", config, overrides)
+    if not is_upgrade():
+        require_fuse()
+        mountpoint.make_ready(point, create=mkdir)
+    arguments = _arguments(",".join(settings.config.mount.mds), point, options, config, state, wait_s)
+    if background:
+        tell_what_is_lost()
+        _in_background(arguments, point, StateDir(state), wait_s)
+    else:
+        _serve(settings, arguments, point, StateDir(state), context.obj, wait_s)
+
+
+def tell_what_is_lost() -> None:
+    """Must be called before a mount is started in the background, because its own messages are only in its log."""
+    from shoalfs.fs.native import loader
+
+    if lost := loader.what_is_lost():
+        say(f"no native extension: {lost}: {loader.how_to_get_it()}")
+
+
+def umount(
+    mnt: Annotated[str, typer.Argument(metavar="MNT", help="Where it is mounted.")],
+    lazy: Annotated[
+        bool,
+        typer.Option("-l", "--lazy", help="Detach now, and clean up when no program uses it any more, as `umount -l`."),
+    ] = False,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Unmount. What was written is committed first."""
+    point = mountpoint.absolute(mnt)
+    mounted = mountinfo.mounted_at(point, mountinfo.mounts())
+    if mounted is None:
+        raise UserError(f"umount: {point}: nothing is mounted there: see with `findmnt -t fuse.shoalfs` what is")
+    if not mounted.is_shoal:
+        raise UserError(f"umount: {point}: not a mount of shoalfs: use umount")
+    found = mountpoint.condition(point)
+    if found is mountpoint.Condition.SILENT and not lazy:
+        raise ShoalError(f"umount: {point}: the mount does not answer: shoal umount -l {point}")
+    mountpoint.unmount(point, lazy=lazy or found is mountpoint.Condition.DEAD)
+    if found is mountpoint.Condition.DEAD:
+        end_session(mounted, state, config)
+    if not lazy:
+        for record in StateDir(state).records():
+            if record.point == point:
+                processes.wait_end(record.process, FLUSH_S)
+
+
+def mount_options(config: Config, point: str, session_file_path: str = "", wait_s: float = 30.0) -> "MountOptions":
+    """The options of the mount, from its configuration."""
+    from shoalfs.fs.fuse.mount import MountOptions
+
+    table = config.mount
+    return MountOptions(
+        mountpoint=point,
+        metadata=tuple(map(str, table.mds)),
+        cluster_id=config.cluster.id_bytes,
+        entry_timeout_ms=table.entry_timeout_ms,
+        attr_timeout_ms=table.attr_timeout_ms,
+        dirty_bytes=int(table.dirty_bytes),
+        cache_bytes=int(table.cache_bytes),
+        replication=table.replication,
+        durable_close=table.close == "durable",
+        ordered_names=table.names == "ordered",
+        allow_other=os.geteuid() == 0 if table.allow_other is None else table.allow_other,
+        read_only=table.read_only,
+        no_exec=table.no_exec,
+        no_atime=table.no_atime,
+        no_symfollow=table.no_symfollow,
+        sync=table.sync,
+        no_lock=table.no_lock,
+        subdir=table.subdir,
+        session_file_path=session_file_path,
+        start_ms=round(wait_s * 1000),
+        memory_bytes=int(table.memory or 0),
+        is_held=table.holder or is_upgrade(),
+    )
+
+
+def _serve(
+    settings: Settings, arguments: list[str], point: str, state: StateDir, readiness: daemon.Readiness, wait_s: float
+) -> None:
+    from shoalfs.fs.fuse import mount as mounting
+    from shoalfs.mds.client.machine_upkeep import with_upkeep
+    from shoalfs.process.heap import KEPT_BYTES, reuse_large_buffers
+    from shoalfs.transport.carriers.addresses import Carriers
+
+    config = settings.config
+    options = mount_options(config, point, state.session_file(point), wait_s)
+    reuse_large_buffers(min(KEPT_BYTES, options.memory_bytes // 32 or KEPT_BYTES))
+    inheritance = None
+    if options.is_held:
+        from shoalfs.fs.holder.process import hold
+
+        outcome = hold(arguments, point, options.session_file_path, readiness)
+        if isinstance(outcome, int):
+            raise typer.Exit(outcome)  # this is the holder, and the mount has ended
+        inheritance = outcome
+        if inheritance.takeovers:
+            options = dataclasses.replace(options, start_ms=mounting.START_MS)
+    carriers = Carriers.standard(config.tls.paths, config.net.transport)
+    serve = partial(mounting.run, options, carriers, readiness.waiting, inheritance)
+    daemon.run(with_upkeep(serve, config.cluster.files), readiness, settings)
+
+
+def _arguments(
+    source: str, point: str, options: str, config: str | None, state: str | None, wait_s: float
+) -> list[str]:
+    """This command without -d, for any working directory."""
+    arguments = ["mount", "--wait", f"{wait_s:g}", source, point]
+    if options:
+        arguments += ["-o", options]
+    if config is not None:
+        arguments += ["--config", os.path.abspath(config)]
+    if state is not None:
+        arguments += ["--state", os.path.abspath(state)]
+    return arguments
+
+
+def _in_background(arguments: list[str], point: str, state: StateDir, wait_s: float) -> None:
+    """Start the mount in a session of its own, and wait until it responds. Its log is beside those of the cluster in
+    ``state``."""
+    log_path = state.mount_log(point)
+    os.makedirs(os.path.dirname(log_path), mode=0o700, exist_ok=True)
+    starting = processes.Starting("mount", arguments, log_path)
+    starting.wait_ready(wait_s + _ITSELF_S)
+    mountpoint.wait_answers(point, wait_s + _ITSELF_S)
+    say(f"mounted {point}  pid {starting.process.pid}  log {log_path}")

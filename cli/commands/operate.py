@@ -1,0 +1,135 @@
+"""`shoal config`, `shoal top`, `shoal profile` and `shoal debug`. Each imports its work when it is called."""
+
+import os
+import time
+from functools import partial
+from typing import Annotated
+
+import typer
+
+from shoalfs.base.errors import UserError
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.output import Format, OutputOption, print_json, print_line
+from shoalfs.cli.readable import size
+from shoalfs.host import joined, mountinfo, mountpoint
+from shoalfs.host.connection import call, locate
+from shoalfs.host.state_dir import StateDir
+from shoalfs.process.progress import say
+
+config_app = typer.Typer(help="Show and check the configuration.", rich_markup_mode=None)
+debug_app = typer.Typer(help="Collect what a report of a fault needs.", rich_markup_mode=None)
+
+
+@config_app.command()
+def show(
+    origin: Annotated[bool, typer.Option("--origin", help="Say where each value comes from.")] = False,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Print the configuration that a process would start with, defaults included, as TOML. In JSON, `value` has the
+    type of its key."""
+    from shoalfs.cli.reports import origins
+
+    rows = origins.describe(config or joined.default_config(StateDir()), os.environ)
+    if output is Format.JSON:
+        print_json(rows)
+        return
+    for line in origins.as_toml(rows, with_origin=origin):
+        print_line(line)
+
+
+@config_app.command()
+def check(
+    file: Annotated[str, typer.Argument(metavar="FILE", help="The configuration, of this machine or another.")],
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Check a file's keys and values, and whether they fit together. Exit code 1 if it has mistakes. `shoal doctor`
+    checks the certificates and peers that it names."""
+    from shoalfs.cli.reports import config_check
+
+    found = config_check.mistakes(file)
+    if output is Format.JSON:
+        print_json(config_check.as_json(found))
+    else:
+        for line in found or [f"{file}: no mistakes"]:
+            print_line(line)
+    if found:
+        raise typer.Exit(1)
+
+
+@config_app.command()
+def template(
+    name: Annotated[str | None, typer.Argument(metavar="NAME", help="Without it the names are listed.")] = None,
+) -> None:
+    """Print a systemd unit for this installation, the alert rules for Prometheus, or the dashboard for Grafana."""
+    from shoalfs.cli.cluster import shipped
+
+    for line in shipped.names() if name is None else shipped.text(name).splitlines():
+        print_line(line)
+
+
+def top(
+    interval_s: Annotated[
+        float, typer.Option("--interval", metavar="S", min=0.1, max=3_600, help="Seconds between two views.")
+    ] = 2.0,
+    count: Annotated[
+        int | None,
+        typer.Option("-n", "--count", min=1, help="End after N views; default: Ctrl-C, and 1 for JSON or into a pipe."),
+    ] = None,
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Show the load of each server and mount, live."""
+    from shoalfs.cli.reports import top as viewing
+
+    if not interval_s > 0:  # nan passes every bound
+        raise typer.BadParameter("expected a number", param_hint="--interval")
+    call(locate(mds, config, state), partial(viewing.run, interval_s, count, output))
+
+
+def profile(
+    mnt: Annotated[str, typer.Argument(metavar="MNT", help="A mount on this machine, or a path in it.")],
+    seconds: Annotated[
+        float, typer.Option("--seconds", metavar="S", min=0.1, max=86_400, help="How long; Ctrl-C ends it earlier.")
+    ] = 10.0,
+    output: OutputOption = Format.TABLE,
+    config: ConfigOption = None,
+) -> None:
+    """Show where the time of a mount goes: kernel, metadata, data and disks, by request, and the slowest files."""
+    import trio
+
+    from shoalfs.cli.reports import profile as profiling
+
+    if not seconds > 0:  # nan passes every bound
+        raise typer.BadParameter("expected a number", param_hint="--seconds")
+    mount = mountinfo.mount_of(mountpoint.absolute(mnt), mountinfo.mounts())
+    if mount is None or not mount.is_shoal:
+        raise UserError(f"{mnt}: not in a mount of shoalfs: `findmnt -t fuse.shoalfs` lists them")
+    on_begin = partial(say, f"profiling {mount.point} for {seconds:g} s, or until Ctrl-C")
+    told = trio.run(profiling.run, mount, locate(None, config, None, mount), seconds, on_begin)
+    (print_json if output is Format.JSON else profiling.show)(told)
+
+
+@debug_app.command()
+def bundle(
+    file: Annotated[
+        str | None, typer.Argument(metavar="FILE", help="A new file; default: shoal-debug-DATE-TIME.tar.gz.")
+    ] = None,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Pack the state of the cluster and this machine's versions, configuration, metrics and logs, without keys and
+    credentials. It also works while the cluster is down."""
+    from shoalfs.cli.reports import bundle as bundling
+
+    path = file or time.strftime("shoal-debug-%Y%m%d-%H%M%S.tar.gz")
+    if config is None and not mds:
+        config = joined.default_config(StateDir(state))
+    missing = bundling.write(path, bundling.parts(mds or [], config, state))
+    if missing:
+        say(f"not collected, missing.txt in it says why: {', '.join(missing)}")
+    say(f"{size(os.path.getsize(path))}; it has names of hosts and may have names of files: read it before you send it")
+    print_line(path)

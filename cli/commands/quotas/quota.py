@@ -1,0 +1,194 @@
+"""`shoal quota`: sets, shows and removes the limits of directories, users and groups."""
+
+import errno
+import time
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
+
+import typer
+
+from shoalfs.base.errors import PosixError, UserError
+from shoalfs.cli import readable
+from shoalfs.cli.commands.quotas import amounts
+from shoalfs.cli.commands.quotas.accounts import Chosen, Names, choose
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.output import Format, OutputOption, print_json, print_rows
+from shoalfs.host.connection import Operator, Reach, call, locate
+from shoalfs.process.progress import say
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from shoalfs.mds.client.quotas import QuotaClient
+    from shoalfs.mds.messages import AccountStatus
+
+T = TypeVar("T")
+app = typer.Typer(help="Limits of directories, users and groups.", rich_markup_mode=None)
+
+PathArgument = Annotated[
+    str | None,
+    typer.Argument(metavar="PATH", help="A directory: below a mount, or from the root of the filesystem, as in /a/b."),
+]
+UserOption = Annotated[str | None, typer.Option("--user", metavar="USER", help="A user instead: name or number.")]
+GroupOption = Annotated[str | None, typer.Option("--group", metavar="GROUP", help="A group instead: name or number.")]
+_TITLES: Final = {
+    "kind": "kind",
+    "name": "name",
+    "used_bytes": "used",
+    "soft_limit_bytes": "soft",
+    "limit_bytes": "limit",
+    "used_files": "files",
+    "soft_limit_files": "soft files",
+    "limit_files": "file limit",
+    "state": "state",
+}
+
+
+@app.callback()
+def group_() -> None:
+    """Limits of directories, users and groups."""
+
+
+@app.command("set")
+def set_(
+    path: PathArgument = None,
+    size: Annotated[
+        str | None, typer.Option("--size", metavar="SIZE", help="The most bytes, such as 10TiB; none: no limit.")
+    ] = None,
+    files: Annotated[
+        str | None, typer.Option(metavar="COUNT", help="The most files and directories, such as 50M; or none.")
+    ] = None,
+    soft_size: Annotated[
+        str | None,
+        typer.Option("--soft-size", "--soft", metavar="SIZE", help="As --size, but may be exceeded for a while."),
+    ] = None,
+    soft_files: Annotated[
+        str | None, typer.Option(metavar="COUNT", help="As --files, but may be exceeded for a while.")
+    ] = None,
+    grace: Annotated[
+        str | None,
+        typer.Option(metavar="TIME", help="How long a soft limit may be exceeded, such as 12h. At first 7d."),
+    ] = None,
+    user: UserOption = None,
+    group: GroupOption = None,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Set limits. Those that are not named stay as they are. Beyond a limit, programs get EDQUOT."""
+    from msgspec.structs import replace
+
+    from shoalfs.mds.messages import LIMIT_MAX, Limits
+
+    chosen = choose(path, user, group)
+    given = {"--size": size, "--files": files, "--soft-size": soft_size, "--soft-files": soft_files, "--grace": grace}
+    fields = amounts.changes(given, LIMIT_MAX)
+
+    async def change(quotas: "QuotaClient") -> "AccountStatus":
+        before = await quotas.get(chosen.which)
+        await quotas.set(before.account, replace(before.quota.limits if before.quota else Limits(), **fields))
+        return await quotas.get(before.account)
+
+    row = as_json(chosen.name, _ask("set", locate(mds, config, state, chosen.mount), chosen, change), time.time_ns())
+    say(f"{chosen.name}: {readable.size(row['used_bytes'])} and {row['used_files']} files in use: {row['state']}")
+
+
+@app.command()
+def get(
+    path: PathArgument = None,
+    user: UserOption = None,
+    group: GroupOption = None,
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Show the usage of a directory, user or group, and its limits if it has any."""
+    chosen = choose(path, user, group)
+    status = _ask("get", locate(mds, config, state, chosen.mount), chosen, lambda quotas: quotas.get(chosen.which))
+    row = as_json(path or user or group or "", status, time.time_ns())
+    if output is Format.JSON:
+        print_json(row)
+    else:
+        print_rows(output, [row], _TITLES)
+
+
+@app.command("list")
+def list_(
+    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
+) -> None:
+    """List all quotas with their usage. Paths are from the root of the filesystem."""
+    print_rows(output, call(locate(mds, config, state), fetch), _TITLES)
+
+
+@app.command()
+def remove(
+    path: PathArgument = None,
+    user: UserOption = None,
+    group: GroupOption = None,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Remove all limits of a directory, user or group. Those of directories above it still hold."""
+    chosen = choose(path, user, group)
+    _ask("remove", locate(mds, config, state, chosen.mount), chosen, lambda quotas: quotas.remove(chosen.which))
+    say(f"{chosen.name} has no quota")
+
+
+def _ask(command: str, reach: Reach, chosen: Chosen, work: "Callable[[QuotaClient], Awaitable[T]]") -> T:
+    """Raises UserError if the metadata service refuses it, and transport errors."""
+    from shoalfs.mds.client.quotas import QuotaClient
+
+    async def asked(operator: Operator) -> T:
+        try:
+            return await work(QuotaClient(operator.leader))
+        except PosixError as error:
+            remedy = "see `shoal quota --help`" if error.errno == errno.EINVAL else "name a directory in shoalfs"
+            raise UserError(f"quota {command}: {chosen.name}: {error}: {remedy}") from error
+
+    return call(reach, asked)
+
+
+async def fetch(operator: Operator) -> list[dict[str, Any]]:
+    """All quotas, by kind and name."""
+    from shoalfs.mds.client.quotas import QuotaClient
+
+    names, rows = Names(operator), []
+    async for status in QuotaClient(operator.leader).all():
+        try:
+            rows.append((status.account.kind, as_json(await names.of(status.account), status, time.time_ns())))
+        except PosixError as error:
+            if error.errno != errno.ESTALE:  # otherwise the directory was removed meanwhile, and its quota with it
+                raise
+    return [row for _, row in sorted(rows, key=lambda one: (one[0], one[1]["name"]))]
+
+
+def as_json(name: str, status: "AccountStatus", now_ns: int) -> dict[str, Any]:
+    """``used_files`` includes directories, as the limits do. Keys are only ever added."""
+    from shoalfs.mds.messages import Limits
+
+    quota, usage = status.quota, status.usage
+    limits = Limits() if quota is None else quota.limits
+    overs = [] if quota is None else [ns for ns in (quota.size_over_ns, quota.files_over_ns) if ns is not None]
+    ends_ns = min(overs) + limits.grace_ms * 1_000_000 if overs else None
+    pairs = ((usage.size_bytes, limits.size_bytes), (usage.inodes, limits.files))
+    if any(limit is not None and used >= limit for used, limit in pairs):
+        state = "full"
+    elif ends_ns is not None:
+        state = "grace" if now_ns < ends_ns else "expired"
+    else:
+        state = "unlimited" if quota is None else "ok"
+    return {
+        "kind": status.account.kind.name.lower(),
+        "name": name,
+        "id": status.account.id,
+        "used_bytes": usage.size_bytes,
+        "used_files": usage.inodes,
+        "limit_bytes": limits.size_bytes,
+        "limit_files": limits.files,
+        "soft_limit_bytes": limits.soft_size_bytes,
+        "soft_limit_files": limits.soft_files,
+        "grace_ms": None if quota is None else limits.grace_ms,
+        "grace_ends_ns": ends_ns,
+        "state": state,
+    }

@@ -1,0 +1,244 @@
+"""`shoal s3`: the S3 gateway, its access keys, and which buckets everybody may read."""
+
+import enum
+import os
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
+
+import typer
+
+from shoalfs.base.errors import UserError
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.output import Format, OutputOption, print_json, print_rows, print_table
+from shoalfs.host.state_dir import StateDir
+from shoalfs.process import daemon
+from shoalfs.process.progress import say
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from shoalfs.client.client import AsyncClient
+    from shoalfs.s3.keys import AccessKey
+
+LISTEN: Final = "127.0.0.1:9000"
+_EXTRA: Final = ("httptools", "awscrt")  # what only the extra [s3] installs
+_COLUMNS: Final = {
+    "access_key_id": "access key",
+    "user": "user",
+    "bucket": "bucket",
+    "read_only": "read only",
+    "created": "created",
+}
+T = TypeVar("T")
+
+app = typer.Typer(help="The S3 gateway and its access keys.", rich_markup_mode=None)
+key_app = typer.Typer(help="Access keys of the S3 gateway.", rich_markup_mode=None)
+bucket_app = typer.Typer(help="Buckets of the S3 gateway.", rich_markup_mode=None)
+app.add_typer(key_app, name="key")
+app.add_typer(bucket_app, name="bucket")
+
+_SERVED: Final = (
+    "A directory in a mount or, if it is in none, its path in the cluster. Each directory in it is a bucket."
+)
+DirectoryArgument = Annotated[str, typer.Argument(metavar="DIR", help=_SERVED)]
+DirectoryOption = Annotated[str, typer.Option("--dir", metavar="DIR", help="The directory that the gateway serves.")]
+SecretOption = Annotated[
+    str | None,
+    typer.Option(
+        "--secret-file",
+        metavar="FILE",
+        help="The master key that secrets are worked out from: the same file for all gateways. Made if it is missing; "
+        "default: in the state directory.",
+    ),
+]
+
+
+class Switch(enum.StrEnum):
+    ON = "on"
+    OFF = "off"
+
+
+@app.callback()
+def group() -> None:
+    """The S3 gateway and its access keys."""
+
+
+@key_app.callback()
+def key_group() -> None:
+    """Access keys of the S3 gateway."""
+
+
+@bucket_app.callback()
+def bucket_group() -> None:
+    """Buckets of the S3 gateway."""
+
+
+@app.command()
+def serve(
+    context: typer.Context,
+    directory: DirectoryArgument = "/",
+    listen: Annotated[str, typer.Option(metavar="HOST:PORT", help="Where clients connect.")] = LISTEN,
+    domain: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME", help="Clients may also say BUCKET.NAME for the host; may be repeated."),
+    ] = None,
+    tls_cert: Annotated[
+        str | None, typer.Option(metavar="FILE", help="Certificate with its chain (PEM): serve HTTPS.")
+    ] = None,
+    tls_key: Annotated[str | None, typer.Option(metavar="FILE", help="Key of the certificate (PEM).")] = None,
+    secret_file: SecretOption = None,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Serve the directories in DIR as buckets by the S3 API, until interrupted."""
+    if (tls_cert is None) is not (tls_key is None):
+        raise UserError("--tls-cert and --tls-key belong together: give both")
+    try:
+        from shoalfs.mds.client.machine_upkeep import with_upkeep
+        from shoalfs.s3 import served, service
+        from shoalfs.s3.http.tls import ServerCertificate
+    except ModuleNotFoundError as error:
+        if error.name not in _EXTRA:
+            raise
+        raise UserError(
+            f"s3 serve: the Python package {error.name} is missing: pip install {' '.join(_EXTRA)}"
+        ) from error
+    service.parse_listen(listen)
+    certificate = None if tls_cert is None or tls_key is None else ServerCertificate(tls_cert, tls_key)
+    place = served.find(directory, mds, config, state)
+    run = partial(service.run, place, listen, _master_key(secret_file, state), tuple(domain or ()), certificate)
+    daemon.run(with_upkeep(run, place.machine()), context.obj)
+
+
+@key_app.command()
+def create(
+    user: Annotated[str, typer.Option(metavar="NAME", help="The key has the rights of this user: a name or a number.")],
+    bucket: Annotated[str, typer.Option(metavar="NAME", help="The only bucket that it may use.")] = "",
+    read_only: Annotated[bool, typer.Option("--read-only", help="It may change nothing.")] = False,
+    directory: DirectoryOption = "/",
+    secret_file: SecretOption = None,
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Make an access key and print its secret. It works at once."""
+    from shoalfs.s3 import accounts, addressing, keys
+
+    if bucket and not addressing.is_bucket_name(bucket):
+        raise UserError(f"--bucket {bucket}: no name of a bucket: expected letters, digits, dots, hyphens and _")
+    try:
+        accounts.look_up(user)
+    except KeyError as error:
+        raise UserError(
+            f"--user {user}: there is no such user on this machine: name another, or give a number"
+        ) from error
+    master = _master_key(secret_file, state)
+
+    async def make(files: "AsyncClient") -> "AccessKey":
+        return await keys.AccessKeys(files).create(user, bucket, read_only=read_only)
+
+    key = _call(make, directory, mds, config, state)
+    secret = keys.secret(master, key.id)
+    if output is Format.JSON:
+        print_json(as_json(key, secret))
+    else:
+        print_table(("access key", "secret"), [(key.id, secret)])
+
+
+@key_app.command("list")
+def list_(
+    directory: DirectoryOption = "/",
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """List the access keys, without their secrets."""
+    from shoalfs.s3 import keys
+
+    async def look(files: "AsyncClient") -> "list[AccessKey]":
+        return await keys.AccessKeys(files).list()
+
+    print_rows(output, [as_json(key) for key in _call(look, directory, mds, config, state)], _COLUMNS)
+
+
+@key_app.command()
+def revoke(
+    key_id: Annotated[str, typer.Argument(metavar="KEY", help="As `shoal s3 key list` shows it.")],
+    directory: DirectoryOption = "/",
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """End an access key, at once and on all gateways."""
+    from shoalfs.s3 import keys
+
+    async def end(files: "AsyncClient") -> None:
+        await keys.AccessKeys(files).revoke(key_id)
+
+    _call(end, directory, mds, config, state)
+    say(f"{key_id} is revoked")
+
+
+@bucket_app.command("allow-anonymous-read")
+def allow_anonymous_read(
+    bucket: Annotated[str, typer.Argument(metavar="BUCKET", help="Name of the bucket.")],
+    switch: Annotated[Switch, typer.Argument(metavar="on|off", help="Whether it is allowed.")],
+    directory: DirectoryOption = "/",
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Let clients without a key read and list, in one bucket, the files that every user may read."""
+    from shoalfs.s3 import addressing, keys
+
+    if not addressing.is_bucket_name(bucket):
+        raise UserError(f"{bucket}: no name of a bucket")
+
+    async def allow(files: "AsyncClient") -> None:
+        await keys.allow_anonymous(files, bucket, allow=switch is Switch.ON)
+
+    _call(allow, directory, mds, config, state)
+    say(f"{bucket}: reading without a key is {switch}")
+
+
+def _call(
+    work: "Callable[[AsyncClient], Awaitable[T]]",
+    directory: str,
+    mds: list[str] | None,
+    config: str | None,
+    state: str | None,
+) -> T:
+    """Run ``work`` with a client whose root is the served directory."""
+    import trio
+
+    from shoalfs.s3 import served
+
+    async def connected() -> T:
+        async with served.find(directory, mds, config, state).connect() as files:
+            return await work(files)
+
+    return trio.run(connected)
+
+
+def _master_key(path: str | None, state: str | None) -> bytes:
+    from shoalfs.s3.keys import master_key
+
+    if path is None:
+        path = StateDir(state).at("conf", "s3.key")
+        os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)
+    return master_key(path)
+
+
+def as_json(key: "AccessKey", secret: str = "") -> dict[str, Any]:
+    """Keys are only ever added."""
+    return {
+        "access_key_id": key.id,
+        **({"secret_access_key": secret} if secret else {}),
+        "user": key.user,
+        "bucket": key.bucket,
+        "read_only": key.read_only,
+        "created": key.created,
+    }

@@ -1,0 +1,93 @@
+"""`shoal scrub`: verifies every copy of every chunk now, and shows the progress."""
+
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+import typer
+
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.output import Format, OutputOption, print_rows
+from shoalfs.host.connection import call, locate
+from shoalfs.host.operator_calls import ask_status, mutate
+from shoalfs.process.progress import say
+
+if TYPE_CHECKING:
+    from shoalfs.mds.messages import MdsStatus, ScrubReport
+
+_COLUMNS: Final = {
+    "target": "target",
+    "node": "node",
+    "state": "state",
+    "chunks": "chunks",
+    "bytes": "read",
+    "done_percent": "done",
+    "bytes_per_s": "rate",
+    "eta_s": "time left",
+    "damaged": "damaged",
+    "finished_ns": "last finished",
+}
+
+app = typer.Typer(help="Verifying everything that is stored.", rich_markup_mode=None)
+
+
+@app.callback()
+def group() -> None:
+    """Verifying everything that is stored."""
+
+
+@app.command()
+def start(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
+    """Make every target verify all its chunks, from the beginning. Damaged ones are replaced by good copies."""
+    from shoalfs.mds.messages import NOW, Op, Upkeep
+
+    request = Upkeep(scrub_requested_ns=NOW)
+    call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
+    say("every target verifies what it holds: see `shoal scrub status`")
+
+
+@app.command()
+def status(
+    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
+) -> None:
+    """Show for each target how much it has verified and how long the rest will take, when it last finished, and how
+    many chunks were damaged."""
+    print_rows(output, describe(call(locate(mds, config, state), ask_status)), _COLUMNS)
+
+
+def describe(found: "MdsStatus") -> list[dict[str, Any]]:
+    """One row for each target that has sent a report. ``state``: "asked for" until the target begins the requested
+    pass, then "running" or "idle"."""
+    nodes = {target.id: target.node for target in found.map.targets}
+    held = {usage.target: usage.chunks for usage in found.usage}
+    asked_ns = found.upkeep.scrub_requested_ns or 0
+    rows = []
+    for scrub in found.scrubs:
+        report = scrub.report
+        waiting = report.requested_ns != asked_ns
+        rows.append(
+            {
+                "target": scrub.target,
+                "node": nodes[scrub.target],
+                "state": "asked for" if waiting else "running" if report.began_ns else "idle",
+                "chunks": report.chunks,
+                "bytes": report.bytes,
+                "damaged": report.damaged,
+                "began_ns": report.began_ns,
+                "finished_ns": report.finished_ns,
+                **_pace(report, held.get(scrub.target, 0)),
+            }
+        )
+    return rows
+
+
+def _pace(report: "ScrubReport", chunks: int) -> dict[str, int | None]:
+    """Of a pass that runs, through so many chunks, at its mean rate so far."""
+    passed_s = (time.time_ns() - report.began_ns) / 1e9
+    if not report.began_ns or not report.chunks or passed_s <= 0:
+        return dict.fromkeys(("done_percent", "bytes_per_s", "eta_s"))
+    share = report.chunks / max(chunks, report.chunks)
+    return {
+        "done_percent": int(100 * share),
+        "bytes_per_s": round(report.bytes / passed_s),
+        "eta_s": round(passed_s * (1 - share) / share),
+    }

@@ -1,0 +1,86 @@
+"""`shoal session list` and `shoal session evict`: list the clients, and evict one."""
+
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from shoalfs.base.errors import UserError
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.output import Format, OutputOption, print_rows
+from shoalfs.host.connection import Operator, call, locate
+from shoalfs.process.progress import say
+
+if TYPE_CHECKING:
+    from shoalfs.mds.messages import MdsStatus
+
+EVICT_MS: Final = 40_000  # the leader waits until the lease of a client that does not respond has expired: at most 20 s
+_COLUMNS: Final = {
+    "id": "session",
+    "client": "client",
+    "opens": "opens",
+    "leases": "leases",
+    "renewed_ms_ago": "last seen",
+}
+
+app = typer.Typer(help="The clients of the cluster.", rich_markup_mode=None)
+
+SessionArgument = Annotated[int, typer.Argument(metavar="ID", min=1, max=(1 << 63) - 1, help="Number of the session.")]
+
+
+@app.callback()
+def group() -> None:
+    """The clients of the cluster."""
+
+
+@app.command("list")
+def list_(
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """List the clients: how many files each has open, how many leases it holds, when it last renewed its session."""
+
+    async def ask(operator: Operator) -> "MdsStatus":
+        from shoalfs.mds.messages import STATUS, GetStatus
+
+        return (await operator.leader.call(STATUS, GetStatus())).body
+
+    print_rows(output, as_rows(call(locate(mds, config, state), ask)), _COLUMNS)
+
+
+@app.command()
+def evict(
+    session: SessionArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
+) -> None:
+    """Evict a client. Its uncommitted writes are lost, its open files return EIO, and its locks are released. A client
+    that responds drops its caches at once; otherwise the command waits until its lease expires, at most 20 s."""
+
+    async def ask(operator: Operator) -> None:
+        from shoalfs.base.ids import SessionId
+        from shoalfs.mds.client.leader_finder import LeaderFinder
+        from shoalfs.mds.messages import EVICT, STATUS, EvictSession, GetStatus
+
+        known = (await operator.leader.call(STATUS, GetStatus())).body.sessions  # fails fast if there is no leader
+        if all(told.session != session for told in known):
+            raise UserError(f"session {session}: there is none: see `shoal session list`")
+        leader = LeaderFinder(operator.network, reach.mds, EVICT_MS)
+        await leader.call(EVICT, EvictSession(SessionId(session)), EVICT_MS)
+
+    reach = locate(mds, config, state)
+    call(reach, ask)
+    say(f"session {session} is ended")
+
+
+def as_rows(found: "MdsStatus") -> list[dict[str, Any]]:
+    """Keys are only ever added."""
+    return [
+        {
+            "id": s.session,
+            "client": s.client,
+            "opens": s.opens,
+            "renewed_ms_ago": s.renewed_ms_ago,
+            "leases": s.leases,
+        }
+        for s in found.sessions
+    ]

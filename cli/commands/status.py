@@ -1,0 +1,334 @@
+"""`shoal status`: shows the cluster on one screen, and its health in one word."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import typer
+
+from shoalfs.base.limits import STORE_FULL_PERCENT
+from shoalfs.cli.commands.pool import describe as describe_pools
+from shoalfs.cli.commands.session import as_rows
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.output import Format, OutputOption, console, print_json, print_line, print_rows
+from shoalfs.cli.readable import duration, size
+from shoalfs.cli.reports import certificates, connections
+from shoalfs.cli.reports.diagnosis import full_pools, full_targets, is_missed, is_out, notes, stuck_groups, targets_away
+from shoalfs.cli.reports.risks import risks
+from shoalfs.host.connection import Operator, call, locate, own_name
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from shoalfs.base.ids import TargetId
+    from shoalfs.mds.messages import MdsStatus, Target, TargetUsage
+    from shoalfs.transport.wire.link_status import Links
+
+_ASK_MS: Final = 2_000  # a member that does not respond by then counts as down
+
+
+@dataclass(frozen=True)
+class Health:
+    """``word`` is "healthy", "degraded" (everything can be read and written, but with less reserve) or "broken"."""
+
+    word: str
+    reasons: tuple[str, ...]
+
+    def with_reasons(self, more: "Sequence[str]") -> "Health":
+        """With more reasons, the health is at best degraded."""
+        if not more:
+            return self
+        return Health("degraded" if self.word == "healthy" else self.word, (*self.reasons, *more))
+
+
+def status(
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Show the health of the cluster. Exit code 1 if it is degraded or broken. If everything works, it is 0, and the
+    cluster is healthy; or at risk, if one more failure could lose or stop something. In JSON that is "healthy" with
+    `risks`."""
+    reach = locate(mds, config, state)
+    found, members, told = call(reach, _ask_all)
+    refused, ending = certificates.look_at_all(reach, found)
+    health = assess(found, members).with_reasons(refused)
+    if output is Format.JSON:
+        print_json(as_json(found, members, health, told, ending))
+    else:
+        _print(found, members, health, told, ending)
+    if health.word != "healthy":
+        raise typer.Exit(1)
+
+
+async def _ask_all(operator: Operator) -> "tuple[MdsStatus, dict[int, bool], dict[connections.Server, Links]]":
+    found, members = await ask(operator)
+    return found, members, await connections.ask(operator, connections.servers(found, members))
+
+
+async def ask(operator: Operator) -> "tuple[MdsStatus, dict[int, bool]]":
+    """The leader's status, and which members respond. Raises ShoalError if there is no leader."""
+    import trio
+
+    from shoalfs.mds.messages import STATUS, GetStatus
+
+    found = (await operator.leader.call(STATUS, GetStatus())).body
+    up: dict[int, bool] = {}
+    async with trio.open_nursery() as nursery:
+        for node, address in found.raft.members:
+            if node != found.raft.leader:
+                nursery.start_soon(partial(_probe, operator, node, address, up))
+    up[found.raft.leader] = True
+    return found, up
+
+
+async def _probe(operator: Operator, node: int, address: str, up: dict[int, bool]) -> None:
+    """Whether a member is up: one that is not the leader rejects the request, which shows that it is."""
+    from shoalfs.base.errors import NotLeader, ShoalError
+    from shoalfs.mds.messages import STATUS, GetStatus
+
+    try:
+        await operator.network.call(address, STATUS, GetStatus(), timeout_ms=_ASK_MS)
+        up[node] = True
+    except NotLeader:
+        up[node] = True
+    except ShoalError:
+        up[node] = False
+
+
+def assess(found: "MdsStatus", members: Mapping[int, bool]) -> Health:
+    """What is wrong, worst first. A group is broken if its chunks cannot be read: none of its targets is up, or too few
+    are in an erasure-coded pool."""
+    from shoalfs.mds.client.availability import unreadable_groups
+
+    broken = unreadable_groups(found.map)
+    reasons: list[str] = []
+    if broken:
+        reasons.append(
+            f"{len(broken)} of {len(found.map.groups)} placement groups have too few targets that are up to be read: "
+            "start the chunkservers that are down"
+        )
+    if not found.map.targets:
+        reasons.append("no chunkserver has registered: only small files can be written")
+    spare = sum(members.values()) - (len(members) // 2 + 1)
+    last = "" if spare > 0 else ": the group cannot lose another"
+    reasons += [f"mds {node} does not answer: start it{last}" for node, up in sorted(members.items()) if not up]
+    reasons += targets_away(found)
+    if found.repair.lost_chunks:
+        reasons.append(
+            f"{found.repair.lost_chunks} chunks have no good copy within reach: start the servers that are down; "
+            "`shoal fsck` names the files"
+        )
+    missing = found.repair.missing_chunks - found.repair.moving_chunks
+    if missing:
+        last = f", {found.repair.last_copies} of them from the last good one" if found.repair.last_copies else ""
+        reasons.append(f"{missing} copies of chunks are missing and being made{last}")
+    reasons += full_targets(found)
+    reasons += stuck_groups(found)
+    reasons += full_pools(found)
+    reasons += full_metadata(found)
+    if found.upkeep.deletions_held:
+        reasons.append(f"deletion of chunks is held: {found.upkeep.held_reason}: see `shoal gc status`")
+    if not reasons:
+        return Health("healthy", ())
+    return Health("broken" if broken or not found.map.targets else "degraded", tuple(reasons))
+
+
+def as_json(
+    found: "MdsStatus",
+    members: Mapping[int, bool],
+    health: Health,
+    told: "Mapping[connections.Server, Links]",
+    more_notes: "Sequence[str]" = (),
+) -> dict[str, Any]:
+    """Everything that the screen shows, with exact values. Keys are only ever added."""
+    usage = {entry.target: entry for entry in found.usage}
+    present = [target for target in found.map.targets if not is_out(target)]
+    return {
+        "health": health.word,
+        "reasons": list(health.reasons),
+        "risks": risks(found),
+        "notes": [*notes(found), *more_notes],
+        "cluster_id": found.map.cluster_id.hex(),
+        "leader": found.raft.leader,
+        "leader_address": found.raft.leader_address,
+        "term": found.raft.term,
+        "applied_index": found.raft.applied_index,
+        "map_epoch": found.map.epoch,
+        "members": [
+            {"node": node, "address": address, "up": members.get(node, False)} for node, address in found.raft.members
+        ],
+        "pools": [row | {"replicas": row["data"] + row["parity"]} for row in describe_pools(found)],
+        "targets": [_target(target, usage.get(target.id)) for target in found.map.targets],
+        "groups": len(found.map.groups),
+        "sessions": as_rows(found),
+        "inodes": found.inodes,
+        "inline_files": found.inline_files,
+        "inline_bytes": found.inline_bytes,
+        "orphans": found.orphans,
+        "garbage_chunks": found.garbage_chunks,
+        "trashed": found.trashed,
+        "trashed_bytes": found.trashed_bytes,
+        "deletions_held": bool(found.upkeep.deletions_held),
+        "repair": msgspec.structs.asdict(found.repair),
+        "capacity_bytes": sum(target.capacity_bytes for target in present),
+        "used_bytes": sum(usage[target.id].used_bytes for target in present if target.id in usage),
+        "counters": dict(sorted(found.counters.items())),
+        "links": connections.as_rows(told, own_name()),
+        "links_left_out": connections.left_out(told),
+        "metadata": msgspec.structs.asdict(found.store),
+        "tiers": _tiers(present, usage),
+    }
+
+
+_MEMBERS: Final = {"node": "mds", "state": "state", "address": "address"}
+_POOLS: Final = {
+    "id": "pool",
+    "name": "name",
+    "redundancy": "redundancy",
+    "min_ack": "min ack",
+    "media": "class",
+    "used_bytes": "used",
+    "capacity_bytes": "capacity",
+    "cost": "cost",
+    "reads_per_s": "reads/s",
+    "writes_per_s": "writes/s",
+}
+_TARGETS: Final = {
+    "id": "target",
+    "node": "node",
+    "state": "state",
+    "used_bytes": "used",
+    "capacity_bytes": "capacity",
+    "chunks": "chunks",
+    "seen_ms_ago": "last seen",
+    "address": "address",
+}
+_SESSIONS: Final = {
+    "id": "session",
+    "client": "client",
+    "opens": "opens",
+    "leases": "leases",
+    "renewed_ms_ago": "last seen",
+}
+
+
+def _print(
+    found: "MdsStatus",
+    members: Mapping[int, bool],
+    health: Health,
+    told: "Mapping[connections.Server, Links]",
+    more_notes: "Sequence[str]",
+) -> None:
+    exact = as_json(found, members, health, told, more_notes)
+    word = "at risk" if health.word == "healthy" and exact["risks"] else health.word
+    colour = {"healthy": "green", "at risk": "yellow", "degraded": "yellow", "broken": "red"}[word]
+    console().print(f"[bold {colour}]{word}[/]  cluster {exact['cluster_id']}  map epoch {exact['map_epoch']}")
+    for line in dict.fromkeys((*health.reasons, *exact["risks"], *exact["notes"])):
+        print_line(f"  {line}")
+    print_line(
+        f"namespace  {found.inodes} inodes, {found.inline_files} files inline ({size(found.inline_bytes)}), "
+        f"{found.orphans} orphans, {found.garbage_chunks} chunks of garbage, "
+        f"{found.trashed} removed files kept{_in_all(found.trashed_bytes)}"
+    )
+    for number, tier in enumerate(exact["tiers"]):
+        kind = f", {tier['media']}" if len(exact["tiers"]) > 1 else ""
+        used = f"{size(tier['used_bytes'])} of {size(tier['capacity_bytes'])} used"
+        print_line(f"{'' if number else 'storage':<10} {used}{kind}")
+    print_line(f"metadata   {metadata(found)}")
+    print_line(f"redundancy {redundancy(found)}")
+    print_line(f"links      {connections.summary(exact['links'], exact['links_left_out'])}")
+    print_line()
+    members_shown = [member | {"state": _role(member, found.raft.leader)} for member in exact["members"]]
+    for rows, titles in (
+        (members_shown, _MEMBERS),
+        (exact["pools"], _POOLS),
+        (exact["targets"], _TARGETS),
+        (exact["sessions"], _SESSIONS),
+    ):
+        print_line()
+        print_rows(Format.TABLE, rows, titles)
+    connections.show(exact["links"])
+
+
+def _target(target: "Target", seen: "TargetUsage | None") -> dict[str, Any]:
+    """``seen``: what it reported last."""
+    return {
+        "id": target.id,
+        "node": target.node,
+        "address": target.address,
+        "state": target.state.name.lower(),
+        "epoch": target.epoch,
+        "capacity_bytes": target.capacity_bytes,
+        "used_bytes": None if seen is None else seen.used_bytes,
+        "chunks": None if seen is None else seen.chunks,
+        "seen_ms_ago": None if seen is None else seen.seen_ms_ago,
+        "failed": "" if seen is None else seen.failed,
+    }
+
+
+def _tiers(targets: "Iterable[Target]", usage: "Mapping[TargetId, TargetUsage]") -> list[dict[str, Any]]:
+    """The room on targets of each class."""
+    found: dict[str, dict[str, Any]] = {}
+    for target in targets:
+        row = found.setdefault(target.media or "disk", {"targets": 0, "used_bytes": 0, "capacity_bytes": 0})
+        row["targets"] += 1
+        row["capacity_bytes"] += target.capacity_bytes
+        row["used_bytes"] += usage[target.id].used_bytes if target.id in usage else 0
+    return [{"media": media, **row} for media, row in found.items()]
+
+
+def metadata(found: "MdsStatus") -> str:
+    """How full the metadata store is, in one line."""
+    store = found.store
+    percent = 100 * store.used_bytes // store.bytes_max if store.bytes_max else 0
+    free = size(store.disk_free_bytes)
+    return f"{size(store.used_bytes)} of {size(store.bytes_max)} used ({percent} %), {free} free on the leader's disk"
+
+
+def full_metadata(found: "MdsStatus") -> list[str]:
+    """Reports that nothing new can be stored."""
+    if not found.store.is_full:
+        return []
+    if found.store.used_bytes * 100 < found.store.bytes_max * STORE_FULL_PERCENT:
+        free = size(found.store.disk_free_bytes)
+        return [f"nothing new can be stored: the disk of mds {found.raft.leader} has {free} free: make room on it"]
+    what = "the metadata store is full, nothing new can be stored"
+    return [f"{what}: remove files, or raise mds.store_bytes_max on all metadata nodes, which need the disks for it"]
+
+
+def redundancy(found: "MdsStatus") -> str:
+    """What is being copied and how long that will take, in one line."""
+    repair = found.repair
+    away = sum(is_missed(target, found.map) for target in found.map.targets)
+    parts = [f"the copies on {away} targets that are down or out do not count"] if away else []
+    if not repair.missing_chunks and not repair.groups_moving and repair.checked_percent == 100:
+        return ", ".join(parts) or "all copies are there, as far as targets have reported"
+    parts.append(f"{repair.missing_chunks} copies to make ({size(repair.missing_bytes)})")
+    if repair.moving_chunks:
+        parts.append(f"{repair.moving_chunks} of them where groups move to")
+    if repair.groups_moving:
+        parts.append(f"{repair.groups_moving} groups moving")
+    if repair.uncompared_bytes:
+        parts.append(f"about {size(repair.uncompared_bytes)} more to follow")
+    if repair.missing_chunks or repair.uncompared_bytes:
+        left = "no estimate yet" if repair.eta_s is None else f"about {duration(1000 * repair.eta_s)} left"
+        parts.append(f"{size(repair.bytes_per_s)}/s, {left}")
+    if repair.checked_percent < 100:
+        parts.append(f"{repair.checked_percent} % of the targets compared, there may be more")
+    return ", ".join(parts)
+
+
+def _in_all(trashed_bytes: int | None) -> str:
+    if trashed_bytes is None:
+        return " (their size is being added up)"
+    return f" ({size(trashed_bytes)})" if trashed_bytes else ""
+
+
+def _role(member: Mapping[str, Any], leader: int) -> str:
+    if not member["up"]:
+        return "down"
+    return "leader" if member["node"] == leader else "follower"

@@ -1,0 +1,470 @@
+"""`shoal target`, `shoal node` and `shoal rebalance`: control which disks the cluster uses.
+
+Requests are checked where they are applied. A command for which data has to move returns at once, unless it has
+`--wait`; `shoal status` shows the progress. `shoal target add` sends its request to the chunkserver, because only that
+can access the directory.
+"""
+
+import os
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from shoalfs.base.errors import PeerUnreachable, UserError
+from shoalfs.base.limits import CHUNK_BYTES_MAX, TARGET_ID_MAX
+from shoalfs.cli.cluster.draining import wait_drained
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.output import Format, OutputOption, print_json, print_rows
+from shoalfs.cli.readable import size
+from shoalfs.cli.reports.diagnosis import stuck_groups
+from shoalfs.host.connection import Operator, Reach, call, locate
+from shoalfs.host.operator_calls import ask_status, mutate
+from shoalfs.host.state_dir import StateDir
+from shoalfs.process.config import ByteSize
+from shoalfs.process.progress import say
+
+if TYPE_CHECKING:
+    from shoalfs.mds.messages import MdsStatus, Target
+
+TARGET_SIZE_BYTES_MAX: Final = 1 << 60  # the largest size that an operator may set: 1 EiB; the wire has 64 bits for it
+
+target_app = typer.Typer(help="The disks that chunks are on.", rich_markup_mode=None)
+node_app = typer.Typer(help="The chunkservers.", rich_markup_mode=None)
+rebalance_app = typer.Typer(help="Rebalancing: moving data from full targets to empty ones.", rich_markup_mode=None)
+
+TargetArgument = Annotated[
+    int,
+    typer.Argument(metavar="TARGET", min=1, max=TARGET_ID_MAX, help="Number of the target, from `shoal target list`."),
+]
+NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="Name of the chunkserver, from `shoal node list`.")]
+WaitOption = Annotated[bool, typer.Option("--wait", help="Show the progress, and return when all data has moved.")]
+
+
+@target_app.callback()
+def target_group() -> None:
+    """The disks that chunks are on."""
+
+
+@node_app.callback()
+def node_group() -> None:
+    """The chunkservers."""
+
+
+@rebalance_app.callback()
+def rebalance_group() -> None:
+    """Rebalancing: moving data from full targets to empty ones."""
+
+
+# --- targets --------------------------------------------------------------------------------------------------------
+
+
+@target_app.command("list")
+def list_targets(
+    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
+) -> None:
+    """List the targets: state, placement groups, groups that are still moving away, and how full each is."""
+    rows = describe(call(locate(mds, config, state), ask_status))
+    if output is Format.TABLE:
+        rows = [{**row, "state": f"{row['state']}, draining"} if row["draining_when_back"] else row for row in rows]
+    print_rows(output, rows, _COLUMNS)
+
+
+@target_app.command("add")
+def add_target(
+    node: Annotated[
+        str | None,
+        typer.Argument(metavar="NODE", help="From `shoal node list`. With --object, default: all that are up."),
+    ] = None,
+    directory: Annotated[
+        str | None,
+        typer.Argument(metavar="DIR", help="An empty directory on that machine, best on a disk of its own."),
+    ] = None,
+    limit: Annotated[
+        str | None,
+        typer.Option("--size", metavar="SIZE", help="How much to store in it; default: as much as its disk holds."),
+    ] = None,
+    url: Annotated[
+        str,
+        typer.Option(
+            "--object",
+            metavar="URL",
+            help="Store in an object store: s3://BUCKET/PREFIX, gs://, az://, file:///DIR. DIR keeps the index then, "
+            "and may be left out.",
+        ),
+    ] = "",
+    endpoint: Annotated[
+        str, typer.Option(metavar="URL", help="Of an object store that is not its provider's own.")
+    ] = "",
+    region: Annotated[str, typer.Option(metavar="REGION", help="Of the bucket.")] = "",
+    credentials_file: Annotated[
+        str,
+        typer.Option(metavar="FILE", help="With the credentials, on that machine; default: those of its environment."),
+    ] = "",
+    compression: Annotated[str, typer.Option(metavar="zstd", help="Compress objects, where that pays.")] = "",
+    pool: Annotated[str, typer.Option(metavar="NAME", help="A pool of the class object; made if it is missing.")] = "",
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Add a directory, or an object store, to a running chunkserver. It keeps it after a restart."""
+    from shoalfs.chunkserver.client.messages import AddTarget
+    from shoalfs.cli.cluster.new_targets import add
+
+    if not directory and not url:
+        raise UserError("name a NODE and a DIR, or an object store with --object")
+    for path in filter(None, (directory, credentials_file)):
+        if not os.path.isabs(path):
+            raise UserError(
+                f"{path}: expected an absolute path, as it is on the machine of {node or 'the chunkserver'}"
+            )
+    size_bytes = None if limit is None else _bytes(limit)
+    if url:
+        request = AddTarget("", size_bytes, url, directory or "", endpoint, region, credentials_file, compression)
+    elif endpoint or region or credentials_file or compression or pool:
+        raise UserError("--endpoint, --region, --credentials-file, --compression and --pool are for --object")
+    else:
+        request = AddTarget(directory or "", size_bytes)
+    reach = locate(mds, config, state)
+    local = None if mds or config or reach.machine else StateDir(state)
+    call(reach, partial(add, request, node, pool, local))
+
+
+def _bytes(text: str) -> int:
+    try:
+        size_bytes = int(ByteSize.parse(text))
+    except ValueError as error:
+        raise UserError(f"--size: {error}") from error
+    if not CHUNK_BYTES_MAX <= size_bytes <= TARGET_SIZE_BYTES_MAX:
+        raise UserError(f"--size: {text}: expected {size(CHUNK_BYTES_MAX)} (one of the largest chunks) or more")
+    return size_bytes
+
+
+@target_app.command("set")
+def set_target(
+    target: TargetArgument,
+    media: Annotated[
+        str,
+        typer.Option(metavar="CLASS", help='nvme, ssd, hdd or object; "auto": what its chunkserver finds.'),
+    ],
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Set the class of a target. Pools of another class move their data elsewhere."""
+    from shoalfs.base.ids import TargetId
+    from shoalfs.mds.messages import Op, SetTarget
+
+    request = SetTarget(TargetId(target), "" if media == "auto" else media)
+    call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_TARGET, request))
+    found = "found by its chunkserver, at its next start" if media == "auto" else media
+    say(f"the class of target {target} is {found}")
+
+
+@target_app.command("drain")
+def drain_target(
+    target: TargetArgument,
+    wait: WaitOption = False,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Drain a target: move all its data to other targets. It serves reads until then and accepts no new data."""
+    reach = locate(mds, config, state)
+    _follow_draining(reach, _change(reach, lambda t: t.id == target, f"target {target}", "DRAINING"), wait=wait)
+
+
+@target_app.command("resume")
+def resume_target(
+    target: TargetArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
+) -> None:
+    """Return a draining or out target to service. Chunks that it has missed are copied to it."""
+    _change(locate(mds, config, state), lambda t: t.id == target, f"target {target}", "SYNCING")
+    say(f"target {target} takes data again")
+
+
+@target_app.command("remove")
+def remove_target(
+    target: TargetArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
+) -> None:
+    """Remove a target that was drained or is out. Refused while a placement group needs it."""
+    from shoalfs.base.ids import TargetId
+    from shoalfs.mds.messages import Op, RemoveTarget
+
+    request = RemoveTarget(TargetId(target))
+    call(locate(mds, config, state), lambda operator: mutate(operator, Op.REMOVE_TARGET, request))
+    say(f"target {target} was removed")
+
+
+# --- nodes ----------------------------------------------------------------------------------------------------------
+
+
+@node_app.command("list")
+def list_nodes(
+    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
+) -> None:
+    """List the chunkservers: rack, and the sums over their targets."""
+    print_rows(output, by_node(describe(call(locate(mds, config, state), ask_status))), _NODE_COLUMNS)
+
+
+@node_app.command("counters")
+def show_counters(
+    node: NodeArgument,
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Show what a chunkserver has counted since its start, such as requests to an object store and their bytes."""
+    counted = call(locate(mds, config, state), partial(_counters, node))
+    print_rows(output, as_rows(counted), {"counter": "counter", "count": "count"})
+
+
+def as_rows(counted: Mapping[str, int]) -> list[dict[str, Any]]:
+    return [{"counter": name, "count": count} for name, count in sorted(counted.items())]
+
+
+async def _counters(node: str, operator: Operator) -> dict[str, int]:
+    from shoalfs.chunkserver.client.chunk_client import ChunkClient
+    from shoalfs.cli.cluster.new_targets import address_of
+
+    address = address_of((await ask_status(operator)).map, node)
+    try:
+        return (await ChunkClient(operator.network).status(address)).counters
+    except PeerUnreachable as error:
+        raise UserError(f"node {node}: its chunkserver does not answer: start it first ({error})") from error
+
+
+@node_app.command("drain")
+def drain_node(
+    node: NodeArgument,
+    wait: WaitOption = False,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Drain all targets of a chunkserver."""
+    reach = locate(mds, config, state)
+    _follow_draining(reach, _change(reach, lambda t: t.node == node, f"node {node}", "DRAINING"), wait=wait)
+
+
+@node_app.command("resume")
+def resume_node(
+    node: NodeArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
+) -> None:
+    """Return all targets of a chunkserver to service."""
+    _change(locate(mds, config, state), lambda t: t.node == node, f"node {node}", "SYNCING")
+    say(f"node {node} takes data again")
+
+
+@node_app.command("remove")
+def remove_node(
+    node: NodeArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
+) -> None:
+    """Remove all targets of a chunkserver. Refused while a placement group needs one of them."""
+
+    async def remove(operator: Operator) -> None:
+        from shoalfs.mds.messages import Op, RemoveTarget
+
+        map_ = (await ask_status(operator)).map
+        chosen = _chosen(map_.targets, lambda t: t.node == node, f"node {node}")
+        for target in chosen:  # all or none; each is checked again where it is applied
+            held = sum(target.id in group.holders for group in map_.groups)
+            if held:
+                text = f"still holds {held} placement groups: `shoal node drain {node}`, and wait until they have moved"
+                raise UserError(f"node {node}: target {target.id} {text}")
+        for target in chosen:
+            await mutate(operator, Op.REMOVE_TARGET, RemoveTarget(target.id))
+
+    call(locate(mds, config, state), remove)
+    say(f"node {node} was removed")
+
+
+# --- rebalance ------------------------------------------------------------------------------------------------------
+
+
+@rebalance_app.command("start")
+def start(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
+    """Resume rebalancing after `pause`. It is on unless it was paused."""
+    _pause(locate(mds, config, state), paused=False)
+    say("data is moved while targets are unevenly full")
+
+
+@rebalance_app.command("pause")
+def pause(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
+    """Pause rebalancing. Missing copies are still made, and draining continues."""
+    _pause(locate(mds, config, state), paused=True)
+    say("no data is moved to even out targets")
+
+
+@rebalance_app.command("status")
+def rebalance_status(
+    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
+) -> None:
+    """Show how many placement groups move, how long they will take, and how full the fullest and the emptiest target
+    are. More groups follow until these two are about even."""
+    said = balance(call(locate(mds, config, state), ask_status))
+    if output is Format.JSON:
+        print_json(said)
+    else:
+        print_rows(output, [said], _REBALANCE_COLUMNS)
+
+
+def balance(found: "MdsStatus") -> dict[str, Any]:
+    """The values that `shoal rebalance status` shows."""
+    fills = [row["fill_percent"] for row in describe(found) if row["state"] == "up" and row["fill_percent"] is not None]
+    return {
+        "paused": bool(found.upkeep.rebalance_paused),
+        "groups_moving": found.repair.groups_moving,
+        "fullest_percent": max(fills, default=None),
+        "emptiest_percent": min(fills, default=None),
+        "left_bytes": found.repair.missing_bytes + found.repair.uncompared_bytes,
+        "bytes_per_s": found.repair.bytes_per_s,
+        "eta_s": found.repair.eta_s,
+    }
+
+
+def _pause(reach: Reach, *, paused: bool) -> None:
+    from shoalfs.mds.messages import Op, Upkeep
+
+    call(reach, lambda operator: mutate(operator, Op.SET_UPKEEP, Upkeep(rebalance_paused=paused)))
+
+
+# --- what they share ------------------------------------------------------------------------------------------------
+
+_COLUMNS: Final = {
+    "id": "target",
+    "node": "node",
+    "rack": "rack",
+    "media": "class",
+    "state": "state",
+    "groups": "groups",
+    "leaving": "leaving",
+    "used_bytes": "used",
+    "capacity_bytes": "capacity",
+    "fill_percent": "fill",
+    "chunks": "chunks",
+    "address": "address",
+    "failed": "failed",
+}
+_REBALANCE_COLUMNS: Final = {
+    "paused": "paused",
+    "groups_moving": "groups moving",
+    "left_bytes": "to copy",
+    "bytes_per_s": "rate",
+    "eta_s": "time left",
+    "fullest_percent": "fullest",
+    "emptiest_percent": "emptiest",
+}
+_NODE_COLUMNS: Final = {
+    "node": "node",
+    "rack": "rack",
+    "states": "targets",
+    "groups": "groups",
+    "leaving": "leaving",
+    "used_bytes": "used",
+    "capacity_bytes": "capacity",
+    "chunks": "chunks",
+}
+
+
+def describe(found: "MdsStatus") -> list[dict[str, Any]]:
+    """One row for each target. ``groups``: those of which it is a member; ``leaving``: those that are moving away and
+    still need its data."""
+    member = Counter(target for group in found.map.groups for target in group.targets)
+    leaving = Counter(target for group in found.map.groups for target in group.leaving)
+    usage = {entry.target: entry for entry in found.usage}
+    rows = []
+    for target in found.map.targets:
+        seen = usage.get(target.id)
+        rows.append(
+            {
+                "id": target.id,
+                "node": target.node,
+                "rack": target.rack,
+                "media": target.media,
+                "state": target.state.name.lower(),
+                "draining_when_back": target.draining,
+                "groups": member[target.id],
+                "leaving": leaving[target.id],
+                "used_bytes": None if seen is None else seen.used_bytes,
+                "capacity_bytes": target.capacity_bytes,
+                "fill_percent": None if seen is None else _percent(seen.used_bytes, seen.capacity_bytes),
+                "chunks": None if seen is None else seen.chunks,
+                "address": target.address,
+                "failed": "" if seen is None else seen.failed,
+            }
+        )
+    return rows
+
+
+def _percent(used_bytes: int, capacity_bytes: int) -> float | None:
+    return round(100 * used_bytes / capacity_bytes, 1) if capacity_bytes else None
+
+
+def by_node(targets: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
+    """One row for each node, with the sums over its targets; ``states``: the number of targets in each state."""
+    nodes: dict[str, list[dict[str, Any]]] = {}
+    for row in targets:
+        nodes.setdefault(row["node"], []).append(row)
+    added = ("groups", "leaving", "used_bytes", "capacity_bytes", "chunks")
+    return [
+        {
+            "node": node,
+            "rack": rows[-1]["rack"],
+            "states": dict(sorted(Counter(row["state"] for row in rows).items())),
+            **{name: sum(row[name] or 0 for row in rows) for name in added},
+        }
+        for node, rows in sorted(nodes.items())
+    ]
+
+
+def _follow_draining(reach: Reach, targets: "Sequence[Target]", *, wait: bool) -> None:
+    numbers = ", ".join(str(target.id) for target in targets)
+    if not wait:
+        say(f"draining target {numbers}: done when `shoal target list` shows 0 groups and 0 leaving; then remove it")
+    found = call(reach, ask_status)
+    chosen = {target.id for target in targets}
+    for target in found.map.targets:
+        if target.id in chosen and target.draining:
+            say(f"target {target.id} is down: what it has is copied from others as far as they have it, else start it")
+    if wait:
+        call(reach, lambda operator: wait_drained(operator, chosen, f"target {numbers}"))
+        say(f"target {numbers} is empty, and can be removed")
+        return
+    for reason in stuck_groups(found, chosen):
+        say(reason)
+
+
+def _change(reach: Reach, wanted: Any, what: str, state: str) -> "Sequence[Target]":
+    """Set the state of the targets for which ``wanted`` holds, and return them. Raises UserError if there are none."""
+
+    async def change(operator: Operator) -> "Sequence[Target]":
+        from shoalfs.mds.messages import Op, SetTargetState, TargetState
+
+        new: TargetState = TargetState[state]
+        chosen = _chosen((await ask_status(operator)).map.targets, wanted, what)
+        refused: list[str] = []
+        for target in chosen:
+            in_use = new is TargetState.SYNCING and target.state is TargetState.UP
+            replaced = new is TargetState.DRAINING and target.state is TargetState.OUT
+            if in_use or replaced:
+                continue
+            try:
+                await mutate(operator, Op.SET_TARGET_STATE, SetTargetState(target.id, new))
+            except UserError as error:
+                refused.append(str(error))  # the other targets of a node are still changed
+        if refused:
+            raise UserError("; ".join(refused))
+        return chosen
+
+    return call(reach, change)
+
+
+def _chosen(targets: "Iterable[Target]", wanted: Any, what: str) -> "list[Target]":
+    chosen = [target for target in targets if wanted(target)]
+    if not chosen:
+        raise UserError(f"{what}: there is none in the cluster map: see `shoal target list`")
+    return chosen

@@ -1,0 +1,1 @@
+"""`shoal tier`, `shoal warmup` and `shoal pin`: moving data between pools."""

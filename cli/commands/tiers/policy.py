@@ -1,0 +1,249 @@
+"""`shoal tier policy` and `shoal tier run`: rules by which data moves on its own."""
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from shoalfs.base.errors import UserError
+from shoalfs.cli.commands.tiers.shared import RateOption, size_of, tell, with_cluster
+from shoalfs.cli.options import ConfigOption, StateOption
+from shoalfs.cli.output import Format, OutputOption, print_line, print_rows
+from shoalfs.cli.readable import duration
+from shoalfs.process.progress import say
+
+if TYPE_CHECKING:
+    from shoalfs.tiers.cluster import Located, Opened
+    from shoalfs.tiers.movement import Done
+    from shoalfs.tiers.policy import Policy
+    from shoalfs.tiers.runner import Runner
+    from shoalfs.tiers.throttle import Rates
+
+app = typer.Typer(help="Rules by which data moves on its own.", rich_markup_mode=None)
+
+PathArgument = Annotated[
+    str | None, typer.Argument(metavar="PATH", help="Any path in a mount of the cluster; else --config or --state.")
+]
+_POLICY_COLUMNS: Final = {
+    "path": "directory",
+    "pool": "to",
+    "after": "after",
+    "use": "without",
+    "size_bytes_min": "from",
+    "match": "match",
+    "keep_free_percent": "keep free",
+    "promote_reads": "back after reads",
+}
+
+
+@app.callback()
+def group() -> None:
+    """Rules by which data moves on its own."""
+
+
+# --- policies --------------------------------------------------------------------------------------------------------
+
+
+@app.command("set")
+def set_policy(
+    directory: Annotated[str, typer.Argument(metavar="DIR", help="A directory in a mount.")],
+    to: Annotated[str, typer.Option("--to", metavar="POOL", help="Where unused files go.")],
+    after: Annotated[str, typer.Option(metavar="TIME", help="Unused for so long: 30d, 12h, 4w.")],
+    unread: Annotated[bool, typer.Option("--unread", help="Only reading counts as use.")] = False,
+    unwritten: Annotated[bool, typer.Option("--unwritten", help="Only writing counts as use.")] = False,
+    min_size: Annotated[str, typer.Option(metavar="SIZE", help="Smaller files stay.")] = "0",
+    match: Annotated[str, typer.Option(metavar="PATTERN", help="Only files with such a name: '*.tar'.")] = "",
+    keep_free: Annotated[
+        str, typer.Option(metavar="PERCENT", help="Move only while less of the pool is free, such as 20%.")
+    ] = "0",
+    promote: Annotated[
+        str, typer.Option(metavar="WHEN", help="When cold files come back: never, on-read, or 'after N reads'.")
+    ] = "never",
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Move files of a directory to another pool when they are not used any more. Replaces its earlier policy. The
+    nearest directory with a policy decides. `shoal tier run` carries policies out."""
+    from shoalfs.tiers.policy import Policy, percent, promotion_reads, seconds
+
+    if unread and unwritten:
+        raise UserError("tier policy set: --unread and --unwritten: give one of them, or none for both")
+    reads = promotion_reads(promote)
+    use = "read" if unread else "write" if unwritten else "any"
+    wanted = Policy(
+        ino=0,
+        path="",
+        pool=to,
+        after_s=seconds(after),
+        use=use,  # type: ignore[arg-type]
+        size_bytes_min=size_of(min_size),
+        match=match,
+        keep_free_percent=percent(keep_free),
+        promote=bool(reads),
+        promote_reads=reads or 1,
+    )
+    with_cluster([directory], config, state, partial(_set_policy, policy=wanted))
+    say(f"files in {directory} that are not used for {after} go to pool {to}: `shoal tier run` moves them")
+
+
+@app.command("list")
+def list_policies(
+    path: PathArgument = None,
+    output: OutputOption = Format.TABLE,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """List the policies of all directories."""
+    rows = [describe(policy) for policy in with_cluster(named(path), config, state, _policies)]
+    print_rows(output, rows, _POLICY_COLUMNS)
+
+
+@app.command("remove")
+def remove_policy(
+    directory: Annotated[str, typer.Argument(metavar="DIR", help="A directory with a policy.")],
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Remove the policy of a directory. Files stay where they are."""
+    with_cluster([directory], config, state, _remove_policy)
+
+
+@app.command("test")
+def try_policy(
+    directory: Annotated[str, typer.Argument(metavar="DIR", help="A directory with a policy.")],
+    lists: Annotated[bool, typer.Option("--list", help="Also print the files, from the cluster's root.")] = False,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Say what the policy of a directory would move now, and what that data costs before and after."""
+    with_cluster([directory], config, state, partial(_test_policy, lists=lists))
+
+
+def run(
+    context: typer.Context,
+    path: PathArgument = None,
+    every: Annotated[str, typer.Option(metavar="TIME", help="How often to look for unused files.")] = "1h",
+    once: Annotated[bool, typer.Option("--once", help="Carry out all policies once, and end.")] = False,
+    rate: RateOption = "64MiB",
+    busy_rate: Annotated[
+        str | None,
+        typer.Option(metavar="SIZE", help="The same while programs read; default: an eighth of --rate, or less."),
+    ] = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Carry out the policies, in the foreground, until SIGTERM. One such process is enough for a cluster."""
+    from shoalfs.process import daemon
+    from shoalfs.tiers.policy import seconds
+    from shoalfs.tiers.throttle import Rates
+
+    every_s, bytes_per_s = seconds(every), size_of(rate)
+    rates = Rates.giving_way(bytes_per_s) if busy_rate is None else Rates(bytes_per_s, size_of(busy_rate))
+    if once:
+        tell(with_cluster(named(path), config, state, partial(_run_once, rates=rates)), "moved")
+    else:
+        from shoalfs.mds.client.machine_upkeep import with_upkeep
+        from shoalfs.tiers.cluster import locate
+
+        located = locate(named(path), config, state)
+        daemon.run(with_upkeep(partial(_serve, located, every_s, rates), located.reach.machine), context.obj)
+
+
+async def _policies(cluster: "Opened") -> "list[Policy]":
+    from shoalfs.tiers.records import Records
+
+    return await Records(cluster.client).policies()
+
+
+async def _set_policy(cluster: "Opened", policy: "Policy") -> None:
+    import msgspec
+
+    from shoalfs.client.tiers import Tiers
+    from shoalfs.tiers.records import Records
+
+    Tiers(cluster.client.shared, cluster.client.user).pool(policy.pool)  # it has to exist
+    status = await cluster.client.stat(cluster.paths[0])
+    if not status.is_dir:
+        raise UserError("tier policy set: a policy is for a directory: for a single file there is `shoal tier move`")
+    await Records(cluster.client).put(
+        msgspec.structs.replace(policy, ino=status.ino, path=cluster.paths[0].decode(errors="replace"))
+    )
+
+
+async def _remove_policy(cluster: "Opened") -> None:
+    from shoalfs.tiers.records import Records
+
+    await Records(cluster.client).drop(await _policy_of(cluster))
+
+
+async def _policy_of(cluster: "Opened") -> "Policy":
+    ino = (await cluster.client.stat(cluster.paths[0])).ino
+    for policy in await _policies(cluster):
+        if policy.ino == ino:
+            return policy
+    raise UserError(f"{os.fsdecode(cluster.paths[0])}: has no policy: see `shoal tier policy list`")
+
+
+@asynccontextmanager
+async def _runner(cluster: "Opened", rates: "Rates") -> AsyncIterator["Runner"]:
+    from shoalfs.tiers.index_file import open_index, usual_path
+    from shoalfs.tiers.runner import Runner
+
+    async with open_index(usual_path(os.environ, cluster.client.shared.metadata.map.cluster_id)) as index:
+        yield Runner(cluster.client, index, rates)
+
+
+async def _test_policy(cluster: "Opened", *, lists: bool) -> None:
+    from shoalfs.tiers.costs import cost_line
+    from shoalfs.tiers.throttle import Rates
+
+    policy = await _policy_of(cluster)
+    async with _runner(cluster, Rates()) as runner:
+        show = (lambda path: print_line(os.fsdecode(path))) if lists else None
+        plan = await runner.plan(policy, await cluster.status(), show)
+    tell(plan.out, "would move")
+    if plan.out.files:
+        print_line(f"now:   {cost_line(plan.home, plan.out.size_bytes)}")
+        print_line(f"then:  {cost_line(plan.pool, plan.out.size_bytes)}")
+    if plan.back.files or plan.back.failed:
+        tell(plan.back, "would bring back")
+
+
+async def _run_once(cluster: "Opened", rates: "Rates") -> "Done":
+    from shoalfs.tiers.records import Records
+
+    if await Records(cluster.client).is_paused():
+        raise UserError("tier run: moves are paused: `shoal tier resume` ends that")
+    async with _runner(cluster, rates) as runner:
+        return await runner.run_once(await cluster.status())
+
+
+async def _serve(located: "Located", every_s: int, rates: "Rates", *, task_status: Any) -> None:
+    from shoalfs.tiers.cluster import opened
+
+    async with opened(located) as cluster, _runner(cluster, rates) as runner:
+        task_status.started()
+        await runner.run_forever(cluster.status, every_s)
+
+
+def describe(policy: "Policy") -> dict[str, Any]:
+    """A policy as it is shown."""
+    return {
+        "path": policy.path,
+        "pool": policy.pool,
+        "after": duration(policy.after_s * 1000),
+        "after_s": policy.after_s,
+        "use": {"read": "reads", "write": "writes"}.get(policy.use, "reads and writes"),
+        "size_bytes_min": policy.size_bytes_min,
+        "match": policy.match,
+        "keep_free_percent": policy.keep_free_percent or None,
+        "promote": policy.promote,
+        "promote_reads": policy.promote_reads if policy.promote else None,
+    }
+
+
+def named(path: str | None) -> list[str]:
+    return [] if path is None else [path]

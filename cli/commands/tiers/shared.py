@@ -1,0 +1,53 @@
+"""What the commands of this folder read and print in the same way."""
+
+import os
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Annotated, TypeVar
+
+import typer
+
+from shoalfs.base.errors import UserError
+from shoalfs.cli.output import print_line
+from shoalfs.cli.readable import size
+from shoalfs.process.config import ByteSize
+from shoalfs.process.progress import say
+
+if TYPE_CHECKING:  # trio is loaded when a command runs: `shoal --help` does not need it
+    from shoalfs.tiers.cluster import Opened
+    from shoalfs.tiers.movement import Done
+
+T = TypeVar("T")
+
+RateOption = Annotated[
+    str, typer.Option("--rate", metavar="SIZE", help="Bytes per second at most, such as 100MiB; 0: no limit.")
+]
+WaitOption = Annotated[
+    str, typer.Option("--wait", metavar="TIME", help="How long to go on trying while servers or a store are away.")
+]
+
+
+def with_cluster(
+    paths: Sequence[str], config: str | None, state: str | None, work: "Callable[[Opened], Awaitable[T]]"
+) -> T:
+    """Run ``work`` with the cluster to which these paths belong. Raises UserError, OSError, ShoalError."""
+    from shoalfs.tiers.cluster import run
+
+    return run(paths, config, state, work)
+
+
+def tell(done: "Done", verb: str) -> None:
+    """Say what was done. Raises UserError if files were left out."""
+    print_line(f"{verb} {size(done.size_bytes)} of {done.files} files; {done.seen} were looked at")
+    if done.spared:
+        print_line(f"{done.spared} files are left alone for now: they are in use")
+    for path, error in done.errors.items():
+        say(f"{os.fsdecode(path)}: {error.strerror or error}")
+    if done.failed:
+        raise UserError(f"{done.failed} files were not moved: the same command tries them again")
+
+
+def size_of(text: str) -> int:
+    try:
+        return int(ByteSize.parse(text))
+    except ValueError as error:
+        raise UserError(str(error)) from error

@@ -1,0 +1,244 @@
+"""`shoal tier`, `shoal warmup`, `shoal pin`: where the bytes of files are, and where they belong."""
+
+import os
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from shoalfs.base.errors import UserError
+from shoalfs.cli.commands.tiers import policy as policy_cli
+from shoalfs.cli.commands.tiers.shared import RateOption, WaitOption, size_of, tell, with_cluster
+from shoalfs.cli.options import ConfigOption, StateOption
+from shoalfs.cli.output import Format, OutputOption, print_line, print_name, print_rows
+from shoalfs.cli.readable import size
+from shoalfs.process.progress import say
+from shoalfs.tiers.policy import seconds
+
+if TYPE_CHECKING:
+    from shoalfs.tiers.cluster import Opened
+    from shoalfs.tiers.movement import Done, Movement
+    from shoalfs.tiers.records import Pin
+
+app = typer.Typer(help="Where files' data is: moving it between pools.", rich_markup_mode=None)
+app.add_typer(policy_cli.app, name="policy")
+app.command("run")(policy_cli.run)
+
+PathArgument = Annotated[str, typer.Argument(metavar="PATH", help="A file or directory in a mount.")]
+PathsArgument = Annotated[list[str] | None, typer.Argument(metavar="PATH...", help="Files or directories in a mount.")]
+
+
+@app.callback()
+def group() -> None:
+    """Where files' data is: moving it between pools."""
+
+
+# --- moving by hand --------------------------------------------------------------------------------------------------
+
+
+@app.command("move")
+def move(
+    path: PathArgument,
+    pool: Annotated[str, typer.Argument(metavar="POOL", help="Name of the pool, from `shoal pool list`.")],
+    recursive: Annotated[bool, typer.Option("--recursive", "-r", help="All files below a directory.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only say how much would move.")] = False,
+    rate: RateOption = "0",
+    wait: WaitOption = "10m",
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Move the data of a file to another pool, while it is used. What is written to it later goes there, too, unless
+    the pool is an object store. Can be interrupted at any time; the same command goes on."""
+    if os.path.isdir(path) and not recursive:
+        raise UserError(f"tier move: {path} is a directory: say --recursive for all files below it")
+    work = partial(_move, pool=pool, bytes_per_s=size_of(rate), patience_s=seconds(wait))
+    if dry_run:
+        tell(with_cluster([path], config, state, partial(_count, pool=pool))[0], "would move")
+    else:
+        tell(with_cluster([path], config, state, work), "moved")
+
+
+@app.command("pause")
+def pause(path: policy_cli.PathArgument = None, config: ConfigOption = None, state: StateOption = None) -> None:
+    """Have all policies and `tier move` commands of the cluster wait. `shoal warmup` goes on."""
+    with_cluster(policy_cli.named(path), config, state, partial(_pause, is_paused=True))
+    say("moves are paused until `shoal tier resume`")
+
+
+@app.command("resume")
+def resume(path: policy_cli.PathArgument = None, config: ConfigOption = None, state: StateOption = None) -> None:
+    """Let moves go on after `shoal tier pause`."""
+    with_cluster(policy_cli.named(path), config, state, partial(_pause, is_paused=False))
+    say("moves go on")
+
+
+@app.command("find")
+def find(
+    path: PathArgument,
+    pool: Annotated[str | None, typer.Option(metavar="NAME", help="The files with data in this pool instead.")] = None,
+    null: Annotated[bool, typer.Option("--print0", "-0", help="Exact names, each ended by NUL: for xargs -0.")] = False,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Print the paths of cold files, as find(1) would: those that `shoal warmup` would bring back."""
+    with_cluster([path], config, state, partial(_find, named=path, pool=pool, show=print_name if null else print_line))
+
+
+@app.command("where")
+def where(
+    path: PathArgument, output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None
+) -> None:
+    """Show how much of a file, or of all files below a directory, is in which pool."""
+    print_rows(
+        output, with_cluster([path], config, state, _where), {"pool": "pool", "files": "files", "size_bytes": "size"}
+    )
+
+
+def warmup(
+    paths: PathsArgument = None,
+    listed: Annotated[
+        str | None, typer.Option("--from", metavar="FILE", help='Paths, one in each line; "-": standard input.')
+    ] = None,
+    check: Annotated[
+        bool, typer.Option("--check", help="Only say how much is not there yet; exit code 1 then.")
+    ] = False,
+    rate: RateOption = "0",
+    wait: WaitOption = "10m",
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Bring data back from cold pools, before a job needs it: each file to its own pool, or to its directory's if
+    that is faster. Counts as a read of the files."""
+    named = [*(paths or ()), *_lines(listed)]
+    if not named:
+        raise UserError("warmup: name a PATH, or a list of them with --from")
+    work = partial(_move, pool=None, bytes_per_s=size_of(rate), patience_s=seconds(wait))
+    if not check:
+        tell(with_cluster(named, config, state, work), "brought back")
+        return
+    cold, all_bytes = with_cluster(named, config, state, partial(_count, pool=None))
+    tell(cold, "is cold:")
+    warm_bytes = max(0, all_bytes - cold.size_bytes)
+    print_line(
+        f"is warm: {size(warm_bytes)} of {size(all_bytes)} ({100 * warm_bytes // all_bytes if all_bytes else 100} %)"
+    )
+    if cold.files:
+        raise typer.Exit(1)
+
+
+def pin(paths: PathsArgument = None, config: ConfigOption = None, state: StateOption = None) -> None:
+    """Keep files, or everything in a directory, where it is: no policy moves it. Without a path: list what is kept."""
+    if not paths:
+        for kept in with_cluster([], config, state, _pins):
+            print_line(kept.path)
+        return
+    with_cluster(paths, config, state, partial(_pin, is_kept=True))
+
+
+def unpin(
+    paths: Annotated[list[str], typer.Argument(metavar="PATH...", help="What was pinned.")],
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Let policies move these again."""
+    with_cluster(paths, config, state, partial(_pin, is_kept=False))
+
+
+def _movement(cluster: "Opened", pool: str | None) -> "Movement":
+    from shoalfs.client.tiers import Tiers
+    from shoalfs.tiers.movement import Movement
+
+    client = cluster.client
+    return Movement(client, cluster.paths, None if pool is None else Tiers(client.shared, client.user).pool(pool))
+
+
+async def _count(cluster: "Opened", pool: str | None) -> "tuple[Done, int]":
+    """What would move, and the bytes of all files."""
+    from shoalfs.tiers.movement import Done
+
+    movement, done = _movement(cluster, pool), Done()
+    async for path, outcome in movement.elsewhere():
+        done.note(path, outcome)
+    return done, movement.all_bytes
+
+
+async def _move(cluster: "Opened", pool: str | None, *, bytes_per_s: int, patience_s: int) -> "Done":
+    from shoalfs.cli.commands.tiers.progress import ShownThrottle
+    from shoalfs.tiers.records import Records
+
+    movement = _movement(cluster, pool)
+    with ShownThrottle(bytes_per_s, None if pool is None else Records(cluster.client)) as throttle:
+        async for _, outcome in movement.elsewhere():
+            throttle.expect(outcome if isinstance(outcome, int) else 0)
+        done = await movement.move(throttle, patience_s, throttle.waiting)
+    done.size_bytes = throttle.moved_bytes  # with the parts of files that moved before a failure
+    return done
+
+
+async def _pause(cluster: "Opened", *, is_paused: bool) -> None:
+    from shoalfs.tiers.records import Records
+
+    await Records(cluster.client).pause(is_paused=is_paused)
+
+
+async def _find(cluster: "Opened", named: str, pool: str | None, show: Callable[[str], None]) -> None:
+    from shoalfs.client.tiers import Tiers
+    from shoalfs.tiers.movement import files_below, places, warm_pool
+
+    client, top = cluster.client, cluster.paths[0]
+    if pool not in (None, "metadata"):
+        Tiers(client.shared, client.user).pool(pool or "")  # it has to exist
+    async for path, inode, directory in files_below(client, top):
+        found = set(await places(client, inode))
+        warm = warm_pool(client.shared.metadata.map.pools, inode, directory)
+        if found - {"metadata", warm.name} if pool is None else pool in found:
+            show(named if path == top else os.path.join(named, os.fsdecode(path[len(top) :].lstrip(b"/"))))
+
+
+async def _where(cluster: "Opened") -> list[dict[str, Any]]:
+    from shoalfs.tiers.movement import files_below, places
+
+    found: dict[str, tuple[int, int]] = {}
+    async for _, inode, _ in files_below(cluster.client, cluster.paths[0]):
+        for pool, size_bytes in (await places(cluster.client, inode)).items():
+            files_before, bytes_before = found.get(pool, (0, 0))
+            found[pool] = files_before + 1, bytes_before + size_bytes
+    return as_rows(found)
+
+
+def as_rows(found: Mapping[str, tuple[int, int]]) -> list[dict[str, Any]]:
+    """One row for each pool, of its files and their bytes there."""
+    return [{"pool": pool, "files": files, "size_bytes": total} for pool, (files, total) in sorted(found.items())]
+
+
+async def _pins(cluster: "Opened") -> "list[Pin]":
+    from shoalfs.tiers.records import Records
+
+    return await Records(cluster.client).pins()
+
+
+async def _pin(cluster: "Opened", *, is_kept: bool) -> None:
+    from shoalfs.tiers.records import Pin, Records
+
+    records = Records(cluster.client)
+    for path in cluster.paths:
+        record = Pin((await cluster.client.stat(path)).ino, path.decode(errors="replace"))
+        if is_kept:
+            await records.put(record)
+        elif record.ino in {pin.ino for pin in await records.pins()}:
+            await records.drop(record)
+        else:
+            raise UserError(f"unpin: {os.fsdecode(path)}: was not pinned: see `shoal pin`")
+
+
+def _lines(listed: str | None) -> list[str]:
+    if listed is None:
+        return []
+    try:
+        with open(
+            0 if listed == "-" else listed, encoding="utf-8", errors="surrogateescape", closefd=listed != "-"
+        ) as file:
+            return [line.rstrip("\r\n") for line in file if line.strip()]
+    except OSError as error:
+        raise UserError(f"--from {listed}: {error.strerror}") from error

@@ -1,0 +1,232 @@
+"""`shoal trash`: lists, restores and deletes removed files, which are kept for a while."""
+
+import os
+import re
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from shoalfs.base.errors import PosixError, UserError
+from shoalfs.base.limits import TRASH_LIST_MAX
+from shoalfs.cli import readable
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.output import Format, OutputOption, print_json, print_line, print_table
+from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host.operator_calls import ask_status, mutate
+from shoalfs.process.progress import Meter, say
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from shoalfs.mds.messages import RestoreTrash, Trashed
+
+app = typer.Typer(help="Removed files that are kept for a while.", rich_markup_mode=None)
+_NOTHING: Final = "nothing in the trash was there: see `shoal trash list`"
+_UNIT_MS: Final = {"s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+PathArgument = Annotated[
+    str, typer.Argument(metavar="PATH", help="Path from the root of the filesystem, such as /a/b.")
+]
+
+
+@app.callback()
+def group() -> None:
+    """Removed files that are kept for a while."""
+
+
+@app.command("list")
+def list_(
+    output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
+) -> None:
+    """List removed files that are still kept, the oldest first."""
+    items = call(locate(mds, config, state), fetch)
+    if output is Format.JSON:
+        print_json([as_json(item) for item in items])
+        return
+    print_table(
+        ("removed", "size", "inode", "path"),
+        [(readable.date(i.deleted_ns), _size(i), i.inode.ino, os.fsdecode(i.path)) for i in items],
+    )
+
+
+@app.command()
+def restore(
+    path: PathArgument,
+    to: Annotated[
+        str | None, typer.Option(metavar="PATH", help="Restore it as this path. Its directory must exist.")
+    ] = None,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Restore a removed file, or a directory with everything that was removed below it. If a path was removed more than
+    once, the newest file is restored."""
+    place = None if to is None else os.fsencode(to)
+    names = call(locate(mds, config, state), partial(restore_path, path=os.fsencode(path), to=place))
+    for name in names:
+        say(f"restored {os.fsdecode(name)}")
+
+
+@app.command()
+def purge(
+    path: Annotated[
+        str | None, typer.Argument(metavar="PATH", help="A removed file, or a directory with everything below it.")
+    ] = None,
+    everything: Annotated[bool, typer.Option("--all", help="Everything in the trash.")] = False,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Delete removed files for good. Their space is freed soon after their last close."""
+    if (path is None) is not everything:
+        raise UserError("trash purge: name a PATH, or say --all")
+    count = call(locate(mds, config, state), partial(empty, path=None if path is None else os.fsencode(path)))
+    if path is not None and not count:
+        raise UserError(f"trash: {path}: {_NOTHING}")
+    say(f"{count} removed files are kept no longer")
+
+
+@app.command()
+def retention(
+    duration: Annotated[
+        str | None, typer.Argument(help="Such as 7d, 12h, 30m or 90s; 0: do not keep removed files.")
+    ] = None,
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Show or set how long removed files are kept. A new value holds for files in the trash, too."""
+    from shoalfs.mds.messages import Op, Upkeep
+
+    reach = locate(mds, config, state)
+    if duration is not None:
+        request = Upkeep(trash_retention_ms=duration_ms(duration))
+        call(reach, lambda operator: mutate(operator, Op.SET_UPKEEP, request))
+    kept_ms = call(reach, ask_status).upkeep.trash_retention_ms or 0
+    if output is Format.JSON:
+        print_json(retention_as_json(kept_ms))
+    elif kept_ms:
+        print_line(f"removed files are kept for {readable.duration(kept_ms)}")
+    else:
+        print_line("removed files are not kept")
+
+
+def retention_as_json(kept_ms: int) -> dict[str, int]:
+    return {"retention_ms": kept_ms}
+
+
+def duration_ms(text: str) -> int:
+    """The milliseconds in a text such as "7d". Raises UserError."""
+    if text == "0":
+        return 0
+    found = re.fullmatch(r"([0-9]{1,9})([smhd])", text)
+    if found is None:
+        raise UserError(f"trash retention: {text}: expected a number and one of s, m, h, d, as in 7d; or 0")
+    return int(found[1]) * _UNIT_MS[found[2]]
+
+
+async def fetch(operator: Operator) -> "list[Trashed]":
+    """Everything in the trash, the oldest first."""
+    from shoalfs.mds.messages import LIST_TRASH, ListTrash
+
+    items: list[Trashed] = []
+    eof = False
+    while not eof:
+        after = (items[-1].deleted_ns, int(items[-1].inode.ino)) if items else (0, 0)
+        page = (await operator.leader.call(LIST_TRASH, ListTrash(*after))).body
+        items += page.items
+        eof = page.eof or not page.items
+    return items
+
+
+def chosen(items: "Sequence[Trashed]", path: bytes) -> "list[Trashed]":
+    """What was removed at ``path`` and below it: for each path the newest, parents first."""
+    wanted = b"/" + path.strip(b"/")
+    below = wanted.rstrip(b"/") + b"/"
+    newest = {item.path: item for item in items if item.path == wanted or item.path.startswith(below)}
+    return [newest[name] for name in sorted(newest)]
+
+
+async def restore_path(operator: Operator, *, path: bytes, to: bytes | None) -> list[bytes]:
+    """Restore what was removed at ``path``. Returns the restored paths. Raises UserError at the first that fails."""
+    from shoalfs.base.ids import InodeId
+    from shoalfs.mds.messages import RESOLVE, ResolvePath, RestoreTrash
+
+    items = await fetch(operator)
+    found = chosen(items, path)
+    if not found:
+        raise UserError(f"trash: {os.fsdecode(path)}: {_NOTHING}")
+    place = InodeId(0), b""
+    if to is not None:
+        directory, _, name = (b"/" + to.strip(b"/")).rpartition(b"/")
+        if not name:
+            raise UserError(f"trash: --to {os.fsdecode(to)}: expected the PATH that it is to have")
+        try:
+            place = (await operator.leader.call(RESOLVE, ResolvePath(directory or b"/"))).body.inode.ino, name
+        except PosixError as error:
+            raise UserError(f"trash: --to {os.fsdecode(to)}: {os.fsdecode(directory)}: {error}") from error
+    done: list[bytes] = []
+    back: set[InodeId] = set()
+    above = {item.inode.ino: item for item in items}
+    with Meter("restoring", "files", len(found)) as meter:
+        for item in found:
+            first = item is found[0]
+            for parent in _parents_in_trash(item, above, back) if to is None or not first else ():
+                await _restored(operator, RestoreTrash(parent.inode.ino), parent.path)
+                back.add(parent.inode.ino)
+                done.append(parent.path)
+            if item.inode.ino not in back:
+                request = RestoreTrash(item.inode.ino, *(place if first else ()))
+                await _restored(operator, request, to if first and to is not None else item.path)
+                back.add(item.inode.ino)
+                done.append(item.path)
+            meter.advance(1)
+    return done
+
+
+async def _restored(operator: Operator, request: "RestoreTrash", path: bytes) -> None:
+    """Restore one file or directory. Raises UserError with the path and the remedy."""
+    from shoalfs.mds.messages import Op
+
+    try:
+        await mutate(operator, Op.RESTORE_TRASH, request)
+    except UserError as error:
+        raise UserError(f"trash: {os.fsdecode(path)}: {error}: give it another place with --to PATH") from error
+
+
+def _parents_in_trash(item: "Trashed", above: "dict[Any, Trashed]", back: "set[Any]") -> "list[Trashed]":
+    """The removed directories that have to be restored before ``item``, from the top."""
+    chain: list[Trashed] = []
+    while item.parent in above and item.parent not in back and len(chain) < len(above):
+        item = above[item.parent]
+        chain.append(item)
+    return chain[::-1]
+
+
+async def empty(operator: Operator, *, path: bytes | None) -> int:
+    from shoalfs.mds.messages import Op, PurgeTrash
+
+    items = await fetch(operator)
+    if path is not None:
+        wanted = b"/" + path.strip(b"/")
+        items = [i for i in items if i.path == wanted or i.path.startswith(wanted.rstrip(b"/") + b"/")]
+    for start in range(0, len(items), TRASH_LIST_MAX):
+        inos = tuple(item.inode.ino for item in items[start : start + TRASH_LIST_MAX])
+        await mutate(operator, Op.PURGE_TRASH, PurgeTrash(inos))
+    return len(items)
+
+
+def as_json(item: "Trashed") -> dict[str, Any]:
+    return {
+        "path": os.fsdecode(item.path),
+        "inode": item.inode.ino,
+        "size_bytes": item.inode.size_bytes,
+        "directory": item.inode.is_dir,
+        "deleted_ns": item.deleted_ns,
+        "uid": item.inode.uid,
+    }
+
+
+def _size(item: "Trashed") -> str:
+    return "directory" if item.inode.is_dir else readable.size(item.inode.size_bytes)

@@ -1,0 +1,318 @@
+"""`shoal up`: starts a whole cluster on this machine and mounts it.
+
+Each start writes the run record, and then waits for the process. So the command can be repeated, also after a crash in
+the middle: it finds the records, leaves running processes alone, and starts the others.
+"""
+
+import os
+import secrets
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Annotated, Final
+
+import msgspec
+import typer
+
+from shoalfs.base.errors import UserError
+from shoalfs.base.limits import MIB
+from shoalfs.cli.commands import s3
+from shoalfs.cli.commands.down import FLUSH_S, STOP_S, stop_all, stop_servers
+from shoalfs.cli.commands.mount import tell_what_is_lost
+from shoalfs.cli.options import StateOption
+from shoalfs.cli.output import print_line, print_table
+from shoalfs.cli.reports.this_machine import require_fuse
+from shoalfs.host import joined, local_cluster, mountpoint, processes
+from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host.state_dir import ClusterRecord, RunRecord, StateDir
+from shoalfs.process.config import render
+from shoalfs.process.progress import say
+
+READY_S: Final = 60.0  # a metadata node that replays a long journal is the slowest to start
+TARGETS_S: Final = 15.0  # a target registers with the metadata service a second after its server has started
+_WATCH_S: Final = 1.0
+_S3: Final = "s3"
+_TIERS: Final = "tier"
+
+
+def up(
+    mnt: Annotated[str, typer.Argument(metavar="MNT", help="Where to mount: an empty directory.")],
+    nodes: Annotated[int | None, typer.Option(help="Number of chunkservers; default: 2.")] = None,
+    replicas: Annotated[
+        int | None, typer.Option(help="Copies of each chunk; default: 2, or 1 with one chunkserver.")
+    ] = None,
+    mds: Annotated[int | None, typer.Option(help="Number of metadata nodes, 1 or 3; default: 1.")] = None,
+    state: StateOption = None,
+    mkdir: Annotated[bool, typer.Option("--mkdir", help="Create MNT if it is missing.")] = False,
+    with_s3: Annotated[
+        bool, typer.Option("--s3", help=f"Also serve the directories in it as S3 buckets, at {s3.LISTEN}.")
+    ] = False,
+    s3_listen: Annotated[str | None, typer.Option(metavar="HOST:PORT", help="As --s3, at this address.")] = None,
+    with_tiers: Annotated[
+        bool, typer.Option("--tiers", help="Also carry out the policies of `shoal tier policy`.")
+    ] = False,
+    metrics: Annotated[
+        str | None,
+        typer.Option(metavar="HOST:PORT", help="Serve metrics: each process on the next port from this one; '': none."),
+    ] = None,
+    names: Annotated[
+        str | None,
+        typer.Option(metavar="WHEN", help="`names` of its mounts: ordered (default of a new cluster) or durable."),
+    ] = None,
+    background: Annotated[
+        bool, typer.Option("-d", "--daemon", help="Run in the background: return once it is mounted.")
+    ] = False,
+) -> None:
+    """Start a cluster on this machine and mount it. If it exists already, start the processes that do not run."""
+    directory = StateDir(state)
+    if served := joined.served_from(directory):
+        raise UserError(f"state: {directory.path}: has the servers of {served}: `shoal cluster start`, or use --state")
+    cluster = settle(directory.cluster, mds, nodes, replicas, directory.path)
+    cluster = _with_names(directory, _with_metrics(directory, cluster, metrics), names)
+    daemons = local_cluster.servers(directory, cluster)  # before anything is created: paths may be too long
+    point = mountpoint.absolute(mnt)
+    directory.create()
+    with directory.locked():
+        # Checked before any server starts, so that a mistake leaves nothing running. A running mount is checked only
+        # afterwards, because it does not respond without servers.
+        if not _mounts_of(directory) and _make_ready(point, mkdir):
+            cluster = msgspec.structs.replace(cluster, made_points=(*cluster.made_points, point))
+        directory.write_cluster(cluster)
+        with _stopping_what_it_started(directory):
+            _start_servers(directory, daemons)
+            _wait_targets(directory, cluster.nodes)
+            if not _is_mounted(directory, point):
+                _make_ready(point, mkdir)
+                tell_what_is_lost()
+                _start_mount(directory, cluster, point)
+            _start_s3(directory, s3_listen or (s3.LISTEN if with_s3 else None))
+            _start_tiers(directory, is_wanted=with_tiers)
+    mountpoint.wait_answers(point, READY_S)  # the servers go on even if it does not
+    _report(directory, point)
+    if not background:
+        _stay(directory, point)
+
+
+def _with_metrics(directory: StateDir, cluster: ClusterRecord, metrics: str | None) -> ClusterRecord:
+    """None: as before. Raises UserError if processes run with another address."""
+    if metrics is None or metrics == cluster.metrics:
+        return cluster
+    if any(processes.is_running(record.process) for record in directory.records()):
+        raise UserError(f"--metrics {metrics}: the cluster runs with {cluster.metrics or 'none'}: shoal down first")
+    return msgspec.structs.replace(cluster, metrics=metrics)
+
+
+def _with_names(directory: StateDir, cluster: ClusterRecord, names: str | None) -> ClusterRecord:
+    """None: as before. Raises UserError for an unknown value, and if the mount runs with another."""
+    if names is None or names == cluster.names:
+        return cluster
+    if names not in local_cluster.NAMES_CHOICES:
+        raise UserError(f"--names {names}: expected {' or '.join(local_cluster.NAMES_CHOICES)}")
+    if _mounts_of(directory):
+        raise UserError(f"--names {names}: the cluster is mounted with {cluster.names}: shoal down first")
+    return msgspec.structs.replace(cluster, names=names)
+
+
+@contextmanager
+def _stopping_what_it_started(directory: StateDir) -> Iterator[None]:
+    """If the block fails, stop what it started. Processes that ran before continue."""
+    ran = [record.name for record in directory.records() if processes.is_running(record.process)]
+    try:
+        yield
+    except BaseException:
+        stop_servers(directory, spare=ran)
+        raise
+
+
+def _share(where: str, nodes: int) -> int:
+    """Each target's share of the free space on the disk where ``where`` is, or will be, in whole MiB."""
+    while not os.path.exists(where):
+        where = os.path.dirname(where)
+    space = os.statvfs(where)
+    return max(1, space.f_bavail * space.f_frsize // nodes // MIB) * MIB
+
+
+def settle(
+    made: ClusterRecord | None, mds: int | None, nodes: int | None, replicas: int | None, where: str
+) -> ClusterRecord:
+    """How the cluster was made, or is to be made. Raises UserError if the options differ from how it was made."""
+    if made is None:
+        nodes = 2 if nodes is None else nodes
+        wanted = ClusterRecord(
+            cluster_id=secrets.token_hex(16),
+            mds=1 if mds is None else mds,
+            nodes=nodes,
+            replicas=min(2, nodes) if replicas is None else replicas,
+            target_bytes=_share(where, max(1, nodes)),
+            names="ordered",
+        )
+        local_cluster.check(wanted)
+        return wanted
+    for option, asked, has in (
+        ("--mds", mds, made.mds),
+        ("--nodes", nodes, made.nodes),
+        ("--replicas", replicas, made.replicas),
+    ):
+        if asked is not None and asked != has:
+            raise UserError(
+                f"{option} {asked}: {where}: this cluster was made with {has}: leave the option out, "
+                "or make another cluster with --state DIR"
+            )
+    return made
+
+
+def _start_servers(directory: StateDir, daemons: list[local_cluster.Daemon]) -> None:
+    """Start the servers that do not run: first all metadata nodes, which need each other, then all chunkservers."""
+    running = {record.name for record in directory.records() if processes.is_running(record.process)}
+    for kind in ("mds", "chunkserver"):
+        missing = [daemon for daemon in daemons if daemon.kind == kind and daemon.name not in running]
+        starting = [_start(directory, daemon) for daemon in missing]
+        for daemon, process in zip(missing, starting, strict=True):
+            process.wait_ready(READY_S)
+            say(f"started {daemon.name}  pid {process.process.pid}")
+
+
+def _wait_targets(directory: StateDir, nodes: int) -> None:
+    """Wait until the metadata service counts every target as up, because no file can be stored before. A target that
+    does not come up is reported and left to `shoal status`; the others may be enough."""
+    up = call(locate(None, None, directory.path), partial(_count_up, nodes))
+    if up < nodes:
+        say(f"only {up} of {nodes} targets are up after {TARGETS_S:g} s: see with `shoal status` which are not")
+
+
+async def _count_up(nodes: int, operator: Operator) -> int:
+    import trio
+
+    from shoalfs.mds.messages import GET_MAP, GetMap, TargetState
+
+    give_up = trio.current_time() + TARGETS_S
+    while True:
+        targets = (await operator.leader.call(GET_MAP, GetMap())).body.targets
+        # A target that an operator drains or took out does not come up by itself, so it is not waited for.
+        up = sum(target.state is not TargetState.DOWN for target in targets)
+        if up >= nodes or trio.current_time() >= give_up:
+            return up
+        await trio.sleep(0.05)
+
+
+def _start(directory: StateDir, daemon: local_cluster.Daemon) -> processes.Starting:
+    config_path = directory.at("conf", f"{daemon.name}.toml")
+    with open(config_path, "w", encoding="utf-8") as file:
+        file.write(render(daemon.tables))
+    log = directory.log(daemon.name)
+    starting = processes.Starting(daemon.name, daemon.arguments(config_path), log)
+    directory.write_record(RunRecord(daemon.name, daemon.kind, starting.identity, daemon.address, log))
+    return starting
+
+
+def _start_mount(directory: StateDir, cluster: ClusterRecord, point: str) -> None:
+    config_path = directory.at("conf", "mount.toml")
+    with open(config_path, "w", encoding="utf-8") as file:
+        file.write(render(local_cluster.mount_tables(directory, cluster)))
+    log = directory.log(local_cluster.MOUNT)
+    starting = processes.Starting(
+        local_cluster.MOUNT, ["mount", "--config", config_path, "--state", directory.path, point], log
+    )
+    directory.write_record(RunRecord(local_cluster.MOUNT, local_cluster.MOUNT, starting.identity, "", log, point))
+    starting.wait_ready(READY_S)
+    mountpoint.wait_answers(point, READY_S)
+    say(f"mounted {point}  pid {starting.process.pid}")
+
+
+def _start_s3(directory: StateDir, listen: str | None) -> None:
+    """Start the S3 gateway at ``listen``, unless it runs. None: where it was, if there was one. Raises UserError if it
+    runs at another address."""
+    known = _record_of(directory, _S3)
+    if known is not None and processes.is_running(known.process):
+        if listen not in (None, known.address):
+            raise UserError(f"--s3-listen {listen}: the gateway runs at {known.address}: shoal down first")
+        return
+    listen = listen or (known.address if known is not None else None)
+    if listen is None:
+        return
+    _start_beside(directory, _S3, ["s3", "serve", "--listen", listen, "--state", directory.path, "/"], listen)
+
+
+def _start_tiers(directory: StateDir, *, is_wanted: bool) -> None:
+    """Start what carries out policies, if it is wanted now or was before, unless it runs."""
+    known = _record_of(directory, _TIERS)
+    if (known is not None or is_wanted) and not (known is not None and processes.is_running(known.process)):
+        _start_beside(directory, _TIERS, ["tier", "run", "--state", directory.path], "")
+
+
+def _record_of(directory: StateDir, kind: str) -> RunRecord | None:
+    return next((record for record in directory.records() if record.kind == kind), None)
+
+
+def _start_beside(directory: StateDir, kind: str, arguments: list[str], address: str) -> None:
+    """Start one more process, which needs the servers."""
+    log = directory.log(kind)
+    starting = processes.Starting(kind, arguments, log)
+    directory.write_record(RunRecord(kind, kind, starting.identity, address, log))
+    starting.wait_ready(READY_S)
+    say(f"started {kind}  pid {starting.process.pid}")
+
+
+def _mounts_of(directory: StateDir) -> list[RunRecord]:
+    """The mount's record, if its process runs."""
+    return [
+        record
+        for record in directory.records()
+        if record.kind == local_cluster.MOUNT and processes.is_running(record.process)
+    ]
+
+
+def _is_mounted(directory: StateDir, point: str) -> bool:
+    """Whether the cluster is mounted at ``point``. If a mount is just ending, this waits for its end. One that is
+    silent is left running: it may only wait for the servers, and it holds what programs have written.
+
+    Raises UserError if the cluster is mounted elsewhere.
+    """
+    for record in _mounts_of(directory):
+        if mountpoint.condition(record.point) not in (mountpoint.Condition.SHOAL, mountpoint.Condition.SILENT):
+            processes.wait_end(record.process, FLUSH_S)
+            processes.stop(record.process, STOP_S)
+        elif record.point == point:
+            return True
+        else:
+            raise UserError(
+                f"mount point: {point}: this cluster is mounted at {record.point}: "
+                f"shoal umount {record.point} first, or add a mount with `shoal mount`"
+            )
+    return False
+
+
+def _report(directory: StateDir, point: str) -> None:
+    rows = [
+        (record.name, record.process.pid, record.point or record.address, record.log) for record in directory.records()
+    ]
+    print_table(("process", "pid", "serves", "log"), rows)
+    option = "" if directory.path == StateDir().path else f" --state {directory.path}"
+    print_line()
+    print_line(f"next: df -h {point} | shoal status{option} | shoal fsck{option} | shoal down{option}")
+
+
+def _stay(directory: StateDir, point: str) -> None:
+    """Watch the processes until Ctrl-C or SIGTERM, then stop everything. Returns early if another command has stopped
+    it."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    say(f"shoalfs serves {point}; Ctrl-C unmounts it and stops the cluster")
+    told: set[str] = set()
+    try:
+        while records := directory.records():
+            ended = {record.name: record.log for record in records if not processes.is_running(record.process)}
+            for name in sorted(ended.keys() - told):
+                say(f"{name} has ended: read {ended[name]}; `shoal up` in another terminal restarts it")
+            told = set(ended)
+            time.sleep(_WATCH_S)
+    except KeyboardInterrupt:
+        say("stopping")
+        with directory.locked():
+            stop_all(directory)
+
+
+def _make_ready(point: str, mkdir: bool) -> bool:
+    require_fuse()
+    return mountpoint.make_ready(point, create=mkdir)

@@ -1,0 +1,165 @@
+"""``mount.shoal``: the program that mount(8) runs for ``mount -t shoal SOURCE TARGET`` and for a line of fstab(5).
+
+    mount.shoal SOURCE TARGET [-sfnv] [-N NAMESPACE] [-t TYPE] [-o OPTIONS]
+
+SOURCE is a cluster that this machine has joined ("NAME:", "NAME:/directory"), the addresses of metadata nodes
+("tcp:a:7400,tcp:b:7400", "unix:/path"), or the absolute path of a configuration file. `shoal mount -d` does the work;
+this module only translates the arguments and exit codes of mount(8) (0 done, 1 wrong use, 32 not mounted).
+
+A remount changes what the kernel enforces for the mount point: ``ro``, ``noexec``, ``nosymfollow``. The mount's process
+keeps its options; they are noted beside its session's file, so that a remount with others can be refused.
+"""
+
+import getopt
+import shlex
+import subprocess
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from shoalfs.base.errors import UserError
+from shoalfs.cli.output import print_line
+from shoalfs.host import mountinfo
+from shoalfs.host.state_dir import StateDir
+from shoalfs.process.progress import say
+
+_WRONG_USE, _NOT_MOUNTED = 1, 32
+_USAGE: Final = "mount.shoal: expected SOURCE TARGET [-sfnv] [-o OPTIONS]: see mount(8)"
+_OF_KERNEL: Final = {"mount.read_only": "ro", "mount.no_exec": "noexec", "mount.no_symfollow": "nosymfollow"}
+_MOUNT_AGAIN: Final = "unmount it and mount it again"
+
+
+@dataclass(frozen=True, slots=True)
+class Asked:
+    """What mount(8) requests. ``fake``: only check; ``sloppy``: ignore unknown options."""
+
+    source: str
+    target: str
+    options: str = ""
+    fake: bool = False
+    sloppy: bool = False
+    verbose: bool = False
+
+
+def parse_arguments(arguments: Sequence[str]) -> Asked:
+    """Raises UserError."""
+    try:
+        flags, places = getopt.gnu_getopt(list(arguments), "sfnvo:t:N:")
+    except getopt.GetoptError as error:
+        raise UserError(f"mount.shoal: {error.msg}: see mount(8)") from None
+    if len(places) != 2:
+        raise UserError(_USAGE)
+    chosen = dict(flags)
+    if "-N" in chosen:
+        raise UserError("mount.shoal: -N: other mount namespaces are not supported: use nsenter(1)")
+    options = ",".join(value for flag, value in flags if flag == "-o")
+    return Asked(places[0], places[1], options, "-f" in chosen, "-s" in chosen, "-v" in chosen)
+
+
+def command(asked: Asked) -> list[str]:
+    """The arguments of ``shoal`` for this mount. Raises UserError for an unknown option."""
+    from shoalfs.host.mount_options import known_options, parse_options
+
+    options = known_options(asked.options) if asked.sloppy else asked.options
+    parse_options(options)
+    words = ["mount", "-d", *(["-o", options] if options else [])]
+    if asked.source.startswith("/"):
+        return [*words, "--config", asked.source, asked.target]
+    return [*words, asked.source, asked.target]
+
+
+def is_mounted(asked: Asked) -> bool:
+    """Whether the same is mounted there already, and responds. mount(8) cannot tell: in its table the source has
+    another name than in fstab."""
+    from shoalfs.host import joined, mountpoint
+    from shoalfs.host.connection import locate
+    from shoalfs.host.mount_options import known_options, parse_options
+    from shoalfs.process.config import load
+
+    point = mountpoint.absolute(asked.target)
+    mounted = mountinfo.mounted_at(point, mountinfo.mounts())
+    if mounted is None or not mounted.is_shoal:
+        return False
+    config, subdir = _config_and_subdir(asked.source)
+    wanted = load(config, parse_options(known_options(asked.options)))
+    mds = locate(None, config, None).mds if config else asked.source.removeprefix(mountinfo.SOURCE_PREFIX).split(",")
+    # The addresses of a joined cluster change while it is mounted.
+    is_same = joined.config_with(mounted.mds) == config if wanted.cluster.directory else tuple(mds) == mounted.mds
+    return (
+        is_same
+        and (subdir or wanted.mount.subdir).strip("/") == mounted.subdir.strip("/")
+        and mountpoint.condition(point) is mountpoint.Condition.SHOAL
+    )  # fmt: skip
+
+
+def _config_and_subdir(source: str) -> tuple[str | None, str]:
+    from shoalfs.host import joined
+
+    return joined.split_source(source) or (source if source.startswith("/") else None, "")
+
+
+def _note_of(target: str) -> Path:
+    from shoalfs.host import mountpoint
+
+    return Path(StateDir().session_file(mountpoint.absolute(target))).with_suffix(".options")
+
+
+def _note_options(asked: Asked) -> None:
+    if _note_of(asked.target).with_suffix(".session").exists():  # else the mount could write nothing there either
+        try:
+            _note_of(asked.target).write_text(asked.options, errors="surrogateescape")
+        except OSError as error:
+            say(f"{asked.target}: a remount will be refused: {error.filename}: {error.strerror}")
+
+
+def remount_flags(asked: Asked) -> list[str]:
+    """The flags that the mount point is to have. Raises UserError if anything else would have to change."""
+    from shoalfs.host.mount_options import known_options, parse_options
+    from shoalfs.process.config import by_key, load
+
+    command(asked)
+    if not is_mounted(asked):
+        raise UserError(f"remount: {asked.target}: {asked.source} is not mounted there, or does not answer: mount it")
+    try:
+        noted = _note_of(asked.target).read_text(errors="surrogateescape")
+    except OSError:
+        raise UserError(f"remount: {asked.target}: mount(8) has not mounted it: {_MOUNT_AGAIN}") from None
+    config, _ = _config_and_subdir(asked.source)
+    first, wanted = (by_key(load(config, parse_options(known_options(text)))) for text in (noted, asked.options))
+    fixed = wanted.keys() - _OF_KERNEL.keys() | ({"mount.read_only"} if first["mount.read_only"] else set())
+    if changed := sorted(key for key in fixed if wanted[key] != first[key]):
+        raise UserError(f"remount: {asked.target}: {', '.join(changed)} cannot be changed: {_MOUNT_AGAIN}")
+    return ["nosuid", "nodev", *(flag for key, flag in _OF_KERNEL.items() if wanted[key])]
+
+
+def _remount(asked: Asked) -> int:
+    """Raises UserError."""
+    flags = ",".join(["remount", "bind", *remount_flags(asked)])
+    # With a source, mount(8) adds no options from fstab; with -i it does not run this program again.
+    words = ["mount", "-i", *(["-f"] if asked.fake else []), "-o", flags, "--", "none", asked.target]
+    return _NOT_MOUNTED if subprocess.run(words, stdin=subprocess.DEVNULL, check=False).returncode else 0
+
+
+def mount(arguments: Sequence[str], shoal: Callable[[Sequence[str]], int]) -> int:
+    """Mount with ``shoal``, which runs one command and returns its exit code. Returns the exit code for mount(8)."""
+    try:
+        asked = parse_arguments(arguments)
+        if "remount" in (options := asked.options.split(",")):
+            return _remount(replace(asked, options=",".join(option for option in options if option != "remount")))
+        words = command(asked)
+        already = is_mounted(asked)
+    except UserError as error:
+        say(f"shoal: {error}")
+        return _WRONG_USE
+    if asked.verbose:
+        print_line(f"shoal {shlex.join(words)}")
+    if asked.fake:
+        return 0
+    if already:
+        say(f"{asked.target}: is mounted already")
+        return 0
+    code = shoal(words)
+    if code == 0:
+        _note_options(asked)
+    return {0: 0, 2: _WRONG_USE}.get(code, _NOT_MOUNTED)

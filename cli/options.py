@@ -1,0 +1,18 @@
+"""The options by which commands are given their cluster."""
+
+from typing import Annotated
+
+import typer
+
+from shoalfs.host.connection import CONFIG_ENV
+
+ConfigOption = Annotated[
+    str | None, typer.Option("--config", envvar=CONFIG_ENV, metavar="FILE", help="Configuration file (TOML).")
+]
+MdsOption = Annotated[
+    list[str] | None, typer.Option("--mds", metavar="ADDRESS", help="A metadata node; may be repeated.")
+]
+StateOption = Annotated[
+    str | None,
+    typer.Option("--state", envvar="SHOAL_STATE", metavar="DIR", help="Directory of a cluster that `shoal up` made."),
+]

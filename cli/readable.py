@@ -1,0 +1,48 @@
+"""Formats numbers, sizes and times for tables and sentences. JSON has the exact values. Pure, except for the time zone.
+
+Keys end with their unit, so a table needs only the key to format a value: see :func:`cell`.
+"""
+
+import time
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from shoalfs.base.units import duration, size
+
+__all__ = ["ago", "cell", "date", "duration", "size"]
+
+
+def ago(ms: int) -> str:
+    """ "0.6 s ago", "3 h ago"."""
+    return f"{ms / 1000:.1f} s ago" if ms < 10_000 else f"{duration(ms)} ago"
+
+
+def date(at_ns: int) -> str:
+    """ "2026-12-19 00:02:30", in the time of this machine."""
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at_ns / 1e9)) if at_ns else "never"
+
+
+_BY_UNIT: Final[Mapping[str, Callable[[Any], str]]] = {
+    "_bytes": size,
+    "_bytes_per_s": lambda rate: f"{size(rate)}/s",
+    "_eta_s": lambda seconds: duration(1000 * seconds),
+    "_ms_ago": ago,
+    "_ms": lambda ms: f"{ms} ms",
+    "_ns": date,
+    "_percent": lambda percent: f"{percent} %",
+}
+
+
+def cell(key: str, value: object) -> str:
+    """``value`` as a table shows it, formatted by the unit at the end of its ``key``. Unknown and empty values are
+    "-"."""
+    if value is None or value == "":
+        return "-"
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, Mapping):
+        return ", ".join(f"{count} {word}" for word, count in value.items())
+    for unit, shown in _BY_UNIT.items():
+        if f"_{key}".endswith(unit):
+            return shown(value)
+    return str(value)

@@ -1,0 +1,132 @@
+"""Reports, in sentences, certificates that end soon, those of servers that are rejected, and clocks that differ."""
+
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from shoalfs.cli.reports.connections import Server
+    from shoalfs.host.connection import Reach
+    from shoalfs.mds.messages import MdsStatus
+    from shoalfs.process.machine_files import MachineFiles
+    from shoalfs.transport.carriers.addresses import Carriers
+
+_BY_HAND: Final = "put a renewed certificate and key in place of the old ones: running processes read them again"
+_SOON: Final = timedelta(days=30)
+_LOOK_S: Final = 2.0
+
+
+class Found(NamedTuple):
+    """Sentences on the certificates of servers: those that are rejected, and those that end soon."""
+
+    refused: tuple[str, ...] = ()
+    ending: tuple[str, ...] = ()
+
+
+def how_to_renew(machine: "MachineFiles | None") -> str:
+    """``machine``: None unless the cluster has its own authority."""
+    return _BY_HAND if machine is None else "run `shoal cluster cert renew`"
+
+
+def ends_soon(ends: datetime | None, now: datetime) -> str:
+    """ "ends on 2027-01-12, in 12 days"; empty if that is far away, or there is no certificate."""
+    if ends is None or ends - now > _SOON:
+        return ""
+    return f"ends on {ends:%Y-%m-%d}, in {max(0, (ends - now).days)} days"
+
+
+def look_at_all(reach: "Reach", found: "MdsStatus") -> Found:
+    """Check the servers that serve other machines, whether they are up or not; in a cluster with its own authority, all
+    machines. Raises ShoalError."""
+    import trio
+
+    if not reach.tls.ca:
+        return Found()
+    if reach.machine is None:
+        return trio.run(look, reach.carriers(), servers(found))
+    remedy = "on that machine, `shoal doctor` says why"
+    refused = trio.run(look, reach.carriers(), servers(found), remedy).refused
+    return Found(refused + trio.run(_clocks_off, reach.machine, found), trio.run(_ending_in_roster, reach))
+
+
+async def _ending_in_roster(reach: "Reach") -> tuple[str, ...]:
+    from shoalfs.host.connection import own_name
+    from shoalfs.mds.client.roster import read_roster
+
+    roster = await read_roster(reach.carriers(), reach.mds, reach.cluster_id, own_name())
+    now, told = datetime.fromtimestamp(roster.now_s, UTC), []
+    for machine in sorted(roster.members.values(), key=lambda machine: (machine.ends_s, machine.name)):
+        if soon := ends_soon(datetime.fromtimestamp(machine.ends_s, UTC), now):
+            told.append(
+                f"the certificate of {machine.name} {soon}: there, {how_to_renew(reach.machine)}; "
+                f"if it is gone, `shoal cluster remove {machine.name}`"
+            )
+    return tuple(told)
+
+
+async def _clocks_off(machine: "MachineFiles", found: "MdsStatus") -> tuple[str, ...]:
+    """Of metadata nodes, which date the certificates."""
+    import trio
+
+    from shoalfs.base.errors import ShoalError, UserError
+    from shoalfs.mds.client.enrolment import ask_about
+    from shoalfs.transport.carriers.signing import fingerprint
+
+    own, told = fingerprint(machine.read(machine.ca)), []
+
+    async def one(address: str) -> None:
+        try:
+            await ask_about([address], own)
+        except UserError as error:
+            told.append(str(error))
+        except ShoalError:
+            return  # other lines tell whether the node is up
+
+    with trio.move_on_after(_LOOK_S):
+        async with trio.open_nursery() as nursery:
+            for _, address in found.raft.members:
+                nursery.start_soon(one, address)
+    return tuple(sorted(told))
+
+
+def servers(found: "MdsStatus") -> "list[Server]":
+    """The servers that present a certificate to their clients, each once, whether they are up or not."""
+    from shoalfs.cli.reports.connections import Server
+
+    asked = {address: Server(f"mds {node}", address) for node, address in found.raft.members}
+    for target in found.map.targets:
+        asked.setdefault(target.address, Server(target.node, target.address))
+    return [server for server in asked.values() if server.address.startswith("tcp:")]
+
+
+async def look(carriers: "Carriers", asked: "Sequence[Server]", remedy: str = _BY_HAND) -> Found:
+    """Check the certificate of each server. Those that do not respond are skipped."""
+    import trio
+
+    from shoalfs.base.errors import NotAllowed, ShoalError
+
+    refused: dict[str, str] = {}
+    ending: dict[str, str] = {}
+
+    async def one(server: "Server") -> None:
+        try:
+            link = await carriers.dial(server.address)
+            try:
+                await link.handshake()
+                soon = ends_soon(link.info.peer_until, datetime.now(UTC))
+            finally:
+                link.close()
+        except NotAllowed as error:
+            refused[server.name] = f"{server.name} is refused for its certificate ({error}): {remedy}"
+        except ShoalError:
+            return  # other lines tell whether the server is up
+        else:
+            if soon:
+                ending[server.name] = f"the certificate of {server.name} {soon}: {remedy}"
+
+    with trio.move_on_after(_LOOK_S):
+        async with trio.open_nursery() as nursery:
+            for server in asked:
+                nursery.start_soon(one, server)
+    return Found(tuple(refused[name] for name in sorted(refused)), tuple(ending[name] for name in sorted(ending)))

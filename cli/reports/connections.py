@@ -1,0 +1,127 @@
+"""Shows which carriers the members of a cluster use, and why, from what each server reports about its connections."""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from shoalfs.cli.output import print_line, print_table
+from shoalfs.cli.readable import size
+
+if TYPE_CHECKING:
+    from shoalfs.host.connection import Operator
+    from shoalfs.mds.messages import MdsStatus
+    from shoalfs.transport.wire.link_status import Links, LinkStatus
+
+_ASK_MS: Final = 2_000
+_SHOWN_MAX: Final = 40  # on the screen; the JSON output has all that the servers report
+
+
+@dataclass(frozen=True)
+class Server:
+    """A server to be asked."""
+
+    name: str  # "mds 1", or a chunkserver's
+    address: str
+
+
+def servers(found: "MdsStatus", members: Mapping[int, bool]) -> list[Server]:
+    """All servers that accept connections and count as up, each once."""
+    from shoalfs.mds.messages import TargetState
+
+    asked = {address: Server(f"mds {node}", address) for node, address in found.raft.members if members.get(node)}
+    for target in found.map.targets:
+        if target.state not in (TargetState.DOWN, TargetState.OUT):
+            asked.setdefault(target.address, Server(target.node, target.address))
+    return list(asked.values())
+
+
+async def ask(operator: "Operator", asked: Sequence[Server]) -> "dict[Server, Links]":
+    """The connections that each server reports, without servers that do not respond."""
+    import trio
+
+    from shoalfs.base.errors import ShoalError
+    from shoalfs.transport.wire.link_status import LINKS, GetLinks
+
+    told: dict[Server, Links] = {}
+
+    async def one(server: Server) -> None:
+        try:
+            told[server] = (await operator.network.call(server.address, LINKS, GetLinks(), timeout_ms=_ASK_MS)).body
+        except ShoalError:
+            return  # the `mds` and `target` lines on the same screen tell whether the server is up
+
+    async with trio.open_nursery() as nursery:
+        for server in asked:
+            nursery.start_soon(one, server)
+    return {server: told[server] for server in asked if server in told}
+
+
+def as_rows(told: "Mapping[Server, Links]", own_name: str) -> list[dict[str, Any]]:
+    """One entry for each connection, without this command's own. Keys are only ever added."""
+    return [
+        {
+            "server": server.name,
+            "server_address": server.address,
+            "role": link.role,
+            "peer": link.name,
+            "carrier": link.carrier,
+            "device": link.device,
+            "reason": link.reason,
+            "counters": dict(sorted(link.counters.items())),
+            "release": link.release,
+        }
+        for server, links in told.items()
+        for link in sorted(links.links, key=_order)
+        if link.name != own_name
+    ]
+
+
+def left_out(told: "Mapping[Server, Links]") -> int:
+    """The number of connections that did not fit into the servers' reports."""
+    return sum(links.left_out for links in told.values())
+
+
+def summary(rows: Sequence[Mapping[str, Any]], left_out: int) -> str:
+    """The number of connections over each carrier, in one line, and the releases if they differ."""
+    counts = Counter(row["carrier"] for row in rows)
+    parts = [f"{count} over {carrier}" for carrier, count in sorted(counts.items())]
+    if left_out:
+        parts.append(f"{left_out} more")
+    releases = sorted({row["release"] for row in rows} - {""})
+    if len(releases) > 1:
+        parts.append(f"of several releases: {' and '.join(releases)}")
+    return ", ".join(parts) or "none"
+
+
+def show(rows: Sequence[Mapping[str, Any]]) -> None:
+    """Print the connections between machines, with the reason where they do not use verbs. Unix sockets never do."""
+    between = [row for row in rows if row["carrier"] != "unix"]
+    if not between:
+        return
+    print_line()
+    print_table(
+        ("server", "peer", "over", "bulk", "why not verbs"),
+        [
+            (
+                row["server"],
+                f"{row['role']} {row['peer']}",
+                f"{row['carrier']} {row['device']}".strip(),
+                _bulk(row["counters"]),
+                row["reason"],
+            )
+            for row in between[:_SHOWN_MAX]
+        ],
+    )
+    if len(between) > _SHOWN_MAX:
+        print_line(f"{len(between) - _SHOWN_MAX} more: shoal status -o json")
+
+
+def _bulk(counters: Mapping[str, int]) -> str:
+    if not counters:
+        return ""
+    return f"{size(counters['bulk_received_bytes'])} in, {size(counters['bulk_sent_bytes'])} out"
+
+
+def _order(link: "LinkStatus") -> tuple[str, str]:
+    return link.role, link.name

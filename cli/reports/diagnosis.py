@@ -1,0 +1,182 @@
+"""Describes problems of targets and pools for operators: what, why, what happens next, what to do. Pure."""
+
+from typing import TYPE_CHECKING, Final
+
+from shoalfs.base.limits import DISK_RESERVE_BYTES, STORE_FULL_PERCENT
+from shoalfs.cli.readable import duration, size
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from shoalfs.mds.messages import Absence, ClusterMap, MdsStatus, Pool, Target
+
+_DISK_SCARCE_BYTES: Final = 2 * DISK_RESERVE_BYTES
+_STORE_SCARCE_PERCENT: Final = STORE_FULL_PERCENT - 10
+# Parts of servers' errors about targets that they cannot open. Such errors already say what to do.
+_REMEDIES: Final = ("mount its disk", "is its disk mounted", "replace the disk", "the object store")
+
+
+def targets_away(found: "MdsStatus") -> list[str]:
+    """Targets that are down, targets that are out while groups still need them, and targets that are back but may lack
+    chunks."""
+    from shoalfs.mds.messages import BEING_OPENED, TargetState
+
+    absences = {absence.target: absence for absence in found.absences}
+    failures = {entry.target: entry.failed for entry in found.usage}
+    stuck = {target for groups in found.stuck for target in groups.targets}  # stuck_groups() reports them
+    waited_for = {absence.target for absence in found.absences if absence.kept}
+    reasons: list[str] = []
+    for target in found.map.targets:
+        if target.draining and not is_missed(target, found.map):
+            continue  # see notes()
+        if target.state is TargetState.DOWN and failures.get(target.id) == BEING_OPENED and target.id in waited_for:
+            reasons.append(f"target {target.id} on {target.node} is being opened: it will be back by itself")
+        elif target.state is TargetState.DOWN:
+            drains = ", and others take its place: it is draining" if target.draining else ""
+            failed = failures.get(target.id, "")
+            what = drains or _replaced(absences.get(target.id), failed)
+            reasons.append(f"target {target.id} on {target.node} is down{what}")
+        elif target.state is TargetState.SYNCING:
+            reasons.append(f"target {target.id} on {target.node} is syncing: what it lacks is copied to it")
+        elif is_out(target) and target.id not in stuck and (held := _held(target, found.map)):
+            reasons.append(f"target {target.id} on {target.node} is out: others take its place in {held} groups")
+    return reasons
+
+
+def _replaced(absence: "Absence | None", failed: str) -> str:
+    """``failed``: the error that its server reported; empty if there was none."""
+    why = f": {failed}" if failed else ""
+    if absence is None:
+        return why
+    since = f" for {duration(absence.away_ms)}{why}"
+    if not any(words in failed for words in _REMEDIES):
+        since += ": look at its disk, and start its chunkserver anew" if failed else ": start its chunkserver"
+    if absence.kept:
+        return f"{since}; others do not take its place: {absence.kept}"
+    return f"{since}, or others take its place in {duration(absence.replaced_in_ms)}"
+
+
+def stuck_groups(found: "MdsStatus", only: "Collection[int] | None" = None) -> list[str]:
+    """Groups that cannot leave targets which are draining or out. ``only``: those with one of these targets."""
+    pools = {pool.id: pool for pool in found.map.pools}
+    states = {target.id: state_of(target) for target in found.map.targets}
+    reasons: list[str] = []
+    for stuck in found.stuck:
+        if only is not None and not set(only).intersection(stuck.targets):
+            continue
+        pool = pools[stuck.pool]
+        where = ", ".join(f"{target} ({states.get(target, 'gone')})" for target in stuck.targets)
+        reasons.append(
+            f"{stuck.groups} groups of pool {pool.name} ({pool.redundancy}) cannot leave target {where}: "
+            f"too few other targets are up: {_way_out(pool, stuck.lacking)}"
+        )
+    return reasons
+
+
+def _way_out(pool: "Pool", lacking: int) -> str:
+    more = f"add {lacking} more (`shoal target add`, or another chunkserver)"
+    if pool.data == 1 and pool.replicas > lacking:
+        return f"{more}, or keep fewer copies (`shoal pool set {pool.name} --replicas {pool.replicas - lacking}`)"
+    return f"{more}, or resume a target"
+
+
+def full_targets(found: "MdsStatus") -> list[str]:
+    """Targets that have no free space for copies that they have to make."""
+    nodes = {target.id: target.node for target in found.map.targets}
+    return [
+        f"target {target} on {nodes[target]} is full: copies that it lacks cannot be made: add a target, or "
+        "remove files"
+        for target in found.repair.full_targets
+        if target in nodes
+    ]
+
+
+def notes(found: "MdsStatus") -> list[str]:
+    """Operations that an operator has started, with what they wait for, and what a failure would lose. None of these is
+    a problem yet."""
+    from shoalfs.mds.messages import TargetState
+
+    told: list[str] = []
+    for target in found.map.targets:
+        held = _held(target, found.map)
+        if target.leaves and not held:
+            how = "out" if is_out(target) else "drained"
+            told.append(
+                f"target {target.id} on {target.node} is {how}, and no group needs it: "
+                f"`shoal target remove {target.id}`, or `shoal target resume {target.id}` to use it again"
+            )
+        elif target.state is TargetState.DRAINING:
+            told.append(f"target {target.id} on {target.node} is draining: {held} groups are still to leave it")
+    if found.upkeep.rebalance_paused:
+        told.append("moving data to even out targets is paused: `shoal rebalance start`")
+    return told + single_copies(found) + scarce_metadata(found)
+
+
+def single_copies(found: "MdsStatus") -> list[str]:
+    """Pools that hold chunks and would lose them with a single disk. An object store keeps copies of its own."""
+    from shoalfs.mds.messages import OBJECT_STORE
+
+    used = {group.pool for group in found.map.groups}
+    return [
+        f"pool {pool.name} keeps one copy of each chunk: who loses a disk loses its files: have two targets, and "
+        f"`shoal pool set {pool.name} --replicas 2`"
+        for pool in found.map.pools
+        if pool.id in used and pool.replicas == pool.data and pool.media != OBJECT_STORE
+    ]
+
+
+def scarce_metadata(found: "MdsStatus") -> list[str]:
+    """Warns that soon nothing new can be stored in the metadata."""
+    store, who = found.store, f"the metadata of mds {found.raft.leader}"
+    if store.is_full or not store.bytes_max:
+        return []
+    if store.disk_free_bytes < _DISK_SCARCE_BYTES:
+        return [f"{who} have {size(store.disk_free_bytes)} left on their disk: make room on it"]
+    percent = store.used_bytes * 100 // store.bytes_max
+    if percent >= _STORE_SCARCE_PERCENT:
+        return [f"{who} take {percent} % of what they may: remove files, or raise mds.store_bytes_max"]
+    return []
+
+
+def is_missed(target: "Target", map_: "ClusterMap") -> bool:
+    """Whether the target is down or out, and groups need it."""
+    from shoalfs.mds.messages import TargetState
+
+    gone = target.state in (TargetState.DOWN, TargetState.OUT)
+    return gone and _held(target, map_) > 0
+
+
+def _held(target: "Target", map_: "ClusterMap") -> int:
+    """The number of groups that need the target."""
+    return sum(target.id in group.holders for group in map_.groups)
+
+
+def is_out(target: "Target") -> bool:
+    from shoalfs.mds.messages import TargetState
+
+    return target.state is TargetState.OUT
+
+
+def full_pools(found: "MdsStatus") -> list[str]:
+    """Pools that are nearly full, with what happens to removed files."""
+    names = {pool.id: pool.name for pool in found.map.pools}
+    reasons: list[str] = []
+    for full in found.nearly_full:
+        text = f"pool {names[full.pool]} is {full.percent} % full: add a target, or remove files"
+        if found.upkeep.deletions_held:
+            text += "; nothing becomes free while deletion is held (`shoal gc release`)"
+        elif found.trashed:
+            kept = f" ({size(found.trashed_bytes)})" if found.trashed_bytes else ""
+            text += (
+                f"; {found.trashed} removed files{kept} are kept, the oldest of them are let go: "
+                "`shoal trash purge --all` lets all go"
+            )
+        elif found.garbage_chunks:
+            text += f"; {found.garbage_chunks} chunks of removed files wait for their deletion"
+        reasons.append(text)
+    return reasons
+
+
+def state_of(target: "Target") -> str:
+    """The state in one word, or two."""
+    return f"{target.state.name.lower()}{', draining' if target.draining else ''}"

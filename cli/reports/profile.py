@@ -1,0 +1,205 @@
+"""`shoal profile`: reads a mount's profile, asks the servers for the time of their disks meanwhile, and shows both."""
+
+import errno
+import os
+import secrets
+import signal
+from collections.abc import Callable, Mapping
+from pathlib import PurePosixPath
+from typing import Any, Final
+
+import msgspec
+import trio
+
+from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.base.method import Nothing
+from shoalfs.cli.output import print_line, print_table
+from shoalfs.fs.base.profile import ATTRIBUTE, END, LAST, LEASE_S, Profile, Spent
+from shoalfs.host.connection import PATIENCE_MS, Reach, own_name
+from shoalfs.host.mountinfo import Mount
+from shoalfs.mds.client.leader_finder import LeaderFinder
+from shoalfs.mds.messages import CLIENT, GET_MAP, GetMap, TargetState
+from shoalfs.transport.rpc.client_pool import Network, open_network
+from shoalfs.transport.wire.link_status import DISK_TIME, Traffic
+from shoalfs.transport.wire.session import Hello
+
+_ASK_MS: Final = 10_000
+_REMEDIES: Final = {
+    errno.EPERM: "only root and the user who mounted it may profile it: use sudo",
+    errno.EBUSY: "too many profiles of it are running: wait until one has ended",
+    errno.ENODATA: "its process is of an older release: mount it again",
+    errno.EOPNOTSUPP: "its process is of an older release: mount it again",
+}
+_MEANINGS: Final = {
+    "kernel": "processor time of the mount's process in the kernel",
+    "mount": "its processor time outside of the kernel",
+    "metadata": "waiting for the metadata service",
+    "data": "waiting for chunkservers",
+    "disk": "the servers' disks, for all clients",
+}
+
+
+class _Disks:
+    """The servers' sums before and after. A profile is of use without them, so ``trouble`` only says what is
+    missing."""
+
+    def __init__(self, network: Network) -> None:
+        self._network = network
+        self._servers: dict[str, str] = {}  # names by address
+        self._before: dict[str, Traffic] = {}
+        self.trouble = ""
+
+    async def begin(self, reach: Reach) -> None:
+        leader = LeaderFinder(self._network, reach.mds, PATIENCE_MS)
+        try:
+            targets = (await leader.call(GET_MAP, GetMap())).body.targets
+        except (ShoalError, UserError) as error:
+            self.trouble = str(error)
+            return
+        up = [target for target in targets if target.state not in (TargetState.DOWN, TargetState.OUT)]
+        self._servers = {leader.address: "the metadata leader"} | {target.address: target.node for target in up}
+        self._before = await self._ask()
+
+    async def spent(self) -> dict[str, Spent]:
+        """By the name of the server, without those that were started again meanwhile."""
+        return {
+            self._servers[address]: Spent(now.requests - before.requests, now.total_s - before.total_s)
+            for address, now in (await self._ask()).items()
+            if (before := self._before.get(address)) is not None and now.requests >= before.requests
+        }
+
+    async def _ask(self) -> dict[str, Traffic]:
+        told = {}
+
+        async def one(address: str) -> None:
+            try:
+                told[address] = (await self._network.call(address, DISK_TIME, Nothing(), timeout_ms=_ASK_MS)).body
+            except (ShoalError, UserError) as error:
+                self.trouble = f"{self._servers[address]}: {error}"
+
+        async with trio.open_nursery() as nursery:
+            for address in self._servers:
+                nursery.start_soon(one, address)
+        return told
+
+
+async def run(mount: Mount, reach: Reach, seconds: float, on_begin: Callable[[], None]) -> dict[str, Any]:
+    """Profile the mount for so long, or until SIGINT. Raises UserError, OSError."""
+    point, name = mount.point, ATTRIBUTE + secrets.token_hex(8).encode()
+    async with open_network(reach.carriers(), Hello(cluster_id=reach.cluster_id, role=CLIENT, name=own_name())) as net:
+        disks = _Disks(net)
+        await disks.begin(reach)
+        with trio.open_signal_receiver(signal.SIGINT) as interrupts:
+            await _read(point, name)
+            on_begin()
+            with trio.move_on_after(seconds):
+                while True:
+                    with trio.move_on_after(LEASE_S / 5):
+                        await anext(interrupts)
+                        break
+                    await _read(point, name)
+        profile = msgspec.json.decode(await _read(point, name + LAST), type=Profile)
+        await _read(point, name + END)
+        return as_json(mount, profile, await disks.spent(), disks.trouble)
+
+
+async def _read(point: str, name: bytes) -> bytes:
+    try:
+        return await trio.to_thread.run_sync(os.getxattr, point, name, abandon_on_cancel=True)
+    except OSError as error:
+        if error.errno in _REMEDIES:
+            raise UserError(f"profile: {point}: {_REMEDIES[error.errno]}") from error
+        raise
+
+
+def as_json(mount: Mount, profile: Profile, disks: Mapping[str, Spent], trouble: str) -> dict[str, Any]:
+    """Keys are only ever added."""
+    called = {method: Spent(*sums) for method, sums in profile.called.items() if sums[0]}
+    data = [spent for method, spent in called.items() if method.startswith("chunk.")]
+    metadata = [spent for method, spent in called.items() if not method.startswith("chunk.")]
+    return {
+        "mount": mount.point,
+        "passed_ms": _ms(profile.passed_s),
+        "parts": [
+            {"name": "kernel", "requests": None, "total_ms": _ms(profile.system_s)},
+            {"name": "mount", "requests": None, "total_ms": _ms(profile.user_s)},
+            _row("metadata", *metadata),
+            _row("data", *data),
+            _row("disk", *disks.values()) if disks else {"name": "disk", "requests": None, "total_ms": None},
+        ],
+        "requests": [
+            _row(kind, spent) | {"longest_ms": _ms(spent.longest_s)} for kind, spent in _slowest(profile.requests)
+        ],
+        "unanswered": profile.unanswered,
+        "native_answers": profile.native,
+        "methods": [_row(*item) for item in _slowest(called)],
+        "disks": [_row(*item) for item in _slowest(disks)],
+        "files": [
+            {
+                "path": _path(mount, file.path),
+                "ino": file.ino,
+                "requests": file.spent.requests,
+                "total_ms": _ms(file.spent.total_s),
+                "longest_ms": _ms(file.spent.longest_s),
+            }
+            for file in profile.files
+        ],
+        "trouble": trouble,
+    }
+
+
+def _path(mount: Mount, inside: bytes | None) -> str | None:
+    """None also for a file that a bind mount does not show."""
+    path = PurePosixPath("/", os.fsdecode(inside or b""))
+    if inside is None or not path.is_relative_to(mount.root):
+        return None
+    return str(mount.point / path.relative_to(mount.root))
+
+
+def _slowest(spent: Mapping[str, Spent]) -> list[tuple[str, Spent]]:
+    return sorted(spent.items(), key=lambda item: -item[1].total_s)
+
+
+def _row(name: str, *spent: Spent) -> dict[str, Any]:
+    requests, total_s = sum(one.requests for one in spent), sum(one.total_s for one in spent)
+    return {"name": name, "requests": requests, "total_ms": _ms(total_s)}
+
+
+def _ms(seconds: float) -> float:
+    return round(seconds * 1000, 3)
+
+
+def show(told: Mapping[str, Any]) -> None:
+    """Print what :func:`as_json` returns."""
+    answered = sum(row["requests"] for row in told["requests"])
+    print_line(
+        f"{told['mount']}: {answered} requests in {told['passed_ms'] / 1000:.1f} s, {told['native_answers']} more "
+        f"answered natively, {told['unanswered']} still in progress"
+    )
+    print_line()
+    print_table(
+        ("where", "requests", "time", "mean", ""),
+        [(row["name"], *_cells(row), _MEANINGS[row["name"]]) for row in told["parts"]],
+    )
+    if told["trouble"]:
+        print_line(f"not all disks are counted: {told['trouble']}")
+    for title, rows in (("request", told["requests"]), ("slowest files", told["files"])):
+        if rows:
+            print_line()
+            print_table(
+                (title, "requests", "time", "mean", "longest"),
+                [(_label(row), *_cells(row), f"{row['longest_ms']:.2f} ms") for row in rows],
+            )
+
+
+def _label(row: Mapping[str, Any]) -> str:
+    return str(row.get("name") or row["path"] or f"inode {row['ino']}")
+
+
+def _cells(row: Mapping[str, Any]) -> tuple[str, str, str]:
+    requests, total_ms = row["requests"], row["total_ms"]
+    return (
+        "-" if requests is None else str(requests),
+        "-" if total_ms is None else f"{total_ms / 1000:.2f} s",
+        f"{total_ms / requests:.2f} ms" if requests else "-",
+    )

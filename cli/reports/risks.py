@@ -1,0 +1,61 @@
+"""What the failure of one more disk or machine would lose or stop, each with the next command. Pure.
+
+A machine is known by the host in its servers' addresses, so chunkservers with different names on one machine count as
+one.
+"""
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+from shoalfs.cli.reports.diagnosis import scarce_metadata, single_copies
+
+if TYPE_CHECKING:
+    from shoalfs.mds.messages import MdsStatus, Pool
+
+_LOCAL: Final = "this machine"
+
+
+def risks(found: "MdsStatus") -> list[str]:
+    """Of a cluster in which everything is up."""
+    pools = [line for pool in found.map.pools if (line := _of_pool(found, pool))]
+    return [*_of_group(found), *single_copies(found), *pools, *scarce_metadata(found)]
+
+
+def _of_group(found: "MdsStatus") -> list[str]:
+    machines = Counter(_machine(address) for _, address in found.raft.members)
+    count, (fullest, there) = machines.total(), machines.most_common(1)[0]
+    if 2 * (count - there) > count:
+        return []
+    more = "`shoal cluster init --grow`, then add machines" if fullest == _LOCAL else "`shoal cluster add-metadata`"
+    if len(machines) == 1:
+        return [f"all metadata are on {fullest} only: keep dumps (`shoal dump`); {more}"]
+    return [f"without {fullest} the {count} metadata nodes have no quorum, and all calls wait: {more}"]
+
+
+def _of_pool(found: "MdsStatus", pool: "Pool") -> str:
+    groups = [group for group in found.map.groups if group.pool == pool.id]
+    if not groups:
+        has_none = bool(found.map.targets) and not pool.closing_epoch
+        return f"pool {pool.name} needs {pool.replicas} targets to store anything: add disks" if has_none else ""
+    if not pool.parity:
+        return ""  # see single_copies()
+    machines = {target.id: _machine(target.address) for target in found.map.targets}
+    crowded = Counter(
+        machine
+        for group in groups
+        for machine, there in Counter(machines[one] for one in group.targets if one in machines).items()
+        if there > pool.parity
+    )
+    if not crowded:
+        return ""
+    machine, count = crowded.most_common(1)[0]
+    return (
+        f"{count} of {len(groups)} placement groups of pool {pool.name} are lost with {machine}: add storage machines, "
+        "and data move by themselves"
+    )
+
+
+def _machine(address: str) -> str:
+    scheme, _, place = address.partition(":")
+    host = place.rpartition(":")[0].strip("[]")
+    return _LOCAL if scheme != "tcp" or host.startswith("127.") or host in ("::1", "localhost") else host

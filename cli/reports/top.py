@@ -1,0 +1,116 @@
+"""Asks all servers again and again for `shoal top`, and prints the views. It goes on while servers fail."""
+
+import itertools
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import trio
+
+from shoalfs.base.errors import ShoalError, UnknownMethod
+from shoalfs.cli.output import Format, console, print_json, print_line, print_table
+from shoalfs.cli.readable import cell
+from shoalfs.cli.reports.rates import Sample, Server, between
+from shoalfs.host.connection import Operator
+from shoalfs.mds.messages import CHUNKSERVER, MDS, STATUS, GetStatus, MdsStatus, TargetState
+from shoalfs.transport.wire.link_status import ACTIVITY, Activity, GetActivity
+
+_ASK_MS: Final = 2_000
+_OTHER_LINES: Final = 8  # of a screen: headings, gaps, notes
+_SERVER_TITLES: Final = {
+    "name": "server",
+    "cpu_percent": "cpu",
+    "memory_bytes": "memory",
+    "requests_per_s": "req/s",
+    "latency_ms": "latency",
+    "errors_per_s": "err/s",
+    "received_bytes_per_s": "in/s",
+    "sent_bytes_per_s": "out/s",
+}
+_MOUNT_TITLES: Final = {
+    "client": "mount",
+    "metadata_requests_per_s": "meta/s",
+    "metadata_latency_ms": "latency",
+    "data_requests_per_s": "data/s",
+    "data_latency_ms": "latency",
+    "read_bytes_per_s": "read/s",
+    "written_bytes_per_s": "write/s",
+}
+
+
+async def run(interval_s: float, count: int | None, output: Format, operator: Operator) -> None:
+    """Print ``count`` views. Raises ShoalError if no leader answers at the start."""
+    is_live = output is Format.TABLE and sys.stdout.isatty()
+    before = await _sample(operator, None)
+    for _ in itertools.count() if is_live and count is None else range(count or 1):
+        await trio.sleep(interval_s)
+        now = await _sample(operator, before)
+        view, before = between(before, now), now
+        if output is Format.JSON:
+            print_json(view)
+        elif is_live:
+            console().clear()
+            show(view, max(2, console().height - _OTHER_LINES))
+        else:
+            show(view, sys.maxsize)
+
+
+async def _sample(operator: Operator, before: Sample | None) -> Sample:
+    told: dict[Server, Activity | str]
+    try:
+        status = (await operator.leader.call(STATUS, GetStatus())).body
+    except ShoalError as error:
+        if before is None:
+            raise
+        told = dict(before.told)
+        sample = Sample(told, before.sessions, f"no leader answers: {error}")
+    else:
+        told = dict.fromkeys(_servers(status), "")
+        sample = Sample(told, status.sessions)
+
+    async def ask(server: Server) -> None:
+        try:
+            reply = await operator.network.call(server.address, ACTIVITY, GetActivity(), timeout_ms=_ASK_MS)
+            told[server] = reply.body
+        except UnknownMethod:
+            told[server] = "its release does not report its load: upgrade it"
+        except ShoalError as error:
+            told[server] = str(error)
+
+    async with trio.open_nursery() as nursery:
+        for server in told:
+            nursery.start_soon(ask, server)
+    return sample
+
+
+def _servers(status: MdsStatus) -> list[Server]:
+    present = [target for target in status.map.targets if target.state is not TargetState.OUT]
+    chunkservers = {Server(target.node, target.address, CHUNKSERVER) for target in present}
+    return [Server(f"mds {node}", address, MDS) for node, address in status.raft.members] + sorted(chunkservers)
+
+
+def show(view: Mapping[str, Any], rows_max: int) -> None:
+    """If there are more than ``rows_max`` servers and mounts, show those in trouble and the busiest."""
+    servers, mounts = view["servers"], view["mounts"]
+    print_line(
+        f"{time.strftime('%H:%M:%S')}  servers: {len(servers)}  mounts: {len(mounts)}  {view['trouble']}".strip()
+    )
+    servers_max = max(rows_max // 2, rows_max - len(mounts))
+    if len(servers) > servers_max:
+        servers = sorted(servers, key=lambda row: (not row["trouble"], -(row["cpu_percent"] or 0)))[:servers_max]
+    mounts = mounts[: rows_max - len(servers)]
+    _print_rows([row for row in servers if not row["trouble"]], _SERVER_TITLES)
+    for row in servers:
+        if row["trouble"]:
+            print_line(f"{row['name']}: {row['trouble']}")
+    _print_rows(mounts, _MOUNT_TITLES)
+    if left_out := len(view["servers"]) + len(view["mounts"]) - len(servers) - len(mounts):
+        print_line(f"{left_out} more: shoal top | less")
+
+
+def _print_rows(rows: Sequence[Mapping[str, Any]], titles: Mapping[str, str]) -> None:
+    print_line()
+    print_table(
+        tuple(titles.values()), [[cell(key.removesuffix("_per_s"), row[key]) for key in titles] for row in rows]
+    )

@@ -1,0 +1,307 @@
+"""ShoalFileSystem: shoal:// for fsspec, and so for pandas, pyarrow, zarr and all others that use it."""
+
+import os
+import stat
+from collections.abc import Callable, Iterable
+from datetime import UTC, datetime
+from typing import Any, Final, TypeVar
+
+from shoalfs.base.limits import MIB
+from shoalfs.client.adapters.clients import missing, shared_client
+from shoalfs.client.adapters.fsspec_files import Reader, TransactionWriter, Writer, open_raw
+from shoalfs.client.connect import Target
+from shoalfs.client.status import Entry, FileStatus
+from shoalfs.client.sync_client import Client
+
+try:
+    from fsspec import AbstractFileSystem
+    from fsspec.utils import stringify_path
+except ImportError as error:
+    raise missing("fsspec", "'shoalfs[fsspec]'") from error
+
+T = TypeVar("T")
+
+_NS: Final = 1_000_000_000
+
+
+class ShoalFileSystem(AbstractFileSystem):
+    """The files of a cluster without a mount. ``target``, ``root``, ``config`` and ``state`` are those of
+    :func:`shoalfs.connect`; instances with the same ones share a client. ``auto_mkdir``: directories that are missing
+    are made when a file is written, as with object stores. ``durable``: a file is on disks when it was closed, as after
+    fsync(2); otherwise that takes some seconds.
+
+    Nothing is cached here: the client has a cache that is always current.
+    """
+
+    protocol = "shoal"
+    root_marker = "/"
+    cachable = True
+
+    def __init__(
+        self,
+        target: Target = None,
+        root: str = "",
+        config: str | None = None,
+        state: str | None = None,
+        auto_mkdir: bool = True,
+        durable: bool = False,
+        **options: Any,
+    ) -> None:
+        super().__init__(**options)
+        self.auto_mkdir = auto_mkdir
+        self.durable = durable
+        self._connect = lambda: shared_client(target, root=root, config=config, state=state)
+
+    @property
+    def client(self) -> Client:
+        """The client, for what fsspec lacks."""
+        return self._connect()
+
+    @property
+    def fsid(self) -> str:
+        return "shoal"
+
+    @classmethod
+    def _strip_protocol(cls, path: Any) -> Any:
+        if isinstance(path, list):
+            return [cls._strip_protocol(one) for one in path]
+        path = stringify_path(path)
+        for prefix in ("shoal://", "shoal::"):
+            path = path.removeprefix(prefix)
+        return "/" + path.strip("/")
+
+    # --- looking -----------------------------------------------------------------------------------------------------
+
+    def info(self, path: str, **kwargs: Any) -> dict[str, Any]:
+        """Symlinks are followed; ``islink`` tells them apart."""
+        path = self._strip_protocol(path)
+        status = self.client.stat(path, follow_symlinks=False)
+        if not status.is_symlink:
+            return _info(path, status)
+        return _info(path, self.client.stat(path)) | {"islink": True}
+
+    def ls(self, path: str, detail: bool = True, **kwargs: Any) -> list[Any]:
+        """As :meth:`info` for each name, but symlinks to directories are of type other, so that nothing that follows
+        directories goes round in circles."""
+        path = self._strip_protocol(path)
+        try:
+            entries = self.client.scandir(path)
+        except NotADirectoryError:
+            return [self.info(path)] if detail else [path]
+        above = path.rstrip("/")
+        if not detail:
+            return [f"{above}/{entry.name}" for entry in entries]
+        links = self._link_targets(above, entries)
+        return [links.get(entry.raw_name) or _info(f"{above}/{entry.name}", entry.status) for entry in entries]
+
+    def _link_targets(self, above: str, entries: Iterable[Entry]) -> dict[bytes, dict[str, Any]]:
+        links = [entry for entry in entries if entry.status.is_symlink]
+        if not links:
+            return {}
+        infos = {}
+        targets = self.client.stat_many([f"{above}/{entry.name}" for entry in links])
+        for entry, target in zip(links, targets, strict=True):
+            info = _info(f"{above}/{entry.name}", entry.status if isinstance(target, OSError) else target)
+            infos[entry.raw_name] = info | {"islink": True, "type": "file" if info["type"] == "file" else "other"}
+        return infos
+
+    def exists(self, path: str, **kwargs: Any) -> bool:
+        return self.client.exists(self._strip_protocol(path))
+
+    def lexists(self, path: str, **kwargs: Any) -> bool:
+        try:
+            self.client.stat(self._strip_protocol(path), follow_symlinks=False)
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        return True
+
+    def sizes(self, paths: Iterable[str]) -> list[int]:
+        found = self.client.stat_many([self._strip_protocol(path) for path in paths])
+        return [_or_raise(one).size_bytes for one in found]
+
+    def created(self, path: str) -> datetime:
+        """The time of the last change of the file's attributes: that of its creation is not kept."""
+        return _time(self.info(path)["created"])
+
+    def modified(self, path: str) -> datetime:
+        return _time(self.info(path)["mtime"])
+
+    def checksum(self, path: str) -> int:
+        """Another one after each change of the file's bytes, wherever it was made."""
+        return int(self.ukey(path), 16)
+
+    def ukey(self, path: str) -> str:
+        status = self.client.stat(self._strip_protocol(path))
+        return f"{status.ino:016x}{status.data_version:016x}{status.size_bytes:016x}"
+
+    # --- directories and names ---------------------------------------------------------------------------------------
+
+    def mkdir(self, path: str, create_parents: bool = True, **kwargs: Any) -> None:
+        path = self._strip_protocol(path)
+        if create_parents:
+            self.client.makedirs(self._parent(path))
+        self.client.mkdir(path)
+
+    def makedirs(self, path: str, exist_ok: bool = False) -> None:
+        if exist_ok:
+            self.client.makedirs(self._strip_protocol(path))
+        else:
+            self.mkdir(path)
+
+    def rmdir(self, path: str) -> None:
+        self.client.rmdir(self._strip_protocol(path))
+
+    def rm_file(self, path: str) -> None:
+        self.client.unlink(self._strip_protocol(path))
+
+    def rm(self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None) -> None:
+        """A directory is removed with everything in it if ``recursive``."""
+        for one in reversed(self.expand_path(path, maxdepth=maxdepth)):
+            if recursive and self.client.stat(one, follow_symlinks=False).is_dir:
+                self.client.remove_tree(one)
+            else:
+                self.client.unlink(one)
+
+    def mv(self, path1: str, path2: str, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
+        """One rename, also of a directory with everything in it; into ``path2`` if that is a directory."""
+        if not isinstance(path1, str) or "*" in path1:
+            super().mv(path1, path2, recursive=recursive, maxdepth=maxdepth, **kwargs)
+            return
+        old, new = self._strip_protocol(path1), self._strip_protocol(path2)
+        if old != new and (path2.endswith("/") or self.isdir(new)):
+            new = f"{new.rstrip('/')}/{os.path.basename(old)}"
+        self._with_parent(new, lambda: self.client.rename(old, new))
+
+    def cp_file(self, path1: str, path2: str, **kwargs: Any) -> None:
+        """The copy shares the chunks of the file, so it takes as long for any size."""
+        old, new = self._strip_protocol(path1), self._strip_protocol(path2)
+        if self.isdir(old):
+            self.client.makedirs(new)
+        else:
+            self._with_parent(new, lambda: self.client.copy_file(old, new))
+
+    def touch(self, path: str, truncate: bool = True, **kwargs: Any) -> None:
+        path = self._strip_protocol(path)
+        if truncate or not self.exists(path):
+            self.pipe_file(path, b"")
+        else:
+            self.client.utime(path)
+
+    # --- bytes -------------------------------------------------------------------------------------------------------
+
+    def cat_file(self, path: str, start: int | None = None, end: int | None = None, **kwargs: Any) -> bytes:
+        return self.client.read(self._strip_protocol(path), start, end)
+
+    def cat_ranges(
+        self,
+        paths: list[str],
+        starts: int | list[int | None] | None,
+        ends: int | list[int | None] | None,
+        max_gap: int | None = None,
+        on_error: str = "return",
+        **kwargs: Any,
+    ) -> list[Any]:
+        """Many ranges are read at a time. ``max_gap`` has no meaning here."""
+        first = starts if isinstance(starts, list) else [starts] * len(paths)
+        last = ends if isinstance(ends, list) else [ends] * len(paths)
+        found = self.client.read_ranges(list(zip(map(self._strip_protocol, paths), first, last, strict=True)))
+        return list(found) if on_error == "return" else [_or_raise(data) for data in found]
+
+    def cat(self, path: str | list[str], recursive: bool = False, on_error: str = "raise", **kwargs: Any) -> Any:
+        """Many files take few requests."""
+        paths = self.expand_path(path, recursive=recursive)
+        if isinstance(path, str) and paths == [self._strip_protocol(path)]:
+            return self.cat_file(paths[0], **kwargs)
+        if kwargs:
+            return super().cat(path, recursive=recursive, on_error=on_error, **kwargs)
+        found = dict(zip(paths, self.client.read_many(paths), strict=True))
+        if on_error == "return":
+            return found
+        if on_error == "raise":
+            return {path: _or_raise(data) for path, data in found.items()}
+        return {path: data for path, data in found.items() if not isinstance(data, OSError)}
+
+    def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **kwargs: Any) -> None:
+        path = self._strip_protocol(path)
+        if mode == "create" or self._intrans:
+            with self.open(path, "xb" if mode == "create" else "wb") as file:
+                file.write(value)
+        else:
+            self._with_parent(path, lambda: self.client.write(path, value, durable=self.durable))
+
+    def pipe(self, path: str | dict[str, bytes], value: bytes | None = None, **kwargs: Any) -> None:
+        """Many files are written at a time."""
+        if not isinstance(path, dict) or kwargs or self._intrans:
+            super().pipe(path, value, **kwargs)
+            return
+        files = {self._strip_protocol(one): data for one, data in path.items()}
+        failed = [error for error in self.client.write_many(files.items(), durable=self.durable) if error is not None]
+        if self.auto_mkdir and any(isinstance(error, FileNotFoundError) for error in failed):
+            for parent in {self._parent(one) for one in files}:
+                self.client.makedirs(parent)
+            failed = [
+                error for error in self.client.write_many(files.items(), durable=self.durable) if error is not None
+            ]
+        for error in failed:
+            raise error
+
+    def _open(
+        self,
+        path: str,
+        mode: str = "rb",
+        block_size: int | None = None,
+        autocommit: bool = True,
+        cache_options: dict[str, Any] | None = None,
+        **kwargs: Any,
+    ) -> Any:
+        """``mode``: any of Python's open() for bytes. A transaction cannot change a file in place."""
+        buffer_bytes = block_size or MIB
+        if mode == "rb":
+            return Reader(open_raw(self.client, path, mode), path, buffer_bytes, self.open)
+        if "+" in mode:
+            if not autocommit or self.durable:
+                raise ValueError(f"{path}: mode {mode} is not offered in a transaction, nor with durable=True")
+            return self._with_parent(path, lambda: self.client.open(path, mode, buffering=buffer_bytes))
+        if autocommit:
+            raw = self._with_parent(path, lambda: open_raw(self.client, path, mode))
+            return Writer(raw, path, buffer_bytes, durable=self.durable)
+        return self._with_parent(
+            path, lambda: TransactionWriter(self.client, path, mode, buffer_bytes, durable=self.durable)
+        )
+
+    def _with_parent(self, path: str, change: Callable[[], T]) -> T:
+        """Make the change; if the directory of the path was missing, make that and repeat."""
+        try:
+            return change()
+        except FileNotFoundError:
+            if not self.auto_mkdir:
+                raise
+        self.client.makedirs(self._parent(path))
+        return change()
+
+
+def _info(path: str, status: FileStatus) -> dict[str, Any]:
+    kind = "directory" if status.is_dir else "file" if status.is_file else "other"
+    return {
+        "name": path,
+        "size": status.size_bytes,
+        "type": kind,
+        "created": status.ctime_ns / _NS,
+        "mtime": status.mtime_ns / _NS,
+        "mode": status.mode,
+        "uid": status.uid,
+        "gid": status.gid,
+        "ino": status.ino,
+        "nlink": status.nlink,
+        "islink": stat.S_ISLNK(status.mode),
+    }
+
+
+def _time(seconds: float) -> datetime:
+    return datetime.fromtimestamp(seconds, UTC)
+
+
+def _or_raise(result: T | OSError) -> T:
+    if isinstance(result, OSError):
+        raise result
+    return result

@@ -1,0 +1,85 @@
+"""Files as fsspec expects them: readers that know their size, and writers that a transaction commits."""
+
+import io
+import os
+import secrets
+from collections.abc import Callable
+from functools import cached_property
+from typing import Any, cast
+
+from shoalfs.client.python_file import PythonFile
+from shoalfs.client.sync_client import Client
+
+
+def open_raw(client: Client, path: str, mode: str) -> PythonFile:
+    """The file below Python's buffers."""
+    return cast("PythonFile", client.open(path, mode, buffering=0))
+
+
+class Reader(io.BufferedReader):
+    """``reopen`` opens the file again in the process that gets this object by pickle."""
+
+    def __init__(self, raw: PythonFile, path: str, buffer_bytes: int, reopen: Callable[[str], io.IOBase]) -> None:
+        super().__init__(raw, buffer_bytes)
+        self.path = path
+        self._file = raw
+        self._reopen = reopen
+
+    @cached_property
+    def size(self) -> int:
+        """The size when it was first asked for."""
+        position = self._file.tell()
+        size_bytes = self._file.seek(0, os.SEEK_END)
+        self._file.seek(position)  # the buffer above goes on from there
+        return size_bytes
+
+    def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
+        return _reopened, (self._reopen, self.path, self.tell())
+
+
+def _reopened(reopen: Callable[[str], io.IOBase], path: str, position: int) -> io.IOBase:
+    file = reopen(path)
+    file.seek(position)
+    return file
+
+
+class Writer(io.BufferedWriter):
+    """``durable``: the file is on disks when :meth:`close` has returned."""
+
+    def __init__(self, raw: PythonFile, path: str, buffer_bytes: int, *, durable: bool) -> None:
+        super().__init__(raw, buffer_bytes)
+        self.path = path
+        self._file = raw
+        self._durable = durable
+
+    def close(self) -> None:
+        try:
+            if self._durable and not self.closed:
+                self.flush()
+                self._file.sync()
+        finally:
+            super().close()
+
+
+class TransactionWriter(Writer):
+    """A file that gets its name when the transaction is committed. Until then it is a hidden file beside that name."""
+
+    def __init__(self, client: Client, path: str, mode: str, buffer_bytes: int, *, durable: bool) -> None:
+        directory, name = os.path.split(path)
+        self._client = client
+        self._hidden = f"{directory.rstrip('/')}/.{name[:50]}.{secrets.token_hex(8)}"
+        self._replace = "x" not in mode
+        if "a" in mode and client.exists(path):
+            client.copy_file(path, self._hidden)
+        raw = open_raw(client, self._hidden, "ab" if "a" in mode else "xb")
+        super().__init__(raw, path, buffer_bytes, durable=durable)
+
+    def commit(self) -> None:
+        """Give the file its name, in place of a file that has it. Raises FileExistsError for one opened with x."""
+        self.close()
+        self._client.rename(self._hidden, self.path, replace=self._replace)
+
+    def discard(self) -> None:
+        """Remove the file."""
+        self.close()
+        self._client.unlink(self._hidden)

@@ -1,0 +1,130 @@
+"""Datasets of files for PyTorch, which read a batch at once, and fetch ahead what their worker will need next."""
+
+import os
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from shoalfs.client.adapters.clients import missing, shared_client
+from shoalfs.client.adapters.epoch import Batch
+from shoalfs.client.adapters.mounted_files import read_into_kernel, tell_mount
+from shoalfs.client.adapters.read_ahead import AHEAD_BYTES_DEFAULT, ReadAhead
+from shoalfs.client.connect import Target
+
+try:
+    from torch.utils.data import Dataset
+except ImportError as error:
+    raise missing("torch", "'shoalfs[torch]'") from error
+
+
+class _ReadingAhead(Dataset):
+    """``ahead_bytes``: the memory for files that were fetched and not read yet, in each worker."""
+
+    def __init__(self, ahead_bytes: int) -> None:
+        self._ahead_bytes = ahead_bytes
+        self._ahead: tuple[int, ReadAhead] | None = None  # of the process with this number
+
+    def _fetch(self, indices: Sequence[int]) -> int:
+        """Bring the files into a cache. Returns how many bytes that are."""
+        raise NotImplementedError
+
+    def _reading(self, indices: Sequence[int]) -> bool:
+        """Call this before a batch is read. False: it was not fetched ahead."""
+        if not isinstance(indices, Batch):
+            return False
+        if self._ahead is None or self._ahead[0] != os.getpid():
+            self._ahead = os.getpid(), ReadAhead(self._fetch, self._ahead_bytes)
+        if indices.is_first:
+            self._ahead[1].forget()
+        return self._ahead[1].reading(indices)
+
+    def _go_on(self, indices: Sequence[int]) -> None:
+        """Call this when the batch was read, so that nothing that is fetched ahead delays it."""
+        if isinstance(indices, Batch) and self._ahead is not None:
+            self._ahead[1].expect(indices.coming)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**self.__dict__, "_ahead": None}
+
+
+class FileDataset(_ReadingAhead):
+    """Files of a cluster, read without a mount. Item n is ``load(paths[n], data)``, by default the bytes of the file.
+
+    ``target``, ``root``, ``config`` and ``state`` are those of :func:`shoalfs.connect`. Each worker has a client of its
+    own. Reading raises OSError with the path; an error of ``load`` has a note with the path.
+    """
+
+    def __init__(
+        self,
+        paths: Sequence[str],
+        load: Callable[[str, bytes], Any] | None = None,
+        *,
+        target: Target = None,
+        root: str = "",
+        config: str | None = None,
+        state: str | None = None,
+        ahead_bytes: int = AHEAD_BYTES_DEFAULT,
+    ) -> None:
+        super().__init__(ahead_bytes)
+        self.paths = paths
+        self.load = load
+        self._client = partial(shared_client, target, root=root, config=config, state=state, ahead_bytes=ahead_bytes)
+
+    def __len__(self) -> int:
+        return len(self.paths)
+
+    def __getitem__(self, index: int) -> Any:
+        return self.__getitems__([index])[0]
+
+    def __getitems__(self, indices: Sequence[int]) -> list[Any]:
+        paths = [self.paths[index] for index in indices]
+        self._reading(indices)
+        found = self._client().read_many(paths)
+        self._go_on(indices)
+        return [self._item(path, data) for path, data in zip(paths, found, strict=True)]
+
+    def _item(self, path: str, data: bytes | OSError) -> Any:
+        if isinstance(data, OSError):
+            raise data
+        if self.load is None:
+            return data
+        try:
+            return self.load(path, data)
+        except Exception as error:
+            error.add_note(f"in {path}")
+            raise
+
+    def _fetch(self, indices: Sequence[int]) -> int:
+        return self._client().prefetch([self.paths[index] for index in indices])
+
+
+class MountedDataset(_ReadingAhead):
+    """Any dataset whose items are made from files of a mount, with ``paths[n]`` the file that item n needs. The mount
+    fetches the files of a batch together, and they are read ahead into the kernel's cache, where the dataset finds
+    them."""
+
+    def __init__(
+        self, dataset: Any, paths: Sequence[str | os.PathLike[str]], *, ahead_bytes: int = AHEAD_BYTES_DEFAULT
+    ) -> None:
+        super().__init__(ahead_bytes)
+        if len(dataset) != len(paths):
+            raise ValueError(f"{len(paths)} paths for {len(dataset)} items: one for each")
+        self.dataset = dataset
+        self.paths = paths
+
+    def __len__(self) -> int:
+        return len(self.paths)
+
+    def __getitem__(self, index: int) -> Any:
+        return self.dataset[index]
+
+    def __getitems__(self, indices: Sequence[int]) -> list[Any]:
+        if not self._reading(indices):
+            tell_mount([self.paths[index] for index in indices])
+        many = getattr(self.dataset, "__getitems__", None)
+        items = list(many(indices)) if callable(many) else [self.dataset[index] for index in indices]
+        self._go_on(indices)
+        return items
+
+    def _fetch(self, indices: Sequence[int]) -> int:
+        return read_into_kernel([self.paths[index] for index in indices])

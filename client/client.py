@@ -1,0 +1,401 @@
+"""AsyncClient: the files of a cluster for programs that use trio, without a mount.
+
+It is a client as a mount is, with the same permissions and leases: everybody sees a change as soon as its call has
+returned. `client/many.py` has the calls that POSIX lacks, for many files at once.
+"""
+
+import dataclasses
+import errno
+import os
+import stat
+from collections.abc import AsyncGenerator, Iterable, Sequence
+from contextlib import aclosing
+from typing import Final
+
+import msgspec
+
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import READDIR_ENTRIES_MAX
+from shoalfs.client import many
+from shoalfs.client.errors import os_errors
+from shoalfs.client.file import AsyncFile
+from shoalfs.client.paths import Path, Place, Walker
+from shoalfs.client.read_many import hand_over, held, prefetch, read_many
+from shoalfs.client.shared import Shared
+from shoalfs.client.status import Entry, FileStatus
+from shoalfs.client.write_many import write_many
+from shoalfs.mds import messages as m
+from shoalfs.mds.client import permission
+
+_ACCESS: Final = {
+    os.O_RDONLY: permission.READ,
+    os.O_WRONLY: permission.WRITE,
+    os.O_RDWR: permission.READ | permission.WRITE,
+}
+
+
+class AsyncClient:
+    """Paths are str, bytes or os.PathLike, absolute from the client's root. All methods raise OSError, with the path.
+
+    Cancelled: a change may or may not have been made.
+    """
+
+    def __init__(self, shared: Shared, who: m.Credentials, umask: int = 0o022) -> None:
+        self.user = who
+        self.umask = umask
+        self.shared = shared
+        self._vfs = shared.vfs
+
+    def as_user(self, uid: int, gid: int, groups: Iterable[int] = ()) -> "AsyncClient":
+        """The same client with the rights of another user."""
+        return AsyncClient(self.shared, m.Credentials(uid, gid, tuple(groups)), self.umask)
+
+    def confined(self) -> "AsyncClient":
+        """The same client, whose paths stay beneath their first component: see :class:`Walker`."""
+        walker = Walker(self._vfs, self.shared.metadata, self.shared.walker.root, confines=True)
+        return AsyncClient(dataclasses.replace(self.shared, walker=walker), self.user, self.umask)
+
+    # --- looking -----------------------------------------------------------------------------------------------------
+
+    async def stat(self, path: Path, *, follow_symlinks: bool = True) -> FileStatus:
+        with os_errors(path):
+            return FileStatus.of(await self._current(path, follow=follow_symlinks))
+
+    async def _current(self, path: Path, *, follow: bool) -> m.Inode:
+        ino = self.shared.walker.leased(self.user, path)
+        if ino is None:
+            ino = (await self.shared.walker.inode(self.user, path, follow=follow)).ino
+        return await self._vfs.attributes.getattr(ino)
+
+    async def check_access(self, path: Path, mode: int) -> FileStatus:
+        """The status, if this user may do what ``mode`` says: os.R_OK, W_OK and X_OK. Raises PermissionError."""
+        with os_errors(path):
+            inode = await self._current(path, follow=True)
+            permission.check(self.user, inode, mode)
+            return FileStatus.of(inode)
+
+    async def exists(self, path: Path) -> bool:
+        try:
+            await self.stat(path)
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        return True
+
+    async def scandir(self, path: Path = "/") -> list[Entry]:
+        """All names in a directory, in the order in which they were made."""
+        return [entry async for entry in self.scan(path)]
+
+    async def scan(self, path: Path = "/") -> AsyncGenerator[Entry, None]:
+        """As :meth:`scandir`, page by page: names that exist all the time come exactly once."""
+        with os_errors(path):
+            directory = await self.shared.walker.inode(self.user, path)
+            cookie = 0
+            while True:
+                request = m.ReadDir(self.user, directory.ino, cookie, READDIR_ENTRIES_MAX)
+                page = await self.shared.metadata.readdir(request)
+                changing = set(page.unleased)
+                for entry in page.entries:
+                    inode = entry.inode
+                    if inode.ino in changing and not entry.damaged:  # another client may have written to it
+                        inode = await self._vfs.attributes.getattr(inode.ino)
+                    yield Entry(entry.name, FileStatus.of(self._vfs.attributes.view(inode)))
+                if page.eof or not page.entries:
+                    return
+                cookie = page.entries[-1].cookie
+
+    async def scan_names(self, path: Path = "/") -> AsyncGenerator[list[tuple[bytes, int]], None]:
+        """As :meth:`scan`, but only names with their modes, many at a time: quicker for huge directories."""
+        with os_errors(path):
+            directory = await self.shared.walker.inode(self.user, path)
+            cookie = 0
+            while True:
+                page = await self.shared.metadata.readdir(
+                    m.ReadDir(self.user, directory.ino, cookie, READDIR_ENTRIES_MAX)
+                )
+                yield [(entry.name, entry.inode.mode) for entry in page.entries]
+                if page.eof or not page.entries:
+                    return
+                cookie = page.entries[-1].cookie
+
+    async def walk(self, path: Path = "/") -> AsyncGenerator[tuple[bytes, list[Entry]], None]:
+        """Every directory below ``path`` with its entries, from the top; symlinks are not followed. Directories that
+        vanish meanwhile are left out."""
+        left = [os.fsencode(path).rstrip(b"/")]
+        while left:
+            directory = left.pop()
+            try:
+                entries = await self.scandir(directory or b"/")
+            except FileNotFoundError:
+                continue
+            yield directory or b"/", entries
+            left += [directory + b"/" + entry.raw_name for entry in reversed(entries) if entry.status.is_dir]
+
+    async def path_of(self, ino: int) -> bytes:
+        """The present path of a directory, from the client's root. Raises FileNotFoundError if it was removed."""
+        with os_errors():
+            names: list[bytes] = []
+            inode = await self._vfs.attributes.getattr(InodeId(ino))
+            while inode.ino != self.shared.walker.root:
+                if inode.ino == inode.parent or not inode.nlink:
+                    raise PosixError(errno.ENOENT)
+                parent = await self._vfs.attributes.getattr(inode.parent)
+                names.append(await self._name_in(parent.ino, inode.ino))
+                inode = parent
+            return b"/" + b"/".join(reversed(names))
+
+    async def _name_in(self, directory: InodeId, ino: InodeId) -> bytes:
+        cookie = 0
+        while True:
+            page = await self.shared.metadata.readdir(m.ReadDir(self.user, directory, cookie, READDIR_ENTRIES_MAX))
+            for entry in page.entries:
+                if entry.inode.ino == ino:
+                    return entry.name
+            if page.eof or not page.entries:
+                raise PosixError(errno.ENOENT)
+            cookie = page.entries[-1].cookie
+
+    async def readlink(self, path: Path) -> bytes:
+        with os_errors(path):
+            return await self._vfs.readlink((await self.shared.walker.inode(self.user, path, follow=False)).ino)
+
+    async def statfs(self) -> m.FsStat:
+        """The capacity of the cluster."""
+        with os_errors():
+            return await self._vfs.statfs()
+
+    # --- files -------------------------------------------------------------------------------------------------------
+
+    async def open(self, path: Path, flags: int = os.O_RDONLY, mode: int = 0o666) -> AsyncFile:
+        """As open(2), with the flags of the module os. O_NONBLOCK and the like have no meaning here."""
+        with os_errors(path):
+            is_new_only = flags & (os.O_CREAT | os.O_EXCL) == os.O_CREAT | os.O_EXCL
+            follow = not (is_new_only or flags & os.O_NOFOLLOW)
+            place = await self.shared.walker.find(self.user, path, follow=follow)
+            if place.inode is None:
+                if not flags & os.O_CREAT:
+                    raise PosixError(errno.ENOENT)
+                self._check_creation(place)
+                made, number, _ = await self._vfs.create(
+                    self.user, place.parent.ino, place.name, stat.S_IMODE(mode), flags, umask=self.umask
+                )
+                return AsyncFile(self.shared, self.user, made.ino, number, path)
+            if is_new_only:
+                raise PosixError(errno.EEXIST)
+            return await self._open_existing(place.inode, flags, path)
+
+    async def open_unnamed(self, directory: Path, mode: int = 0o666) -> AsyncFile:
+        """A new file that has no name until :meth:`AsyncFile.link`, and vanishes if it is closed before. It has what a
+        file made in ``directory`` would have: pool, group and access control list. As open(2) with O_TMPFILE."""
+        with os_errors(directory):
+            above = await self.shared.walker.inode(self.user, directory)
+            permission.check(self.user, above, permission.WRITE | permission.EXECUTE)
+            made, number, _ = await self._vfs.tmpfile(self.user, above.ino, stat.S_IMODE(mode), os.O_RDWR, self.umask)
+            return AsyncFile(self.shared, self.user, made.ino, number, directory)
+
+    async def _open_existing(self, inode: m.Inode, flags: int, path: Path) -> AsyncFile:
+        wanted = _ACCESS[flags & os.O_ACCMODE] | (permission.WRITE if flags & os.O_TRUNC else 0)
+        if inode.is_symlink:
+            raise PosixError(errno.ELOOP)
+        if inode.is_dir:
+            raise PosixError(errno.EISDIR)
+        if not inode.is_file:
+            raise PosixError(errno.ENXIO, "only regular files can be opened without a mount")
+        permission.check(self.user, inode, wanted)
+        hand_over(self.shared, inode)
+        number, caching = await self._vfs.files.open(self.user, inode.ino, flags)
+        self._vfs.attributes.opened(inode.ino, flags, keeps_pages=caching.keep)
+        return AsyncFile(self.shared, self.user, inode.ino, number, path)
+
+    def _check_creation(self, place: Place) -> None:
+        """What a kernel would check before it asks for a new name."""
+        if not place.name:
+            raise PosixError(errno.EEXIST)
+        permission.check(self.user, place.parent, permission.WRITE | permission.EXECUTE)
+
+    async def read(self, path: Path, start: int | None = None, end: int | None = None) -> bytes:
+        """All bytes of a file, or those that ``[start:end]`` takes of them."""
+        async with await self.open(path) as file:
+            first, last, _ = slice(start, end).indices((await file.status()).size_bytes)
+            return bytes(await file.read_at(first, max(0, last - first)))
+
+    async def write(self, path: Path, data: Buffer, *, mode: int = 0o666, durable: bool = False) -> None:
+        """Make the file, or replace its bytes. ``durable``: they are on disks when this returns."""
+        async with await self.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode) as file:
+            await file.write_at(0, data)
+            if durable:
+                await file.sync()
+
+    async def truncate(self, path: Path, size_bytes: int) -> None:
+        async with await self.open(path, os.O_WRONLY) as file:
+            await file.truncate(size_bytes)
+
+    async def copy_file(self, source: Path, target: Path) -> None:
+        """Copy the bytes of a file by sharing its chunks, so that it takes as long for any size."""
+        async with await self.open(source) as old:
+            status = await old.status()
+            async with await self.open(target, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, stat.S_IMODE(status.mode)) as new:
+                await new.copy_range(old, 0, 0, status.size_bytes)
+
+    # --- many files at once ------------------------------------------------------------------------------------------
+
+    async def stat_many(self, paths: Sequence[Path], *, follow_symlinks: bool = True) -> list[FileStatus | OSError]:
+        """The status of each, or its error, in their order."""
+        with os_errors():
+            return await many.stat_many(self.shared, self.user, paths, follow=follow_symlinks)
+
+    async def get_xattr_many(self, found: Sequence[FileStatus], name: str) -> list[bytes | OSError | None]:
+        """This extended attribute of each file, in their order: None where there is none."""
+        with os_errors():
+            return await many.get_xattr_many(self.shared, self.user, found, os.fsencode(name))
+
+    async def read_many(self, paths: Sequence[Path]) -> list[bytes | OSError]:
+        """All bytes of each file, or its error, in their order: with one request for many files to each server."""
+        with os_errors():
+            return await read_many(self, paths)
+
+    def held(self, status: FileStatus) -> bytes | None:
+        """All bytes of a small file, if they are in memory, are those of this status, and the user may read them."""
+        return held(self, status)
+
+    async def prefetch(self, paths: Sequence[Path]) -> int:
+        """Bring files that will be read soon into the cache. Returns their size together. Missing ones are left out."""
+        with os_errors():
+            return await prefetch(self, paths)
+
+    async def read_ranges(self, ranges: Sequence[tuple[Path, int | None, int | None]]) -> list[bytes | OSError]:
+        """As :meth:`read` for each path, start and end, many at a time. Returns the bytes or the error for each."""
+        return await many.read_ranges(self, ranges)
+
+    async def write_many(
+        self, files: Iterable[tuple[Path, Buffer]], *, mode: int = 0o666, durable: bool = False
+    ) -> list[OSError | None]:
+        """As :meth:`write` for each, many at a time. Returns None or the error for each, in their order."""
+        return await write_many(self, files, mode=mode, durable=durable)
+
+    # --- names -------------------------------------------------------------------------------------------------------
+
+    async def mkdir(self, path: Path, mode: int = 0o777) -> None:
+        with os_errors(path):
+            place = await self._new_name(path)
+            await self._vfs.mkdir(self.user, place.parent.ino, place.name, stat.S_IMODE(mode), umask=self.umask)
+
+    async def makedirs(self, path: Path, mode: int = 0o777) -> None:
+        """Make a directory with those above it; it may exist."""
+        raw = os.fsencode(path).rstrip(b"/")
+        try:
+            await self.mkdir(raw or b"/", mode)
+        except FileNotFoundError:
+            above = os.path.dirname(raw)
+            if above == raw:
+                raise
+            await self.makedirs(above, mode)
+            await self.makedirs(raw, mode)
+        except FileExistsError:
+            if not (await self.stat(path)).is_dir:
+                raise
+
+    async def symlink(self, target: Path, path: Path) -> None:
+        with os_errors(path):
+            place = await self._new_name(path)
+            await self._vfs.symlink(self.user, place.parent.ino, place.name, os.fsencode(target))
+
+    async def link(self, path: Path, new_path: Path) -> None:
+        """Give a file one more name."""
+        with os_errors(path, new_path):
+            inode = await self.shared.walker.inode(self.user, path, follow=False)
+            place = await self._new_name(new_path)
+            await self._vfs.link(self.user, inode.ino, place.parent.ino, place.name)
+
+    async def unlink(self, path: Path) -> None:
+        with os_errors(path):
+            place = await self._old_name(path)
+            await self._vfs.unlink(self.user, place.parent.ino, place.name)
+
+    async def rmdir(self, path: Path) -> None:
+        with os_errors(path):
+            place = await self._old_name(path)
+            await self._vfs.rmdir(self.user, place.parent.ino, place.name)
+
+    async def remove_tree(self, path: Path) -> None:
+        """Remove a directory with everything in it."""
+        root = os.fsencode(path).rstrip(b"/")
+        directories = []
+        async with aclosing(self.walk(root)) as tree:
+            async for directory, entries in tree:
+                directories.append(directory)
+                files = [directory + b"/" + entry.raw_name for entry in entries if not entry.status.is_dir]
+                await many.unlink_many(self, files)
+        for directory in reversed(directories):
+            await self.rmdir(directory)
+
+    async def rename(self, path: Path, new_path: Path, *, replace: bool = True) -> None:
+        """As rename(2). ``replace`` False: raise FileExistsError if there is something with the new name."""
+        with os_errors(path, new_path):
+            old = await self._old_name(path)
+            new = await self.shared.walker.find(self.user, new_path, follow=False)
+            if not new.name:
+                raise PosixError(errno.EBUSY)
+            permission.check(self.user, new.parent, permission.WRITE | permission.EXECUTE)
+            flags = m.RenameFlags.NONE if replace else m.RenameFlags.NOREPLACE
+            await self._vfs.rename(self.user, old.parent.ino, old.name, new.parent.ino, new.name, flags)
+
+    async def _new_name(self, path: Path) -> Place:
+        place = await self.shared.walker.find(self.user, path, follow=False)
+        if place.inode is not None:
+            raise PosixError(errno.EEXIST)
+        self._check_creation(place)
+        return place
+
+    async def _old_name(self, path: Path) -> Place:
+        """The name that is taken away or moved. Its file may be pending: then no server checks the permission."""
+        place = await self.shared.walker.find(self.user, path, follow=False)
+        if place.inode is None:
+            raise PosixError(errno.ENOENT)
+        if not place.name:
+            raise PosixError(errno.EBUSY)
+        permission.check(self.user, place.parent, permission.WRITE | permission.EXECUTE)
+        permission.check_sticky(self.user, place.parent, place.inode)
+        return place
+
+    # --- attributes --------------------------------------------------------------------------------------------------
+
+    async def chmod(self, path: Path, mode: int) -> None:
+        await self._set(path, mode=stat.S_IMODE(mode))
+
+    async def chown(self, path: Path, uid: int | None = None, gid: int | None = None) -> None:
+        await self._set(path, uid=uid, gid=gid)
+
+    async def utime(self, path: Path, *, atime_ns: int | None = None, mtime_ns: int | None = None) -> None:
+        """Set the given times; without any both become the present."""
+        if atime_ns is None and mtime_ns is None:
+            atime_ns = mtime_ns = m.NOW
+        await self._set(path, atime_ns=atime_ns, mtime_ns=mtime_ns)
+
+    async def _set(self, path: Path, **changes: int | None) -> None:
+        with os_errors(path):
+            inode = await self.shared.walker.inode(self.user, path)
+            request = msgspec.structs.replace(m.SetAttr(self.user, inode.ino), **changes)
+            await self._vfs.attributes.setattr(request)
+
+    async def get_xattr(self, path: Path, name: str) -> bytes:
+        """Raises OSError(ENODATA) if there is no such attribute."""
+        with os_errors(path):
+            inode = await self.shared.walker.inode(self.user, path)
+            return await self._vfs.xattrs.get(self.user, inode.ino, os.fsencode(name))
+
+    async def list_xattrs(self, path: Path) -> list[str]:
+        with os_errors(path):
+            inode = await self.shared.walker.inode(self.user, path)
+            return [os.fsdecode(name) for name in await self._vfs.xattrs.list(self.user, inode.ino)]
+
+    async def set_xattr(self, path: Path, name: str, value: bytes) -> None:
+        with os_errors(path):
+            inode = await self.shared.walker.inode(self.user, path)
+            await self._vfs.xattrs.set(self.user, inode.ino, os.fsencode(name), value)
+
+    async def remove_xattr(self, path: Path, name: str) -> None:
+        with os_errors(path):
+            inode = await self.shared.walker.inode(self.user, path)
+            await self._vfs.xattrs.remove(self.user, inode.ino, os.fsencode(name))

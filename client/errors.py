@@ -1,0 +1,71 @@
+"""Turns errors of the filesystem into those that Python programs know: OSError and its subclasses."""
+
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import TypeVar
+
+import trio
+
+from shoalfs.base.errors import ShoalError, leaves
+from shoalfs.client.paths import Path
+
+T = TypeVar("T")
+
+
+def as_os_error(error: ShoalError, path: Path | None = None, second: Path | None = None) -> OSError:
+    """FileNotFoundError and so on, with errno, text and the paths."""
+    if path is None:
+        return OSError(error.errno, str(error))
+    return OSError(error.errno, str(error), path, None, second)
+
+
+class os_errors:  # noqa: N801 - used like contextlib.suppress; as a generator it costs as much as a cached lookup
+    """Raise ShoalErrors of the block as OSErrors."""
+
+    __slots__ = ("_path", "_second")
+
+    def __init__(self, path: Path | None = None, second: Path | None = None) -> None:
+        self._path = path
+        self._second = second
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, at: object) -> None:
+        if isinstance(error, ShoalError):
+            raise as_os_error(error, self._path, self._second) from error
+
+
+@asynccontextmanager
+async def ungrouped(manager: AbstractAsyncContextManager[T]) -> AsyncIterator[T]:
+    """Enter ``manager``, which has tasks of its own, in a task beside the block.
+
+    Errors of the block, and a single one of the manager, are raised as they are, and not in exception groups. If the
+    block is cancelled, the manager is left in order afterwards: its connections still work while it ends.
+    """
+    raised: BaseException | None = None
+    ended = trio.Event()
+
+    async def hold(task_status: "trio.TaskStatus[T]") -> None:
+        with trio.CancelScope() as scope:
+            async with manager as value:
+                scope.shield = True
+                task_status.started(value)
+                await ended.wait()
+
+    try:
+        async with trio.open_nursery() as nursery:
+            value: T = await nursery.start(hold)
+            try:
+                yield value
+            except BaseException as error:
+                raised = error
+            finally:
+                ended.set()
+    except BaseExceptionGroup as group:
+        found = [leaf for leaf in leaves(group) if not isinstance(leaf, trio.Cancelled)]
+        if len(found) != 1:
+            raise
+        raise found[0] from None
+    if raised is not None:
+        raise raised

@@ -1,0 +1,213 @@
+"""AsyncFile: an open file of the Python client."""
+
+import errno
+import os
+import stat
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from itertools import count
+from types import TracebackType
+from typing import Final
+
+import msgspec
+import trio
+
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import MIB
+from shoalfs.client.errors import os_errors
+from shoalfs.client.paths import Path
+from shoalfs.client.shared import Shared
+from shoalfs.client.status import FileStatus
+from shoalfs.fs.base.request_errors import errno_of
+from shoalfs.fs.chunks.chunk_reader import GET_BYTES_MAX
+from shoalfs.fs.data.file_data import FileData
+from shoalfs.mds.messages import LOCK_END, Credentials, Lock, LockKind, SetAttr
+
+_AHEAD_BYTES: Final = 2 * GET_BYTES_MAX  # of one stream
+_COPY_BYTES: Final = 8 * MIB
+_UNLOCK_S: Final = 10.0  # then the lock ends with the session
+_WRITE_BYTES: Final = 4 * MIB  # of one write: longer ones would take the memory for written bytes at once
+_lock_owners: Final = count(1)
+
+
+class AsyncFile:
+    """Made by :meth:`AsyncClient.open`. Positions are given with each call, so several tasks may use one file.
+
+    Everything written is visible to all clients when the call returns, and on disks after :meth:`sync`. Use it as
+    context manager: the end closes the file. All methods raise OSError.
+    """
+
+    def __init__(self, shared: Shared, who: Credentials, ino: InodeId, number: int, path: Path) -> None:
+        self.path = path
+        self._shared = shared
+        self._who = who
+        self.ino = ino
+        self._number = number
+        self._is_open = True
+
+    async def status(self) -> FileStatus:
+        with os_errors(self.path):
+            return FileStatus.of(await self._shared.vfs.attributes.getattr(self.ino))
+
+    async def read_at(self, offset_bytes: int, size_bytes: int) -> Buffer:
+        """At most ``size_bytes`` from this offset, fewer only at the end of the file."""
+        self._check_open()
+        with os_errors(self.path):
+            return await self._shared.vfs.files.read(self._number, offset_bytes, size_bytes)
+
+    async def stream(self, start: int, end: int) -> AsyncGenerator[Buffer, None]:
+        """The bytes [start, end) in pieces of at most 4 MiB; fewer if the file ends before. Faster than
+        :meth:`read_at`, which has to guess what follows: whole chunks are fetched ahead into the cache, and none beyond
+        ``end``."""
+        asked = _piece_end(start, end)
+        while start < end:
+            await self.read_at(start, 0)  # checks the handle, and learns what others have changed
+            file = self._shared.files.find(self.ino)
+            assert file is not None, "open files are kept"
+            stop = _piece_end(start, min(end, file.size_bytes))
+            if stop <= start:
+                return
+            while asked < min(end, stop + _AHEAD_BYTES):
+                first, asked = asked, _piece_end(asked, end)
+                self._shared.background.start_soon(self._fetch_ahead, file, first, asked)
+            if file.is_dirty:
+                pieces = [await self.read_at(start, stop - start)]
+            else:
+                with os_errors(self.path):
+                    uploaded = await self._uploaded(file, start, stop)
+                    pieces = uploaded or [await file.committed.read(start, stop)]
+            for piece in filter(len, pieces):
+                yield piece
+                start += len(piece)
+
+    async def _uploaded(self, file: FileData, start: int, end: int) -> list[Buffer] | None:
+        """The committed bytes, if this client has written them and still has them. Raises ShoalError."""
+        uploads = self._shared.uploads
+        extent = None if uploads is None else await file.committed.only_extent(start, end)
+        return None if uploads is None or extent is None else uploads.kept(extent)
+
+    async def _fetch_ahead(self, file: FileData, start: int, end: int) -> None:
+        try:
+            with suppress(ShoalError):  # the read meets it again
+                if not await self._uploaded(file, start, end):
+                    await file.committed.prefetch(start, end)
+        except Exception as error:
+            errno_of("readahead", f"inode {file.ino}", error)  # logs the fault, which must not end the client
+
+    async def write_at(self, offset_bytes: int, data: Buffer) -> None:
+        """Write all of ``data``, at the end of the file if it was opened with O_APPEND."""
+        self._check_open()
+        view = memoryview(data).cast("B")
+        with os_errors(self.path):
+            for start in range(0, len(view), _WRITE_BYTES):
+                part = as_bytes(view[start : start + _WRITE_BYTES])  # the caller may change its buffer afterwards
+                await self._shared.vfs.files.write(self._number, offset_bytes + start, part)
+
+    async def truncate(self, size_bytes: int) -> None:
+        self._check_open()
+        with os_errors(self.path):
+            request = SetAttr(self._who, self.ino, size_bytes=size_bytes, by_handle=True)
+            await self._shared.vfs.attributes.setattr(request)
+
+    async def sync(self) -> None:
+        """As fsync(2): what was written is on the disks of enough servers when this returns."""
+        self._check_open()
+        with os_errors(self.path):
+            await self._shared.vfs.files.fsync(self._number)
+
+    async def chmod(self, mode: int) -> None:
+        with os_errors(self.path):
+            request = SetAttr(self._who, self.ino, mode=stat.S_IMODE(mode))
+            await self._shared.vfs.attributes.setattr(request)
+
+    async def get_xattr(self, name: str) -> bytes:
+        """Raises OSError(ENODATA) if there is no such attribute."""
+        with os_errors(self.path):
+            return await self._shared.vfs.xattrs.get(self._who, self.ino, os.fsencode(name))
+
+    async def set_xattr(self, name: str, value: bytes) -> None:
+        with os_errors(self.path):
+            await self._shared.vfs.xattrs.set(self._who, self.ino, os.fsencode(name), value)
+
+    async def link(self, path: Path) -> None:
+        """Give the file a name, which must be free: its first one after :meth:`AsyncClient.open_unnamed`."""
+        with os_errors(path):
+            place = await self._shared.walker.find(self._who, path, follow=False)
+            if place.inode is not None:
+                raise PosixError(errno.EEXIST)
+            await self._shared.vfs.link(self._who, self.ino, place.parent.ino, place.name)
+
+    @asynccontextmanager
+    async def locked(self, first_byte: int = 0, last_byte: int = LOCK_END) -> AsyncIterator[None]:
+        """Hold an exclusive lock on these bytes, as fcntl(2) with F_OFD_SETLKW. Other clients, mounts and tasks that
+        want one wait; reading and writing need none."""
+        self._check_open()
+        lock = Lock(self.ino, False, next(_lock_owners), first_byte, last_byte, LockKind.WRITE, os.getpid())
+        with os_errors(self.path):
+            await self._shared.locks.wait(lock)
+        try:
+            yield
+        finally:
+            with trio.move_on_after(_UNLOCK_S, shield=True), os_errors(self.path):
+                await self._shared.locks.set(msgspec.structs.replace(lock, kind=LockKind.UNLOCK))
+
+    async def copy_range(
+        self, source: "AsyncFile", source_offset_bytes: int, offset_bytes: int, length_bytes: int
+    ) -> int:
+        """Copy from another file of this client by sharing its chunks; where that is impossible the bytes are read and
+        written. Returns how many bytes, fewer than ``length_bytes`` only at the end of the source."""
+        self._check_open()
+        done = 0
+        while done < length_bytes:
+            at, to = source_offset_bytes + done, offset_bytes + done
+            try:
+                copied = await self._shared.ranges.copy(source._number, at, self._number, to, length_bytes - done)
+            except PosixError as error:
+                if error.errno != errno.EOPNOTSUPP:
+                    raise OSError(error.errno, str(error), self.path) from error
+                copied = await self._copy_bytes(source, at, to, min(_COPY_BYTES, length_bytes - done))
+            if not copied:
+                break
+            done += copied
+        return done
+
+    async def _copy_bytes(self, source: "AsyncFile", source_offset_bytes: int, offset_bytes: int, size: int) -> int:
+        data = await source.read_at(source_offset_bytes, size)
+        await self.write_at(offset_bytes, data)
+        return len(data)
+
+    async def aclose(self) -> None:
+        """Commit what was written. Raises the error if that fails; the file is closed in any case."""
+        if not self._is_open:
+            return
+        self._is_open = False
+        with os_errors(self.path):
+            try:
+                await self._shared.vfs.files.flush(self._number)
+            finally:
+                with trio.CancelScope(shield=True):
+                    await self._shared.vfs.files.release(self._number)
+
+    async def __aenter__(self) -> "AsyncFile":
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self.aclose()
+
+    def _check_open(self) -> None:
+        if not self._is_open:
+            raise ValueError("the file is closed")
+
+
+def as_bytes(view: memoryview) -> bytes:
+    """Without a copy if the view is all of a bytes object."""
+    return view.obj if isinstance(view.obj, bytes) and len(view.obj) == len(view) else bytes(view)
+
+
+def _piece_end(start: int, end: int) -> int:
+    """Pieces of a stream end where chunks usually do."""
+    return min(end, start - start % GET_BYTES_MAX + GET_BYTES_MAX)

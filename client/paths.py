@@ -1,0 +1,125 @@
+"""Walks paths as the kernel does for a mount: symlinks, ``..`` and search permission.
+
+The root of the client is the root of every path, and of absolute symlinks, as after chroot(2).
+"""
+
+import errno
+import os
+from collections import deque
+from typing import Final, NamedTuple, TypeAlias
+
+from shoalfs.base.errors import PosixError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import NAME_BYTES_MAX, PATH_BYTES_MAX
+from shoalfs.fs.meta.metadata_cache import MetadataCache
+from shoalfs.fs.vfs.vfs import Vfs
+from shoalfs.mds.client import permission
+from shoalfs.mds.messages import Credentials, Inode
+
+Path: TypeAlias = str | bytes | os.PathLike[str] | os.PathLike[bytes]
+
+_SYMLINKS_MAX: Final = 40  # MAXSYMLINKS of Linux
+
+
+class Place(NamedTuple):
+    """Where a path leads. ``name`` in ``parent`` is its last component, empty for the root and for paths that end in
+    ``..``. ``inode`` None: there is no such name."""
+
+    parent: Inode
+    name: bytes
+    inode: Inode | None
+
+
+def split(path: Path) -> list[bytes]:
+    """The components of a path. Raises ValueError for one with a NUL, PosixError(ENAMETOOLONG)."""
+    raw = os.fsencode(path)
+    if b"\0" in raw:
+        raise ValueError("a path cannot contain a NUL")
+    if len(raw) > PATH_BYTES_MAX:
+        raise PosixError(errno.ENAMETOOLONG)
+    names = [name for name in raw.split(b"/") if name and name != b"."]
+    if raw.endswith((b"/", b"/.")) and names:
+        names.append(b".")  # it has to be a directory
+    return names
+
+
+class Walker:
+    """``root``: the directory in which every path begins. ``confines``: a path stays beneath the directory that its
+    first component names, as with RESOLVE_BENEATH of openat2(2): a ``..`` that leaves it, and any absolute symlink in
+    it, is EACCES."""
+
+    def __init__(self, vfs: Vfs, metadata: MetadataCache, root: InodeId, *, confines: bool = False) -> None:
+        self._vfs = vfs
+        self._metadata = metadata
+        self._confines = confines
+        self.root = root
+
+    def leased(self, who: Credentials, path: Path) -> InodeId | None:
+        """What the path leads to, if it has no symlink and no dots, and all of it is cached. None: :meth:`find` has to
+        tell. Raises as that. Only kinds and permissions count here, so sizes and times are not brought up to date."""
+        cache, shown = self._metadata.cache, self._metadata.steps.shown
+        inode = cache.inode(self.root) if self._metadata.left_s() else None
+        for name in split(path):
+            if inode is None or not inode.is_dir or name in (b".", b".."):
+                return None
+            permission.check(who, shown(inode), permission.EXECUTE)
+            ino = cache.name(inode.ino, name)
+            inode = cache.inode(ino) if isinstance(ino, int) else None
+        return None if inode is None or inode.is_symlink else inode.ino
+
+    async def find(self, who: Credentials, path: Path, *, follow: bool = True) -> Place:
+        """``follow``: a symlink in the last component, too. Raises PosixError: ENOENT if a directory of the path does
+        not exist, ENOTDIR, EACCES, ELOOP, ENAMETOOLONG."""
+        left = deque(split(path))
+        above = [await self._vfs.attributes.getattr(self.root)]  # the directories from the root to the present one
+        place = Place(above[0], b"", above[0])
+        links = 0
+        after_first = len(left) - 1
+        floor = 0  # so many directories of ``above`` cannot be left
+        while left:
+            if self._confines and not floor and len(left) == after_first:
+                floor = len(above)
+            name = left.popleft()
+            directory = above[-1]
+            if not directory.is_dir:
+                raise PosixError(errno.ENOTDIR)
+            permission.check(who, directory, permission.EXECUTE)
+            if name == b".":
+                continue
+            if name == b"..":
+                if len(above) == floor:
+                    raise PosixError(errno.EACCES)
+                if len(above) > 1:
+                    above.pop()
+                place = Place(above[-1], b"", above[-1])
+                continue
+            if len(name) > NAME_BYTES_MAX:
+                raise PosixError(errno.ENAMETOOLONG)
+            inode = await self._vfs.lookup_or_none(who, directory.ino, name)
+            if inode is not None and inode.is_symlink and (left or follow):
+                links += 1
+                if links > _SYMLINKS_MAX:
+                    raise PosixError(errno.ELOOP)
+                target = await self._vfs.readlink(inode.ino)
+                if target.startswith(b"/"):
+                    if floor:
+                        raise PosixError(errno.EACCES)
+                    del above[1:]
+                left.extendleft(reversed(split(target)))
+                place = Place(above[-1], b"", above[-1])
+                continue
+            place = Place(directory, name, inode)
+            if left:
+                if inode is None:
+                    if list(left) == [b"."]:
+                        return place  # mkdir("new/")
+                    raise PosixError(errno.ENOENT)
+                above.append(inode)
+        return place
+
+    async def inode(self, who: Credentials, path: Path, *, follow: bool = True) -> Inode:
+        """What the path leads to. Raises PosixError, ENOENT too."""
+        found = (await self.find(who, path, follow=follow)).inode
+        if found is None:
+            raise PosixError(errno.ENOENT)
+        return found

@@ -1,0 +1,130 @@
+"""What all views of one client share: its session with the cluster, and the parts that work under it."""
+
+import os
+import socket
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, nullcontext
+from dataclasses import dataclass, replace
+from typing import Final
+
+import trio
+
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.limits import DIRTY_BYTES_DEFAULT, READ_CACHE_BYTES_DEFAULT
+from shoalfs.client.left_sessions import end_left, own_file
+from shoalfs.client.no_kernel import NoKernel
+from shoalfs.client.paths import Walker
+from shoalfs.client.small_files import SmallFiles
+from shoalfs.fs.base.interfaces import Chunks
+from shoalfs.fs.chunks.upload_chunks import UploadChunks
+from shoalfs.fs.data.file_table import FileTable
+from shoalfs.fs.meta.metadata_cache import MetadataCache
+from shoalfs.fs.meta.open_handles import OpenHandles
+from shoalfs.fs.vfs.connection import Cluster, Connection, connect
+from shoalfs.fs.vfs.file_locks import Locks
+from shoalfs.fs.vfs.file_ranges import FileRanges
+from shoalfs.fs.vfs.parts import Parts
+from shoalfs.fs.vfs.vfs import Vfs
+from shoalfs.mds.messages import ROOT_CREDENTIALS
+
+START_MS: Final = 10_000  # how long a client waits for a metadata service that does not respond
+_LEASES_S: Final = 1.0
+_COMMIT_AT_END_S: Final = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class Budget:
+    """The memory of a client. ``dirty_bytes``: of written bytes that are not committed; writers wait beyond it.
+    ``cache_bytes``: of chunks that were read, and as much of files that lie in the metadata."""
+
+    dirty_bytes: int = DIRTY_BYTES_DEFAULT
+    cache_bytes: int = READ_CACHE_BYTES_DEFAULT
+
+
+@dataclass(frozen=True, slots=True)
+class Shared:
+    """``files`` keeps the bytes of files, ``ranges`` copies them without reading. ``background`` lasts as long as the
+    client, for tasks that raise nothing. ``uploads``: see ``syncs_early`` of :func:`share`."""
+
+    vfs: Vfs
+    metadata: MetadataCache
+    files: FileTable
+    ranges: FileRanges
+    walker: Walker
+    locks: Locks
+    small: SmallFiles
+    background: trio.Nursery
+    uploads: UploadChunks | None = None
+
+
+@asynccontextmanager
+async def share(
+    cluster: Cluster,
+    root: str,
+    budget: Budget,
+    *,
+    start_ms: int = START_MS,
+    places: str = "",
+    label: str = "python",
+    syncs_early: bool = False,
+) -> AsyncIterator[Shared]:
+    """Connect. ``root``: the directory of the cluster that is the root of all paths; symlinks are followed. ``places``:
+    see `client/left_sessions.py`; empty: if this process is killed, others wait until its session expires. ``label``
+    ends the name that operators see. ``syncs_early``: see :class:`UploadChunks`. At the end everything that was
+    written is committed. Raises ShoalError."""
+    name = f"{socket.gethostname()}:{os.getpid()}"
+    handles, kernel = OpenHandles(), NoKernel()
+    uploads: UploadChunks | None = None
+
+    def make_files(metadata: MetadataCache, chunks: Chunks) -> FileTable:
+        nonlocal uploads
+        uploads = UploadChunks(chunks, budget.dirty_bytes) if syncs_early else None
+        return FileTable(
+            metadata,
+            uploads or chunks,
+            dirty_bytes=budget.dirty_bytes,
+            cache_bytes=budget.cache_bytes,
+            is_open=handles.is_held,
+        )
+
+    with own_file(places) if places else nullcontext() as place:
+        async with (
+            connect(
+                cluster,
+                name,
+                f"{name}:{label}",
+                kernel,
+                handles,
+                make_files,
+                start_ms=start_ms,
+                previous=place,
+                has_page_cache=False,
+            ) as connection,
+            trio.open_nursery() as nursery,
+        ):
+            parts = Parts(connection.metadata, connection.files, handles, kernel, notes_reads=True)
+            nursery.start_soon(parts.run)
+            if places:
+                nursery.start_soon(end_left, places, connection.session)
+            try:
+                yield replace(await _shared(connection, parts.vfs, handles, root, budget, nursery), uploads=uploads)
+            finally:
+                with trio.move_on_after(_COMMIT_AT_END_S, shield=True):
+                    await parts.end()
+            nursery.cancel_scope.cancel()
+
+
+async def _shared(
+    connection: Connection, vfs: Vfs, handles: OpenHandles, root: str, budget: Budget, background: trio.Nursery
+) -> Shared:
+    with trio.move_on_after(_LEASES_S):  # nothing is kept in memory before the first renewal of the session
+        while not connection.metadata.left_s():  # noqa: ASYNC110 - nothing tells of it
+            await trio.sleep(0.001)
+    walker = Walker(vfs, connection.metadata, ROOT_INODE)
+    if root.strip("/"):
+        walker = Walker(vfs, connection.metadata, (await walker.inode(ROOT_CREDENTIALS, root)).ino)
+    ranges = FileRanges(handles, vfs.statfs, vfs.attributes.getattr)
+    small = SmallFiles(budget.cache_bytes)
+    return Shared(
+        vfs, connection.metadata, connection.files, ranges, walker, connection.session.locks, small, background
+    )

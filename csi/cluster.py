@@ -1,0 +1,54 @@
+"""Cluster: how the driver reaches the cluster.
+
+Each call has a connection and a session of its own. Between two calls the driver holds no lease for which a mount could
+wait, and there is nothing to repair after the cluster was away.
+"""
+
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
+from typing import Final, TypeVar
+
+import trio
+
+from shoalfs.client.client import AsyncClient
+from shoalfs.client.connect import connect_async
+from shoalfs.client.errors import ungrouped
+from shoalfs.csi.refusal import Code, Refusal
+from shoalfs.host import connection
+
+T = TypeVar("T")
+
+CALL_S: Final = 50.0  # below the time after which the manifest's sidecars give up
+
+
+@dataclass(frozen=True, slots=True)
+class Cluster:
+    """The options of the command. They are looked at anew each time: a node may join while its mounter runs."""
+
+    mds: tuple[str, ...]
+    config: str | None
+    state: str | None
+
+    def reach(self) -> connection.Reach:
+        """Raises UserError."""
+        return connection.locate(list(self.mds), self.config, self.state)
+
+    def files(self, root: str = "") -> AbstractAsyncContextManager[AsyncClient]:
+        """Raises OSError."""
+        return connect_async(self.mds or None, root=root, config=self.config, state=self.state, label="csi")
+
+    def operator(self) -> AbstractAsyncContextManager[connection.Operator]:
+        return ungrouped(connection.connect(self.reach()))
+
+
+def run(work: Callable[[], Awaitable[T]], timeout_s: float = CALL_S) -> T:
+    """Run ``work`` in this thread, which must have no event loop. Raises what it raises, and Refusal if the cluster
+    does not answer."""
+
+    async def in_time() -> T:
+        with trio.move_on_after(timeout_s):
+            return await work()
+        raise Refusal(Code.UNAVAILABLE, f"the cluster has not answered in {timeout_s:g} s: see `shoal status`")
+
+    return trio.run(in_time)

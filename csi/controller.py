@@ -1,0 +1,235 @@
+"""Controller: makes, grows and deletes volumes. It runs anywhere, with the rights of an operator, and mounts nothing.
+
+Its handlers run in threads, and raise Refusal or what `csi/refusal.py` turns into one.
+"""
+
+import logging
+import math
+import os
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, asynccontextmanager
+from typing import Final, TypeVar
+
+import trio
+
+from shoalfs.base.errors import ShoalError
+from shoalfs.csi import attachments, checks, cluster, parameters, volume_ids
+from shoalfs.csi import messages as m
+from shoalfs.csi.refusal import Code, Refusal, invalid
+from shoalfs.csi.server import Route, route
+from shoalfs.csi.turns import Turns
+from shoalfs.csi.volumes import Record, Volumes
+from shoalfs.host.operator_calls import ask_status
+from shoalfs.mds.messages import TargetState
+
+log: Final = logging.getLogger("shoal.fs.csi")
+
+T = TypeVar("T")
+
+_FEATURES: Final = (
+    m.ControllerFeature.CREATE_DELETE_VOLUME,
+    m.ControllerFeature.LIST_VOLUMES,
+    m.ControllerFeature.GET_CAPACITY,
+    m.ControllerFeature.EXPAND_VOLUME,
+    m.ControllerFeature.SINGLE_NODE_MULTI_WRITER,
+)
+_WITH_GRANTS: Final = (m.ControllerFeature.PUBLISH_UNPUBLISH_VOLUME, m.ControllerFeature.PUBLISH_READONLY)
+_LOOK_S: Final = 0.2
+_SWEEP_AGAIN_S: Final = 30.0
+
+
+class Controller:
+    """``root``: the directory of the cluster in which volumes are made. ``gives_grants``: nodes prove their names, and
+    get each volume by a grant; otherwise they are trusted with everything."""
+
+    def __init__(self, where: cluster.Cluster, root: str, *, gives_grants: bool) -> None:
+        self._gives_grants = gives_grants
+        self._cluster = where
+        self._root = root
+        self._turns = Turns()
+        self._has_deleted = threading.Event()
+
+    def routes(self) -> list[Route]:
+        return [
+            route(m.CONTROLLER_FEATURES, self.features),
+            route(m.CREATE, self.create),
+            route(m.DELETE, self.delete),
+            route(m.VALIDATE, self.validate),
+            route(m.LIST, self.list_volumes),
+            route(m.CAPACITY, self.capacity),
+            route(m.EXPAND, self.expand),
+            *((route(m.ATTACH, self.attach), route(m.DETACH, self.detach)) if self._gives_grants else ()),
+        ]
+
+    async def run(self, *, task_status: "trio.TaskStatus[None]") -> None:
+        """Remove the files of deleted volumes, until cancelled. Raises OSError if the cluster is away at the start."""
+        async with self._volumes() as volumes:
+            await volumes.forget_unfinished()
+        task_status.started()
+        while True:
+            self._has_deleted.clear()
+            try:
+                async with self._volumes() as volumes:
+                    is_done = await volumes.sweep()
+            except* (OSError, ShoalError) as errors:
+                log.warning("cannot remove the files of deleted volumes, trying again later: %s", errors.exceptions[0])
+                is_done = False
+            with trio.move_on_after(math.inf if is_done else _SWEEP_AGAIN_S):
+                while not self._has_deleted.is_set():  # noqa: ASYNC110 - a thread sets it
+                    await trio.sleep(_LOOK_S)
+
+    @asynccontextmanager
+    async def _volumes(self) -> AsyncIterator[Volumes]:
+        async with self._cluster.files() as files, self._cluster.operator() as operator:
+            yield Volumes(files, operator, self._root)
+
+    def _with_volumes(self, work: Callable[[Volumes], Awaitable[T]], timeout_s: float = cluster.CALL_S) -> T:
+        async def connected() -> T:
+            async with self._volumes() as volumes:
+                return await work(volumes)
+
+        return cluster.run(connected, timeout_s)
+
+    def features(self, _request: m.Empty) -> m.Features:
+        features = (*_FEATURES, *_WITH_GRANTS) if self._gives_grants else _FEATURES
+        return m.Features(tuple(m.Feature(m.Choice(feature)) for feature in features))
+
+    def create(self, request: m.CreateVolume) -> m.OneVolume:
+        checks.required(name=request.name, volume_capabilities=request.volume_capabilities)
+        volume_id = volume_ids.of_name(self._root, request.name)
+        for capability in request.volume_capabilities:
+            checks.use_of(capability)
+        if request.volume_content_source is not None:
+            raise invalid("dataSource: the driver has no snapshots and no clones: copy the files with a job")
+        if request.accessibility_requirements is not None or request.mutable_parameters:
+            raise invalid("the driver has no topology and no mutable parameters: leave them out")
+        wanted = Record(parameters.parse(request.parameters), checks.size_of(request.capacity_range))
+        with self._turns.of(volume_id):
+            found = self._with_volumes(lambda volumes: volumes.create(volume_id, wanted))
+        if found.parameters != wanted.parameters or not checks.fits(found.size_bytes, request.capacity_range):
+            raise Refusal(Code.ALREADY_EXISTS, f"{volume_id} exists with another size or other parameters")
+        return m.OneVolume(m.Volume(found.size_bytes, volume_id))
+
+    def delete(self, request: m.DeleteVolume) -> m.Empty:
+        checks.required(volume_id=request.volume_id)
+
+        async def work(volumes: Volumes) -> None:
+            record = await volumes.record(volume_ids.checked(request.volume_id))
+            if record is None:
+                raise Refusal(
+                    Code.FAILED_PRECONDITION,
+                    f"{request.volume_id}: this controller has not made it, and leaves it: use the policy Retain",
+                )
+            await attachments.check_detached(volumes.operator, request.volume_id)
+            await volumes.delete(request.volume_id, record)
+
+        try:
+            with self._turns.of(request.volume_id):
+                self._with_volumes(work)
+        except Refusal as refusal:
+            if refusal.code is not Code.NOT_FOUND:
+                raise
+        finally:
+            self._has_deleted.set()
+        return m.Empty()
+
+    def attach(self, request: m.AttachVolume) -> m.Attached:
+        checks.required(volume_id=request.volume_id, node_id=request.node_id)
+        use = checks.use_of(request.volume_capability)
+        volume_id, read_only = volume_ids.checked(request.volume_id), request.readonly or use.is_read_only
+
+        async def work(volumes: Volumes) -> None:
+            await volumes.directory(volume_id)
+            await attachments.attach(volumes.operator, volume_id, request.node_id, use.mode, read_only=read_only)
+
+        # The first grant of a directory walks all below it. That goes on when the caller gives up, for its next try.
+        with self._turns.of(volume_id):
+            self._with_volumes(work, math.inf)
+        return m.Attached({m.READ_ONLY: "true"} if read_only else {})
+
+    def detach(self, request: m.DetachVolume) -> m.Empty:
+        checks.required(volume_id=request.volume_id)
+        volume_id = request.volume_id
+        with self._turns.of(volume_id):
+            self._with_volumes(lambda volumes: attachments.detach(volumes.operator, volume_id, request.node_id))
+        return m.Empty()
+
+    def validate(self, request: m.ValidateVolume) -> m.Validated:
+        checks.required(volume_id=request.volume_id, volume_capabilities=request.volume_capabilities)
+        for capability in request.volume_capabilities:
+            checks.complete(capability)
+        volume_id = volume_ids.checked(request.volume_id)
+        record = self._with_volumes(lambda volumes: volumes.record(volume_id))
+        try:
+            for capability in request.volume_capabilities:
+                checks.use_of(capability)
+            checks.sub_path(request.volume_context)
+            wanted = parameters.parse(request.parameters)
+        except Refusal as refusal:
+            return m.Validated(message=checks.shortened(str(refusal)))
+        if request.mutable_parameters or (request.parameters and record and record.parameters != wanted):
+            return m.Validated(message="the volume was made with other parameters")
+        return m.Validated(m.Confirmed(request.volume_context, request.volume_capabilities, request.parameters))
+
+    def list_volumes(self, request: m.ListVolumes) -> m.VolumePage:
+        """A token is the id of the last volume of its page, and holds also if that is deleted."""
+        after = request.starting_token
+        if request.max_entries < 0:
+            raise invalid("max_entries: it is negative")
+        if after and not (volume_ids.is_id(after) and os.path.dirname(after) == self._root):
+            raise Refusal(Code.ABORTED, "starting_token: not one of this driver: list from the beginning")
+
+        async def work(volumes: Volumes) -> m.VolumePage:
+            found: list[m.Volume] = []
+            async with aclosing(volumes.after(after)) as listed:
+                async for volume_id, record in listed:
+                    if len(found) == request.max_entries > 0:
+                        return m.VolumePage(tuple(map(m.OneVolume, found)), found[-1].volume_id)
+                    found.append(m.Volume(record.size_bytes, volume_id))
+            return m.VolumePage(tuple(map(m.OneVolume, found)))
+
+        return self._with_volumes(work)
+
+    def capacity(self, request: m.GetCapacity) -> m.Capacity:
+        """What is free in the pool. Sizes of volumes are limits, not reservations, so they do not count."""
+        wanted = parameters.parse(request.parameters)
+        for capability in request.volume_capabilities:
+            if capability.block is not None:
+                return m.Capacity(0)
+
+        async def work(volumes: Volumes) -> int:
+            name = wanted.pool or await volumes.default_pool()
+            status = await ask_status(volumes.operator)
+            pool = next((pool for pool in status.map.pools if pool.name == name), None)
+            if pool is None:
+                return 0
+            usable = {t.id for t in status.map.targets if pool.uses(t) and t.state is not TargetState.OUT}
+            free_bytes = sum(max(0, u.capacity_bytes - u.used_bytes) for u in status.usage if u.target in usable)
+            return min(free_bytes * pool.data // pool.replicas, await volumes.room_bytes())
+
+        return m.Capacity(self._with_volumes(work))
+
+    def expand(self, request: m.ExpandVolume) -> m.Expanded:
+        checks.required(volume_id=request.volume_id, capacity_range=request.capacity_range)
+        wanted = request.capacity_range
+        assert wanted is not None
+        checks.required(required_bytes=wanted.required_bytes or wanted.limit_bytes)
+        size_bytes = checks.size_of(wanted)
+        if request.volume_capability is not None:
+            checks.use_of(request.volume_capability)
+        volume_id = volume_ids.checked(request.volume_id)
+
+        async def work(volumes: Volumes) -> int:
+            record = await volumes.record(volume_id)
+            if record is None:
+                raise invalid(f"{volume_id}: this controller has not made it, and does not set its size")
+            if record.size_bytes < size_bytes:
+                await volumes.resize(volume_id, size_bytes)
+            return max(record.size_bytes, size_bytes)
+
+        with self._turns.of(volume_id):
+            size_bytes = self._with_volumes(work)
+        if not checks.fits(size_bytes, wanted):
+            raise Refusal(Code.OUT_OF_RANGE, f"{volume_id} has {size_bytes} bytes, and never shrinks")
+        return m.Expanded(size_bytes)

@@ -1,0 +1,193 @@
+"""Mounter: starts and ends the process of each staged volume.
+
+When a container ends, every process in its cgroup is killed, however it was detached. So in Kubernetes the mounter is a
+pod of its own (`shoal csi mounter`), which is not replaced when the driver is, and it alone has the node's keys.
+Elsewhere the driver may be its own mounter: mounts are in sessions of their own, and outlive it.
+
+Each mount point has a lock file. It is the output of `shoal mount -d`, which so inherits the lock. A successor waits
+for a start that its killed predecessor has begun: it neither mounts twice, nor reports as gone what is about to appear.
+"""
+
+import logging
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import BinaryIO, Final, Protocol
+
+from shoalfs.base.errors import UserError
+from shoalfs.csi import bind_mounts, checks, cluster, mounts, server, volume_ids
+from shoalfs.csi import messages as m
+from shoalfs.csi.refusal import Code, Refusal, no_volume
+from shoalfs.host import mountinfo
+from shoalfs.host.stale_session import end_session
+from shoalfs.host.state_dir import StateDir
+from shoalfs.process import system
+
+log: Final = logging.getLogger("shoal.fs.csi")
+
+_START_S: Final = 20  # for a new mount to reach the cluster
+_TURN_S: Final = 30.0
+_END_S: Final = 60.0  # for an unmounted one to commit what it has
+_CALL_S: Final = 110.0  # the kubelet waits for 120 s
+_POLL_S: Final = 0.02
+_CANNOT_HOLD: Final = "-o holder:"  # in the message of a mount whose kernel is too old for a holder
+
+
+class Mounting(Protocol):
+    """All methods can be repeated, and raise Refusal."""
+
+    def find(self, request: m.Mount) -> m.Empty:
+        """Check that the volume exists, and that this node may use it."""
+
+    def mount(self, request: m.Mount) -> m.Empty:
+        """Mount it unless it is mounted and alive. Returns when it answers."""
+
+    def unmount(self, request: m.Mount) -> m.Empty:
+        """Unmount it if it is mounted. Returns when its process has committed everything."""
+
+
+class Mounter:
+    def __init__(self, where: cluster.Cluster) -> None:
+        self._cluster = where
+        self._state = StateDir(where.state)
+
+    def routes(self) -> list[server.Route]:
+        pairs = ((m.FIND, self.find), (m.MOUNT, self.mount), (m.UNMOUNT, self.unmount))
+        return [server.route(call, handler) for call, handler in pairs]
+
+    def find(self, request: m.Mount) -> m.Empty:
+        async def is_directory() -> bool:
+            async with self._cluster.files(volume_ids.checked(request.volume_id)) as files:
+                return (await files.stat("/")).is_dir
+
+        try:
+            self._cluster.reach()
+        except UserError as error:
+            why = f"this node has not joined: run `shoal cluster join` in its mounter's container ({error})"
+            raise Refusal(Code.FAILED_PRECONDITION, why) from error
+        with suppress(FileNotFoundError, NotADirectoryError):
+            if cluster.run(is_directory):
+                return m.Empty()
+        raise no_volume(request.volume_id)
+
+    def mount(self, request: m.Mount) -> m.Empty:
+        volume_id, point = volume_ids.checked(request.volume_id), checks.absolute("point", request.point)
+        asked = checks.mount_options(request.options)[0]
+        options = ",".join((*(one for one in asked if one != checks.NO_HOLDER), "allow_other", f"subdir={volume_id}"))
+        with self._turn(point) as lock:
+            if mounts.of_volume(volume_id, point) is not None:
+                if not mounts.is_dead(point):
+                    return m.Empty()
+                log.warning("%s: the mount of %s has ended: mounting it again", point, volume_id)
+                bind_mounts.unmount(point, lazy=True)
+            failure = self._start(point, options if checks.NO_HOLDER in asked else f"holder,{options}", lock)
+            if _CANNOT_HOLD in failure and "holder" not in asked:
+                log.warning("%s: this mount ends when its process does: %s", point, failure)
+                failure = self._start(point, options, lock)
+        if failure:
+            raise Refusal(Code.INTERNAL, failure)
+        return m.Empty()
+
+    def _start(self, point: str, options: str, lock: BinaryIO) -> str:
+        """Why it has not mounted; empty if it has."""
+        lock.truncate(0)
+        command = self._command(point, options)
+        status = subprocess.call(
+            command, stdin=subprocess.DEVNULL, stdout=lock, stderr=lock, cwd="/", start_new_session=True
+        )
+        if status == 0:
+            return ""
+        lock.seek(0)
+        said = lock.read().decode(errors="replace").strip().rpartition("\n")[2].removeprefix("shoal: ")
+        return said or f"shoal mount has ended with status {status}"
+
+    def _command(self, point: str, options: str) -> list[str]:
+        where = self._cluster
+        command = [sys.executable, "-P", "-m", "shoalfs", "mount", "-d", "--wait", str(_START_S), "-o", options]
+        command += ["--config", os.path.abspath(where.config)] if where.config else []
+        command += ["--state", self._state.path] if where.state else []
+        return [*command, ",".join(where.mds), point] if where.mds else [*command, point]
+
+    def unmount(self, request: m.Mount) -> m.Empty:
+        point = checks.absolute("point", request.point)
+        with self._turn(point):
+            if (mounted := mounts.of_volume(request.volume_id, point)) is not None:
+                is_dead = mounts.is_dead(point)
+                bind_mounts.unmount(point, lazy=is_dead)
+                if is_dead:
+                    end_session(mounted, self._cluster.state, self._cluster.config)
+                    return m.Empty()  # its log stays, and says why
+            if mounts.at(point) is None:
+                self._await_end(point)
+        return m.Empty()
+
+    def _await_end(self, point: str) -> None:
+        """A mount has the lock of its session file as long as it lives (`host/previous_session.py`)."""
+        with suppress(FileNotFoundError), open(self._state.session_file(point), "rb") as session:
+            if not _lock_within(session.fileno(), _END_S):
+                raise Refusal(
+                    Code.UNAVAILABLE,
+                    f"{point}: unmounted, but its process goes on: the cluster is away, or a container still has it",
+                )
+        with suppress(FileNotFoundError):
+            os.unlink(self._state.mount_log(point))
+
+    @contextmanager
+    def _turn(self, point: str) -> Iterator[BinaryIO]:
+        """Hold the lock of a mount point. Its file is removed when nothing is mounted there."""
+        path = self._lock_file(point)
+        os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)
+        while True:
+            with open(path, "a+b", buffering=0) as file:
+                if not _lock_within(file.fileno(), _TURN_S):
+                    raise Refusal(Code.ABORTED, f"{point}: an earlier call about it is under way: try again")
+                if os.fstat(file.fileno()).st_nlink == 0:
+                    continue  # the earlier holder has removed it
+                try:
+                    yield file
+                finally:
+                    if mounts.at(point) is None:
+                        os.unlink(path)
+                return
+
+    def _lock_file(self, point: str) -> str:
+        return self._state.at("csi", os.path.basename(self._state.session_file(point)) + ".lock")
+
+    def in_use(self) -> list[str]:
+        """The points of its mounts that are alive."""
+        points = [mount.point for mount in mountinfo.mounts() if mount.is_shoal]
+        return [point for point in points if os.path.exists(self._lock_file(point)) and not mounts.is_dead(point)]
+
+
+def _lock_within(descriptor: int, timeout_s: float) -> bool:
+    give_up = time.monotonic() + timeout_s
+    while not system.lock(descriptor):
+        if time.monotonic() > give_up:
+            return False
+        time.sleep(_POLL_S)
+    return True
+
+
+class RemoteMounter:
+    """The mounter that serves at the socket ``path``."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+
+    def find(self, request: m.Mount) -> m.Empty:
+        return self._ask(m.FIND, request)
+
+    def mount(self, request: m.Mount) -> m.Empty:
+        return self._ask(m.MOUNT, request)
+
+    def unmount(self, request: m.Mount) -> m.Empty:
+        return self._ask(m.UNMOUNT, request)
+
+    def _ask(self, call: m.Call[m.Mount, m.Empty], request: m.Mount) -> m.Empty:
+        try:
+            return server.ask(self._path, call, request, _CALL_S)
+        except Refusal as refusal:
+            raise Refusal(refusal.code, f"the mounter of this node: {refusal}") from refusal

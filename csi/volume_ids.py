@@ -1,0 +1,49 @@
+"""The id of a volume is the path of its directory in the cluster. Pure.
+
+So a node needs nothing but the id to mount it, and a directory that exists already becomes a volume by being named.
+"""
+
+import hashlib
+import re
+from typing import Final
+
+from shoalfs.base.limits import NAME_BYTES_MAX, PATH_BYTES_MAX
+from shoalfs.csi.refusal import invalid, no_volume
+
+TEXT_BYTES_MAX: Final = 128  # of names, and of all that the driver answers
+_DIGEST_CHARS: Final = 40
+ROOT_BYTES_MAX: Final = TEXT_BYTES_MAX - len("/_") - _DIGEST_CHARS
+
+_PLAIN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
+_CONTROL: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]")
+
+
+def of_name(root: str, name: str) -> str:
+    """The id of the volume that is made for ``name``. A name that is too long or no plain file name is replaced by "_"
+    and its digest, which no plain name can be. Raises Refusal."""
+    if not name or len(name.encode()) > TEXT_BYTES_MAX or _CONTROL.search(name):
+        raise invalid(f"name: expected 1 to {TEXT_BYTES_MAX} bytes without control characters")
+    if _PLAIN.fullmatch(name) and len(f"{root}/{name}".encode()) <= TEXT_BYTES_MAX:
+        return f"{root}/{name}"
+    return f"{root}/_{hashlib.sha256(name.encode()).hexdigest()[:_DIGEST_CHARS]}"
+
+
+def is_relative(path: str) -> bool:
+    """Whether it leads down from a directory, and is the only spelling of that."""
+    return (
+        len(path.encode()) < PATH_BYTES_MAX
+        and "\0" not in path
+        and all(name not in ("", ".", "..") and len(name.encode()) <= NAME_BYTES_MAX for name in path.split("/"))
+    )
+
+
+def is_id(text: str) -> bool:
+    """A comma would end the mount option subdir."""
+    return text == "/" or (text.startswith("/") and is_relative(text[1:]) and text.isprintable() and "," not in text)
+
+
+def checked(text: str) -> str:
+    """Raises Refusal for a text that no volume can have as its id."""
+    if not is_id(text):
+        raise no_volume(text)
+    return text

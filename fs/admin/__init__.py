@@ -1,1 +1,0 @@
-"""What the commands use: connecting to a cluster, local processes, printing."""

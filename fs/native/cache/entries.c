@@ -1,0 +1,199 @@
+#include "cache/entries.h"
+
+#include <stdbool.h>
+#include <stddef.h> /* before linux/fuse.h, which uses it */
+#include <stdint.h>
+#include <string.h>
+#include <sys/stat.h>
+
+#include <linux/fuse.h>
+
+#include "core/name_table.h"
+
+#define BLOCK_SIZE_BYTES (64 * 1024) /* fs/native/protocol.py */
+#define SECTOR_BYTES 512
+#define NS 1000000000LL
+
+/* How long the kernel may keep what is so. */
+struct valid {
+    uint64_t seconds;
+    uint32_t nanoseconds;
+};
+
+static struct valid valid_for(double left_s)
+{
+    struct valid valid = {.seconds = (uint64_t)left_s};
+
+    valid.nanoseconds = (uint32_t)((left_s - (double)valid.seconds) * 1e9);
+    return valid;
+}
+
+/* The fields of an Inode (mds/messages/records.py) that the kernel is told of. */
+enum { INO, SIZE, USED, MODE, NLINK, UID, GID, RDEV, NUMBERS, ATIME = NUMBERS, MTIME, CTIME, FIELDS };
+static const char *const field_names[FIELDS] = {"ino", "size_bytes", "used_bytes", "mode",     "nlink",   "uid",
+                                                "gid", "rdev",       "atime_ns",   "mtime_ns", "ctime_ns"};
+static PyObject *fields[FIELDS]; /* interned; kept for ever */
+
+static bool name_fields(void)
+{
+    for (int i = 0; i < FIELDS && !fields[FIELDS - 1]; i++)
+        if (!fields[i] && !(fields[i] = PyUnicode_InternFromString(field_names[i])))
+            return false;
+    return true;
+}
+
+/* False: an exception is set. */
+static bool number_of(PyObject *inode, int field, int64_t *number)
+{
+    PyObject *value = PyObject_GetAttr(inode, fields[field]);
+
+    if (!value)
+        return false;
+    *number = PyLong_AsLongLong(value);
+    Py_DECREF(value);
+    return *number != -1 || !PyErr_Occurred();
+}
+
+/* Times go from 1901 to 2446 (base/limits.py): in nanoseconds more than fits into 64 bits with a sign, which end in
+ * 2262. False: an exception is set. */
+static bool set_time(PyObject *inode, int field, uint64_t *seconds, uint32_t *nanoseconds)
+{
+    PyObject *value = PyObject_GetAttr(inode, fields[field]);
+    int is_beyond;
+    int64_t time_ns, rest;
+
+    if (!value)
+        return false;
+    time_ns = PyLong_AsLongLongAndOverflow(value, &is_beyond);
+    if (is_beyond) {
+        uint64_t late_ns = PyLong_AsUnsignedLongLong(value); /* of one before 1677 an exception */
+
+        *seconds = late_ns / NS;
+        *nanoseconds = (uint32_t)(late_ns % NS);
+    } else {
+        rest = (time_ns % NS + NS) % NS;
+        *seconds = (uint64_t)((time_ns - rest) / NS);
+        *nanoseconds = (uint32_t)rest;
+    }
+    Py_DECREF(value);
+    return !PyErr_Occurred();
+}
+
+/* struct fuse_attr. False: an exception is set. */
+static bool set_attributes(PyObject *inode, struct fuse_attr *attr)
+{
+    int64_t of[NUMBERS];
+
+    for (int i = 0; i < NUMBERS; i++)
+        if (!number_of(inode, i, &of[i]))
+            return false;
+    attr->ino = (uint64_t)of[INO];
+    attr->size = (uint64_t)of[SIZE];
+    attr->blocks = ((uint64_t)of[USED] + SECTOR_BYTES - 1) / SECTOR_BYTES;
+    attr->mode = (uint32_t)of[MODE];
+    attr->nlink = (uint32_t)of[NLINK];
+    attr->uid = (uint32_t)of[UID];
+    attr->gid = (uint32_t)of[GID];
+    attr->rdev = (uint32_t)of[RDEV];
+    attr->blksize = BLOCK_SIZE_BYTES;
+    return set_time(inode, ATIME, &attr->atime, &attr->atimensec) &&
+           set_time(inode, MTIME, &attr->mtime, &attr->mtimensec) &&
+           set_time(inode, CTIME, &attr->ctime, &attr->ctimensec);
+}
+
+bool entry_parse(PyObject *given, struct listed_entry *entry)
+{
+    Py_ssize_t length;
+    PyObject *inode;
+    unsigned long long cookie;
+    int keeps_name, keeps_attributes;
+
+    *entry = (struct listed_entry){0};
+    if (!name_fields())
+        return false;
+    if (!PyTuple_Check(given)) {
+        PyErr_SetString(PyExc_TypeError, "an entry is a tuple");
+        return false;
+    }
+    if (!PyArg_ParseTuple(given, "y#OKpp", &entry->name, &length, &inode, &cookie, &keeps_name, &keeps_attributes))
+        return false;
+    if (length > NAME_BYTES_MAX) {
+        PyErr_SetString(PyExc_ValueError, "a name of more than 255 bytes");
+        return false;
+    }
+    entry->length = (size_t)length;
+    entry->cookie = cookie;
+    entry->keeps_name = keeps_name;
+    entry->keeps_attributes = keeps_attributes;
+    return set_attributes(inode, &entry->attr);
+}
+
+/* Write one entry behind ``end``. Returns how many bytes it took; 0: an exception is set. */
+static size_t pack_entry(PyObject *given, struct valid entry_valid, struct valid attr_valid, char *end)
+{
+    struct fuse_direntplus entry = {0};
+    struct listed_entry listed;
+    size_t size;
+
+    if (!entry_parse(given, &listed))
+        return 0;
+    entry.entry_out.attr = listed.attr;
+    entry.entry_out.nodeid = listed.attr.ino;
+    if (listed.keeps_name) {
+        entry.entry_out.entry_valid = entry_valid.seconds;
+        entry.entry_out.entry_valid_nsec = entry_valid.nanoseconds;
+    }
+    if (listed.keeps_attributes) {
+        entry.entry_out.attr_valid = attr_valid.seconds;
+        entry.entry_out.attr_valid_nsec = attr_valid.nanoseconds;
+    }
+    entry.dirent.ino = listed.attr.ino;
+    entry.dirent.off = listed.cookie;
+    entry.dirent.namelen = (uint32_t)listed.length;
+    entry.dirent.type = (listed.attr.mode & S_IFMT) >> 12; /* DT_ of readdir(3) */
+    size = FUSE_DIRENT_ALIGN(FUSE_NAME_OFFSET_DIRENTPLUS + listed.length);
+    memcpy(end, &entry, FUSE_NAME_OFFSET_DIRENTPLUS);
+    memcpy(end + FUSE_NAME_OFFSET_DIRENTPLUS, listed.name, listed.length);
+    memset(end + FUSE_NAME_OFFSET_DIRENTPLUS + listed.length, 0, size - FUSE_NAME_OFFSET_DIRENTPLUS - listed.length);
+    return size;
+}
+
+static const char pack_entries_doc[] = "pack_entries(entries, entry_s, attr_s) -> bytes\n\n"
+                                "The body of the reply to a READDIRPLUS. entries: a list of (name, inode, cookie, "
+                                "keeps_name, keeps_attributes); where these are true, the kernel may keep the name and the "
+                                "attributes for so long.";
+
+static PyObject *pack_entries(PyObject *self, PyObject *args)
+{
+    PyObject *entries, *reply;
+    double entry_s, attr_s;
+    size_t size = 0;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "O!dd", &PyList_Type, &entries, &entry_s, &attr_s))
+        return NULL;
+    if (!(entry_s >= 0 && attr_s >= 0 && entry_s < 1e9 && attr_s < 1e9)) {
+        PyErr_SetString(PyExc_ValueError, "how long in seconds, from 0 to 1e9");
+        return NULL;
+    }
+    reply = PyBytes_FromStringAndSize(
+        NULL, PyList_GET_SIZE(entries) * (Py_ssize_t)FUSE_DIRENT_ALIGN(FUSE_NAME_OFFSET_DIRENTPLUS + NAME_BYTES_MAX));
+    /* What an entry's attributes are is asked with Python's means, so the list may change meanwhile. */
+    for (Py_ssize_t i = 0, count = PyList_GET_SIZE(entries); reply && i < count && i < PyList_GET_SIZE(entries); i++) {
+        PyObject *given = Py_NewRef(PyList_GET_ITEM(entries, i));
+        size_t taken = pack_entry(given, valid_for(entry_s), valid_for(attr_s), PyBytes_AS_STRING(reply) + size);
+
+        Py_DECREF(given);
+        if (!taken)
+            Py_CLEAR(reply);
+        size += taken;
+    }
+    if (reply)
+        _PyBytes_Resize(&reply, (Py_ssize_t)size);
+    return reply;
+}
+
+PyMethodDef entries_methods[] = {
+    {"pack_entries", pack_entries, METH_VARARGS, pack_entries_doc},
+    {NULL, NULL, 0, NULL},
+};

@@ -1,0 +1,328 @@
+#include "cache/names.h"
+
+#include <stdlib.h>
+#include <string.h>
+
+#include "cache/entries.h"
+#include "create/granted.h"
+#include "core/lease_clock.h"
+#include "core/name_table.h"
+#include "cache/node_attributes.h"
+#include "core/node_table.h"
+#include "core/reply.h"
+
+struct offered_name {
+    struct named key;
+    uint64_t node; /* that it leads to; 0: there is no such name */
+    bool used;     /* since make_room() looked at it last */
+    struct offered_name *next, *previous; /* in the same directory, in no order */
+    char bytes[];
+};
+
+struct directory {
+    uint64_t node;
+    struct offered_name *first;
+};
+
+/* Invariant: each name in the table is in the list of its directory, and no list is empty. */
+static struct {
+    struct name_table table;
+    struct node_table directories;
+    size_t hand; /* where make_room() goes on */
+    uint64_t answered;
+} names = {.directories = {.entry_size = sizeof(struct directory), .count_max = OFFERED_NAMES_MAX}};
+
+static struct offered_name *find(uint64_t parent, const char *bytes, size_t length)
+{
+    return (struct offered_name *)name_table_find(&names.table, parent, bytes, length);
+}
+
+static void forget(struct offered_name *name)
+{
+    name_table_remove(&names.table, &name->key);
+    if (name->next)
+        name->next->previous = name->previous;
+    if (name->previous) {
+        name->previous->next = name->next;
+    } else {
+        struct directory *directory = node_table_find(&names.directories, name->key.parent);
+
+        directory->first = name->next;
+        if (!directory->first)
+            node_table_take_out(&names.directories, directory);
+    }
+    free(name);
+}
+
+static void forget_all_in(uint64_t parent)
+{
+    struct directory *directory;
+
+    while ((directory = node_table_find(&names.directories, parent)))
+        forget(directory->first);
+}
+
+static void let_go(struct named *key)
+{
+    free(key);
+}
+
+void names_end(void)
+{
+    name_table_clear(&names.table, let_go);
+    node_table_clear(&names.directories);
+    node_attributes_withdraw_all();
+}
+
+/* Second chance (Tanenbaum, Modern Operating Systems, 3.4.4): a name that was used stays for another round. */
+static void make_room(void)
+{
+    while (names.table.count >= OFFERED_NAMES_MAX) {
+        struct offered_name *next = (struct offered_name *)name_table_next(&names.table, &names.hand);
+
+        if (next->used)
+            next->used = false;
+        else
+            forget(next);
+    }
+}
+
+/* Without memory the name is not offered. */
+static bool offer(uint64_t parent, const char *bytes, size_t length, uint64_t node)
+{
+    struct offered_name *name = find(parent, bytes, length);
+    struct directory *directory;
+
+    if (name) {
+        name->node = node;
+        return true;
+    }
+    make_room();
+    directory = node_table_put(&names.directories, parent);
+    name = directory ? malloc(sizeof *name + length) : NULL;
+    if (name) {
+        *name = (struct offered_name){.node = node, .next = directory->first};
+        memcpy(name->bytes, bytes, length);
+        name->key = (struct named){.parent = parent, .length = length, .bytes = name->bytes};
+        if (name_table_add(&names.table, &name->key)) {
+            if (directory->first)
+                directory->first->previous = name;
+            directory->first = name;
+            return true;
+        }
+        free(name);
+    }
+    if (directory && !directory->first)
+        node_table_take_out(&names.directories, directory);
+    return false;
+}
+
+/* Those of a directory in which files are made here change with each of them. NULL: Python has to be asked. */
+static const struct fuse_attr *attributes_now(uint64_t node)
+{
+    const struct grant *grant = granted_find(node);
+
+    if (!grant)
+        return node_attributes_find(node);
+    return grant->described && !grant->over ? &grant->attr : NULL;
+}
+
+bool lookup_here(const struct fuse_in_header *header, const void *body, size_t size)
+{
+    const char *bytes = body, *end = names.table.count ? memchr(body, 0, size) : NULL;
+    struct offered_name *name = end ? find(header->nodeid, bytes, (size_t)(end - bytes)) : NULL;
+    const struct fuse_attr *attr = name && name->node ? attributes_now(name->node) : NULL;
+    struct fuse_entry_out answer = {0};
+    double left_s;
+
+    if (!name || (name->node && !attr) || (left_s = lease_left_s()) <= 0)
+        return false;
+    if (attr)
+        answer.attr = *attr;
+    answer.nodeid = name->node;
+    set_entry_validity(&answer, left_s);
+    send_reply(header->unique, 0, &answer, sizeof answer);
+    names.answered++;
+    name->used = true;
+    if (kernel_keeps_names())
+        forget(name);
+    return true;
+}
+
+bool stat_here(const struct fuse_in_header *header, const void *body, size_t size)
+{
+    const struct fuse_attr *attr = attributes_now(header->nodeid);
+    struct fuse_attr_out answer = {0};
+    double left_s = attr ? lease_left_s() : 0;
+
+    (void)body;
+    (void)size;
+    if (left_s <= 0)
+        return false;
+    set_attr_validity(&answer, left_s);
+    answer.attr = *attr;
+    send_reply(header->unique, 0, &answer, sizeof answer);
+    return true;
+}
+
+void names_forget(uint64_t parent, const char *bytes, size_t length)
+{
+    struct offered_name *name = find(parent, bytes, length);
+
+    if (name)
+        forget(name);
+}
+
+/* --- what Python sees --------------------------------------------------------------------------------------------- */
+
+/* In a directory in which files are made here they change with each of them: describe() has them. */
+static void offer_attr(uint64_t node, const struct fuse_attr *attr)
+{
+    if (!granted_find(node))
+        node_attributes_offer(node, attr);
+}
+
+static const char offer_name_doc[] = "offer_name(parent, name, attributes) -> bool\n\n"
+                             "From now on the name leads to the inode that has these attributes, a struct fuse_attr, or (empty) "
+                             "does not exist. It is looked up without a word until the name or the attributes are withdrawn; "
+                             "once, if the kernel keeps names. False if there is no memory.";
+
+static PyObject *offer_name(PyObject *self, PyObject *args)
+{
+    unsigned long long parent;
+    const char *bytes, *attributes;
+    Py_ssize_t length, size;
+    struct fuse_attr attr = {0};
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "Ky#y#", &parent, &bytes, &length, &attributes, &size))
+        return NULL;
+    if ((size && size != sizeof attr) || !length || length > NAME_BYTES_MAX || memchr(bytes, 0, (size_t)length))
+        return PyErr_Format(PyExc_ValueError, "a name, and a struct fuse_attr or nothing");
+    memcpy(&attr, attributes, (size_t)size);
+    if (!offer(parent, bytes, (size_t)length, attr.ino))
+        Py_RETURN_FALSE;
+    if (attr.ino)
+        offer_attr(attr.ino, &attr);
+    Py_RETURN_TRUE;
+}
+
+static const char offer_attributes_doc[] = "offer_attributes(node, attributes)\n\n"
+                             "From now on these, a struct fuse_attr, are the attributes of the inode.";
+
+static PyObject *offer_attributes(PyObject *self, PyObject *args)
+{
+    unsigned long long node;
+    const char *attributes;
+    Py_ssize_t size;
+    struct fuse_attr attr;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "Ky#", &node, &attributes, &size))
+        return NULL;
+    if (size != sizeof attr)
+        return PyErr_Format(PyExc_ValueError, "attributes: a struct fuse_attr");
+    memcpy(&attr, attributes, sizeof attr);
+    offer_attr(node, &attr);
+    Py_RETURN_NONE;
+}
+
+static const char offer_listed_doc[] = "offer_listed(parent, entries)\n\n"
+                             "Both of each entry, as pack_entries() takes them, of which the kernel might keep both.";
+
+static PyObject *offer_listed(PyObject *self, PyObject *args)
+{
+    unsigned long long parent;
+    PyObject *entries;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "KO!", &parent, &PyList_Type, &entries))
+        return NULL;
+    for (Py_ssize_t i = 0; i < PyList_GET_SIZE(entries) && !PyErr_Occurred(); i++) {
+        PyObject *given = Py_NewRef(PyList_GET_ITEM(entries, i));
+        struct listed_entry entry;
+
+        if (entry_parse(given, &entry) && entry.keeps_name && entry.keeps_attributes &&
+            offer(parent, entry.name, entry.length, entry.attr.ino))
+            offer_attr(entry.attr.ino, &entry.attr);
+        Py_DECREF(given);
+    }
+    if (PyErr_Occurred())
+        return NULL;
+    Py_RETURN_NONE;
+}
+
+static const char withdraw_name_doc[] = "withdraw_name(parent, name)\n\n"
+                             "Where it leads is Python's to say, and what the directory is like, which has changed with it.";
+
+static PyObject *withdraw_name(PyObject *self, PyObject *args)
+{
+    unsigned long long parent;
+    const char *bytes;
+    Py_ssize_t length;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "Ky#", &parent, &bytes, &length))
+        return NULL;
+    names_forget(parent, bytes, (size_t)length);
+    node_attributes_withdraw(parent);
+    Py_RETURN_NONE;
+}
+
+static const char withdraw_names_doc[] = "withdraw_names(parent)\n\nThe same of every name in the directory.";
+
+static PyObject *withdraw_names(PyObject *self, PyObject *args)
+{
+    unsigned long long parent;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "K", &parent))
+        return NULL;
+    forget_all_in(parent);
+    node_attributes_withdraw(parent);
+    Py_RETURN_NONE;
+}
+
+static const char withdraw_attributes_doc[] = "withdraw_attributes(node)\n\nWhat the inode is like is Python's to say.";
+
+static PyObject *withdraw_attributes(PyObject *self, PyObject *args)
+{
+    unsigned long long node;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "K", &node))
+        return NULL;
+    node_attributes_withdraw(node);
+    Py_RETURN_NONE;
+}
+
+static const char withdraw_all_names_doc[] = "withdraw_all_names()\n\nEvery name, and the attributes of every inode.";
+
+static PyObject *withdraw_all_names(PyObject *self, PyObject *args)
+{
+    (void)self;
+    (void)args;
+    names_end();
+    Py_RETURN_NONE;
+}
+
+static const char looked_up_doc[] = "looked_up() -> int\n\nHow many names were looked up here.";
+
+static PyObject *looked_up(PyObject *self, PyObject *args)
+{
+    (void)self;
+    (void)args;
+    return PyLong_FromUnsignedLongLong(names.answered);
+}
+
+PyMethodDef names_methods[] = {
+    {"offer_name", offer_name, METH_VARARGS, offer_name_doc},
+    {"offer_attributes", offer_attributes, METH_VARARGS, offer_attributes_doc},
+    {"offer_listed", offer_listed, METH_VARARGS, offer_listed_doc},
+    {"withdraw_name", withdraw_name, METH_VARARGS, withdraw_name_doc},
+    {"withdraw_names", withdraw_names, METH_VARARGS, withdraw_names_doc},
+    {"withdraw_attributes", withdraw_attributes, METH_VARARGS, withdraw_attributes_doc},
+    {"withdraw_all_names", withdraw_all_names, METH_NOARGS, withdraw_all_names_doc},
+    {"looked_up", looked_up, METH_NOARGS, looked_up_doc},
+    {NULL, NULL, 0, NULL},
+};

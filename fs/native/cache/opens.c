@@ -1,0 +1,348 @@
+#define _GNU_SOURCE
+#include "cache/opens.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <stdint.h>
+#include <string.h>
+
+#include "cache/kept_opens.h"
+#include "core/lease_clock.h"
+#include "cache/open_table.h"
+#include "core/reply.h"
+#include "core/requests.h"
+
+#define OPENED_HERE ((uint64_t)1 << 63) /* set in the handle of every file that was opened here; fs/meta/open_handles.py */
+
+#define READ_MAX 65536 /* files that are noted between two calls of read_through(), or of just_opened(); others are not */
+
+static struct {
+    uint64_t opened;         /* how many were; also what the next handle is made of */
+    uint64_t held;           /* Invariant: the sum of the opens in the table */
+    bool refused;            /* nothing is opened, by anybody */
+    uint64_t read[READ_MAX]; /* inodes that were read to their end */
+    size_t read_count;
+    uint64_t just_opened[READ_MAX]; /* inodes, each once */
+    size_t just_opened_count;
+    uint32_t round; /* goes up with each call of just_opened() */
+} opens = {.round = 1};
+
+static bool is_believed(void)
+{
+    return lease_left_s() > 0;
+}
+
+bool open_here(const struct fuse_in_header *header, const void *body, size_t size)
+{
+    struct open_entry *entry = open_table_find(header->nodeid);
+    struct fuse_open_in asked;
+    struct fuse_open_out opened = {.fh = OPENED_HERE | (opens.opened + 1)};
+
+    if (!entry || entry->opens == UINT32_MAX || size < sizeof asked || !is_believed())
+        return false;
+    memcpy(&asked, body, sizeof asked);
+    if ((asked.flags & O_ACCMODE) != O_RDONLY || asked.flags & (O_TRUNC | O_APPEND | O_DIRECT | O_SYNC | O_DSYNC))
+        return false;
+    if (opens_are_kept()) {
+        opened.fh = OPENED_HERE | header->unique;
+        if (header->unique & UNIQUE_RESENT || !keep_open(opened.fh, header->nodeid))
+            return false;
+    }
+    opened.open_flags = entry->keep ? FOPEN_KEEP_CACHE : 0;
+    if (!send_reply(header->unique, 0, &opened, sizeof opened)) { /* else nobody waits for it any more */
+        entry->opens++;
+        opens.held++;
+        entry->keep = true; /* from here on the kernel has pages of these contents only */
+        opens.opened++;
+        if (!(asked.flags & O_NOATIME) && entry->opened_in != opens.round && opens.just_opened_count < READ_MAX) {
+            entry->opened_in = opens.round;
+            opens.just_opened[opens.just_opened_count++] = entry->node;
+        }
+    } else if (opens_are_kept()) {
+        drop_kept_open(opened.fh);
+    }
+    return true;
+}
+
+/* FLUSH and RELEASE. Nothing was written or locked through a handle of a file that is still offered. */
+bool close_here(const struct fuse_in_header *header, const void *body, size_t size)
+{
+    struct open_entry *entry = open_table_find(header->nodeid);
+    uint64_t handle;
+
+    if (!entry || size < sizeof handle)
+        return false;
+    memcpy(&handle, body, sizeof handle); /* the first field of both requests */
+    if (!(handle & OPENED_HERE) || !entry->opens)
+        return false;
+    if (header->opcode == FUSE_RELEASE) {
+        if (opens_are_kept() && !drop_kept_open(handle))
+            return false; /* a predecessor has released it: it is none of the opens that are counted here */
+        entry->opens--;
+        opens.held--;
+    }
+    send_reply(header->unique, 0, NULL, 0);
+    return true;
+}
+
+/* Of a file whose bytes are here. */
+bool read_here(const struct fuse_in_header *header, const void *body, size_t size)
+{
+    struct open_entry *entry = open_table_find(header->nodeid);
+    struct fuse_read_in asked;
+    size_t start, count;
+
+    if (!entry || !entry->data || !entry->opens || size < sizeof asked || !is_believed())
+        return false;
+    memcpy(&asked, body, sizeof asked);
+    if (!(asked.fh & OPENED_HERE))
+        return false;
+    start = asked.offset < entry->size ? (size_t)asked.offset : entry->size;
+    count = entry->size - start < asked.size ? entry->size - start : asked.size;
+    if (!send_reply(header->unique, 0, entry->data + start, count) && start + count == entry->size && !entry->read &&
+        opens.read_count < READ_MAX) {
+        entry->read = true;
+        opens.read[opens.read_count++] = entry->node;
+    }
+    return true;
+}
+
+bool refuse_here(const struct fuse_in_header *header)
+{
+    if (!opens.refused)
+        return false;
+    if (header->opcode == FUSE_OPEN || header->opcode == FUSE_FLUSH)
+        send_reply(header->unique, ENOSYS, NULL, 0);
+    else if (request_kind(header->opcode)->changes) /* mount(8) has made it writable: a remount does not ask us */
+        send_reply(header->unique, EROFS, NULL, 0);
+    else
+        return false;
+    return true;
+}
+
+void name_by_inode(const struct fuse_in_header *header, void *body, size_t size)
+{
+    uint64_t handle = OPENED_HERE | header->nodeid;
+    bool is_named = header->opcode == FUSE_READ || header->opcode == FUSE_LSEEK || header->opcode == FUSE_FSYNC;
+
+    if (opens.refused && is_named && size >= sizeof handle)
+        memcpy(body, &handle, sizeof handle); /* the first field of each of them */
+}
+
+/* The lock is held. */
+static void let_go(const struct open_entry *entry, void *argument)
+{
+    (void)argument;
+    Py_XDECREF((PyObject *)entry->owner);
+}
+
+void opens_end(void)
+{
+    opens.refused = false;
+    open_table_each(let_go, NULL);
+    open_table_clear();
+    opens.held = 0;
+    opens.read_count = opens.just_opened_count = 0;
+}
+
+/* --- what Python sees --------------------------------------------------------------------------------------------- */
+
+static const char offer_doc[] = "offer(node, keep, data=None) -> bool\n\n"
+                        "From now on the inode is opened for reading, flushed and closed without a word. keep: pages that "
+                        "the kernel has of it are its contents. data: all its bytes, as bytes or as a memoryview, or None "
+                        "to let go of those that are here: with them it is read without a word, too. False if there is no "
+                        "room.";
+
+/* The object's bytes, which stay where they are and as they are as long as the owner that is returned lives; of a
+ * memoryview that is another, since anybody may release the one that was given. */
+static PyObject *own(PyObject *data, const char **bytes, size_t *size)
+{
+    PyObject *view;
+
+    if (PyBytes_Check(data)) {
+        *bytes = PyBytes_AS_STRING(data);
+        *size = (size_t)PyBytes_GET_SIZE(data);
+        return Py_NewRef(data);
+    }
+    if (!PyMemoryView_Check(data) || !PyMemoryView_GET_BUFFER(data)->readonly ||
+        !PyBuffer_IsContiguous(PyMemoryView_GET_BUFFER(data), 'C')) {
+        PyErr_SetString(PyExc_TypeError, "data: bytes, a contiguous memoryview that is only read, or None");
+        return NULL;
+    }
+    view = PyMemoryView_FromObject(data);
+    if (view) {
+        *bytes = PyMemoryView_GET_BUFFER(view)->buf;
+        *size = (size_t)PyMemoryView_GET_BUFFER(view)->len;
+    }
+    return view;
+}
+
+static PyObject *offer_open(PyObject *self, PyObject *args)
+{
+    unsigned long long node;
+    int keep;
+    PyObject *data = Py_None, *owner = NULL;
+    const char *bytes = NULL;
+    size_t size = 0;
+    struct open_entry *entry;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "Kp|O", &node, &keep, &data))
+        return NULL;
+    if (data != Py_None && !(owner = own(data, &bytes, &size)))
+        return NULL;
+    entry = open_table_offer(node, keep);
+    if (!entry) {
+        Py_XDECREF(owner);
+        Py_RETURN_FALSE;
+    }
+    Py_XDECREF((PyObject *)entry->owner);
+    entry->owner = owner;
+    entry->data = bytes;
+    entry->size = size;
+    entry->read = false;
+    Py_RETURN_TRUE;
+}
+
+static const char withdraw_doc[] = "withdraw(node) -> int\n\n"
+                           "Not any more. Returns how many handles there are that were opened so: from now on they are "
+                           "Python's.";
+
+static PyObject *withdraw(PyObject *self, PyObject *args)
+{
+    unsigned long long node;
+    struct open_entry taken;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "K", &node))
+        return NULL;
+    taken = open_table_withdraw(node);
+    opens.held -= taken.opens;
+    Py_XDECREF((PyObject *)taken.owner);
+    return PyLong_FromUnsignedLong(taken.opens);
+}
+
+static void append_open(const struct open_entry *entry, void *list)
+{
+    PyObject *pair;
+
+    if (!entry->opens || PyErr_Occurred())
+        return;
+    pair = Py_BuildValue("KI", (unsigned long long)entry->node, (unsigned int)entry->opens);
+    if (pair)
+        PyList_Append(list, pair);
+    Py_XDECREF(pair);
+}
+
+static const char withdraw_all_doc[] = "withdraw_all() -> list[tuple[int, int]]\n\n"
+                               "As withdraw() of every inode: those that are open, and how often.";
+
+static PyObject *withdraw_all(PyObject *self, PyObject *args)
+{
+    PyObject *list = PyList_New(0);
+
+    (void)self;
+    (void)args;
+    if (list)
+        open_table_each(append_open, list);
+    if (PyErr_Occurred()) {
+        Py_XDECREF(list);
+        return NULL; /* nothing was withdrawn */
+    }
+    open_table_each(let_go, NULL);
+    open_table_clear();
+    opens.held = 0;
+    return list;
+}
+
+static const char read_through_doc[] = "read_through() -> list[int]\n\n"
+                               "Inodes of which all bytes were read here since the last call, and that are still offered as "
+                               "they were then. Their bytes are let go of: the kernel has them.";
+
+static PyObject *read_through(PyObject *self, PyObject *args)
+{
+    PyObject *list = PyList_New(0);
+
+    (void)self;
+    (void)args;
+    while (list && opens.read_count) {
+        struct open_entry *entry = open_table_find(opens.read[--opens.read_count]);
+        PyObject *node;
+
+        if (!entry || !entry->read)
+            continue; /* withdrawn since, and perhaps offered again with other bytes */
+        entry->read = false;
+        entry->data = NULL;
+        Py_CLEAR(entry->owner);
+        node = PyLong_FromUnsignedLongLong(entry->node);
+        if (!node || PyList_Append(list, node))
+            Py_CLEAR(list);
+        Py_XDECREF(node);
+    }
+    return list;
+}
+
+static const char just_opened_doc[] = "just_opened() -> list[int]\n\n"
+                              "Inodes that were opened here since the last call, but for O_NOATIME, each once, in no order.";
+
+static PyObject *just_opened(PyObject *self, PyObject *args)
+{
+    PyObject *list = PyList_New((Py_ssize_t)opens.just_opened_count);
+
+    (void)self;
+    (void)args;
+    for (size_t i = 0; list && i < opens.just_opened_count; i++) {
+        PyObject *node = PyLong_FromUnsignedLongLong(opens.just_opened[i]);
+
+        if (node)
+            PyList_SET_ITEM(list, (Py_ssize_t)i, node);
+        else
+            Py_CLEAR(list);
+    }
+    opens.just_opened_count = 0;
+    if (!++opens.round)
+        opens.round = 1;
+    return list;
+}
+
+static const char any_open_doc[] = "any_open() -> bool\n\nWhether anything is open that was opened here.";
+
+static PyObject *any_open(PyObject *self, PyObject *args)
+{
+    (void)self;
+    (void)args;
+    return PyBool_FromLong(opens.held != 0);
+}
+
+static const char opened_doc[] = "opened() -> int\n\nHow many opens were answered here.";
+
+static PyObject *opened(PyObject *self, PyObject *args)
+{
+    (void)self;
+    (void)args;
+    return PyLong_FromUnsignedLongLong(opens.opened);
+}
+
+static const char refuse_doc[] = "refuse_opens()\n\n"
+                          "The kernel shall not ask for opens and closes of files at all; whoever would change something "
+                          "gets EROFS. A READ, LSEEK or FSYNC then has a handle that is made of the inode's number.";
+
+static PyObject *refuse_opens(PyObject *self, PyObject *args)
+{
+    (void)self;
+    (void)args;
+    opens.refused = true;
+    Py_RETURN_NONE;
+}
+
+PyMethodDef opens_methods[] = {
+    {"offer", offer_open, METH_VARARGS, offer_doc},
+    {"withdraw", withdraw, METH_VARARGS, withdraw_doc},
+    {"withdraw_all", withdraw_all, METH_NOARGS, withdraw_all_doc},
+    {"read_through", read_through, METH_NOARGS, read_through_doc},
+    {"just_opened", just_opened, METH_NOARGS, just_opened_doc},
+    {"any_open", any_open, METH_NOARGS, any_open_doc},
+    {"opened", opened, METH_NOARGS, opened_doc},
+    {"refuse_opens", refuse_opens, METH_NOARGS, refuse_doc},
+    {NULL, NULL, 0, NULL},
+};

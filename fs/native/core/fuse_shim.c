@@ -1,0 +1,362 @@
+/*
+ * In front of libfuse: what pyfuse3 has no handlers for, and what it does not show of a request.
+ *
+ * This extension is loaded with RTLD_GLOBAL before pyfuse3, so pyfuse3's calls of fuse_session_process_buf() come here
+ * first. What the table of requests has an answerer for (requests.h) is answered here if it can be. A request whose operation
+ * code was asked for (install) goes to a Python function as raw bytes and is answered with reply(); every other goes on to
+ * libfuse untouched. From INIT on (handshake.h) requests are received here (serve.h), not by libfuse.
+ *
+ * Of libfuse only what all its releases from 3.10 on have alike is used, so that one source serves all distributions.
+ *
+ * One session per process and one thread that answers it, as pyfuse3 has it; that guards all that is static here and in
+ * the parts. Memory: a request lies in a buffer until fuse_session_process_buf() returns, so what is kept of it is
+ * copied. No length that the kernel sends is believed without comparing it with the number of bytes that came.
+ *
+ * Messages: linux/fuse.h. Interposition: dlsym(3), RTLD_NEXT.
+ */
+#define PY_SSIZE_T_CLEAN
+#define _GNU_SOURCE
+#include <Python.h>
+
+#include <dlfcn.h>
+#include <errno.h>
+#include <linux/fuse.h>
+#include <stdbool.h>
+#include <stddef.h>
+#include <stdint.h>
+#include <string.h>
+
+#include "core/askers.h"
+#include "cache/bare.h"
+#include "cache/entries.h"
+#include "core/handshake.h"
+#include "cache/kept_opens.h"
+#include "core/lease_clock.h"
+#include "remote/lines.h"
+#include "create/made_handover.h"
+#include "create/makes.h"
+#include "cache/names.h"
+#include "cache/opens.h"
+#include "read/reads.h"
+#include "core/reply.h"
+#include "core/requests.h"
+#include "core/serve.h"
+
+#define OPCODES 128
+#define BODY_KEPT 64 /* longest fixed part of what is looked at later: fuse_write_in, fuse_lk_in */
+
+#define BEFORE_DATA 4096                /* room for the headers of a WRITE, as libfuse has it */
+#define WRITE_MAX_LEAST (128 * 1024)    /* below, some other request could be the longest */
+
+typedef int (*receive_function)(struct fuse_session *, struct fuse_buf *);
+
+static struct {
+    process_function process; /* libfuse's own */
+    receive_function receive;
+    PyObject *take;           /* owned; NULL: nothing is taken */
+    bool taken[OPCODES];
+    int fd; /* the session's descriptor, owned by libfuse; -1 before INIT and after detach() */
+    struct handshake terms;
+
+    struct fuse_in_header last; /* the request that was given to libfuse last; len 0: none */
+    unsigned char body[BODY_KEPT];
+    size_t body_size;
+} shim = {.fd = -1};
+
+/* INIT. False: nothing is taken in this session. The lock is held. */
+static bool begin_session(struct fuse_session *session, const struct fuse_buf *buffer)
+{
+    if (!shake_hands(&shim.terms, shim.process, session, buffer)) {
+        PyErr_SetFromErrno(PyExc_OSError);
+        PyErr_WriteUnraisable(shim.take);
+        return false;
+    }
+    shim.fd = fuse_session_fd(session);
+    reply_over(shim.fd);
+    if (shim.terms.write_max >= WRITE_MAX_LEAST)
+        serve_begin(shim.fd, shim.terms.write_max + BEFORE_DATA, answer_here);
+    return true;
+}
+
+/* Ask Python. True: it will be answered by reply(), or has been here. The lock is held. */
+static bool offer(const struct fuse_in_header *header, const void *body, size_t size)
+{
+    PyObject *answer = PyObject_CallFunction(shim.take, "IKKIIIy#", (unsigned int)header->opcode,
+                                             (unsigned long long)header->unique, (unsigned long long)header->nodeid,
+                                             (unsigned int)header->uid, (unsigned int)header->gid,
+                                             (unsigned int)header->pid, (const char *)body, (Py_ssize_t)size);
+    int taken = answer ? PyObject_IsTrue(answer) : -1;
+
+    Py_XDECREF(answer);
+    if (taken >= 0)
+        return taken;
+    PyErr_WriteUnraisable(shim.take);
+    send_reply(header->unique, EIO, NULL, 0);
+    return true;
+}
+
+/* In front of libfuse's function of this name. */
+__attribute__((visibility("default"))) void fuse_session_process_buf(struct fuse_session *session,
+                                                                     const struct fuse_buf *buffer)
+{
+    struct fuse_in_header header;
+    PyGILState_STATE lock = PyGILState_Ensure();
+    bool done = false;
+
+    shim.last.len = 0;
+    /* A request that is still in a pipe is a large write: libfuse's. */
+    if (!(buffer->flags & FUSE_BUF_IS_FD) && buffer->size >= sizeof header) {
+        const char *body = (const char *)buffer->mem + sizeof header;
+        size_t size = buffer->size - sizeof header;
+
+        memcpy(&header, buffer->mem, sizeof header);
+        name_by_inode(&header, (char *)buffer->mem + sizeof header, size);
+        shim.last = header;
+        shim.body_size = size < BODY_KEPT ? size : BODY_KEPT;
+        memcpy(shim.body, body, shim.body_size);
+        if (header.opcode == FUSE_INIT)
+            done = begin_session(session, buffer);
+        else if (shim.fd >= 0 && answer_here(buffer->mem, buffer->size))
+            done = true;
+        else {
+            hand_over_concerned(&header, body, size);
+            if (header.opcode < OPCODES && shim.taken[header.opcode] && shim.take && shim.fd >= 0)
+                done = offer(&header, body, size);
+        }
+    }
+    PyGILState_Release(lock);
+    if (!done)
+        shim.process(session, buffer);
+    serve_take_back((void **)&buffer->mem); /* the caller's own, which it gives to fuse_session_receive_buf() next */
+}
+
+/*
+ * The same for this one.
+ *
+ * What poll(2) saw may be gone when it is read: the program was killed, or its interrupt came too late. The descriptor
+ * does not block, or the whole process would stand still until the kernel has something else to say. pyfuse3 takes
+ * EINTR, and not EAGAIN, for "nothing came, go on".
+ */
+__attribute__((visibility("default"))) int fuse_session_receive_buf(struct fuse_session *session,
+                                                                    struct fuse_buf *buffer)
+{
+    ssize_t count;
+
+    if (!serve_is_able() || fuse_session_fd(session) != shim.fd) {
+        int received = shim.receive(session, buffer);
+        return received == -EAGAIN ? -EINTR : received;
+    }
+    count = serve_receive(&buffer->mem);
+    if (count > 0) {
+        buffer->size = (size_t)count;
+        buffer->flags = 0;
+    }
+    return (int)count;
+}
+
+/* --- what Python sees --------------------------------------------------------------------------------------------- */
+
+PyDoc_STRVAR(install_doc, "install(take, opcodes, flags, max_background)\n\n"
+                          "Give requests with these operation codes to take(opcode, unique, nodeid, uid, gid, pid, "
+                          "body) -> bool; False passes one on to libfuse. Flags are added to the reply to INIT, as far "
+                          "as the kernel knows them.");
+
+static PyObject *install(PyObject *self, PyObject *args)
+{
+    PyObject *take;
+    Py_buffer opcodes;
+    unsigned long long flags;
+    unsigned short background;
+    bool taken[OPCODES] = {false};
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "Oy*KH", &take, &opcodes, &flags, &background))
+        return NULL;
+    for (Py_ssize_t i = 0; i < opcodes.len; i++) {
+        unsigned char opcode = ((const unsigned char *)opcodes.buf)[i];
+        if (opcode >= OPCODES) {
+            PyBuffer_Release(&opcodes);
+            return PyErr_Format(PyExc_ValueError, "there is no operation %d", opcode);
+        }
+        taken[opcode] = true;
+    }
+    PyBuffer_Release(&opcodes);
+    Py_INCREF(take);
+    Py_XSETREF(shim.take, take);
+    memcpy(shim.taken, taken, sizeof taken);
+    shim.terms.wanted = flags;
+    shim.terms.background = background;
+    Py_RETURN_NONE;
+}
+
+PyDoc_STRVAR(detach_doc, "detach()\n\nThe session ends: take nothing any more, and never write to its descriptor.");
+
+static PyObject *detach(PyObject *self, PyObject *args)
+{
+    (void)self;
+    (void)args;
+    serve_end();
+    reads_end();
+    shim.fd = -1;
+    reply_over(-1);
+    shim.terms.granted = 0;
+    shim.last.len = 0;
+    makes_end();
+    made_handover_end();
+    opens_end();
+    kept_opens_end();
+    names_end();
+    lease_clock_end();
+    bare_end();
+    askers_end();
+    Py_CLEAR(shim.take);
+    Py_RETURN_NONE;
+}
+
+PyDoc_STRVAR(reply_doc, "reply(unique, error, body) -> bool\n\n"
+                        "Answer a request that was taken, once. False if the kernel does not wait for it any more. "
+                        "Raises OSError.");
+
+static PyObject *reply(PyObject *self, PyObject *args)
+{
+    unsigned long long unique;
+    int error, failure;
+    Py_buffer body;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "Kiy*", &unique, &error, &body))
+        return NULL;
+    failure = send_reply(unique, error, body.buf, (size_t)body.len);
+    PyBuffer_Release(&body);
+    if (!failure)
+        Py_RETURN_TRUE;
+    if (failure == ENOENT)
+        Py_RETURN_FALSE;
+    errno = failure;
+    return PyErr_SetFromErrno(PyExc_OSError);
+}
+
+PyDoc_STRVAR(current_doc, "current() -> (opcode, unique, nodeid, body) | None\n\n"
+                          "The request that libfuse is carrying out: the one of the handler that has not waited for "
+                          "anything yet. At most 64 bytes of its body.");
+
+static PyObject *current(PyObject *self, PyObject *args)
+{
+    (void)self;
+    (void)args;
+    if (!shim.last.len)
+        Py_RETURN_NONE;
+    return Py_BuildValue("IKKy#", (unsigned int)shim.last.opcode, (unsigned long long)shim.last.unique,
+                         (unsigned long long)shim.last.nodeid, (const char *)shim.body, (Py_ssize_t)shim.body_size);
+}
+
+PyDoc_STRVAR(granted_doc, "granted() -> int | None\n\n"
+                          "The flags that were added to the reply to INIT; None if no session has begun here: then "
+                          "pyfuse3's calls do not come this way.");
+
+static PyObject *granted(PyObject *self, PyObject *args)
+{
+    (void)self;
+    (void)args;
+    if (shim.fd < 0)
+        Py_RETURN_NONE;
+    return PyLong_FromUnsignedLongLong(shim.terms.granted);
+}
+
+PyDoc_STRVAR(serve_doc, "serve(limit) -> int\n\n"
+                        "Answer what comes, at most so many requests. 1: one is there for pyfuse3 to receive; 0: nothing "
+                        "is; 2: there may be more; -1: libfuse receives, nothing can be said here.");
+
+static PyObject *serve(PyObject *self, PyObject *args)
+{
+    int limit;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "i", &limit))
+        return NULL;
+    return PyLong_FromLong(serve_some(limit));
+}
+
+PyDoc_STRVAR(idle_doc, "idle(events, wake, timeout_s)\n\n"
+                       "In the place of an event loop that would sleep so long for its epoll events: answer requests "
+                       "until it has something to do. A request that is not answered here makes the eventfd wake "
+                       "readable, until serve() is called.");
+
+static PyObject *idle(PyObject *self, PyObject *args)
+{
+    int events, wake;
+    double timeout_s;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "iid", &events, &wake, &timeout_s))
+        return NULL;
+    Py_BEGIN_ALLOW_THREADS
+    serve_idle(events, wake, timeout_s);
+    Py_END_ALLOW_THREADS
+    Py_RETURN_NONE;
+}
+
+PyDoc_STRVAR(linger_doc, "linger(events, timeout_s) -> bool\n\n"
+                         "As idle(), inside of a task. True: a request is there for pyfuse3 to receive. False: the event "
+                         "loop has something to do.");
+
+static PyObject *linger(PyObject *self, PyObject *args)
+{
+    int events;
+    double timeout_s;
+    bool is_there;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "id", &events, &timeout_s))
+        return NULL;
+    Py_BEGIN_ALLOW_THREADS
+    is_there = serve_linger(events, timeout_s);
+    Py_END_ALLOW_THREADS
+    return PyBool_FromLong(is_there);
+}
+
+static PyMethodDef methods[] = {
+    {"install", install, METH_VARARGS, install_doc},
+    {"detach", detach, METH_NOARGS, detach_doc},
+    {"reply", reply, METH_VARARGS, reply_doc},
+    {"current", current, METH_NOARGS, current_doc},
+    {"granted", granted, METH_NOARGS, granted_doc},
+    {"serve", serve, METH_VARARGS, serve_doc},
+    {"idle", idle, METH_VARARGS, idle_doc},
+    {"linger", linger, METH_VARARGS, linger_doc},
+    {NULL, NULL, 0, NULL},
+};
+
+static struct PyModuleDef definition = {
+    PyModuleDef_HEAD_INIT, "_fuse_shim", "In front of libfuse.", -1, methods, NULL, NULL, NULL, NULL,
+};
+
+PyMODINIT_FUNC PyInit__fuse_shim(void)
+{
+    PyMethodDef *parts[] = {
+        askers_methods,
+        bare_methods,
+        entries_methods,
+        kept_opens_methods,
+        lease_clock_methods,
+        lines_methods,
+        made_handover_methods,
+        makes_methods,
+        names_methods,
+        opens_methods,
+        reads_methods,
+    };
+    PyObject *module;
+
+    shim.process = (process_function)dlsym(RTLD_NEXT, "fuse_session_process_buf");
+    shim.receive = (receive_function)dlsym(RTLD_NEXT, "fuse_session_receive_buf");
+    if (!shim.process || !shim.receive) {
+        PyErr_SetString(PyExc_ImportError, "libfuse has no fuse_session_process_buf or fuse_session_receive_buf");
+        return NULL;
+    }
+    module = PyModule_Create(&definition);
+    for (size_t i = 0; module && i < sizeof parts / sizeof *parts; i++)
+        if (PyModule_AddFunctions(module, parts[i]))
+            Py_CLEAR(module);
+    return module;
+}

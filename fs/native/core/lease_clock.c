@@ -1,0 +1,79 @@
+#define _GNU_SOURCE
+#include "core/lease_clock.h"
+
+#include <stdint.h>
+#include <time.h>
+
+static struct {
+    double until_s;         /* CLOCK_BOOTTIME */
+    double entry_s, attr_s; /* how long the kernel may keep an answer, at most */
+} leases;
+
+double lease_left_s(void)
+{
+    struct timespec now;
+
+    if (clock_gettime(CLOCK_BOOTTIME, &now))
+        return 0;
+    return leases.until_s - ((double)now.tv_sec + (double)now.tv_nsec / 1e9);
+}
+
+bool kernel_keeps_names(void)
+{
+    return leases.entry_s > 0;
+}
+
+static void set_validity(double timeout_s, double left_s, uint64_t *seconds, uint32_t *nanoseconds)
+{
+    double valid_s = timeout_s < left_s ? timeout_s : left_s;
+
+    *seconds = (uint64_t)valid_s;
+    *nanoseconds = (uint32_t)((valid_s - (double)*seconds) * 1e9);
+}
+
+void set_entry_validity(struct fuse_entry_out *answer, double left_s)
+{
+    set_validity(leases.entry_s, left_s, &answer->entry_valid, &answer->entry_valid_nsec);
+    set_validity(leases.attr_s, left_s, &answer->attr_valid, &answer->attr_valid_nsec);
+}
+
+void set_attr_validity(struct fuse_attr_out *answer, double left_s)
+{
+    set_validity(leases.attr_s, left_s, &answer->attr_valid, &answer->attr_valid_nsec);
+}
+
+void lease_clock_end(void)
+{
+    leases.until_s = leases.entry_s = leases.attr_s = 0;
+}
+
+/* --- what Python sees --------------------------------------------------------------------------------------------- */
+
+static const char believe_until_doc[] = "believe_until(boottime_s)\n\n"
+                                        "Answer nothing here after that time, of CLOCK_BOOTTIME in seconds.";
+
+static PyObject *believe_until(PyObject *self, PyObject *args)
+{
+    (void)self;
+    if (!PyArg_ParseTuple(args, "d", &leases.until_s))
+        return NULL;
+    Py_RETURN_NONE;
+}
+
+static const char keep_names_doc[] = "keep_names(entry_s, attr_s)\n\n"
+                                     "How long the kernel may keep what is answered here, if leases last as long; 0: it must "
+                                     "keep no name, and none is offered.";
+
+static PyObject *keep_names(PyObject *self, PyObject *args)
+{
+    (void)self;
+    if (!PyArg_ParseTuple(args, "dd", &leases.entry_s, &leases.attr_s))
+        return NULL;
+    Py_RETURN_NONE;
+}
+
+PyMethodDef lease_clock_methods[] = {
+    {"believe_until", believe_until, METH_VARARGS, believe_until_doc},
+    {"keep_names", keep_names, METH_VARARGS, keep_names_doc},
+    {NULL, NULL, 0, NULL},
+};

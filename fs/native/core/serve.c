@@ -1,0 +1,198 @@
+#define _GNU_SOURCE
+#include "read/reads.h" /* first: it has Python.h */
+#include "core/serve.h"
+
+#include <errno.h>
+#include <poll.h>
+#include <stdint.h>
+#include <stdlib.h>
+#include <string.h>
+#include <time.h>
+#include <unistd.h>
+
+#include <linux/fuse.h>
+
+#include "core/reply.h"
+
+#define BATCH 64 /* requests after which trio's events are looked at even if more requests wait */
+
+static struct {
+    int fd; /* -1: no session */
+    answer_function answer;
+    void *memory; /* NULL: unable */
+    size_t size;
+    size_t waiting; /* bytes of the request in memory that waits for pyfuse3; 0: none */
+    bool failing;   /* reading fails: libfuse shall see it by itself, and end the session */
+    void *lent;     /* has the request that pyfuse3 received last, until that is processed */
+    void **lent_to; /* where pyfuse3 keeps it; NULL: none is lent */
+    void *spare;    /* NULL while one is lent */
+    int wake;       /* an eventfd that was written to and not read yet; -1: none */
+} serving = {.fd = -1, .wake = -1};
+
+/*
+ * Have all pages of a buffer mapped. The kernel does not fault pages in for a process that is being killed, and fails the request
+ * that it was copying (fuse_copy_fill() in fs/fuse/dev.c): that one could not be sent again to a successor.
+ */
+static void *present(void *memory, size_t size)
+{
+    for (size_t at = 0; memory && at < size; at += 4096)
+        ((volatile char *)memory)[at] = 0;
+    if (memory)
+        ((volatile char *)memory)[size - 1] = 0;
+    return memory;
+}
+
+void serve_begin(int fd, size_t size, answer_function answer)
+{
+    serve_end();
+    serving.memory = present(malloc(size), size);
+    serving.size = size;
+    serving.fd = fd;
+    serving.answer = answer;
+}
+
+/* Nobody will receive it, and whoever waits for its answer may hold a page locked, for which others of our threads wait. */
+static void refuse_waiting(void)
+{
+    struct fuse_in_header header;
+
+    if (serving.waiting < sizeof header)
+        return;
+    memcpy(&header, serving.memory, sizeof header);
+    if (header.opcode != FUSE_FORGET && header.opcode != FUSE_BATCH_FORGET && header.opcode != FUSE_INTERRUPT)
+        send_reply(header.unique, EIO, NULL, 0);
+}
+
+void serve_end(void)
+{
+    refuse_waiting();
+    free(serving.memory);
+    free(serving.spare);
+    serving.memory = serving.spare = NULL;
+    serving.lent_to = NULL;
+    serving.fd = -1;
+    serving.waiting = 0;
+    serving.failing = false;
+}
+
+bool serve_is_able(void)
+{
+    return serving.memory && !serving.failing;
+}
+
+enum serve_outcome serve_some(int limit)
+{
+    if (!serving.memory)
+        return SERVE_UNABLE;
+    if (serving.wake >= 0) {
+        uint64_t count;
+        (void)!read(serving.wake, &count, sizeof count);
+        serving.wake = -1;
+    }
+    for (int done = 0; done < limit; done++) {
+        ssize_t count;
+
+        if (serving.waiting || serving.failing)
+            return SERVE_WAITING;
+        if (!(count = (ssize_t)read_returned(serving.memory)))
+            count = read(serving.fd, serving.memory, serving.size);
+        if (count > 0) {
+            if (!serving.answer(serving.memory, (size_t)count))
+                serving.waiting = (size_t)count;
+        } else if (count < 0 && errno == EAGAIN) {
+            return SERVE_EMPTY;
+        } else if (count == 0 || (errno != EINTR && errno != ENOENT)) { /* ENOENT: the caller was killed meanwhile */
+            serving.failing = true;
+        }
+    }
+    return serving.waiting || serving.failing ? SERVE_WAITING : SERVE_MORE;
+}
+
+ssize_t serve_receive(void **memory)
+{
+    void *other = serving.spare;
+    size_t size = serving.waiting;
+
+    if (!size || (!other && !(other = present(malloc(serving.size), serving.size))))
+        return -EINTR; /* nothing came; without memory it is tried again */
+    free(*memory);
+    *memory = serving.lent = serving.memory;
+    serving.lent_to = memory;
+    serving.memory = other;
+    serving.spare = NULL;
+    serving.waiting = 0;
+    return (ssize_t)size;
+}
+
+void serve_take_back(void **memory)
+{
+    if (memory == serving.lent_to && *memory == serving.lent) {
+        serving.spare = serving.lent;
+        *memory = NULL;
+    }
+    serving.lent_to = NULL;
+}
+
+static double now_s(void)
+{
+    struct timespec now;
+
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return (double)now.tv_sec + (double)now.tv_nsec / 1e9;
+}
+
+static void wake_trio(int wake)
+{
+    uint64_t one = 1;
+
+    if (serving.wake < 0 && write(wake, &one, sizeof one) == sizeof one)
+        serving.wake = wake;
+}
+
+enum waker { FROM_KERNEL, FROM_EVENTS, FROM_CLOCK };
+
+static enum waker sleep_for_both(int events, double left_s)
+{
+    struct pollfd both[2] = {{.fd = serving.fd, .events = POLLIN}, {.fd = events, .events = POLLIN}};
+    struct timespec left = {.tv_sec = (time_t)left_s, .tv_nsec = (long)((left_s - (double)(time_t)left_s) * 1e9)};
+
+    if (ppoll(both, 2, &left, NULL) <= 0)
+        return FROM_CLOCK; /* or a signal, which the interpreter wants to see */
+    return both[1].revents ? FROM_EVENTS : FROM_KERNEL;
+}
+
+/* Answers requests until one is for Python (FROM_KERNEL), ``events`` is readable, or the time has passed. */
+static enum waker serve_until(int events, double timeout_s)
+{
+    double until = now_s() + timeout_s, left = timeout_s;
+
+    for (;;) {
+        enum waker waker = sleep_for_both(events, left);
+
+        if (waker != FROM_KERNEL)
+            return waker;
+        if (serve_some(BATCH) == SERVE_WAITING)
+            return FROM_KERNEL;
+        left = until - now_s();
+        if (left <= 0)
+            return FROM_CLOCK;
+    }
+}
+
+bool serve_linger(int events, double timeout_s)
+{
+    return serve_is_able() && (serving.waiting || (timeout_s > 0 && serve_until(events, timeout_s) == FROM_KERNEL));
+}
+
+void serve_idle(int events, int wake, double timeout_s)
+{
+    enum serve_outcome outcome;
+
+    if (!serve_is_able() || serving.waiting || serving.wake >= 0)
+        return; /* somebody was woken already and has not come yet, or all workers are busy */
+    outcome = serve_some(BATCH);
+    if (timeout_s <= 0 && outcome == SERVE_EMPTY)
+        return;
+    if (timeout_s <= 0 || outcome == SERVE_WAITING || serve_until(events, timeout_s) != FROM_EVENTS)
+        wake_trio(wake);
+}

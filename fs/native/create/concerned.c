@@ -1,0 +1,81 @@
+#include "create/concerned.h"
+
+#include <string.h>
+
+#include "create/granted.h"
+#include "core/requests.h"
+
+/* The request may bring this name into the directory. */
+static void may_appear(struct grant *grant, const char *bytes, size_t size)
+{
+    size_t length;
+
+    if (grant && !grant->over && granted_parse(bytes, size, &length) && !granted_name(grant, bytes, length))
+        granted_note(grant, bytes, length);
+}
+
+/* The request is about this name, and may bring it in if there is none. True: about the file in *node. */
+static bool about_name(struct grant *grant, const char *bytes, size_t size, bool appears, uint64_t *node)
+{
+    const struct made_name *name;
+    size_t length;
+
+    if (!grant || !granted_parse(bytes, size, &length))
+        return false;
+    name = granted_name(grant, bytes, length);
+    if (!name && appears)
+        may_appear(grant, bytes, size);
+    if (!name || !name->file)
+        return false;
+    *node = name->file->node;
+    return true;
+}
+
+/* ``names``: both, behind the fixed part of the request, which is ``body``. */
+static void note_rename(const void *body, const char *names, size_t size)
+{
+    const char *end = memchr(names, 0, size);
+    uint64_t directory;
+
+    if (!end)
+        return;
+    memcpy(&directory, body, sizeof directory); /* the first field of both requests */
+    may_appear(granted_find(directory), end + 1, size - (size_t)(end + 1 - names));
+}
+
+bool concerned(const struct made_files *files, const struct fuse_in_header *header, const void *body, size_t size,
+               uint64_t *node)
+{
+    const struct request_kind *kind = request_kind(header->opcode);
+    struct grant *grant = granted_find(header->nodeid);
+    bool is_made = made_files_find(files, header->nodeid);
+    size_t name_at = kind->name_at < size ? kind->name_at : size;
+    const char *name = (const char *)body + name_at;
+
+    *node = header->nodeid;
+    switch (kind->concerns) {
+    case NO_FILE:
+        return false;
+    case ITS_FILE:
+        return is_made;
+    case ITS_NAME:
+    case ITS_NEW_NAME:
+        return is_made || about_name(grant, name, size - name_at, kind->concerns == ITS_NEW_NAME, node);
+    case ITS_RIGHTS:
+        if (grant)
+            grant->over = true; /* it may become one in which Python makes no files either */
+        return is_made || grant;
+    case ITS_DIRECTORY:
+        return is_made || grant;
+    case A_LINK:
+        may_appear(grant, name, size - name_at);
+        break;
+    case A_RENAME: /* both directories may have files here, and so may a directory that is replaced */
+        note_rename(body, name, size - name_at);
+        break;
+    case EVERY_FILE:
+        break;
+    }
+    *node = ALL_FILES;
+    return true;
+}

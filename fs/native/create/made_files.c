@@ -1,0 +1,132 @@
+#define _GNU_SOURCE
+#include "create/made_files.h"
+
+#include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
+#include <time.h>
+
+#define BLOCK_SIZE 65536 /* st_blksize, as fs/native/protocol.py has it */
+#define SLOT(node) ((node) & (MADE_FILES_MAX - 1))
+
+struct made_files made_files = {
+    .open = TAILQ_HEAD_INITIALIZER(made_files.open),
+    .closed = TAILQ_HEAD_INITIALIZER(made_files.closed),
+};
+
+bool made_files_has_room(const struct made_files *files, uint64_t node)
+{
+    return !files->slots[SLOT(node)] && files->bytes < MADE_BYTES_ALL_MAX;
+}
+
+struct made_file *made_files_add(struct made_files *files, uint64_t node, const char *name, size_t length)
+{
+    struct made_file *file = calloc(1, sizeof *file + length);
+
+    if (!file)
+        return NULL;
+    file->node = node;
+    file->length = length;
+    memcpy(file->name, name, length);
+    files->slots[SLOT(node)] = file;
+    files->count++;
+    TAILQ_INSERT_TAIL(&files->open, file, link);
+    return file;
+}
+
+struct made_file *made_files_find(const struct made_files *files, uint64_t node)
+{
+    struct made_file *file = files->count ? files->slots[SLOT(node)] : NULL;
+
+    return file && file->node == node ? file : NULL;
+}
+
+bool made_files_write(struct made_files *files, struct made_file *file, const void *data, size_t size)
+{
+    size_t end = file->size + size;
+
+    if (!size || end > MADE_BYTES_MAX)
+        return false;
+    if (end > file->room) {
+        size_t wanted = file->room ? 2 * end : end; /* most files come in one piece */
+        size_t room = wanted < MADE_BYTES_MAX ? wanted : MADE_BYTES_MAX;
+        char *grown = files->bytes + room <= MADE_BYTES_ALL_MAX + file->room ? realloc(file->data, room) : NULL;
+        if (!grown)
+            return false;
+        file->data = grown;
+        files->bytes += room - file->room;
+        file->room = room;
+    }
+    memcpy(file->data + file->size, data, size);
+    file->size = end;
+    return true;
+}
+
+void made_files_close(struct made_files *files, struct made_file *file)
+{
+    file->closed = true;
+    TAILQ_REMOVE(&files->open, file, link);
+    TAILQ_INSERT_TAIL(&files->closed, file, link);
+}
+
+void made_files_remove(struct made_files *files, struct made_file *file)
+{
+    TAILQ_REMOVE(file->closed ? &files->closed : &files->open, file, link);
+    files->slots[SLOT(file->node)] = NULL;
+    files->count--;
+    files->bytes -= file->room;
+    free(file->data);
+    free(file);
+}
+
+/* --- attributes --------------------------------------------------------------------------------------------------- */
+
+int64_t present_ns(void)
+{
+    struct timespec now;
+
+    clock_gettime(CLOCK_REALTIME, &now);
+    return (int64_t)now.tv_sec * 1000000000 + now.tv_nsec;
+}
+
+static void set_time(int64_t time_ns, uint64_t *seconds, uint32_t *nanoseconds)
+{
+    int64_t rest = (time_ns % NS + NS) % NS;
+
+    *seconds = (uint64_t)((time_ns - rest) / NS);
+    *nanoseconds = (uint32_t)rest;
+}
+
+static int64_t later(int64_t one_ns, int64_t other_ns)
+{
+    return one_ns > other_ns ? one_ns : other_ns;
+}
+
+int64_t made_file_atime_ns(const struct made_file *file)
+{
+    return file->set & FATTR_ATIME ? file->set_atime_ns : file->made_ns;
+}
+
+int64_t made_file_mtime_ns(const struct made_file *file)
+{
+    return file->set & FATTR_MTIME ? file->set_mtime_ns : later(file->made_ns, file->written_ns);
+}
+
+int64_t made_file_ctime_ns(const struct made_file *file)
+{
+    return later(file->changed_ns, later(file->made_ns, file->written_ns));
+}
+
+void made_file_describe(const struct made_file *file, struct fuse_attr *attr)
+{
+    attr->ino = file->node;
+    attr->size = file->size;
+    set_time(made_file_atime_ns(file), &attr->atime, &attr->atimensec);
+    set_time(made_file_mtime_ns(file), &attr->mtime, &attr->mtimensec);
+    set_time(made_file_ctime_ns(file), &attr->ctime, &attr->ctimensec);
+    attr->mode = S_IFREG | (file->set & FATTR_MODE ? file->set_mode : file->mode & ~file->umask);
+    attr->nlink = 1;
+    attr->uid = file->set & FATTR_UID ? file->set_uid : file->uid;
+    attr->gid = file->set & FATTR_GID ? file->set_gid : file->gid;
+    attr->blksize = BLOCK_SIZE;
+}

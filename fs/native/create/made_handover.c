@@ -1,0 +1,158 @@
+#include "create/made_handover.h"
+
+#include "create/concerned.h"
+#include "create/granted.h"
+#include "create/made_files.h"
+
+static PyObject *taker; /* owned */
+
+bool made_files_have_taker(void)
+{
+    return taker;
+}
+
+void hand_over_concerned(const struct fuse_in_header *header, const void *body, size_t size)
+{
+    uint64_t node;
+    struct grant *grant;
+    PyObject *done;
+
+    if (!granted_count() && !made_files.count)
+        return;
+    if (!concerned(&made_files, header, body, size, &node))
+        return;
+    grant = granted_find(node);
+    done = PyObject_CallFunction(taker, "KO", (unsigned long long)node, grant && grant->over ? Py_True : Py_False);
+    if (!done) {
+        PyErr_Print();
+        Py_FatalError("files that were made without Python cannot be taken over");
+    }
+    Py_DECREF(done);
+}
+
+void made_handover_end(void)
+{
+    Py_CLEAR(taker);
+}
+
+/* --- what Python sees --------------------------------------------------------------------------------------------- */
+
+static const char on_made_doc[] = "on_made(take)\n\n"
+                          "take(node, over) is called before a request goes to Python that concerns something that was made "
+                          "here: a file, all files of a directory, or (0) all. It has to call take_made(). over: that is a "
+                          "directory in which nothing is made any more, until it is granted again.";
+
+static PyObject *on_made(PyObject *self, PyObject *args)
+{
+    PyObject *take;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "O", &take))
+        return NULL;
+    Py_XSETREF(taker, Py_NewRef(take));
+    Py_RETURN_NONE;
+}
+
+static PyObject *number_or_none(uint32_t is_set, long long number)
+{
+    return is_set ? PyLong_FromLongLong(number) : Py_NewRef(Py_None);
+}
+
+static PyObject *attributes_of(const struct made_file *file)
+{
+    if (!file->set && !file->told)
+        return Py_NewRef(Py_None);
+    return Py_BuildValue("NNNNNN", number_or_none(file->set & FATTR_MODE, file->set_mode),
+                         number_or_none(file->set & FATTR_UID, file->set_uid),
+                         number_or_none(file->set & FATTR_GID, file->set_gid),
+                         number_or_none(file->told || file->set & FATTR_ATIME, made_file_atime_ns(file)),
+                         number_or_none(file->told || file->set & FATTR_MTIME, made_file_mtime_ns(file)),
+                         number_or_none(file->told, made_file_ctime_ns(file)));
+}
+
+/* Puts the file into the list and takes it out here. False: an error is set, and the file stays. */
+static bool hand_over(PyObject *list, struct made_file *file)
+{
+    PyObject *one = Py_BuildValue(
+        "Ky#KKIIIIINLLy#N", (unsigned long long)file->parent, file->name, (Py_ssize_t)file->length,
+        (unsigned long long)file->node, (unsigned long long)file->handle, (unsigned int)file->mode,
+        (unsigned int)file->umask, (unsigned int)file->flags, (unsigned int)file->uid, (unsigned int)file->gid,
+        PyBool_FromLong(file->closed), (long long)file->made_ns, (long long)file->written_ns,
+        file->data ? file->data : "", (Py_ssize_t)file->size, attributes_of(file));
+
+    if (!one || PyList_Append(list, one)) {
+        Py_XDECREF(one);
+        return false;
+    }
+    Py_DECREF(one);
+    if (file->entry)
+        file->entry->file = NULL; /* the name stays: Python is asked about it */
+    made_files_remove(&made_files, file);
+    return true;
+}
+
+/* All of a list that are this file, or in this directory, at most so many, and made before. */
+static bool hand_over_some(PyObject *list, struct made_list *from, uint64_t node, Py_ssize_t limit, int64_t before_ns)
+{
+    struct made_file *file = TAILQ_FIRST(from);
+
+    while (file && PyList_GET_SIZE(list) < limit && file->made_ns < before_ns) {
+        struct made_file *next = TAILQ_NEXT(file, link);
+        bool is_meant = node == ALL_FILES || file->node == node || file->parent == node;
+
+        if (is_meant && !hand_over(list, file))
+            return false;
+        file = next;
+    }
+    return true;
+}
+
+static const char take_made_doc[] = "take_made(node) -> list[tuple]\n\n"
+                            "This file, those of this directory, or (0) all are Python's from now on, closed ones first, in "
+                            "the order of their closes: (parent, name, node, handle, mode, umask, flags, uid, gid, closed, "
+                            "made_ns, written_ns, data, attributes) of each; attributes: None, or what was set, or told "
+                            "to a program, of (mode, uid, gid, atime_ns, mtime_ns, ctime_ns).";
+
+static PyObject *take_made(PyObject *self, PyObject *args)
+{
+    unsigned long long node;
+    PyObject *list;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "K", &node))
+        return NULL;
+    list = PyList_New(0);
+    if (list && made_files.count &&
+        !(hand_over_some(list, &made_files.closed, node, PY_SSIZE_T_MAX, INT64_MAX) &&
+          hand_over_some(list, &made_files.open, node, PY_SSIZE_T_MAX, INT64_MAX)))
+        Py_CLEAR(list);
+    return list;
+}
+
+static const char take_closed_doc[] = "take_closed(limit, before_ns) -> list[tuple]\n\n"
+                              "The same of at most so many that are closed, and of those besides that are open and were made "
+                              "before that time.";
+
+static PyObject *take_closed(PyObject *self, PyObject *args)
+{
+    Py_ssize_t limit;
+    long long before_ns;
+    PyObject *list;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "nL", &limit, &before_ns))
+        return NULL;
+    list = PyList_New(0);
+    if (list && made_files.count &&
+        !(hand_over_some(list, &made_files.closed, ALL_FILES, limit, INT64_MAX) &&
+          hand_over_some(list, &made_files.open, ALL_FILES, PY_SSIZE_T_MAX, before_ns)))
+        Py_CLEAR(list);
+    return list;
+}
+
+PyMethodDef made_handover_methods[] = {
+    {"on_made", on_made, METH_VARARGS, on_made_doc},
+    {"take_made", take_made, METH_VARARGS, take_made_doc},
+    {"take_closed", take_closed, METH_VARARGS, take_closed_doc},
+    {NULL, NULL, 0, NULL},
+};

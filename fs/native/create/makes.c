@@ -1,0 +1,253 @@
+#define _GNU_SOURCE
+#include "create/makes.h"
+
+#include <fcntl.h>
+#include <string.h>
+#include <sys/stat.h>
+
+#include "create/granted.h"
+#include "core/lease_clock.h"
+#include "create/made_files.h"
+#include "create/made_handover.h"
+#include "cache/names.h"
+#include "cache/node_attributes.h"
+#include "core/reply.h"
+#include "core/serve.h"
+
+#define MADE_HERE ((uint64_t)1 << 62) /* set in the handle of every file that was made here */
+
+static struct {
+    uint64_t next, end; /* inode numbers to be used */
+    uint64_t handles;   /* also how many files were made */
+} makes;
+
+bool deny_here(const struct fuse_in_header *header, const void *body, size_t size)
+{
+    struct grant *grant = granted_find(header->nodeid);
+    struct fuse_entry_out answer = {0};
+    double left_s;
+    size_t length;
+
+    if (!grant || grant->over || !granted_parse(body, size, &length) || granted_name(grant, body, length))
+        return false;
+    left_s = lease_left_s();
+    if (left_s <= 0)
+        return false;
+    set_entry_validity(&answer, left_s);
+    send_reply(header->unique, 0, &answer, sizeof answer);
+    return true;
+}
+
+/* Of a request that makes a file as Python would, without looking at anything but the directory. */
+static bool is_plain(const struct grant *grant, const struct fuse_in_header *header, const struct fuse_create_in *asked)
+{
+    if (asked->flags & (O_APPEND | O_DIRECT | O_SYNC | O_DSYNC | __O_TMPFILE) || asked->mode & (S_ISUID | S_ISGID))
+        return false;
+    return (S_ISREG(asked->mode) || !(asked->mode & S_IFMT)) && (!header->uid || header->uid == grant->uid);
+}
+
+bool make_here(const struct fuse_in_header *header, const void *body, size_t size)
+{
+    struct grant *grant = granted_find(header->nodeid);
+    struct fuse_create_in asked;
+    const char *bytes = (const char *)body + sizeof asked;
+    struct {
+        struct fuse_entry_out entry;
+        struct fuse_open_out open;
+    } answer = {0};
+    struct made_file *file;
+    struct made_name *name;
+    double left_s;
+    size_t length;
+
+    if (!grant || grant->over || size < sizeof asked || !granted_parse(bytes, size - sizeof asked, &length))
+        return false;
+    memcpy(&asked, body, sizeof asked);
+    left_s = lease_left_s();
+    if (!is_plain(grant, header, &asked) || left_s <= 0 || !serve_is_able() || makes.next >= makes.end ||
+        !made_files_has_room(&made_files, makes.next) || granted_name(grant, bytes, length))
+        return false;
+    name = granted_note(grant, bytes, length);
+    file = name ? made_files_add(&made_files, makes.next, bytes, length) : NULL;
+    if (!file)
+        return false; /* a name for which there is no file: Python is asked about it */
+    name->file = file;
+    file->entry = name;
+    file->parent = header->nodeid;
+    file->handle = MADE_HERE | ++makes.handles;
+    file->mode = asked.mode & 07777;
+    file->umask = asked.umask;
+    file->flags = asked.flags;
+    file->uid = header->uid;
+    file->gid = header->gid;
+    file->made_ns = present_ns();
+
+    answer.entry.nodeid = file->node;
+    made_file_describe(file, &answer.entry.attr);
+    set_entry_validity(&answer.entry, left_s);
+    answer.open.fh = file->handle;
+    if (send_reply(header->unique, 0, &answer, sizeof answer)) { /* nobody waits for it any more */
+        made_files_remove(&made_files, file);
+        name->file = NULL;
+        granted_forget(grant, name);
+        return true;
+    }
+    makes.next++;
+    granted_count_made(grant, file->made_ns);
+    names_forget(header->nodeid, bytes, length);
+    return true;
+}
+
+void makes_end(void)
+{
+    granted_end_all();
+    makes.next = makes.end = 0;
+}
+
+/* --- what Python sees --------------------------------------------------------------------------------------------- */
+
+static bool note_names(struct grant *grant, PyObject *names)
+{
+    PyObject *all = PySequence_Fast(names, "names: a sequence of bytes");
+    bool done = all != NULL;
+
+    for (Py_ssize_t i = 0; done && i < PySequence_Fast_GET_SIZE(all); i++) {
+        char *bytes;
+        Py_ssize_t length;
+
+        done = !PyBytes_AsStringAndSize(PySequence_Fast_GET_ITEM(all, i), &bytes, &length) &&
+               (granted_name(grant, bytes, (size_t)length) || granted_note(grant, bytes, (size_t)length));
+    }
+    Py_XDECREF(all);
+    return done;
+}
+
+static const char make_in_doc[] = "make_in(node, names, uid) -> bool\n\n"
+                          "From now on files are made here in this directory, by root and by this user, under names that are "
+                          "not in the sequence: that has all that are in the directory, or may be. False if there is no "
+                          "room, or it is granted already.";
+
+static PyObject *make_in(PyObject *self, PyObject *args)
+{
+    unsigned long long node;
+    unsigned int uid;
+    PyObject *names;
+    struct grant *grant;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "KOI", &node, &names, &uid))
+        return NULL;
+    grant = made_files_have_taker() ? granted_add(node, uid) : NULL;
+    if (!grant)
+        Py_RETURN_FALSE;
+    node_attributes_withdraw(node); /* from now on they are those of describe() */
+    if (note_names(grant, names))
+        Py_RETURN_TRUE;
+    granted_end(grant);
+    if (PyErr_Occurred())
+        return NULL;
+    Py_RETURN_FALSE;
+}
+
+static const char may_exist_doc[] = "may_exist(node, name)\n\nFrom now on the name may be in this directory, if it is granted.";
+
+static PyObject *may_exist(PyObject *self, PyObject *args)
+{
+    unsigned long long node;
+    const char *bytes;
+    Py_ssize_t length;
+    struct grant *grant;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "Ky#", &node, &bytes, &length))
+        return NULL;
+    grant = granted_find(node);
+    if (grant && !granted_name(grant, bytes, (size_t)length))
+        granted_note(grant, bytes, (size_t)length); /* without room the grant is over */
+    Py_RETURN_NONE;
+}
+
+static const char make_no_more_doc[] = "make_no_more(node)\n\nThe end of that. What was made there is to be taken.";
+
+static PyObject *make_no_more(PyObject *self, PyObject *args)
+{
+    unsigned long long node;
+    struct grant *grant;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "K", &node))
+        return NULL;
+    grant = granted_find(node);
+    if (grant)
+        granted_end(grant);
+    Py_RETURN_NONE;
+}
+
+static const char describe_doc[] = "describe(node, attributes)\n\n"
+                           "The attributes of a granted directory, a struct fuse_attr, with all that Python knows of: what is "
+                           "made here comes on top. None: they are not known; Python is asked.";
+
+static PyObject *describe_granted(PyObject *self, PyObject *args)
+{
+    unsigned long long node;
+    const char *attributes;
+    Py_ssize_t size;
+    struct grant *grant;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "Kz#", &node, &attributes, &size))
+        return NULL;
+    if (attributes && size != sizeof grant->attr)
+        return PyErr_Format(PyExc_ValueError, "attributes: a struct fuse_attr");
+    grant = granted_find(node);
+    if (grant) {
+        grant->described = attributes != NULL;
+        if (attributes)
+            memcpy(&grant->attr, attributes, sizeof grant->attr);
+    }
+    Py_RETURN_NONE;
+}
+
+static const char give_numbers_doc[] = "give_numbers(first, count)\n\n"
+                               "Inode numbers for files that are made here, instead of those that are left.";
+
+static PyObject *give_numbers(PyObject *self, PyObject *args)
+{
+    unsigned long long first, count;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "KK", &first, &count))
+        return NULL;
+    makes.next = first;
+    makes.end = first + count;
+    Py_RETURN_NONE;
+}
+
+static const char numbers_left_doc[] = "numbers_left() -> int\n\nHow many of them were not used yet.";
+
+static PyObject *numbers_left(PyObject *self, PyObject *args)
+{
+    (void)self;
+    (void)args;
+    return PyLong_FromUnsignedLongLong(makes.end - makes.next);
+}
+
+static const char made_doc[] = "made() -> int\n\nHow many files were made here.";
+
+static PyObject *made(PyObject *self, PyObject *args)
+{
+    (void)self;
+    (void)args;
+    return PyLong_FromUnsignedLongLong(makes.handles);
+}
+
+PyMethodDef makes_methods[] = {
+    {"make_in", make_in, METH_VARARGS, make_in_doc},
+    {"may_exist", may_exist, METH_VARARGS, may_exist_doc},
+    {"make_no_more", make_no_more, METH_VARARGS, make_no_more_doc},
+    {"describe", describe_granted, METH_VARARGS, describe_doc},
+    {"give_numbers", give_numbers, METH_VARARGS, give_numbers_doc},
+    {"numbers_left", numbers_left, METH_NOARGS, numbers_left_doc},
+    {"made", made, METH_NOARGS, made_doc},
+    {NULL, NULL, 0, NULL},
+};

@@ -1,0 +1,20 @@
+/*
+ * Tells Python of READs of large files, many at a time, so that it can decide what to offer (fs/fuse/native_reads.py) and
+ * what to load (fs/fuse/mapped_files.py). These are hints: what does not fit is dropped.
+ */
+#pragma once
+
+#define PY_SSIZE_T_CLEAN
+#include <Python.h>
+
+#include <stdbool.h>
+
+#include "read/readers.h"
+
+/* ``wake`` is an eventfd, which is written to when there is something to take; -1: nothing is noted any more. */
+void read_log_over(int wake);
+
+void read_log_note(const struct read_request *request, bool is_taken);
+
+/* A list of the fields of `Seen` in fs/native/read_interface.py, in order; the log is empty afterwards. */
+PyObject *read_log_take(void);

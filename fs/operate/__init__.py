@@ -1,1 +1,0 @@
-"""Commands for running a cluster: its configuration, files for systemd and Prometheus, a live view, reports."""

@@ -1,0 +1,1 @@
+"""This machine's view of a cluster: finding it, connecting to it, local processes and mount points."""

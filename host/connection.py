@@ -1,0 +1,116 @@
+"""Finds the cluster that a command refers to, and connects to it with the rights of an operator.
+
+It takes the first of these that is given: --mds, the mount that contains a path, --config, --state, the default state
+directory, the cluster that this machine has joined. Addresses of a joined cluster are enough to find its certificates.
+"""
+
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from shoalfs.base.errors import UserError
+from shoalfs.host import joined, mountinfo
+from shoalfs.host.local_cluster import peers
+from shoalfs.host.state_dir import StateDir
+from shoalfs.process.config import Address, Config, TlsTable, load
+from shoalfs.process.machine_files import MachineFiles
+
+if TYPE_CHECKING:
+    from shoalfs.mds.client.leader_finder import LeaderFinder
+    from shoalfs.transport.carriers.addresses import Carriers
+    from shoalfs.transport.rpc.client_pool import Network
+
+CONFIG_ENV: Final = "SHOAL_CONFIG"
+PATIENCE_MS: Final = 5_000  # fail fast when there is no leader; an election takes about a second
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Reach:
+    """``cluster_id`` empty: any cluster at these addresses is accepted."""
+
+    mds: tuple[str, ...]
+    cluster_id: bytes = b""
+    tls: TlsTable = field(default_factory=TlsTable)
+    transport: str = "tcp"
+    machine: MachineFiles | None = None  # if this machine has joined it
+
+    def carriers(self) -> "Carriers":
+        """The carriers that may be used. Raises UserError if a TLS file is missing or invalid."""
+        from shoalfs.transport.carriers.addresses import Carriers
+
+        return Carriers.standard(self.tls.paths, self.transport)
+
+
+@dataclass(frozen=True)
+class Operator:
+    """An open connection: ``leader`` for the metadata service, ``network`` for every other address."""
+
+    network: "Network"
+    leader: "LeaderFinder"
+
+
+def locate(mds: list[str] | None, config: str | None, state: str | None, mount: mountinfo.Mount | None = None) -> Reach:
+    """The cluster that the options refer to. Raises UserError, with the option to add, if there is none."""
+    if config is None:
+        named = mds or (None if mount is None else mount.mds)
+        config = joined.config_with(named) if named else joined.default_config(StateDir(state))
+    file = load(config) if config is not None else Config()
+    if mds:
+        nodes = tuple(_address(text) for text in mds)
+    elif mount is not None:
+        nodes = tuple(map(str, file.mount.mds)) if file.cluster.directory else mount.mds
+    elif config is not None:
+        known = file.mount.mds or file.chunkserver.mds or tuple(file.mds.peers.values())
+        nodes = tuple(map(str, known or (file.mds.listen,)))
+    else:
+        return _of_state(StateDir(state))
+    return Reach(nodes, file.cluster.id_bytes, file.tls, file.net.transport, file.cluster.files)
+
+
+def call(reach: Reach, work: "Callable[[Operator], Awaitable[T]]") -> T:
+    """Run ``work`` with a connection to the cluster. Raises PeerUnreachable, and what ``work`` raises."""
+    import trio
+
+    async def connected() -> T:
+        async with connect(reach) as operator:
+            return await work(operator)
+
+    return trio.run(connected)
+
+
+def own_name() -> str:
+    """The name of an operator's connections."""
+    return f"shoal:{os.getpid()}"
+
+
+@asynccontextmanager
+async def connect(reach: Reach) -> AsyncIterator[Operator]:
+    from shoalfs.mds.client.leader_finder import LeaderFinder
+    from shoalfs.mds.messages import ADMIN
+    from shoalfs.transport.rpc.client_pool import open_network
+    from shoalfs.transport.wire.session import Hello
+
+    hello = Hello(cluster_id=reach.cluster_id, role=ADMIN, name=own_name())
+    async with open_network(reach.carriers(), hello) as network:
+        yield Operator(network, LeaderFinder(network, reach.mds, PATIENCE_MS))
+
+
+def _of_state(state: StateDir) -> Reach:
+    record = state.cluster
+    if record is None:
+        raise UserError(
+            f"cluster: {state.path}: no cluster was made here: start one with `shoal up MNT`, "
+            "or name another with --mds ADDRESS, --config FILE or --state DIR"
+        )
+    return Reach(tuple(peers(state, record).values()), bytes.fromhex(record.cluster_id))
+
+
+def _address(text: str) -> str:
+    try:
+        return str(Address.parse(text))
+    except ValueError as error:
+        raise UserError(f"--mds: {error}") from error

@@ -1,0 +1,62 @@
+"""Manages the link /sbin/mount.shoal, by which mount(8) finds an installation of shoalfs."""
+
+import os
+import sys
+from importlib import metadata
+from typing import Final
+
+from shoalfs.base.errors import UserError
+
+PLACE: Final = "/sbin/mount.shoal"
+_NAME: Final = "mount.shoal"
+
+
+def command() -> str:
+    """The command for root, for a shell whose PATH does not have the environment."""
+    return f"{os.path.join(os.path.dirname(helper()), 'shoal')} install-mount-helper"
+
+
+def helper() -> str:
+    """The ``mount.shoal`` of this installation. Raises UserError if it has none."""
+    try:
+        installed = metadata.distribution("shoalfs")
+    except metadata.PackageNotFoundError:
+        installed = None
+    for file in (installed and installed.files) or ():
+        if file.name == _NAME:
+            return os.path.normpath(file.locate())
+    raise UserError(f"{_NAME}: not installed beside {sys.executable}: install shoalfs with pip or pipx")
+
+
+def link(place: str, target: str) -> str:
+    """Make ``place`` a link to ``target``. Returns what was done. Raises UserError if ``place`` is something else."""
+    before = _leads_to(place)
+    if before == target:
+        return f"{place} is there already, and leads to {target}"
+    beside = f"{place}.{os.getpid()}"
+    os.symlink(target, beside)
+    os.replace(beside, place)  # atomic: there is always a link
+    return f"{place} leads to {target}{f', no longer to {before}' if before else ''}"
+
+
+def take_away(place: str) -> str:
+    """Remove the link. Returns what was done. Raises UserError if it is no link of shoalfs."""
+    before = _leads_to(place)
+    if not before:
+        return f"{place} is not there"
+    os.unlink(place)
+    return f"removed {place}, which led to {before}"
+
+
+def _leads_to(place: str) -> str:
+    """The installation that the link names, there or not; empty if there is no link. Raises UserError if a file is
+    there."""
+    try:
+        target = os.readlink(place)
+    except FileNotFoundError:
+        return ""
+    except OSError:
+        target = ""
+    if os.path.basename(target) != _NAME:
+        raise UserError(f"{place}: not a link that shoalfs made: remove it, or the package that it belongs to, first")
+    return target

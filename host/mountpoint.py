@@ -1,0 +1,159 @@
+"""The state of a mount point, and how to unmount it.
+
+This works with any filesystem that is mounted there.
+"""
+
+import enum
+import errno
+import os
+import shutil
+import subprocess
+import threading
+import time
+from queue import Empty, SimpleQueue
+from typing import Final
+
+from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.host import mountinfo
+from shoalfs.process import umask
+
+ANSWER_S: Final = 10.0  # for a mount to begin listing its root; a failover of the cluster takes a few seconds
+_POLL_S: Final = 0.05
+_UMOUNT_S: Final = 120.0  # umount(8) waits while the last dirty pages are written
+
+
+class Condition(enum.Enum):
+    MISSING = "missing"
+    NOT_A_DIRECTORY = "not a directory"
+    FREE = "free"
+    NOT_EMPTY = "not empty"
+    SHOAL = "shoalfs is mounted"
+    OTHER = "another filesystem is mounted"
+    DEAD = "mounted, but its process is gone"
+    SILENT = "mounted, but it does not answer"
+
+
+def absolute(path: str) -> str:
+    """``path`` as it is in mountinfo. Its last component is not accessed, because a dead mount does not respond."""
+    parent, name = os.path.split(os.path.abspath(path))
+    return os.path.join(os.path.realpath(parent), name)
+
+
+def condition(point: str) -> Condition:
+    """The state of ``point``, which must be absolute. Waits at most ANSWER_S for a filesystem that is mounted there."""
+    mounted = mountinfo.mounted_at(point, mountinfo.mounts())
+    if mounted is not None and mounted.is_on_demand:
+        return Condition.FREE  # an access waits until something is mounted there
+    try:
+        name = _first_name(point)
+    except FileNotFoundError:
+        return Condition.MISSING
+    except NotADirectoryError:
+        return Condition.NOT_A_DIRECTORY
+    except TimeoutError:
+        return Condition.SILENT
+    except OSError as error:
+        if error.errno == errno.ENOTCONN:  # "Transport endpoint is not connected"
+            return Condition.DEAD
+        if mounted is None:
+            raise
+        name = ""
+    if mounted is not None:
+        return Condition.SHOAL if mounted.is_shoal else Condition.OTHER
+    return Condition.NOT_EMPTY if name else Condition.FREE
+
+
+def _first_name(point: str) -> str:
+    """Empty if the directory has none. Raises OSError, and TimeoutError after ANSWER_S.
+
+    The system call that waits cannot be cancelled: it is left in a thread, which ends with this process.
+    """
+    answer: SimpleQueue[str | OSError] = SimpleQueue()
+
+    def ask() -> None:
+        try:
+            with os.scandir(point) as entries:
+                name = next((entry.name for entry in entries), "")
+        except OSError as error:
+            answer.put(error)
+        else:
+            answer.put(name)  # after the directory is closed, or it would keep the mount busy
+
+    threading.Thread(target=ask, daemon=True).start()
+    try:
+        answered = answer.get(timeout=ANSWER_S)
+    except Empty:
+        raise TimeoutError(errno.ETIMEDOUT, "does not answer", point) from None
+    if isinstance(answered, OSError):
+        raise answered
+    return answered
+
+
+def make_ready(point: str, *, create: bool) -> bool:
+    """Prepare ``point`` for a mount; a dead mount there is unmounted first. Returns whether the directory was created.
+
+    Raises UserError, with the remedy, if nothing can be mounted there.
+    """
+    found = condition(point)
+    if found is Condition.DEAD:
+        unmount(point, lazy=True)
+        found = condition(point)
+    if found is Condition.MISSING and create:
+        with umask.for_others():
+            os.makedirs(point)
+        return True
+    remedy = {
+        Condition.MISSING: "no such directory: create it, or add --mkdir",
+        Condition.NOT_A_DIRECTORY: "not a directory: name an empty directory",
+        Condition.NOT_EMPTY: "not empty: name an empty directory",
+        Condition.SHOAL: f"shoalfs is mounted there already: shoal umount {point}",
+        Condition.OTHER: f"another filesystem is mounted there: umount {point}, or name another directory",
+        Condition.DEAD: f"a dead mount that cannot be taken off: umount -l {point}",
+        Condition.SILENT: f"a mount that does not answer: shoal umount -l {point}",
+    }
+    if found is not Condition.FREE:
+        raise UserError(f"mount point: {point}: {remedy[found]}")
+    return False
+
+
+def unmount(point: str, *, lazy: bool) -> None:
+    """Unmount ``point``. ``lazy``: detach it now, and clean up when it is no longer busy.
+
+    Raises ShoalError if it is busy, or if the caller may not unmount it.
+    """
+    if os.geteuid() == 0:
+        command = ["umount", *(["-l"] if lazy else []), point]
+    else:
+        tool = shutil.which("fusermount3")
+        if tool is None:
+            raise UserError("umount: fusermount3: not found: install the package fuse3")
+        command = [tool, "-u", *(["-z"] if lazy else []), point]
+    try:
+        done = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False, timeout=_UMOUNT_S
+        )
+    except subprocess.TimeoutExpired:
+        raise ShoalError(f"umount: {point}: not done after {_UMOUNT_S:g} s: shoal umount -l {point}") from None
+    if done.returncode == 0:
+        return
+    said = " ".join(done.stderr.split())
+    if "busy" in said:
+        raise ShoalError(f"umount: {point}: busy: end what uses it (fuser -vm {point}), or shoal umount -l {point}")
+    raise ShoalError(f"umount: {point}: {said or f'exit status {done.returncode}'}")
+
+
+def wait_answers(point: str, timeout_s: float) -> None:
+    """Wait until shoalfs lists its root at ``point``. Raises ShoalError if it does not in time."""
+    give_up = time.monotonic() + timeout_s
+    why = "nothing is mounted"
+    while time.monotonic() < give_up:
+        mounted = mountinfo.mounted_at(point, mountinfo.mounts())
+        if mounted is not None and mounted.is_shoal:
+            try:
+                _first_name(point)
+            except OSError as error:
+                why = error.strerror or str(error)
+            else:
+                return
+        time.sleep(_POLL_S)
+    raise ShoalError(f"mount: {point}: does not answer after {timeout_s:g} s ({why}): read its log")

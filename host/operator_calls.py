@@ -1,0 +1,30 @@
+"""What several commands ask the leader for, or have it change, with the rights of an operator."""
+
+from typing import TYPE_CHECKING
+
+from shoalfs.base.errors import UserError
+from shoalfs.host.connection import Operator
+
+if TYPE_CHECKING:
+    from shoalfs.base.method import Message
+    from shoalfs.mds.messages import MdsStatus
+
+
+async def ask_status(operator: Operator) -> "MdsStatus":
+    """The leader's status."""
+    from shoalfs.mds.messages import STATUS, GetStatus
+
+    return (await operator.leader.call(STATUS, GetStatus())).body
+
+
+async def mutate(operator: Operator, op: int, request: "Message") -> None:
+    """Apply one change as an administrator. Raises UserError with the reason if it is rejected."""
+    import msgspec
+
+    from shoalfs.base.ids import SessionId
+    from shoalfs.mds.messages import MUTATE, Command, Mutate
+
+    command = Command(0, 0, op, msgspec.Raw(msgspec.msgpack.encode(request)))
+    (outcome,) = (await operator.leader.call(MUTATE, Mutate(SessionId(0), (command,)))).body.outcomes
+    if outcome.code:
+        raise UserError(outcome.text or f"refused with code {outcome.code}")

@@ -1,0 +1,198 @@
+"""Processes that one command starts, and a later command finds and ends.
+
+A process id alone does not identify a process, because ids are reused. So a process is identified by its id, its start
+time (proc(5), field 22) and the boot in which it started. The main rule: open a pidfd, compare the identity, and only
+then send a signal, through the pidfd. So no signal reaches another process.
+"""
+
+import ctypes
+import os
+import select
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from shoalfs.base.errors import ShoalError
+from shoalfs.process import system
+from shoalfs.process.daemon import READY, READY_FD, WAITING
+from shoalfs.process.progress import say
+
+_LINE_BYTES_MAX: Final = 8192  # of the messages of a starting process
+_KILL_PATIENCE_S: Final = 10.0
+# Pythons that were built with old headers, as conda's are, have no functions for these system calls. The numbers are
+# the same on all architectures but Alpha and MIPS.
+_PIDFD_SEND_SIGNAL: Final = 424
+_PIDFD_OPEN: Final = 434
+
+
+class Identity(msgspec.Struct, frozen=True):
+    """Identifies one process permanently."""
+
+    pid: int
+    start_ticks: int
+    boot_id: str
+
+
+def parse_stat(text: str) -> tuple[str, int]:
+    """The state letter and start time from /proc/PID/stat. The name of the command may contain spaces and
+    parentheses."""
+    fields = text.rpartition(")")[2].split()
+    return fields[0], int(fields[19])
+
+
+def identity(pid: int) -> Identity | None:
+    """The process that has this id now, running or ended and not reaped yet; None if there is none."""
+    seen = _look(pid)
+    return seen[1] if seen else None
+
+
+def is_running(process: Identity) -> bool:
+    seen = _look(process.pid)
+    return seen is not None and seen[1] == process and seen[0] not in "ZX"
+
+
+def _look(pid: int) -> tuple[str, Identity] | None:
+    try:
+        with open(f"/proc/{pid}/stat", encoding="utf-8", errors="replace") as file:
+            state, start_ticks = parse_stat(file.read())
+        return state, Identity(pid, start_ticks, system.boot_id())
+    except (FileNotFoundError, ProcessLookupError):
+        return None
+
+
+def stop(process: Identity, patience_s: float) -> bool:
+    """End ``process`` with SIGTERM, and after ``patience_s`` with SIGKILL. False if it had already ended.
+
+    Returns when it has ended. Raises ShoalError if not even SIGKILL ends it (it hangs in the kernel).
+    """
+    try:
+        fd = _syscall(_PIDFD_OPEN, process.pid, 0)
+    except ProcessLookupError:
+        return False
+    try:
+        if not is_running(process):
+            return False
+        for number, seconds in ((signal.SIGTERM, patience_s), (signal.SIGKILL, _KILL_PATIENCE_S)):
+            _syscall(_PIDFD_SEND_SIGNAL, fd, number, 0, 0)
+            if _readable(fd, seconds):
+                return True
+    except ProcessLookupError:
+        return True  # it ended between the check and the signal
+    finally:
+        os.close(fd)
+    raise ShoalError(f"process {process.pid}: does not end: it waits in the kernel: cat /proc/{process.pid}/stack")
+
+
+def send(process: Identity, number: signal.Signals) -> bool:
+    """Send a signal. False if ``process`` has ended."""
+    try:
+        fd = _syscall(_PIDFD_OPEN, process.pid, 0)
+        try:
+            return is_running(process) and not _syscall(_PIDFD_SEND_SIGNAL, fd, number, 0, 0)
+        finally:
+            os.close(fd)
+    except ProcessLookupError:
+        return False
+
+
+def wait_end(process: Identity, timeout_s: float) -> bool:
+    """Whether ``process`` has ended within ``timeout_s``."""
+    try:
+        fd = _syscall(_PIDFD_OPEN, process.pid, 0)
+    except ProcessLookupError:
+        return True
+    try:
+        return not is_running(process) or _readable(fd, timeout_s)
+    finally:
+        os.close(fd)
+
+
+class Starting:
+    """A shoal process that was started in the background and has not reported yet that it serves."""
+
+    def __init__(self, what: str, arguments: Sequence[str], log_path: str) -> None:
+        """Start ``shoal`` with ``arguments``, its output appended to ``log_path``. It gets a session of its own when it
+        is ready."""
+        self._what = what
+        self._log_path = log_path
+        self._pipe, writing = os.pipe()
+        try:
+            with open(log_path, "ab") as log_file:
+                self.process = subprocess.Popen(
+                    [sys.executable, "-P", "-m", "shoalfs", *arguments],
+                    stdin=subprocess.DEVNULL,
+                    stdout=log_file,
+                    stderr=log_file,
+                    cwd="/",  # so that a server keeps no directory busy
+                    env={**os.environ, READY_FD: str(writing)},
+                    pass_fds=(writing,),
+                )
+        finally:
+            os.close(writing)
+        itself = identity(self.process.pid)
+        assert itself is not None, "our own child is there until we reap it"
+        self.identity = itself
+
+    def wait_ready(self, timeout_s: float) -> None:
+        """Wait until it serves, and print what it waits for.
+
+        Otherwise raises ShoalError with its message, if it sent one. The process has then ended, so the next start does
+        not find it running.
+        """
+        try:
+            said = self._listen(timeout_s)
+        finally:
+            os.close(self._pipe)
+        if said == READY:
+            return
+        if said is None:
+            stop(self.identity, _KILL_PATIENCE_S)
+            raise ShoalError(f"{self._what}: not ready after {timeout_s:g} s: ended it: read {self._log_path}")
+        line = said.decode(errors="replace").strip().removeprefix("shoal: ")
+        try:
+            status = self.process.wait(_KILL_PATIENCE_S)
+        except subprocess.TimeoutExpired:
+            stop(self.identity, _KILL_PATIENCE_S)
+            status = self.process.wait()
+        if not line:
+            line = f"ended with status {status} before it was ready"
+        raise ShoalError(f"{self._what}: {line}: read {self._log_path}")
+
+    def _listen(self, timeout_s: float) -> bytes | None:
+        """The last line that it sends while it starts, cut short if it ends; None if time runs out."""
+        give_up = time.monotonic() + timeout_s
+        said = b""
+        while len(said) < _LINE_BYTES_MAX:
+            line, end, rest = said.partition(b"\n")
+            if end and line.startswith(WAITING):
+                say(f"{self._what}: {line.removeprefix(WAITING).decode(errors='replace')}")
+                said = rest
+                continue
+            if end:
+                break
+            if not _readable(self._pipe, max(0.0, give_up - time.monotonic())):
+                return None
+            received = os.read(self._pipe, _LINE_BYTES_MAX)
+            if not received:
+                break
+            said += received
+        return said
+
+
+def _syscall(*arguments: int) -> int:
+    """As syscall(2). Raises OSError."""
+    result: int = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, arguments))
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
+
+
+def _readable(fd: int, timeout_s: float) -> bool:
+    poll = select.poll()  # unlike select(2) it takes descriptors above 1023
+    poll.register(fd, select.POLLIN)
+    return bool(poll.poll(timeout_s * 1000))

@@ -1,0 +1,166 @@
+"""StateDir: the files and the processes of a one-machine cluster.
+
+    STATE/cluster.json   how the cluster was made; its presence makes a directory a state directory
+    STATE/run/*.json     one record per process
+    STATE/run/*.session  the session of a mount, for the next mount at its point (`host/previous_session.py`)
+    STATE/conf/*.toml    the configuration of each process
+    STATE/conf/s3.key    the master key of the S3 gateways (`s3/keys.py`)
+    STATE/data/*/        metadata and chunks
+    STATE/sock/*.sock    the sockets of the servers
+    STATE/log/*.log      the logs of the processes
+    STATE/lock           held by `up` and `down` while they change anything
+
+Files are written under another name and renamed. They are not synced: a record that is empty or lost after a power
+failure is about a process that the power failure has ended. For an empty cluster.json, commands print the remedy.
+"""
+
+import hashlib
+import os
+import shutil
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final, TypeVar
+
+import msgspec
+
+from shoalfs.base.errors import UserError
+from shoalfs.host.processes import Identity
+from shoalfs.process import system
+from shoalfs.process.new_file import new_file
+
+KINDS: Final = ("mds", "chunkserver", "mount", "s3", "tier")  # in the order in which they are started
+
+_PARTS: Final = ("run", "conf", "data", "sock", "log")
+T = TypeVar("T")
+
+
+class ClusterRecord(msgspec.Struct, frozen=True):
+    """How `up` made the cluster. That cannot be changed afterwards."""
+
+    cluster_id: str  # 32 hex digits
+    mds: int
+    nodes: int
+    replicas: int
+    target_bytes: int  # size of each target: all share one disk, and together they have what was free on it
+    made_points: tuple[str, ...] = ()  # mount points that `up --mkdir` created; a purge removes those that are empty
+    metrics: str = ""  # HOST:PORT of the first process; empty: none. This one can be changed
+    names: str = "durable"  # as in [mount], for the mounts on this machine; likewise. New clusters have "ordered"
+
+
+class RunRecord(msgspec.Struct, frozen=True):
+    """One process of the cluster. ``address`` is empty for a mount, ``point`` for a server."""
+
+    name: str
+    kind: str
+    process: Identity
+    address: str
+    log: str
+    point: str = ""
+
+
+def default_path(environ: Mapping[str, str], euid: int) -> str:
+    """The default state directory: /var/lib/shoalfs for root, otherwise as in the XDG base directory specification."""
+    if euid == 0:
+        return "/var/lib/shoalfs"
+    base = environ.get("XDG_STATE_HOME") or os.path.join(environ.get("HOME", "/"), ".local", "state")
+    return os.path.join(base, "shoalfs")
+
+
+class StateDir:
+    """One state directory. Nothing is created before :meth:`create`."""
+
+    def __init__(self, path: str | None = None) -> None:
+        self.path = os.path.abspath(path or default_path(os.environ, os.geteuid()))
+
+    def create(self) -> None:
+        """Create the directory and its parts; existing ones stay. Only the owner can access them."""
+        os.makedirs(self.path, mode=0o700, exist_ok=True)
+        for part in _PARTS:
+            os.makedirs(os.path.join(self.path, part), mode=0o700, exist_ok=True)
+
+    def at(self, *parts: str) -> str:
+        return os.path.join(self.path, *parts)
+
+    def log(self, name: str) -> str:
+        return self.at("log", f"{name}.log")
+
+    def mount_log(self, point: str) -> str:
+        """The log of a mount that does not belong to the cluster of `up`."""
+        return self.log(_name_of(point))
+
+    def session_file(self, point: str) -> str:
+        return self.at("run", f"{_name_of(point)}.session")
+
+    @property
+    def cluster(self) -> ClusterRecord | None:
+        """How the cluster was made; None if there is none here. Raises UserError if the record cannot be read."""
+        return self._read(self.at("cluster.json"), ClusterRecord)
+
+    def write_cluster(self, record: ClusterRecord) -> None:
+        self._write(self.at("cluster.json"), record)
+
+    def records(self) -> list[RunRecord]:
+        """The processes that were started and not stopped, in the order of their start. They may have ended."""
+        try:
+            names = sorted(os.listdir(self.at("run")))
+        except FileNotFoundError:
+            return []
+        found = [self._read(self.at("run", name), RunRecord) for name in names if name.endswith(".json")]
+        return sorted(
+            (record for record in found if record is not None),
+            key=lambda record: (KINDS.index(record.kind), record.name),
+        )
+
+    def write_record(self, record: RunRecord) -> None:
+        self._write(self.at("run", f"{record.name}.json"), record)
+
+    def remove_record(self, name: str) -> None:
+        path = self.at("run", f"{name}.json")
+        if os.path.exists(path):
+            os.unlink(path)
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Lock the directory for a change. Raises UserError if another command has locked it."""
+        fd = os.open(self.at("lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            if not system.lock(fd):
+                raise UserError(f"state: {self.path}: another `shoal up` or `shoal down` is at work: wait for it")
+            yield
+        finally:
+            os.close(fd)
+
+    def purge(self) -> None:
+        """Remove everything that :meth:`create` and the processes created, and the directory if it is empty then.
+
+        cluster.json is removed last, so that a purge that was interrupted can be repeated.
+        """
+        for part in _PARTS:
+            if os.path.isdir(self.at(part)):
+                shutil.rmtree(self.at(part))
+        for name in ("lock", "cluster.json"):
+            if os.path.exists(self.at(name)):
+                os.unlink(self.at(name))
+        if not os.listdir(self.path):
+            os.rmdir(self.path)
+
+    def _read(self, path: str, kind: type[T]) -> T | None:
+        try:
+            with open(path, "rb") as file:
+                return msgspec.json.decode(file.read(), type=kind)
+        except FileNotFoundError:
+            return None
+        except msgspec.DecodeError as error:
+            raise UserError(f"state: {path}: damaged ({error}): remove it") from error
+
+    def _write(self, path: str, value: msgspec.Struct) -> None:
+        with new_file(Path(path).parent, os.path.basename(path)) as new:
+            new.file.write(msgspec.json.format(msgspec.json.encode(value)))
+            new.finish(Path(path), durable=False)
+
+
+def _name_of(point: str) -> str:
+    """A unique name for a mount point: its last component for people, and a digest."""
+    digest = hashlib.blake2b(point.encode(errors="surrogateescape"), digest_size=4).hexdigest()
+    return f"mount-{os.path.basename(point)}-{digest}"

@@ -1,0 +1,471 @@
+"""The configuration file: its keys, their defaults, and the messages for mistakes.
+
+TOML, with one table for each part of the system. Every process reads the tables that it needs, so that one file can be
+copied to all machines. A flag on the command line wins over the file, and the file over the default here.
+
+A mistake is a ``UserError`` of one line: its path in the file, and what to write instead.
+
+Knows nothing of the servers: each service turns its table into its own options.
+"""
+
+import difflib
+import json
+import re
+import tomllib
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+
+import msgspec
+from msgspec import Meta, inspect
+
+from shoalfs.base.errors import UserError
+from shoalfs.base.limits import (
+    BACKGROUND_PERCENT_DEFAULT,
+    BACKUP_INTERVAL_MS_DEFAULT,
+    BACKUPS_KEPT_DEFAULT,
+    BLOCK_BYTES,
+    CHUNK_BYTES_DEFAULT,
+    CHUNK_BYTES_MAX,
+    CHUNK_BYTES_MIN,
+    DIRTY_BYTES_DEFAULT,
+    DISK_CALL_MS_MAX,
+    GARBAGE_GRACE_MS_DEFAULT,
+    INLINE_BYTES_DEFAULT,
+    INLINE_BYTES_MAX,
+    MIB,
+    READ_CACHE_BYTES_DEFAULT,
+    REPAIR_BYTES_PER_S_DEFAULT,
+    SCRUB_BYTES_PER_S_DEFAULT,
+    SCRUB_PERIOD_MS_DEFAULT,
+    SESSION_TTL_MS,
+    STORE_BYTES_MAX_DEFAULT,
+    TARGET_OUT_MS_DEFAULT,
+    TARGETS_PER_SERVER_MAX,
+)
+from shoalfs.base.text import decode_text
+from shoalfs.process.config_values import UNIX_PATH_BYTES_MAX as UNIX_PATH_BYTES_MAX
+from shoalfs.process.config_values import Address as Address
+from shoalfs.process.config_values import ByteSize as ByteSize
+from shoalfs.process.config_values import HostPort as HostPort
+from shoalfs.process.machine_files import MachineFiles
+
+if TYPE_CHECKING:
+    from shoalfs.transport.carriers.tls import TlsPaths
+
+STORE_BYTES_MAX_MIN: Final = 64 * MIB
+MOUNT_MEMORY_BYTES_MIN: Final = 256 * MIB
+
+_CLUSTER_ID: Final = re.compile("[0-9A-Fa-f]{32}")
+_FILE_BYTES_MAX: Final = 1 << 20  # a larger file is not a configuration
+
+
+class _Table(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Base of the tables in the file."""
+
+
+class ClusterTable(_Table, frozen=True, kw_only=True):
+    """Which cluster is meant."""
+
+    id: str = ""
+    """32 hexadecimal digits, as `shoal status` prints them. Processes of other clusters are refused. Empty: any cluster
+    that answers."""
+    name: str = "shoal"
+    """A name for people. No process uses it."""
+    directory: str = ""
+    """Where a machine that has joined keeps its keys and the addresses of the metadata nodes; `shoal cluster` sets it.
+    Processes then renew their certificate, and `mount.mds` and `chunkserver.mds` need not be set."""
+
+    def __post_init__(self) -> None:
+        if self.id and not _CLUSTER_ID.fullmatch(self.id):
+            raise ValueError(f"id: expected 32 hex digits, got {self.id!r}")
+
+    @property
+    def id_bytes(self) -> bytes:
+        return bytes.fromhex(self.id)
+
+    @property
+    def files(self) -> MachineFiles | None:
+        """None: this machine was set up by hand."""
+        return MachineFiles(self.directory) if self.directory else None
+
+
+class MdsTable(_Table, frozen=True, kw_only=True):
+    """A metadata node."""
+
+    node: Annotated[int, Meta(ge=1, le=255)] = 1
+    """Number of this node in `peers`. A node that joined keeps the number that it was given."""
+    listen: Address = Address("tcp:127.0.0.1:7400")
+    """Address that this node serves."""
+    peers: dict[int, Address] = {}
+    """The nodes that found the group, by number, this one included: `{ 1 = "tcp:a:7400", ... }`. The same on all of
+    them. Empty: the node is a group of its own."""
+    data_dir: str = "/var/lib/shoalfs/mds"
+    """Directory of the metadata and of the log."""
+    store_bytes_max: ByteSize = ByteSize(STORE_BYTES_MAX_DEFAULT)
+    """How large the metadata may become. From 90 % on, nothing new can be made. The same on all nodes."""
+    replicas: Annotated[int, Meta(ge=1, le=8)] = 1
+    """Copies of each chunk in the pool `default`."""
+    min_ack: Annotated[int, Meta(ge=0, le=8)] = 0
+    """Copies that must be stored before a write is committed. 0: half of `replicas`, rounded up."""
+    chunk_bytes: ByteSize = ByteSize(CHUNK_BYTES_DEFAULT)
+    """Largest chunk of a new file, 64KiB to 64MiB, a multiple of 64KiB. A directory may have its own value."""
+    inline_bytes: ByteSize = ByteSize(INLINE_BYTES_DEFAULT)
+    """Files up to this size are kept in the metadata, at most 65512; so are appends, until they are merged. A directory
+    may have its own value."""
+    garbage_grace_ms: Annotated[int, Meta(ge=2 * SESSION_TTL_MS)] = GARBAGE_GRACE_MS_DEFAULT
+    """How long a chunk that no file uses any more is kept for clients that still read it, and for commits that are
+    repeated after a lost answer."""
+    read_lease: bool = True
+    """The leader answers reads alone while its lease holds. `false` where the nodes' monotonic clocks may differ by
+    more than 15 %: each read then waits for a round of messages."""
+    session_ttl_ms: Annotated[int, Meta(ge=2_000, le=SESSION_TTL_MS)] = SESSION_TTL_MS
+    """A mount that does not renew its session for this long loses it. Others may wait for a dead mount until then."""
+    target_out_ms: Annotated[int, Meta(ge=1_000)] = TARGET_OUT_MS_DEFAULT
+    """A target that is down for this long is replaced: its data is copied to other targets."""
+    repair_bytes_per_s: ByteSize = ByteSize(REPAIR_BYTES_PER_S_DEFAULT)
+    """Limit, per target and second, for copying chunks that are missing elsewhere or that move."""
+    background_percent: Annotated[int, Meta(ge=10, le=80)] = BACKGROUND_PERCENT_DEFAULT
+    """Share of the leader's thread for background work, by estimated costs. Finding and ordering missing copies gets
+    what heartbeats and renewals leave of it. Raise it to repair a large cluster sooner."""
+    scrub_period_ms: Annotated[int, Meta(ge=1_000)] = SCRUB_PERIOD_MS_DEFAULT
+    """Every stored byte is verified once in this time."""
+    scrub_bytes_per_s: ByteSize = ByteSize(SCRUB_BYTES_PER_S_DEFAULT)
+    """Limit, per target and second, for verifying."""
+    backup_dir: str = ""
+    """Directory for regular dumps of all metadata, by each node that has it set. Empty: no dumps."""
+    backup_interval_ms: Annotated[int, Meta(ge=1_000)] = BACKUP_INTERVAL_MS_DEFAULT
+    """Time between two dumps."""
+    backup_keep: Annotated[int, Meta(ge=1, le=10_000)] = BACKUPS_KEPT_DEFAULT
+    """How many dumps are kept; the oldest is removed."""
+    metrics: HostPort = HostPort("")
+    """Where it serves its metrics to anybody who asks: `"127.0.0.1:9740"` (docs/monitoring.md). Empty: nowhere."""
+
+    def __post_init__(self) -> None:
+        if self.min_ack > self.replicas:
+            raise ValueError(f"min_ack is {self.min_ack}, more than replicas = {self.replicas}")
+        if not CHUNK_BYTES_MIN <= self.chunk_bytes <= CHUNK_BYTES_MAX or self.chunk_bytes % BLOCK_BYTES:
+            raise ValueError("chunk_bytes: expected 64KiB to 64MiB, a multiple of 64KiB")
+        if self.inline_bytes > INLINE_BYTES_MAX:
+            raise ValueError(f"inline_bytes: expected 0 to {INLINE_BYTES_MAX}")
+        if self.store_bytes_max < STORE_BYTES_MAX_MIN:
+            raise ValueError("store_bytes_max: expected 64MiB or more")
+        if not self.repair_bytes_per_s or not self.scrub_bytes_per_s:
+            raise ValueError("repair_bytes_per_s, scrub_bytes_per_s: expected more than 0: nothing would ever be done")
+        if self.peers and self.node not in self.peers:
+            raise ValueError(f"peers: expected an entry for this node, {self.node}")
+
+    @property
+    def acknowledgements(self) -> int:
+        """How many replicas must be stored before a commit; ``min_ack`` with its default worked out."""
+        return self.min_ack or self.replicas - self.replicas // 2
+
+
+class TargetTable(_Table, frozen=True, kw_only=True):
+    """One disk or directory of a chunkserver."""
+
+    path: str
+    """An existing directory: empty, or a target of this cluster."""
+    size: ByteSize | None = None
+    """How much to store in it. Not set: as much as its filesystem holds; in an object store 1 PiB."""
+    object: str = ""
+    """`s3://BUCKET/PREFIX`, `gs://`, `az://` or `file:///DIRECTORY`: the data is there, and `path` has only what this
+    machine needs to find it (docs/object_store.md)."""
+    endpoint: str = ""
+    """Address of an object store that is not its provider's own: `https://HOST:PORT`."""
+    region: str = ""
+    """Region of the bucket."""
+    credentials_file: str = ""
+    """File with the credentials for it. Empty: those of the environment, or of `~/.aws/credentials`."""
+    compression: str = ""
+    """`zstd`: new objects are compressed where that saves a tenth or more. Empty: none are."""
+
+
+class ChunkserverTable(_Table, frozen=True, kw_only=True):
+    """A chunkserver."""
+
+    name: str = ""
+    """Its name, and the failure domain of its targets: copies go to different names. Empty: the host's name."""
+    rack: Annotated[str, Meta(max_length=255)] = ""
+    """The failure domain above it: copies go to different racks where that is possible. Empty: none."""
+    listen: Address = Address("tcp:127.0.0.1:7410")
+    """Address that it serves."""
+    advertise: Address | None = None
+    """Address that mounts and other servers are told. Needed if `listen` is `tcp:0.0.0.0:PORT`. Not set: `listen`."""
+    targets: Annotated[tuple[TargetTable, ...], Meta(max_length=TARGETS_PER_SERVER_MAX)] = ()
+    """Its disks, each a table `[[chunkserver.targets]]`."""
+    added_targets: str = ""
+    """File that lists the targets of `shoal target add`. Empty: the name of this file with `.targets` behind it."""
+    mds: tuple[Address, ...] = ()
+    """Metadata nodes; one that answers is enough to find the others."""
+    disk_call_ms_max: Annotated[int, Meta(ge=1_000)] = DISK_CALL_MS_MAX
+    """A disk that does not answer one call for this long has failed. Raise it for network disks that pause while they
+    fail over."""
+    local_reads: bool = True
+    """Clients of this machine that run as root or as its user read its disks themselves (docs/data_path.md)."""
+    metrics: HostPort = HostPort("")
+    """Where it serves its metrics to anybody who asks: `"127.0.0.1:9741"` (docs/monitoring.md). Empty: nowhere."""
+
+
+class MountTable(_Table, frozen=True, kw_only=True):
+    """A mount. Each key is an option of `shoal mount -o` and of fstab, too: `dirty-bytes=1GiB`."""
+
+    mds: tuple[Address, ...] = ()
+    """Metadata nodes; one that answers is enough to find the others."""
+    attr_timeout_ms: Annotated[int, Meta(ge=0, le=3_600_000)] = 300_000
+    """How long the kernel may keep attributes, never longer than the mount's lease on them. 0: it asks each time."""
+    entry_timeout_ms: Annotated[int, Meta(ge=0, le=3_600_000)] = 300_000
+    """The same for names. 0 keeps what is mounted inside the mount in place (docs/posix.md)."""
+    dirty_bytes: ByteSize = ByteSize(DIRTY_BYTES_DEFAULT)
+    """Memory for written data that is not stored yet. Writers wait when it is full."""
+    cache_bytes: ByteSize = ByteSize(READ_CACHE_BYTES_DEFAULT)
+    """Memory for data that was read or read ahead; at most a quarter for small files that were just written."""
+    memory: ByteSize | None = None
+    """Ceiling for all memory of the mount, at least 256MiB: it lowers `dirty_bytes`, `cache_bytes` and the bounds of
+    all tables (docs/holder.md). Not set: none."""
+    replication: Literal["fanout", "chain"] = "fanout"
+    """`fanout`: the mount sends each copy of a chunk itself. `chain`: it sends one, and chunkservers pass it on, for
+    mounts whose link is slower than those between the servers."""
+    close: Literal["commit", "durable"] = "commit"
+    """`durable`: close returns when the file is on disk, as after fsync. `commit`: when every mount sees it."""
+    names: Literal["durable", "ordered"] = "durable"
+    """`durable`: mkdir, unlink, rename and the like return when they are on disk. `ordered`: where this mount works
+    alone they return at once, and are on disk, in their order, after an fsync or some ten milliseconds later
+    (docs/posix.md). `close = "durable"` implies `durable`."""
+    allow_other: bool | None = None
+    """Other users of the machine may use the mount. Not set: if root mounts it."""
+    read_only: bool = False
+    """Every change is refused with EROFS. As an option: `ro`."""
+    no_exec: bool = False
+    """No program of the mount can be run. As an option: `noexec`."""
+    no_atime: bool = False
+    """Reading changes no access time. As an option: `noatime`."""
+    no_symfollow: bool = False
+    """No symlink of the mount is followed; root only. As an option: `nosymfollow`."""
+    sync: bool = False
+    """Each write returns when it is on disk, as with O_SYNC."""
+    no_lock: bool = False
+    """flock and fcntl locks hold on this machine only. With `read_only` the metadata service is told of no open
+    (docs/posix.md). As an option: `nolock`."""
+    holder: bool = False
+    """A second process keeps the mount, and replaces the one that serves it after a crash or for an upgrade: programs
+    see a pause (docs/holder.md). Needs Linux 6.9. Implies `names = "durable"`."""
+    subdir: str = ""
+    """A directory of the cluster that becomes the root of the mount. Empty: all of it."""
+    metrics: HostPort = HostPort("")
+    """Where it serves its metrics to anybody who asks: `"127.0.0.1:9742"` (docs/monitoring.md). Empty: nowhere."""
+
+    def __post_init__(self) -> None:
+        if self.memory is not None and self.memory < MOUNT_MEMORY_BYTES_MIN:
+            raise ValueError("memory: expected 256MiB or more")
+
+
+class TlsTable(_Table, frozen=True, kw_only=True):
+    """Certificates for connections between machines: PEM files, all three or none."""
+
+    ca: str = ""
+    """Certificate of the authority that signs those of all machines."""
+    cert: str = ""
+    """Certificate of this machine."""
+    key: str = ""
+    """Its private key."""
+
+    def __post_init__(self) -> None:
+        if any((self.ca, self.cert, self.key)) and not all((self.ca, self.cert, self.key)):
+            raise ValueError("ca, cert and key are needed together")
+
+    @property
+    def paths(self) -> "TlsPaths | None":
+        """The paths for the carriers; None if connections are not encrypted."""
+        from shoalfs.transport.carriers.tls import TlsPaths  # imports trio, which reading a configuration does not need
+
+        return TlsPaths(self.ca, self.cert, self.key) if self.ca else None
+
+
+class NetTable(_Table, frozen=True, kw_only=True):
+    """How machines are connected."""
+
+    transport: Literal["auto", "rdma", "tcp"] = "tcp"
+    """`auto`: RDMA for each peer that can, else TCP; `rdma`: nothing else. File data over RDMA is not encrypted
+    (docs/rdma.md)."""
+
+
+class LogTable(_Table, frozen=True, kw_only=True):
+    """The log of metadata nodes, chunkservers and mounts. `--log-level` and `--log-format` win over it."""
+
+    level: Literal["debug", "info", "warning", "error"] = "info"
+    """The least important messages that are written."""
+    format: Literal["text", "json"] = "text"
+    """`json`: one object in each line (docs/services.md)."""
+
+
+class Config(_Table, frozen=True, kw_only=True):
+    """The whole file."""
+
+    cluster: ClusterTable = ClusterTable()
+    mds: MdsTable = MdsTable()
+    chunkserver: ChunkserverTable = ChunkserverTable()
+    mount: MountTable = MountTable()
+    tls: TlsTable = TlsTable()
+    net: NetTable = NetTable()
+    log: LogTable = LogTable()
+
+
+TAKEN_ONCE: Final = frozenset({"mds.peers", "mds.replicas", "mds.min_ack", "mds.chunk_bytes", "mds.inline_bytes"})
+"""Keys that count when a cluster is made; later values are ignored."""
+
+TAKEN_AGAIN: Final = frozenset({"tls.ca", "tls.cert", "tls.key"})
+"""Keys whose files are read again for each new connection, if they have changed."""
+
+RELOADED: Final = frozenset(
+    {"log.level", "log.format"}
+    | {"mds.background_percent"}
+    | {"mds.repair_bytes_per_s", "mds.scrub_bytes_per_s", "mds.scrub_period_ms", "mds.target_out_ms"}
+)
+"""Keys that count from the next SIGHUP. All others count from the next start."""
+
+
+def load(path: str | None, overrides: Mapping[str, object] | None = None) -> Config:
+    """The configuration from the file at ``path`` (None: no file), with ``overrides`` on top.
+
+    An override is named by its path in the file, ``"mount.dirty_bytes"``; None: the flag was not given. Raises
+    UserError for a missing or malformed file and for every wrong key, type or value.
+    """
+    tables = read_tables(path) if path is not None else {}
+    for dotted, value in (overrides or {}).items():
+        table, key = dotted.split(".")
+        if value is not None and isinstance(tables.setdefault(table, {}), dict):  # parse names what is no table
+            tables[table][key] = value
+    return _with_known_nodes(parse(tables, origin=path or "command line"))
+
+
+def _with_known_nodes(config: Config) -> Config:
+    """Where no metadata node is named, those that a machine which has joined has learnt of. Raises UserError."""
+    files = config.cluster.files
+    if files is None:
+        return config
+    try:
+        nodes = tuple(map(Address.parse, files.read_lines(files.nodes)))
+    except ValueError as error:
+        raise UserError(f"{files.nodes}: {error}: write the address of a metadata node into each line") from error
+    replace = msgspec.structs.replace
+    return replace(
+        config,
+        mount=replace(config.mount, mds=config.mount.mds or nodes),
+        chunkserver=replace(config.chunkserver, mds=config.chunkserver.mds or nodes),
+    )
+
+
+def parse(tables: Mapping[str, Any], origin: str) -> Config:
+    """The configuration in ``tables``. Raises UserError: ``origin``, the path in it, the remedy."""
+    for wrong, known in _unknown_keys(tables, inspect.type_info(Config), ""):
+        raise UserError(f"configuration: {origin}: {wrong}: unknown key{_suggestion(wrong, known)}")
+    try:
+        chosen = _with_choices(tables, inspect.type_info(Config), "")
+        return msgspec.convert(chosen, Config, dec_hook=_decode_custom, str_keys=True)
+    except msgspec.ValidationError as error:
+        raise UserError(f"configuration: {origin}: {_explain(str(error))}") from error
+
+
+def by_key(config: Config) -> dict[str, Any]:
+    """All values by their paths, such as "mds.listen", in the order of the reference."""
+    asdict = msgspec.structs.asdict
+    return {f"{name}.{key}": value for name, table in asdict(config).items() for key, value in asdict(table).items()}
+
+
+def render(tables: Mapping[str, Mapping[str, object]]) -> str:
+    """TOML text of ``tables``. Values: text, whole numbers, truth values, lists and dicts of these."""
+    lines: list[str] = []
+    for name, table in tables.items():
+        lines.append(f"[{name}]")
+        lines += [f"{key} = {render_value(value)}" for key, value in table.items()]
+        lines.append("")
+    return "\n".join(lines)
+
+
+def read_tables(path: str) -> dict[str, Any]:
+    """What stands in the file, unchecked. Raises UserError."""
+    try:
+        with open(path, "rb") as file:
+            data = file.read(_FILE_BYTES_MAX + 1)
+        if len(data) > _FILE_BYTES_MAX:
+            raise UserError(f"configuration: {path}: larger than 1 MiB: name the configuration, which is a TOML file")
+        return tomllib.loads(decode_text(data))
+    except FileNotFoundError:
+        raise UserError(f"configuration: {path}: no such file: create it, or leave --config out") from None
+    except OSError as error:
+        raise UserError(f"configuration: {path}: {error.strerror}: make it a readable file") from error
+    except (tomllib.TOMLDecodeError, RecursionError) as error:
+        raise UserError(f"configuration: {path}: not valid TOML: {error}") from error
+    except ValueError as error:
+        raise UserError(f"configuration: {path}: {error}") from error
+
+
+def _decode_custom(kind: type, value: object) -> object:
+    assert issubclass(kind, (ByteSize, Address, HostPort)), kind
+    return kind.parse(value)
+
+
+def _with_choices(value: object, kind: inspect.Type, at: str) -> object:
+    """``value`` with the words of a fixed choice in their own spelling: "AUTO" becomes "auto". Raises
+    msgspec.ValidationError for any other word."""
+    if isinstance(kind, inspect.StructType) and isinstance(value, Mapping):
+        kinds = {field.encode_name: field.type for field in kind.fields}
+        return {key: _with_choices(inner, kinds[key], f"{at}.{key}") for key, inner in value.items()}
+    if isinstance(kind, inspect.LiteralType):
+        for choice in kind.values:
+            if isinstance(value, str) and value.strip().lower() == choice:
+                return choice
+        raise msgspec.ValidationError(f"expected one of {', '.join(map(str, kind.values))}, got {value!r} - at `${at}`")
+    return value
+
+
+def _unknown_keys(value: object, kind: inspect.Type, at: str) -> Iterator[tuple[str, list[str]]]:
+    """The path of each unknown key, with the paths of the keys that are allowed beside it."""
+    if isinstance(kind, inspect.StructType) and isinstance(value, Mapping):
+        fields = {field.encode_name: field.type for field in kind.fields}
+        for key, inner in value.items():
+            path = f"{at}.{key}" if at else str(key)
+            if key in fields:
+                yield from _unknown_keys(inner, fields[key], path)
+            else:
+                yield path, [f"{at}.{name}" if at else name for name in fields]
+    elif isinstance(kind, inspect.VarTupleType) and isinstance(value, list):
+        for index, inner in enumerate(value):
+            yield from _unknown_keys(inner, kind.item_type, f"{at}[{index}]")
+
+
+def _suggestion(wrong: str, siblings: list[str]) -> str:
+    """A hint: the key of this name in another table, else the nearest one in the same table."""
+    name = wrong.rpartition(".")[2]
+    for table in msgspec.structs.fields(Config):
+        if any(field.encode_name == name for field in msgspec.structs.fields(table.type)):
+            return f"; did you mean {table.encode_name}.{name}?"
+    by_name = {path.rpartition(".")[2]: path for path in siblings}
+    near = difflib.get_close_matches(name, by_name, n=1, cutoff=0.6)
+    return f"; did you mean {by_name[near[0]]}?" if near else f"; known here: {', '.join(by_name)}"
+
+
+def _explain(text: str) -> str:
+    """msgspec's message as "path: what is expected"."""
+    what, _, where = text.rpartition(" - at ")
+    path = re.sub(r"^.*\$\.?", "", where.replace("`", ""))
+    what = what.replace("`object`", "a table").replace("`array`", "a list").replace("`", "")
+    missing = re.fullmatch(r"Object missing required field (\w+)", what)
+    if missing:
+        return f"{path}.{missing[1]}: missing: it has no default"
+    return f"{path}: {what[:1].lower()}{what[1:]}"
+
+
+def render_value(value: object) -> str:
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, int):
+        return str(int(value))
+    if isinstance(value, str):
+        # A JSON string is a TOML basic string, except for the pairs of surrogates with which JSON escapes an emoji.
+        return '"' + "".join(char if char > "\uffff" else json.dumps(char)[1:-1] for char in value) + '"'
+    if isinstance(value, Mapping):
+        inner = ", ".join(f"{json.dumps(str(key))} = {render_value(item)}" for key, item in value.items())
+        return f"{{ {inner} }}"
+    assert isinstance(value, (list, tuple)), value
+    return f"[{', '.join(render_value(item) for item in value)}]"

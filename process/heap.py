@@ -1,0 +1,32 @@
+"""The heap of a server that moves chunks."""
+
+import ctypes
+from typing import Final
+
+from shoalfs.base import huge_pages
+from shoalfs.base.limits import MIB
+
+KEPT_BYTES: Final = 64 * MIB
+
+_TRIM_THRESHOLD: Final = -1  # of mallopt(3): so much free memory is kept at the end of the heap
+_SETTINGS: Final = {
+    -3: 16 * MIB,  # M_MMAP_THRESHOLD: smaller buffers are in the heap
+    -8: 1,  # M_ARENA_MAX: one heap for all threads, which allocate under the interpreter lock anyway
+}
+
+
+def reuse_large_buffers(kept_bytes: int = KEPT_BYTES) -> None:
+    """Have glibc keep freed buffers for the next ones. It would return them to the kernel, and faulting their pages in
+    again costs more than copying the bytes. Does nothing with other C libraries."""
+    huge_pages.keep_at_most(kept_bytes)
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    if mallopt is not None:
+        for parameter, value in {**_SETTINGS, _TRIM_THRESHOLD: kept_bytes}.items():
+            mallopt(parameter, value)
+
+
+def give_back() -> None:
+    """Have glibc return the free pages of the heap to the kernel. Does nothing with other C libraries."""
+    malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    if malloc_trim is not None:
+        malloc_trim(0)

@@ -1,0 +1,68 @@
+"""MachineFiles: what a machine that has joined a cluster keeps in ``cluster.directory``.
+
+    ca.pem         the certificate of the cluster's authority
+    authority.key  its key; on metadata machines only
+    host.key       this machine's key; it stays when the certificate is renewed, so one rename renews
+    host.pem       this machine's certificate
+    nodes          the addresses of the metadata nodes, as last heard; one in each line
+    former_nodes   those that were in it before: a mount is known by the addresses with which it began
+    revoked        the holders that a chunkserver refuses, as last heard; one in each line
+
+All are for the owner of the directory alone, who runs the servers. Any process of the machine may replace a file.
+"""
+
+import os
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Final
+
+from shoalfs.base.errors import UserError
+from shoalfs.process.new_file import new_file
+
+_FILE_BYTES_MAX: Final = 1 << 20
+
+
+class MachineFiles:
+    def __init__(self, directory: str | Path) -> None:
+        self.directory = Path(directory)
+        self.ca = self.directory / "ca.pem"
+        self.authority_key = self.directory / "authority.key"
+        self.key = self.directory / "host.key"
+        self.cert = self.directory / "host.pem"
+        self.nodes = self.directory / "nodes"
+        self.former_nodes = self.directory / "former_nodes"
+        self.revoked = self.directory / "revoked"
+
+    def read(self, path: Path) -> bytes:
+        """Raises UserError."""
+        try:
+            with open(path, "rb") as file:
+                return file.read(_FILE_BYTES_MAX)
+        except PermissionError as error:
+            raise UserError(f"{path}: {error.strerror}: run this as root") from error
+        except OSError as error:
+            raise UserError(f"{path}: {error.strerror}: `shoal cluster leave --force`, then join again") from error
+
+    def read_lines(self, path: Path) -> tuple[str, ...]:
+        """Only ``nodes`` must exist. Raises UserError."""
+        if path != self.nodes and not path.exists():
+            return ()
+        return tuple(filter(None, map(str.strip, self.read(path).decode(errors="replace").splitlines())))
+
+    def write(self, path: Path, content: bytes) -> None:
+        """Replace a file; it is on disk on return. Raises OSError."""
+        with new_file(self.directory, path.name) as new:
+            if os.geteuid() == 0:  # a mount of root writes what the servers' user must read
+                owner = self.directory.stat()
+                os.fchown(new.file.fileno(), owner.st_uid, owner.st_gid)
+            new.file.write(content)
+            new.finish(path)
+
+    def write_lines(self, path: Path, lines: Iterable[str]) -> None:
+        self.write(path, "".join(f"{line}\n" for line in lines).encode())
+
+    def write_nodes(self, nodes: Sequence[str]) -> None:
+        """Raises OSError, UserError."""
+        if gone := set(self.read_lines(self.nodes) if self.nodes.is_file() else ()) - set(nodes):
+            self.write_lines(self.former_nodes, sorted(gone.union(self.read_lines(self.former_nodes))))
+        self.write_lines(self.nodes, nodes)

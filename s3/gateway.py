@@ -1,0 +1,170 @@
+"""Gateway: decides who asks and whether he may, has the operation done as that user, and answers errors."""
+
+import logging
+import time
+from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
+from typing import Final
+
+from shoalfs.client.client import AsyncClient
+from shoalfs.s3 import addressing, checksums, keys, old_signatures, signatures, xml
+from shoalfs.s3.accounts import NOBODY, Accounts
+from shoalfs.s3.errors import Code, S3Error, of_file
+from shoalfs.s3.http.head import Head
+from shoalfs.s3.http.incoming import Incoming
+from shoalfs.s3.messages import XML, Caller, Request, Response
+from shoalfs.s3.request_body import RequestBody
+from shoalfs.s3.routing import Operation, Routes, about
+from shoalfs.s3.signatures import ChunkSignatures, Signable
+
+log: Final = logging.getLogger("shoal.s3")
+
+_IN_QUERY: Final = ("x-amz-", "content-md5", "content-type")  # headers that a presigned URL may have in its query
+_OF_SIGNATURE: Final = frozenset(
+    f"x-amz-{name}" for name in ("algorithm", "credential", "date", "expires", "signature", "signedheaders")
+)
+
+
+class Gateway:
+    """Answers requests for the directory that is the root of ``files``."""
+
+    def __init__(
+        self,
+        files: AsyncClient,
+        master: bytes,
+        operations: Sequence[Operation],
+        domains: Sequence[str] = (),
+        clock: Callable[[], float] = time.time,
+    ) -> None:
+        """``master`` is the master key of the access keys; ``domains`` have buckets as their subdomains."""
+        self._files = files
+        self._confined = files.confined()  # for callers with one bucket: no symlink leads them out of it
+        self._master = master
+        self._routes = Routes(operations)
+        self._domains = [domain.lower() for domain in domains]
+        self._clock = clock
+        self._keys = keys.AccessKeys(files)
+        self._accounts = Accounts()
+
+    async def answer(self, request: Head, body: Incoming, request_id: str) -> Response:
+        """Carry out one request. Raises S3Error, or what the operation raises."""
+        query = addressing.parameters(request.query)
+        bucket, key = addressing.address(request.path, request.headers.get("host", ""), self._domains)
+        parameters = dict(query)
+        operation = self._routes.choose(request.method, about(bucket, key), parameters)
+        headers, caller, payload, chain = await self._identify(request, bucket, query, parameters)
+        _check(caller, operation, bucket, headers)
+        if request.method == "PUT" and key and not request.has_length and "x-amz-copy-source" not in headers:
+            raise S3Error(Code.MissingContentLength)  # by HTTP it would have an empty body
+        log.debug("%s: %s %s/%s by %s", request_id, operation.name, bucket, key, caller.user)
+        files = (self._confined if caller.bucket else self._files).as_user(caller.uid, caller.gid, caller.groups)
+        received = RequestBody(body, _about_body(headers, operation), payload, chain)
+        try:
+            return await operation.run(
+                Request(request.method, bucket, key, parameters, headers, received, caller, request_id), files
+            )
+        finally:
+            received.close()
+
+    async def _identify(
+        self,
+        request: Head,
+        bucket: str,
+        query: Sequence[tuple[str, str]],
+        parameters: Mapping[str, str],
+    ) -> tuple[Mapping[str, str], Caller, str, ChunkSignatures | None]:
+        """The headers, to which those belong that a presigned URL has in its query; who asks; and what he has signed of
+        the body: arguments of :class:`RequestBody`."""
+        headers = request.headers
+        old = old_signatures.claim(parameters)
+        if old is not None:
+            headers = _with_those_of_query(headers, query)
+            key, secret = await self._secret(old.access_key)
+            is_virtual = addressing.bucket_in_host(headers.get("host", ""), self._domains) is not None
+            resource = f"/{bucket}{request.path}" if is_virtual else request.path
+            old_signatures.verify(old, secret, request.method, resource, request.query, headers, self._clock())
+            return headers, await self._caller(key), signatures.UNSIGNED, None
+        signable = Signable(request.method, addressing.decode(request.path), query, headers)
+        claim = signatures.claim(signable)
+        if claim is None:
+            return headers, await self._anonymous(bucket), signatures.UNSIGNED, None
+        key, secret = await self._secret(claim.access_key)
+        signatures.verify(claim, secret, signable, self._clock())
+        chain = None
+        if claim.payload in (signatures.SIGNED_CHUNKS, signatures.SIGNED_CHUNKS_TRAILER):
+            chain = ChunkSignatures(signatures.signing_key(secret, claim.scope), claim)
+        if claim.expires_s is not None:
+            headers = _with_those_of_query(headers, query)
+        return headers, await self._caller(key), claim.payload, chain
+
+    async def _secret(self, key_id: str) -> tuple[keys.AccessKey, str]:
+        key = await self._keys.find(key_id)
+        return key, keys.secret(self._master, key.id)
+
+    async def _caller(self, key: keys.AccessKey) -> Caller:
+        try:
+            account = await self._accounts.find(key.user)
+        except KeyError as error:
+            log.warning("the access key %s acts as %s, who is unknown on this machine", key.id, key.user)
+            raise S3Error(Code.AccessDenied, "The user of this access key is unknown.") from error
+        return Caller(key.user, *account, bucket=key.bucket, read_only=key.read_only)
+
+    async def _anonymous(self, bucket: str) -> Caller:
+        if not bucket or not await keys.allows_anonymous(self._files, bucket):
+            raise S3Error(Code.AccessDenied)
+        return Caller("anonymous", *NOBODY, bucket=bucket, read_only=True, is_anonymous=True)
+
+    def refuse(self, error: Exception, path: str, request_id: str) -> Response:
+        """The answer for an error. If it is a fault of the gateway or of the storage, it is logged."""
+        if not isinstance(error, S3Error):
+            error = _of_files(error, request_id)
+        log.debug("%s: %s: %s", request_id, error.code.name, error)
+        content = {
+            "Code": error.code.name,
+            "Message": str(error),
+            **error.details,
+            "Resource": path,
+            "RequestId": request_id,
+            "HostId": "shoalfs",
+        }
+        return Response(error.status, {**XML, **error.headers}, xml.document("Error", content, namespace=False))
+
+
+def _check(caller: Caller, operation: Operation, bucket: str, headers: Mapping[str, str]) -> None:
+    """Raises S3Error unless the caller's key permits this operation, also on the source of a copy."""
+    if caller.read_only and operation.writes:
+        raise S3Error(Code.AccessDenied, "This access key may only read." if not caller.is_anonymous else "")
+    if not caller.bucket or not bucket:
+        return
+    source = headers.get("x-amz-copy-source")
+    if bucket != caller.bucket or (source is not None and addressing.copy_source(source).bucket != caller.bucket):
+        raise S3Error(Code.AccessDenied, f"This access key may only use the bucket {caller.bucket}.")
+
+
+def _about_body(headers: Mapping[str, str], operation: Operation) -> Mapping[str, str]:
+    """The headers that say what the body is. Where parts are joined, checksums are those of the object."""
+    if operation.name != "CompleteMultipartUpload":
+        return headers
+    return {name: value for name, value in headers.items() if not name.startswith(checksums.PREFIX)}
+
+
+def _with_those_of_query(headers: Mapping[str, str], query: Sequence[tuple[str, str]]) -> Mapping[str, str]:
+    more = {header: value for name, value in query if (header := _header_of(name))}
+    return {**more, **headers} if more else headers
+
+
+@lru_cache(maxsize=64)
+def _header_of(parameter: str) -> str:
+    """Empty if this parameter of a presigned URL stands for no header."""
+    name = parameter.lower()
+    return name if name.startswith(_IN_QUERY) and name not in _OF_SIGNATURE else ""
+
+
+def _of_files(error: Exception, request_id: str) -> S3Error:
+    answer = of_file(error) if isinstance(error, OSError) else None
+    if answer is None:
+        log.error("%s: failed", request_id, exc_info=error)
+        return S3Error(Code.InternalError)
+    if answer.status >= Code.InternalError.status:
+        log.warning("%s: %s", request_id, error)
+    return answer

@@ -1,0 +1,156 @@
+"""Access keys: which exist, whom they act as, and their secrets.
+
+A key is a file that only root can read, ``/.shoal-s3/keys/ID`` in the served directory. Its secret is worked out from
+its id and the master key of the gateways, which is not in the cluster: so neither a dump nor the metadata shows it.
+A gateway looks at the file for each request. The lease on it makes that cheap, and a revoked key ends on all at once.
+"""
+
+import base64
+import errno
+import hmac
+import os
+import secrets
+import stat
+from datetime import UTC, datetime
+from functools import lru_cache
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from shoalfs.base.errors import UserError
+from shoalfs.client.client import AsyncClient
+from shoalfs.process.new_file import new_file
+from shoalfs.s3.errors import Code, S3Error
+
+HIDDEN: Final = "/.shoal-s3"  # what belongs to the gateways, in the served directory
+UPLOADS: Final = f"{HIDDEN}/uploads"
+
+_KEYS: Final = f"{HIDDEN}/keys"
+_ID_DIGITS: Final = 20
+_MASTER_BYTES: Final = 32
+
+
+class AccessKey(msgspec.Struct, frozen=True):
+    """``id`` is in the file, too, so that a file under another name is no other key."""
+
+    id: str
+    user: str  # a name or a number
+    bucket: str  # empty: all
+    read_only: bool
+    created: str
+
+
+def master_key(path: str) -> bytes:
+    """The master key in the file ``path``, which is made if it is missing. Raises UserError if it is none."""
+    if not os.path.exists(path):
+        with new_file(Path(path).parent, os.path.basename(path)) as new:
+            new.file.write(secrets.token_bytes(_MASTER_BYTES))
+            new.finish(Path(path), durable=True)
+    with open(path, "rb") as file:
+        mode = os.fstat(file.fileno()).st_mode
+        master = file.read(_MASTER_BYTES + 1)
+    if len(master) != _MASTER_BYTES:
+        raise UserError(f"{path}: no master key: it has to have {_MASTER_BYTES} bytes: copy that of another gateway")
+    if mode & (stat.S_IRWXG | stat.S_IRWXO):
+        raise UserError(f"{path}: others can read the master key: chmod 600 {path}")
+    return master
+
+
+@lru_cache(maxsize=1024)
+def secret(master: bytes, key_id: str) -> str:
+    """The secret of an access key."""
+    return base64.urlsafe_b64encode(hmac.digest(master, key_id.encode(), "sha256")).decode().rstrip("=")
+
+
+class AccessKeys:
+    """The keys of one served directory."""
+
+    def __init__(self, files: AsyncClient) -> None:
+        """``files`` has the served directory as its root."""
+        self._files = files.as_user(0, 0)
+        self._known: dict[str, tuple[int, int, AccessKey]] = {}  # by id: inode, version, and what was read then
+
+    async def prepare(self) -> None:
+        """Make the directories of the gateways. Raises UserError if somebody else has made them."""
+        for path, mode in ((HIDDEN, 0o711), (_KEYS, 0o700), (UPLOADS, 0o711)):
+            try:
+                await self._files.mkdir(path, mode)
+            except FileExistsError:
+                found = await self._files.stat(path, follow_symlinks=False)
+                if not found.is_dir or found.uid != 0 or found.mode & (stat.S_IWGRP | stat.S_IWOTH):
+                    raise UserError(f"{path}: not a directory of root's alone: remove or rename it") from None
+
+    async def create(self, user: str, bucket: str = "", *, read_only: bool = False) -> AccessKey:
+        """Make a key that acts as ``user``."""
+        await self.prepare()
+        key_id = "SH" + base64.b32encode(secrets.token_bytes(12)).decode()[: _ID_DIGITS - 2]
+        key = AccessKey(key_id, user, bucket, read_only, datetime.now(UTC).isoformat(timespec="seconds"))
+        await self._files.write(f"{_KEYS}/{key_id}", msgspec.json.encode(key), mode=0o600, durable=True)
+        return key
+
+    async def list(self) -> "list[AccessKey]":
+        """All keys, the oldest first."""
+        try:
+            names = [entry.name for entry in await self._files.scandir(_KEYS)]
+        except FileNotFoundError:
+            return []
+        found = [await self._find(name) for name in names]
+        return sorted((key for key in found if key is not None), key=lambda key: (key.created, key.id))
+
+    async def revoke(self, key_id: str) -> None:
+        """End a key on all gateways. Raises UserError if there is none."""
+        if await self._find(key_id) is None:
+            raise UserError(f"{key_id}: no such access key: see `shoal s3 key list`")
+        await self._files.unlink(f"{_KEYS}/{key_id}")
+
+    async def find(self, key_id: str) -> AccessKey:
+        """The key with this id. Raises S3Error if there is none, or not any more."""
+        key = await self._find(key_id)
+        if key is None:
+            raise S3Error(Code.InvalidAccessKeyId, details={"AWSAccessKeyId": key_id})
+        return key
+
+    async def _find(self, key_id: str) -> AccessKey | None:
+        if not key_id.isascii() or not key_id.isalnum():
+            return None
+        path = f"{_KEYS}/{key_id}"
+        try:
+            status = await self._files.stat(path, follow_symlinks=False)
+            known = self._known.get(key_id)
+            if known is not None and known[:2] == (status.ino, status.version):
+                return known[2]
+            if not status.is_file or status.uid != 0:  # root alone decides who acts as whom
+                return None
+            key = msgspec.json.decode(await self._files.read(path), type=AccessKey)
+        except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError):
+            self._known.pop(key_id, None)
+            return None
+        if key.id != key_id:
+            return None
+        self._known[key_id] = (status.ino, status.version, key)
+        return key
+
+
+_ANONYMOUS: Final = "trusted.s3.anonymous-read"  # of a bucket's directory; only root can set it
+
+
+async def allows_anonymous(files: AsyncClient, bucket: str) -> bool:
+    """Whether requests without a signature may read what everybody may read in this bucket."""
+    try:
+        return await files.as_user(0, 0).get_xattr(f"/{bucket}", _ANONYMOUS) == b"on"
+    except OSError as error:
+        if error.errno in (errno.ENODATA, errno.ENOENT, errno.ENOTDIR):
+            return False
+        raise
+
+
+async def allow_anonymous(files: AsyncClient, bucket: str, *, allow: bool) -> None:
+    """Raises OSError if there is no such bucket."""
+    root = files.as_user(0, 0)
+    if allow:
+        await root.set_xattr(f"/{bucket}", _ANONYMOUS, b"on")
+    elif await allows_anonymous(files, bucket):
+        await root.remove_xattr(f"/{bucket}", _ANONYMOUS)
+    else:
+        await root.stat(f"/{bucket}")

@@ -1,0 +1,113 @@
+"""CopyObject, and what UploadPartCopy has in common with it. A copy shares the chunks of its source."""
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+
+import msgspec
+
+from shoalfs.client.client import AsyncClient
+from shoalfs.client.file import AsyncFile
+from shoalfs.s3 import xml
+from shoalfs.s3.addressing import CopySource, copy_source
+from shoalfs.s3.errors import Code, S3Error
+from shoalfs.s3.messages import XML, Request, Response
+from shoalfs.s3.operations import conditions, headers, names
+from shoalfs.s3.operations.objects import NOWHERE, Objects
+from shoalfs.s3.operations.placing import Places
+from shoalfs.s3.operations.record import Found, Record, without_bytes
+from shoalfs.s3.operations.writes import Writes, finish
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """What is copied. ``file`` is None for an object that is a directory: then its record has the bytes."""
+
+    found: Found
+    file: AsyncFile | None
+
+    async def is_same(self) -> bool:
+        """Whether nobody has changed the bytes since the source was opened."""
+        return self.file is None or (await self.file.status()).data_version == self.found.status.data_version
+
+    async def copy(self, target: AsyncFile, start: int, end: int) -> None:
+        """Make these bytes the beginning of ``target``."""
+        if self.file is None:
+            await target.write_at(0, self.found.record.content[start:end])
+        elif await target.copy_range(self.file, start, 0, end - start) != end - start:
+            raise S3Error(Code.SlowDown, "The source was shortened while it was copied.")
+
+
+@asynccontextmanager
+async def opened(objects: Objects, request: Request, files: AsyncClient) -> AsyncIterator[Source]:
+    """The object in x-amz-copy-source, if the conditions on it hold. Raises S3Error, OSError."""
+    asked = copy_source(request.headers["x-amz-copy-source"])
+    if asked.version not in ("", "null"):
+        raise S3Error(Code.NoSuchVersion, details={"VersionId": asked.version})
+    if names.is_directory(asked.key):
+        found = await objects.find(files, asked.bucket, asked.key, os.R_OK)
+        conditions.check_copy(request.headers, found)
+        yield Source(found, None)
+        return
+    async with await _file(objects, files, asked) as file:
+        found = await objects.of_file(file)
+        conditions.check_copy(request.headers, found)
+        yield Source(found, file)
+
+
+async def _file(objects: Objects, files: AsyncClient, asked: CopySource) -> AsyncFile:
+    try:
+        return await files.open(names.path_of(asked.bucket, asked.key))
+    except OSError as error:
+        if error.errno not in NOWHERE:
+            raise
+        raise await objects.missing(files, asked.bucket, asked.key) from None
+
+
+class Copying:
+    def __init__(self, objects: Objects, places: Places, writes: Writes) -> None:
+        self._objects = objects
+        self._places = places
+        self._writes = writes
+
+    async def copy(self, request: Request, files: AsyncClient) -> Response:
+        headers.check_offered(request.headers)
+        path = names.new_path(request.bucket, request.key)
+        await self._objects.check_bucket(files, request.bucket)
+        async with opened(self._objects, request, files) as source:
+            described = _described(request, source.found.record)
+            await self._writes.check_place(request, files, path)
+            if names.is_directory(request.key):
+                raise S3Error(Code.NotImplemented, 'Nothing is copied to a key that ends in "/".')
+            async with await self._places.new_file(files, path) as file:
+                await source.copy(file, 0, source.found.size_bytes)
+                made = await finish(file, described if await source.is_same() else without_bytes(described))
+                await self._places.publish(files, file, path, request.headers)
+        content: dict[str, xml.Content] = {
+            "LastModified": conditions.iso_date(made.status.mtime_ns),
+            "ETag": conditions.quoted(made.etag),
+            **headers.checksum_elements(made.record.checksum),
+        }
+        return Response(200, XML, xml.document("CopyObjectResult", content))
+
+
+def _described(request: Request, source: Record) -> Record:
+    """The record of the copy. Raises S3Error if it would be the source itself, unchanged."""
+    metadata = _directive(request, "x-amz-metadata-directive")
+    tagging = _directive(request, "x-amz-tagging-directive")
+    asked = copy_source(request.headers["x-amz-copy-source"])
+    if (asked.bucket, asked.key) == (request.bucket, request.key) and (metadata, tagging) == ("COPY", "COPY"):
+        raise S3Error(Code.InvalidRequest, "An object can be copied to itself only with other metadata or tags.")
+    new = headers.described(request.headers)
+    described = msgspec.structs.replace(source, content=b"", is_made=False)
+    if metadata == "REPLACE":
+        described = msgspec.structs.replace(described, headers=new.headers, metadata=new.metadata)
+    return msgspec.structs.replace(described, tags=new.tags) if tagging == "REPLACE" else described
+
+
+def _directive(request: Request, name: str) -> str:
+    value = request.headers.get(name, "COPY")
+    if value not in ("COPY", "REPLACE"):
+        raise S3Error(Code.InvalidArgument, f"{name} has to be COPY or REPLACE.")
+    return value

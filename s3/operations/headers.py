@@ -1,0 +1,148 @@
+"""Headers that say what an object is like: those that come with an upload, and those of an answer. Pure."""
+
+import re
+from collections.abc import Mapping
+from typing import Final
+from urllib.parse import parse_qsl
+
+from shoalfs.s3 import checksums, xml
+from shoalfs.s3.errors import Code, S3Error
+from shoalfs.s3.messages import Checksum, Request
+from shoalfs.s3.operations.conditions import http_date, quoted
+from shoalfs.s3.operations.record import Found, Record
+
+TAGS_MAX: Final = 10
+WHOLE: Final = "FULL_OBJECT"
+COMPOSITE: Final = "COMPOSITE"
+
+_KEPT: Final = (
+    "cache-control",
+    "content-disposition",
+    "content-encoding",
+    "content-language",
+    "content-type",
+    "expires",
+)
+_OVERRIDING: Final = {f"response-{name}": name.title() for name in _KEPT}
+_METADATA: Final = "x-amz-meta-"
+_METADATA_BYTES_MAX: Final = 2048
+_HEADERS_BYTES_MAX: Final = 8192  # of those that are kept, so that all fit into one attribute
+_TRANSFER: Final = re.compile(r"(?:^|,)\s*aws-chunked\s*(?=,|$)")  # an encoding that is not the object's
+_TYPE: Final = "binary/octet-stream"  # of objects that came without one
+_PRIVATE: Final = ("private", "bucket-owner-read", "bucket-owner-full-control")
+_CLASSES: Final = (
+    "STANDARD",
+    "REDUCED_REDUNDANCY",
+    "STANDARD_IA",
+    "ONEZONE_IA",
+    "INTELLIGENT_TIERING",
+    "GLACIER_IR",
+    "EXPRESS_ONEZONE",
+)
+_NOT_OFFERED: Final = (
+    "x-amz-server-side-encryption",
+    "x-amz-object-lock-",
+    "x-amz-website-redirect-location",
+    "x-amz-write-offset-bytes",
+)
+
+
+def check_offered(headers: Mapping[str, str]) -> None:
+    """Raises S3Error for headers that ask for what the gateway does not do: to ignore them would deceive the client."""
+    for name in headers:
+        if name.startswith(_NOT_OFFERED):
+            raise S3Error(Code.NotImplemented, f"{name} is not offered.")
+        if name.startswith("x-amz-grant-"):
+            raise S3Error(Code.AccessControlListNotSupported)
+    if headers.get("x-amz-acl", _PRIVATE[0]) not in _PRIVATE:
+        raise S3Error(Code.AccessControlListNotSupported)
+    if headers.get("x-amz-storage-class", _CLASSES[0]) not in _CLASSES:
+        raise S3Error(Code.InvalidStorageClass)
+
+
+def described(headers: Mapping[str, str]) -> Record:
+    """What the headers of an upload say of the object."""
+    kept = {name: headers[name] for name in _KEPT if name in headers}
+    encoding = _TRANSFER.sub("", kept.pop("content-encoding", "")).strip(", ")
+    if encoding:
+        kept["content-encoding"] = encoding
+    if sum(map(_size, kept.values())) > _HEADERS_BYTES_MAX:
+        raise S3Error(Code.RequestHeaderSectionTooLarge)
+    metadata = {name.removeprefix(_METADATA): value for name, value in headers.items() if name.startswith(_METADATA)}
+    if sum(_size(name) + _size(value) for name, value in metadata.items()) > _METADATA_BYTES_MAX:
+        raise S3Error(Code.MetadataTooLarge)
+    return Record(headers=_text(kept), metadata=_text(metadata), tags=_tags(headers.get("x-amz-tagging", "")))
+
+
+def _size(text: str) -> int:
+    return len(text.encode(errors="surrogateescape"))
+
+
+def _text(headers: dict[str, str]) -> dict[str, str]:
+    """The same headers. Raises S3Error if they are not UTF-8."""
+    for name, value in headers.items():
+        if any("\udc80" <= character <= "\udcff" for character in value):
+            raise S3Error(Code.InvalidArgument, f"{name} is not in UTF-8.")
+    return headers
+
+
+def _tags(text: str) -> dict[str, str]:
+    """Tags as in a query: KEY=VALUE&..."""
+    try:
+        found = parse_qsl(text, keep_blank_values=True, errors="strict")
+    except ValueError as error:
+        raise S3Error(Code.InvalidArgument, "x-amz-tagging has to be KEY=VALUE&... in percent-encoding.") from error
+    return xml.checked_tags(found, TAGS_MAX)
+
+
+def about(found: Found) -> dict[str, str]:
+    """Headers of an answer about this object, without those for its bytes."""
+    record = found.record
+    answer = {
+        "ETag": quoted(found.etag),
+        "Last-Modified": http_date(found.status.mtime_ns),
+        "Accept-Ranges": "bytes",
+        "Content-Type": _TYPE,
+        **{name.title(): value for name, value in record.headers.items()},
+        **{_METADATA + name: value for name, value in record.metadata.items()},
+    }
+    if record.tags:
+        answer["x-amz-tagging-count"] = str(len(record.tags))
+    return answer
+
+
+def overridden(request: Request) -> dict[str, str]:
+    """Headers that the query of a GET asks for."""
+    asked = {_OVERRIDING[name]: value for name, value in request.query.items() if name in _OVERRIDING}
+    if asked and request.caller.is_anonymous:
+        raise S3Error(Code.InvalidRequest, "Only signed requests can ask for response- headers.")
+    return asked
+
+
+def of_checksum(record: Record) -> dict[str, str]:
+    """The headers that tell an object's checksum."""
+    algorithm, value, kind = record.checksum
+    return {checksums.header(algorithm): value, "x-amz-checksum-type": kind} if algorithm else {}
+
+
+def of_part_checksum(record: Record, number: int) -> dict[str, str]:
+    """The same for one part."""
+    algorithm, _, kind = record.checksum
+    values = record.checksums_of_parts
+    return {checksums.header(algorithm): values[number - 1], "x-amz-checksum-type": kind} if values else {}
+
+
+def checksum_elements(checksum: tuple[str, str, str]) -> dict[str, str]:
+    """The same as elements of XML."""
+    algorithm, value, kind = checksum
+    return {f"Checksum{algorithm}": value, "ChecksumType": kind} if algorithm else {}
+
+
+def whole(checksum: Checksum | None) -> tuple[str, str, str]:
+    """The checksum of an object that was uploaded in one piece, as a record has it."""
+    return ("", "", "") if checksum is None else (checksum.algorithm, checksum.value, WHOLE)
+
+
+def owner(uid: int) -> dict[str, str]:
+    """The owner of a file, or of an upload, as S3 names somebody."""
+    return {"ID": str(uid), "DisplayName": str(uid)}

@@ -1,0 +1,137 @@
+"""CompleteMultipartUpload: the object gets the chunks of the parts. No bytes are copied."""
+
+from collections.abc import Sequence
+from hashlib import md5
+from itertools import pairwise
+from typing import Final
+from urllib.parse import quote
+
+import msgspec
+
+from shoalfs.base.limits import MIB
+from shoalfs.client.client import AsyncClient
+from shoalfs.s3 import checksums, xml
+from shoalfs.s3.errors import Code, S3Error
+from shoalfs.s3.limits import XML_BYTES_MAX
+from shoalfs.s3.messages import XML, Checksum, Request, Response
+from shoalfs.s3.operations import conditions, headers, names
+from shoalfs.s3.operations.objects import Objects
+from shoalfs.s3.operations.placing import Places
+from shoalfs.s3.operations.record import Found, Record, joined, runs
+from shoalfs.s3.operations.uploads import Upload, Uploads
+from shoalfs.s3.operations.writes import finish
+
+PART_BYTES_MIN: Final = 5 * MIB  # of all but the last
+
+
+class Joining:
+    def __init__(self, objects: Objects, places: Places, uploads: Uploads) -> None:
+        self._objects = objects
+        self._places = places
+        self._uploads = uploads
+
+    async def complete(self, request: Request, files: AsyncClient) -> Response:
+        asked = _once(xml.parts_to_join(await request.body.read_all(XML_BYTES_MAX)))
+        path = names.path_of(request.bucket, request.key)
+        async with self._places.locks.hold(request.query["uploadId"]):
+            try:
+                upload = await self._uploads.find(files, request)
+            except S3Error:
+                # A client that has not got the first answer asks again.
+                done = await self._objects.find_at(files, path)
+                if done is None or done.record.upload != request.query["uploadId"]:
+                    raise
+                return _completed(request, done)
+            parts = _chosen(asked, await self._uploads.parts(files, upload))
+            described = _described(request, upload, parts)
+            async with await self._places.new_file(files, path) as file:
+                at = 0
+                for part, found in zip(asked, parts, strict=True):
+                    async with await files.open(await self._uploads.part_path(files, upload, part.number)) as source:
+                        if await file.copy_range(source, 0, at, found.size_bytes) != found.size_bytes:
+                            raise S3Error(Code.InvalidPart)
+                    at += found.size_bytes
+                made = await finish(file, described)
+                await self._places.publish(files, file, path, request.headers)
+            await self._uploads.remove(files, upload)
+        return _completed(request, made)
+
+
+def _once(asked: Sequence[xml.Part]) -> list[xml.Part]:
+    """A part that was sent again may be named twice, one after the other: the last one counts."""
+    return [
+        part for part, after in zip(asked, [*asked[1:], None], strict=True) if not after or after.number != part.number
+    ]
+
+
+def _chosen(asked: Sequence[xml.Part], there: dict[int, Found]) -> list[Found]:
+    """The parts that the object is made of. Raises S3Error if they cannot be joined as S3 does."""
+    numbers = [part.number for part in asked]
+    if any(number >= after for number, after in pairwise(numbers)):
+        raise S3Error(Code.InvalidPartOrder)
+    chosen: list[Found] = []
+    for part in asked:
+        found = there.get(part.number)
+        if (
+            found is None
+            or found.etag != part.etag
+            or (part.checksum is not None and _checksum(found) != part.checksum)
+        ):
+            raise S3Error(Code.InvalidPart, details={"PartNumber": str(part.number), "ETag": part.etag})
+        chosen.append(found)
+    for number, found in zip(numbers[:-1], chosen, strict=False):
+        if found.size_bytes < PART_BYTES_MIN:
+            details = {
+                "PartNumber": str(number),
+                "ETag": found.etag,
+                "ProposedSize": str(found.size_bytes),
+                "MinSizeAllowed": str(PART_BYTES_MIN),
+            }
+            raise S3Error(Code.EntityTooSmall, details=details)
+    return chosen
+
+
+def _checksum(part: Found) -> Checksum | None:
+    algorithm, value, _ = part.record.checksum
+    return Checksum(algorithm, value) if algorithm else None
+
+
+def _described(request: Request, upload: Upload, parts: Sequence[Found]) -> Record:
+    """The record of the object: ETag and checksum are worked out from those of the parts."""
+    size_bytes = sum(part.size_bytes for part in parts)
+    if request.headers.get("x-amz-mp-object-size", str(size_bytes)) != str(size_bytes):
+        raise S3Error(Code.InvalidRequest, f"x-amz-mp-object-size is wrong: the parts have {size_bytes} bytes.")
+    digests = b"".join(bytes.fromhex(part.etag[:32]) for part in parts)
+    return msgspec.structs.replace(
+        upload.described,
+        etag=f"{md5(digests, usedforsecurity=False).hexdigest()}-{len(parts)}",
+        parts=runs([part.size_bytes for part in parts]),
+        part_checksums=joined([part.record.checksum[1] for part in parts]),
+        upload=upload.id,
+        checksum=_joined_checksum(request, upload, parts),
+    )
+
+
+def _joined_checksum(request: Request, upload: Upload, parts: Sequence[Found]) -> tuple[str, str, str]:
+    """None if some part has none. Raises S3Error if the client expects another one."""
+    found = [(one, part.size_bytes) for part in parts if (one := _checksum(part)) is not None]
+    if len(found) < len(parts) or len({one.algorithm for one, _ in found}) != 1:
+        return "", "", ""
+    algorithm = found[0][0].algorithm
+    kind = upload.kind or (headers.WHOLE if algorithm == checksums.DEFAULT else headers.COMPOSITE)
+    whole = checksums.of_whole(found) if kind == headers.WHOLE else checksums.composite([one for one, _ in found])
+    expected = request.headers.get(checksums.header(algorithm))
+    if expected is not None and expected.partition("-")[0] != whole.value.partition("-")[0]:
+        raise S3Error(Code.BadDigest, f"The object does not have the {algorithm} that came with the request.")
+    return whole.algorithm, whole.value, kind
+
+
+def _completed(request: Request, made: Found) -> Response:
+    content: dict[str, xml.Content] = {
+        "Location": "/" + quote(f"{request.bucket}/{request.key}"),
+        "Bucket": request.bucket,
+        "Key": request.key,
+        "ETag": conditions.quoted(made.etag),
+        **headers.checksum_elements(made.record.checksum),
+    }
+    return Response(200, XML, xml.document("CompleteMultipartUploadResult", content))

@@ -1,0 +1,239 @@
+"""The operations of multipart uploads, but the one that completes them (`joining.py`)."""
+
+from hashlib import md5
+from typing import Final
+
+import trio
+
+from shoalfs.base.limits import MIB
+from shoalfs.client.client import AsyncClient
+from shoalfs.client.file import AsyncFile
+from shoalfs.s3 import checksums, xml
+from shoalfs.s3.errors import Code, S3Error
+from shoalfs.s3.messages import XML, Request, Response
+from shoalfs.s3.operations import conditions, headers, names
+from shoalfs.s3.operations.copying import Source, opened
+from shoalfs.s3.operations.objects import Objects
+from shoalfs.s3.operations.placing import Places
+from shoalfs.s3.operations.record import Record
+from shoalfs.s3.operations.uploads import Upload, Uploads
+from shoalfs.s3.operations.writes import finish, receive
+
+_LISTED_MAX: Final = 1000  # parts or uploads in one answer
+_READ_BYTES: Final = 4 * MIB
+
+
+class Multipart:
+    def __init__(self, objects: Objects, places: Places, uploads: Uploads) -> None:
+        self._objects = objects
+        self._places = places
+        self._uploads = uploads
+
+    async def create(self, request: Request, files: AsyncClient) -> Response:
+        headers.check_offered(request.headers)
+        path = names.new_path(request.bucket, request.key)
+        if names.is_directory(request.key):
+            raise S3Error(Code.InvalidArgument, 'A key that ends in "/" is a directory here: upload it in one piece.')
+        await self._objects.check_bucket(files, request.bucket)
+        described = headers.described(request.headers)
+        algorithm, kind = _checksum_asked(request)
+        async with await self._places.new_file(files, path):  # refuses those who may not write there
+            upload = await self._uploads.begin(files, request, described, algorithm, kind)
+        content: dict[str, xml.Content] = {"Bucket": upload.bucket, "Key": upload.key, "UploadId": upload.id}
+        answer = dict(XML)
+        if algorithm:
+            answer |= {"x-amz-checksum-algorithm": algorithm, "x-amz-checksum-type": kind}
+        return Response(200, answer, xml.document("InitiateMultipartUploadResult", content))
+
+    async def upload_part(self, request: Request, files: AsyncClient) -> Response:
+        if "x-amz-copy-source" in request.headers:
+            return await self._copy_part(request, files)
+        number = part_number(request)
+        upload = await self._uploads.find(files, request)
+        async with await self._places.new_file(files, names.path_of(upload.bucket, upload.key)) as file:
+            await receive(file, request.body)
+            checksum = headers.whole(request.body.checksum)
+            if upload.algorithm and checksum[0] != upload.algorithm:
+                raise S3Error(Code.InvalidRequest, f"The parts of this upload need a checksum: {upload.algorithm}.")
+            part = Record(etag=request.body.md5.hex(), checksum=checksum)
+            await self._store(files, upload, number, file, part)
+        answer = headers.of_checksum(part)
+        answer.pop("x-amz-checksum-type", None)
+        return Response(200, {"ETag": conditions.quoted(part.etag), **answer})
+
+    async def _store(self, files: AsyncClient, upload: Upload, number: int, file: AsyncFile, part: Record) -> int:
+        """Make the file a part, instead of an earlier one with this number. Returns its modification time."""
+        made = await finish(file, part)
+        try:
+            await self._places.put(files, file, await self._uploads.part_path(files, upload, number))
+        except FileNotFoundError:  # aborted meanwhile
+            raise S3Error(Code.NoSuchUpload, details={"UploadId": upload.id}) from None
+        return made.status.mtime_ns
+
+    async def _copy_part(self, request: Request, files: AsyncClient) -> Response:
+        number = part_number(request)
+        upload = await self._uploads.find(files, request)
+        async with opened(self._objects, request, files) as source:
+            size_bytes = source.found.size_bytes
+            start, end = conditions.copied_range(request.headers.get("x-amz-copy-source-range"), size_bytes)
+            async with await self._places.new_file(files, names.path_of(upload.bucket, upload.key)) as file:
+                await source.copy(file, start, end)
+                part = await _copied(source, start, end, file, upload.algorithm)
+                mtime_ns = await self._store(files, upload, number, file, part)
+        content: dict[str, xml.Content] = {
+            "LastModified": conditions.iso_date(mtime_ns),
+            "ETag": conditions.quoted(part.etag),
+            **_without_kind(part),
+        }
+        return Response(200, XML, xml.document("CopyPartResult", content))
+
+    async def abort(self, request: Request, files: AsyncClient) -> Response:
+        await self._uploads.remove(files, await self._uploads.find(files, request))
+        return Response(204)
+
+    async def list_parts(self, request: Request, files: AsyncClient) -> Response:
+        upload = await self._uploads.find(files, request)
+        count = _number(request, "max-parts", _LISTED_MAX)
+        marker = _number(request, "part-number-marker", 0)
+        parts = [
+            (number, part) for number, part in (await self._uploads.parts(files, upload)).items() if number > marker
+        ]
+        content: dict[str, xml.Content] = {
+            "Bucket": upload.bucket,
+            "Key": upload.key,
+            "UploadId": upload.id,
+            "Initiator": headers.owner(files.user.uid),
+            "Owner": headers.owner(files.user.uid),
+            "StorageClass": "STANDARD",
+            "PartNumberMarker": marker,
+            "NextPartNumberMarker": parts[:count][-1][0] if parts[:count] else 0,
+            "MaxParts": count,
+            "IsTruncated": len(parts) > count,
+            "ChecksumAlgorithm": upload.algorithm or None,
+            "ChecksumType": upload.kind or None,
+            "Part": [
+                {
+                    "PartNumber": number,
+                    "LastModified": conditions.iso_date(part.status.mtime_ns),
+                    "ETag": conditions.quoted(part.etag),
+                    "Size": part.size_bytes,
+                    **_without_kind(part.record),
+                }
+                for number, part in parts[:count]
+            ],
+        }
+        return Response(200, XML, xml.document("ListPartsResult", content))
+
+    async def list_uploads(self, request: Request, files: AsyncClient) -> Response:
+        """Those of this user."""
+        await self._objects.check_bucket(files, request.bucket)
+        query = request.query
+        text = xml.url_encoded if query.get("encoding-type") == "url" else str
+        prefix, delimiter = query.get("prefix", ""), query.get("delimiter", "")
+        after = (query.get("key-marker", "").encode(), query.get("upload-id-marker", ""))
+        count = _number(request, "max-uploads", _LISTED_MAX)
+        found: list[Upload] = []
+        prefixes: list[str] = []
+        last, is_past_marker, is_truncated = after, False, False
+        for upload in await self._uploads.all(files, request.bucket):
+            key = upload.key.encode()
+            if key < after[0] or not upload.key.startswith(prefix):
+                continue
+            if key == after[0] and not is_past_marker:
+                is_past_marker = upload.id == after[1]
+                continue
+            at = upload.key.find(delimiter, len(prefix)) if delimiter else -1
+            common = upload.key[: at + len(delimiter)] if at >= 0 else ""
+            if common and (common in prefixes or common.encode() == after[0]):
+                continue
+            if len(found) + len(prefixes) == count:
+                is_truncated = True
+                break
+            if common:
+                prefixes.append(common)
+            else:
+                found.append(upload)
+            last = (common.encode(), "") if common else (key, upload.id)
+        content: dict[str, xml.Content] = {
+            "Bucket": request.bucket,
+            "KeyMarker": text(query.get("key-marker", "")),
+            "UploadIdMarker": query.get("upload-id-marker", ""),
+            "NextKeyMarker": text(last[0].decode()) if is_truncated else None,
+            "NextUploadIdMarker": last[1] if is_truncated else None,
+            "Prefix": text(prefix),
+            "Delimiter": text(delimiter) if delimiter else None,
+            "EncodingType": query.get("encoding-type") or None,
+            "MaxUploads": count,
+            "IsTruncated": is_truncated,
+            "Upload": [
+                {
+                    "Key": text(upload.key),
+                    "UploadId": upload.id,
+                    "Initiator": headers.owner(files.user.uid),
+                    "Owner": headers.owner(files.user.uid),
+                    "StorageClass": "STANDARD",
+                    "Initiated": conditions.iso_date(upload.begun_ns),
+                }
+                for upload in found
+            ],
+            "CommonPrefixes": [{"Prefix": text(common)} for common in prefixes],
+        }
+        return Response(200, XML, xml.document("ListMultipartUploadsResult", content))
+
+
+def part_number(request: Request) -> int:
+    number = request.query.get("partNumber", "")
+    if not number.isascii() or not number.isdecimal() or len(number) > 9 or not 0 < int(number) <= xml.PARTS_MAX:
+        raise S3Error(Code.InvalidArgument, f"Part number must be an integer between 1 and {xml.PARTS_MAX}, inclusive")
+    return int(number)
+
+
+def _number(request: Request, name: str, usual: int) -> int:
+    text = request.query.get(name) or str(usual)
+    if not text.isascii() or not text.isdecimal() or len(text) > 10:
+        raise S3Error(Code.InvalidArgument, f"{name} has to be a number.", details={"ArgumentName": name})
+    return min(int(text), _LISTED_MAX) if usual else int(text)
+
+
+def _checksum_asked(request: Request) -> tuple[str, str]:
+    """Algorithm and type of the checksum that the parts will have. Raises S3Error."""
+    algorithm = request.headers.get("x-amz-checksum-algorithm", "").upper()
+    kind = request.headers.get("x-amz-checksum-type", "").upper()
+    if not algorithm:
+        if kind:
+            raise S3Error(Code.InvalidRequest, "x-amz-checksum-type needs x-amz-checksum-algorithm.")
+        return "", ""
+    known = checksums.ALGORITHMS.get(algorithm)
+    if known is None:
+        raise S3Error(Code.InvalidRequest, f"{algorithm} is no checksum that is known here.")
+    kind = kind or (headers.WHOLE if algorithm == checksums.DEFAULT else headers.COMPOSITE)
+    if kind not in (headers.WHOLE, headers.COMPOSITE):
+        raise S3Error(Code.InvalidRequest, f"x-amz-checksum-type has to be {headers.WHOLE} or {headers.COMPOSITE}.")
+    if (kind == headers.WHOLE and known.join is None) or (kind, algorithm) == (headers.COMPOSITE, checksums.DEFAULT):
+        raise S3Error(Code.InvalidRequest, f"{algorithm} has no checksum of the type {kind} for parts.")
+    return algorithm, kind
+
+
+def _without_kind(part: Record) -> dict[str, str]:
+    elements = headers.checksum_elements(part.checksum)
+    elements.pop("ChecksumType", None)
+    return elements
+
+
+async def _copied(source: Source, start: int, end: int, file: AsyncFile, algorithm: str) -> Record:
+    """The record of a part that shares the bytes of ``source``. They are read only if the upload needs a checksum.
+    Otherwise the part has an ETag that stands for them and is no MD5."""
+    record = source.found.record
+    is_whole = (start, end) == (0, source.found.size_bytes) and await source.is_same()
+    if is_whole and record.etag and "-" not in record.etag and algorithm in ("", record.checksum[0]):
+        return Record(etag=record.etag, checksum=record.checksum)
+    if not algorithm:
+        named = f"{source.found.etag} {source.found.status.ino} {start}-{end}"
+        return Record(etag=md5(named.encode(), usedforsecurity=False).hexdigest() + "-1")
+    digest, checksum = md5(usedforsecurity=False), checksums.ALGORITHMS[algorithm].new()
+    for at in range(0, end - start, _READ_BYTES):
+        data = await file.read_at(at, _READ_BYTES)
+        await trio.to_thread.run_sync(digest.update, data)
+        await trio.to_thread.run_sync(checksum.update, data)
+    value = checksums.of_digest(algorithm, checksum.digest())
+    return Record(etag=digest.hexdigest(), checksum=headers.whole(value))

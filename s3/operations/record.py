@@ -1,0 +1,118 @@
+"""Record: what S3 knows of an object and a file does not have.
+
+It is kept in an extended attribute of the file, as JSON. An ETag, a checksum and the sizes of parts are true of the
+bytes that were uploaded. So the record names the file and its data version of then; if a mount has changed the file
+since, or the attribute was copied to another one, they are left out, and the ETag is derived from the file.
+"""
+
+from itertools import groupby
+from typing import Final
+
+import msgspec
+
+from shoalfs.client.status import FileStatus
+
+ATTRIBUTE: Final = "user.s3.object"
+_RUNS_MAX: Final = 1000  # of parts of equal size, so that the attribute stays small
+_PART_CHECKSUMS_MAX: Final = 8192  # characters
+
+
+class Record(msgspec.Struct, frozen=True, omit_defaults=True):
+    """``headers`` are those that GET gives back (content-type, ...), ``metadata`` is without the prefix x-amz-meta-."""
+
+    etag: str = ""  # without quotes; empty: derived from the file
+    bytes_of: tuple[int, int] = (
+        0,
+        0,
+    )  # inode and data version of the file that has the bytes of etag, checksum and parts
+    checksum: tuple[str, str, str] = ("", "", "")  # algorithm, value, type
+    parts: tuple[tuple[int, int], ...] = ()  # of a multipart upload: (how many, of which size in bytes), in their order
+    part_checksums: str = ""  # their checksums, with commas between, unless that is too long
+    upload: str = ""  # the id of that upload
+    headers: dict[str, str] = {}
+    metadata: dict[str, str] = {}
+    tags: dict[str, str] = {}
+    content: bytes = b""  # of an object that is a directory
+    is_made: bool = False  # a directory made for the keys below it, which goes with the last of them
+
+    @property
+    def checksums_of_parts(self) -> list[str]:
+        """In their order; none if they are not known."""
+        return self.part_checksums.split(",") if self.part_checksums and self.checksum[0] else []
+
+
+EMPTY: Final = Record()
+
+
+def encode(record: Record) -> bytes:
+    return msgspec.json.encode(record)
+
+
+def decode(value: bytes) -> Record:
+    """Users can write the attribute, too: what is no record counts as an empty one."""
+    try:
+        return msgspec.json.decode(value, type=Record)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return EMPTY
+
+
+def without_bytes(record: Record) -> Record:
+    """The record without what is true only of the bytes that were uploaded."""
+    kept = Record(headers=record.headers, metadata=record.metadata, tags=record.tags)
+    return msgspec.structs.replace(kept, content=record.content, is_made=record.is_made)
+
+
+def runs(sizes: list[int]) -> tuple[tuple[int, int], ...]:
+    """Sizes of parts as a record keeps them; none if that would be too much."""
+    found = tuple((len(list(same)), size) for size, same in groupby(sizes))
+    return found if len(found) <= _RUNS_MAX else ()
+
+
+def joined(checksums: list[str]) -> str:
+    """Checksums of parts as a record keeps them; none if one is missing, or that would be too much."""
+    text = ",".join(checksums)
+    return text if all(checksums) and len(text) <= _PART_CHECKSUMS_MAX else ""
+
+
+class Found:
+    """An object as it is now: the status of its file, and what of the record is true of it."""
+
+    __slots__ = ("record", "status")
+
+    def __init__(self, status: FileStatus, record: Record) -> None:
+        if not status.is_dir and record.etag and record.bytes_of != (status.ino, status.data_version):
+            record = without_bytes(record)
+        self.status = status
+        self.record = record
+
+    @property
+    def is_object(self) -> bool:
+        """Whether there is an object: a directory is one only if it was uploaded as one."""
+        return self.status.is_file or (self.status.is_dir and bool(self.record.etag))
+
+    @property
+    def etag(self) -> str:
+        """Without quotes. A derived one ends in -1, so that no client takes it for an MD5."""
+        return self.record.etag or f"{self.status.ino:016x}{self.status.data_version:016x}-1"
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.record.content) if self.status.is_dir else self.status.size_bytes
+
+    @property
+    def part_count(self) -> int:
+        return sum(count for count, _ in self.record.parts)
+
+    def part_sizes(self) -> list[int]:
+        return [size for count, size in self.record.parts for _ in range(count)]
+
+    def part(self, number: int) -> tuple[int, int] | None:
+        """Begin and end of a part, the first one being 1. An object that was uploaded as a whole is its only part."""
+        start = 0
+        for count, size in self.record.parts or ((1, self.size_bytes),):
+            if number <= count:
+                start += (number - 1) * size
+                return start, start + size
+            number -= count
+            start += count * size
+        return None

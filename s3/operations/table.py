@@ -1,0 +1,116 @@
+"""All operations of the gateway: which request asks for which, and what they share."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from shoalfs.client.client import AsyncClient
+from shoalfs.s3.addressing import copy_source
+from shoalfs.s3.errors import Code, S3Error
+from shoalfs.s3.messages import Request, Response
+from shoalfs.s3.operations.buckets import Buckets
+from shoalfs.s3.operations.copying import Copying
+from shoalfs.s3.operations.joining import Joining
+from shoalfs.s3.operations.listing import Listing
+from shoalfs.s3.operations.multipart import Multipart
+from shoalfs.s3.operations.objects import Objects
+from shoalfs.s3.operations.placing import Places
+from shoalfs.s3.operations.reads import Reads
+from shoalfs.s3.operations.tagging import Tagging
+from shoalfs.s3.operations.unoffered import Unoffered
+from shoalfs.s3.operations.uploads import Uploads
+from shoalfs.s3.operations.writes import Writes
+from shoalfs.s3.routing import About, Operation, Run
+
+
+class Operations:
+    """``files`` has the served directory as its root. :meth:`run` has to be running."""
+
+    def __init__(self, files: AsyncClient) -> None:
+        root = files.as_user(0, 0)
+        objects = Objects()
+        places = Places(root, objects)
+        self.uploads = Uploads(root, objects, places)
+        self._writes = Writes(objects, places)
+        self._copying = Copying(objects, places, self._writes)
+        self._listing = Listing(objects)
+        rows: Sequence[Operation] = (
+            *_of_objects(Reads(objects), Tagging(objects, places)),
+            *_of_uploads(Multipart(objects, places, self.uploads), Joining(objects, places, self.uploads)),
+            *self._of_buckets(Buckets(objects)),
+            *Unoffered(objects).table(),
+            *self._without_marker(Reads(objects), Buckets(objects)),
+        )
+        self.table = [replace(row, run=_of_owner(objects, row.run)) for row in rows]
+
+    async def run(self) -> None:
+        """Remove uploads that were abandoned, until cancelled."""
+        await self.uploads.run()
+
+    def _of_buckets(self, buckets: Buckets) -> Sequence[Operation]:
+        return (
+            Operation("GetBucketLocation", "GET", About.BUCKET, buckets.location, "location"),
+            Operation("ListObjectVersions", "GET", About.BUCKET, self._listing.versions, "versions"),
+            Operation("ListObjectsV2", "GET", About.BUCKET, self._list, "list-type"),
+            Operation("DeleteObjects", "POST", About.BUCKET, self._writes.delete_many, "delete", writes=True),
+        )
+
+    def _without_marker(self, reads: Reads, buckets: Buckets) -> Sequence[Operation]:
+        return (
+            Operation("GetObject", "GET", About.KEY, reads.get),
+            Operation("HeadObject", "HEAD", About.KEY, reads.head),
+            Operation("PutObject", "PUT", About.KEY, self._put, writes=True),
+            Operation("DeleteObject", "DELETE", About.KEY, self._writes.delete, writes=True),
+            Operation("ListObjects", "GET", About.BUCKET, self._listing.v1),
+            Operation("HeadBucket", "HEAD", About.BUCKET, buckets.head),
+            Operation("CreateBucket", "PUT", About.BUCKET, buckets.create, writes=True),
+            Operation("DeleteBucket", "DELETE", About.BUCKET, buckets.delete, writes=True),
+            Operation("ListBuckets", "GET", About.SERVICE, buckets.list),
+        )
+
+    async def _put(self, request: Request, files: AsyncClient) -> Response:
+        """A header makes CopyObject of PutObject."""
+        if "x-amz-copy-source" in request.headers:
+            return await self._copying.copy(request, files)
+        return await self._writes.put(request, files)
+
+    async def _list(self, request: Request, files: AsyncClient) -> Response:
+        if request.query["list-type"] != "2":
+            raise S3Error(Code.InvalidArgument, "list-type has to be 2.", details={"ArgumentName": "list-type"})
+        return await self._listing.v2(request, files)
+
+
+def _of_owner(objects: Objects, run: Run) -> Run:
+    """The same operation, refused if the client says whose the bucket, or that of a copy's source, is, and is wrong."""
+
+    async def checked(request: Request, files: AsyncClient) -> Response:
+        headers = request.headers
+        owners = [(request.bucket, headers.get("x-amz-expected-bucket-owner"))]
+        if "x-amz-copy-source" in headers:
+            source = copy_source(headers["x-amz-copy-source"])
+            owners.append((source.bucket, headers.get("x-amz-source-expected-bucket-owner")))
+        for bucket, owner in owners:
+            if owner is not None and str((await objects.check_bucket(files, bucket)).uid) != owner:
+                raise S3Error(Code.AccessDenied, f"{bucket} does not belong to {owner}.")
+        return await run(request, files)
+
+    return checked
+
+
+def _of_objects(reads: Reads, tagging: Tagging) -> Sequence[Operation]:
+    return (
+        Operation("GetObjectAttributes", "GET", About.KEY, reads.attributes, "attributes"),
+        Operation("GetObjectTagging", "GET", About.KEY, tagging.get, "tagging"),
+        Operation("PutObjectTagging", "PUT", About.KEY, tagging.put, "tagging", writes=True),
+        Operation("DeleteObjectTagging", "DELETE", About.KEY, tagging.delete, "tagging", writes=True),
+    )
+
+
+def _of_uploads(multipart: Multipart, joining: Joining) -> Sequence[Operation]:
+    return (
+        Operation("CreateMultipartUpload", "POST", About.KEY, multipart.create, "uploads", writes=True),
+        Operation("UploadPart", "PUT", About.KEY, multipart.upload_part, "uploadId", writes=True),
+        Operation("ListParts", "GET", About.KEY, multipart.list_parts, "uploadId"),
+        Operation("CompleteMultipartUpload", "POST", About.KEY, joining.complete, "uploadId", writes=True),
+        Operation("AbortMultipartUpload", "DELETE", About.KEY, multipart.abort, "uploadId", writes=True),
+        Operation("ListMultipartUploads", "GET", About.BUCKET, multipart.list_uploads, "uploads"),
+    )

@@ -1,0 +1,135 @@
+"""What is not offered: the answers that S3 has for a bucket which does not use it, so that tools that ask go on."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from shoalfs.client.client import AsyncClient
+from shoalfs.s3 import xml
+from shoalfs.s3.errors import Code, S3Error
+from shoalfs.s3.messages import XML, Request, Response
+from shoalfs.s3.operations import headers
+from shoalfs.s3.operations.objects import Objects
+from shoalfs.s3.routing import About, Operation, Run
+
+_NONE_OF_BUCKET: Final = {
+    "cors": Code.NoSuchCORSConfiguration,
+    "encryption": Code.ServerSideEncryptionConfigurationNotFoundError,
+    "lifecycle": Code.NoSuchLifecycleConfiguration,
+    "object-lock": Code.ObjectLockConfigurationNotFoundError,
+    "policy": Code.NoSuchBucketPolicy,
+    "policyStatus": Code.NoSuchBucketPolicy,
+    "publicAccessBlock": Code.NoSuchPublicAccessBlockConfiguration,
+    "replication": Code.ReplicationConfigurationNotFoundError,
+    "tagging": Code.NoSuchTagSet,
+    "website": Code.NoSuchWebsiteConfiguration,
+}
+_EMPTY_OF_BUCKET: Final[dict[str, tuple[str, xml.Content]]] = {
+    "accelerate": ("AccelerateConfiguration", ""),
+    "logging": ("BucketLoggingStatus", ""),
+    "notification": ("NotificationConfiguration", ""),
+    "ownershipControls": ("OwnershipControls", {"Rule": {"ObjectOwnership": "BucketOwnerEnforced"}}),
+    "requestPayment": ("RequestPaymentConfiguration", {"Payer": "BucketOwner"}),
+    "versioning": ("VersioningConfiguration", ""),
+}
+_REMOVABLE: Final = (
+    "cors",
+    "encryption",
+    "lifecycle",
+    "ownershipControls",
+    "policy",
+    "publicAccessBlock",
+    "replication",
+    "tagging",
+    "website",
+)
+_OTHERS: Final = {
+    About.BUCKET: (
+        "abac",
+        "analytics",
+        "intelligent-tiering",
+        "inventory",
+        "metadataConfiguration",
+        "metadataInventoryTable",
+        "metadataJournalTable",
+        "metadataTable",
+        "metrics",
+        "session",
+    ),
+    About.KEY: ("encryption", "legal-hold", "renameObject", "restore", "retention", "select", "torrent"),
+}
+_METHODS: Final = ("GET", "PUT", "POST", "DELETE")
+
+
+class Unoffered:
+    def __init__(self, objects: Objects) -> None:
+        self._objects = objects
+
+    def table(self) -> Iterator[Operation]:
+        """A row for each subresource and method that has no operation: otherwise a request for one would be taken for
+        one about the bucket or the object itself. These rows come last of those with a marker."""
+        for marker, code in _NONE_OF_BUCKET.items():
+            yield Operation(f"GetBucket {marker}", "GET", About.BUCKET, self._none(code), marker)
+        for marker, (root, content) in _EMPTY_OF_BUCKET.items():
+            yield Operation(f"GetBucket {marker}", "GET", About.BUCKET, self._empty(root, content), marker)
+        for marker in _REMOVABLE:
+            yield Operation(f"DeleteBucket {marker}", "DELETE", About.BUCKET, self._remove, marker, writes=True)
+        for about in (About.BUCKET, About.KEY):
+            yield Operation("GetAcl", "GET", about, self._access, "acl")
+            yield Operation("PutAcl", "PUT", about, self._set_access, "acl", writes=True)
+        markers = {
+            About.BUCKET: ("acl", "uploads", "versions", "location", "delete", *_NONE_OF_BUCKET, *_EMPTY_OF_BUCKET),
+            About.KEY: ("acl", "attributes", "tagging", "uploads", "uploadId"),
+        }
+        for about, others in _OTHERS.items():
+            for marker in (*markers[about], *others):
+                for method in _METHODS:
+                    yield Operation(f"{method} {marker}", method, about, _refuse, marker, writes=method != "GET")
+
+    def _none(self, code: Code) -> Run:
+        async def answer(request: Request, files: AsyncClient) -> Response:
+            await self._objects.check_bucket(files, request.bucket)
+            raise S3Error(code, details={"BucketName": request.bucket})
+
+        return answer
+
+    def _empty(self, root: str, content: xml.Content) -> Run:
+        async def answer(request: Request, files: AsyncClient) -> Response:
+            await self._objects.check_bucket(files, request.bucket)
+            return Response(200, XML, xml.document(root, content))
+
+        return answer
+
+    async def _remove(self, request: Request, files: AsyncClient) -> Response:
+        """There is none, which S3 takes for success."""
+        await self._objects.check_bucket(files, request.bucket)
+        return Response(204)
+
+    async def _set_access(self, request: Request, files: AsyncClient) -> Response:
+        """Everything is private already, as far as S3 knows."""
+        if request.headers.get("x-amz-acl") != "private":
+            raise S3Error(Code.AccessControlListNotSupported)
+        return await self._access(request, files)
+
+    async def _access(self, request: Request, files: AsyncClient) -> Response:
+        """S3 answers so if lists are not used: the owner may do all. What others may do, files and directories say."""
+        if request.key:
+            uid = (await self._objects.find(files, request.bucket, request.key)).status.uid
+        else:
+            uid = (await self._objects.check_bucket(files, request.bucket)).uid
+        owner = headers.owner(uid)
+        return Response(200, XML, _ACCESS % {b"id": owner["ID"].encode(), b"name": owner["DisplayName"].encode()})
+
+
+_ACCESS: Final = (
+    b'<?xml version="1.0" encoding="UTF-8"?>\n'
+    b'<AccessControlPolicy xmlns="http://s3.amazonaws.com/doc/2006-03-01/">'
+    b"<Owner><ID>%(id)b</ID><DisplayName>%(name)b</DisplayName></Owner><AccessControlList><Grant>"
+    b'<Grantee xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="CanonicalUser">'
+    b"<ID>%(id)b</ID><DisplayName>%(name)b</DisplayName></Grantee><Permission>FULL_CONTROL</Permission>"
+    b"</Grant></AccessControlList></AccessControlPolicy>"
+)
+"""Its grantee has an attribute, which `xml.document` does not write. Both values are digits."""
+
+
+async def _refuse(request: Request, files: AsyncClient) -> Response:
+    raise S3Error(Code.NotImplemented)

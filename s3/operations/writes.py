@@ -1,0 +1,200 @@
+"""PutObject, DeleteObject and DeleteObjects."""
+
+import errno
+import os
+from typing import Final
+
+import msgspec
+import trio
+
+from shoalfs.base.limits import KIB
+from shoalfs.client.client import AsyncClient
+from shoalfs.client.file import AsyncFile
+from shoalfs.s3 import xml
+from shoalfs.s3.errors import Code, S3Error, of_file
+from shoalfs.s3.limits import XML_BYTES_MAX
+from shoalfs.s3.messages import XML, Body, Request, Response
+from shoalfs.s3.operations import conditions, headers, names, record
+from shoalfs.s3.operations.objects import NOWHERE, Objects
+from shoalfs.s3.operations.placing import Places
+from shoalfs.s3.operations.reads import check_version
+from shoalfs.s3.operations.record import Found, Record
+
+CONTENT_BYTES_MAX: Final = 16 * KIB  # of an object that is a directory
+_DELETES_AT_A_TIME: Final = 32
+_COMMITTED_ONCE: Final = 2
+
+
+async def receive(file: AsyncFile, body: Body) -> int:
+    """Write the whole body to a new file. Returns its length. Raises S3Error if it is not what the client announced."""
+    size_bytes = 0
+    async for piece in body:
+        await file.write_at(size_bytes, piece)
+        size_bytes += len(piece)
+    return size_bytes
+
+
+async def finish(file: AsyncFile, described: Record) -> Found:
+    """Put what was written to a new file on disks, and the record with it. Only then may the file get its name.
+
+    The first commit makes the data version 2, and there is mostly one. So the record is stored at the same time.
+    """
+    ino = (await file.status()).ino
+    described = msgspec.structs.replace(described, bytes_of=(ino, _COMMITTED_ONCE))
+    failed: list[OSError] = []
+
+    async def sync() -> None:
+        try:
+            await file.sync()
+        except OSError as error:
+            failed.append(error)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(sync)
+        try:
+            await file.set_xattr(record.ATTRIBUTE, record.encode(described))
+        except OSError as error:
+            failed.append(error)
+    if failed:
+        raise failed[0]
+    status = await file.status()
+    if described.bytes_of[1] != status.data_version:
+        described = msgspec.structs.replace(described, bytes_of=(ino, status.data_version))
+        await file.set_xattr(record.ATTRIBUTE, record.encode(described))
+    return Found(await file.status(), described)
+
+
+class Writes:
+    def __init__(self, objects: Objects, places: Places) -> None:
+        self._objects = objects
+        self._places = places
+
+    async def put(self, request: Request, files: AsyncClient) -> Response:
+        headers.check_offered(request.headers)
+        described = headers.described(request.headers)
+        path = names.new_path(request.bucket, request.key)
+        await self._objects.check_bucket(files, request.bucket)
+        await self.check_place(request, files, path)
+        if names.is_directory(request.key):
+            return await self._put_directory(request, files, path, described)
+        async with await self._places.new_file(files, path) as file:
+            await receive(file, request.body)
+            checksum = headers.whole(request.body.checksum)
+            described = msgspec.structs.replace(described, etag=request.body.md5.hex(), checksum=checksum)
+            await finish(file, described)
+            await self._places.publish(files, file, path, request.headers)
+        return _stored(described)
+
+    async def check_place(self, request: Request, files: AsyncClient, path: bytes) -> None:
+        """Refuse early what could not get its name in the end: before the client has sent gigabytes. Raises S3Error."""
+        is_directory = names.is_directory(request.key)
+        conditional = request.headers.keys() & {"if-match", "if-none-match"}
+        if conditional:
+            present = await self._objects.find_at(files, path, is_directory=is_directory)
+            conditions.check_write(request.headers, present)
+        try:
+            status = await files.stat(path)
+        except OSError as error:
+            if error.errno == errno.ENOTDIR:
+                raise names.conflict(f"Something above {request.key} is an object") from None
+            if error.errno in NOWHERE:
+                return
+            raise
+        if status.is_dir != is_directory:
+            raise names.conflict(f"{request.key} is {'a directory' if status.is_dir else 'an object'}")
+
+    async def _put_directory(self, request: Request, files: AsyncClient, path: bytes, described: Record) -> Response:
+        content = await request.body.read_all(CONTENT_BYTES_MAX)
+        described = msgspec.structs.replace(
+            described, etag=request.body.md5.hex(), checksum=headers.whole(request.body.checksum), content=content
+        )
+        async with self._places.locks.hold(path):
+            await self._places.make_directories(files, path)
+            status = await files.stat(path)
+            before = await self._objects.record(files, path, status)
+            if before.etag:
+                conditions.check_write(request.headers, Found(status, before))
+            described = msgspec.structs.replace(described, is_made=before.is_made)
+            await files.set_xattr(path, record.ATTRIBUTE, record.encode(described))
+        return _stored(described)
+
+    # --- deleting ----------------------------------------------------------------------------------------------------
+
+    async def delete(self, request: Request, files: AsyncClient) -> Response:
+        """There is no error if there is no such object, as with S3."""
+        check_version(request)
+        await self._objects.check_bucket(files, request.bucket)
+        await self._remove(files, request.bucket, request.key, request.headers.get("if-match"))
+        return Response(204)
+
+    async def delete_many(self, request: Request, files: AsyncClient) -> Response:
+        await self._objects.check_bucket(files, request.bucket)
+        doomed, is_quiet = xml.keys_to_delete(await request.body.read_all(XML_BYTES_MAX))
+        errors: dict[int, S3Error] = {}
+
+        async def remove(index: int, one: xml.Doomed) -> None:
+            try:
+                if one.version not in (None, "", "null"):
+                    raise S3Error(Code.NoSuchVersion)
+                await self._remove(files, request.bucket, one.key, one.etag)
+            except (S3Error, OSError) as error:
+                errors[index] = error if isinstance(error, S3Error) else of_file(error) or S3Error(Code.InternalError)
+
+        left = iter(enumerate(doomed))
+
+        async def work() -> None:
+            for index, one in left:
+                await remove(index, one)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(min(len(doomed), _DELETES_AT_A_TIME)):
+                nursery.start_soon(work)
+        deleted = [_named(one) for index, one in enumerate(doomed) if index not in errors]
+        refused = [
+            {**_named(doomed[index]), "Code": error.code.name, "Message": str(error)}
+            for index, error in sorted(errors.items())
+        ]
+        content: dict[str, xml.Content] = {"Deleted": [] if is_quiet else deleted, "Error": refused}
+        return Response(200, XML, xml.document("DeleteResult", content))
+
+    async def _remove(self, files: AsyncClient, bucket: str, key: str, etag: str | None) -> None:
+        """Remove an object if there is one. ``etag``: only this one. Raises S3Error, OSError."""
+        if not names.is_path(key):
+            return
+        path = names.path_of(bucket, key)
+        is_directory = names.is_directory(key)
+        async with self._places.locks.hold(path) if etag is None else self._places.hold(path):
+            if etag is not None:
+                present = await self._objects.find_at(files, path, is_directory=is_directory)
+                if present is None:
+                    return
+                conditions.check_write({"if-match": etag}, present)
+            try:
+                if is_directory:
+                    await self._remove_directory(files, path)
+                else:
+                    await files.unlink(path)
+            except OSError as error:
+                if error.errno not in NOWHERE:
+                    raise
+                return
+        await self._places.remove_empty(files, os.path.dirname(path))
+
+    async def _remove_directory(self, files: AsyncClient, path: bytes) -> None:
+        """Remove the object that a directory is, and the directory if nothing is in it."""
+        try:
+            await files.rmdir(path)
+        except OSError as error:
+            if error.errno != errno.ENOTEMPTY:
+                raise
+            before = await self._objects.record(files, path, await files.stat(path))
+            if before.etag:
+                await self._objects.store(files, path, Record(is_made=before.is_made))
+
+
+def _named(one: xml.Doomed) -> dict[str, xml.Content]:
+    return {"Key": one.key, "VersionId": one.version}
+
+
+def _stored(described: Record) -> Response:
+    return Response(200, {"ETag": conditions.quoted(described.etag), **headers.of_checksum(described)})

@@ -1,0 +1,41 @@
+"""The directory that a gateway serves: how it is named, and connecting to it."""
+
+import os
+from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
+
+from shoalfs.client.client import AsyncClient
+from shoalfs.client.connect import Target, connect_async, find_cluster
+from shoalfs.host import mountinfo
+from shoalfs.host.connection import locate
+from shoalfs.process.machine_files import MachineFiles
+
+
+@dataclass(frozen=True, slots=True)
+class Served:
+    """Arguments of `client/connect.py`."""
+
+    target: Target
+    root: str
+    config: str | None
+    state: str | None
+
+    def connect(self) -> AbstractAsyncContextManager[AsyncClient]:
+        """A client whose root is the served directory. Raises OSError."""
+        return connect_async(
+            self.target, root=self.root, config=self.config, state=self.state, label="s3", syncs_early=True
+        )
+
+    def machine(self) -> MachineFiles | None:
+        """This machine's files, if it has joined the cluster. Raises ConnectionError."""
+        cluster, _ = find_cluster(self.target, "", self.config, self.state)
+        return locate(list(cluster.nodes), self.config, self.state).machine
+
+
+def find(directory: str, mds: Sequence[str] | None, config: str | None, state: str | None) -> Served:
+    """``directory`` is in a mount or, if it is in none, a path in the cluster that the other arguments name."""
+    mount = mountinfo.mount_of(os.path.realpath(directory), mountinfo.mounts())
+    if mount is not None and mount.is_shoal:
+        return Served(directory, "", config, None)
+    return Served(mds or None, directory, config, state)

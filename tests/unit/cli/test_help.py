@@ -1,0 +1,29 @@
+"""Every command is found where people look for it, and help speaks no Python."""
+
+import re
+import subprocess
+import sys
+
+import pytest
+import typer
+
+from shoalfs.__main__ import app
+from shoalfs.cli.table import SECTIONS
+
+
+def shoal(*arguments):
+    done = subprocess.run([sys.executable, "-m", "shoalfs", *arguments], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_every_command_is_in_one_section():
+    listed = [name for names in SECTIONS.values() for name in names]
+    assert sorted(listed) == sorted(typer.main.get_command(app).commands)
+
+
+@pytest.mark.parametrize("command", [(), ("mount",), ("gc", "brake"), ("up",), ("target", "add")])
+def test_help_is_the_same_by_both_names_and_names_no_types(command):
+    text = shoal(*command, "-h")
+    assert text == shoal(*command, "--help")
+    assert not re.search(r"<\w", text.replace("<=x", ""))

@@ -1,0 +1,84 @@
+"""Messages are on the wire what the protocol says. The other tests use our own description on both sides."""
+
+import contextlib
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from shoalfs.csi import messages as m
+from shoalfs.csi.encoding import decode, encode
+
+CALLS = [value for value in vars(m).values() if isinstance(value, m.Call)]
+
+
+def field(number: int, value: int | str | bytes) -> bytes:
+    """Of less than 128, in number or length."""
+    if isinstance(value, int):
+        return bytes([number << 3, value])
+    data = value.encode() if isinstance(value, str) else value
+    return bytes([number << 3 | 2, len(data)]) + data
+
+
+def fields(*values: int | str | bytes | None) -> bytes:
+    """Numbered from 1; None: a number that is left out."""
+    return b"".join(field(number, value) for number, value in enumerate(values, 1) if value is not None)
+
+
+USE = m.VolumeCapability(mount=m.MountAccess("fs", ("ro",)), access_mode=m.Choice(5))
+USE_BYTES = fields(None, fields("fs", "ro"), fields(5))
+MAP, MAP_BYTES = {"k": "v"}, fields("k", "v")
+RANGE, RANGE_BYTES = m.CapacityRange(7, 9), fields(7, 9)
+KNOWN = [
+    (m.PluginInfo("n", "1"), fields("n", "1")),
+    (m.PluginFeatures((m.PluginFeature(m.Choice(1)),)), fields(fields(fields(1)))),
+    (m.PluginFeatures((m.PluginFeature(None, m.Choice(1)),)), fields(fields(None, fields(1)))),
+    (m.Probed(m.Flag(True)), fields(fields(1))),
+    (m.Features((m.Feature(m.Choice(9)),)), fields(fields(fields(9)))),
+    (m.VolumeCapability(block=m.Empty()), fields(b"")),
+    (
+        m.CreateVolume("n", RANGE, (USE,), MAP, m.Empty(), m.Empty(), MAP),
+        fields("n", RANGE_BYTES, USE_BYTES, MAP_BYTES, None, b"", b"", MAP_BYTES),
+    ),
+    (m.DeleteVolume("/v"), fields("/v")),
+    (m.ValidateVolume("/v", MAP, (USE,), MAP, MAP), fields("/v", MAP_BYTES, USE_BYTES, MAP_BYTES, None, MAP_BYTES)),
+    (m.Validated(m.Confirmed(MAP, (USE,), MAP), "m"), fields(fields(MAP_BYTES, USE_BYTES, MAP_BYTES), "m")),
+    (m.AttachVolume("/v", "n", USE, True), fields("/v", "n", USE_BYTES, 1)),
+    (m.Attached(MAP), fields(MAP_BYTES)),
+    (m.DetachVolume("/v", "n"), fields("/v", "n")),
+    (m.ListVolumes(3, "t"), fields(3, "t")),
+    (m.VolumePage((m.OneVolume(m.Volume(7, "/v")),), "t"), fields(fields(fields(7, "/v")), "t")),
+    (m.GetCapacity((USE,), MAP), fields(USE_BYTES, MAP_BYTES)),
+    (m.Capacity(7), fields(7)),
+    (m.ExpandVolume("/v", RANGE, USE), fields("/v", RANGE_BYTES, None, USE_BYTES)),
+    (m.Expanded(7, True), fields(7, 1)),
+    (m.StageVolume("/v", MAP, "/s", USE), fields("/v", MAP_BYTES, "/s", USE_BYTES)),
+    (
+        m.PublishVolume("/v", "/s", "/t", USE, True, MAP),
+        fields("/v", None, "/s", "/t", USE_BYTES, 1, None, MAP_BYTES),
+    ),
+    (m.VolumeAt("/v", "/t"), fields("/v", "/t")),
+    (m.VolumeStats((m.Usage(3, 7, 4, 2),), m.Condition(True, "m")), fields(fields(3, 7, 4, 2), fields(1, "m"))),
+    (m.NodeInfo("n", 7), fields("n", 7)),
+    (m.Mount("/v", "/s", ("ro",)), fields("/v", "/s", "ro")),
+]
+
+
+@pytest.mark.parametrize(("message", "data"), KNOWN, ids=[type(message).__name__ for message, _ in KNOWN])
+def test_a_message_has_these_bytes_and_unknown_fields_are_skipped(message, data):
+    assert encode(message) == data
+    assert decode(data + field(15, "newer"), type(message)) == message
+
+
+def test_every_request_and_reply_is_among_them():
+    assert {kind for call in CALLS for kind in (call.request, call.reply)} - {m.Empty, m.OneVolume} <= {
+        type(message) for message, _ in KNOWN
+    }
+
+
+@settings(derandomize=True, max_examples=300, deadline=None)
+@given(st.sampled_from(KNOWN), st.integers(0, 60), st.binary(max_size=6))
+def test_damaged_bytes_are_a_message_or_a_value_error(known, at, noise):
+    message, data = known
+    with contextlib.suppress(ValueError):
+        assert type(decode(data[:at] + noise + data[at + 1 :], type(message))) is type(message)

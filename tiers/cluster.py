@@ -1,0 +1,89 @@
+"""Opens the cluster to which paths of a mount belong, for the commands of this folder."""
+
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from functools import cache
+from typing import TypeVar
+
+import trio
+
+from shoalfs.base.errors import UserError
+from shoalfs.client.client import AsyncClient
+from shoalfs.client.connect import find_cluster, own_user
+from shoalfs.client.errors import ungrouped
+from shoalfs.client.left_sessions import directory_of
+from shoalfs.client.shared import Budget, share
+from shoalfs.fs.vfs.connection import Cluster
+from shoalfs.host import connection
+from shoalfs.host.connection import Reach, connect
+from shoalfs.host.operator_calls import ask_status
+from shoalfs.mds.messages import MdsStatus
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Opened:
+    """``client`` has the cluster's root as its root; ``paths`` are the named paths from there."""
+
+    client: AsyncClient
+    paths: tuple[bytes, ...]
+    reach: Reach
+
+    async def status(self) -> MdsStatus:
+        """What operators are told of the cluster. Raises ShoalError."""
+        async with connect(self.reach) as operator:
+            return await ask_status(operator)
+
+
+@dataclass(frozen=True, slots=True)
+class Located:
+    cluster: Cluster
+    paths: tuple[bytes, ...]
+    reach: Reach
+
+
+def locate(paths: Sequence[str], config: str | None, state: str | None) -> Located:
+    """The cluster of these paths; without any, the one that ``config`` or ``state`` names. Raises UserError,
+    ConnectionError."""
+    for path in paths:
+        if not os.path.lexists(path):
+            raise UserError(f"{path}: there is no such file or directory")
+    of_directory = cache(lambda path: find_cluster(path, "", config, state))  # a list may have a million files
+
+    def find(path: str) -> tuple[Cluster, str]:
+        real = os.path.realpath(path)
+        above, name = os.path.split(real)
+        if not os.path.isfile(real) or os.stat(real).st_dev != os.stat(above).st_dev:
+            return find_cluster(path, "", config, state)
+        cluster, inside = of_directory(above)
+        return cluster, f"{inside.rstrip('/')}/{name}"
+
+    found = [find(path) for path in paths] or [find_cluster(None, "", config, state)]
+    if len({cluster.nodes for cluster, _ in found}) > 1:
+        raise UserError("these paths are in mounts of several clusters: name those of one cluster at a time")
+    cluster = found[0][0]
+    reach = replace(connection.locate(list(cluster.nodes), config, state), cluster_id=cluster.id)
+    inside = tuple(os.fsencode(path).rstrip(b"/") or b"/" for _, path in found)
+    return Located(cluster, inside, reach)
+
+
+@asynccontextmanager
+async def opened(located: Located) -> AsyncIterator[Opened]:
+    """Connect, with the rights of this process's user. Raises ShoalError."""
+    places = directory_of(located.cluster.nodes)
+    async with ungrouped(share(located.cluster, "", Budget(), places=places)) as shared:
+        yield Opened(AsyncClient(shared, own_user()), located.paths, located.reach)
+
+
+def run(paths: Sequence[str], config: str | None, state: str | None, work: Callable[[Opened], Awaitable[T]]) -> T:
+    """Run ``work`` with the cluster of these paths. Raises UserError, OSError, ShoalError."""
+    located = locate(paths, config, state)
+
+    async def connected() -> T:
+        async with opened(located) as cluster:
+            return await work(cluster)
+
+    return trio.run(connected)
