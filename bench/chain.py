@@ -18,8 +18,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 sys.path[:0] = [str(ROOT / "tests")]
 
-from harness.data_cluster import DataCluster, data_cluster  # noqa: E402
-from harness.hosts import run  # noqa: E402
+from harness.daemons.data_cluster import DataCluster, data_cluster  # noqa: E402
+from harness.machine.hosts import run  # noqa: E402
 
 MIB = 1 << 20
 

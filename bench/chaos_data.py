@@ -16,8 +16,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 sys.path[:0] = [str(ROOT / "tests")]
 
-from harness.data_cluster import data_cluster  # noqa: E402
-from harness.data_nemesis import DataLoad, DataNemesis, gib_rate  # noqa: E402
+from harness.daemons.data_cluster import data_cluster  # noqa: E402
+from harness.faults.data_nemesis import DataLoad, DataNemesis, gib_rate  # noqa: E402
 from shoalfs.base.limits import SESSION_TTL_MS  # noqa: E402
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 sys.path[:0] = [str(ROOT / "tests")]
 
-from harness.mds_group import Load, Nemesis, check_all, metadata_group  # noqa: E402
+from harness.daemons.mds_group import Load, Nemesis, check_all, metadata_group  # noqa: E402
 
 
 def main() -> None:

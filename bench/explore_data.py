@@ -2,8 +2,8 @@
 
     bench/explore_data [--minutes N] [--states N] [--procs N] [--skip N] [--only TEXT]
 
-The spaces are all combinations of two kinds of events from all beginnings (tests/sim/data_spaces.py). Prints each that
-is done, and in the end how many states were seen: in all spaces together, and different ones. At the first broken
+The spaces are all combinations of two kinds of events from all beginnings (tests/sim/data/data_spaces.py). Prints each
+that is done, and in the end how many states were seen: in all spaces together, and different ones. At the first broken
 promise it prints the shortest way there, and ends with exit code 1.
 """
 
@@ -18,9 +18,9 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT / "tests"))
 
 from sim.broken import Broken  # noqa: E402
-from sim.data_spaces import combinations  # noqa: E402
-from sim.data_states import Bounds, DataStates, one_group  # noqa: E402
-from sim.explore import Explored, Explorer  # noqa: E402
+from sim.data.data_spaces import combinations  # noqa: E402
+from sim.data.data_states import Bounds, DataStates, one_group  # noqa: E402
+from sim.data.explore import Explored, Explorer  # noqa: E402
 
 REST_EVERY = 300
 

@@ -9,10 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
 from pathlib import Path
 
-from harness import pressure
-from harness.cgroup import limited
 from harness.cluster import Cluster
-from harness.held import Held, kill_during_work
+from harness.faults.held import Held, kill_during_work
+from harness.machine.cgroup import limited
+from harness.workloads import pressure
 
 MIB = 1 << 20
 _FILES = 400

@@ -18,8 +18,8 @@ import trio
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
 from harness.cluster import Cluster
-from harness.echo_server import ECHO, Number, Place
-from harness.scraping import get, own_host
+from harness.daemons.scraping import get, own_host
+from harness.in_process.echo_server import ECHO, Number, Place
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.transport.carriers.addresses import Carriers
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
 
-from harness import differential, matrix
-from harness.exerciser import SIZE_BYTES_MAX, Exerciser, swarm
+from harness.posix import differential, matrix
+from harness.posix.exerciser import SIZE_BYTES_MAX, Exerciser, swarm
 
 _EXAMPLES, _STEPS = 20, 100  # of one round; each round has a seed of its own
 _OPERATIONS = 2_000  # of one piece of the exerciser

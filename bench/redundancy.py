@@ -32,7 +32,7 @@ sys.path.insert(0, str(ROOT / "tests"))
 import trio  # noqa: E402
 
 from harness.cluster import Cluster, wait_until  # noqa: E402
-from harness.parts import configuration, running  # noqa: E402
+from harness.daemons.parts import configuration, running  # noqa: E402
 from shoalfs.base.errors import ShoalError  # noqa: E402
 from shoalfs.base.limits import MIB, REPAIR_BYTES_PER_S_DEFAULT, TARGET_OUT_MS_DEFAULT  # noqa: E402
 from shoalfs.cli.commands.targets import ask_status  # noqa: E402

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from bench.ladder.load import in_processes
 
-from harness.certified import Certified
+from harness.daemons.certified import Certified
 
 KIB, MIB = 1 << 10, 1 << 20
 BLOCK = random.Random(7).randbytes(MIB)

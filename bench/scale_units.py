@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from harness.invented import CAPACITY, DISKS_PER_SERVER, InventedCluster, groups, targets
+from harness.in_process.invented import CAPACITY, DISKS_PER_SERVER, InventedCluster, groups, targets
 from harness.scale import files
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m

@@ -20,11 +20,12 @@ from typing import Any
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT / "tests"))
 
-from sim import data_run, members_run, raft_run, state_world  # noqa: E402
-from sim.bounds import small_bounds  # noqa: E402
-from sim.faults import KINDS  # noqa: E402
+from sim.data import data_run  # noqa: E402
+from sim.raft import members_run, raft_run, state_world  # noqa: E402
+from sim.raft.bounds import small_bounds  # noqa: E402
+from sim.raft.faults import KINDS  # noqa: E402
+from sim.raft.world import World  # noqa: E402
 from sim.seeds import simulated_disk  # noqa: E402
-from sim.world import World  # noqa: E402
 
 STATE_SHARE = 2  # seeds of the world with the state machine for each of the others
 DATA_SHARE = 3  # likewise of the world of data, of each pool

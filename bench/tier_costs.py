@@ -29,7 +29,7 @@ from typing import Final, NamedTuple
 import obstore
 from obstore.store import from_url
 
-from harness.swift_server import BUCKET, KEY, SECRET, Swift
+from harness.s3.swift_server import BUCKET, KEY, SECRET, Swift
 
 PROGRAM: Final = (sys.executable, "-m", "shoalfs")
 KIB, MIB = 1 << 10, 1 << 20

@@ -7,6 +7,7 @@ examples. How long an example takes is no finding anywhere.
 import gc
 import os
 import random
+import sys
 from pathlib import Path
 
 import pytest
@@ -46,3 +47,11 @@ def own_cache_directory(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("cache")))
         yield
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    report = yield
+    if clusters := sys.modules.get("harness.cluster"):
+        clusters.attach_logs(report)
+    return report

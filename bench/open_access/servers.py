@@ -18,7 +18,7 @@ from bench.open_access.cluster import PROGRAM, Cluster
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
-from harness import swift_server
+from harness.s3 import swift_server
 
 BUCKET: Final = "bench"
 _HOST: Final = "127.0.0.1"

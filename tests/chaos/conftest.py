@@ -7,17 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, attach_logs, require_fuse
-from harness.load import Workload
+from harness.cluster import Cluster, require_fuse
+from harness.workloads.load import Workload
 
 HUNG_S = 400.0  # below pytest's own limit, which cannot interrupt a call that hangs in the kernel
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport():
-    report = yield
-    attach_logs(report)
-    return report
 
 
 @pytest.fixture

@@ -16,8 +16,7 @@ from random import Random
 import pytest
 
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
-from harness.damage import flipped, moved_away, occurrences
-from harness.parts import (
+from harness.daemons.parts import (
     assert_no_traceback,
     collecting_soon,
     configuration,
@@ -29,6 +28,7 @@ from harness.parts import (
     small_disk,
     write_configuration,
 )
+from harness.faults.damage import flipped, moved_away, occurrences
 from harness.refusals import failing
 from shoalfs.base.limits import BLOCK_BYTES, MIB
 from shoalfs.chunkserver.store.disk import RealDisk

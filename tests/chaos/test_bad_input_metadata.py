@@ -17,8 +17,7 @@ from random import Random
 import pytest
 
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
-from harness.damage import damaged_row, flipped, moved_away, replaced
-from harness.parts import (
+from harness.daemons.parts import (
     assert_no_traceback,
     configuration,
     fsck_findings,
@@ -28,6 +27,7 @@ from harness.parts import (
     small_disk,
     write_configuration,
 )
+from harness.faults.damage import damaged_row, flipped, moved_away, replaced
 from harness.refusals import failing
 from shoalfs.base.ids import InodeId, NodeId
 from shoalfs.mds.raft.journal import create_journal

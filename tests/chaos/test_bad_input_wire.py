@@ -21,11 +21,11 @@ import msgspec
 import pytest
 import trio
 
-from harness import workload
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
-from harness.load import Workload
-from harness.parts import assert_no_traceback, configuration, one_line, write_configuration
+from harness.daemons.parts import assert_no_traceback, configuration, one_line, write_configuration
 from harness.refusals import failing
+from harness.workloads import workload
+from harness.workloads.load import Workload
 from shoalfs.base.errors import BadMessage, ChunkNotReserved, PosixError, ShoalError, StaleReceipt
 from shoalfs.base.ids import ROOT_INODE, ChunkId, TargetId, chunk_id, chunk_pg, chunk_sequence
 from shoalfs.base.limits import BLOCK_BYTES, CHUNK_BYTES_MAX, EXTENTS_PER_COMMIT_MAX, FILE_SIZE_BYTES_MAX, MIB

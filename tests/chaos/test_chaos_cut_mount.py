@@ -21,8 +21,8 @@ import pytest
 
 from chaos.test_chaos_leases import TTL_S, assert_waited_for_lease
 from harness.cluster import require_fuse, wait_until
-from harness.data_cluster import DataCluster, data_cluster
-from harness.hosts import require_hosts
+from harness.daemons.data_cluster import DataCluster, data_cluster
+from harness.machine.hosts import require_hosts
 
 PROGRAM = """
 import fcntl, json, os, sys

@@ -17,10 +17,10 @@ import pytest
 
 from chaos.test_chaos_redundancy import HUNG_S, check_files, files, impatient, is_whole, rows, status
 from harness.cluster import Cluster, require_fuse, wait_until
-from harness.hosts import run
-from harness.load import Workload
-from harness.loops import mount_image
-from harness.parts import assert_no_traceback, configuration, running
+from harness.daemons.parts import assert_no_traceback, configuration, running
+from harness.machine.hosts import run
+from harness.machine.loops import mount_image
+from harness.workloads.load import Workload
 from shoalfs.base.limits import MIB
 
 

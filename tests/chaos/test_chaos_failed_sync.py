@@ -5,8 +5,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from harness.metadata import contents
-from harness.thin_disk import ThinDisk, require_thin_disk, thin_disk
+from harness.in_process.metadata import contents
+from harness.machine.thin_disk import ThinDisk, require_thin_disk, thin_disk
 from shoalfs.base.errors import StorageFailed
 from shoalfs.base.ids import NodeId
 from shoalfs.mds.raft.journal import Journal, JournalFailed, create_journal

@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 
 from harness.cluster import require_fuse, shoal, wait_until
-from harness.hosts import run
-from harness.loops import mount_image
-from harness.thin_disk import require_thin_disk
+from harness.machine.hosts import run
+from harness.machine.loops import mount_image
+from harness.machine.thin_disk import require_thin_disk
 from shoalfs.host import mountpoint
 from shoalfs.process.config import render
 

@@ -16,9 +16,9 @@ import pytest
 
 from chaos.test_chaos_redundancy import HUNG_S, check_files, files, give_up, is_whole, rows, status
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
-from harness.hosts import run
-from harness.load import Workload
-from harness.parts import assert_no_traceback, configuration, running, small_disk
+from harness.daemons.parts import assert_no_traceback, configuration, running, small_disk
+from harness.machine.hosts import run
+from harness.workloads.load import Workload
 from shoalfs.host import processes
 
 LIMIT_MS = 4_000  # one call to a disk; the servers' default would make the test long

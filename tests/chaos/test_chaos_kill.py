@@ -13,9 +13,9 @@ from random import Random
 import pytest
 
 from harness.cluster import Cluster, wait_until
-from harness.load import Workload
 from harness.refusals import failing
-from harness.workload import stored_bytes
+from harness.workloads.load import Workload
+from harness.workloads.workload import stored_bytes
 
 DEAD = (errno.ENOTCONN, errno.ECONNABORTED)  # what calls into a mount without a process get
 # Only these outlive their mount without an fsync. For ordered ones see tests/mount/test_mount_ordered_names.py.

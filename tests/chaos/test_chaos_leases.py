@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster, require_fuse, wait_until
-from harness.parts import configuration, running
+from harness.daemons.parts import configuration, running
 from harness.refusals import failing
 from shoalfs.base.limits import SESSION_TTL_MS
 from shoalfs.cli.commands import session

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 import pytest
 
 from harness.cluster import require_fuse, wait_until
-from harness.data_cluster import DataCluster, data_cluster
-from harness.data_nemesis import DataLoad, DataNemesis
-from harness.hosts import require_hosts
+from harness.daemons.data_cluster import DataCluster, data_cluster
+from harness.faults.data_nemesis import DataLoad, DataNemesis
+from harness.machine.hosts import require_hosts
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ import pytest
 
 from chaos.test_chaos_redundancy import HUNG_S, is_whole
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
-from harness.parts import one_line
-from harness.workload import stored_bytes
+from harness.daemons.parts import one_line
+from harness.workloads.workload import stored_bytes
 
 
 @pytest.fixture

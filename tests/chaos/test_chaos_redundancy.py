@@ -12,10 +12,10 @@ from random import Random
 import pytest
 
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
-from harness.damage import occurrences
-from harness.load import Workload
-from harness.parts import configuration, one_line, running
-from harness.workload import stored_bytes
+from harness.daemons.parts import configuration, one_line, running
+from harness.faults.damage import occurrences
+from harness.workloads.load import Workload
+from harness.workloads.workload import stored_bytes
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import MIB
 from shoalfs.cli.commands.targets import describe

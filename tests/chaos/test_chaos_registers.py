@@ -21,7 +21,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster, wait_until
-from sim.check_registers import RegisterCall, is_linearizable
+from sim.raft.check_registers import RegisterCall, is_linearizable
 
 CALLS = 50  # of each program before the fault, and again after it
 WORKER = """

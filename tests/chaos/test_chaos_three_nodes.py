@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from harness.cluster import Cluster, require_fuse
-from harness.load import Workload
 from harness.refusals import failing
+from harness.workloads.load import Workload
 
 
 @pytest.fixture

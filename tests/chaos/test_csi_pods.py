@@ -12,10 +12,10 @@ import pytest
 import yaml
 
 from harness.cluster import COMMAND_S, require_fuse, wait_until
-from harness.csi import BLOCK, SHARED, Socket, capability, refused
-from harness.hosts import Hosts, require_hosts
-from harness.machines import Machine, boot
-from harness.pods import KUBELET, Pod, start_kubelet
+from harness.kubernetes.csi import BLOCK, SHARED, Socket, capability, refused
+from harness.kubernetes.pods import KUBELET, Pod, start_kubelet
+from harness.machine.hosts import Hosts, require_hosts
+from harness.machine.machines import Machine, boot
 from shoalfs.csi import messages as m
 
 pytestmark = pytest.mark.long

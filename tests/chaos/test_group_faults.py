@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import wait_until
-from harness.hosts import Host, require_hosts, run
-from harness.mds_group import CLUSTER, Load, MdsGroup, Nemesis, check_all, metadata_group
+from harness.daemons.mds_group import CLUSTER, Load, MdsGroup, Nemesis, check_all, metadata_group
+from harness.machine.hosts import Host, require_hosts, run
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -18,7 +18,7 @@ import pytest
 import trio
 
 from harness.cluster import shoal
-from harness.metadata import contents
+from harness.in_process.metadata import contents
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient, caches_nothing, open_session

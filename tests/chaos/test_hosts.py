@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import wait_until
-from harness.hosts import Host, Hosts, require_hosts, run
-from harness.parts import small_disk
+from harness.daemons.parts import small_disk
+from harness.machine.hosts import Host, Hosts, require_hosts, run
 
 
 @pytest.fixture

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from harness import next_release
 from harness.cluster import require_fuse, wait_until
-from harness.hosts import Hosts, require_hosts
-from harness.machines import Machine, boot
-from harness.workload import stored_bytes
+from harness.daemons import next_release
+from harness.machine.hosts import Hosts, require_hosts
+from harness.machine.machines import Machine, boot
+from harness.workloads.workload import stored_bytes
 from shoalfs.transport.carriers.signing import new_key
 
 pytestmark = pytest.mark.long

@@ -1,4 +1,5 @@
-"""From this release to the next one (tests/harness/next_release.py), process by process, while programs work."""
+"""From this release to the next one (tests/harness/daemons/next_release.py), process by process, while programs
+work."""
 
 import contextlib
 import json
@@ -9,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from harness import data_workload, next_release, workload
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
-from harness.load import Workload
+from harness.daemons import next_release
+from harness.workloads import data_workload, workload
+from harness.workloads.load import Workload
 from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.host import processes
 

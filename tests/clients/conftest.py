@@ -8,15 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, attach_logs, require_fuse
-from harness.s3_process import S3Process, serving
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport():
-    report = yield
-    attach_logs(report)
-    return report
+from harness.cluster import Cluster, require_fuse
+from harness.s3.s3_process import S3Process, serving
 
 
 @pytest.fixture(scope="session")

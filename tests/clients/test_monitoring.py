@@ -15,7 +15,7 @@ from urllib.parse import urlencode
 import pytest
 
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
-from harness.scraping import get, own_host, scrape, value
+from harness.daemons.scraping import get, own_host, scrape, value
 from shoalfs.cli.cluster import shipped
 
 DOCS = Path(__file__).parents[2] / "docs"

@@ -11,7 +11,7 @@ import sys
 from contextlib import ExitStack, contextmanager
 
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
-from harness.scraping import own_host, value
+from harness.daemons.scraping import own_host, value
 from shoalfs.cli.cluster import shipped
 from shoalfs.process.config import render
 

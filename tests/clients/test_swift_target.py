@@ -11,8 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from harness.cluster import Cluster, require_fuse, shoal, wait_until
-from harness.swift_server import BUCKET, KEY, SECRET, Swift
-from harness.workload import stored_bytes
+from harness.s3.swift_server import BUCKET, KEY, SECRET, Swift
+from harness.workloads.workload import stored_bytes
 
 MIB = 1 << 20
 

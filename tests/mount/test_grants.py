@@ -11,8 +11,8 @@ import subprocess
 
 import pytest
 
-from harness.certified import Certified
 from harness.cluster import COMMAND_S, require_fuse, shoal, wait_until
+from harness.daemons.certified import Certified
 from harness.users import NOBODY, run_as
 from shoalfs.mds.model import acl
 

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from harness.certified import Certified
-from harness.metadata import OP_OF, command
+from harness.daemons.certified import Certified
+from harness.in_process.metadata import OP_OF, command
 from shoalfs.base.errors import BadMessage, ChunkNotReserved, NotAllowed, PosixError, ShoalError
 from shoalfs.base.ids import ROOT_INODE, chunk_id, chunk_pg
 from shoalfs.chunkserver.client import local_messages

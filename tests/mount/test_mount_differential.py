@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import differential
+from harness.posix import differential
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="becoming another user takes root")
 

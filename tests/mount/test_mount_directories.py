@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from harness.libc import DirStream
+from harness.posix.libc import DirStream
 
 # Each is made, and removed at the end, one after the other: the kernel lets one process at a time change a directory.
 # On a machine that is very busy 5,000 took longer than the fixture lets a test take, and the mount was ended.

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from harness import exerciser
-from harness.exerciser import SIZE_BYTES_MAX, Exerciser
+from harness.posix import exerciser
+from harness.posix.exerciser import SIZE_BYTES_MAX, Exerciser
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])

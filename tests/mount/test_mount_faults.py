@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from harness import faulty_mount
 from harness.cluster import Cluster, wait_until
+from harness.faults import faulty_mount
 from harness.refusals import failing
 
 LARGE = os.urandom(300_000)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster
-from harness.libc import handle_of, open_by_handle
+from harness.posix.libc import handle_of, open_by_handle
 from harness.refusals import failing
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="open_by_handle_at(2) takes root")

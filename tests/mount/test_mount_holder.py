@@ -17,18 +17,18 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster, shoal, wait_until
-from harness.held import Held, kill_during_work, needs_resend
+from harness.faults.held import Held, kill_during_work, needs_resend
 from shoalfs.host import processes
 
 MIB = 1 << 20
-DYING = Path(__file__).parents[1] / "harness" / "dying_mount.py"
+DYING = Path(__file__).parents[1] / "harness/faults/dying_mount.py"
 
 pytestmark = needs_resend
 
 
 @pytest.fixture
 def switch(tmp_path: Path) -> Path:
-    """See tests/harness/dying_mount.py."""
+    """See tests/harness/faults/dying_mount.py."""
     (tmp_path / "switch").touch()
     return tmp_path / "switch"
 

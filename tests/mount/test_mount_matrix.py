@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import matrix
+from harness.posix import matrix
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="becoming another user takes root")
 

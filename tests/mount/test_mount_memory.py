@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from harness import pressure
-from harness.cgroup import limited
 from harness.cluster import Cluster, shoal
-from harness.held import Held, needs_resend
+from harness.faults.held import Held, needs_resend
+from harness.machine.cgroup import limited
+from harness.workloads import pressure
 
 MIB = 1 << 20
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster
-from harness.libc import FALLOC_FL_KEEP_SIZE, fallocate
+from harness.posix.libc import FALLOC_FL_KEEP_SIZE, fallocate
 from harness.refusals import failing
 from harness.users import run_as
 from harness.waits import sync

@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster, wait_until
-from harness.scraping import MOUNT_METRICS, native_answers
-from harness.trees import assert_same
+from harness.daemons.scraping import MOUNT_METRICS, native_answers
+from harness.posix.trees import assert_same
 
 
 def own(directory: Path) -> Path:

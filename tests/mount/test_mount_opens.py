@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster, wait_until
+from harness.daemons.scraping import MOUNT_METRICS, native_answers
 from harness.refusals import failing
-from harness.scraping import MOUNT_METRICS, native_answers
 from shoalfs.fs.native import loader
 
 pytestmark = pytest.mark.skipif(loader.shim is None, reason="NOT TESTED: the native extension was not built")

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster
-from harness.trees import assert_same
+from harness.posix.trees import assert_same
 from shoalfs.fs.native import loader
 
 COUNT = 300

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.trees import assert_same, make_tree
+from harness.posix.trees import assert_same, make_tree
 
 GIT = {
     "GIT_CONFIG_GLOBAL": "/dev/null",

@@ -10,8 +10,8 @@ from random import Random
 
 import pytest
 
-from harness import libc
 from harness.cluster import Cluster, wait_until
+from harness.posix import libc
 from harness.refusals import failing
 from harness.users import run_as
 from shoalfs.base.limits import EXTENT_ROWS_MAX

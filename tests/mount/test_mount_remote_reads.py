@@ -9,11 +9,11 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from harness.certified import Certified
 from harness.cluster import COMMAND_S, require_fuse, shoal, wait_until
-from harness.damage import flipped, occurrences
-from harness.held import needs_resend
-from harness.scraping import MOUNT_METRICS, native_answers, value
+from harness.daemons.certified import Certified
+from harness.daemons.scraping import MOUNT_METRICS, native_answers, value
+from harness.faults.damage import flipped, occurrences
+from harness.faults.held import needs_resend
 
 KIB, MIB = 1 << 10, 1 << 20
 CONTENT = random.Random(48).randbytes(18 * MIB + 1234)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.libc import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT, renameat2
+from harness.posix.libc import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT, renameat2
 from harness.refusals import failing
 
 

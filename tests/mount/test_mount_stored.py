@@ -7,8 +7,8 @@ import stat
 
 import pytest
 
-from harness import stored
 from harness.cluster import Cluster
+from harness.daemons import stored
 
 
 @pytest.mark.parametrize("release", stored.releases())

@@ -9,9 +9,9 @@ from random import Random
 import pytest
 
 from harness.cluster import Cluster, require_fuse, wait_until
-from harness.held import Held, needs_resend
+from harness.faults.held import Held, needs_resend
 
-DYING = Path(__file__).parents[1] / "harness" / "dying_mount.py"
+DYING = Path(__file__).parents[1] / "harness/faults/dying_mount.py"
 HEAD = Random(1).randbytes(50_000)
 LINES = [Random(seed).randbytes(4_096) for seed in range(100)]
 

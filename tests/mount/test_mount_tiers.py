@@ -8,9 +8,9 @@ import time
 import pytest
 
 from harness.cluster import Cluster, shoal, wait_until
-from harness.parts import one_line
+from harness.daemons.parts import one_line
 from harness.waits import sync
-from harness.workload import stored_bytes
+from harness.workloads.workload import stored_bytes
 
 DAY_S = 86_400
 BYTES = os.urandom(300_000)

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster
+from harness.daemons.scraping import MOUNT_METRICS, value
 from harness.refusals import failing
-from harness.scraping import MOUNT_METRICS, value
 
 
 def test_a_log_written_without_sync_is_tailed_elsewhere(mnt: Path, there: Path):

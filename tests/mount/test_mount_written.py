@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster, wait_until
+from harness.daemons.scraping import MOUNT_METRICS, value
 from harness.refusals import failing
-from harness.scraping import MOUNT_METRICS, value
 from shoalfs.base.limits import KIB, MIB
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.fs.fuse.errands import TOUCH_ATIME_NS

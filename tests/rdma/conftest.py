@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.verbs import be_patient
+from harness.in_process.verbs import be_patient
 
 
 def pytest_collection_modifyitems(items):

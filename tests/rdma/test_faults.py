@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from harness.echo_server import ANYBODY, ECHO, KEEP, Number, Place
+from harness.in_process.echo_server import ANYBODY, ECHO, KEEP, Number, Place
 from shoalfs.base.errors import PeerUnreachable
 from shoalfs.base.limits import KIB, MIB, RDMA_BULK_SLOT_BYTES, RDMA_CREDITS
 from shoalfs.base.method import Method
@@ -79,11 +79,11 @@ GIVE = Method(60, "test.give", Number, Number, 0, 64 * MIB, ANYBODY)
 
 PEER = """
 import os, signal, sys, trio
-from harness.echo_server import Place, Server
+from harness.in_process.echo_server import Place, Server
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.base.limits import MIB
 from shoalfs.base.method import Method
-from harness.echo_server import ANYBODY, ANYBODY, Number
+from harness.in_process.echo_server import ANYBODY, ANYBODY, Number
 
 transport, dies_when = sys.argv[1:]
 

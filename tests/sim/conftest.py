@@ -7,7 +7,7 @@ from statistics import median
 
 import pytest
 
-from sim.bounds import small_bounds
+from sim.raft.bounds import small_bounds
 from sim.seeds import simulated_disk
 
 

@@ -15,10 +15,10 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from harness.damaged_chunks import Disk
-from harness.damaged_metadata import FAULTS, World
-from harness.mending import Desk
-from harness.vfs_world import MDS, world
+from harness.faults.damaged_chunks import Disk
+from harness.faults.damaged_metadata import FAULTS, World
+from harness.in_process.mending import Desk
+from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.checksum import block_hashes, chunk_hash
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE, chunk_id

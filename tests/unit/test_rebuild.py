@@ -8,8 +8,8 @@ import shutil
 import pytest
 import trio
 
-from harness.damaged_chunks import Disk
-from harness.vfs_world import MDS, world
+from harness.faults.damaged_chunks import Disk
+from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.erasure import is_there
 from shoalfs.base.errors import UserError
 from shoalfs.base.ids import ROOT_INODE, NodeId, PoolId

@@ -8,8 +8,8 @@ import pytest
 import trio
 import trustme
 
-from harness.echo_server import Place
-from harness.verbs import be_patient
+from harness.in_process.echo_server import Place
+from harness.in_process.verbs import be_patient
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.carriers.tls import TlsPaths

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 import trio
 
-from harness.echo_server import CLUSTER, ECHO, KEEP, WAIT, Number
+from harness.in_process.echo_server import CLUSTER, ECHO, KEEP, WAIT, Number
 from shoalfs.base.errors import ShoalError, from_wire
 from shoalfs.base.limits import MIB
 from shoalfs.transport.rpc import outbox

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 import trio
 
-from harness.echo_server import (
+from harness.in_process.echo_server import (
     ADMIN,
     BACKWARDS,
     BUG,

@@ -20,7 +20,7 @@ import trio.testing
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from harness.metadata import bounded
+from harness.in_process.metadata import bounded
 from shoalfs.base.errors import LayoutConflict, PeerUnreachable, ShoalError, TargetFull, from_wire
 from shoalfs.base.ids import ROOT_INODE, InodeId, PoolId, SessionId, TargetId
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter

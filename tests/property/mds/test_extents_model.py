@@ -11,7 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from harness.metadata import ROOT, Metadata, bounded
+from harness.in_process.metadata import ROOT, Metadata, bounded
 from shoalfs.base.errors import LayoutConflict
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX

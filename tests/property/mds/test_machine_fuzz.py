@@ -7,7 +7,7 @@ import msgspec
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from harness.metadata import ALICE, ROOT, Metadata
+from harness.in_process.metadata import ALICE, ROOT, Metadata
 from shoalfs.base.errors import ShoalError
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import Op

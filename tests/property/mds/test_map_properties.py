@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from harness.invented import CAPACITY, InventedCluster, groups
-from harness.metadata import Metadata
+from harness.in_process.invented import CAPACITY, InventedCluster, groups
+from harness.in_process.metadata import Metadata
 from shoalfs.base.errors import BadMessage, ShoalError
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import map_updates

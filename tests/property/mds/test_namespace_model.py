@@ -18,7 +18,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from harness.metadata import ALICE, BOB, LAYOUT, ROOT, Metadata
+from harness.in_process.metadata import ALICE, BOB, LAYOUT, ROOT, Metadata
 from shoalfs.base.errors import LayoutConflict, PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m

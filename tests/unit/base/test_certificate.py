@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID as Purpose
 from cryptography.x509.oid import NameOID
 
-from harness.echo_server import ECHO, Number, Place
+from harness.in_process.echo_server import ECHO, Number, Place
 from shoalfs.base.certificate import as_peer, is_for_clients_only
 from shoalfs.base.errors import NotAllowed
 from shoalfs.transport.carriers.addresses import Carriers

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from harness.verbs import SimulatedDevices, be_patient
+from harness.in_process.verbs import SimulatedDevices, be_patient
 from shoalfs.base import permit
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, TargetDown, UnknownMethod
 from shoalfs.chunkserver.client.messages import GET, ChunkRead, GetChunk

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from chunkserver_support import CLUSTER, HangingDisk, content, hash_of
-from harness.one_chunkserver import MIB, Cluster, FakeMds
+from harness.in_process.one_chunkserver import MIB, Cluster, FakeMds
 from shoalfs.base.errors import TargetDown
 from shoalfs.base.ids import ChunkId, TargetId
 from shoalfs.base.limits import COPIES_AT_ONCE_MAX, TARGET_DOWN_MS

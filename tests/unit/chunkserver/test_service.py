@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from chunkserver_support import CLUSTER, content, hash_of
-from harness.one_chunkserver import Cluster, FakeMds, running
+from harness.in_process.one_chunkserver import Cluster, FakeMds, running
 from shoalfs.base.checksum import block_hashes
 from shoalfs.base.errors import (
     BadMessage,

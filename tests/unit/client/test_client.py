@@ -9,8 +9,8 @@ import stat
 import pytest
 import trio
 
-from harness.clients import connected
-from harness.vfs_world import world
+from harness.in_process.clients import connected
+from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError, UnknownMethod
 from shoalfs.mds import messages as m
 

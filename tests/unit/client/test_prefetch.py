@@ -2,8 +2,8 @@
 
 import random
 
-from harness.clients import connected
-from harness.vfs_world import world
+from harness.in_process.clients import connected
+from harness.in_process.vfs_world import world
 
 CONTENT = random.Random(1).randbytes(2_000_000)
 

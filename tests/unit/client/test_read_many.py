@@ -7,8 +7,8 @@ from collections import Counter
 
 import pytest
 
-from harness.clients import connected
-from harness.vfs_world import world
+from harness.in_process.clients import connected
+from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PeerUnreachable, SessionGone, TargetFull, UnknownMethod
 from shoalfs.base.limits import MIB
 from shoalfs.client.shared import Budget

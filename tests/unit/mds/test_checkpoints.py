@@ -6,7 +6,7 @@ import pytest
 import trio
 import trio.testing
 
-from harness.metadata import CLUSTER
+from harness.in_process.metadata import CLUSTER
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import checkpoints
 from shoalfs.mds import messages as m

@@ -9,8 +9,8 @@ import pytest
 import trio
 from trio.lowlevel import current_task
 
-from harness.invented import CAPACITY, InventedCluster, groups, targets
-from harness.metadata import CLUSTER
+from harness.in_process.invented import CAPACITY, InventedCluster, groups, targets
+from harness.in_process.metadata import CLUSTER
 from harness.scale.peers import mutate
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import CONTROL_BYTES_MAX

@@ -9,8 +9,8 @@ import pytest
 import trio
 from botocore.exceptions import ClientError
 
-from harness.s3_gateway import DOMAIN, gateway
-from harness.vfs_world import world
+from harness.in_process.vfs_world import world
+from harness.s3.s3_gateway import DOMAIN, gateway
 from shoalfs.base.errors import UserError
 from shoalfs.s3 import keys
 

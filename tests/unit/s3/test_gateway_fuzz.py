@@ -9,8 +9,8 @@ from botocore.auth import S3SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-from harness.s3_gateway import MASTER, gateway
-from harness.vfs_world import world
+from harness.in_process.vfs_world import world
+from harness.s3.s3_gateway import MASTER, gateway
 from shoalfs.s3.keys import secret
 
 REQUESTS = 400

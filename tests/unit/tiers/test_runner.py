@@ -10,8 +10,8 @@ import msgspec
 import pytest
 import trio
 
-from harness.clients import administer, connected
-from harness.vfs_world import MDS, world
+from harness.in_process.clients import administer, connected
+from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.errors import TargetDown
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.data.extent_mover import Control

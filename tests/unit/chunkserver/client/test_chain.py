@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from chunkserver_support import CLUSTER, content, hash_of
-from harness.one_chunkserver import FakeMds
+from harness.in_process.one_chunkserver import FakeMds
 from shoalfs.base.errors import (
     BadMessage,
     ChunkConflict,

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from chunkserver_support import content, hash_of
-from harness.one_chunkserver import running
+from harness.in_process.one_chunkserver import running
 from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, UnknownMethod
 from shoalfs.base.limits import BLOCK_BYTES, MIB
 from shoalfs.chunkserver.client import local_reads, shared_segments

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from chunkserver_support import content, hash_of
-from harness.one_chunkserver import running
+from harness.in_process.one_chunkserver import running
 from shoalfs.base.errors import BadMessage, ChunkCorrupt, PeerUnreachable, TargetFull, UnknownMethod
 from shoalfs.chunkserver.client.messages import PUT_MANY, PutChunk, PutChunks
 from shoalfs.fs.base.gather import all_of, settle_all

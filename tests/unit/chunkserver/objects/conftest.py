@@ -1,6 +1,6 @@
 import pytest
 
-from harness.object_targets import World
+from harness.in_process.object_targets import World
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import pytest
 import zstandard
 
 from chunkserver_support import CLUSTER
-from harness.object_targets import content, get, put
+from harness.in_process.object_targets import content, get, put
 from shoalfs.base.errors import ChunkCorrupt
 from shoalfs.base.ids import ChunkId
 from shoalfs.base.limits import BLOCK_BYTES, MIB

@@ -10,7 +10,7 @@ import random
 
 import pytest
 
-from harness.object_targets import World, chunks, content, get, put
+from harness.in_process.object_targets import World, chunks, content, get, put
 from shoalfs.base.errors import ShoalError, TargetDown
 from shoalfs.base.ids import ChunkId
 from shoalfs.chunkserver.objects.bucket import StoreAway

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from harness.object_targets import chunks, content, get, hash_of, put
+from harness.in_process.object_targets import chunks, content, get, hash_of, put
 from shoalfs.base.errors import (
     ChunkConflict,
     ChunkCorrupt,

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from harness.scripted_s3 import Fault, ScriptedS3
+from harness.s3.scripted_s3 import Fault, ScriptedS3
 from shoalfs.base.errors import UserError
 from shoalfs.chunkserver.objects.bucket import NoSuchObject, ObjectExists, StoreAway
 from shoalfs.chunkserver.objects.location import ObjectLocation

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from harness.object_targets import chunks, content, get, put
+from harness.in_process.object_targets import chunks, content, get, put
 from shoalfs.chunkserver.objects.bucket import StoreAway
 from shoalfs.chunkserver.objects.cleaning import LOOK_S
 

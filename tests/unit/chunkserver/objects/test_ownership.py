@@ -2,7 +2,7 @@
 
 import pytest
 
-from harness.object_targets import chunks, content, get, put
+from harness.in_process.object_targets import chunks, content, get, put
 from shoalfs.base.errors import ChunkMissing, TargetDown
 from shoalfs.base.ids import ChunkId
 from shoalfs.chunkserver.objects.bucket import StoredElsewhere

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from chunkserver_support import content
-from harness import stored
+from harness.daemons import stored
 from shoalfs.base.ids import ChunkId
 from shoalfs.chunkserver.store.chunk_store import ChunkStore
 from shoalfs.chunkserver.store.disk import RealDisk

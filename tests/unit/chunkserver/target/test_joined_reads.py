@@ -9,9 +9,9 @@ import trio
 from msgspec.structs import replace
 
 from chunkserver_support import content
-from harness.memory_bucket import MemoryBucket
-from harness.object_targets import World, put
-from harness.one_chunkserver import running
+from harness.in_process.memory_bucket import MemoryBucket
+from harness.in_process.object_targets import World, put
+from harness.in_process.one_chunkserver import running
 from shoalfs.base.errors import BadMessage, ChunkCorrupt, ChunkMissing, TargetDown
 from shoalfs.base.limits import MIB
 from shoalfs.chunkserver.client import chunk_client

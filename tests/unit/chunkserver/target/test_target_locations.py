@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from chunkserver_support import CLUSTER
-from harness.one_chunkserver import MIB
+from harness.in_process.one_chunkserver import MIB
 from shoalfs.base.errors import UserError
 from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.target_dir import TargetDirectory, target_in

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from chunkserver_support import CLUSTER, hash_of
-from harness.one_chunkserver import MIB, Cluster, FakeMds
+from harness.in_process.one_chunkserver import MIB, Cluster, FakeMds
 from shoalfs.base.errors import NotAllowed, PosixError, ShoalError, TargetDown, TargetRemoved, UserError
 from shoalfs.chunkserver import server
 from shoalfs.chunkserver.client.chunk_client import ChunkClient

@@ -5,8 +5,8 @@ from collections import Counter
 
 import pytest
 
-from harness.damaged_metadata import World
-from harness.mending import Desk
+from harness.faults.damaged_metadata import World
+from harness.in_process.mending import Desk
 from shoalfs.base.errors import PosixError, UserError
 from shoalfs.cli.commands import fsck
 from shoalfs.cli.commands.repair import carry_out

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from harness.echo_server import Place
+from harness.in_process.echo_server import Place
 from shoalfs.cli.commands.status import Health
 from shoalfs.cli.reports import certificates
 from shoalfs.cli.reports.certificates import Found, look, look_at_all

@@ -7,8 +7,8 @@ import stat
 import pytest
 import trio
 
-from harness.clients import administer, connected
-from harness.vfs_world import world
+from harness.in_process.clients import administer, connected
+from harness.in_process.vfs_world import world
 from shoalfs.base.ids import chunk_pg
 from shoalfs.client.tiers import Tiers
 from shoalfs.fs.data.extent_mover import Run, batches, runs

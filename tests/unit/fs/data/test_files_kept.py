@@ -5,7 +5,7 @@ import os
 import pytest
 import trio
 
-from harness.vfs_world import world
+from harness.in_process.vfs_world import world
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 
 

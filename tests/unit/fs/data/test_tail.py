@@ -7,9 +7,9 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from harness.clients import connected
-from harness.s3_gateway import gateway
-from harness.vfs_world import world
+from harness.in_process.clients import connected
+from harness.in_process.vfs_world import world
+from harness.s3.s3_gateway import gateway
 from shoalfs.base.errors import PosixError
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.data.extent_map import ExtentMap, Hole

@@ -7,7 +7,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from harness.vfs_world import world
+from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds.messages import GETATTR, CommitInline, Committed, GetAttr, Op, Patch, SetAttr
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT

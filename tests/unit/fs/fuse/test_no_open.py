@@ -4,7 +4,7 @@ import pytest
 import trio
 import trio.testing
 
-from harness.vfs_world import Client, world
+from harness.in_process.vfs_world import Client, world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.fs.fuse.no_open import KnownFiles

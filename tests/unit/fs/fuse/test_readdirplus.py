@@ -6,8 +6,8 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from harness.metadata import Metadata
-from harness.vfs_world import world
+from harness.in_process.metadata import Metadata
+from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import TIME_NS_MAX, TIME_NS_MIN

@@ -8,8 +8,8 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 
-from harness.compiled_part import CompiledPart
-from harness.vfs_world import MDS, Kernel, world
+from harness.in_process.vfs_world import MDS, Kernel, world
+from harness.native.compiled_part import CompiledPart
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.data.file_table import FileTable

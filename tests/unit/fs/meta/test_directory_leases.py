@@ -8,8 +8,8 @@ import msgspec
 import pytest
 import trio
 
-from harness.clients import administer
-from harness.vfs_world import world
+from harness.in_process.clients import administer
+from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PeerUnreachable, PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.meta import directory_leases

@@ -1,4 +1,4 @@
-"""Small files that were made and closed in the native extension are steps. Faults: tests/sim/step_world.py."""
+"""Small files that were made and closed in the native extension are steps. Faults: tests/sim/names/step_world.py."""
 
 import os
 

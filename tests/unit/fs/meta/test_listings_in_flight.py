@@ -4,7 +4,7 @@ late."""
 import pytest
 import trio
 
-from harness.vfs_world import world
+from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
 from shoalfs.fs.meta.listings_in_flight import ListingsInFlight

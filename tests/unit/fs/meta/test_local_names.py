@@ -1,4 +1,5 @@
-"""Changes of names that return before their commit, against a real metadata node. Faults: tests/sim/step_world.py."""
+"""Changes of names that return before their commit, against a real metadata node. Faults:
+tests/sim/names/step_world.py."""
 
 import errno
 import os
@@ -8,7 +9,7 @@ import msgspec
 import pytest
 import trio
 
-from harness.vfs_world import world
+from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.meta import directory_leases, entry_leases, step_list

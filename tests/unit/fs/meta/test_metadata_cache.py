@@ -7,7 +7,7 @@ import os
 import pytest
 import trio
 
-from harness.vfs_world import MDS, world
+from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.errors import PosixError, SessionGone
 from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.mds import messages as m

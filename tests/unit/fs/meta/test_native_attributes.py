@@ -5,7 +5,7 @@ import errno
 import pytest
 import trio
 
-from harness.vfs_world import Client, world
+from harness.in_process.vfs_world import Client, world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.mds.messages import ACL_ACCESS, SetAttr

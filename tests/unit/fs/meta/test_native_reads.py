@@ -7,7 +7,7 @@ import struct
 import pytest
 import trio
 
-from harness.vfs_world import world
+from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.native import protocol as wire
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT

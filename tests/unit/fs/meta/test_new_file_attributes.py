@@ -7,7 +7,7 @@ import struct
 
 import pytest
 
-from harness.vfs_world import world
+from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT

@@ -1,4 +1,4 @@
-"""Pending files in the list of steps: how they are sent, and steps on them. Faults: tests/sim/step_world.py."""
+"""Pending files in the list of steps: how they are sent, and steps on them. Faults: tests/sim/names/step_world.py."""
 
 import errno
 import os

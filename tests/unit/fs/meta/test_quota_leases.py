@@ -6,7 +6,7 @@ import os
 import pytest
 import trio
 
-from harness.vfs_world import MDS, world
+from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import MIB

@@ -5,7 +5,7 @@ import os
 import pytest
 import trio
 
-from harness.vfs_world import world
+from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.lease_table import CONTENDED_WRITES
@@ -216,7 +216,8 @@ async def test_the_write_lease_ends_with_the_last_close(cluster):
 
 
 async def test_close_during_another_open_does_not_close_for_both(cluster):
-    """Found by tests/sim/file_world.py: the close was reported after the open, and took the write lease with it."""
+    """Found by tests/sim/leases/file_world.py: the close was reported after the open, and took the write lease with
+    it."""
     async with cluster.client() as one, cluster.client() as two:
         await leased(one, two)
         _, first, _ = await one.vfs.create(ROOT, ROOT_INODE, b"f", 0o644, os.O_RDWR)
@@ -258,8 +259,8 @@ async def test_close_during_another_open_does_not_close_for_both(cluster):
 
 
 async def test_new_leader_knows_of_write_backs_to_the_old_one(cluster):
-    """Found by tests/sim/file_world.py: the commit was cut short with the old leader's connection, the new leader was
-    not told, and what others wrote meanwhile was written over when the commit was repeated."""
+    """Found by tests/sim/leases/file_world.py: the commit was cut short with the old leader's connection, the new
+    leader was not told, and what others wrote meanwhile was written over when the commit was repeated."""
     async with cluster.client() as one, cluster.client() as two:
         await leased(one, two)
         inode, number, _ = await one.vfs.create(ROOT, ROOT_INODE, b"f", 0o644, os.O_RDWR)

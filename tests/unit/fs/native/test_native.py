@@ -9,8 +9,8 @@ from types import ModuleType
 
 import pytest
 
-from harness import shim_driver, shim_driver_lines, shim_driver_reads, shim_fuzz
-from harness import shim_driver_makes as kernel
+from harness.native import shim_driver, shim_driver_lines, shim_driver_reads, shim_fuzz
+from harness.native import shim_driver_makes as kernel
 from shoalfs.fs.native import loader
 from shoalfs.fs.native.compile import SOURCES, compile_shim
 
@@ -24,7 +24,7 @@ def build(directory: Path, *extra: str) -> Path:
 def drive(driver: ModuleType, *arguments: object, **environment: str) -> str:
     done = subprocess.run(
         [sys.executable, "-m", driver.__name__, *map(str, arguments)],
-        env=os.environ | environment | {"PYTHONPATH": str(Path(shim_driver.__file__).parents[1])},
+        env=os.environ | environment | {"PYTHONPATH": str(Path(shim_driver.__file__).parents[2])},
         capture_output=True,
         text=True,
         timeout=100,

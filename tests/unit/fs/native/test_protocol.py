@@ -5,7 +5,7 @@ import struct
 import pytest
 from msgspec.structs import replace
 
-from harness.metadata import Metadata
+from harness.in_process.metadata import Metadata
 from shoalfs.base.errors import BadMessage
 from shoalfs.fs.native import protocol as wire
 

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 import trio
 
-from harness.vfs_world import world
+from harness.in_process.vfs_world import world
 from shoalfs.base.errors import UnknownMethod
 from shoalfs.fs.vfs.access_times import DAY_NS
 from shoalfs.mds import messages as m

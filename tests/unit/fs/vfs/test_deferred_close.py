@@ -7,7 +7,7 @@ import pytest
 import trio
 import trio.testing
 
-from harness.vfs_world import world
+from harness.in_process.vfs_world import world
 from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter

@@ -6,7 +6,7 @@ import pytest
 import trio
 import trio.testing
 
-from harness.vfs_world import world
+from harness.in_process.vfs_world import world
 from shoalfs.base.errors import DeadlineExceeded, StaleReceipt, TargetDown
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT

@@ -5,7 +5,7 @@ import stat
 import pytest
 import trio
 
-from harness.vfs_world import world
+from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PeerUnreachable, PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.meta import directory_leases, step_list

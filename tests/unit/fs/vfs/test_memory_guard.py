@@ -5,7 +5,7 @@ import os
 import pytest
 import trio
 
-from harness.vfs_world import world
+from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.vfs.memory_guard import MemoryGuard, resident_bytes

@@ -6,7 +6,7 @@ import os
 import pytest
 import trio
 
-from harness.vfs_world import world
+from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT

@@ -8,8 +8,8 @@ from random import Random
 import pytest
 import trio
 
-from harness.compiled_part import Programs
-from harness.vfs_world import Client, world
+from harness.in_process.vfs_world import Client, world
+from harness.native.compiled_part import Programs
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.fs.native import protocol as wire

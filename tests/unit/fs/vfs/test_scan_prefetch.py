@@ -8,7 +8,7 @@ import pytest
 import trio
 import trio.testing
 
-from harness.vfs_world import world
+from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE, ChunkId, InodeId
 from shoalfs.base.limits import GET_MANY_CHUNK_BYTES_MAX
 from shoalfs.fs.meta.metadata_cache import FetchedFile

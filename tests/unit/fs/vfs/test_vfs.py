@@ -7,7 +7,7 @@ import random
 import pytest
 import trio
 
-from harness.vfs_world import world
+from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.method import Nothing

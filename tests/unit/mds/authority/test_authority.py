@@ -12,7 +12,7 @@ import msgspec
 import pytest
 import trio
 
-from harness.scraping import own_host
+from harness.daemons.scraping import own_host
 from shoalfs.base.certificate import machine_peer
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, PosixError
 from shoalfs.base.ids import ROOT_INODE

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 import trio
 
-from harness.metadata import ROOT, Metadata, bounded, contents
+from harness.in_process.metadata import ROOT, Metadata, bounded, contents
 from shoalfs.base.errors import DamagedRecord, NotAllowed, PosixError, UserError
 from shoalfs.base.ids import ROOT_INODE, NodeId
 from shoalfs.cli.commands.dump import fetch

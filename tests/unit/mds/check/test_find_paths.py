@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from harness.damaged_metadata import World
+from harness.faults.damaged_metadata import World
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import CONTROL_BYTES_MAX
 from shoalfs.mds import messages as m

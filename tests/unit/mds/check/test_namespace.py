@@ -5,7 +5,7 @@ import io
 import msgspec
 import pytest
 
-from harness.damaged_metadata import FAULTS, World, replace
+from harness.faults.damaged_metadata import FAULTS, World, replace
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import CONTROL_BYTES_MAX, FRAGMENTS_MAX
 from shoalfs.mds.check import cross_references, findings, namespace, usage

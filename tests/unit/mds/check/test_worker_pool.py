@@ -11,7 +11,7 @@ import msgspec
 import pytest
 import trio
 
-from harness.metadata import ROOT, Metadata
+from harness.in_process.metadata import ROOT, Metadata
 from shoalfs.base.errors import BadMessage, Overloaded, PosixError, StorageFailed
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import INSPECTIONS_MAX, PLANS_MAX

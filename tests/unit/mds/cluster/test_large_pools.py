@@ -7,8 +7,8 @@ import msgspec
 import pytest
 
 from harness.counted import Steps
-from harness.invented import CAPACITY, InventedCluster, groups, targets
-from harness.metadata import command, contents
+from harness.in_process.invented import CAPACITY, InventedCluster, groups, targets
+from harness.in_process.metadata import command, contents
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import new_groups, placement
 from shoalfs.mds.cluster.map_index import MapIndex

@@ -4,7 +4,7 @@ import errno
 
 import pytest
 
-from harness.metadata import Metadata
+from harness.in_process.metadata import Metadata
 from shoalfs.base.errors import PosixError, StaleReceipt
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from harness.metadata import ROOT, Metadata
+from harness.in_process.metadata import ROOT, Metadata
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m

@@ -5,7 +5,7 @@ import typing
 
 import pytest
 
-from harness.metadata import ROOT, Metadata, command
+from harness.in_process.metadata import ROOT, Metadata, command
 from shoalfs.base import permit
 from shoalfs.base.ids import ROOT_INODE, InodeId, chunk_id
 from shoalfs.base.method import Method

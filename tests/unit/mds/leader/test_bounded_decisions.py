@@ -4,7 +4,7 @@ after 0.4 s. Counted in steps of the interpreter, of which 50 million or so are 
 import pytest
 
 from harness.counted import Steps
-from harness.invented import CAPACITY, DISKS_PER_SERVER, InventedCluster, groups, targets
+from harness.in_process.invented import CAPACITY, DISKS_PER_SERVER, InventedCluster, groups, targets
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import PAUSE
 from shoalfs.mds.messages import TargetState

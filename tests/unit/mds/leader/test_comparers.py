@@ -9,7 +9,7 @@ import msgspec
 import pytest
 import trio
 
-from harness.invented import InventedCluster, groups, targets
+from harness.in_process.invented import InventedCluster, groups, targets
 from harness.scale import files
 from harness.scale.peers import Server
 from shoalfs.base.ids import chunk_id

@@ -2,7 +2,7 @@
 
 import pytest
 
-from harness.metadata import ROOT, Metadata
+from harness.in_process.metadata import ROOT, Metadata
 from shoalfs.base.ids import ROOT_INODE, chunk_id
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import BackgroundPlan, Clock

@@ -1,7 +1,7 @@
 """Files without a name are removed as fast as they come, in short steps, whichever of them are open."""
 
-from harness.invented import InventedCluster
-from harness.metadata import ROOT, Metadata, command
+from harness.in_process.invented import InventedCluster
+from harness.in_process.metadata import ROOT, Metadata, command
 from shoalfs.mds import messages as m
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.query import scans

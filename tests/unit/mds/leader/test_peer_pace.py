@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from harness.invented import CAPACITY, DISKS_PER_SERVER, InventedCluster, groups, targets
+from harness.in_process.invented import CAPACITY, DISKS_PER_SERVER, InventedCluster, groups, targets
 from shoalfs.base.ids import chunk_id
 from shoalfs.base.limits import HEARTBEAT_MS, HEARTBEAT_MS_MAX, SESSION_RENEWALS_PER_TTL, SESSION_TTL_MS
 from shoalfs.chunkserver.heartbeat.report_state import ReportState

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import trio
 
-from harness.vfs_world import world
+from harness.in_process.vfs_world import world
 from unit.fs.meta.test_metadata_cache import for_ever, live_sessions
 
 

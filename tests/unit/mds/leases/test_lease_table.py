@@ -2,7 +2,7 @@
 
 import pytest
 
-from harness.metadata import ALICE, ROOT, Metadata, command
+from harness.in_process.metadata import ALICE, ROOT, Metadata, command
 from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.lease_table import CONTENDED_MS, CONTENDED_NAMES, LeaseTable
@@ -142,7 +142,8 @@ def test_the_end_of_a_session_lets_those_go_who_wait_for_it(table):
 
 
 def test_old_write_lease_is_released_while_its_holder_commits(table):
-    """Found by tests/sim/file_world.py: a commit had met the new leader before the report that named the file did."""
+    """Found by tests/sim/leases/file_world.py: a commit had met the new leader before the report that named the file
+    did."""
     commit = table.begin(A, WriteSet(inodes={FILE}), 0)
     assert not table.lease_write(B, FILE)
     assert table.lease_write(A, FILE)

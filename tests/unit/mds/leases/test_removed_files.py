@@ -6,7 +6,7 @@ import msgspec
 import pytest
 import trio
 
-from harness.vfs_world import MDS, world
+from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.fs.meta import metadata_cache
 from shoalfs.mds import messages as m

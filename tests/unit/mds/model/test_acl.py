@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from harness.metadata import ALICE, BOB, ROOT, Metadata
+from harness.in_process.metadata import ALICE, BOB, ROOT, Metadata
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import LISTING_BYTES_MAX

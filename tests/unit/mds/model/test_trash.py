@@ -5,8 +5,8 @@ import stat
 
 import pytest
 
-from harness.mending import Desk
-from harness.metadata import ROOT, Metadata
+from harness.in_process.mending import Desk
+from harness.in_process.metadata import ROOT, Metadata
 from shoalfs.base.errors import BadMessage, PosixError, UserError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.cli.commands import trash as command

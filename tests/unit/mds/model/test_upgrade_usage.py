@@ -6,8 +6,8 @@ from itertools import count
 import msgspec
 import pytest
 
-from harness.damaged_metadata import World
-from harness.metadata import ALICE, ROOT, contents
+from harness.faults.damaged_metadata import World
+from harness.in_process.metadata import ALICE, ROOT, contents
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import upgrade

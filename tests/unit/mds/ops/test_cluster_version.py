@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from harness.metadata import ROOT, Metadata, command, contents
+from harness.in_process.metadata import ROOT, Metadata, command, contents
 from shoalfs.base.errors import StorageFailed
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.versions import FIRST_VERSION, NEWEST_VERSION, Feature

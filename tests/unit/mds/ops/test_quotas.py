@@ -7,7 +7,7 @@ import random
 import msgspec
 import pytest
 
-from harness.metadata import ALICE, ROOT, SECOND_NS, Metadata, command, contents
+from harness.in_process.metadata import ALICE, ROOT, SECOND_NS, Metadata, command, contents
 from shoalfs.base.errors import BadMessage, PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m

@@ -7,7 +7,7 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from harness.metadata import CLUSTER, LAYOUT, POOLS, ROOT, Metadata, command, contents
+from harness.in_process.metadata import CLUSTER, LAYOUT, POOLS, ROOT, Metadata, command, contents
 from shoalfs.base.errors import (
     BadMessage,
     DamagedRecord,

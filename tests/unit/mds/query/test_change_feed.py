@@ -2,7 +2,7 @@
 
 import pytest
 
-from harness.metadata import Metadata
+from harness.in_process.metadata import Metadata
 from shoalfs.base.errors import BadMessage
 from shoalfs.mds import messages as m
 from shoalfs.mds.query.change_feed import ChangeFeed

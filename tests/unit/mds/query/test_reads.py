@@ -5,7 +5,7 @@ import errno
 import msgspec
 import pytest
 
-from harness.metadata import ALICE, BOB, ROOT, Metadata
+from harness.in_process.metadata import ALICE, BOB, ROOT, Metadata
 from shoalfs.base.errors import BadMessage, PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.mds import messages as m

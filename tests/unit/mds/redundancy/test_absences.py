@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from harness.invented import planned
+from harness.in_process.invented import planned
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import TargetState

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from harness.metadata import Metadata
+from harness.in_process.metadata import Metadata
 from shoalfs.base.errors import BadMessage
 from shoalfs.base.ids import TargetId, chunk_id
 from shoalfs.mds import messages as m

@@ -4,7 +4,7 @@ from array import array
 
 import pytest
 
-from harness.invented import InventedCluster, groups, hear, targets
+from harness.in_process.invented import InventedCluster, groups, hear, targets
 from harness.scale import files
 from harness.scale.peers import Disk
 from shoalfs.base.limits import COPIES_ORDERED_MAX

@@ -1,7 +1,7 @@
 """What is told of repair: what is missing, and targets that have no room for what they lack."""
 
-from harness.invented import hear
-from harness.metadata import Metadata
+from harness.in_process.invented import hear
+from harness.in_process.metadata import Metadata
 from shoalfs.base.errors import ChunkMissing, TargetFull
 from shoalfs.base.limits import COPY_RETRY_MS_MAX
 from shoalfs.mds import messages as m

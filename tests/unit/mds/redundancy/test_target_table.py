@@ -1,6 +1,6 @@
 """Silence, failure and deletion orders of targets."""
 
-from harness.invented import CAPACITY, InventedCluster, groups, targets
+from harness.in_process.invented import CAPACITY, InventedCluster, groups, targets
 from shoalfs.base.ids import PgId, PoolId, TargetId, chunk_id
 from shoalfs.base.limits import TARGET_DOWN_MS
 from shoalfs.mds.cluster.map_index import MapIndex

@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from harness.metadata import ROOT, Metadata
+from harness.in_process.metadata import ROOT, Metadata
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex

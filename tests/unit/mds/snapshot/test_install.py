@@ -5,7 +5,7 @@ from itertools import count
 
 import pytest
 
-from harness.metadata import Metadata, contents
+from harness.in_process.metadata import Metadata, contents
 from shoalfs.base.errors import StorageFailed
 from shoalfs.mds.messages.snapshot import SnapshotOffer
 from shoalfs.mds.model.store_format import load_applied

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from harness.metadata import contents
+from harness.in_process.metadata import contents
 from shoalfs.base.errors import BadMessage, NotAllowed, ShoalError, UserError, WrongCluster
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m

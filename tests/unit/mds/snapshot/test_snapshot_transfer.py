@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from harness.metadata import CLUSTER, Metadata, contents
+from harness.in_process.metadata import CLUSTER, Metadata, contents
 from shoalfs.base import limits
 from shoalfs.base.errors import BadMessage, NotAllowed, Overloaded, PeerUnreachable, StorageFailed
 from shoalfs.base.ids import ROOT_INODE, NodeId

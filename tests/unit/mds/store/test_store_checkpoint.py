@@ -11,7 +11,7 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from harness.metadata import contents
+from harness.in_process.metadata import contents
 from shoalfs.base.errors import StorageFailed, UserError
 from shoalfs.mds.store import capacity, keys, lmdb_meta, records, store_files
 from shoalfs.mds.store.lmdb_store import LmdbStore

@@ -5,7 +5,7 @@ import errno
 import msgspec
 import pytest
 
-from harness.metadata import ROOT, Metadata, command
+from harness.in_process.metadata import ROOT, Metadata, command
 from shoalfs.base.errors import PosixError, StorageFailed
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m

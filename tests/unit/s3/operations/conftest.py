@@ -2,8 +2,8 @@
 
 import pytest
 
-from harness.s3_operations import gateway
-from harness.vfs_world import world
+from harness.in_process.vfs_world import world
+from harness.s3.s3_operations import gateway
 
 
 @pytest.fixture

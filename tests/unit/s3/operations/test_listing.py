@@ -5,7 +5,7 @@ from urllib.parse import quote, unquote
 
 import pytest
 
-from harness.clients import connected
+from harness.in_process.clients import connected
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.operations.sorted_names import Directories, SortedNames
 

@@ -6,7 +6,7 @@ from hashlib import md5
 
 import pytest
 
-from harness.clients import connected
+from harness.in_process.clients import connected
 from shoalfs.s3 import checksums
 from shoalfs.s3.errors import Code, S3Error
 

@@ -6,8 +6,8 @@ from hashlib import md5
 import pytest
 import trio
 
-from harness.clients import connected
-from harness.s3_operations import Gateway
+from harness.in_process.clients import connected
+from harness.s3.s3_operations import Gateway
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.operations.table import Operations
 

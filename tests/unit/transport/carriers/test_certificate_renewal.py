@@ -7,7 +7,7 @@ import shutil
 import pytest
 import trio
 
-from harness.echo_server import ECHO, Number, Place
+from harness.in_process.echo_server import ECHO, Number, Place
 from shoalfs.base.errors import DeadlineExceeded, NotAllowed, PeerUnreachable, UserError
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tls import TlsPaths, own_certificate_ends

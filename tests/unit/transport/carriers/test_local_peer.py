@@ -12,7 +12,7 @@ import msgspec
 import pytest
 import trio
 
-from harness.echo_server import CLUSTER, ECHO, Number, Place
+from harness.in_process.echo_server import CLUSTER, ECHO, Number, Place
 from harness.users import NOBODY, run_as
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, from_wire
 from shoalfs.transport.carriers import local_peer

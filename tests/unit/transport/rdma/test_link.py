@@ -5,7 +5,7 @@ import random
 import pytest
 import trio
 
-from harness.verbs import simulated_pairs
+from harness.in_process.verbs import simulated_pairs
 from shoalfs.base.errors import PeerUnreachable
 from shoalfs.base.limits import KIB, MIB, RDMA_BULK_SLOT_BYTES
 from shoalfs.transport.rdma.link import VerbsLink

@@ -5,8 +5,8 @@ import socket
 import pytest
 import trio
 
-from harness.echo_server import ECHO, Number, Place, Server
-from harness.verbs import SimulatedDevices
+from harness.in_process.echo_server import ECHO, Number, Place, Server
+from harness.in_process.verbs import SimulatedDevices
 from shoalfs.base.errors import PeerUnreachable
 from shoalfs.base.limits import KIB
 from shoalfs.transport.carriers.addresses import Carriers

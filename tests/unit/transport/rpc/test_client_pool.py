@@ -6,7 +6,7 @@ import pytest
 import trio
 import trio.lowlevel
 
-from harness.echo_server import ANYBODY, ECHO, NOTE, WAIT, Number, Place, Server
+from harness.in_process.echo_server import ANYBODY, ECHO, NOTE, WAIT, Number, Place, Server
 from shoalfs.base.errors import DeadlineExceeded, Overloaded, PeerUnreachable, UserError
 from shoalfs.base.limits import REDIAL_MS_MAX
 from shoalfs.base.method import Method

@@ -3,7 +3,7 @@
 import trio
 import trio.testing
 
-from harness.echo_server import ECHO, NOTE, Number, Place
+from harness.in_process.echo_server import ECHO, NOTE, Number, Place
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.connection import Connection

@@ -7,7 +7,7 @@ import sys
 import pytest
 import trio
 
-from harness.echo_server import ADMIN, FAIL, MISSING, Number, Place
+from harness.in_process.echo_server import ADMIN, FAIL, MISSING, Number, Place
 from shoalfs.base.errors import NotAllowed, PosixError, UnknownMethod
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric

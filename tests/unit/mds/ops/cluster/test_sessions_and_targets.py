@@ -5,7 +5,7 @@ import errno
 import msgspec
 import pytest
 
-from harness.metadata import ROOT, Metadata
+from harness.in_process.metadata import ROOT, Metadata
 from shoalfs.base.errors import (
     BadMessage,
     NotAllowed,

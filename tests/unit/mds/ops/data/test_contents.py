@@ -5,7 +5,7 @@ import errno
 import msgspec
 import pytest
 
-from harness.metadata import ROOT, Metadata
+from harness.in_process.metadata import ROOT, Metadata
 from shoalfs.base.errors import BadMessage, ChunkNotReserved, LayoutConflict, PosixError, StaleReceipt
 from shoalfs.base.ids import ROOT_INODE, ChunkId, TargetId, chunk_id
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, REAP_EXTENTS_MAX

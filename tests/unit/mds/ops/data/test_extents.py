@@ -7,7 +7,7 @@ from contextlib import contextmanager
 import msgspec
 import pytest
 
-from harness.metadata import ROOT, Metadata, bounded, command, contents
+from harness.in_process.metadata import ROOT, Metadata, bounded, command, contents
 from shoalfs.base.errors import PosixError, StorageFailed
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import EXTENT_ROWS_MAX, EXTENTS_PER_COMMIT_MAX, FILE_SIZE_BYTES_MAX, REAP_EXTENTS_MAX

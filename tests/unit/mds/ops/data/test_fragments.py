@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from harness.metadata import Metadata
+from harness.in_process.metadata import Metadata
 from shoalfs.base.checksum import chunk_hash
 from shoalfs.base.errors import BadMessage, StaleReceipt
 from shoalfs.mds import messages as m

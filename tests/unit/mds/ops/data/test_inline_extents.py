@@ -7,7 +7,7 @@ import json
 import msgspec
 import pytest
 
-from harness.metadata import ROOT, Metadata, contents
+from harness.in_process.metadata import ROOT, Metadata, contents
 from shoalfs.base.errors import BadMessage, LayoutConflict, PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.versions import FIRST_VERSION

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from harness.metadata import ROOT, Metadata, bounded
+from harness.in_process.metadata import ROOT, Metadata, bounded
 from shoalfs.base.errors import BadMessage, ChunkNotReserved, LayoutConflict, PosixError, StaleReceipt
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, MERGED_EXTENTS_MAX

@@ -6,7 +6,7 @@ import stat
 import msgspec
 import pytest
 
-from harness.metadata import ALICE, BOB, LAYOUT, ROOT, Metadata
+from harness.in_process.metadata import ALICE, BOB, LAYOUT, ROOT, Metadata
 from shoalfs.base.errors import LayoutConflict, PosixError
 from shoalfs.base.ids import ROOT_INODE, PoolId
 from shoalfs.base.limits import CLONE_EXTENTS_MAX, FILE_SIZE_BYTES_MAX, OUTCOME_BYTES_MAX

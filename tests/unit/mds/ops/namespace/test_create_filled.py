@@ -6,7 +6,7 @@ import errno
 import msgspec
 import pytest
 
-from harness.metadata import ROOT, Metadata, command
+from harness.in_process.metadata import ROOT, Metadata, command
 from shoalfs.base.errors import (
     BadMessage,
     ChunkNotReserved,

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from harness.metadata import ROOT, SECOND_NS, Metadata, command
+from harness.in_process.metadata import ROOT, SECOND_NS, Metadata, command
 from shoalfs.base.errors import BadMessage
 from shoalfs.base.limits import READS_NOTED_MAX
 from shoalfs.mds import messages as m

@@ -5,7 +5,7 @@ import stat
 
 import pytest
 
-from harness.metadata import ALICE, BOB, ROOT, SECOND_NS, Metadata
+from harness.in_process.metadata import ALICE, BOB, ROOT, SECOND_NS, Metadata
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX

@@ -5,7 +5,7 @@ import stat
 
 import pytest
 
-from harness.metadata import ALICE, BOB, ROOT, Metadata
+from harness.in_process.metadata import ALICE, BOB, ROOT, Metadata
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m

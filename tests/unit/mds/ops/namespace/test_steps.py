@@ -6,7 +6,7 @@ import random
 import msgspec
 import pytest
 
-from harness.metadata import ALICE, OP_OF, ROOT, SECOND_NS, Metadata, command, contents
+from harness.in_process.metadata import ALICE, OP_OF, ROOT, SECOND_NS, Metadata, command, contents
 from shoalfs.base.errors import BadMessage, LayoutConflict
 from shoalfs.base.ids import ROOT_INODE as TOP
 from shoalfs.base.limits import OUTCOME_BYTES_MAX

@@ -1,0 +1,73 @@
+"""States of whole clusters that earlier releases stored, in tests/compat: unpacking them, and what must be found there.
+
+Each has a directory of its name with `state.tar.xz`, the state directory of a `shoal up` that was stopped in order, and
+`manifest.json`, what :func:`describe` said of the mount before that.
+"""
+
+import hashlib
+import json
+import os
+import stat
+import tarfile
+from pathlib import Path
+from typing import Any
+
+COMPAT = Path(__file__).parents[2] / "compat"
+STATE = "state.tar.xz"
+MANIFEST = "manifest.json"
+
+
+def releases() -> list[str]:
+    """The names of all that are kept."""
+    return sorted(path.parent.name for path in COMPAT.glob(f"*/{STATE}"))
+
+
+def unpack(release: str, parent: Path) -> dict[str, Any]:
+    """Have the state in the directory ``state`` of ``parent``; returns the manifest."""
+    with tarfile.open(COMPAT / release / STATE) as archive:
+        archive.extractall(parent, filter="tar")
+    manifest: dict[str, Any] = json.loads((COMPAT / release / MANIFEST).read_text())
+    return manifest
+
+
+def describe(root: Path) -> dict[str, Any]:
+    """Every name below ``root`` (which is "./."), in hex, with all that is promised about it."""
+    start = os.fsencode(root)
+    paths = [start]
+    for directory, subdirectories, files in os.walk(start):
+        paths += [os.path.join(directory, name) for name in subdirectories + files]
+    return {(b"./" + os.path.relpath(path, start)).hex(): _of_inode(path) for path in paths}
+
+
+def _of_inode(path: bytes) -> dict[str, Any]:
+    status = os.lstat(path)
+    told: dict[str, Any] = {
+        "mode": status.st_mode,
+        "nlink": status.st_nlink,
+        "uid": status.st_uid,
+        "gid": status.st_gid,
+        "size": status.st_size,
+        "mtime_ns": status.st_mtime_ns,
+        "rdev": status.st_rdev,
+    }
+    if stat.S_ISREG(status.st_mode):
+        with open(path, "rb") as file:
+            told["sha256"] = hashlib.file_digest(file, "sha256").hexdigest()
+    if stat.S_ISLNK(status.st_mode):
+        told["target"] = os.readlink(path).hex()
+    else:
+        names = sorted(os.listxattr(path, follow_symlinks=False))
+        told["xattrs"] = {name: os.getxattr(path, name, follow_symlinks=False).hex() for name in names}
+    return told
+
+
+def assert_holds(manifest: dict[str, Any], root: Path) -> None:
+    """Fail with the first differences between what was stored and what is there."""
+    found = describe(root)
+    differences = [
+        f"{bytes.fromhex(name)!r}: {field}: stored {kept!r:.200}, found {is_there!r:.200}"
+        for name in sorted(manifest.keys() | found.keys())
+        for field in sorted(manifest.get(name, {}).keys() | found.get(name, {}).keys())
+        if (kept := manifest.get(name, {}).get(field)) != (is_there := found.get(name, {}).get(field))
+    ]
+    assert not differences, "\n".join(differences[:20])

@@ -1,0 +1,210 @@
+"""A cluster in this process over the memory carrier, and mounts of it without a kernel: real services, real disks."""
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import trio
+
+from harness.native.compiled_part import CompiledPart
+from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.base.limits import SESSION_TTL_MS
+from shoalfs.chunkserver.server import ServerOptions
+from shoalfs.chunkserver.server import run as run_chunkserver
+from shoalfs.chunkserver.target.target_manager import TargetOptions
+from shoalfs.fs.data.file_table import FileTable
+from shoalfs.fs.meta.metadata_cache import MetadataCache
+from shoalfs.fs.meta.open_handles import OpenHandles
+from shoalfs.fs.meta.release_queue import ReleaseQueue
+from shoalfs.fs.vfs.connection import Cluster, connect
+from shoalfs.fs.vfs.parts import Parts
+from shoalfs.fs.vfs.vfs import Vfs
+from shoalfs.mds.client.leader_finder import PATIENCE_MS
+from shoalfs.mds.client.session import MdsClient
+from shoalfs.mds.messages import ROOT_CREDENTIALS
+from shoalfs.mds.server import MdsOptions
+from shoalfs.mds.server import run as run_mds
+from shoalfs.transport.carriers.addresses import Carriers
+from shoalfs.transport.carriers.memory import MemoryFabric
+
+MDS = "memory:mds"
+
+
+@dataclass
+class Kernel:
+    """Writes down what the kernel would be told."""
+
+    pages: list[InodeId] = field(default_factory=list)
+    attributes: list[InodeId] = field(default_factory=list)
+    open_recalled: list[tuple[InodeId, ...]] = field(default_factory=list)
+    names: int = 0
+    forgetting: set[InodeId] = field(default_factory=set)
+
+    def is_forgetting(self, ino: InodeId) -> bool:
+        return ino in self.forgetting
+
+    def forget_names(self) -> None:
+        self.names += 1
+
+    async def drop_pages(self, inodes: tuple[InodeId, ...]) -> None:
+        self.pages += inodes
+        await trio.lowlevel.checkpoint()
+        self.forgetting.difference_update(inodes)
+
+    def forget_pages(self, ino: InodeId) -> None:
+        self.pages.append(ino)
+
+    def forget_attributes(self, ino: InodeId) -> None:
+        self.attributes.append(ino)
+
+    async def forgotten_pages(self, ino: InodeId) -> None:
+        self.pages.append(ino)
+
+    def recalled(self, inodes: tuple[InodeId, ...]) -> None:
+        self.open_recalled.append(inodes)
+
+
+@dataclass
+class Client:
+    """One mount without a kernel."""
+
+    vfs: Vfs
+    session: MdsClient
+    data_path: FileTable
+    handles: OpenHandles
+    kernel: "Kernel"
+    metadata: MetadataCache
+    releases: ReleaseQueue
+    compiled: CompiledPart
+    _made: int = 0
+
+    async def write_file(self, name: bytes, data: bytes, parent: InodeId = ROOT_INODE) -> InodeId:
+        inode, number, _ = await self.vfs.create(ROOT_CREDENTIALS, parent, name, 0o644, os.O_WRONLY | os.O_CREAT)
+        await self.vfs.files.write(number, 0, data)
+        await self.close(number)
+        return inode.ino
+
+    async def read_file(self, name: bytes, parent: InodeId = ROOT_INODE) -> bytes:
+        inode = await self.vfs.lookup(ROOT_CREDENTIALS, parent, name)
+        number, _ = await self.vfs.files.open(ROOT_CREDENTIALS, inode.ino, os.O_RDONLY)
+        data = bytes(await self.vfs.files.read(number, 0, 1 << 30))
+        await self.close(number)
+        return data
+
+    async def open(self, name: bytes, flags: int) -> tuple[int, bool]:
+        """The handle, and whether the kernel may keep its pages."""
+        inode = await self.vfs.lookup(ROOT_CREDENTIALS, ROOT_INODE, name)
+        number, caching = await self.vfs.files.open(ROOT_CREDENTIALS, inode.ino, flags)
+        return number, caching.keep
+
+    async def make(self, name: bytes, parent: InodeId = ROOT_INODE, flags: int = os.O_RDWR) -> tuple[InodeId, int]:
+        """Create a file and leave it open: its inode and its handle."""
+        inode, number, _ = await self.vfs.create(ROOT_CREDENTIALS, parent, name, 0o644, flags | os.O_CREAT)
+        return inode.ino, number
+
+    async def own(self, directory: InodeId) -> None:
+        """Fill the directory until this mount has it to itself."""
+        with trio.fail_after(10):
+            while not (self.metadata.write_leases.keeps(directory) and self.metadata.cache.is_complete(directory)):
+                await self.write_file(b"own%d" % self._made, b"", directory)
+                self._made += 1
+                await trio.sleep(0.01)
+
+    async def close(self, number: int) -> None:
+        await self.vfs.files.flush(number)
+        await self.vfs.files.release(number)
+
+
+@dataclass
+class World:
+    """The services; ``client()`` mounts."""
+
+    carriers: Carriers
+    mds_options: MdsOptions
+    nursery: trio.Nursery
+    mds_scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    mds_ended: trio.Event = field(default_factory=trio.Event)
+
+    async def start_mds(self) -> None:
+        """Start the metadata node; returns when it answers."""
+        await self.nursery.start(self._run_mds)
+
+    async def _run_mds(self, task_status: "trio.TaskStatus[str]") -> None:
+        self.mds_ended = trio.Event()
+        with trio.CancelScope() as self.mds_scope:
+            await run_mds(self.mds_options, self.carriers, task_status=task_status)
+        self.mds_ended.set()
+
+    async def start_chunkserver(self, path: Path, number: int) -> None:
+        target = TargetOptions(str(path / f"target{number}"))
+        options = ServerOptions(f"node{number}", f"memory:chunks{number}", (target,), (MDS,))
+        await self.nursery.start(run_chunkserver, options, self.carriers)
+
+    async def stop_mds(self) -> None:
+        """End it as a signal would; :meth:`start_mds` begins where it stopped."""
+        self.mds_scope.cancel()
+        await self.mds_ended.wait()
+
+    @asynccontextmanager
+    async def client(
+        self, *, durable_close: bool = False, ordered_names: bool = False, notes_reads: bool | None = None
+    ) -> AsyncIterator[Client]:
+        compiled = CompiledPart()
+        handles = OpenHandles(native=compiled)
+        kernel = Kernel()
+        async with (
+            connect(
+                Cluster((MDS,), b"", self.carriers),
+                "test",
+                "test",
+                kernel,
+                handles,
+                lambda metadata, chunks: FileTable(metadata, chunks, is_open=handles.is_held),
+                start_ms=PATIENCE_MS,
+            ) as connection,
+            trio.open_nursery() as nursery,
+        ):
+            parts = Parts(
+                connection.metadata,
+                connection.files,
+                handles,
+                kernel,
+                native=compiled,
+                durable_close=durable_close,
+                ordered_names=ordered_names,
+                notes_reads=notes_reads,
+            )
+            nursery.start_soon(parts.run)
+            yield Client(
+                parts.vfs,
+                connection.session,
+                connection.files,
+                handles,
+                kernel,
+                connection.metadata,
+                parts.releases,
+                compiled,
+            )
+            nursery.cancel_scope.cancel()
+
+
+@asynccontextmanager
+async def world(
+    path: Path, *, chunkservers: int = 2, replicas: int = 2, session_ttl_ms: int = SESSION_TTL_MS
+) -> AsyncIterator[World]:
+    """One metadata node and chunkservers with one target each, below ``path``."""
+    carriers = Carriers(MemoryFabric())
+    async with trio.open_nursery() as nursery:
+        options = MdsOptions(str(path / "mds"), MDS, replicas=replicas, session_ttl_ms=session_ttl_ms)
+        ready = World(carriers, options, nursery)
+        await ready.start_mds()
+        for number in range(chunkservers):
+            await ready.start_chunkserver(path, number)
+        async with ready.client() as client:
+            with trio.fail_after(10):
+                while len((await client.session.refresh_map()).groups) == 0:
+                    await trio.sleep(0.05)
+        yield ready
+        nursery.cancel_scope.cancel()

@@ -1,0 +1,141 @@
+"""Hosts on which an operator types commands: each has its own name, /etc, /sbin, /var/lib, /run, /srv and /mnt.
+
+What a command writes there is on the host's disk, and never reaches this machine's own folders.
+"""
+
+import json
+import os
+import re
+import stat
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+from harness.cluster import wait_until
+from harness.commands import run_command
+from harness.machine.hosts import Host, Hosts, run
+
+_REPOSITORY = Path(__file__).parents[3]
+_LIFE_S = 900  # of a host whose test was killed
+_COMMAND_S = 180.0
+_BOOT = rf"""
+set -e
+umask 022
+cd "$1"
+hostname "$2"
+for folder in etc usr/sbin; do
+    mkdir -p upper/$folder work/$folder
+    mount -t overlay overlay -o "lowerdir=/$folder,upperdir=$1/upper/$folder,workdir=$1/work/$folder" /$folder
+done
+for folder in var/lib run srv mnt; do
+    mkdir -p $folder
+    mount --bind $folder /$folder
+done
+rm -rf /etc/shoalfs /usr/sbin/mount.shoal
+: >/etc/fstab
+rm -f /etc/resolv.conf
+mkdir /srv/disk1 /mnt/shoal
+cd /
+touch "$1/booted"
+exec sleep {_LIFE_S}
+"""
+
+
+class Machine:
+    """``typed``: the lines that it has run, with TOKEN in place of each token. ``release``: see next_release.py; empty:
+    this one is installed."""
+
+    def __init__(self, hosts: Hosts, host: Host, name: str) -> None:
+        self.host = host
+        self.name = name
+        self.typed: set[str] = set()
+        self.release = ""
+        log = hosts.root / f"{name}.log"
+        self._holder = host.start(["unshare", "--uts", "sh", "-c", _BOOT, "sh", host.root, name], log)
+        wait_until(lambda: (host.root / "booted").exists() or self._holder.poll() is not None, f"{name} has booted")
+        assert self._holder.poll() is None, log.read_text()
+
+    def path(self, inside: str) -> Path:
+        """A path of that machine, as this process reaches it."""
+        return Path(f"/proc/{self._holder.pid}/root{inside}")
+
+    def attempt(self, line: str) -> subprocess.CompletedProcess[str]:
+        """Run a line of the shell as root."""
+        self.typed.add(" ".join("TOKEN" if word.startswith("shoal1-") else word for word in line.split()))
+        env = {name: value for name, value in os.environ.items() if not name.startswith(("SHOAL_", "XDG_"))}
+        env |= {"PATH": f"/run/bin:{os.path.dirname(sys.executable)}:{env['PATH']}", "HOME": "/srv"}
+        env |= {"PYTHONPATH": self.release} if self.release else {}
+        if re.fullmatch(r"shoal [\w /:.-]+", line):  # needs no shell, and so no new interpreter
+            return run_command(
+                line.split()[1:], env=env, beside_pid=self._holder.pid, release=self.release, timeout_s=_COMMAND_S
+            )
+        enter = ["nsenter", f"--target={self._holder.pid}", "--mount", "--net", "--uts"]
+        return subprocess.run(
+            [*enter, "sh", "-c", line],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            env=env,
+            timeout=_COMMAND_S,
+        )
+
+    def run(self, line: str) -> str:
+        """It must succeed. Returns its output."""
+        done = self.attempt(line)
+        assert done.returncode == 0, f"{self.name}# {line}\n{done.stdout}{done.stderr}\n{self.logs()}"
+        return done.stdout.strip()
+
+    def json(self, line: str) -> Any:
+        done = self.attempt(f"{line} -o json")
+        assert done.stdout, f"{self.name}# {line}\n{done.stderr}"
+        return json.loads(done.stdout)
+
+    def refuses(self, line: str, why: str) -> None:
+        """It must fail with one line that says ``why``, and change no file."""
+        before = self.files()
+        done = self.attempt(line)
+        assert done.returncode in (1, 2), (line, done)
+        assert why in done.stderr, (line, done.stderr)
+        assert done.stderr.count("\n") == 1, (line, done.stderr)
+        assert self.files() == before, line
+
+    def files(self) -> set[str]:
+        """Those that `shoal cluster` may make, without what running servers make in them."""
+        patterns = ("etc/shoalfs/*", "etc/shoalfs/*/*.???", "usr/sbin/mount.shoal", "var/lib/shoalfs/*", "srv/*/*")
+        root = self.path("/")
+        return {str(path.relative_to(root)) for pattern in patterns for path in root.glob(pattern)}
+
+    def pretend_systemd(self) -> None:
+        """See systemctl.py."""
+        self.run("mkdir -p /run/systemd/system /run/bin /etc/systemd/system")
+        program = self.path("/run/bin/systemctl")
+        program.write_text(f'#!/bin/sh\nexec "{sys.executable}" -P "{Path(__file__).with_name("systemctl.py")}" "$@"\n')
+        program.chmod(0o755)
+        self._install_for_all()
+
+    def _install_for_all(self) -> None:
+        """Python and this checkout may lie in a directory that only root enters. On that machine it is replaced by one
+        that has nothing else."""
+        closed = set()
+        for needed in sorted({Path(path).resolve() for path in (sys.base_prefix, sys.prefix, _REPOSITORY)}):
+            if found := [above for above in needed.parents if not above.stat().st_mode & stat.S_IXOTH]:
+                closed.add(found[-1])
+                self.run(f"umask 022; mkdir -p '/run/open{needed}' && mount --bind '{needed}' '/run/open{needed}'")
+        for directory in closed:
+            self.run(f"mount --rbind '/run/open{directory}' '{directory}'")
+
+    def is_idle(self) -> bool:
+        return run("ip", "netns", "pids", self.host.netns).stdout.split() == [str(self._holder.pid)]
+
+    def crash(self) -> None:
+        """All that runs there ends, for good."""
+        self.host.kill()
+
+    def logs(self) -> str:
+        files = sorted(self.host.root.glob("var/lib/shoalfs/log/*.log"))
+        return "\n".join(f"--- {self.name} {path.name}\n{path.read_text()[-3000:]}" for path in files)
+
+
+def boot(hosts: Hosts, *names: str) -> list[Machine]:
+    return [Machine(hosts, host, name) for host, name in zip(hosts.hosts, names, strict=True)]

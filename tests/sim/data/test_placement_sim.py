@@ -1,0 +1,28 @@
+"""Whatever happens to a growing cluster, its map comes to rest; and the simulation finds out when it does not."""
+
+import pytest
+
+from shoalfs.mds.cluster import placement
+from shoalfs.mds.redundancy import map_planner
+from sim.broken import Broken
+from sim.data.placement_world import PlacementWorld
+from sim.seeds import SEEDS
+
+
+@pytest.mark.parametrize("seed", SEEDS[::3])
+def test_the_map_settles(seed: int) -> None:
+    PlacementWorld(seed).run()
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "planted", "finding"),
+    [
+        (placement, "too_close", lambda roster, group: group.targets[-1], "never settles"),
+        (map_planner, "_needed", lambda view, group: group.leaving, "groups moving"),
+    ],
+)
+def test_a_planted_mistake_is_found(monkeypatch, owner, name, planted, finding) -> None:
+    PlacementWorld(0).run(settle_s=100)
+    monkeypatch.setattr(owner, name, planted)
+    with pytest.raises(Broken, match=finding):
+        PlacementWorld(0).run(settle_s=100)

@@ -1,0 +1,189 @@
+"""Mistakes that can be planted into the protocol of steps (docs/leases.md): each takes one rule out, and a history of
+directed_steps.py must find it."""
+
+from collections.abc import Callable
+from typing import Any
+
+from shoalfs.fs.meta.local_create import LocalCreates
+from shoalfs.fs.meta.local_names import LocalNames
+from shoalfs.fs.meta.lost_steps import LostSteps
+from shoalfs.fs.meta.new_file import NewFile
+from shoalfs.fs.meta.step_list import StepList
+from shoalfs.fs.meta.write_leases import WriteLeases
+from shoalfs.mds import messages as m
+from shoalfs.mds.leases.coherence import Coherence
+from shoalfs.mds.ops.namespace import steps
+from sim.leases.planted_leases import Patch, Plant
+from sim.names import directed_steps as histories
+
+MISTAKES: dict[str, tuple[Plant, histories.Script]] = {}
+
+
+def found_by(script: histories.Script) -> Callable[[Plant], Plant]:
+    def note(plant: Plant) -> Plant:
+        MISTAKES[plant.__name__] = plant, script
+        return plant
+
+    return note
+
+
+async def _nothing(*_: Any) -> None:
+    return None
+
+
+# --- the leader ------------------------------------------------------------------------------------------------------
+
+
+@found_by(histories.a_look_into_a_new_directory)
+def new_directories_are_born_without_their_leases(patch: Patch) -> None:
+    patch.setattr(Coherence, "_lease_made", lambda self, session, reply: True)
+
+
+@found_by(histories.a_file_that_another_mount_has_cached_is_removed)
+def entries_are_leased_beside_those_who_cache_them(patch: Patch) -> None:
+    patch.setattr(Coherence, "lease_free", lambda self, request: m.FreeLeased((*request.needed, *request.wanted)))
+
+
+@found_by(histories.steps_come_after_a_recall_has_waited_in_vain)
+def a_late_step_removes_whatever_has_the_name(patch: Patch) -> None:
+    patch.setattr(steps, "_expect", lambda txn, parent, name, ino: None)
+
+
+@found_by(histories.steps_come_after_a_recall_has_waited_in_vain)
+def steps_are_applied_after_one_was_refused(patch: Patch) -> None:
+    real = steps._try
+
+    def try_(*arguments: Any) -> m.Outcome:
+        outcome = real(*arguments)
+        return m.Outcome(0) if outcome.code else outcome
+
+    patch.setattr(steps, "_try", try_)
+
+
+# --- the mount -------------------------------------------------------------------------------------------------------
+
+
+@found_by(histories.a_recall_in_the_middle_of_a_list)
+def a_recall_does_not_wait_for_steps(patch: Patch) -> None:
+    async def commit_all_in(self: Any, ino: Any) -> bool:
+        await self.commit_these(self.made_in(ino))
+        return True
+
+    patch.setattr(LocalCreates, "commit_all_in", commit_all_in)
+
+
+@found_by(histories.a_file_that_another_mount_has_cached_is_removed)
+def the_lease_of_the_directory_is_enough(patch: Patch) -> None:
+    real = LocalCreates.under_lease
+
+    def under_lease(self: Any, ino: Any) -> Any:
+        inode = self._cache.inode(ino)
+        return inode if inode is not None and inode.is_file else real(self, ino)
+
+    patch.setattr(LocalCreates, "under_lease", under_lease)
+
+
+@found_by(histories.a_file_that_another_mount_has_cached_is_linked)
+def the_lease_of_the_directory_is_enough_for_a_link(patch: Patch) -> None:
+    the_lease_of_the_directory_is_enough(patch)
+
+
+@found_by(histories.a_linked_file_is_looked_at_by_its_number)
+def a_link_does_not_count_as_a_change_of_its_file(patch: Patch) -> None:
+    real = StepList.add
+    patch.setattr(StepList, "add", lambda self, step, changed: real(self, step, changed[int(step.op == m.Op.LINK) :]))
+
+
+@found_by(histories.a_look_at_a_file_that_is_a_step)
+def a_file_does_not_count_as_a_change_of_its_directory(patch: Patch) -> None:
+    real = StepList.add
+    patch.setattr(
+        StepList, "add", lambda self, step, changed: real(self, step, changed[: 1 if step.op == m.Op.CREATE else None])
+    )
+
+
+@found_by(histories.a_removed_file_is_looked_at_by_its_number)
+def a_recall_of_a_file_does_not_wait_for_steps(patch: Patch) -> None:
+    patch.setattr(StepList, "__contains__", lambda self, ino: ino in self._shown and self._shown[ino].is_dir)
+
+
+@found_by(histories.a_lease_falls_idle_while_its_steps_are_on_their_way)
+def a_release_overtakes_steps(patch: Patch) -> None:
+    real = LocalCreates._read_by
+    patch.setattr(LocalCreates, "_read_by", lambda self, what: () if isinstance(what, m.Release) else real(self, what))
+
+
+@found_by(histories.steps_between_closed_files)
+def steps_overtake_closed_files(patch: Patch) -> None:
+    patch.setattr(LocalCreates, "closed", lambda self, ino: None)
+
+
+@found_by(histories.a_file_is_renamed_to_a_name_that_a_later_step_has_freed)
+def a_new_file_is_renamed_at_its_place(patch: Patch) -> None:
+    patch.setattr(StepList, "has_steps_behind", lambda self, file: False)
+
+
+@found_by(histories.a_file_gets_its_names_before_its_chunks_are_stored)
+def steps_on_a_pending_file_do_not_wait_for_it(patch: Patch) -> None:
+    def ready(self: Any, count_max: int) -> Any:
+        return [entry for entry in self._entries.values() if not isinstance(entry, NewFile) or entry.attempt]
+
+    patch.setattr(StepList, "_ready", ready)
+
+
+@found_by(histories.a_file_that_replaces_another_has_its_bytes)
+def a_pending_file_replaces_another_by_a_step(patch: Patch) -> None:
+    real = LocalNames._may_replace
+    patch.setattr(
+        LocalNames,
+        "_may_replace",
+        lambda self, moved, other: moved.ino in self._steps.files or real(self, moved, other),
+    )
+
+
+@found_by(histories.a_call_goes_to_the_leader_after_a_step_elsewhere)
+def calls_at_the_leader_overtake_steps(patch: Patch) -> None:
+    patch.setattr(LocalNames, "before", _nothing)
+
+
+@found_by(histories.a_sync_of_another_directory)
+def fsync_does_not_wait_for_steps(patch: Patch) -> None:
+    patch.setattr(LocalNames, "sync", _nothing)
+
+
+@found_by(histories.the_reply_to_a_batch_is_lost)
+def a_batch_is_repeated_under_a_new_number(patch: Patch) -> None:
+    real = StepList._fail
+
+    def fail(self: Any, *failure: Any) -> None:
+        self.batches += 1
+        real(self, *failure)
+
+    patch.setattr(StepList, "_fail", fail)
+
+
+@found_by(histories.the_leader_changes_amid_steps)
+def a_new_leader_is_not_told_of_steps(patch: Patch) -> None:
+    patch.setattr(WriteLeases, "kept", WriteLeases._unwritten)
+
+
+@found_by(histories.the_leader_changes_after_a_close_has_dropped_the_lease_of_a_step)
+def a_new_leader_is_told_only_of_leases_that_the_mount_still_uses(patch: Patch) -> None:
+    real = WriteLeases.kept
+    patch.setattr(WriteLeases, "kept", lambda self: tuple(filter(self.keeps, real(self))))
+
+
+@found_by(histories.steps_come_after_a_recall_has_waited_in_vain)
+def what_was_refused_stays_cached(patch: Patch) -> None:
+    patch.setattr(LocalNames, "lost", lambda self, inodes, count, error: self.losses.add(inodes))
+
+
+@found_by(histories.steps_come_after_a_recall_has_waited_in_vain)
+def only_handles_that_were_open_hear_of_a_loss(patch: Patch) -> None:
+    real = LostSteps.add
+    patch.setattr(LostSteps, "add", lambda self, inodes: real(self, ()))
+
+
+@found_by(histories.the_session_is_lost_amid_steps)
+def only_what_was_concerned_hears_of_a_loss(patch: Patch) -> None:
+    patch.setattr(LostSteps, "check_since", lambda self, count: None)

@@ -1,0 +1,121 @@
+"""Directories that one mount writes to alone, in the simulated world: whatever breaks, what all mounts see of names is
+what one directory could have done; and planted mistakes are found.
+
+SHOAL_SIM_SEEDS=200 runs more histories than the default; SHOAL_SIM_FIRST says where to begin.
+"""
+
+import os
+from collections import Counter
+
+import pytest
+
+from sim.broken import Broken
+from sim.hunt import hunt
+from sim.leases.file_world import CAUSES, play
+from sim.names.directed_names import DIRECTED
+from sim.names.name_histories import NameCall, check_names
+from sim.names.name_world import NameWorld, OrderedNameWorld, simulate_names
+from sim.names.planted_names import MISTAKES
+
+SEEDS = range(int(os.environ.get("SHOAL_SIM_FIRST", "0")), int(os.environ.get("SHOAL_SIM_SEEDS", "4")))
+SECONDS = 12.0
+PLANTED_SECONDS = 8.0
+PLANTED_SEEDS = 60
+FOUND_BY = {"times_are_told_before_the_commit_that_sets_them": 2}
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_names_are_those_of_one_directory_whatever_breaks(seed: int):
+    counts = simulate_names(seed, SECONDS, CAUSES).counts
+    assert counts["checked"] > 30, counts
+    excused = sum(count for what, count in counts.items() if what.startswith("excused"))
+    assert excused <= 2 + counts["make"] / 4, counts
+
+
+def test_without_faults_nothing_fails_and_many_creates_are_local():
+    counts = sum((simulate_names(seed, SECONDS, ()).counts for seed in range(1, 4)), Counter())
+    told = {
+        "made here",
+        "made by the native extension",
+        "made there",
+        "synced",
+        "filled",
+        "looked at twice",
+        "checked",
+        "make",
+        "exists",
+        "remove",
+        "absent",
+        "see",
+    }
+    assert set(counts) <= told, counts
+    assert counts["made here"] > 6, counts
+    assert counts["made by the native extension"] > 3, counts
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_names_are_those_of_one_directory_where_removals_are_steps(seed: int):
+    world = simulate_names(seed, SECONDS, ("reset",) if seed % 2 else (), kind=OrderedNameWorld)
+    assert world.counts["checked"] > 30, world.counts
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("name", DIRECTED)
+def test_a_directed_history_passes_and_finds_its_mistake(name: str, seed: int, monkeypatch: pytest.MonkeyPatch):
+    play(NameWorld, DIRECTED[name], seed)
+    MISTAKES[name](monkeypatch)
+    with pytest.raises(Broken):
+        play(NameWorld, DIRECTED[name], seed)
+
+
+@pytest.mark.parametrize("name", [name for name in MISTAKES if name not in DIRECTED])
+def test_a_planted_mistake_is_found(name: str, monkeypatch: pytest.MonkeyPatch):
+    MISTAKES[name](monkeypatch)
+
+    def history(seed: int) -> None:
+        simulate_names(seed, PLANTED_SECONDS, CAUSES if seed % 2 else (), calm_s=1.5)
+
+    hunt(name, history, PLANTED_SEEDS, FOUND_BY.get(name, 0))
+
+
+# --- the checker -----------------------------------------------------------------------------------------------------
+
+
+def call(mount, kind, began, ended, ino=None, **more):
+    return NameCall(mount, mount, "a", kind, began, ended, ino, **more)
+
+
+def test_two_that_make_the_same_name_are_found():
+    calls = [call(1, "make", 1, 2, 7), call(2, "make", 3, 4, 8)]
+    with pytest.raises(Broken):
+        check_names(calls)
+    assert check_names([*calls, call(3, "remove", 1, 4)]) == 3
+
+
+def test_a_file_that_is_not_seen_is_found():
+    made = call(1, "make", 1, 2, 7)
+    with pytest.raises(Broken):
+        check_names([made, call(2, "see", 3, 4, None)])
+    assert check_names([made, call(2, "see", 1.5, 4, None), call(2, "see", 5, 6, 7)])
+
+
+def test_create_without_an_answer_may_have_made_what_is_removed():
+    lost = call(1, "make", 1, float("inf"))
+    assert check_names([lost, call(2, "remove", 5, 6), call(2, "see", 7, 8, None)])
+    with pytest.raises(Broken):
+        check_names([call(1, "make", 7, float("inf")), call(2, "remove", 5, 6)])
+    with pytest.raises(Broken):
+        check_names([lost, call(2, "remove", 5, 6), call(2, "remove", 7, 8)])
+
+
+def test_what_is_lost_with_a_session_is_excused_to_it_alone():
+    lost = call(1, "make", 1, 2, 7, excused="session ended")
+    assert check_names([lost, call(1, "see", 3, 4, 7), call(2, "see", 5, 6, None)])
+    with pytest.raises(Broken):
+        check_names([lost, call(2, "see", 3, 4, 7), call(2, "see", 5, 6, None)])
+
+
+def test_what_nobody_made_is_found():
+    with pytest.raises(Broken, match="nobody made"):
+        check_names([call(2, "see", 3, 4, 7)])
+    assert check_names([call(1, "make", 1, float("inf")), call(2, "see", 3, 4, 7)])
