@@ -1,4 +1,5 @@
-"""Writes docs/commands.md and docs/configuration.md from the program: `.venv/bin/python docs/references.py`.
+"""Writes docs/reference/commands.md and docs/reference/configuration.md from the program: `.venv/bin/python
+docs/references.py`.
 
 Commands and options come from the command line's parser. Keys of JSON come from the functions behind `-o json`, called
 with an example of each record. Configuration keys, their defaults and limits come from the schema; their meaning is the
@@ -48,7 +49,7 @@ from shoalfs.transport.wire.link_status import Activity, Links
 
 DOCS: Final = Path(__file__).resolve().parent
 _WIDTH: Final = 118
-_PAGE: Final = re.compile(r"\(docs/(\w+)\.md\)")
+_PAGE: Final = re.compile(r"\(docs/(\w+)/(\w+)\.md\)")
 
 _COMMANDS_HEAD: Final = """\
 # Commands
@@ -84,7 +85,7 @@ _CONFIGURATION_HEAD: Final = f"""\
 # Configuration
 
 `docs/references.py` writes this page from the schema in `process/config.py`. `shoal cluster` writes such a
-file; [the set-up by hand](own_pki.md#configuration) has an example.
+file; [the set-up by hand](../operations/own_pki.md#configuration) has an example.
 
 One TOML file can serve all machines: each process reads the tables that it needs. An option of a command wins over the
 file, the file over the default. `--config FILE` or the variable `SHOAL_CONFIG` names the file. Unknown keys and wrong
@@ -126,7 +127,7 @@ directories that are made in it from then on.
 
 
 def commands() -> str:
-    """The page docs/commands.md."""
+    """The page docs/reference/commands.md."""
     root: Any = get_command(app)
     common = _common(root)
     before = [p for p in root.params if "completion" not in p.name]
@@ -369,7 +370,7 @@ def _below(key: object, value: object) -> str:
 
 
 def configuration() -> str:
-    """The page docs/configuration.md."""
+    """The page docs/reference/configuration.md."""
     meanings = dict(_meanings())
     once = ", ".join(f"`{key}`" for key in sorted(config.TAKEN_ONCE))
     again = ", ".join(f"`{key}`" for key in sorted(config.TAKEN_AGAIN))
@@ -377,7 +378,7 @@ def configuration() -> str:
     parts = [
         _CONFIGURATION_HEAD,
         "| when the process is started again | all but these: |\n",
-        f"| after SIGHUP ([reloading](services.md#reloading)) | {reloaded} |\n",
+        f"| after SIGHUP ([reloading](../operations/services.md#reloading)) | {reloaded} |\n",
         f"| at once, if the file that the key names has changed | {again} |\n",
         f"| never: they are taken when the cluster is made | {once} |\n\n",
     ]
@@ -408,7 +409,7 @@ def _table(title: str, kind: Any, meanings: Mapping[tuple[str, str], str]) -> st
     ]
     for field in kind.fields:
         default = "required" if field.required else _default(field.name, field.default)
-        text = _PAGE.sub(r"([\1](\1.md))", _cell(meanings[name, field.name]))
+        text = _PAGE.sub(r"([\2](../\1/\2.md))", _cell(meanings[name, field.name]))
         rows.append(f"| `{field.name}` | {_type(field)} | {default} | {text} |\n")
     return "".join(rows) + "\n"
 
@@ -448,7 +449,7 @@ def _default(key: str, value: object) -> str:
     return f"`{value}`"
 
 
-PAGES: Final = {"commands.md": commands, "configuration.md": configuration}
+PAGES: Final = {"reference/commands.md": commands, "reference/configuration.md": configuration}
 
 if __name__ == "__main__":
     for page, write in PAGES.items():

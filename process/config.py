@@ -138,7 +138,8 @@ class MdsTable(_Table, frozen=True, kw_only=True):
     backup_keep: Annotated[int, Meta(ge=1, le=10_000)] = BACKUPS_KEPT_DEFAULT
     """How many dumps are kept; the oldest is removed."""
     metrics: HostPort = HostPort("")
-    """Where it serves its metrics to anybody who asks: `"127.0.0.1:9740"` (docs/monitoring.md). Empty: nowhere."""
+    """Where it serves its metrics to anybody who asks: `"127.0.0.1:9740"` (docs/operations/monitoring.md). Empty:
+    nowhere."""
 
     def __post_init__(self) -> None:
         if self.min_ack > self.replicas:
@@ -169,7 +170,7 @@ class TargetTable(_Table, frozen=True, kw_only=True):
     """How much to store in it. Not set: as much as its filesystem holds; in an object store 1 PiB."""
     object: str = ""
     """`s3://BUCKET/PREFIX`, `gs://`, `az://` or `file:///DIRECTORY`: the data is there, and `path` has only what this
-    machine needs to find it (docs/object_store.md)."""
+    machine needs to find it (docs/operations/object_store.md)."""
     endpoint: str = ""
     """Address of an object store that is not its provider's own: `https://HOST:PORT`."""
     region: str = ""
@@ -201,9 +202,11 @@ class ChunkserverTable(_Table, frozen=True, kw_only=True):
     """A disk that does not answer one call for this long has failed. Raise it for network disks that pause while they
     fail over."""
     local_reads: bool = True
-    """Clients of this machine that run as root or as its user read its disks themselves (docs/data_path.md)."""
+    """Clients of this machine that run as root or as its user read its disks themselves
+    (docs/internals/data_path.md)."""
     metrics: HostPort = HostPort("")
-    """Where it serves its metrics to anybody who asks: `"127.0.0.1:9741"` (docs/monitoring.md). Empty: nowhere."""
+    """Where it serves its metrics to anybody who asks: `"127.0.0.1:9741"` (docs/operations/monitoring.md). Empty:
+    nowhere."""
 
 
 class MountTable(_Table, frozen=True, kw_only=True):
@@ -214,14 +217,14 @@ class MountTable(_Table, frozen=True, kw_only=True):
     attr_timeout_ms: Annotated[int, Meta(ge=0, le=3_600_000)] = 300_000
     """How long the kernel may keep attributes, never longer than the mount's lease on them. 0: it asks each time."""
     entry_timeout_ms: Annotated[int, Meta(ge=0, le=3_600_000)] = 300_000
-    """The same for names. 0 keeps what is mounted inside the mount in place (docs/posix.md)."""
+    """The same for names. 0 keeps what is mounted inside the mount in place (docs/reference/posix.md)."""
     dirty_bytes: ByteSize = ByteSize(DIRTY_BYTES_DEFAULT)
     """Memory for written data that is not stored yet. Writers wait when it is full."""
     cache_bytes: ByteSize = ByteSize(READ_CACHE_BYTES_DEFAULT)
     """Memory for data that was read or read ahead; at most a quarter for small files that were just written."""
     memory: ByteSize | None = None
     """Ceiling for all memory of the mount, at least 256MiB: it lowers `dirty_bytes`, `cache_bytes` and the bounds of
-    all tables (docs/holder.md). Not set: none."""
+    all tables (docs/operations/holder.md). Not set: none."""
     replication: Literal["fanout", "chain"] = "fanout"
     """`fanout`: the mount sends each copy of a chunk itself. `chain`: it sends one, and chunkservers pass it on, for
     mounts whose link is slower than those between the servers."""
@@ -230,7 +233,7 @@ class MountTable(_Table, frozen=True, kw_only=True):
     names: Literal["durable", "ordered"] = "durable"
     """`durable`: mkdir, unlink, rename and the like return when they are on disk. `ordered`: where this mount works
     alone they return at once, and are on disk, in their order, after an fsync or some ten milliseconds later
-    (docs/posix.md). `close = "durable"` implies `durable`."""
+    (docs/reference/posix.md). `close = "durable"` implies `durable`."""
     allow_other: bool | None = None
     """Other users of the machine may use the mount. Not set: if root mounts it."""
     read_only: bool = False
@@ -245,14 +248,15 @@ class MountTable(_Table, frozen=True, kw_only=True):
     """Each write returns when it is on disk, as with O_SYNC."""
     no_lock: bool = False
     """flock and fcntl locks hold on this machine only. With `read_only` the metadata service is told of no open
-    (docs/posix.md). As an option: `nolock`."""
+    (docs/reference/posix.md). As an option: `nolock`."""
     holder: bool = False
     """A second process keeps the mount, and replaces the one that serves it after a crash or for an upgrade: programs
-    see a pause (docs/holder.md). Needs Linux 6.9. Implies `names = "durable"`."""
+    see a pause (docs/operations/holder.md). Needs Linux 6.9. Implies `names = "durable"`."""
     subdir: str = ""
     """A directory of the cluster that becomes the root of the mount. Empty: all of it."""
     metrics: HostPort = HostPort("")
-    """Where it serves its metrics to anybody who asks: `"127.0.0.1:9742"` (docs/monitoring.md). Empty: nowhere."""
+    """Where it serves its metrics to anybody who asks: `"127.0.0.1:9742"` (docs/operations/monitoring.md). Empty:
+    nowhere."""
 
     def __post_init__(self) -> None:
         if self.memory is not None and self.memory < MOUNT_MEMORY_BYTES_MIN:
@@ -286,7 +290,7 @@ class NetTable(_Table, frozen=True, kw_only=True):
 
     transport: Literal["auto", "rdma", "tcp"] = "tcp"
     """`auto`: RDMA for each peer that can, else TCP; `rdma`: nothing else. File data over RDMA is not encrypted
-    (docs/rdma.md)."""
+    (docs/operations/rdma.md)."""
 
 
 class LogTable(_Table, frozen=True, kw_only=True):
@@ -295,7 +299,7 @@ class LogTable(_Table, frozen=True, kw_only=True):
     level: Literal["debug", "info", "warning", "error"] = "info"
     """The least important messages that are written."""
     format: Literal["text", "json"] = "text"
-    """`json`: one object in each line (docs/services.md)."""
+    """`json`: one object in each line (docs/operations/services.md)."""
 
 
 class Config(_Table, frozen=True, kw_only=True):

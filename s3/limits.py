@@ -1,4 +1,4 @@
-"""What one client may ask of the gateway. `docs/s3.md` has the same numbers."""
+"""What one client may ask of the gateway. `docs/guide/s3.md` has the same numbers."""
 
 from dataclasses import dataclass
 from typing import Final

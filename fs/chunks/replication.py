@@ -1,8 +1,8 @@
 """Sends the copies of one chunk to the targets of a group, and returns the result of each.
 
 *Fanout*: this client sends the chunk to all targets at once. *Chain*: it sends the chunk to the first target only, and
-chunkservers pass it on (docs/data_path.md). That is for clients whose link is slower than those between servers.
-Fragments differ from target to target, so they always fan out.
+chunkservers pass it on (docs/internals/data_path.md). That is for clients whose link is slower than those between
+servers. Fragments differ from target to target, so they always fan out.
 
 A broken chain costs no copies: this client sends the chunk directly to targets that the chain did not reach, unless it
 has asked them itself.

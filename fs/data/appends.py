@@ -1,8 +1,9 @@
 """Appends: bytes that programs appended to one file under its write lease, until they are committed.
 
 They have no fixed offset: they follow whatever is committed, and the metadata service finds the end. A mount can lose
-the lease before its commit succeeds (docs/leases.md), and bytes with an offset would then replace what others have
-appended since. The price: a commit whose reply never comes cannot be repeated, or its records might be there twice.
+the lease before its commit succeeds (docs/internals/leases.md), and bytes with an offset would then replace what others
+have appended since. The price: a commit whose reply never comes cannot be repeated, or its records might be there
+twice.
 """
 
 from collections.abc import Callable, Iterator

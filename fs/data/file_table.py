@@ -36,8 +36,8 @@ INLINE_KEPT_BYTES_MAX: Final = 128 * MIB  # of small files, open or closed; beyo
 
 
 class FileTable:
-    """``counters`` are for operators: see docs/data_path.md. ``is_open``: whether a file is open; such files are never
-    dropped. ``make`` makes the data of a file. ``gets``, ``share``: see
+    """``counters`` are for operators: see docs/internals/data_path.md. ``is_open``: whether a file is open; such files
+    are never dropped. ``make`` makes the data of a file. ``gets``, ``share``: see
     :class:`~shoalfs.fs.base.memory.Budget`."""
 
     def __init__(

@@ -1,6 +1,6 @@
 """KernelCache: invalidates what the kernel has cached.
 
-Two rules prevent deadlocks (docs/leases.md has the argument):
+Two rules prevent deadlocks (docs/internals/leases.md has the argument):
 
 * Nothing here takes the lock of a directory. ``FUSE_NOTIFY_INVAL_ENTRY`` would: a program that creates a file holds
   that lock while it waits for this mount, this mount waits for the leader, the leader for another mount, and that one

@@ -1,7 +1,7 @@
 """KnownFiles: the files that the kernel knows, on a mount for which it reports no opens (``ro,nolock``).
 
 The kernel opens such files, reads them from its page cache and closes them without a request (fs/native/cache/opens.h).
-Two things that otherwise depend on opens are handled here (docs/leases.md):
+Two things that otherwise depend on opens are handled here (docs/internals/leases.md):
 
 * **Which files are open?** Any file that the kernel knows may be, from the first reply that names it until the kernel
   forgets it. For that time it counts as held, once. Before the kernel opens a file whose attributes it may not cache,

@@ -5,7 +5,7 @@ worker. Each is answered exactly once, also if its handler fails, is interrupted
 ends. The number of tasks is bounded by the threads that call into this mount, and by LOCK_WAITS_MAX for locks.
 
 Without the native extension these handlers are never called. The kernel then does what it does for a filesystem without
-these operations; docs/posix.md describes it.
+these operations; docs/reference/posix.md describes it.
 """
 
 import errno

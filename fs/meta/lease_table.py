@@ -1,7 +1,7 @@
 """LeaseCache: the inodes and names that this mount has cached under leases. Pure.
 
-The leader recalls a lease before the data changes (docs/leases.md), so until then cached data is as good as a new
-reply. It may be used while the lease clock runs; callers have to check that.
+The leader recalls a lease before the data changes (docs/internals/leases.md), so until then cached data is as good as a
+new reply. It may be used while the lease clock runs; callers have to check that.
 
 The main rule: **the reply to a request that was sent before an invalidation never restores invalid data.** The leader
 may have read that data before the change, and the reply may arrive late. So every request whose reply can be cached is

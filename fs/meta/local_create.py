@@ -1,7 +1,7 @@
 """LocalCreates: creates files without a request to the leader, in directories under a write lease of this mount.
 
 Other clients cannot observe the difference. This module decides which files may be created so, and which must be
-committed before a request is sent (docs/leases.md). Until then they are in the list (`fs/meta/step_list.py`).
+committed before a request is sent (docs/internals/leases.md). Until then they are in the list (`fs/meta/step_list.py`).
 """
 
 import errno

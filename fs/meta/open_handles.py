@@ -50,7 +50,8 @@ class OpenHandles:
     # entries; inodes in here are not offered.
     _held: Counter[InodeId] = field(default_factory=Counter)
     # Inodes that were reported to the leader as open here, in any way: it needs a report when they are closed. An open
-    # inode that is not in here is leased, and the leader recalls it before its last name is removed (docs/leases.md).
+    # inode that is not in here is leased, and the leader recalls it before its last name is removed
+    # (docs/internals/leases.md).
     registered: set[InodeId] = field(default_factory=set)
     # Inodes with a write(2) in progress that waits for the leader. Their pages are locked, and a commit of another
     # client may wait until they are dropped. Invariant: no zero entries.

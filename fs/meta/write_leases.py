@@ -1,6 +1,6 @@
 """WriteLeases: the write leases of one mount, on files and directories whose changes need not be committed at once.
 
-When another client accesses one of them, the leader first recalls the lease (docs/leases.md).
+When another client accesses one of them, the leader first recalls the lease (docs/internals/leases.md).
 """
 
 from collections.abc import Awaitable, Callable

@@ -13,7 +13,7 @@ Phases: 0 missing inodes and rows that lead nowhere, 1 the tree, 2 inodes withou
 inode, 4 chunks, sessions, quotas and where files count, 5 counters and usage. The check runs again in between, because
 one repair may make another one unnecessary: a restored name makes the file reachable.
 
-docs/fsck.md lists the kinds of findings and their repairs.
+docs/operations/fsck.md lists the kinds of findings and their repairs.
 """
 
 from collections.abc import Callable, Iterator

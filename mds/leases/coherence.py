@@ -1,6 +1,6 @@
 """Keeps the caches of all clients coherent: grants leases with replies, and holds mutations until caches are dropped.
 
-The steps of a mutation, from its arrival (docs/leases.md says why they suffice):
+The steps of a mutation, from its arrival (docs/internals/leases.md says why they suffice):
 
 1. **grace**: a session that an earlier leader knew may hold leases that this one does not know. Wait until it reports,
    or expires.

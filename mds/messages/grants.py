@@ -1,4 +1,5 @@
-"""Grants: what the holder of a certificate's name may do in which directory (docs/access.md). Pure: data only."""
+"""Grants: what the holder of a certificate's name may do in which directory (docs/operations/access.md). Pure: data
+only."""
 
 from typing import Annotated, Final
 

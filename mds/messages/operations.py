@@ -86,7 +86,7 @@ STEPS_TOGETHER_MAX: Final = 256
 
 
 class Step(Message, frozen=True):
-    """One change that a mount has made under write leases (docs/leases.md)."""
+    """One change that a mount has made under write leases (docs/internals/leases.md)."""
 
     op: int  # CREATE, MKDIR, SYMLINK, LINK, UNLINK, RMDIR, RENAME or SETATTR
     body: msgspec.Raw  # the operation's request struct

@@ -1,4 +1,4 @@
-"""Usage and quotas of directories, users and groups (docs/quotas.md)."""
+"""Usage and quotas of directories, users and groups (docs/operations/quotas.md)."""
 
 import enum
 from typing import Final

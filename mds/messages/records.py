@@ -144,8 +144,8 @@ class Extent(Message, frozen=True):
     ``fragments``: in an erasure-coded pool, the hashes of the fragments (base/fragments.py); ``chunk_hash``
     is then the hash of these.
 
-    An *inline extent* has its bytes in ``data``, and the chunk number 0 (docs/data_path.md). The other fields describe
-    the write that it is a part of, as they would a chunk.
+    An *inline extent* has its bytes in ``data``, and the chunk number 0 (docs/internals/data_path.md). The other fields
+    describe the write that it is a part of, as they would a chunk.
     """
 
     offset_bytes: int
@@ -259,10 +259,10 @@ class PlacementGroup(Message, frozen=True, gc=False):
 class Pool(Message, frozen=True):
     """A storage class: ``replicas`` targets per group, any ``data`` of which are enough to read a chunk.
 
-    ``data`` 1: each target has the whole chunk. More: each has one fragment (docs/erasure.md). A commit needs
-    ``min_ack`` receipts per chunk; data <= min_ack <= replicas. ``data`` never changes, and ``replicas`` only where
-    ``data`` is 1. ``closing_epoch``: since this epoch of the map no directory can choose the pool, because it is to be
-    removed; 0: they can. ``media``: the class of targets that it uses; empty: all but object stores. ``cost``: a
+    ``data`` 1: each target has the whole chunk. More: each has one fragment (docs/operations/erasure.md). A commit
+    needs ``min_ack`` receipts per chunk; data <= min_ack <= replicas. ``data`` never changes, and ``replicas`` only
+    where ``data`` is 1. ``closing_epoch``: since this epoch of the map no directory can choose the pool, because it is
+    to be removed; 0: they can. ``media``: the class of targets that it uses; empty: all but object stores. ``cost``: a
     label for people, of what a TiB of files costs there in a month.
     """
 

@@ -3,7 +3,7 @@
 pysyncobj as released acknowledges before its log is on disk, lets late messages change its bookkeeping, cuts off
 matching entries, and unpickles what it receives. Here it only provides the state machine of roles, terms and votes, and
 the rule for the commit index. Everything that goes into it or comes out passes through this module, and
-`mds/raft/pysyncobj_core.py` replaces the rest. docs/raft.md lists each hazard with its guard.
+`mds/raft/pysyncobj_core.py` replaces the rest. docs/internals/raft.md lists each hazard with its guard.
 
 Every call takes the time, and leaves messages to send, applied entries, and work for the disk. **Nothing is sent or
 applied that depends on bytes which are not on this disk yet.** So an answer or a vote is held until the journal is

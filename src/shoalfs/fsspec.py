@@ -1,4 +1,4 @@
-"""``shoal://`` for fsspec. See docs/python.md."""
+"""``shoal://`` for fsspec. See docs/guide/python.md."""
 
 from shoalfs.client.adapters.filesystem import ShoalFileSystem
 

@@ -1,4 +1,4 @@
-"""A tf.data source of files. See docs/pytorch.md."""
+"""A tf.data source of files. See docs/guide/pytorch.md."""
 
 from shoalfs.client.adapters.tf_files import file_dataset
 

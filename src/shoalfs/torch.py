@@ -1,4 +1,4 @@
-"""Training data for PyTorch in the order of the epoch. See docs/pytorch.md."""
+"""Training data for PyTorch in the order of the epoch. See docs/guide/pytorch.md."""
 
 from shoalfs.client.adapters.torch_datasets import FileDataset, MountedDataset
 from shoalfs.client.adapters.torch_loader import EpochLoader

@@ -69,7 +69,7 @@ class Node:
 
 
 class Kubernetes:
-    """Set up as docs/kubernetes.md says."""
+    """Set up as docs/operations/kubernetes.md says."""
 
     def __init__(self, hosts: Hosts) -> None:
         self.server, *machines = boot(hosts, "server", "one", "two")

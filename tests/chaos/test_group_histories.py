@@ -108,7 +108,8 @@ def test_founders_that_return_empty_do_not_outvote_the_last_one(group: Group) ->
 
 
 def test_who_joined_before_a_restore_is_told_to_join_again(group: Group) -> None:
-    """One node is restored as docs/backup.md says, and the other was forgotten: it runs on, and calls the first."""
+    """One node is restored as docs/operations/backup.md says, and the other was forgotten: it runs on, and calls the
+    first."""
     dump = group.root / "cluster.dump"
     group.configure("a")
     group.run("a")

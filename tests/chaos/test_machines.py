@@ -1,4 +1,4 @@
-"""The life of a cluster on machines of their own, by the commands of docs/operations.md."""
+"""The life of a cluster on machines of their own, by the commands of docs/operations/cluster.md."""
 
 import contextlib
 import hashlib
@@ -20,7 +20,7 @@ from shoalfs.transport.carriers.signing import new_key
 
 pytestmark = pytest.mark.long
 
-MANUAL = (Path(__file__).parents[2] / "docs/operations.md").read_text()
+MANUAL = (Path(__file__).parents[2] / "docs/operations/cluster.md").read_text()
 FSTAB = "echo 'shoal: /mnt/shoal shoal _netdev,nofail 0 0' >>/etc/fstab"
 KEYS = "/etc/shoalfs/shoal"
 PATIENCE_S = 90.0

@@ -62,5 +62,5 @@ def test_each_alert_fires_for_its_fault_only(tmp_path):
 
 
 def test_each_alert_has_a_case_and_a_line_in_the_manual():
-    page = (Path(__file__).parents[2] / "docs/troubleshooting.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/operations/troubleshooting.md").read_text()
     assert re.findall(r"alert: Shoal(\w+)", RULES) == re.findall(r"\| Shoal(\w+) \|", page) == list(CASES)

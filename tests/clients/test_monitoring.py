@@ -93,7 +93,7 @@ def check_names():
         return "shoal_inodes" in served
 
     wait_until(has_met_a_leader, "a node leads")
-    assert set(re.findall(r"`(shoal_\w+)", (DOCS / "monitoring.md").read_text())) == served
+    assert set(re.findall(r"`(shoal_\w+)", (DOCS / "operations/monitoring.md").read_text())) == served
     used = re.findall(r"shoal_\w+", RULES + " ".join(QUERIES))
     assert {re.sub("_(bucket|sum|count)$", "", name) for name in used} <= served
     for address in PROCESSES:

@@ -143,7 +143,7 @@ def test_names(mnt: Path, local: Path):
 
 
 def test_offsets(mnt: Path, local: Path):
-    """Up to what ext4 holds as well; beyond, docs/posix.md has the limits."""
+    """Up to what ext4 holds as well; beyond, docs/reference/posix.md has the limits."""
 
     def at(path: Path, offset: int, act: Callable[[int, int], Any]) -> tuple[object, int]:
         path.write_bytes(b"abc")

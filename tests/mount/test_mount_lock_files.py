@@ -79,7 +79,7 @@ def test_all_mounts_get_their_turn(mnt: Path, there: Path, take: str, tmp_path: 
 
 
 def test_a_directory_is_locked_among_the_programs_of_one_machine(mnt: Path):
-    """Linux does not ask a FUSE filesystem about it, so other mounts do not hear of it (docs/posix.md)."""
+    """Linux does not ask a FUSE filesystem about it, so other mounts do not hear of it (docs/reference/posix.md)."""
     with subprocess.Popen(["flock", mnt, "cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
         holder.stdin.write(b"locked\n")
         holder.stdin.flush()

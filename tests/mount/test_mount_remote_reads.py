@@ -122,7 +122,9 @@ def test_reads_have_the_bytes_of_the_last_change_elsewhere(site):
             for offset in OFFSETS:
                 allowed = {one[offset : offset + 4096] for one in (before, after)}
                 if offset >= len(after):
-                    allowed.add(bytes(4096))  # the kernel's, if other threads read at that moment (docs/leases.md)
+                    allowed.add(
+                        bytes(4096)
+                    )  # the kernel's, if other threads read at that moment (docs/internals/leases.md)
                 assert os.pread(reader.fd, 4096, offset) in allowed
 
         for change, after in (

@@ -296,7 +296,8 @@ _WORK = "import os\nos.nice(15)\nwhile True: pass"
 
 def test_name_removed_elsewhere_is_gone_during_slow_listings(mnt: Path, there: Path, tmp_path: Path):
     """The kernel takes in what a listing brought when its thread runs next: names that were called back since, too.
-    A mount waits a second for that (docs/leases.md), so the programs get no processor for less than that at a time."""
+    A mount waits a second for that (docs/internals/leases.md), so the programs get no processor for less than that at a
+    time."""
     for number in range(300):
         (there / f"{number:03}").touch()
     marks = [tmp_path / f"listings-{number}" for number in range(4)]

@@ -1,4 +1,5 @@
-"""The catalogue of damage in docs/fsck.md, class by class: put in, found as it says, repaired or reported as it says.
+"""The catalogue of damage in docs/operations/fsck.md, class by class: put in, found as it says, repaired or reported as
+it says.
 
 Classes of the metadata are put into a state machine, those of chunks into the files of real chunkservers that do not
 run meanwhile. The commands are the real ones.
@@ -38,7 +39,7 @@ from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
 
-DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "fsck.md"
+DOCUMENT = Path(__file__).resolve().parents[2] / "docs/operations/fsck.md"
 CLASSES_MIN = 30
 
 

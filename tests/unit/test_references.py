@@ -22,7 +22,7 @@ def references():
     return module
 
 
-@pytest.mark.parametrize("page", ["commands.md", "configuration.md"])
+@pytest.mark.parametrize("page", ["reference/commands.md", "reference/configuration.md"])
 def test_page_is_as_the_program(references, page):
     assert (DOCS / page).read_text() == references.PAGES[page](), f"docs/{page} is out of date: {REMEDY}"
 

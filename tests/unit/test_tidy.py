@@ -54,13 +54,13 @@ def test_nothing_is_swallowed_and_nothing_is_evaluated(path: Path):
 
 def test_a_folder_has_a_subject():
     """The architecture page says of it what it says itself."""
-    page = (ROOT / "docs/architecture.md").read_text()
+    page = (ROOT / "docs/internals/architecture.md").read_text()
     for folder in {path.parent for path in MODULES} - {
         ROOT / name for name in ("fs", "mds", "chunkserver", "transport")
     }:
         docstring = ast.get_docstring(ast.parse((folder / "__init__.py").read_text())) or ""
         purpose = " ".join(docstring.split("\n\n")[0].split()).rstrip(".").replace("``", "`")
-        assert f"| `{name(folder)}` | {purpose} |" in page, "docs/architecture.md has other words, or no row"
+        assert f"| `{name(folder)}` | {purpose} |" in page, "docs/internals/architecture.md has other words, or no row"
 
 
 def test_no_module_is_a_drawer_for_anything():

@@ -1,4 +1,4 @@
-"""docs/troubleshooting.md explains messages that the program has, in the words that it has."""
+"""docs/operations/troubleshooting.md explains messages that the program has, in the words that it has."""
 
 import ast
 import re
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs/troubleshooting.md").read_text()
+PAGE = (ROOT / "docs/operations/troubleshooting.md").read_text()
 OF_OTHERS = {"Connection refused", "mount: unknown filesystem type 'shoal'", "shoal doctor"}
 MESSAGES = [
     message
@@ -41,4 +41,6 @@ def test_there_are_messages():
 def test_message_is_one_of_the_program(message, texts):
     """What stands for a value ("...", a number, a word in capitals) may be anything."""
     for part in re.split(r"\.\.\.|\b[A-Z]{4,}\b|\b[N0-9]\b", message):
-        assert part.strip(" ,:") in texts, f"the program no longer says {part!r}: correct docs/troubleshooting.md"
+        assert part.strip(" ,:") in texts, (
+            f"the program no longer says {part!r}: correct docs/operations/troubleshooting.md"
+        )

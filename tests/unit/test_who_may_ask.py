@@ -1,4 +1,5 @@
-"""Every method and every operation says who may send it, nobody else may, and docs/access.md says the same."""
+"""Every method and every operation says who may send it, nobody else may, and docs/operations/access.md says the
+same."""
 
 import importlib
 import pkgutil
@@ -66,7 +67,7 @@ def test_only_operators_see_who_is_connected():
 
 
 def as_documented():
-    """The list in docs/access.md: for each set of senders, what they may send."""
+    """The list in docs/operations/access.md: for each set of senders, what they may send."""
     found = defaultdict(list)
     for method in methods():
         found[", ".join(sorted(method.roles))].append(method.name)
@@ -79,5 +80,5 @@ def as_documented():
 
 
 def test_the_documentation_has_the_same_list():
-    text = (Path(__file__).parents[2] / "docs/access.md").read_text()
-    assert as_documented() in text, f"docs/access.md must have these lines:\n{as_documented()}"
+    text = (Path(__file__).parents[2] / "docs/operations/access.md").read_text()
+    assert as_documented() in text, f"docs/operations/access.md must have these lines:\n{as_documented()}"

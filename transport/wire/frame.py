@@ -1,8 +1,8 @@
 """Encodes messages as frames, and cuts frames out of a stream of bytes. Pure.
 
 A frame is a fixed header, then the control bytes (msgpack, or UTF-8 text in an error), then the raw payload.
-docs/transport.md has the fields of the header. This module does not know methods, credits or peers: the owner of a
-:class:`Decoder` decides which frames it accepts.
+docs/internals/transport.md has the fields of the header. This module does not know methods, credits or peers: the owner
+of a :class:`Decoder` decides which frames it accepts.
 
 A length is always checked before memory is allocated for it.
 

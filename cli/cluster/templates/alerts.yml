@@ -1,5 +1,5 @@
 # Alert rules for Prometheus. Give each cluster one job, with a name that begins with "shoal".
-# The section "Alerts" of docs/troubleshooting.md says what to do about each.
+# The section "Alerts" of docs/operations/troubleshooting.md says what to do about each.
 groups:
   - name: shoalfs
     rules:

@@ -1,5 +1,5 @@
 /*
- * Answers READ of large files (docs/data_path.md, "Without Python").
+ * Answers READ of large files (docs/internals/data_path.md, "Without Python").
  *
  * Python offers where the pieces of a file lie, and withdraws them before the file changes or its lease ends. It lends the
  * descriptors of segments and connections to chunkservers (lines.h), for a while. A READ whose bytes are all in offered pieces

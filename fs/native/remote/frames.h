@@ -1,5 +1,5 @@
 /*
- * The frames of one method, GET (docs/transport.md; `GetChunk` and `ChunkRead` in chunkserver/client/messages.py). No I/O.
+ * The frames of one method, GET (docs/internals/transport.md; `GetChunk` and `ChunkRead` in chunkserver/client/messages.py). No I/O.
  */
 #pragma once
 

@@ -1,4 +1,5 @@
-"""What programs on several mounts did to files and saw, and whether that is what docs/leases.md promises. Pure.
+"""What programs on several mounts did to files and saw, and whether that is what docs/internals/leases.md promises.
+Pure.
 
 **Registers**: eight bytes at some place of a file are one register for all mounts (linearizability, Herlihy and Wing
 1990): a write is seen by every read that begins after it has returned. Three exceptions, which the page names:

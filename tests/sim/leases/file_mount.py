@@ -118,7 +118,7 @@ class FileMount(Hindered):
 
     async def read(self, ino: InodeId, number: int) -> tuple[bytes, bool]:
         """The whole file. False: from a page of which the kernel does not know whether it is old, because a write of
-        its own ended while it asked (docs/leases.md, "Limits")."""
+        its own ended while it asked (docs/internals/leases.md, "Limits")."""
         page = self.kernel.page(ino)
         if page is not None:
             self.world.counts["kernel"] += 1

@@ -1,5 +1,6 @@
-"""Mistakes that can be planted into the protocol of write leases (docs/leases.md): each takes one rule out of the code
-under test, and the checker of file_world.py must find it. Two of them it had found by itself: these are marked.
+"""Mistakes that can be planted into the protocol of write leases (docs/internals/leases.md): each takes one rule out of
+the code under test, and the checker of file_world.py must find it. Two of them it had found by itself: these are
+marked.
 
 A switch patches until the test ends. What proves that each is found is `test_file_leases_sim.py`.
 """

@@ -1,5 +1,5 @@
 """Write leases in the simulated world: whatever breaks, bytes of files are registers and a log is a log, as
-docs/leases.md promises; and the checkers that say so find planted mistakes.
+docs/internals/leases.md promises; and the checkers that say so find planted mistakes.
 
 SHOAL_SIM_SEEDS=200 runs more histories than the default; SHOAL_SIM_FIRST says where to begin.
 """

@@ -1,5 +1,5 @@
-"""Mistakes that can be planted into the protocol of directories that one mount writes to alone (docs/leases.md): each
-takes one rule out, and name_world.py must find it."""
+"""Mistakes that can be planted into the protocol of directories that one mount writes to alone
+(docs/internals/leases.md): each takes one rule out, and name_world.py must find it."""
 
 from types import SimpleNamespace
 from typing import Any

@@ -1,5 +1,5 @@
-"""Mistakes that can be planted into the protocol of steps (docs/leases.md): each takes one rule out, and a history of
-directed_steps.py must find it."""
+"""Mistakes that can be planted into the protocol of steps (docs/internals/leases.md): each takes one rule out, and a
+history of directed_steps.py must find it."""
 
 from collections.abc import Callable
 from typing import Any

@@ -113,7 +113,7 @@ class Administrator:
         world = self.world
         is_formed = all(member.log_id for member in applied.members)
         if not is_formed or len(world.founders.members) == 1:
-            return  # the two cases that docs/raft.md leaves to the operator
+            return  # the two cases that docs/internals/raft.md leaves to the operator
         self.may_wipe = False
         self.wiped = node
         world.gone.add(node)

@@ -32,7 +32,7 @@ from sim.raft.machines import CheckpointStore, Image, StoreMachine
 
 @dataclass(frozen=True)
 class Bug:
-    """``where``: the worlds in which it is looked for, see test_planted.py. ``hazard``: of docs/raft.md."""
+    """``where``: the worlds in which it is looked for, see test_planted.py. ``hazard``: of docs/internals/raft.md."""
 
     name: str
     plant: Callable[[ExitStack], None]

@@ -10,7 +10,9 @@ from harness.cluster import shoal
 from shoalfs.cli.reports.config_check import mistakes
 from shoalfs.process.config import load
 
-EXAMPLE = re.search(r"```toml\n(.*?)```", (Path(__file__).parents[4] / "docs/own_pki.md").read_text(), re.DOTALL)[1]
+EXAMPLE = re.search(
+    r"```toml\n(.*?)```", (Path(__file__).parents[4] / "docs/operations/own_pki.md").read_text(), re.DOTALL
+)[1]
 SERVER = '[chunkserver]\nmds = ["unix:/m"]\n'
 
 
