@@ -7,8 +7,8 @@ The main rule: written bytes leave memory only when the commit that links them h
 none can (`lose`). Each file has at most one commit or change of size at a time, under ``_lock``; reads and writes
 continue meanwhile.
 
-Limit: the extents of an open file are trusted until they prove outdated or the file is opened again, so a reader may
-get the content from the time of its open (close-to-open consistency).
+Cached extents are valid while the inode is leased (docs/internals/leases.md). Without a lease each read checks the data
+version first, so a reader sees every write that has returned on another mount.
 """
 
 import errno

@@ -1,7 +1,7 @@
 """Two mounts of one cluster: what is written here is read there, and when.
 
-Contents are close-to-open: an open after a close sees what was written. Names and attributes are the same everywhere
-at every moment: nothing here waits for a timeout.
+A write is visible on the other mount when it returns. Names and attributes are the same everywhere at every moment:
+nothing here waits for a timeout.
 """
 
 import os
