@@ -10,9 +10,11 @@ ConfigOption = Annotated[
     str | None, typer.Option("--config", envvar=CONFIG_ENV, metavar="FILE", help="Configuration file (TOML).")
 ]
 MdsOption = Annotated[
-    list[str] | None, typer.Option("--mds", metavar="ADDRESS", help="A metadata node; may be repeated.")
+    list[str] | None, typer.Option("--mds", metavar="ADDRESS", help="Address of a metadata node; may be repeated.")
 ]
 StateOption = Annotated[
     str | None,
-    typer.Option("--state", envvar="SHOAL_STATE", metavar="DIR", help="Directory of a cluster that `shoal up` made."),
+    typer.Option(
+        "--state", envvar="SHOAL_STATE", metavar="DIR", help="State directory of a cluster that `shoal up` created."
+    ),
 ]

@@ -9,7 +9,7 @@ import typer
 from shoalfs.cli.output import add_json_flag
 
 SECTIONS: Final = {
-    "Use": {
+    "Start and mount": {
         "up": "up:up",
         "down": "down:down",
         "mount": "mount:mount",
@@ -17,8 +17,8 @@ SECTIONS: Final = {
         "handover": "handover:handover",
         "install-mount-helper": "install_helper:install_mount_helper",
     },
-    "Several machines": {"cluster": "cluster:app", "client": "client:app"},
-    "Look": {
+    "Machines and access": {"cluster": "cluster:app", "client": "client:app"},
+    "Monitor and inspect": {
         "status": "status:status",
         "top": "operate:top",
         "profile": "operate:profile",
@@ -29,14 +29,14 @@ SECTIONS: Final = {
         "raft": "raft:app",
         "debug": "operate:debug_app",
     },
-    "Check and keep": {
+    "Check, back up and restore": {
         "fsck": "repair:app",
         "scrub": "scrub:app",
         "trash": "trash:app",
         "dump": "dump:dump",
         "load": "mds:load_dump",
     },
-    "Storage": {
+    "Manage storage": {
         "target": "targets:target_app",
         "node": "targets:node_app",
         "pool": "pool:app",
@@ -44,7 +44,7 @@ SECTIONS: Final = {
         "rebalance": "targets:rebalance_app",
         "gc": "gc:app",
     },
-    "Hot and cold": {
+    "Storage tiers": {
         "tier": "tiers.tier:app",
         "warmup": "tiers.tier:warmup",
         "pin": "tiers.tier:pin",

@@ -58,18 +58,18 @@ _COMMANDS_HEAD: Final = """\
 
 | exit code | meaning |
 |---|---|
-| 0 | done; of a command that checks something: all is well |
-| 1 | failed; of a command that checks something: it found something, as its text says |
-| 2 | wrong use: an option, an argument, the configuration, or a request that the cluster refuses as it is |
+| 0 | success; for a command that checks something: no problem was found |
+| 1 | failure; for a command that checks something: a problem was found, as the command's description says |
+| 2 | usage error: an invalid option, argument or configuration, or a request that the cluster refuses |
 | 130 | interrupted by Ctrl-C |
 
-`mount.shoal`, which mount(8) runs, has 0 (mounted), 1 (wrong use) and 32 (not mounted).
+`mount.shoal`, which mount(8) runs, exits with 0 (mounted), 1 (usage error) or 32 (not mounted).
 
 An error is one line on stderr: what, where, what to do next. Stdout has data only.
 
-**JSON**, with `-o json` or `--json`: keys are only ever added. Their ends say the unit (`_bytes`, `_ms`, `_ns` since
-1970). What is not known is `null`. Beside a name that is not UTF-8 stand its exact bytes, under its key with `_base64`
-behind it.
+**JSON**, with `-o json` or `--json`: keys are only ever added. A key's suffix gives its unit (`_bytes`, `_ms`, `_ns`
+since 1970). An unknown value is `null`. If a name is not valid UTF-8, a second key with the suffix `_base64` holds its
+exact bytes.
 
 ## Options of all commands
 
@@ -77,7 +77,7 @@ Before the command:
 
 """
 _CLUSTER_OPTIONS: Final = """
-Which cluster is meant, and how to print. A command has those that are named below its text.
+These options select the cluster and the output format. Each command below lists those that it accepts.
 
 """
 _COMPLETION: Final = "| `--install-completion`, `--show-completion` | Completion for the current shell |\n"
@@ -95,14 +95,14 @@ prints every value, and where it comes from.
 - A size is a number of bytes, or text: `"64KiB"`, `"4MiB"`, `"1GiB"`.
 - An address is `"tcp:host:port"` or `"unix:/path"`, with a path of at most {config.UNIX_PATH_BYTES_MAX} bytes.
 
-| a change counts | keys |
+| a change takes effect | keys |
 |---|---|
 """
 _CONFIGURATION_TAIL: Final = """\
 ## Layout of a directory
 
-Root sets them as extended attributes of a directory: `setfattr -n NAME -v VALUE DIR`. They hold for files and
-directories that are made in it from then on.
+Root sets the layout with extended attributes of the directory: `setfattr -n NAME -v VALUE DIR`. They apply to files
+and directories that are created in it afterwards.
 
 | attribute | meaning |
 |---|---|
@@ -118,7 +118,7 @@ directories that are made in it from then on.
 | `SHOAL_CONFIG_DIR` | where clusters that were joined are kept, instead of `/etc/shoalfs` and `~/.config/shoalfs` |
 | `SHOAL_LOG_LEVEL`, `SHOAL_LOG_FORMAT`, `SHOAL_DEBUG` | as `--log-level`, `--log-format` and `--debug` |
 | `CSI_ENDPOINT` | as `--endpoint` of `shoal csi serve` |
-| `SHOAL_WITHOUT_NATIVE` | 1: the mount does without its native extension |
+| `SHOAL_WITHOUT_NATIVE` | 1: the mount runs without its native extension |
 | `NO_COLOR` | tables without colours |
 """
 

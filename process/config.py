@@ -64,16 +64,16 @@ class _Table(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 class ClusterTable(_Table, frozen=True, kw_only=True):
-    """Which cluster is meant."""
+    """The cluster that this machine belongs to."""
 
     id: str = ""
-    """32 hexadecimal digits, as `shoal status` prints them. Processes of other clusters are refused. Empty: any cluster
-    that answers."""
+    """The cluster id: 32 hexadecimal digits, as `shoal status` prints them. Processes of other clusters are refused.
+    Empty: accept any cluster."""
     name: str = "shoal"
-    """A name for people. No process uses it."""
+    """A descriptive name. No process uses it."""
     directory: str = ""
-    """Where a machine that has joined keeps its keys and the addresses of the metadata nodes; `shoal cluster` sets it.
-    Processes then renew their certificate, and `mount.mds` and `chunkserver.mds` need not be set."""
+    """Directory in which a joined machine keeps its keys and the addresses of the metadata nodes; `shoal cluster` sets
+    it. If it is set, processes renew their certificate, and `mount.mds` and `chunkserver.mds` can be omitted."""
 
     def __post_init__(self) -> None:
         if self.id and not _CLUSTER_ID.fullmatch(self.id):
@@ -93,53 +93,57 @@ class MdsTable(_Table, frozen=True, kw_only=True):
     """A metadata node."""
 
     node: Annotated[int, Meta(ge=1, le=255)] = 1
-    """Number of this node in `peers`. A node that joined keeps the number that it was given."""
+    """Number of this node in `peers`. A node that joined an existing group keeps the number that it was assigned."""
     listen: Address = Address("tcp:127.0.0.1:7400")
-    """Address that this node serves."""
+    """Address on which this node listens."""
     peers: dict[int, Address] = {}
-    """The nodes that found the group, by number, this one included: `{ 1 = "tcp:a:7400", ... }`. The same on all of
-    them. Empty: the node is a group of its own."""
+    """The initial members of the metadata group by number, including this node: `{ 1 = "tcp:a:7400", ... }`. Must be
+    the same on all of them. Empty: the node forms a group of one."""
     data_dir: str = "/var/lib/shoalfs/mds"
-    """Directory of the metadata and of the log."""
+    """Directory for the metadata store and the Raft log."""
     store_bytes_max: ByteSize = ByteSize(STORE_BYTES_MAX_DEFAULT)
-    """How large the metadata may become. From 90 % on, nothing new can be made. The same on all nodes."""
+    """Maximum size of the metadata store. Once it is 90 % full, nothing new can be created. Must be the same on all
+    nodes."""
     replicas: Annotated[int, Meta(ge=1, le=8)] = 1
     """Copies of each chunk in the pool `default`."""
     min_ack: Annotated[int, Meta(ge=0, le=8)] = 0
     """Copies that must be stored before a write is committed. 0: half of `replicas`, rounded up."""
     chunk_bytes: ByteSize = ByteSize(CHUNK_BYTES_DEFAULT)
-    """Largest chunk of a new file, 64KiB to 64MiB, a multiple of 64KiB. A directory may have its own value."""
+    """Maximum chunk size of a new file: 64KiB to 64MiB, a multiple of 64KiB. A directory can override it."""
     inline_bytes: ByteSize = ByteSize(INLINE_BYTES_DEFAULT)
-    """Files up to this size are kept in the metadata, at most 65512; so are appends, until they are merged. A directory
-    may have its own value."""
+    """Files up to this size (at most 65512) are stored inline, in the metadata. So are appends up to this size, until
+    they are merged into chunks. A directory can override it."""
     garbage_grace_ms: Annotated[int, Meta(ge=2 * SESSION_TTL_MS)] = GARBAGE_GRACE_MS_DEFAULT
-    """How long a chunk that no file uses any more is kept for clients that still read it, and for commits that are
-    repeated after a lost answer."""
+    """How long an unreferenced chunk is kept before it is deleted. The delay protects clients that still read the
+    chunk, and commits that are retried after a lost reply."""
     read_lease: bool = True
-    """The leader answers reads alone while its lease holds. `false` where the nodes' monotonic clocks may differ by
-    more than 15 %: each read then waits for a round of messages."""
+    """The leader serves reads without contacting its followers while its lease is valid. Set it to `false` if the rates
+    of the nodes' monotonic clocks may differ by more than 15 %: each read then waits for a round trip to a quorum."""
     session_ttl_ms: Annotated[int, Meta(ge=2_000, le=SESSION_TTL_MS)] = SESSION_TTL_MS
-    """A mount that does not renew its session for this long loses it. Others may wait for a dead mount until then."""
+    """A session expires if its mount does not renew it for this long. Other clients may have to wait this long for the
+    leases of a dead mount."""
     target_out_ms: Annotated[int, Meta(ge=1_000)] = TARGET_OUT_MS_DEFAULT
-    """A target that is down for this long is replaced: its data is copied to other targets."""
+    """A target that is down for this long is marked out, and its data is re-replicated to other targets."""
     repair_bytes_per_s: ByteSize = ByteSize(REPAIR_BYTES_PER_S_DEFAULT)
-    """Limit, per target and second, for copying chunks that are missing elsewhere or that move."""
+    """Bandwidth limit per target for re-replication and for moving chunks."""
     background_percent: Annotated[int, Meta(ge=10, le=80)] = BACKGROUND_PERCENT_DEFAULT
-    """Share of the leader's thread for background work, by estimated costs. Finding and ordering missing copies gets
-    what heartbeats and renewals leave of it. Raise it to repair a large cluster sooner."""
+    """Share of the leader's thread that background work may use, by estimated cost. Heartbeats and session renewals
+    come first; the rest goes to finding missing copies and scheduling their re-replication. Raise it to restore the
+    redundancy of a large cluster sooner."""
     scrub_period_ms: Annotated[int, Meta(ge=1_000)] = SCRUB_PERIOD_MS_DEFAULT
-    """Every stored byte is verified once in this time."""
+    """Scrubbing verifies every stored byte once in this period."""
     scrub_bytes_per_s: ByteSize = ByteSize(SCRUB_BYTES_PER_S_DEFAULT)
-    """Limit, per target and second, for verifying."""
+    """Bandwidth limit per target for scrubbing."""
     backup_dir: str = ""
-    """Directory for regular dumps of all metadata, by each node that has it set. Empty: no dumps."""
+    """Directory for periodic dumps of all metadata. Each node on which it is set writes its own dumps. Empty: no
+    dumps."""
     backup_interval_ms: Annotated[int, Meta(ge=1_000)] = BACKUP_INTERVAL_MS_DEFAULT
     """Time between two dumps."""
     backup_keep: Annotated[int, Meta(ge=1, le=10_000)] = BACKUPS_KEPT_DEFAULT
-    """How many dumps are kept; the oldest is removed."""
+    """Number of dumps to keep. Older ones are removed."""
     metrics: HostPort = HostPort("")
-    """Where it serves its metrics to anybody who asks: `"127.0.0.1:9740"` (docs/operations/monitoring.md). Empty:
-    nowhere."""
+    """Address on which the node serves metrics, without authentication: `"127.0.0.1:9740"`
+    (docs/operations/monitoring.md). Empty: metrics are not served."""
 
     def __post_init__(self) -> None:
         if self.min_ack > self.replicas:
@@ -167,96 +171,105 @@ class TargetTable(_Table, frozen=True, kw_only=True):
     path: str
     """An existing directory: empty, or a target of this cluster."""
     size: ByteSize | None = None
-    """How much to store in it. Not set: as much as its filesystem holds; in an object store 1 PiB."""
+    """Maximum amount of data to store on the target. Not set: the size of its filesystem, or 1 PiB for an object
+    store."""
     object: str = ""
-    """`s3://BUCKET/PREFIX`, `gs://`, `az://` or `file:///DIRECTORY`: the data is there, and `path` has only what this
-    machine needs to find it (docs/operations/object_store.md)."""
+    """URL of an object store: `s3://BUCKET/PREFIX`, `gs://`, `az://` or `file:///DIRECTORY`. The data is stored there,
+    and `path` holds only the local index (docs/operations/object_store.md)."""
     endpoint: str = ""
-    """Address of an object store that is not its provider's own: `https://HOST:PORT`."""
+    """Endpoint of the object store, if it is not the provider's default: `https://HOST:PORT`."""
     region: str = ""
     """Region of the bucket."""
     credentials_file: str = ""
-    """File with the credentials for it. Empty: those of the environment, or of `~/.aws/credentials`."""
+    """File with the credentials for the object store. Empty: they are taken from the environment or from
+    `~/.aws/credentials`."""
     compression: str = ""
-    """`zstd`: new objects are compressed where that saves a tenth or more. Empty: none are."""
+    """`zstd`: compress each new object if that saves at least 10 %. Empty: no compression."""
 
 
 class ChunkserverTable(_Table, frozen=True, kw_only=True):
     """A chunkserver."""
 
     name: str = ""
-    """Its name, and the failure domain of its targets: copies go to different names. Empty: the host's name."""
+    """Name of the chunkserver, which is also the failure domain of its targets: copies are placed on chunkservers with
+    different names. Empty: the host name."""
     rack: Annotated[str, Meta(max_length=255)] = ""
-    """The failure domain above it: copies go to different racks where that is possible. Empty: none."""
+    """Rack of the chunkserver, the next larger failure domain: copies are placed in different racks where possible.
+    Empty: no rack."""
     listen: Address = Address("tcp:127.0.0.1:7410")
-    """Address that it serves."""
+    """Address on which the chunkserver listens."""
     advertise: Address | None = None
-    """Address that mounts and other servers are told. Needed if `listen` is `tcp:0.0.0.0:PORT`. Not set: `listen`."""
+    """Address that mounts and other servers use to reach the chunkserver. Required if `listen` is `tcp:0.0.0.0:PORT`.
+    Not set: the same as `listen`."""
     targets: Annotated[tuple[TargetTable, ...], Meta(max_length=TARGETS_PER_SERVER_MAX)] = ()
-    """Its disks, each a table `[[chunkserver.targets]]`."""
+    """The chunkserver's disks, one `[[chunkserver.targets]]` table for each."""
     added_targets: str = ""
-    """File that lists the targets of `shoal target add`. Empty: the name of this file with `.targets` behind it."""
+    """File in which `shoal target add` records new targets. Empty: the path of the configuration file with `.targets`
+    appended."""
     mds: tuple[Address, ...] = ()
-    """Metadata nodes; one that answers is enough to find the others."""
+    """Addresses of metadata nodes. One reachable node is enough to discover the others."""
     disk_call_ms_max: Annotated[int, Meta(ge=1_000)] = DISK_CALL_MS_MAX
-    """A disk that does not answer one call for this long has failed. Raise it for network disks that pause while they
-    fail over."""
+    """A disk counts as failed if one call to it takes longer than this. Raise it for network disks that pause during a
+    failover."""
     local_reads: bool = True
-    """Clients of this machine that run as root or as its user read its disks themselves
+    """Clients on this machine that run as root or as the chunkserver's user read its disks directly
     (docs/internals/data_path.md)."""
     metrics: HostPort = HostPort("")
-    """Where it serves its metrics to anybody who asks: `"127.0.0.1:9741"` (docs/operations/monitoring.md). Empty:
-    nowhere."""
+    """Address on which the chunkserver serves metrics, without authentication: `"127.0.0.1:9741"`
+    (docs/operations/monitoring.md). Empty: metrics are not served."""
 
 
 class MountTable(_Table, frozen=True, kw_only=True):
-    """A mount. Each key is an option of `shoal mount -o` and of fstab, too: `dirty-bytes=1GiB`."""
+    """A mount. Each key is also an option of `shoal mount -o` and of fstab: `dirty-bytes=1GiB`."""
 
     mds: tuple[Address, ...] = ()
-    """Metadata nodes; one that answers is enough to find the others."""
+    """Addresses of metadata nodes. One reachable node is enough to discover the others."""
     attr_timeout_ms: Annotated[int, Meta(ge=0, le=3_600_000)] = 300_000
-    """How long the kernel may keep attributes, never longer than the mount's lease on them. 0: it asks each time."""
+    """How long the kernel may cache attributes. It never caches them beyond the mount's lease. 0: no caching."""
     entry_timeout_ms: Annotated[int, Meta(ge=0, le=3_600_000)] = 300_000
-    """The same for names. 0 keeps what is mounted inside the mount in place (docs/reference/posix.md)."""
+    """How long the kernel may cache directory entries. With 0, filesystems that are mounted inside this mount stay in
+    place (docs/reference/posix.md)."""
     dirty_bytes: ByteSize = ByteSize(DIRTY_BYTES_DEFAULT)
-    """Memory for written data that is not stored yet. Writers wait when it is full."""
+    """Memory for written data that is not stored yet. Writers block when it is full."""
     cache_bytes: ByteSize = ByteSize(READ_CACHE_BYTES_DEFAULT)
-    """Memory for data that was read or read ahead; at most a quarter for small files that were just written."""
+    """Memory for the read cache and read-ahead. Small files that were just written use at most a quarter of it."""
     memory: ByteSize | None = None
-    """Ceiling for all memory of the mount, at least 256MiB: it lowers `dirty_bytes`, `cache_bytes` and the bounds of
-    all tables (docs/operations/holder.md). Not set: none."""
+    """Limit for the total memory of the mount, at least 256MiB. It lowers `dirty_bytes`, `cache_bytes` and the sizes of
+    all internal tables (docs/operations/holder.md). Not set: no limit."""
     replication: Literal["fanout", "chain"] = "fanout"
-    """`fanout`: the mount sends each copy of a chunk itself. `chain`: it sends one, and chunkservers pass it on, for
-    mounts whose link is slower than those between the servers."""
+    """`fanout`: the mount sends each copy of a chunk itself. `chain`: the mount sends one copy, and the chunkservers
+    forward it. Use `chain` if the mount's network link is slower than the links between the servers."""
     close: Literal["commit", "durable"] = "commit"
-    """`durable`: close returns when the file is on disk, as after fsync. `commit`: when every mount sees it."""
+    """`durable`: close returns when the file is on disk, as after fsync. `commit`: close returns when every mount can
+    see the data."""
     names: Literal["durable", "ordered"] = "durable"
-    """`durable`: mkdir, unlink, rename and the like return when they are on disk. `ordered`: where this mount works
-    alone they return at once, and are on disk, in their order, after an fsync or some ten milliseconds later
-    (docs/reference/posix.md). `close = "durable"` implies `durable`."""
+    """`durable`: mkdir, unlink, rename and similar calls return when the change is on disk. `ordered`: in directories
+    that no other client uses they return at once, and the changes reach the disk in order, at the next fsync or some
+    ten milliseconds later (docs/reference/posix.md). `close = "durable"` implies `durable`."""
     allow_other: bool | None = None
-    """Other users of the machine may use the mount. Not set: if root mounts it."""
+    """Allow other users of the machine to access the mount. Not set: allowed if root mounts it."""
     read_only: bool = False
-    """Every change is refused with EROFS. As an option: `ro`."""
+    """Refuse every change with EROFS. Mount option: `ro`."""
     no_exec: bool = False
-    """No program of the mount can be run. As an option: `noexec`."""
+    """Do not allow programs in the mount to be executed. Mount option: `noexec`."""
     no_atime: bool = False
-    """Reading changes no access time. As an option: `noatime`."""
+    """Do not update access times when files are read. Mount option: `noatime`."""
     no_symfollow: bool = False
-    """No symlink of the mount is followed; root only. As an option: `nosymfollow`."""
+    """Do not follow symlinks in the mount. Only root can set it. Mount option: `nosymfollow`."""
     sync: bool = False
-    """Each write returns when it is on disk, as with O_SYNC."""
+    """Each write returns when its data is on disk, as with O_SYNC."""
     no_lock: bool = False
-    """flock and fcntl locks hold on this machine only. With `read_only` the metadata service is told of no open
-    (docs/reference/posix.md). As an option: `nolock`."""
+    """flock and fcntl locks are local to this machine. Together with `read_only`, the mount does not report open files
+    to the metadata service (docs/reference/posix.md). Mount option: `nolock`."""
     holder: bool = False
-    """A second process keeps the mount, and replaces the one that serves it after a crash or for an upgrade: programs
-    see a pause (docs/operations/holder.md). Needs Linux 6.9. Implies `names = "durable"`."""
+    """Start a holder: a second process that keeps the mount alive, and replaces the serving process after a crash or
+    for an upgrade. Programs only see a pause (docs/operations/holder.md). Needs Linux 6.9. Implies `names = "durable"`.
+    """
     subdir: str = ""
-    """A directory of the cluster that becomes the root of the mount. Empty: all of it."""
+    """Directory of the cluster that becomes the root of the mount. Empty: the whole filesystem."""
     metrics: HostPort = HostPort("")
-    """Where it serves its metrics to anybody who asks: `"127.0.0.1:9742"` (docs/operations/monitoring.md). Empty:
-    nowhere."""
+    """Address on which the mount serves metrics, without authentication: `"127.0.0.1:9742"`
+    (docs/operations/monitoring.md). Empty: metrics are not served."""
 
     def __post_init__(self) -> None:
         if self.memory is not None and self.memory < MOUNT_MEMORY_BYTES_MIN:
@@ -264,14 +277,14 @@ class MountTable(_Table, frozen=True, kw_only=True):
 
 
 class TlsTable(_Table, frozen=True, kw_only=True):
-    """Certificates for connections between machines: PEM files, all three or none."""
+    """Certificates for connections between machines, as PEM files. Set all three keys or none."""
 
     ca: str = ""
-    """Certificate of the authority that signs those of all machines."""
+    """Certificate of the certificate authority (CA) that signs the certificates of all machines."""
     cert: str = ""
     """Certificate of this machine."""
     key: str = ""
-    """Its private key."""
+    """Private key of this machine."""
 
     def __post_init__(self) -> None:
         if any((self.ca, self.cert, self.key)) and not all((self.ca, self.cert, self.key)):
@@ -289,17 +302,17 @@ class NetTable(_Table, frozen=True, kw_only=True):
     """How machines are connected."""
 
     transport: Literal["auto", "rdma", "tcp"] = "tcp"
-    """`auto`: RDMA for each peer that can, else TCP; `rdma`: nothing else. File data over RDMA is not encrypted
-    (docs/operations/rdma.md)."""
+    """`auto`: use RDMA with each peer that supports it, and TCP with the others. `rdma`: use RDMA only. File data is
+    not encrypted over RDMA (docs/operations/rdma.md)."""
 
 
 class LogTable(_Table, frozen=True, kw_only=True):
-    """The log of metadata nodes, chunkservers and mounts. `--log-level` and `--log-format` win over it."""
+    """Logging of metadata nodes, chunkservers and mounts. `--log-level` and `--log-format` override these keys."""
 
     level: Literal["debug", "info", "warning", "error"] = "info"
-    """The least important messages that are written."""
+    """Lowest severity that is logged."""
     format: Literal["text", "json"] = "text"
-    """`json`: one object in each line (docs/operations/services.md)."""
+    """`json`: one JSON object per line (docs/operations/services.md)."""
 
 
 class Config(_Table, frozen=True, kw_only=True):
@@ -315,7 +328,7 @@ class Config(_Table, frozen=True, kw_only=True):
 
 
 TAKEN_ONCE: Final = frozenset({"mds.peers", "mds.replicas", "mds.min_ack", "mds.chunk_bytes", "mds.inline_bytes"})
-"""Keys that count when a cluster is made; later values are ignored."""
+"""Keys that apply when a cluster is created. Later changes are ignored."""
 
 TAKEN_AGAIN: Final = frozenset({"tls.ca", "tls.cert", "tls.key"})
 """Keys whose files are read again for each new connection, if they have changed."""
@@ -325,7 +338,7 @@ RELOADED: Final = frozenset(
     | {"mds.background_percent"}
     | {"mds.repair_bytes_per_s", "mds.scrub_bytes_per_s", "mds.scrub_period_ms", "mds.target_out_ms"}
 )
-"""Keys that count from the next SIGHUP. All others count from the next start."""
+"""Keys that take effect at the next SIGHUP. All others take effect at the next start."""
 
 
 def load(path: str | None, overrides: Mapping[str, object] | None = None) -> Config:
@@ -343,7 +356,7 @@ def load(path: str | None, overrides: Mapping[str, object] | None = None) -> Con
 
 
 def _with_known_nodes(config: Config) -> Config:
-    """Where no metadata node is named, those that a machine which has joined has learnt of. Raises UserError."""
+    """Fill in the metadata nodes that a joined machine has recorded, if none is configured. Raises UserError."""
     files = config.cluster.files
     if files is None:
         return config
@@ -387,7 +400,7 @@ def render(tables: Mapping[str, Mapping[str, object]]) -> str:
 
 
 def read_tables(path: str) -> dict[str, Any]:
-    """What stands in the file, unchecked. Raises UserError."""
+    """The contents of the file, not validated. Raises UserError."""
     try:
         with open(path, "rb") as file:
             data = file.read(_FILE_BYTES_MAX + 1)

@@ -15,12 +15,12 @@ from shoalfs.process.settings import Settings
 if TYPE_CHECKING:
     from shoalfs.chunkserver.server import ServerOptions
 
-app = typer.Typer(help="The servers that hold the files' data.", rich_markup_mode=None)
+app = typer.Typer(help="Run a chunkserver, the server that stores file data.", rich_markup_mode=None)
 
 
 @app.callback()
 def group() -> None:
-    """The servers that hold the files' data."""
+    """Run a chunkserver, the server that stores file data."""
 
 
 @app.command()
@@ -31,15 +31,18 @@ def run(
         typer.Option("--config", envvar="SHOAL_CONFIG", metavar="FILE", help="Configuration file (TOML)."),
     ] = None,
     name: Annotated[
-        str | None, typer.Option(help="Its name, and failure domain; default: chunkserver.name, or the host's name.")
+        str | None,
+        typer.Option(help="Name and failure domain of the chunkserver; default: chunkserver.name, or the host name."),
     ] = None,
     listen: Annotated[
-        str | None, typer.Option(metavar="ADDRESS", help="Address to serve; default: chunkserver.listen.")
+        str | None, typer.Option(metavar="ADDRESS", help="Address to listen on; default: chunkserver.listen.")
     ] = None,
     target: Annotated[
-        list[str] | None, typer.Option(metavar="DIR", help="A directory for chunks; may be repeated.")
+        list[str] | None, typer.Option(metavar="DIR", help="Directory in which to store chunks; may be repeated.")
     ] = None,
-    mds: Annotated[list[str] | None, typer.Option(metavar="ADDRESS", help="A metadata node; may be repeated.")] = None,
+    mds: Annotated[
+        list[str] | None, typer.Option(metavar="ADDRESS", help="Address of a metadata node; may be repeated.")
+    ] = None,
 ) -> None:
     """Run a chunkserver in the foreground, until SIGTERM."""
     settings = Settings(
@@ -67,9 +70,9 @@ def run(
 @app.command()
 def headers(
     target: Annotated[
-        str, typer.Argument(metavar="DIR", help="Directory of the target. Its chunkserver must not run.")
+        str, typer.Argument(metavar="DIR", help="Directory of the target. Its chunkserver must be stopped.")
     ],
-    deep: Annotated[bool, typer.Option("--deep", help="Read all data, and leave out damaged chunks.")] = False,
+    deep: Annotated[bool, typer.Option("--deep", help="Read all data, and omit damaged chunks.")] = False,
 ) -> None:
     """Print the headers of all chunks of a target, for `shoal mds rebuild`. Changes nothing."""
     import sys

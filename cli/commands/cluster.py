@@ -20,10 +20,12 @@ from shoalfs.process.progress import say
 if TYPE_CHECKING:
     from shoalfs.cli.cluster.installation import Installation, Wishes
 
-app = typer.Typer(help="Found a cluster; let machines join and leave it.", rich_markup_mode=None)
-token_app = typer.Typer(help="Tokens: each lets one machine join.", rich_markup_mode=None)
-cert_app = typer.Typer(help="The machines' certificates. They are renewed by themselves.", rich_markup_mode=None)
-upgrade_app = typer.Typer(help="Change to a new release while the cluster is used.", rich_markup_mode=None)
+app = typer.Typer(help="Create a cluster, and add or remove machines.", rich_markup_mode=None)
+token_app = typer.Typer(help="Manage join tokens. Each lets one machine join.", rich_markup_mode=None)
+cert_app = typer.Typer(
+    help="Manage the machines' certificates, which are renewed automatically.", rich_markup_mode=None
+)
+upgrade_app = typer.Typer(help="Upgrade to a new release while the cluster is in use.", rich_markup_mode=None)
 
 _PORT: Final = 7400
 _TOKEN_LIFE: Final = "24h"  # noqa: S105 - a duration
@@ -39,45 +41,59 @@ class Role(enum.StrEnum):
 
 
 DiskOption = Annotated[
-    list[str] | None, typer.Option("--disk", metavar="PATH", help="Where a disk for data is mounted; may be repeated.")
+    list[str] | None, typer.Option("--disk", metavar="PATH", help="Mount point of a data disk; may be repeated.")
 ]
 NameOption = Annotated[
-    str | None, typer.Option("--name", metavar="NAME", help="Of this machine in the cluster; default: the host's name.")
+    str | None,
+    typer.Option("--name", metavar="NAME", help="Name of this machine in the cluster; default: the host name."),
 ]
 AddressOption = Annotated[
     str | None,
-    typer.Option(metavar="HOST", help="IP address or DNS name at which others reach this machine, if it has several."),
+    typer.Option(
+        metavar="HOST", help="IP address or DNS name at which other machines reach this one; needed if it has several."
+    ),
 ]
 PortOption = Annotated[
     int,
     typer.Option(
-        min=1, max=65_525, help="Of the metadata node. Joining uses the next, the chunkserver the tenth after."
+        min=1, max=65_525, help="Port of the metadata node. The join service uses N+1, and the chunkserver N+10."
     ),
 ]
 DataDirOption = Annotated[
-    str | None, typer.Option(metavar="DIR", help="For the metadata, best on a fast disk; default: mds in --state.")
+    str | None,
+    typer.Option(
+        metavar="DIR",
+        help="Directory for the metadata, preferably on a fast disk; default: mds in the --state directory.",
+    ),
 ]
-RackOption = Annotated[str, typer.Option(metavar="NAME", help="Copies go to different racks where that is possible.")]
+RackOption = Annotated[
+    str, typer.Option(metavar="NAME", help="Rack of this machine. Copies are placed in different racks where possible.")
+]
 StateOption = Annotated[
     str | None,
     typer.Option(
         "--state",
         envvar="SHOAL_STATE",
         metavar="DIR",
-        help="For the servers' state; default for root: /var/lib/shoalfs.",
+        help="State directory of the servers; default for root: /var/lib/shoalfs.",
     ),
 ]
-MachineArgument = Annotated[str, typer.Argument(metavar="NODE", help="A machine, from `shoal cluster cert list`.")]
+MachineArgument = Annotated[
+    str, typer.Argument(metavar="NODE", help="Name of the machine, from `shoal cluster cert list`.")
+]
 
 
 @app.command()
 def init(
     disk: DiskOption = None,
-    cluster: Annotated[str, typer.Option(metavar="NAME", help="Its name, as in `shoal mount NAME: MNT`.")] = "shoal",
+    cluster: Annotated[
+        str, typer.Option(metavar="NAME", help="Name of the cluster, as in `shoal mount NAME: MNT`.")
+    ] = "shoal",
     replicas: Annotated[int | None, typer.Option(min=1, max=8, help="Copies of each chunk; default: 2.")] = None,
-    grow: Annotated[bool, typer.Option("--grow", help="Go on with the cluster and the files of `shoal up`.")] = False,
+    grow: Annotated[bool, typer.Option("--grow", help="Convert the `shoal up` cluster, keeping its files.")] = False,
     certificate_life: Annotated[
-        str, typer.Option(metavar="TIME", help="How long certificates are valid; they are renewed after two thirds.")
+        str,
+        typer.Option(metavar="TIME", help="Validity period of certificates. They are renewed after two thirds of it."),
     ] = "365d",
     name: NameOption = None,
     address: AddressOption = None,
@@ -86,7 +102,8 @@ def init(
     rack: RackOption = "",
     state: StateOption = None,
 ) -> None:
-    """Found a cluster on this machine: authority, configuration, services. Prints the command for the next machine."""
+    """Create a cluster on this machine: its certificate authority, configuration and services. Prints the command with
+    which the next machine joins."""
     from shoalfs.cli.cluster import founding
     from shoalfs.cli.cluster.installation import Installation
     from shoalfs.cli.cluster.joining import check_cluster_name
@@ -107,7 +124,10 @@ def init(
 @app.command()
 def join(
     token: Annotated[
-        str, typer.Argument(metavar="TOKEN", help="From `shoal cluster token create`; -: standard input.")
+        str,
+        typer.Argument(
+            metavar="TOKEN", help="Join token, from `shoal cluster token create`; -: read it from standard input."
+        ),
     ],
     disk: DiskOption = None,
     name: NameOption = None,
@@ -117,8 +137,8 @@ def join(
     rack: RackOption = "",
     state: StateOption = None,
 ) -> None:
-    """Join a cluster in the role of the token: certificate, configuration, services. If it fails, it can be repeated. A
-    member joins again to get a role with more rights."""
+    """Join a cluster in the role that the token grants, and set up this machine's certificate, configuration and
+    services. A failed join can be repeated. A member can join again to get a role with more rights."""
     from shoalfs.cli.cluster import join_token, joining
 
     parsed = join_token.parse(sys.stdin.readline(join_token.TEXT_CHARS_MAX + 1) if token == "-" else token)  # noqa: S105
@@ -131,8 +151,8 @@ def join(
 
 @app.command("add-metadata")
 def add_metadata(output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None) -> None:
-    """Print a command for each machine that it takes to survive one more failure: to get 3 metadata nodes, or 5. Run
-    each on a new machine, or on one that has joined as storage."""
+    """Print the join commands that grow the metadata group to 3 nodes, or to 5, so that it survives one more failure.
+    Run each command on a new machine, or on one that has joined as storage."""
     import trio
 
     from shoalfs.cli.cluster import operating
@@ -146,8 +166,8 @@ def add_metadata(output: OutputOption = Format.TABLE, config: ConfigOption = Non
 
 @app.command()
 def remove(node: MachineArgument, config: ConfigOption = None, state: StateOption = None) -> None:
-    """Take a machine out of the cluster, dead or alive: move its data to others and wait for that, remove its metadata
-    node, revoke its certificate."""
+    """Remove a machine from the cluster, whether or not it is running. This waits until its data has moved to other
+    machines, removes its metadata node, and revokes its certificate."""
     import trio
 
     from shoalfs.cli.cluster import operating
@@ -162,13 +182,17 @@ def leave(
     purge: Annotated[bool, typer.Option("--purge", help="Also delete this machine's metadata and chunks.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="With --purge: do not ask for confirmation.")] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="Do not ask the cluster, even if it needs this machine; revoke nothing.")
+        bool,
+        typer.Option(
+            "--force",
+            help="Leave without contacting the cluster, even if it needs this machine. The certificate is not revoked.",
+        ),
     ] = False,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Remove a cluster's mounts, services, keys and configuration from this machine, and revoke its certificate. A
-    machine that serves must be taken out with `shoal cluster remove` first."""
+    """Remove a cluster's mounts, services, keys and configuration from this machine, and revoke its certificate. If the
+    machine runs servers, remove it with `shoal cluster remove` first."""
     from shoalfs.cli.cluster import leaving
     from shoalfs.host import joined
 
@@ -185,14 +209,14 @@ def leave(
 
 @app.command()
 def start(config: ConfigOption = None, state: StateOption = None) -> None:
-    """Start this machine's servers, if they do not run. Where there is no systemd, run it after each restart."""
+    """Start this machine's servers if they are not running. Without systemd, run this after each reboot."""
     place = _existing(config, state)
     place.services.start(place.kinds())
 
 
 @app.command()
 def stop(config: ConfigOption = None, state: StateOption = None) -> None:
-    """Stop this machine's servers. It stays a member, and its mounts stay."""
+    """Stop this machine's servers. The machine remains a member, and its mounts stay mounted."""
     place = _existing(config, state)
     place.services.stop(place.kinds())
 
@@ -205,20 +229,25 @@ app.add_typer(upgrade_app, name="upgrade")
 @token_app.command("create")
 def create_token(
     role: Annotated[
-        Role, typer.Argument(metavar="ROLE", help="metadata, storage, client, or operator: a client with all commands.")
+        Role,
+        typer.Argument(
+            metavar="ROLE",
+            help="Role of the machine: metadata, storage, client, or operator (a client that may run all commands).",
+        ),
     ],
-    life: Annotated[str, typer.Option(metavar="TIME", help="How long it can be used.")] = _TOKEN_LIFE,
+    life: Annotated[str, typer.Option(metavar="TIME", help="How long the token is valid.")] = _TOKEN_LIFE,
     output: OutputOption = Format.TABLE,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Print the command with which one machine joins. It is a secret, and is shown only now."""
+    """Create a token, and print the command with which one machine joins. The token is a secret, and is shown only
+    once."""
     _print_joins(_existing(config, state), role, life, 1, output)
 
 
 @token_app.command("list")
 def list_tokens(output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None) -> None:
-    """List the tokens that can be used."""
+    """List the tokens that are still valid."""
     import trio
 
     from shoalfs.cli.cluster import operating
@@ -229,11 +258,13 @@ def list_tokens(output: OutputOption = Format.TABLE, config: ConfigOption = None
 
 @token_app.command("revoke")
 def revoke_token(
-    token: Annotated[str, typer.Argument(metavar="ID", help="From `shoal cluster token list`; or the whole token.")],
+    token: Annotated[
+        str, typer.Argument(metavar="ID", help="Token id from `shoal cluster token list`, or the whole token.")
+    ],
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Make a token useless."""
+    """Revoke a token."""
     import trio
 
     from shoalfs.cli.cluster import join_token, operating
@@ -248,7 +279,7 @@ def revoke_token(
 def list_certificates(
     output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None
 ) -> None:
-    """List all machines, with their roles and the ends of their certificates."""
+    """List all machines, with their roles and the expiry dates of their certificates."""
     import trio
 
     from shoalfs.cli.cluster import operating
@@ -260,7 +291,7 @@ def list_certificates(
 
 @cert_app.command("renew")
 def renew_certificate(config: ConfigOption = None, state: StateOption = None) -> None:
-    """Renew this machine's certificate now, also one that has ended. Servers and mounts do that by themselves."""
+    """Renew this machine's certificate now, even if it has expired. Servers and mounts renew it automatically."""
     import trio
 
     from shoalfs.mds.client import renewal
@@ -274,7 +305,7 @@ def renew_certificate(config: ConfigOption = None, state: StateOption = None) ->
 
 @cert_app.command("revoke")
 def revoke_certificate(node: MachineArgument, config: ConfigOption = None, state: StateOption = None) -> None:
-    """Lock a machine out: within seconds all servers close its connections, and refuse new ones."""
+    """Revoke a machine's certificate. Within seconds all servers close its connections and refuse new ones."""
     import trio
 
     from shoalfs.cli.cluster import operating
@@ -296,8 +327,8 @@ def upgrade_status(
 
 @upgrade_app.command("finish")
 def finish_upgrade(mds: MdsOption = None, config: ConfigOption = None, state: UpStateOption = None) -> None:
-    """Switch on the features of the new release. Refused until all servers and clients run it. Afterwards none can go
-    back."""
+    """Enable the features of the new release. Refused until all servers and clients run it. Afterwards they cannot be
+    downgraded."""
     from shoalfs.cli.cluster import upgrading
 
     found = call(locate(mds, config, state), partial(upgrading.ask, finish=True))

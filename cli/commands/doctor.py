@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 def doctor(
     config: ConfigOption = None,
     transport: Annotated[
-        str | None, typer.Option(metavar="auto|rdma|tcp", help="Check for this value of [net] transport.")
+        str | None, typer.Option(metavar="auto|rdma|tcp", help="Run the checks as if [net] transport had this value.")
     ] = None,
     output: OutputOption = Format.TABLE,
 ) -> None:

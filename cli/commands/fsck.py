@@ -90,12 +90,10 @@ app = typer.Typer(help="Check the filesystem, and repair it.", rich_markup_mode=
 @app.callback(invoke_without_command=True)
 def fsck(
     context: typer.Context,
-    deep: Annotated[bool, typer.Option("--deep", help="Read all data and compare every hash.")] = False,
+    deep: Annotated[bool, typer.Option("--deep", help="Also read all data and verify its checksums.")] = False,
     grace_s: Annotated[
         int,
-        typer.Option(
-            "--grace", min=0, metavar="S", help="Seconds before a chunk that no file uses counts as a finding."
-        ),
+        typer.Option("--grace", min=0, metavar="S", help="Seconds before an unreferenced chunk is reported."),
     ] = GARBAGE_GRACE_MS_DEFAULT // 1000,
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,

@@ -16,12 +16,12 @@ from shoalfs.process.progress import say
 if TYPE_CHECKING:
     from shoalfs.mds.messages import MdsStatus, Target
 
-app = typer.Typer(help="Deleting chunks that no file uses.", rich_markup_mode=None)
+app = typer.Typer(help="Control garbage collection: the deletion of chunks that no file uses.", rich_markup_mode=None)
 
 
 @app.callback()
 def group() -> None:
-    """Deleting chunks that no file uses."""
+    """Control garbage collection: the deletion of chunks that no file uses."""
 
 
 @app.command()
@@ -45,7 +45,7 @@ def status(
 
 @app.command()
 def hold(
-    reason: Annotated[str, typer.Option(help="Shown by `shoal status`.")] = "an operator holds it",
+    reason: Annotated[str, typer.Option(help="Reason, which `shoal status` shows.")] = "an operator holds it",
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
@@ -60,7 +60,8 @@ def hold(
 
 @app.command()
 def release(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
-    """Resume the deletion of chunks. Those that wait now no longer count towards the limit that `brake` sets."""
+    """Resume the deletion of chunks. Chunks that are already waiting no longer count towards the mass-deletion
+    limit."""
     from shoalfs.mds.messages import NOW, Op, Upkeep
 
     request = Upkeep(deletions_held=False, deletions_released_ns=NOW)
@@ -70,7 +71,8 @@ def release(mds: MdsOption = None, config: ConfigOption = None, state: StateOpti
 
 @app.command()
 def now(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
-    """Delete chunks that no file uses, without the grace period, and orphans in object stores. The trash stays."""
+    """Delete unreferenced chunks now, without the grace period, and orphan objects in object stores. Files in the trash
+    are not affected."""
     from shoalfs.mds.messages import NOW, OBJECT_STORE, Op, TargetState, Upkeep
 
     reach = locate(mds, config, state)
@@ -104,7 +106,8 @@ def brake(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Set the mass-deletion limit: if more chunks than this wait for deletion, it is suspended until `release`."""
+    """Set the mass-deletion limit. If a larger share of all chunks waits for deletion, deletion is suspended until
+    `shoal gc release`."""
     from shoalfs.mds.messages import Op, Upkeep
 
     request = Upkeep(brake_percent=percent)

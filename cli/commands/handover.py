@@ -18,10 +18,10 @@ _POLL_S: Final = 0.02
 
 
 def handover(
-    mnt: Annotated[str, typer.Argument(metavar="MNT", help="Where it is mounted, with -o holder.")],
+    mnt: Annotated[str, typer.Argument(metavar="MNT", help="Mount point of a mount that was started with -o holder.")],
     state: StateOption = None,
 ) -> None:
-    """Have the installed release take a mount over. Its programs see a pause."""
+    """Hand a mount over to the installed release, without unmounting it. Programs only see a pause."""
     point = mountpoint.absolute(mnt)
     path = status.path_of(StateDir(state).session_file(point))
     before = status.read(path)

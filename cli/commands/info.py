@@ -42,7 +42,7 @@ class Held:
 
 
 def info(
-    path: Annotated[str, typer.Argument(metavar="PATH", help="A path below a mount.")],
+    path: Annotated[str, typer.Argument(metavar="PATH", help="A path inside a mount.")],
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,

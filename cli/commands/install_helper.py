@@ -15,9 +15,9 @@ from shoalfs.process.progress import say
 
 
 def install_mount_helper(
-    remove: Annotated[bool, typer.Option("--remove", help="Undo it.")] = False,
+    remove: Annotated[bool, typer.Option("Uninstall the helper.", help="Undo it.")] = False,
 ) -> None:
-    """Let `mount -t shoal` and /etc/fstab find this installation."""
+    """Install the mount helper, so that `mount -t shoal` and /etc/fstab use this installation."""
     try:
         if remove:
             say(mount_helper_link.take_away(mount_helper_link.PLACE))

@@ -20,18 +20,18 @@ if TYPE_CHECKING:
     from shoalfs.mds.server import MdsOptions
     from shoalfs.transport.carriers.addresses import Carriers
 
-app = typer.Typer(help="The metadata service.", rich_markup_mode=None)
+app = typer.Typer(help="Run metadata nodes, and change the members of their group.", rich_markup_mode=None)
 
 
 @app.callback()
 def group() -> None:
-    """The metadata service."""
+    """Run metadata nodes, and change the members of their group."""
 
 
 ConfigOption = Annotated[
     str | None, typer.Option("--config", envvar="SHOAL_CONFIG", metavar="FILE", help="Configuration file (TOML).")
 ]
-ListenOption = Annotated[str | None, typer.Option(metavar="ADDRESS", help="Address to serve; default: mds.listen.")]
+ListenOption = Annotated[str | None, typer.Option(metavar="ADDRESS", help="Address to listen on; default: mds.listen.")]
 DataDirOption = Annotated[
     str | None, typer.Option(metavar="DIR", help="Directory of the metadata; default: mds.data_dir.")
 ]
@@ -44,12 +44,14 @@ def run(
     node: Annotated[int | None, typer.Option(help="Number of this node, 1 to 255; default: mds.node.")] = None,
     listen: ListenOption = None,
     data_dir: DataDirOption = None,
-    replicas: Annotated[int | None, typer.Option(help="Copies of each chunk, if this makes a new cluster.")] = None,
+    replicas: Annotated[
+        int | None, typer.Option(help="Copies of each chunk; applies only when a new cluster is created.")
+    ] = None,
 ) -> None:
     """Run a metadata node in the foreground, until SIGTERM.
 
-    An empty data directory makes a new group; after `shoal cluster join` it joins that cluster's. To take the place of
-    a node that lost its disk, use `shoal mds join`.
+    With an empty data directory the node creates a new group or, after `shoal cluster join`, joins the group of that
+    cluster. To replace a node that lost its disk, use `shoal mds join`.
     """
     settings = Settings(
         "mds",
@@ -78,17 +80,20 @@ def join(
     context: typer.Context,
     mds: Annotated[
         list[str] | None,
-        typer.Option("--mds", metavar="ADDRESS", help="A node of the existing group; may be repeated."),
+        typer.Option("--mds", metavar="ADDRESS", help="Address of a node of the existing group; may be repeated."),
     ] = None,
     config: ConfigOption = None,
     listen: ListenOption = None,
     advertise: Annotated[
-        str | None, typer.Option(metavar="ADDRESS", help="Address that the other nodes use; default: that of --listen.")
+        str | None,
+        typer.Option(
+            metavar="ADDRESS", help="Address at which the other nodes reach this one; default: the same as --listen."
+        ),
     ] = None,
     data_dir: DataDirOption = None,
 ) -> None:
     """Join an existing metadata group, and run the node. It gets a new number, copies all metadata, and votes once it
-    has caught up. With a directory that has joined before, the same as `run`."""
+    has caught up. If the data directory has already joined, this is the same as `run`."""
     settings = Settings("mds", config, {"mds.listen": listen, "mds.data_dir": data_dir})
     chosen = settings.config
     known = chosen.mount.mds or tuple(chosen.mds.peers.values())
@@ -108,7 +113,7 @@ def join(
 @app.command()
 def rebuild(
     headers: Annotated[
-        list[str], typer.Argument(metavar="FILE...", help="Output of `shoal chunkserver headers`, for each target.")
+        list[str], typer.Argument(metavar="FILE...", help="Output of `shoal chunkserver headers`, one file per target.")
     ],
     config: ConfigOption = None,
     data_dir: DataDirOption = None,

@@ -33,11 +33,12 @@ def mount(
     places: Annotated[
         list[str],
         typer.Argument(
-            metavar="[SOURCE] MNT", help="A cluster, or addresses of its metadata nodes; an empty directory."
+            metavar="[SOURCE] MNT",
+            help="The cluster's name or the addresses of its metadata nodes, and an empty directory to mount on.",
         ),
     ],
     background: Annotated[
-        bool, typer.Option("-d", "--daemon", help="Run in the background: return once it is mounted.")
+        bool, typer.Option("-d", "--daemon", help="Run in the background, and return once the filesystem is mounted.")
     ] = False,
     wait_s: Annotated[
         float, typer.Option("--wait", metavar="S", min=0, max=86_400, help="Seconds to wait for the cluster.")
@@ -47,15 +48,16 @@ def mount(
         typer.Option(
             "-o",
             metavar="OPTIONS",
-            help="Keys of [mount] and [tls] as key=value,...; ro, noexec, nolock, subdir=PATH, ca=FILE.",
+            help="Mount options, separated by commas: keys of [mount] and [tls] as key=value, such as subdir=PATH "
+            "or ca=FILE, and ro, noexec, nolock.",
         ),
     ] = "",
     config: ConfigOption = None,
     state: StateOption = None,
     mkdir: Annotated[bool, typer.Option("--mkdir", help="Create MNT if it is missing.")] = False,
 ) -> None:
-    """Mount a cluster. SOURCE is "NAME:" or "NAME:/DIRECTORY" of one that this machine has joined; or "unix:/path" or
-    "tcp:host:port", of which several are separated by commas."""
+    """Mount a cluster. SOURCE is "NAME:" or "NAME:/DIRECTORY" for a cluster that this machine has joined, or a
+    comma-separated list of metadata nodes, each "unix:/path" or "tcp:host:port"."""
     if len(places) > 2:
         raise typer.BadParameter("expected [SOURCE] MNT", param_hint="MNT")
     point = mountpoint.absolute(places[-1])
@@ -94,7 +96,7 @@ def tell_what_is_lost() -> None:
 
 
 def umount(
-    mnt: Annotated[str, typer.Argument(metavar="MNT", help="Where it is mounted.")],
+    mnt: Annotated[str, typer.Argument(metavar="MNT", help="The mount point.")],
     lazy: Annotated[
         bool,
         typer.Option("-l", "--lazy", help="Detach now, and clean up when no program uses it any more, as `umount -l`."),
@@ -102,7 +104,7 @@ def umount(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Unmount. What was written is committed first."""
+    """Unmount a filesystem. Pending writes are committed first."""
     point = mountpoint.absolute(mnt)
     mounted = mountinfo.mounted_at(point, mountinfo.mounts())
     if mounted is None:

@@ -17,12 +17,12 @@ from shoalfs.host.state_dir import StateDir
 from shoalfs.process.progress import say
 
 config_app = typer.Typer(help="Show and check the configuration.", rich_markup_mode=None)
-debug_app = typer.Typer(help="Collect what a report of a fault needs.", rich_markup_mode=None)
+debug_app = typer.Typer(help="Collect diagnostics for a bug report.", rich_markup_mode=None)
 
 
 @config_app.command()
 def show(
-    origin: Annotated[bool, typer.Option("--origin", help="Say where each value comes from.")] = False,
+    origin: Annotated[bool, typer.Option("--origin", help="Show where each value comes from.")] = False,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
@@ -40,11 +40,13 @@ def show(
 
 @config_app.command()
 def check(
-    file: Annotated[str, typer.Argument(metavar="FILE", help="The configuration, of this machine or another.")],
+    file: Annotated[
+        str, typer.Argument(metavar="FILE", help="Configuration file to check. It may be meant for another machine.")
+    ],
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Check a file's keys and values, and whether they fit together. Exit code 1 if it has mistakes. `shoal doctor`
-    checks the certificates and peers that it names."""
+    """Validate a configuration file: its keys, its values, and their consistency. Exit code 1 if it has errors. `shoal
+    doctor` checks the certificates and peers that the file names."""
     from shoalfs.cli.reports import config_check
 
     found = config_check.mistakes(file)
@@ -59,7 +61,9 @@ def check(
 
 @config_app.command()
 def template(
-    name: Annotated[str | None, typer.Argument(metavar="NAME", help="Without it the names are listed.")] = None,
+    name: Annotated[
+        str | None, typer.Argument(metavar="NAME", help="Template to print. Without it, the templates are listed.")
+    ] = None,
 ) -> None:
     """Print a systemd unit for this installation, the alert rules for Prometheus, or the dashboard for Grafana."""
     from shoalfs.cli.cluster import shipped
@@ -70,11 +74,16 @@ def template(
 
 def top(
     interval_s: Annotated[
-        float, typer.Option("--interval", metavar="S", min=0.1, max=3_600, help="Seconds between two views.")
+        float, typer.Option("--interval", metavar="S", min=0.1, max=3_600, help="Seconds between updates.")
     ] = 2.0,
     count: Annotated[
         int | None,
-        typer.Option("-n", "--count", min=1, help="End after N views; default: Ctrl-C, and 1 for JSON or into a pipe."),
+        typer.Option(
+            "-n",
+            "--count",
+            min=1,
+            help="Exit after N updates; default: run until Ctrl-C, or 1 update for JSON or a pipe.",
+        ),
     ] = None,
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
@@ -92,12 +101,14 @@ def top(
 def profile(
     mnt: Annotated[str, typer.Argument(metavar="MNT", help="A mount on this machine, or a path in it.")],
     seconds: Annotated[
-        float, typer.Option("--seconds", metavar="S", min=0.1, max=86_400, help="How long; Ctrl-C ends it earlier.")
+        float,
+        typer.Option("--seconds", metavar="S", min=0.1, max=86_400, help="Seconds to record; Ctrl-C stops earlier."),
     ] = 10.0,
     output: OutputOption = Format.TABLE,
     config: ConfigOption = None,
 ) -> None:
-    """Show where the time of a mount goes: kernel, metadata, data and disks, by request, and the slowest files."""
+    """Show where a mount spends its time (kernel, metadata service, chunkservers, disks), by type of request, and list
+    the slowest files."""
     import trio
 
     from shoalfs.cli.reports import profile as profiling
@@ -115,14 +126,14 @@ def profile(
 @debug_app.command()
 def bundle(
     file: Annotated[
-        str | None, typer.Argument(metavar="FILE", help="A new file; default: shoal-debug-DATE-TIME.tar.gz.")
+        str | None, typer.Argument(metavar="FILE", help="Archive to create; default: shoal-debug-DATE-TIME.tar.gz.")
     ] = None,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Pack the state of the cluster and this machine's versions, configuration, metrics and logs, without keys and
-    credentials. It also works while the cluster is down."""
+    """Write an archive with the state of the cluster and this machine's versions, configuration, metrics and logs. Keys
+    and credentials are left out. This also works while the cluster is down."""
     from shoalfs.cli.reports import bundle as bundling
 
     path = file or time.strftime("shoal-debug-%Y%m%d-%H%M%S.tar.gz")

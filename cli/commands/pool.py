@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from shoalfs.base.ids import PoolId
     from shoalfs.mds.messages import MdsStatus, Pool
 
-app = typer.Typer(help="Pools: how many copies there are of a chunk, or how many fragments.", rich_markup_mode=None)
+app = typer.Typer(help="Manage pools, which set the replication or erasure coding of data.", rich_markup_mode=None)
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Name of the pool, from `shoal pool list`.")]
 MinAckOption = Annotated[
@@ -36,7 +36,7 @@ MinAckOption = Annotated[
         metavar="N",
         min=1,
         max=FRAGMENTS_MAX,
-        help="Targets that must store a chunk before a write is acknowledged.",
+        help="Number of targets that must store a chunk before a write is acknowledged.",
     ),
 ]
 ReplicasOption = Annotated[
@@ -45,12 +45,14 @@ ReplicasOption = Annotated[
 MediaOption = Annotated[
     str | None,
     typer.Option(
-        "--media", metavar="CLASS", help='Use targets of this class only: nvme, ssd, hdd or object; "any": all disks.'
+        "--media",
+        metavar="CLASS",
+        help='Use only targets of this media class: nvme, ssd, hdd or object; "any": all disks.',
     ),
 ]
 CostOption = Annotated[
     str | None,
-    typer.Option("--cost", metavar="LABEL", help="What a TiB of files costs here in a month, such as '23 USD'."),
+    typer.Option("--cost", metavar="LABEL", help="Monthly cost of one TiB of files in this pool, such as '23 USD'."),
 ]
 _XATTR: Final = "trusted.shoal.pool"
 _REOPEN_S: Final = 5.0
@@ -72,12 +74,14 @@ _COLUMNS: Final = {
 
 @app.callback()
 def pool_group() -> None:
-    """Pools: how many copies there are of a chunk, or how many fragments."""
+    """Manage pools, which set the replication or erasure coding of data."""
 
 
 @app.command("create")
 def create(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="Letters, digits, '-', '_' and '.'.")],
+    name: Annotated[
+        str, typer.Argument(metavar="NAME", help="Name of the new pool: letters, digits, '-', '_' and '.'.")
+    ],
     replicas: ReplicasOption = None,
     erasure: Annotated[
         str | None,
@@ -92,7 +96,7 @@ def create(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Create a pool, with either copies or fragments. The number of copies can be changed later, K+M cannot."""
+    """Create a replicated or an erasure-coded pool. The number of copies can be changed later; K+M cannot."""
     from shoalfs.mds.messages import OBJECT_STORE, CreatePool, Op
 
     if (replicas is None) == (erasure is None):
@@ -111,7 +115,7 @@ def change(
     name: NameArgument,
     replicas: ReplicasOption = None,
     min_ack: MinAckOption = None,
-    rename: Annotated[str | None, typer.Option(metavar="NEW", help="Its new name.")] = None,
+    rename: Annotated[str | None, typer.Option(metavar="NEW", help="New name of the pool.")] = None,
     media: MediaOption = None,
     cost: CostOption = None,
     mds: MdsOption = None,

@@ -22,14 +22,14 @@ if TYPE_CHECKING:
 
 _ASK_MS: Final = 2_000  # a member that does not respond by then counts as down
 
-app = typer.Typer(help="The replicated log of the metadata service.", rich_markup_mode=None)
+app = typer.Typer(help="Inspect Raft, which replicates the metadata.", rich_markup_mode=None)
 
 NodeArgument = Annotated[int, typer.Argument(metavar="NODE", min=1, max=NODE_MAX, help="Number of the metadata node.")]
 
 
 @app.callback()
 def group() -> None:
-    """The replicated log of the metadata service."""
+    """Inspect Raft, which replicates the metadata."""
 
 
 @app.command()
@@ -39,7 +39,8 @@ def status(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Show term, log indices, lag and lease of each metadata node. Exit code 0 if all respond and one leads, else 1."""
+    """Show term, log indices, lag and lease of each metadata node. Exit code 0 if all respond and one is the leader,
+    else 1."""
     reach = locate(mds, config, state)
     seen = call(reach, partial(ask, addresses=reach.mds))
     rows = describe(seen)
@@ -49,7 +50,7 @@ def status(
 
 
 def leave(node: NodeArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
-    """Remove a metadata node, dead or alive, from the group. Its number is never used again."""
+    """Remove a metadata node from the group, whether or not it is running. Its number is never reused."""
 
     async def ask_leader(operator: Operator) -> None:
         from shoalfs.base.ids import NodeId

@@ -72,14 +72,16 @@ class Outcome:
 
 
 def repair(
-    apply: Annotated[bool, typer.Option("--apply", help="Make the repairs. Otherwise they are only listed.")] = False,
-    deep: Annotated[bool, typer.Option("--deep", help="Read all data and compare every hash.")] = False,
+    apply: Annotated[
+        bool, typer.Option("--apply", help="Apply the repairs. Without this option they are only listed.")
+    ] = False,
+    deep: Annotated[bool, typer.Option("--deep", help="Also read all data and verify its checksums.")] = False,
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Check, and list the repairs or make them. Exit code 0 if nothing is left to repair, else 1."""
+    """Check the filesystem, and list or apply the repairs. Exit code 0 if nothing is left to repair, else 1."""
     outcome = call(locate(mds, config, state), partial(carry_out, apply=apply, deep=deep))
     if output is Format.JSON:
         print_json(outcome.as_json())

@@ -27,17 +27,17 @@ _COLUMNS: Final = {
     "finished_ns": "last finished",
 }
 
-app = typer.Typer(help="Verifying everything that is stored.", rich_markup_mode=None)
+app = typer.Typer(help="Scrub: verify the checksums of all stored data.", rich_markup_mode=None)
 
 
 @app.callback()
 def group() -> None:
-    """Verifying everything that is stored."""
+    """Scrub: verify the checksums of all stored data."""
 
 
 @app.command()
 def start(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
-    """Make every target verify all its chunks, from the beginning. Damaged ones are replaced by good copies."""
+    """Start a new scrub of all chunks on every target. Damaged chunks are replaced from good copies."""
     from shoalfs.mds.messages import NOW, Op, Upkeep
 
     request = Upkeep(scrub_requested_ns=NOW)
@@ -49,8 +49,8 @@ def start(mds: MdsOption = None, config: ConfigOption = None, state: StateOption
 def status(
     output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
 ) -> None:
-    """Show for each target how much it has verified and how long the rest will take, when it last finished, and how
-    many chunks were damaged."""
+    """Show each target's scrub: its progress, the time left, when it last finished, and the number of damaged
+    chunks."""
     print_rows(output, describe(call(locate(mds, config, state), ask_status)), _COLUMNS)
 
 

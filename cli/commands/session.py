@@ -22,14 +22,16 @@ _COLUMNS: Final = {
     "renewed_ms_ago": "last seen",
 }
 
-app = typer.Typer(help="The clients of the cluster.", rich_markup_mode=None)
+app = typer.Typer(help="List and evict client sessions.", rich_markup_mode=None)
 
-SessionArgument = Annotated[int, typer.Argument(metavar="ID", min=1, max=(1 << 63) - 1, help="Number of the session.")]
+SessionArgument = Annotated[
+    int, typer.Argument(metavar="ID", min=1, max=(1 << 63) - 1, help="Session id, from `shoal session list`.")
+]
 
 
 @app.callback()
 def group() -> None:
-    """The clients of the cluster."""
+    """List and evict client sessions."""
 
 
 @app.command("list")
@@ -39,7 +41,7 @@ def list_(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """List the clients: how many files each has open, how many leases it holds, when it last renewed its session."""
+    """List the client sessions, each with its open files, its leases and the time of its last renewal."""
 
     async def ask(operator: Operator) -> "MdsStatus":
         from shoalfs.mds.messages import STATUS, GetStatus

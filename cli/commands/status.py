@@ -49,9 +49,9 @@ def status(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Show the health of the cluster. Exit code 1 if it is degraded or broken. If everything works, it is 0, and the
-    cluster is healthy; or at risk, if one more failure could lose or stop something. In JSON that is "healthy" with
-    `risks`."""
+    """Show the health of the cluster. Exit code 0 if it is healthy or at risk, 1 if it is degraded or broken. "At risk"
+    means that everything works, but one more failure could lose data or stop the service; JSON reports this as
+    "healthy" with a list of `risks`."""
     reach = locate(mds, config, state)
     found, members, told = call(reach, _ask_all)
     refused, ending = certificates.look_at_all(reach, found)

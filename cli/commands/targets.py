@@ -31,9 +31,11 @@ if TYPE_CHECKING:
 
 TARGET_SIZE_BYTES_MAX: Final = 1 << 60  # the largest size that an operator may set: 1 EiB; the wire has 64 bits for it
 
-target_app = typer.Typer(help="The disks that chunks are on.", rich_markup_mode=None)
-node_app = typer.Typer(help="The chunkservers.", rich_markup_mode=None)
-rebalance_app = typer.Typer(help="Rebalancing: moving data from full targets to empty ones.", rich_markup_mode=None)
+target_app = typer.Typer(help="Manage targets: the disks and object stores that hold chunks.", rich_markup_mode=None)
+node_app = typer.Typer(help="Manage chunkservers, each with all its targets.", rich_markup_mode=None)
+rebalance_app = typer.Typer(
+    help="Control rebalancing, which moves data from fuller targets to emptier ones.", rich_markup_mode=None
+)
 
 TargetArgument = Annotated[
     int,
@@ -42,20 +44,44 @@ TargetArgument = Annotated[
 NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="Name of the chunkserver, from `shoal node list`.")]
 WaitOption = Annotated[bool, typer.Option("--wait", help="Show the progress, and return when all data has moved.")]
 
+ObjectOption = Annotated[
+    str,
+    typer.Option(
+        "--object",
+        metavar="URL",
+        help="Store the data in this object store: s3://BUCKET/PREFIX, gs://, az:// or file:///DIR. DIR then "
+        "holds only the index, and can be omitted.",
+    ),
+]
+CredentialsOption = Annotated[
+    str,
+    typer.Option(
+        metavar="FILE",
+        help="File with the object store's credentials, on the chunkserver's machine; default: the "
+        "chunkserver's environment.",
+    ),
+]
+PoolOption = Annotated[
+    str,
+    typer.Option(
+        metavar="NAME", help='Pool of the media class "object" that uses the store; created if it does not exist.'
+    ),
+]
+
 
 @target_app.callback()
 def target_group() -> None:
-    """The disks that chunks are on."""
+    """Manage targets: the disks and object stores that hold chunks."""
 
 
 @node_app.callback()
 def node_group() -> None:
-    """The chunkservers."""
+    """Manage chunkservers, each with all its targets."""
 
 
 @rebalance_app.callback()
 def rebalance_group() -> None:
-    """Rebalancing: moving data from full targets to empty ones."""
+    """Control rebalancing, which moves data from fuller targets to emptier ones."""
 
 
 # --- targets --------------------------------------------------------------------------------------------------------
@@ -65,7 +91,8 @@ def rebalance_group() -> None:
 def list_targets(
     output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
 ) -> None:
-    """List the targets: state, placement groups, groups that are still moving away, and how full each is."""
+    """List the targets with their state, usage and placement groups. "leaving" counts the groups that are still moving
+    off a target."""
     rows = describe(call(locate(mds, config, state), ask_status))
     if output is Format.TABLE:
         rows = [{**row, "state": f"{row['state']}, draining"} if row["draining_when_back"] else row for row in rows]
@@ -76,40 +103,34 @@ def list_targets(
 def add_target(
     node: Annotated[
         str | None,
-        typer.Argument(metavar="NODE", help="From `shoal node list`. With --object, default: all that are up."),
+        typer.Argument(
+            metavar="NODE",
+            help="Name of the chunkserver, from `shoal node list`; default with --object: all that are up.",
+        ),
     ] = None,
     directory: Annotated[
         str | None,
-        typer.Argument(metavar="DIR", help="An empty directory on that machine, best on a disk of its own."),
+        typer.Argument(metavar="DIR", help="An empty directory on that machine, preferably on its own disk."),
     ] = None,
     limit: Annotated[
         str | None,
-        typer.Option("--size", metavar="SIZE", help="How much to store in it; default: as much as its disk holds."),
+        typer.Option("--size", metavar="SIZE", help="Maximum amount of data to store; default: the size of the disk."),
     ] = None,
-    url: Annotated[
-        str,
-        typer.Option(
-            "--object",
-            metavar="URL",
-            help="Store in an object store: s3://BUCKET/PREFIX, gs://, az://, file:///DIR. DIR keeps the index then, "
-            "and may be left out.",
-        ),
-    ] = "",
+    url: ObjectOption = "",
     endpoint: Annotated[
-        str, typer.Option(metavar="URL", help="Of an object store that is not its provider's own.")
+        str, typer.Option(metavar="URL", help="Endpoint of the object store, if it is not the provider's default.")
     ] = "",
-    region: Annotated[str, typer.Option(metavar="REGION", help="Of the bucket.")] = "",
-    credentials_file: Annotated[
-        str,
-        typer.Option(metavar="FILE", help="With the credentials, on that machine; default: those of its environment."),
+    region: Annotated[str, typer.Option(metavar="REGION", help="Region of the bucket.")] = "",
+    credentials_file: CredentialsOption = "",
+    compression: Annotated[
+        str, typer.Option(metavar="zstd", help="Compress each object if that saves at least 10 %.")
     ] = "",
-    compression: Annotated[str, typer.Option(metavar="zstd", help="Compress objects, where that pays.")] = "",
-    pool: Annotated[str, typer.Option(metavar="NAME", help="A pool of the class object; made if it is missing.")] = "",
+    pool: PoolOption = "",
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Add a directory, or an object store, to a running chunkserver. It keeps it after a restart."""
+    """Add a directory or an object store as a target to a running chunkserver. The target persists across restarts."""
     from shoalfs.chunkserver.client.messages import AddTarget
     from shoalfs.cli.cluster.new_targets import add
 
@@ -147,13 +168,15 @@ def set_target(
     target: TargetArgument,
     media: Annotated[
         str,
-        typer.Option(metavar="CLASS", help='nvme, ssd, hdd or object; "auto": what its chunkserver finds.'),
+        typer.Option(
+            metavar="CLASS", help='Media class: nvme, ssd, hdd or object; "auto": the chunkserver detects it.'
+        ),
     ],
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Set the class of a target. Pools of another class move their data elsewhere."""
+    """Set the media class of a target. Pools that require another class move their data off it."""
     from shoalfs.base.ids import TargetId
     from shoalfs.mds.messages import Op, SetTarget
 
@@ -205,7 +228,7 @@ def remove_target(
 def list_nodes(
     output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
 ) -> None:
-    """List the chunkservers: rack, and the sums over their targets."""
+    """List the chunkservers, each with its rack and the totals of its targets."""
     print_rows(output, by_node(describe(call(locate(mds, config, state), ask_status))), _NODE_COLUMNS)
 
 
@@ -217,7 +240,7 @@ def show_counters(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Show what a chunkserver has counted since its start, such as requests to an object store and their bytes."""
+    """Show a chunkserver's counters since its start, such as the requests and bytes sent to an object store."""
     counted = call(locate(mds, config, state), partial(_counters, node))
     print_rows(output, as_rows(counted), {"counter": "counter", "count": "count"})
 
@@ -287,14 +310,14 @@ def remove_node(
 
 @rebalance_app.command("start")
 def start(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
-    """Resume rebalancing after `pause`. It is on unless it was paused."""
+    """Resume rebalancing after `pause`. Rebalancing is on by default."""
     _pause(locate(mds, config, state), paused=False)
     say("data is moved while targets are unevenly full")
 
 
 @rebalance_app.command("pause")
 def pause(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
-    """Pause rebalancing. Missing copies are still made, and draining continues."""
+    """Pause rebalancing. Re-replication and draining continue."""
     _pause(locate(mds, config, state), paused=True)
     say("no data is moved to even out targets")
 
@@ -303,8 +326,8 @@ def pause(mds: MdsOption = None, config: ConfigOption = None, state: StateOption
 def rebalance_status(
     output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
 ) -> None:
-    """Show how many placement groups move, how long they will take, and how full the fullest and the emptiest target
-    are. More groups follow until these two are about even."""
+    """Show how many placement groups are moving, the time left, and the usage of the fullest and the emptiest target.
+    Rebalancing continues until these two are about equal."""
     said = balance(call(locate(mds, config, state), ask_status))
     if output is Format.JSON:
         print_json(said)

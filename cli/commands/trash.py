@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from shoalfs.mds.messages import RestoreTrash, Trashed
 
-app = typer.Typer(help="Removed files that are kept for a while.", rich_markup_mode=None)
+app = typer.Typer(help="List, restore and purge deleted files.", rich_markup_mode=None)
 _NOTHING: Final = "nothing in the trash was there: see `shoal trash list`"
 _UNIT_MS: Final = {"s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 PathArgument = Annotated[
@@ -31,14 +31,14 @@ PathArgument = Annotated[
 
 @app.callback()
 def group() -> None:
-    """Removed files that are kept for a while."""
+    """List, restore and purge deleted files."""
 
 
 @app.command("list")
 def list_(
     output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
 ) -> None:
-    """List removed files that are still kept, the oldest first."""
+    """List the files in the trash, oldest first."""
     items = call(locate(mds, config, state), fetch)
     if output is Format.JSON:
         print_json([as_json(item) for item in items])
@@ -53,7 +53,7 @@ def list_(
 def restore(
     path: PathArgument,
     to: Annotated[
-        str | None, typer.Option(metavar="PATH", help="Restore it as this path. Its directory must exist.")
+        str | None, typer.Option(metavar="PATH", help="Restore to this path instead. Its parent directory must exist.")
     ] = None,
     mds: MdsOption = None,
     config: ConfigOption = None,
@@ -72,12 +72,12 @@ def purge(
     path: Annotated[
         str | None, typer.Argument(metavar="PATH", help="A removed file, or a directory with everything below it.")
     ] = None,
-    everything: Annotated[bool, typer.Option("--all", help="Everything in the trash.")] = False,
+    everything: Annotated[bool, typer.Option("--all", help="Purge everything in the trash.")] = False,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Delete removed files for good. Their space is freed soon after their last close."""
+    """Permanently delete files from the trash. Their space is freed soon after their last close."""
     if (path is None) is not everything:
         raise UserError("trash purge: name a PATH, or say --all")
     count = call(locate(mds, config, state), partial(empty, path=None if path is None else os.fsencode(path)))
@@ -89,14 +89,15 @@ def purge(
 @app.command()
 def retention(
     duration: Annotated[
-        str | None, typer.Argument(help="Such as 7d, 12h, 30m or 90s; 0: do not keep removed files.")
+        str | None, typer.Argument(help="Retention period, such as 7d, 12h, 30m or 90s; 0 disables the trash.")
     ] = None,
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Show or set how long removed files are kept. A new value holds for files in the trash, too."""
+    """Show or set how long deleted files stay in the trash. A new value also applies to files that are already
+    there."""
     from shoalfs.mds.messages import Op, Upkeep
 
     reach = locate(mds, config, state)

@@ -36,9 +36,25 @@ _WATCH_S: Final = 1.0
 _S3: Final = "s3"
 _TIERS: Final = "tier"
 
+MetricsOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="HOST:PORT",
+        help="Serve metrics, on consecutive ports from this one, one per process; '': no metrics.",
+    ),
+]
+NamesOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="WHEN",
+        help="The mount option `names`, which sets when directory changes reach the disk: ordered (default for "
+        "a new cluster) or durable.",
+    ),
+]
+
 
 def up(
-    mnt: Annotated[str, typer.Argument(metavar="MNT", help="Where to mount: an empty directory.")],
+    mnt: Annotated[str, typer.Argument(metavar="MNT", help="Mount point: an empty directory.")],
     nodes: Annotated[int | None, typer.Option(help="Number of chunkservers; default: 2.")] = None,
     replicas: Annotated[
         int | None, typer.Option(help="Copies of each chunk; default: 2, or 1 with one chunkserver.")
@@ -47,25 +63,22 @@ def up(
     state: StateOption = None,
     mkdir: Annotated[bool, typer.Option("--mkdir", help="Create MNT if it is missing.")] = False,
     with_s3: Annotated[
-        bool, typer.Option("--s3", help=f"Also serve the directories in it as S3 buckets, at {s3.LISTEN}.")
+        bool, typer.Option("--s3", help=f"Also serve the top-level directories as S3 buckets, at {s3.LISTEN}.")
     ] = False,
-    s3_listen: Annotated[str | None, typer.Option(metavar="HOST:PORT", help="As --s3, at this address.")] = None,
+    s3_listen: Annotated[
+        str | None, typer.Option(metavar="HOST:PORT", help="Like --s3, but listen on this address.")
+    ] = None,
     with_tiers: Annotated[
-        bool, typer.Option("--tiers", help="Also carry out the policies of `shoal tier policy`.")
+        bool, typer.Option("--tiers", help="Also run the tiering policies that `shoal tier policy` sets.")
     ] = False,
-    metrics: Annotated[
-        str | None,
-        typer.Option(metavar="HOST:PORT", help="Serve metrics: each process on the next port from this one; '': none."),
-    ] = None,
-    names: Annotated[
-        str | None,
-        typer.Option(metavar="WHEN", help="`names` of its mounts: ordered (default of a new cluster) or durable."),
-    ] = None,
+    metrics: MetricsOption = None,
+    names: NamesOption = None,
     background: Annotated[
-        bool, typer.Option("-d", "--daemon", help="Run in the background: return once it is mounted.")
+        bool, typer.Option("-d", "--daemon", help="Run in the background, and return once the filesystem is mounted.")
     ] = False,
 ) -> None:
-    """Start a cluster on this machine and mount it. If it exists already, start the processes that do not run."""
+    """Start a cluster on this machine and mount it. If the cluster already exists, start those of its processes that
+    are not running."""
     directory = StateDir(state)
     if served := joined.served_from(directory):
         raise UserError(f"state: {directory.path}: has the servers of {served}: `shoal cluster start`, or use --state")

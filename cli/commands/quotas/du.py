@@ -17,14 +17,16 @@ _TITLES: Final = {"size_bytes": "size", "files": "files", "directories": "direct
 
 def du(
     paths: Annotated[
-        list[str], typer.Argument(metavar="PATH...", help="Below a mount, or from the root of the filesystem.")
+        list[str],
+        typer.Argument(metavar="PATH...", help="A path inside a mount, or a path from the root of the filesystem."),
     ],
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Show the bytes, files and directories below each path, at once. Below a mount any user may ask."""
+    """Show the bytes, files and directories below each path, without walking the tree. Any user may query a path inside
+    a mount."""
     rows = []
     for path in paths:
         chosen = at_path(path)

@@ -22,14 +22,20 @@ if TYPE_CHECKING:
     from shoalfs.mds.messages import AccountStatus
 
 T = TypeVar("T")
-app = typer.Typer(help="Limits of directories, users and groups.", rich_markup_mode=None)
+app = typer.Typer(help="Manage the quotas of directories, users and groups.", rich_markup_mode=None)
 
 PathArgument = Annotated[
     str | None,
-    typer.Argument(metavar="PATH", help="A directory: below a mount, or from the root of the filesystem, as in /a/b."),
+    typer.Argument(
+        metavar="PATH", help="A directory inside a mount, or its path from the root of the filesystem, such as /a/b."
+    ),
 ]
-UserOption = Annotated[str | None, typer.Option("--user", metavar="USER", help="A user instead: name or number.")]
-GroupOption = Annotated[str | None, typer.Option("--group", metavar="GROUP", help="A group instead: name or number.")]
+UserOption = Annotated[
+    str | None, typer.Option("--user", metavar="USER", help="Name or id of a user, instead of PATH.")
+]
+GroupOption = Annotated[
+    str | None, typer.Option("--group", metavar="GROUP", help="Name or id of a group, instead of PATH.")
+]
 _TITLES: Final = {
     "kind": "kind",
     "name": "name",
@@ -45,28 +51,41 @@ _TITLES: Final = {
 
 @app.callback()
 def group_() -> None:
-    """Limits of directories, users and groups."""
+    """Manage the quotas of directories, users and groups."""
 
 
 @app.command("set")
 def set_(
     path: PathArgument = None,
     size: Annotated[
-        str | None, typer.Option("--size", metavar="SIZE", help="The most bytes, such as 10TiB; none: no limit.")
+        str | None, typer.Option("--size", metavar="SIZE", help="Hard limit on bytes, such as 10TiB; none: no limit.")
     ] = None,
     files: Annotated[
-        str | None, typer.Option(metavar="COUNT", help="The most files and directories, such as 50M; or none.")
+        str | None,
+        typer.Option(
+            metavar="COUNT", help="Hard limit on the number of files and directories, such as 50M; none: no limit."
+        ),
     ] = None,
     soft_size: Annotated[
         str | None,
-        typer.Option("--soft-size", "--soft", metavar="SIZE", help="As --size, but may be exceeded for a while."),
+        typer.Option(
+            "--soft-size",
+            "--soft",
+            metavar="SIZE",
+            help="Soft limit on bytes, which may be exceeded for the grace period.",
+        ),
     ] = None,
     soft_files: Annotated[
-        str | None, typer.Option(metavar="COUNT", help="As --files, but may be exceeded for a while.")
+        str | None,
+        typer.Option(
+            metavar="COUNT", help="Soft limit on files and directories, which may be exceeded for the grace period."
+        ),
     ] = None,
     grace: Annotated[
         str | None,
-        typer.Option(metavar="TIME", help="How long a soft limit may be exceeded, such as 12h. At first 7d."),
+        typer.Option(
+            metavar="TIME", help="Grace period: how long a soft limit may be exceeded, such as 12h; initially 7d."
+        ),
     ] = None,
     user: UserOption = None,
     group: GroupOption = None,
@@ -74,7 +93,8 @@ def set_(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Set limits. Those that are not named stay as they are. Beyond a limit, programs get EDQUOT."""
+    """Set the limits of a directory, user or group. Limits that are not given stay unchanged. Programs that exceed a
+    limit get EDQUOT."""
     from msgspec.structs import replace
 
     from shoalfs.mds.messages import LIMIT_MAX, Limits
@@ -129,7 +149,7 @@ def remove(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Remove all limits of a directory, user or group. Those of directories above it still hold."""
+    """Remove all limits of a directory, user or group. The quotas of parent directories still apply."""
     chosen = choose(path, user, group)
     _ask("remove", locate(mds, config, state, chosen.mount), chosen, lambda quotas: quotas.remove(chosen.which))
     say(f"{chosen.name} has no quota")

@@ -22,10 +22,13 @@ if TYPE_CHECKING:
     from shoalfs.tiers.runner import Runner
     from shoalfs.tiers.throttle import Rates
 
-app = typer.Typer(help="Rules by which data moves on its own.", rich_markup_mode=None)
+app = typer.Typer(help="Manage policies that move data between pools automatically.", rich_markup_mode=None)
 
 PathArgument = Annotated[
-    str | None, typer.Argument(metavar="PATH", help="Any path in a mount of the cluster; else --config or --state.")
+    str | None,
+    typer.Argument(
+        metavar="PATH", help="Any path in a mount of the cluster. Without it, --config or --state selects the cluster."
+    ),
 ]
 _POLICY_COLUMNS: Final = {
     "path": "directory",
@@ -41,7 +44,7 @@ _POLICY_COLUMNS: Final = {
 
 @app.callback()
 def group() -> None:
-    """Rules by which data moves on its own."""
+    """Manage policies that move data between pools automatically."""
 
 
 # --- policies --------------------------------------------------------------------------------------------------------
@@ -50,23 +53,31 @@ def group() -> None:
 @app.command("set")
 def set_policy(
     directory: Annotated[str, typer.Argument(metavar="DIR", help="A directory in a mount.")],
-    to: Annotated[str, typer.Option("--to", metavar="POOL", help="Where unused files go.")],
-    after: Annotated[str, typer.Option(metavar="TIME", help="Unused for so long: 30d, 12h, 4w.")],
+    to: Annotated[str, typer.Option("--to", metavar="POOL", help="Pool to which unused files are moved.")],
+    after: Annotated[
+        str, typer.Option(metavar="TIME", help="Move files that were not used for this long, such as 12h, 30d or 4w.")
+    ],
     unread: Annotated[bool, typer.Option("--unread", help="Only reading counts as use.")] = False,
     unwritten: Annotated[bool, typer.Option("--unwritten", help="Only writing counts as use.")] = False,
-    min_size: Annotated[str, typer.Option(metavar="SIZE", help="Smaller files stay.")] = "0",
-    match: Annotated[str, typer.Option(metavar="PATTERN", help="Only files with such a name: '*.tar'.")] = "",
+    min_size: Annotated[str, typer.Option(metavar="SIZE", help="Do not move files smaller than this.")] = "0",
+    match: Annotated[
+        str, typer.Option(metavar="PATTERN", help="Move only files whose name matches this pattern, such as '*.tar'.")
+    ] = "",
     keep_free: Annotated[
-        str, typer.Option(metavar="PERCENT", help="Move only while less of the pool is free, such as 20%.")
+        str,
+        typer.Option(
+            metavar="PERCENT", help="Move files only while their pool has less free space than this, such as 20%."
+        ),
     ] = "0",
     promote: Annotated[
-        str, typer.Option(metavar="WHEN", help="When cold files come back: never, on-read, or 'after N reads'.")
+        str, typer.Option(metavar="WHEN", help="When to move cold files back: never, on-read, or 'after N reads'.")
     ] = "never",
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Move files of a directory to another pool when they are not used any more. Replaces its earlier policy. The
-    nearest directory with a policy decides. `shoal tier run` carries policies out."""
+    """Set the policy of a directory, which moves its unused files to another pool. It replaces the directory's previous
+    policy. A file follows the policy of the nearest directory above it that has one. `shoal tier run` applies the
+    policies."""
     from shoalfs.tiers.policy import Policy, percent, promotion_reads, seconds
 
     if unread and unwritten:
@@ -114,28 +125,32 @@ def remove_policy(
 @app.command("test")
 def try_policy(
     directory: Annotated[str, typer.Argument(metavar="DIR", help="A directory with a policy.")],
-    lists: Annotated[bool, typer.Option("--list", help="Also print the files, from the cluster's root.")] = False,
+    lists: Annotated[
+        bool, typer.Option("--list", help="Also list the files, with paths from the root of the filesystem.")
+    ] = False,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Say what the policy of a directory would move now, and what that data costs before and after."""
+    """Show what the policy of a directory would move now, and what that data costs before and after the move."""
     with_cluster([directory], config, state, partial(_test_policy, lists=lists))
 
 
 def run(
     context: typer.Context,
     path: PathArgument = None,
-    every: Annotated[str, typer.Option(metavar="TIME", help="How often to look for unused files.")] = "1h",
-    once: Annotated[bool, typer.Option("--once", help="Carry out all policies once, and end.")] = False,
+    every: Annotated[str, typer.Option(metavar="TIME", help="Interval between scans for unused files.")] = "1h",
+    once: Annotated[bool, typer.Option("--once", help="Apply all policies once, and exit.")] = False,
     rate: RateOption = "64MiB",
     busy_rate: Annotated[
         str | None,
-        typer.Option(metavar="SIZE", help="The same while programs read; default: an eighth of --rate, or less."),
+        typer.Option(
+            metavar="SIZE", help="Bandwidth limit while programs are reading; default: at most an eighth of --rate."
+        ),
     ] = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Carry out the policies, in the foreground, until SIGTERM. One such process is enough for a cluster."""
+    """Apply the policies, in the foreground, until SIGTERM. A cluster needs only one such process."""
     from shoalfs.process import daemon
     from shoalfs.tiers.policy import seconds
     from shoalfs.tiers.throttle import Rates

@@ -19,10 +19,12 @@ if TYPE_CHECKING:  # trio is loaded when a command runs: `shoal --help` does not
 T = TypeVar("T")
 
 RateOption = Annotated[
-    str, typer.Option("--rate", metavar="SIZE", help="Bytes per second at most, such as 100MiB; 0: no limit.")
+    str,
+    typer.Option("--rate", metavar="SIZE", help="Bandwidth limit in bytes per second, such as 100MiB; 0: no limit."),
 ]
 WaitOption = Annotated[
-    str, typer.Option("--wait", metavar="TIME", help="How long to go on trying while servers or a store are away.")
+    str,
+    typer.Option("--wait", metavar="TIME", help="How long to retry while servers or an object store are unreachable."),
 ]
 
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from shoalfs.tiers.movement import Done, Movement
     from shoalfs.tiers.records import Pin
 
-app = typer.Typer(help="Where files' data is: moving it between pools.", rich_markup_mode=None)
+app = typer.Typer(help="Move file data between pools, and show where it is.", rich_markup_mode=None)
 app.add_typer(policy_cli.app, name="policy")
 app.command("run")(policy_cli.run)
 
@@ -31,7 +31,7 @@ PathsArgument = Annotated[list[str] | None, typer.Argument(metavar="PATH...", he
 
 @app.callback()
 def group() -> None:
-    """Where files' data is: moving it between pools."""
+    """Move file data between pools, and show where it is."""
 
 
 # --- moving by hand --------------------------------------------------------------------------------------------------
@@ -41,15 +41,15 @@ def group() -> None:
 def move(
     path: PathArgument,
     pool: Annotated[str, typer.Argument(metavar="POOL", help="Name of the pool, from `shoal pool list`.")],
-    recursive: Annotated[bool, typer.Option("--recursive", "-r", help="All files below a directory.")] = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only say how much would move.")] = False,
+    recursive: Annotated[bool, typer.Option("--recursive", "-r", help="Move all files below a directory.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show how much data would move.")] = False,
     rate: RateOption = "0",
     wait: WaitOption = "10m",
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Move the data of a file to another pool, while it is used. What is written to it later goes there, too, unless
-    the pool is an object store. Can be interrupted at any time; the same command goes on."""
+    """Move the data of a file to another pool. The file can stay in use. Later writes also go to that pool, unless it
+    is an object store. The move can be interrupted at any time; run the same command to resume it."""
     if os.path.isdir(path) and not recursive:
         raise UserError(f"tier move: {path} is a directory: say --recursive for all files below it")
     work = partial(_move, pool=pool, bytes_per_s=size_of(rate), patience_s=seconds(wait))
@@ -61,14 +61,14 @@ def move(
 
 @app.command("pause")
 def pause(path: policy_cli.PathArgument = None, config: ConfigOption = None, state: StateOption = None) -> None:
-    """Have all policies and `tier move` commands of the cluster wait. `shoal warmup` goes on."""
+    """Pause all policies and `tier move` commands in the cluster. `shoal warmup` is not paused."""
     with_cluster(policy_cli.named(path), config, state, partial(_pause, is_paused=True))
     say("moves are paused until `shoal tier resume`")
 
 
 @app.command("resume")
 def resume(path: policy_cli.PathArgument = None, config: ConfigOption = None, state: StateOption = None) -> None:
-    """Let moves go on after `shoal tier pause`."""
+    """Resume moves after `shoal tier pause`."""
     with_cluster(policy_cli.named(path), config, state, partial(_pause, is_paused=False))
     say("moves go on")
 
@@ -76,8 +76,12 @@ def resume(path: policy_cli.PathArgument = None, config: ConfigOption = None, st
 @app.command("find")
 def find(
     path: PathArgument,
-    pool: Annotated[str | None, typer.Option(metavar="NAME", help="The files with data in this pool instead.")] = None,
-    null: Annotated[bool, typer.Option("--print0", "-0", help="Exact names, each ended by NUL: for xargs -0.")] = False,
+    pool: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Print the files that have data in this pool instead.")
+    ] = None,
+    null: Annotated[
+        bool, typer.Option("--print0", "-0", help="Print exact names, each terminated by NUL, for xargs -0.")
+    ] = False,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
@@ -98,18 +102,21 @@ def where(
 def warmup(
     paths: PathsArgument = None,
     listed: Annotated[
-        str | None, typer.Option("--from", metavar="FILE", help='Paths, one in each line; "-": standard input.')
+        str | None,
+        typer.Option(
+            "--from", metavar="FILE", help='Read the paths from this file, one per line; "-": standard input.'
+        ),
     ] = None,
     check: Annotated[
-        bool, typer.Option("--check", help="Only say how much is not there yet; exit code 1 then.")
+        bool, typer.Option("--check", help="Only show how much data is still cold, with exit code 1 if any is.")
     ] = False,
     rate: RateOption = "0",
     wait: WaitOption = "10m",
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Bring data back from cold pools, before a job needs it: each file to its own pool, or to its directory's if
-    that is faster. Counts as a read of the files."""
+    """Bring data back from cold pools before a job needs it. Each file moves to its own pool, or to its directory's
+    pool if that is faster. This counts as a read of the files."""
     named = [*(paths or ()), *_lines(listed)]
     if not named:
         raise UserError("warmup: name a PATH, or a list of them with --from")
@@ -128,7 +135,7 @@ def warmup(
 
 
 def pin(paths: PathsArgument = None, config: ConfigOption = None, state: StateOption = None) -> None:
-    """Keep files, or everything in a directory, where it is: no policy moves it. Without a path: list what is kept."""
+    """Pin files, or everything in a directory, so that no policy moves them. Without a path, list what is pinned."""
     if not paths:
         for kept in with_cluster([], config, state, _pins):
             print_line(kept.path)
@@ -137,11 +144,11 @@ def pin(paths: PathsArgument = None, config: ConfigOption = None, state: StateOp
 
 
 def unpin(
-    paths: Annotated[list[str], typer.Argument(metavar="PATH...", help="What was pinned.")],
+    paths: Annotated[list[str], typer.Argument(metavar="PATH...", help="Pinned files or directories.")],
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Let policies move these again."""
+    """Unpin files or directories, so that policies can move them again."""
     with_cluster(paths, config, state, partial(_pin, is_kept=False))
 
 
