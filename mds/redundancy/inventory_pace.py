@@ -22,7 +22,8 @@ HURRIED_US_PER_S_MIN: Final = 30_000  # repairs go on, however many peers there 
 USUAL_PER_S_MAX: Final = 15_000  # chunks of all servers together
 USUAL_BESIDE_PER_S_MAX: Final = 64_000
 
-# What it costs the thread of a large cluster's leader on a slow processor, with little in its caches (bench/scale).
+# What it costs the thread of a large cluster's leader on a slow processor, with little in its caches, measured by
+# `python -m bench scale`.
 CHUNK_US: Final = 2.0
 CHUNK_BESIDE_US: Final = 0.05
 _PART_US: Final = 80

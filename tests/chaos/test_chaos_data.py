@@ -1,5 +1,5 @@
 """Chunkservers on hosts of their own: killed, stopped, cut off, damaged, emptied, and without power, under a workload
-that knows what every block may be. For as long as you like: `bench/chaos_data`."""
+that knows what every block may be. For as long as you like: `python -m tests.long_runs chaos_data`."""
 
 from collections.abc import Iterator
 

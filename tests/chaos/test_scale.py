@@ -1,5 +1,5 @@
-"""The stages of bench/scale, small: three real nodes, 96 invented disks, 20 mounts. Each stage must end with a whole
-cluster and all sessions (harness/scale/story.py)."""
+"""The stages of `bench scale`, small: three real nodes, 96 invented disks, 20 mounts. Each stage must end with
+a whole cluster and all sessions (harness/scale/story.py)."""
 
 import tempfile
 from pathlib import Path

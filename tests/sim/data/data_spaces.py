@@ -1,5 +1,5 @@
 """Which parts of the data protocol's space are explored, each small enough to be seen whole or nearly so, and
-those of the long run (bench/explore_data)."""
+those of the long run (python -m tests.long_runs explore_data)."""
 
 from dataclasses import dataclass
 from itertools import combinations as pairs

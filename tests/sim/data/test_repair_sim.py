@@ -314,8 +314,8 @@ def test_no_order_of_events_breaks_a_promise(seed: int, pool: str):
 
 
 def test_chunk_stored_long_after_a_fence_is_deleted():
-    """Its chunk was garbage, and deleted, when its last piece arrived: found by bench/sim_hours, where it was taken for
-    a chunk that was forgotten too early."""
+    """Its chunk was garbage, and deleted, when its last piece arrived: found by python -m tests.long_runs sim_hours,
+    where it was taken for a chunk that was forgotten too early."""
     history(21000, "fragments")
 
 

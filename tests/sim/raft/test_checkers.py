@@ -303,7 +303,8 @@ def test_the_digest_follows_the_rows() -> None:
 
 
 def test_a_read_that_is_cut_short_by_an_error_is_no_end_of_file(monkeypatch):
-    """Found by bench/chaos_data: blocks behind the one that could not be read were taken for zeros, hence for lost."""
+    """Found by python -m tests.long_runs chaos_data: blocks behind the one that could not be read were taken for zeros,
+    hence for lost."""
     answers = iter((b"x" * data_workload.BLOCK, OSError(errno.EIO, "cannot be read"), b"x" * data_workload.BLOCK, b""))
 
     def pread(fd: int, count: int, offset: int) -> bytes:

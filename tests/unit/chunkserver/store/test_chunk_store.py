@@ -457,8 +457,8 @@ def test_failed_sync_takes_the_target_out_for_good(rig, number):
 
 
 def test_chunk_deleted_during_its_scrub_is_missing_not_damaged(rig, monkeypatch):
-    """Found by bench/chaos_data: the scrubber called it damaged. One that is dead and still listed is: it counts as a
-    copy until somebody says so."""
+    """Found by python -m tests.long_runs chaos_data: the scrubber called it damaged. One that is dead and still listed
+    is: it counts as a copy until somebody says so."""
     rig.put(1, b"here")
     rig.put(2, b"here, too")
     row = rig.store.verify(ChunkId(2), deep=True)

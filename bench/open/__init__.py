@@ -1,0 +1,1 @@
+"""Files without a mount, beside a mount and other servers."""

@@ -1,0 +1,1 @@
+"""Benchmarks of chunkservers and of the transport."""
