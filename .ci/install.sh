@@ -47,6 +47,20 @@ something_is_missing() {
 sys.exit(not os.path.exists(os.path.join(sysconfig.get_path("include"), "Python.h")))' 2>/dev/null
 }
 
+# apt_patiently LOG ARGUMENT...: apt-get, which waits up to ten minutes while another one runs, as after a boot. Its own
+# option for that, DPkg::Lock::Timeout, does not cover the locks of the lists and of the downloads.
+apt_patiently() {
+    local log=$1 attempt
+    shift
+    for attempt in $(seq 120); do
+        LC_ALL=C apt-get "$@" >"$log" 2>&1 </dev/null && return 0
+        grep -q '^E: Could not get lock' "$log" || return 1
+        [ "$attempt" != 1 ] || say "waiting for another apt to end"
+        sleep 5
+    done
+    return 1
+}
+
 # install_debian: needs root only if something is missing.
 install_debian() {
     local log="$WORK/apt.log"
@@ -54,10 +68,9 @@ install_debian() {
     [ "$(id -u)" = 0 ] || fail "packages: some are missing: run as root once, or install: ${PACKAGES[*]}"
     command -v apt-get >/dev/null || fail "packages: no apt-get here: install the like of: ${PACKAGES[*]}"
     say "installing Debian packages: ${PACKAGES[*]}"
-    {
-        apt-get update &&
-            DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends "${PACKAGES[@]}"
-    } >"$log" 2>&1 </dev/null || fail "apt-get: failed: read $log"
+    export DEBIAN_FRONTEND=noninteractive
+    { apt_patiently "$log" update && apt_patiently "$log" install -y --no-install-recommends "${PACKAGES[@]}"; } ||
+        fail "apt-get: failed: read $log"
 }
 
 # install_python EXTRAS: EXTRAS is "", "[dev]" or "[dev,clients]". A stamp holds what was installed, so that a second run is
@@ -78,7 +91,7 @@ install_python() {
     "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check --no-input \
         -e "$ROOT$extras" >"$log" 2>&1 </dev/null || fail "pip: failed: read $log"
     grep -qxF "$wanted " "$stamp" 2>/dev/null || printf '%s \n' "$wanted" >"$stamp"
-    [ -z "$extras" ] || printf '%s %s\n' "$wanted" "$extras" >>"$stamp"
+    [ -z "$extras" ] || printf '%s %s\n' "$wanted" "$extras" "$wanted" "[dev]" >>"$stamp"
 }
 
 COMMANDS=(gcc pkg-config fusermount3 python3)

@@ -1,12 +1,13 @@
-"""What all tiers share: in CI the random choices of hypothesis, and trio's order of tasks, are always the same ones.
+"""What all tiers share: the random choices of hypothesis, and trio's order of tasks, are always the same ones.
 
-A run in CI says whether this commit is good, so it must not depend on luck. Everywhere else each run tries other
-examples. How long an example takes is no finding anywhere.
+A run says whether this commit is good, so it must not depend on luck, and a failure must be repeatable. With
+SHOAL_TEST_RANDOM=1 each run tries other examples. How long an example takes is no finding anywhere.
 """
 
 import gc
 import os
 import random
+import shlex
 import sys
 from pathlib import Path
 
@@ -14,13 +15,16 @@ import pytest
 import trio
 from hypothesis import HealthCheck, settings
 
+from harness import kept_logs
 from harness.steady_clock import run_steadily
 
 IN_ONE_PROCESS = {Path(__file__).with_name(tier) for tier in ("unit", "property")}
+IS_RANDOM = bool(os.environ.get("SHOAL_TEST_RANDOM"))
 
-settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.register_profile("ci", settings.get_profile("untimed"), derandomize=True, print_blob=True)
-settings.load_profile("ci" if os.environ.get("CI") else "untimed")
+settings.register_profile(
+    "untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=not IS_RANDOM, print_blob=True
+)
+settings.load_profile("untimed")
 
 
 def pytest_collection_finish():
@@ -36,7 +40,7 @@ def pytest_runtest_setup(item):
         return
     steady = pytest.mark.trio(run=run_steadily).mark  # pytest-trio has set its own, and takes no second one
     item.own_markers = [steady if mark.name == "trio" else mark for mark in item.own_markers]
-    if os.environ.get("CI"):
+    if not IS_RANDOM:
         random.seed(item.nodeid)
         trio._core._run._r.seed(item.nodeid)  # as pytest-trio lets hypothesis do
 
@@ -52,6 +56,20 @@ def own_cache_directory(tmp_path_factory):
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport():
     report = yield
+    if report.failed:
+        kept_logs.note_failure()
     if clusters := sys.modules.get("harness.cluster"):
         clusters.attach_logs(report)
     return report
+
+
+def pytest_terminal_summary(terminalreporter):
+    """For each failure, the line that repeats it."""
+    failed = dict.fromkeys(
+        report.nodeid for kind in ("failed", "error") for report in terminalreporter.getreports(kind)
+    )
+    chosen = [f"{name}={value}" for name, value in os.environ.items() if name.startswith(("SHOAL_SIM_", "SHOAL_TEST_"))]
+    for test in failed:
+        terminalreporter.write_line(f"repeat: {shlex.join([*chosen, '.venv/bin/pytest', test])}")
+    if failed and kept_logs.KEPT.exists():
+        terminalreporter.write_line(f"the logs of their servers are in {kept_logs.KEPT}")

@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,6 +16,7 @@ from typing import Any
 import pytest
 
 from harness.cluster import require_fuse, shoal, wait_until
+from harness.kept_logs import keep_logs
 from harness.machine.hosts import run
 from harness.machine.loops import mount_image
 from harness.machine.thin_disk import require_thin_disk
@@ -81,12 +83,14 @@ class Node:
 @contextmanager
 def node(data_dir: Path) -> Iterator[Node]:
     require_fuse()
+    began_s = time.monotonic()
     root = Path(tempfile.mkdtemp(prefix="shoal-"))
     node = Node(root, data_dir)
     try:
         yield node
     finally:
         node.close()
+        keep_logs(root, root.name, began_s)
         shutil.rmtree(root)
 
 

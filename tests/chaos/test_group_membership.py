@@ -19,6 +19,7 @@ import trio
 
 from harness.cluster import shoal
 from harness.in_process.metadata import contents
+from harness.kept_logs import keep_logs
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient, caches_nothing, open_session
@@ -34,6 +35,7 @@ class Nodes:
     """Metadata nodes as processes of their own, by name."""
 
     def __init__(self) -> None:
+        self._began_s = time.monotonic()
         self.root = Path(tempfile.mkdtemp(prefix="shoal-"))  # short: paths of unix sockets are limited
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
 
@@ -67,6 +69,7 @@ class Nodes:
         for process in self.processes.values():
             process.kill()
             process.wait()
+        keep_logs(self.root, self.root.name, self._began_s)
         shutil.rmtree(self.root)
 
 

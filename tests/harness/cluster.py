@@ -22,6 +22,7 @@ from typing import Any
 import pytest
 
 from harness.commands import run_command
+from harness.kept_logs import keep_logs
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.cli.commands import fsck
@@ -74,6 +75,7 @@ class Cluster:
     def __init__(self, *options: str) -> None:
         # Short, because the paths of Unix sockets are limited; open for others to pass, because tests change user.
         self.root = Path(tempfile.mkdtemp(prefix="shoal-"))
+        self._began_s = time.monotonic()
         self.root.chmod(0o711)
         self.state = self.root / "state"
         self.point = self.root / "mnt"
@@ -260,6 +262,7 @@ class Cluster:
             if subprocess.run(["umount", point], **quiet).returncode != 0:
                 subprocess.run(["umount", "-l", point], **quiet)
         assert not self._mounted(), f"cannot unmount {self._mounted()}"
+        keep_logs(self.state / "log", self.root.name, self._began_s)
         shutil.rmtree(self.root)
         running.discard(self)
 

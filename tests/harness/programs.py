@@ -31,7 +31,9 @@ def run(command: str, programs: dict[str, Path]) -> int:
         return 0
     module = ".".join(programs[name].relative_to(ROOT).with_suffix("").parts)
     path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT), str(ROOT / "tests")]))
-    return os.execve(sys.executable, [sys.executable, "-P", "-m", module, *arguments], os.environ | {"PYTHONPATH": path})
+    return os.execve(
+        sys.executable, [sys.executable, "-P", "-m", module, *arguments], os.environ | {"PYTHONPATH": path}
+    )
 
 
 def _description(path: Path) -> str:

@@ -14,6 +14,7 @@ from pathlib import Path
 import shoalfs
 from harness.cluster import COMMAND_S, shoal, wait_until
 from harness.daemons.scraping import own_host
+from harness.kept_logs import keep_logs
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.host import mountinfo, mountpoint
 from shoalfs.host.connection import locate
@@ -39,6 +40,7 @@ class Certified:
 
     def __init__(self, *, tls=True, mds="replicas = 2\nchunk_bytes = 262144", chunkserver=""):
         self._tls, self._mds_lines, self._chunkserver_lines = tls, mds, chunkserver
+        self._began_s = time.monotonic()
         self.root = Path(tempfile.mkdtemp(prefix="shoal-"))
         self.root.chmod(0o711)
         self._port = next(_ports)
@@ -81,6 +83,7 @@ class Certified:
             process.wait()
         if failure is not None:
             print(self.logs())
+        keep_logs(self.root, self.root.name, self._began_s)
         shutil.rmtree(self.root)
 
     def logs(self):

@@ -27,6 +27,7 @@ from pathlib import Path
 import pytest
 import trustme
 
+from harness.kept_logs import keep_logs
 from harness.machine.loops import mount_image, why_no_loops
 
 NETWORK = "10.213.77"
@@ -187,6 +188,7 @@ class Hosts:
     """``count`` hosts with numbers from 1 on, and one with number 250, without a disk, for clients."""
 
     def __init__(self, count: int, disk_mib: int = 256) -> None:
+        self._began_s = time.monotonic()
         self.root = Path(tempfile.mkdtemp(prefix="hosts-", dir="/var/tmp"))  # on a disk: /tmp may be memory
         self.images = self.root / "images"
         self.hosts = [Host(self, number) for number in range(1, count + 1)]
@@ -243,4 +245,5 @@ class Hosts:
         for path in [*(host.root for host in self.hosts), self.images]:
             if os.path.ismount(path) and run("umount", path, check=False).returncode != 0:
                 run("umount", "-l", path)
+        keep_logs(self.root, self.root.name, self._began_s)
         shutil.rmtree(self.root)

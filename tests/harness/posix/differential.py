@@ -186,7 +186,7 @@ def run(under_test: Path, known: Path, *, examples: int, steps: int, seed: int |
         database=None,
         suppress_health_check=list(HealthCheck),
         phases=PHASES,
-        derandomize=seed is None and bool(os.environ.get("CI")),
+        derandomize=seed is None and not os.environ.get("SHOAL_TEST_RANDOM"),
     )
 
     class Bound(Machine):

@@ -1,0 +1,171 @@
+"""Runs the steps of ./check beside each other, each with a log of its own, and prints the summary."""
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from tests.runner.results import FAILED, LEFT_OUT, OK, STOPPED, Result, summary
+from tests.runner.steps import Step, chosen, steps_of
+
+LOGS = Path(".shoal/check")
+# Tests wait about as long as they compute, so two of them fill a core.
+WORKERS_MAX = 2 * len(os.sched_getaffinity(0))
+_PROGRESS_S = 30.0
+_END_S = 60.0  # for fixtures to stop their clusters
+_CANNOT_RUN = 75  # EX_TEMPFAIL, by which a script says that the machine lacks something
+_NO_TESTS = 5  # of pytest
+
+
+class Run:
+    """One step, started."""
+
+    def __init__(self, step: Step, scratch: Path) -> None:
+        self.step, self.log = step, LOGS / f"{step.name}.log"
+        self._junit = LOGS / f"{step.name}.xml"
+        self._began = time.monotonic()
+        self._is_stopped = False
+        with self.log.open("wb") as log:
+            self.process = subprocess.Popen(
+                step.command or self._pytest(scratch),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+                preexec_fn=_yield_processor if step.yields else None,
+            )
+
+    def _pytest(self, scratch: Path) -> list[str]:
+        step = self.step
+        command = [sys.executable, "-P", "-m", "pytest", "-q", "-m", step.markers, f"tests/{step.name}"]
+        command += [f"--basetemp={scratch / step.name}", f"--junitxml={self._junit}", "-o", "junit_family=xunit1"]
+        command += ["-n", str(step.workers), "--dist", "worksteal"] if step.workers > 1 else []
+        return [*command, "--timeout", "3600"] if step.yields else command
+
+    def progress(self) -> str:
+        percents = re.findall(r"\[ *(\d+)%\]", self.log.read_text(errors="replace"))
+        return f"{self.step.name} {percents[-1]} %" if percents else self.step.name
+
+    def stop(self) -> None:
+        """Interrupt it as Ctrl-C would, so that it removes what it has made."""
+        self._is_stopped = True
+        for number in (signal.SIGINT, signal.SIGKILL):
+            if self.process.poll() is None:
+                os.killpg(self.process.pid, number)
+                try:
+                    self.process.wait(_END_S)
+                except subprocess.TimeoutExpired:
+                    continue
+
+    def result(self) -> Result:
+        code, step = self.process.returncode, self.step
+        result = Result(step.name, FAILED, time.monotonic() - self._began)
+        if step.command is None:
+            result.read_tests(self._junit)
+        else:
+            result.notes = re.findall(r"^.*NOT (?:TESTED|RUN): (.*)", self.log.read_text(errors="replace"), re.M)
+        if code == 0 or (code == _NO_TESTS and step.markers.startswith("not (")):  # all its tests are quick ones
+            result.outcome = OK
+        elif self._is_stopped:
+            result.outcome = STOPPED
+        elif code == _CANNOT_RUN:
+            result.outcome = LEFT_OUT
+        return result
+
+
+def _yield_processor() -> None:
+    """Linux may share the processors out by sessions first, so the session gets the lowest priority, too."""
+    os.nice(19)
+    group = Path("/proc/self/autogroup")
+    for _ in range(20 if group.exists() else 0):
+        try:
+            group.write_text("19")
+            return
+        except BlockingIOError:  # users other than root may do it ten times a second
+            time.sleep(0.1)
+
+
+def _why_no_mounts() -> str:
+    try:
+        os.close(os.open("/dev/fuse", os.O_RDWR))
+    except OSError as error:
+        return f"/dev/fuse: {error.strerror}"
+    return "" if os.geteuid() == 0 else "these tests mount, and act as several users: run it as root"
+
+
+def _may_start(step: Step, running: list[Run]) -> bool:
+    beside = sum(run.step.workers for run in running if run.step.yields == step.yields)
+    return not beside or beside + step.workers <= (WORKERS_MAX // 2 if step.yields else WORKERS_MAX)
+
+
+def _run_all(waiting: list[Step], results: list[Result], scratch: Path, *, keep_going: bool) -> None:
+    began = reported = time.monotonic()
+    running: list[Run] = []
+
+    def say(text: str) -> None:
+        print("[{:2}:{:02}] {}".format(*divmod(int(time.monotonic() - began), 60), text), flush=True)
+
+    try:
+        while (waiting or running) and (keep_going or all(result.outcome != FAILED for result in results)):
+            for step in list(waiting):
+                if _may_start(step, running):
+                    waiting.remove(step)
+                    running.append(Run(step, scratch))
+            time.sleep(0.2)
+            for run in [run for run in running if run.process.poll() is not None]:
+                running.remove(run)
+                results.append(result := run.result())
+                if result.outcome == FAILED:
+                    print(run.log.read_text(errors="backslashreplace"))
+                say(result.line())
+            if time.monotonic() - reported >= _PROGRESS_S and running:
+                reported = time.monotonic()
+                say("running: " + ", ".join(run.progress() for run in running))
+    finally:
+        for run in running:
+            run.stop()
+            results.append(run.result())
+        results += [Result(step.name, STOPPED) for step in waiting]
+
+
+def main(arguments: list[str]) -> int:
+    try:
+        steps = chosen([word for word in arguments if word != "--keep-going"])
+    except KeyError as error:
+        known = " ".join(step.name for step in steps_of("all"))
+        print(f"check: unknown step: {error.args[0]}: give all, rest, or some of: {known}", file=sys.stderr)
+        return 2
+    results = []
+    if why := _why_no_mounts():
+        outcome = FAILED if os.environ.get("CI") else LEFT_OUT  # CI that has mounted nothing proves nothing
+        results = [Result(step.name, outcome, notes=[why]) for step in steps if step.needs_fuse]
+        steps = [step for step in steps if not step.needs_fuse]
+    shutil.rmtree(LOGS, ignore_errors=True)
+    LOGS.mkdir(parents=True)
+    scratch = Path(tempfile.mkdtemp(prefix="check-"))
+    began = time.monotonic()
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell starts background jobs with it ignored
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        _run_all(steps, results, scratch, keep_going="--keep-going" in arguments)
+    except KeyboardInterrupt:
+        print("check: interrupted", file=sys.stderr)
+        return 130
+    finally:
+        failed = [result.name for result in results if result.outcome == FAILED]
+        if not failed:
+            subprocess.run(["chmod", "-R", "u+rwX", scratch], check=True)  # tests leave directories that refuse
+            shutil.rmtree(scratch)
+    print(*summary(results, time.monotonic() - began), sep="\n", flush=True)
+    if failed:
+        where = f"logs are in {LOGS}, the tests' files in {scratch}"
+        print(f"check: failed: {' '.join(failed)}: {where}; alone: ./check {failed[0]}", file=sys.stderr)
+    return 1 if failed else 0
+
+
+sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,79 @@
+"""The steps of ./check: what each runs in the quick checks and in the rest, and what it needs of the machine."""
+
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+BIN = Path(sys.executable).parent
+
+IN_PROCESS = ("unit", "conformance", "property", "sim")
+"""Tiers of which the quick checks run all tests that are not marked `long`."""
+WITH_MOUNTS = ("mount", "access", "chaos")
+"""Tiers of which they run the tests that are marked `essential`."""
+
+
+@dataclass(frozen=True)
+class Step:
+    """``command`` None: pytest, on the tier of this name and the tests that ``markers`` choose. ``workers``: processes
+    that work at once. ``yields``: it has no real time limits, so it runs at the lowest priority beside the others."""
+
+    name: str
+    command: tuple[str, ...] | None = None
+    markers: str = ""
+    workers: int = 1
+    yields: bool = False
+    needs_fuse: bool = False
+
+
+STATIC = (
+    Step("format", (f"{BIN}/ruff", "format", "--check", ".")),
+    Step("lint", (f"{BIN}/ruff", "check", ".")),
+    Step("imports", (f"{BIN}/lint-imports",), yields=True),
+    Step("docs", (f"{BIN}/mkdocs", "build", "--strict", "--quiet", "--site-dir", ".shoal/site"), yields=True),
+    Step("types", (f"{BIN}/mypy",), yields=True),
+)
+ONLY_IN_ALL = {
+    "rdma": Step("rdma", ("tests/rdma/run",)),
+    "package": Step("package", ("tests/package/all", sys.executable), needs_fuse=True),
+    "clients": Step("clients", workers=2, needs_fuse=True),
+    "system": Step("system", workers=2, needs_fuse=True),
+}
+
+
+def tier(name: str, part: str) -> Step:
+    """``part``: "quick", "rest" or "all"."""
+    quick = "essential" if name in WITH_MOUNTS else "not long"
+    markers = {"quick": quick, "rest": f"not ({quick})", "all": ""}[part]
+    if name in WITH_MOUNTS:
+        return Step(name, markers=markers, workers=1 if part == "quick" else 3, needs_fuse=True)
+    workers = {"unit": 3, "sim": 2}.get(name, 1)
+    return Step(name, markers=markers, workers=workers, yields=name == "sim")
+
+
+def steps_of(part: str) -> list[Step]:
+    """In the order in which they are started: what fails soonest first, then the long ones before the short ones."""
+    tiers = {name: tier(name, part) for name in (*IN_PROCESS, *WITH_MOUNTS)}
+    if part == "quick":
+        return [*STATIC, *tiers.values()]
+    order = [
+        "rdma",
+        "mount",
+        "package",
+        "chaos",
+        "system",
+        "clients",
+        "access",
+        "unit",
+        "property",
+        "conformance",
+        "sim",
+    ]
+    return [*(STATIC if part == "all" else ()), *((tiers | ONLY_IN_ALL)[name] for name in order)]
+
+
+def chosen(words: list[str]) -> list[Step]:
+    """The steps that the arguments of ./check name. Raises KeyError with the first word that names none."""
+    if not words or words in (["all"], ["rest"]):
+        return steps_of(words[0] if words else "quick")
+    known = {step.name: step for step in steps_of("all")}
+    return [known[word] for word in dict.fromkeys(words)]
