@@ -98,9 +98,9 @@ def server_options(config: Config, path: str | None = None) -> "ServerOptions":
 
     table = config.chunkserver
     if not table.targets:
-        raise UserError("chunkserver.targets: none: name a directory with --target or in the configuration")
+        raise UserError("chunkserver.targets: not set: name a directory with --target or in the configuration")
     if not table.mds:
-        raise UserError("chunkserver.mds: none: name a metadata node with --mds ADDRESS or in the configuration")
+        raise UserError("chunkserver.mds: not set: name a metadata node with --mds ADDRESS or in the configuration")
     added = table.added_targets or (path and f"{path}.targets")
     return ServerOptions(
         node=table.name or socket.gethostname(),

@@ -117,7 +117,10 @@ def init(
         raise UserError("--grow keeps the metadata and the pools as they are: leave out --data-dir and --replicas")
     else:
         founding.grow(place, wishes, life_s)
-    say(f"cluster {cluster} runs: mount it with `shoal mount -d {cluster}: MNT`. On the next machine, with its --disk:")
+    say(
+        f"cluster {cluster} is running: mount it with `shoal mount -d {cluster}: MNT`. On the next machine, run this "
+        "and add its --disk:"
+    )
     _print_joins(place, Role.METADATA, _TOKEN_LIFE, 1)
 
 
@@ -173,7 +176,7 @@ def remove(node: MachineArgument, config: ConfigOption = None, state: StateOptio
     from shoalfs.cli.cluster import operating
 
     machine = trio.run(operating.remove, _existing(config, state), node)
-    keys = "; until then it has the authority's key" if machine.role == Role.METADATA else ""
+    keys = "; until then it still has the key of the certificate authority" if machine.role == Role.METADATA else ""
     say(f"{node} was removed: run `shoal cluster leave` there{keys}")
 
 
@@ -197,7 +200,7 @@ def leave(
     from shoalfs.host import joined
 
     if config is None and not joined.configs() and (left := leaving.drop_half_joined()):
-        say(f"removed {', '.join(left)}, of a join that was not finished")
+        say(f"removed {', '.join(left)}, left over from an unfinished join")
         return
     place = _existing(config, state)
     if purge and not yes:

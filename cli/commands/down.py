@@ -55,7 +55,7 @@ def stop_servers(directory: StateDir, spare: Collection[str] = ()) -> None:
             if ended:
                 say(f"stopped {record.name}")
             elif kind != "mount":  # that one has ended because it was unmounted
-                say(f"{record.name} did not run")
+                say(f"{record.name} was not running")
 
 
 def _unmount_all(directory: StateDir) -> None:

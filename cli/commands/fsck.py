@@ -131,7 +131,10 @@ async def anew(read: "Callable[[], Awaitable[R]]") -> R:
         except PosixError as error:
             if error.errno != errno.ESTALE:
                 raise
-    raise UserError(f"the metadata service had {_TIMES_MAX} leaders during one check: see `shoal status`, check again")
+    raise UserError(
+        f"the check was interrupted {_TIMES_MAX} times by a change of metadata leader: run `shoal status`, then "
+        "check again"
+    )
 
 
 async def _check(operator: Operator, *, deep: bool, grace_ms: int) -> Report:
@@ -374,7 +377,7 @@ def _summary(report: Report) -> str:
     if report.findings_left_out:
         verdict += f", {report.findings_left_out} of them not shown"
     return (
-        f"fsck: {verdict}: {report.inodes} inodes, {report.extents} extents, "
-        f"{report.replicas} replicas verified, "
-        f"{report.chunks_listed} chunks listed, {report.young_unknown_chunks} unknown ones within the grace"
+        f"fsck: {verdict}: {report.inodes} inodes, {report.extents} extents, {report.replicas} replicas verified, "
+        f"{report.chunks_listed} chunks listed, {report.young_unknown_chunks} unreferenced chunks within the grace "
+        "period"
     )

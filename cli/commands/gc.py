@@ -33,19 +33,19 @@ def status(
     if output is Format.JSON:
         print_json(found)
     else:
-        held = f"held: {found['reason']}" if found["held"] else "under way"
+        held = f"suspended: {found['reason']}" if found["held"] else "running"
         print_line(f"deletion is {held}")
-        print_line(f"{found['garbage_chunks']} chunks wait for it")
-        print_line(f"the brake is at {found['brake_percent']} % of all chunks")
+        print_line(f"{found['garbage_chunks']} chunks are waiting for deletion")
+        print_line(f"mass-deletion limit: {found['brake_percent']} % of all chunks")
         if found["held"]:
-            print_line("if these may go: `shoal gc release`")
+            print_line("to delete them: `shoal gc release`")
     if found["held"]:
         raise typer.Exit(1)
 
 
 @app.command()
 def hold(
-    reason: Annotated[str, typer.Option(help="Reason, which `shoal status` shows.")] = "an operator holds it",
+    reason: Annotated[str, typer.Option(help="Reason, which `shoal status` shows.")] = "requested by an operator",
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
@@ -66,7 +66,7 @@ def release(mds: MdsOption = None, config: ConfigOption = None, state: StateOpti
 
     request = Upkeep(deletions_held=False, deletions_released_ns=NOW)
     call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
-    say("chunks that no file uses are deleted again")
+    say("deletion of unreferenced chunks is resumed")
 
 
 @app.command()
@@ -78,9 +78,9 @@ def now(mds: MdsOption = None, config: ConfigOption = None, state: StateOption =
     reach = locate(mds, config, state)
     found = call(reach, ask_status)
     if found.upkeep.deletions_held:
-        raise UserError(f"deletion is held: {found.upkeep.held_reason}: if these may go: shoal gc release")
+        raise UserError(f"deletion is suspended: {found.upkeep.held_reason}: to resume it, run `shoal gc release`")
     call(reach, lambda operator: mutate(operator, Op.SET_UPKEEP, Upkeep(deletions_due_ns=NOW)))
-    say(f"{found.garbage_chunks} chunks are deleted now")
+    say(f"{found.garbage_chunks} chunks are being deleted")
     for target in found.map.targets:
         if target.media == OBJECT_STORE and target.state is not TargetState.OUT:
             say(f"target {target.id}: {call(reach, partial(_clear_bucket, target))}")
@@ -94,8 +94,8 @@ async def _clear_bucket(target: "Target", operator: Operator) -> str:
     try:
         reply = await operator.network.call(target.address, SURVEY_BUCKET, request, timeout_ms=REQUEST_TIMEOUT_MS_MAX)
     except ShoalError as error:
-        return f"orphan objects are removed later: {error}"
-    left = f", {len(reply.body.orphans)} stay: see `shoal fsck`" if reply.body.orphans else ""
+        return f"orphan objects will be removed later: {error}"
+    left = f", {len(reply.body.orphans)} remain: see `shoal fsck`" if reply.body.orphans else ""
     return f"{reply.body.removed} orphan objects were removed{left}"
 
 
@@ -112,7 +112,7 @@ def brake(
 
     request = Upkeep(brake_percent=percent)
     call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
-    say(f"the brake is at {percent} % of all chunks")
+    say(f"mass-deletion limit: {percent} % of all chunks")
 
 
 def describe(found: "MdsStatus") -> dict[str, Any]:

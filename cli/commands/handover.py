@@ -35,5 +35,5 @@ def handover(
             raise ShoalError(f"handover: {point}: not done after {_PATIENCE_S:g} s: read the mount's log")
         time.sleep(_POLL_S)
     if now.refusal:
-        raise ShoalError(f"handover: {point}: the mount goes on unchanged: {now.refusal}")
+        raise ShoalError(f"handover: {point}: the mount continues unchanged: {now.refusal}")
     say(f"handed over {point}  pid {now.server}")

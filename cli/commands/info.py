@@ -169,7 +169,7 @@ def _print(exact: dict[str, Any]) -> None:
     elif exact["storage"] == "extents":
         rows.append(("bytes", f"{exact['extent_count']} extents, chunks of {size(exact['chunk_bytes'])}"))
         if exact["cut_off_bytes"] is not None:
-            rows.append(("cut off", f"at {exact['cut_off_bytes']} B; the extents behind are being removed"))
+            rows.append(("truncated", f"at {exact['cut_off_bytes']} B; the extents beyond it are being removed"))
     if exact["pool_name"] is not None:
         rows.append(("pool", f"{exact['pool_name']}, {exact['redundancy']}"))
     if exact["places"].keys() - {exact["pool_name"]}:

@@ -99,7 +99,7 @@ def join(
     known = chosen.mount.mds or tuple(chosen.mds.peers.values())
     asked = [str(_address("--mds", text)) for text in mds] if mds else [str(address) for address in known]
     if not asked:
-        raise UserError("--mds: none: name a node of the group that this one is to join")
+        raise UserError("--mds: not set: name a node of the group that this one is to join")
     options = server_options(chosen, settings)
     address = str(_address("--advertise", advertise)) if advertise else options.listen
     from shoalfs.mds.client.machine_upkeep import with_upkeep
@@ -144,7 +144,7 @@ def rebuild(
     made = making.rebuild(found, Path(options.data_dir), pool, layout, alone)
     print_line(f"{options.data_dir}: {made.files} files of {made.chunks} chunks are in /lost+found")
     if made.left_out:
-        print_line(f"{made.left_out} chunks are left out: their copies differ, or of their fragments there are too few")
+        print_line(f"{made.left_out} chunks are left out: their copies differ, or too few of their fragments remain")
 
 
 def load_dump(

@@ -108,7 +108,7 @@ def umount(
     point = mountpoint.absolute(mnt)
     mounted = mountinfo.mounted_at(point, mountinfo.mounts())
     if mounted is None:
-        raise UserError(f"umount: {point}: nothing is mounted there: see with `findmnt -t fuse.shoalfs` what is")
+        raise UserError(f"umount: {point}: nothing is mounted there: `findmnt -t fuse.shoalfs` lists the mounts")
     if not mounted.is_shoal:
         raise UserError(f"umount: {point}: not a mount of shoalfs: use umount")
     found = mountpoint.condition(point)

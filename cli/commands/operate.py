@@ -141,6 +141,9 @@ def bundle(
         config = joined.default_config(StateDir(state))
     missing = bundling.write(path, bundling.parts(mds or [], config, state))
     if missing:
-        say(f"not collected, missing.txt in it says why: {', '.join(missing)}")
-    say(f"{size(os.path.getsize(path))}; it has names of hosts and may have names of files: read it before you send it")
+        say(f"not collected (see missing.txt in the archive): {', '.join(missing)}")
+    say(
+        f"{size(os.path.getsize(path))}; it contains host names and may contain file names: review it before you "
+        "send it"
+    )
     print_line(path)

@@ -107,7 +107,7 @@ def create(
     call(locate(mds, config, state), lambda operator: mutate(operator, Op.CREATE_POOL, request))
     is_cold = request.media == OBJECT_STORE
     use = f"shoal tier move PATH {name}" if is_cold else f"shoal pool use {name} DIRECTORY"
-    say(f"pool {name} was made: use it with `{use}`")
+    say(f"pool {name} was created: use it with `{use}`")
 
 
 @app.command("set")
@@ -129,7 +129,10 @@ def change(
         raise UserError("pool set: give --replicas N, --min-ack N, --media CLASS, --cost LABEL or --rename NEW")
     request = SetPool(name, rename, min_ack, replicas, media="" if media == "any" else media, cost=cost)
     call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_POOL, request))
-    say(f"pool {name} was changed" + (": `shoal status` shows how far its copies are" if replicas is not None else ""))
+    say(
+        f"pool {name} was changed"
+        + (": `shoal status` shows the progress of its copies" if replicas is not None else "")
+    )
 
 
 @app.command("remove")
@@ -161,12 +164,12 @@ def use(
     except OSError as error:
         why = {
             errno.EINVAL: f"there is no pool {name}: see `shoal pool list`",
-            errno.EPERM: "only root chooses a pool",
+            errno.EPERM: "only root can set the pool",
             errno.ENOTSUP: "not a directory of a shoalfs mount",
             errno.EBUSY: f"pool {name} is being removed",
         }.get(error.errno or 0, error.strerror)
         raise UserError(f"pool use: {directory}: {why}") from error
-    say(f"what is made in {directory} goes to pool {name}")
+    say(f"new files and directories in {directory} go to pool {name}")
 
 
 def fragments(text: str) -> tuple[int, int]:

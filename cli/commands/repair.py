@@ -91,7 +91,7 @@ def repair(
         counts = outcome.counts
         print_line(f"fsck repair: {', '.join(f'{n} {word}' for word, n in sorted(counts.items())) or 'clean'}")
         if counts["planned"]:
-            print_line("to do it: `shoal fsck repair --apply`; further repairs may follow from these")
+            print_line("to apply them: `shoal fsck repair --apply`; they may lead to further repairs")
     if not outcome.is_clean:
         raise typer.Exit(1)
 

@@ -42,7 +42,7 @@ def start(mds: MdsOption = None, config: ConfigOption = None, state: StateOption
 
     request = Upkeep(scrub_requested_ns=NOW)
     call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
-    say("every target verifies what it holds: see `shoal scrub status`")
+    say("scrub started on all targets: see `shoal scrub status`")
 
 
 @app.command()

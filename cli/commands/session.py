@@ -65,13 +65,13 @@ def evict(
 
         known = (await operator.leader.call(STATUS, GetStatus())).body.sessions  # fails fast if there is no leader
         if all(told.session != session for told in known):
-            raise UserError(f"session {session}: there is none: see `shoal session list`")
+            raise UserError(f"session {session}: no such session: see `shoal session list`")
         leader = LeaderFinder(operator.network, reach.mds, EVICT_MS)
         await leader.call(EVICT, EvictSession(SessionId(session)), EVICT_MS)
 
     reach = locate(mds, config, state)
     call(reach, ask)
-    say(f"session {session} is ended")
+    say(f"session {session} was evicted")
 
 
 def as_rows(found: "MdsStatus") -> list[dict[str, Any]]:

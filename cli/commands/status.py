@@ -108,30 +108,30 @@ def assess(found: "MdsStatus", members: Mapping[int, bool]) -> Health:
     reasons: list[str] = []
     if broken:
         reasons.append(
-            f"{len(broken)} of {len(found.map.groups)} placement groups have too few targets that are up to be read: "
-            "start the chunkservers that are down"
+            f"{len(broken)} of {len(found.map.groups)} placement groups are unreadable because too few of their "
+            "targets are up: start the chunkservers that are down"
         )
     if not found.map.targets:
         reasons.append("no chunkserver has registered: only small files can be written")
     spare = sum(members.values()) - (len(members) // 2 + 1)
-    last = "" if spare > 0 else ": the group cannot lose another"
+    last = "" if spare > 0 else "; quorum is lost if one more node fails"
     reasons += [f"mds {node} does not answer: start it{last}" for node, up in sorted(members.items()) if not up]
     reasons += targets_away(found)
     if found.repair.lost_chunks:
         reasons.append(
-            f"{found.repair.lost_chunks} chunks have no good copy within reach: start the servers that are down; "
-            "`shoal fsck` names the files"
+            f"{found.repair.lost_chunks} chunks have no readable copy: start the servers that are down; `shoal fsck` "
+            "names the files"
         )
     missing = found.repair.missing_chunks - found.repair.moving_chunks
     if missing:
-        last = f", {found.repair.last_copies} of them from the last good one" if found.repair.last_copies else ""
-        reasons.append(f"{missing} copies of chunks are missing and being made{last}")
+        last = f", {found.repair.last_copies} of them from the last good copy" if found.repair.last_copies else ""
+        reasons.append(f"{missing} copies of chunks are missing and being re-replicated{last}")
     reasons += full_targets(found)
     reasons += stuck_groups(found)
     reasons += full_pools(found)
     reasons += full_metadata(found)
     if found.upkeep.deletions_held:
-        reasons.append(f"deletion of chunks is held: {found.upkeep.held_reason}: see `shoal gc status`")
+        reasons.append(f"deletion of chunks is suspended: {found.upkeep.held_reason}: see `shoal gc status`")
     if not reasons:
         return Health("healthy", ())
     return Health("broken" if broken or not found.map.targets else "degraded", tuple(reasons))
@@ -231,8 +231,8 @@ def _print(
         print_line(f"  {line}")
     print_line(
         f"namespace  {found.inodes} inodes, {found.inline_files} files inline ({size(found.inline_bytes)}), "
-        f"{found.orphans} orphans, {found.garbage_chunks} chunks of garbage, "
-        f"{found.trashed} removed files kept{_in_all(found.trashed_bytes)}"
+        f"{found.orphans} orphans, {found.garbage_chunks} garbage chunks, {found.trashed} files in the "
+        f"trash{_in_all(found.trashed_bytes)}"
     )
     for number, tier in enumerate(exact["tiers"]):
         kind = f", {tier['media']}" if len(exact["tiers"]) > 1 else ""
@@ -295,21 +295,25 @@ def full_metadata(found: "MdsStatus") -> list[str]:
         return []
     if found.store.used_bytes * 100 < found.store.bytes_max * STORE_FULL_PERCENT:
         free = size(found.store.disk_free_bytes)
-        return [f"nothing new can be stored: the disk of mds {found.raft.leader} has {free} free: make room on it"]
+        return [
+            f"nothing new can be stored: the disk of mds {found.raft.leader} has {free} free: free some space on it"
+        ]
     what = "the metadata store is full, nothing new can be stored"
-    return [f"{what}: remove files, or raise mds.store_bytes_max on all metadata nodes, which need the disks for it"]
+    return [
+        f"{what}: remove files, or raise mds.store_bytes_max on all metadata nodes, if their disks are large enough"
+    ]
 
 
 def redundancy(found: "MdsStatus") -> str:
     """What is being copied and how long that will take, in one line."""
     repair = found.repair
     away = sum(is_missed(target, found.map) for target in found.map.targets)
-    parts = [f"the copies on {away} targets that are down or out do not count"] if away else []
+    parts = [f"the copies on {away} down or out targets are unavailable"] if away else []
     if not repair.missing_chunks and not repair.groups_moving and repair.checked_percent == 100:
-        return ", ".join(parts) or "all copies are there, as far as targets have reported"
-    parts.append(f"{repair.missing_chunks} copies to make ({size(repair.missing_bytes)})")
+        return ", ".join(parts) or "all copies are present, according to the targets' last reports"
+    parts.append(f"{repair.missing_chunks} copies to create ({size(repair.missing_bytes)})")
     if repair.moving_chunks:
-        parts.append(f"{repair.moving_chunks} of them where groups move to")
+        parts.append(f"{repair.moving_chunks} of them for rebalancing")
     if repair.groups_moving:
         parts.append(f"{repair.groups_moving} groups moving")
     if repair.uncompared_bytes:
@@ -318,13 +322,13 @@ def redundancy(found: "MdsStatus") -> str:
         left = "no estimate yet" if repair.eta_s is None else f"about {duration(1000 * repair.eta_s)} left"
         parts.append(f"{size(repair.bytes_per_s)}/s, {left}")
     if repair.checked_percent < 100:
-        parts.append(f"{repair.checked_percent} % of the targets compared, there may be more")
+        parts.append(f"{repair.checked_percent} % of the targets checked, more may be missing")
     return ", ".join(parts)
 
 
 def _in_all(trashed_bytes: int | None) -> str:
     if trashed_bytes is None:
-        return " (their size is being added up)"
+        return " (size not calculated yet)"
     return f" ({size(trashed_bytes)})" if trashed_bytes else ""
 
 

@@ -182,7 +182,7 @@ def set_target(
 
     request = SetTarget(TargetId(target), "" if media == "auto" else media)
     call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_TARGET, request))
-    found = "found by its chunkserver, at its next start" if media == "auto" else media
+    found = "detected by its chunkserver at its next start" if media == "auto" else media
     say(f"the class of target {target} is {found}")
 
 
@@ -205,7 +205,7 @@ def resume_target(
 ) -> None:
     """Return a draining or out target to service. Chunks that it has missed are copied to it."""
     _change(locate(mds, config, state), lambda t: t.id == target, f"target {target}", "SYNCING")
-    say(f"target {target} takes data again")
+    say(f"target {target} accepts data again")
 
 
 @target_app.command("remove")
@@ -279,7 +279,7 @@ def resume_node(
 ) -> None:
     """Return all targets of a chunkserver to service."""
     _change(locate(mds, config, state), lambda t: t.node == node, f"node {node}", "SYNCING")
-    say(f"node {node} takes data again")
+    say(f"node {node} accepts data again")
 
 
 @node_app.command("remove")
@@ -312,14 +312,14 @@ def remove_node(
 def start(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
     """Resume rebalancing after `pause`. Rebalancing is on by default."""
     _pause(locate(mds, config, state), paused=False)
-    say("data is moved while targets are unevenly full")
+    say("rebalancing is on")
 
 
 @rebalance_app.command("pause")
 def pause(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
     """Pause rebalancing. Re-replication and draining continue."""
     _pause(locate(mds, config, state), paused=True)
-    say("no data is moved to even out targets")
+    say("rebalancing is paused")
 
 
 @rebalance_app.command("status")
@@ -452,7 +452,10 @@ def _follow_draining(reach: Reach, targets: "Sequence[Target]", *, wait: bool) -
     chosen = {target.id for target in targets}
     for target in found.map.targets:
         if target.id in chosen and target.draining:
-            say(f"target {target.id} is down: what it has is copied from others as far as they have it, else start it")
+            say(
+                f"target {target.id} is down: its chunks are copied from other replicas; if it holds the only copy "
+                "of any, start its chunkserver"
+            )
     if wait:
         call(reach, lambda operator: wait_drained(operator, chosen, f"target {numbers}"))
         say(f"target {numbers} is empty, and can be removed")
@@ -489,5 +492,5 @@ def _change(reach: Reach, wanted: Any, what: str, state: str) -> "Sequence[Targe
 def _chosen(targets: "Iterable[Target]", wanted: Any, what: str) -> "list[Target]":
     chosen = [target for target in targets if wanted(target)]
     if not chosen:
-        raise UserError(f"{what}: there is none in the cluster map: see `shoal target list`")
+        raise UserError(f"{what}: not in the cluster map: see `shoal target list`")
     return chosen

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from shoalfs.mds.messages import RestoreTrash, Trashed
 
 app = typer.Typer(help="List, restore and purge deleted files.", rich_markup_mode=None)
-_NOTHING: Final = "nothing in the trash was there: see `shoal trash list`"
+_NOTHING: Final = "no deleted file had this path: see `shoal trash list`"
 _UNIT_MS: Final = {"s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 PathArgument = Annotated[
     str, typer.Argument(metavar="PATH", help="Path from the root of the filesystem, such as /a/b.")
@@ -79,11 +79,11 @@ def purge(
 ) -> None:
     """Permanently delete files from the trash. Their space is freed soon after their last close."""
     if (path is None) is not everything:
-        raise UserError("trash purge: name a PATH, or say --all")
+        raise UserError("trash purge: name a PATH, or use --all")
     count = call(locate(mds, config, state), partial(empty, path=None if path is None else os.fsencode(path)))
     if path is not None and not count:
         raise UserError(f"trash: {path}: {_NOTHING}")
-    say(f"{count} removed files are kept no longer")
+    say(f"purged {count} entries from the trash")
 
 
 @app.command()
@@ -162,7 +162,7 @@ async def restore_path(operator: Operator, *, path: bytes, to: bytes | None) -> 
     if to is not None:
         directory, _, name = (b"/" + to.strip(b"/")).rpartition(b"/")
         if not name:
-            raise UserError(f"trash: --to {os.fsdecode(to)}: expected the PATH that it is to have")
+            raise UserError(f"trash: --to {os.fsdecode(to)}: expected the new PATH, including its name")
         try:
             place = (await operator.leader.call(RESOLVE, ResolvePath(directory or b"/"))).body.inode.ino, name
         except PosixError as error:
@@ -193,7 +193,7 @@ async def _restored(operator: Operator, request: "RestoreTrash", path: bytes) ->
     try:
         await mutate(operator, Op.RESTORE_TRASH, request)
     except UserError as error:
-        raise UserError(f"trash: {os.fsdecode(path)}: {error}: give it another place with --to PATH") from error
+        raise UserError(f"trash: {os.fsdecode(path)}: {error}: restore it elsewhere with --to PATH") from error
 
 
 def _parents_in_trash(item: "Trashed", above: "dict[Any, Trashed]", back: "set[Any]") -> "list[Trashed]":

@@ -192,7 +192,7 @@ def _wait_targets(directory: StateDir, nodes: int) -> None:
     does not come up is reported and left to `shoal status`; the others may be enough."""
     up = call(locate(None, None, directory.path), partial(_count_up, nodes))
     if up < nodes:
-        say(f"only {up} of {nodes} targets are up after {TARGETS_S:g} s: see with `shoal status` which are not")
+        say(f"only {up} of {nodes} targets are up after {TARGETS_S:g} s: `shoal status` shows which are down")
 
 
 async def _count_up(nodes: int, operator: Operator) -> int:

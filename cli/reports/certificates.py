@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from shoalfs.process.machine_files import MachineFiles
     from shoalfs.transport.carriers.addresses import Carriers
 
-_BY_HAND: Final = "put a renewed certificate and key in place of the old ones: running processes read them again"
+_BY_HAND: Final = "replace the certificate and key files with renewed ones: running processes reload them"
 _SOON: Final = timedelta(days=30)
 _LOOK_S: Final = 2.0
 
@@ -33,7 +33,7 @@ def ends_soon(ends: datetime | None, now: datetime) -> str:
     """ "ends on 2027-01-12, in 12 days"; empty if that is far away, or there is no certificate."""
     if ends is None or ends - now > _SOON:
         return ""
-    return f"ends on {ends:%Y-%m-%d}, in {max(0, (ends - now).days)} days"
+    return f"expires on {ends:%Y-%m-%d}, in {max(0, (ends - now).days)} days"
 
 
 def look_at_all(reach: "Reach", found: "MdsStatus") -> Found:
@@ -59,8 +59,8 @@ async def _ending_in_roster(reach: "Reach") -> tuple[str, ...]:
     for machine in sorted(roster.members.values(), key=lambda machine: (machine.ends_s, machine.name)):
         if soon := ends_soon(datetime.fromtimestamp(machine.ends_s, UTC), now):
             told.append(
-                f"the certificate of {machine.name} {soon}: there, {how_to_renew(reach.machine)}; "
-                f"if it is gone, `shoal cluster remove {machine.name}`"
+                f"the certificate of {machine.name} {soon}: on that machine, {how_to_renew(reach.machine)}; if the "
+                f"machine no longer exists, `shoal cluster remove {machine.name}`"
             )
     return tuple(told)
 

@@ -43,7 +43,7 @@ def _conflicts(config: Config) -> Iterator[str]:
     if len(config.mds.peers) > 1 and not config.cluster.id:
         yield "cluster.id: several metadata nodes need the same one: set it to the output of `openssl rand -hex 16`"
     for address in _repeated(config.mds.peers.values()):
-        yield f"mds.peers: {address} stands twice: give each node its own address"
+        yield f"mds.peers: {address} appears twice: give each node its own address"
     if "chunkserver" in written:
         yield from _of_chunkserver(config.chunkserver, has_joined=bool(config.cluster.directory))
     if not config.tls.ca and (remote := [key for key, value in values.items() if _is_remote(value)]):
@@ -55,13 +55,13 @@ def _conflicts(config: Config) -> Iterator[str]:
 
 def _of_chunkserver(table: ChunkserverTable, *, has_joined: bool) -> Iterator[str]:
     if not table.targets:
-        yield "chunkserver.targets: none: add a table [[chunkserver.targets]] with a path"
+        yield "chunkserver.targets: not set: add a table [[chunkserver.targets]] with a path"
     if not table.mds and not has_joined:
-        yield "chunkserver.mds: none: name a metadata node"
+        yield "chunkserver.mds: not set: name a metadata node"
     if table.advertise is None and is_everywhere(table.listen):
         yield f"chunkserver.listen: {table.listen}: no address to connect to: set chunkserver.advertise"
     for path in _repeated([os.path.normpath(target.path) for target in table.targets]):
-        yield f"chunkserver.targets: {path} stands twice: give each target its own directory"
+        yield f"chunkserver.targets: {path} appears twice: give each target its own directory"
 
 
 def _repeated(values: Collection[str]) -> list[str]:

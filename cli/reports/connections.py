@@ -90,7 +90,7 @@ def summary(rows: Sequence[Mapping[str, Any]], left_out: int) -> str:
         parts.append(f"{left_out} more")
     releases = sorted({row["release"] for row in rows} - {""})
     if len(releases) > 1:
-        parts.append(f"of several releases: {' and '.join(releases)}")
+        parts.append(f"mixed releases: {' and '.join(releases)}")
     return ", ".join(parts) or "none"
 
 
@@ -101,7 +101,7 @@ def show(rows: Sequence[Mapping[str, Any]]) -> None:
         return
     print_line()
     print_table(
-        ("server", "peer", "over", "bulk", "why not verbs"),
+        ("server", "peer", "over", "bulk", "why not RDMA"),
         [
             (
                 row["server"],

@@ -30,16 +30,18 @@ def targets_away(found: "MdsStatus") -> list[str]:
         if target.draining and not is_missed(target, found.map):
             continue  # see notes()
         if target.state is TargetState.DOWN and failures.get(target.id) == BEING_OPENED and target.id in waited_for:
-            reasons.append(f"target {target.id} on {target.node} is being opened: it will be back by itself")
+            reasons.append(f"target {target.id} on {target.node} is being opened: it will come up automatically")
         elif target.state is TargetState.DOWN:
-            drains = ", and others take its place: it is draining" if target.draining else ""
+            drains = ", and its data is re-replicated to other targets: it is draining" if target.draining else ""
             failed = failures.get(target.id, "")
             what = drains or _replaced(absences.get(target.id), failed)
             reasons.append(f"target {target.id} on {target.node} is down{what}")
         elif target.state is TargetState.SYNCING:
-            reasons.append(f"target {target.id} on {target.node} is syncing: what it lacks is copied to it")
+            reasons.append(f"target {target.id} on {target.node} is syncing: its missing chunks are being copied to it")
         elif is_out(target) and target.id not in stuck and (held := _held(target, found.map)):
-            reasons.append(f"target {target.id} on {target.node} is out: others take its place in {held} groups")
+            reasons.append(
+                f"target {target.id} on {target.node} is out: {held} placement groups are moving to other targets"
+            )
     return reasons
 
 
@@ -50,10 +52,10 @@ def _replaced(absence: "Absence | None", failed: str) -> str:
         return why
     since = f" for {duration(absence.away_ms)}{why}"
     if not any(words in failed for words in _REMEDIES):
-        since += ": look at its disk, and start its chunkserver anew" if failed else ": start its chunkserver"
+        since += ": check its disk, and restart its chunkserver" if failed else ": start its chunkserver"
     if absence.kept:
-        return f"{since}; others do not take its place: {absence.kept}"
-    return f"{since}, or others take its place in {duration(absence.replaced_in_ms)}"
+        return f"{since}; its data is not re-replicated: {absence.kept}"
+    return f"{since}, or its data is re-replicated in {duration(absence.replaced_in_ms)}"
 
 
 def stuck_groups(found: "MdsStatus", only: "Collection[int] | None" = None) -> list[str]:
@@ -67,8 +69,8 @@ def stuck_groups(found: "MdsStatus", only: "Collection[int] | None" = None) -> l
         pool = pools[stuck.pool]
         where = ", ".join(f"{target} ({states.get(target, 'gone')})" for target in stuck.targets)
         reasons.append(
-            f"{stuck.groups} groups of pool {pool.name} ({pool.redundancy}) cannot leave target {where}: "
-            f"too few other targets are up: {_way_out(pool, stuck.lacking)}"
+            f"{stuck.groups} groups of pool {pool.name} ({pool.redundancy}) cannot move off target {where}: too few "
+            f"other targets are up: {_way_out(pool, stuck.lacking)}"
         )
     return reasons
 
@@ -84,8 +86,7 @@ def full_targets(found: "MdsStatus") -> list[str]:
     """Targets that have no free space for copies that they have to make."""
     nodes = {target.id: target.node for target in found.map.targets}
     return [
-        f"target {target} on {nodes[target]} is full: copies that it lacks cannot be made: add a target, or "
-        "remove files"
+        f"target {target} on {nodes[target]} is full: it cannot store its missing copies: add a target, or remove files"
         for target in found.repair.full_targets
         if target in nodes
     ]
@@ -106,9 +107,9 @@ def notes(found: "MdsStatus") -> list[str]:
                 f"`shoal target remove {target.id}`, or `shoal target resume {target.id}` to use it again"
             )
         elif target.state is TargetState.DRAINING:
-            told.append(f"target {target.id} on {target.node} is draining: {held} groups are still to leave it")
+            told.append(f"target {target.id} on {target.node} is draining: {held} groups still have to move off it")
     if found.upkeep.rebalance_paused:
-        told.append("moving data to even out targets is paused: `shoal rebalance start`")
+        told.append("rebalancing is paused: `shoal rebalance start`")
     return told + single_copies(found) + scarce_metadata(found)
 
 
@@ -118,7 +119,7 @@ def single_copies(found: "MdsStatus") -> list[str]:
 
     used = {group.pool for group in found.map.groups}
     return [
-        f"pool {pool.name} keeps one copy of each chunk: who loses a disk loses its files: have two targets, and "
+        f"pool {pool.name} keeps one copy of each chunk: a failed disk loses files: with at least two targets, run "
         f"`shoal pool set {pool.name} --replicas 2`"
         for pool in found.map.pools
         if pool.id in used and pool.replicas == pool.data and pool.media != OBJECT_STORE
@@ -131,10 +132,10 @@ def scarce_metadata(found: "MdsStatus") -> list[str]:
     if store.is_full or not store.bytes_max:
         return []
     if store.disk_free_bytes < _DISK_SCARCE_BYTES:
-        return [f"{who} have {size(store.disk_free_bytes)} left on their disk: make room on it"]
+        return [f"{who} has {size(store.disk_free_bytes)} left on its disk: free some space on it"]
     percent = store.used_bytes * 100 // store.bytes_max
     if percent >= _STORE_SCARCE_PERCENT:
-        return [f"{who} take {percent} % of what they may: remove files, or raise mds.store_bytes_max"]
+        return [f"{who} uses {percent} % of its maximum size: remove files, or raise mds.store_bytes_max"]
     return []
 
 
@@ -164,15 +165,15 @@ def full_pools(found: "MdsStatus") -> list[str]:
     for full in found.nearly_full:
         text = f"pool {names[full.pool]} is {full.percent} % full: add a target, or remove files"
         if found.upkeep.deletions_held:
-            text += "; nothing becomes free while deletion is held (`shoal gc release`)"
+            text += "; no space is freed while deletion is suspended (`shoal gc release`)"
         elif found.trashed:
             kept = f" ({size(found.trashed_bytes)})" if found.trashed_bytes else ""
             text += (
-                f"; {found.trashed} removed files{kept} are kept, the oldest of them are let go: "
-                "`shoal trash purge --all` lets all go"
+                f"; {found.trashed} removed files{kept} are in the trash, and the oldest are being purged: `shoal "
+                "trash purge --all` purges all"
             )
         elif found.garbage_chunks:
-            text += f"; {found.garbage_chunks} chunks of removed files wait for their deletion"
+            text += f"; {found.garbage_chunks} chunks of removed files are waiting for deletion"
         reasons.append(text)
     return reasons
 

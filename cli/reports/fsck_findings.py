@@ -40,12 +40,12 @@ _REMEDY: Final[dict[str, str]] = {
     Kind.CONFLICTING_EXTENTS: "restore the file from a copy, and report this",
     Kind.NO_GROUP: "restore the file from a copy, and report this",
     Kind.LOST_CHUNK: "restore the file from a copy",
-    Kind.MISSING_REPLICA: "wait: another copy is made, see `shoal status`",
-    Kind.DAMAGED_REPLICA: "`shoal fsck repair --deep --apply` has a good copy made; and check the disk",
-    Kind.WRONG_REPLICA: "wait: a good copy takes its place, see `shoal status`; and report this",
+    Kind.MISSING_REPLICA: "wait for its re-replication: see `shoal status`",
+    Kind.DAMAGED_REPLICA: "replace it with `shoal fsck repair --deep --apply`, and check the disk",
+    Kind.WRONG_REPLICA: "wait until a good copy replaces it (see `shoal status`), and report this",
     Kind.UNREACHABLE_TARGET: "start its chunkserver and check again",
     Kind.UNKNOWN_CHUNK: "nothing is lost: it only takes space; report this",
-    Kind.ORPHAN_OBJECT: "`shoal gc now` clears it away; delete a damaged one by hand if no chunk is lost",
+    Kind.ORPHAN_OBJECT: "`shoal gc now` deletes it; delete a damaged one by hand if no chunk is lost",
 }
 _REMEDY_OF_METADATA: Final = "see what `shoal fsck repair` would do, and report this"
 
@@ -119,7 +119,7 @@ def expected_chunks(
         said = Expected(ino, extent.chunk_bytes, extent.chunk_hash, extent.fragments)
         first = expected.setdefault(extent.chunk, said)
         if first[1:] != said[1:]:
-            text = f"chunk {extent.chunk:016x} has another length or hash in inode {first.ino}"
+            text = f"chunk {extent.chunk:016x} has a different length or hash in inode {first.ino}"
             findings.append(Finding(Kind.CONFLICTING_EXTENTS, text, ino, extent.chunk))
     return expected, findings
 
@@ -225,7 +225,7 @@ def judge(
         group = (fragmented or {}).get(chunk_pg(chunk))
         left = {target if group is None else group.places[target] for target in targets if target not in faults}
         if len(left) < (1 if group is None else group.data):
-            what = "no good copy" if group is None else f"{len(left)} good fragments, of {group.data} that it takes,"
+            what = "no good copy" if group is None else f"only {len(left)} of the {group.data} required fragments"
             text = f"{what} of chunk {chunk:016x}: " + ", ".join(
                 f"{_short(found)} on target {target}" for target, found in faults.items()
             )

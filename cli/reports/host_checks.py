@@ -140,7 +140,7 @@ def examine(machine: Machine, config: Config) -> Iterator[Line]:
             Mark.NOTE,
             "rdma",
             '[net] transport is "tcp": not used',
-            "shoal doctor --transport auto: whether it could be",
+            "to check whether RDMA would work: shoal doctor --transport auto",
         )
     else:
         yield from _rdma(machine, config)
@@ -182,11 +182,11 @@ def _mounting(machine: Machine) -> Iterator[Line]:
     if machine.erasure_library():
         yield Line(Mark.OK, "libisal", "installed")
     else:
-        yield Line(Mark.NOTE, "libisal", "missing: no pools of fragments", machine.install(ERASURE))
+        yield Line(Mark.NOTE, "libisal", "missing: erasure-coded pools cannot be used", machine.install(ERASURE))
     limit = machine.open_files_max()
     if limit < CONNECTIONS_MAX:
         yield Line(
-            Mark.NOTE, "open files", f"{limit} at most, a busy server wants {CONNECTIONS_MAX}", "ulimit -n 65536"
+            Mark.NOTE, "open files", f"{limit} at most, a busy server needs {CONNECTIONS_MAX}", "ulimit -n 65536"
         )
     else:
         yield Line(Mark.OK, "open files", f"{limit} at most")
@@ -262,14 +262,14 @@ def _devices(table: Sequence[DevicePort]) -> Iterator[Line]:
             yield Line(
                 Mark.WRONG,
                 "GID",
-                f"{port.name}: none of kind RoCE v2: its network device has no address, or is down",
+                f"{port.name}: no RoCE v2 GID: its network device has no address, or is down",
                 "ip address show; rdma link show",
             )
         if not port.infiniband and port.mtu_bytes < _MTU_WANTED_BYTES:
             yield Line(
                 Mark.NOTE,
                 "MTU",
-                f"{port.name}: packets of {port.mtu_bytes} bytes, {_MTU_WANTED_BYTES} cost less",
+                f"{port.name}: packets of {port.mtu_bytes} bytes, {_MTU_WANTED_BYTES} would be more efficient",
                 "ip link set DEVICE mtu 4200, on all machines and switches",
             )
 
@@ -294,7 +294,7 @@ def _memory(machine: Machine) -> Iterator[Line]:
         yield Line(
             Mark.NOTE,
             "huge pages",
-            f"{free} free, {_HUGE_PAGES} of 2 MiB for each process would be used",
+            f"{free} free; each process can use {_HUGE_PAGES} pages of 2 MiB",
             f"sysctl vm.nr_hugepages={_HUGE_PAGES}",
         )
     else:
@@ -306,7 +306,7 @@ def _addresses(machine: Machine, config: Config, table: Sequence[DevicePort]) ->
     ips = dict.fromkeys(ip for address in _remote(config) for ip in machine.local_ips(address))
     if not ips:
         yield Line(
-            Mark.NOTE, "addresses", "none of the configuration's crosses machines", "name them with --config FILE"
+            Mark.NOTE, "addresses", "no configured address is on another machine", "name them with --config FILE"
         )
     for ip in ips:
         try:
@@ -320,7 +320,9 @@ def _addresses(machine: Machine, config: Config, table: Sequence[DevicePort]) ->
             yield Line(Mark.WRONG, "address", f"{ip}: {port.device}/{port.number}: {error}", "ulimit -l; dmesg | tail")
         else:
             yield Line(
-                Mark.OK, "address", f"{ip}: {port.device}/{port.number}, GID {port.gid_index}; a queue pair can be made"
+                Mark.OK,
+                "address",
+                f"{ip}: {port.device}/{port.number}, GID {port.gid_index}; a queue pair can be created",
             )
 
 
@@ -343,7 +345,7 @@ def _peers(machine: Machine, config: Config) -> Iterator[Line]:
             yield Line(Mark.WRONG, "metadata", str(error), "correct the address, or the certificates")
             continue
         except (ShoalError, UserError) as error:
-            yield Line(Mark.WRONG, "metadata", str(error), "see on that machine that `shoal mds run` runs")
+            yield Line(Mark.WRONG, "metadata", str(error), "check that `shoal mds run` is running on that machine")
             continue
         if soon := ends_soon(info.peer_until, datetime.now(UTC)):
             renew = f"on that machine, {how_to_renew(config.cluster.files)}"

@@ -31,8 +31,8 @@ _REMEDIES: Final = {
     errno.EOPNOTSUPP: "its process is of an older release: mount it again",
 }
 _MEANINGS: Final = {
-    "kernel": "processor time of the mount's process in the kernel",
-    "mount": "its processor time outside of the kernel",
+    "kernel": "system CPU time of the mount's process",
+    "mount": "user CPU time of the mount's process",
     "metadata": "waiting for the metadata service",
     "data": "waiting for chunkservers",
     "disk": "the servers' disks, for all clients",

@@ -58,7 +58,7 @@ def between(before: Sample, now: Sample) -> dict[str, Any]:
                 _, earlier = old.peers.get(number, (name, Traffic()))
                 of_peers[name, server.role].add(earlier, traffic, new.clock_s - old.clock_s)
         else:
-            trouble = new if isinstance(new, str) else "has just begun to answer"
+            trouble = new if isinstance(new, str) else "has just started responding: no rates yet"
             servers.append({**server._asdict(), **dict.fromkeys(_ServerRow._fields), "trouble": trouble})
     by_process = defaultdict[str, list[SessionInfo]](list)  # a session is named HOST:PID:PLACE, a connection HOST:PID
     for session in now.sessions:

@@ -28,7 +28,7 @@ def _of_group(found: "MdsStatus") -> list[str]:
         return []
     more = "`shoal cluster init --grow`, then add machines" if fullest == _LOCAL else "`shoal cluster add-metadata`"
     if len(machines) == 1:
-        return [f"all metadata are on {fullest} only: keep dumps (`shoal dump`); {more}"]
+        return [f"all metadata is on {fullest} only: keep dumps (`shoal dump`); {more}"]
     return [f"without {fullest} the {count} metadata nodes have no quorum, and all calls wait: {more}"]
 
 
@@ -50,8 +50,8 @@ def _of_pool(found: "MdsStatus", pool: "Pool") -> str:
         return ""
     machine, count = crowded.most_common(1)[0]
     return (
-        f"{count} of {len(groups)} placement groups of pool {pool.name} are lost with {machine}: add storage machines, "
-        "and data move by themselves"
+        f"{count} of {len(groups)} placement groups of pool {pool.name} would be lost if {machine} failed: add "
+        "storage machines, and the data is rebalanced automatically"
     )
 
 

@@ -102,7 +102,7 @@ class ThisMachine:
         except OSError as error:
             return f"{_VERBS}: {error.strerror}"
         if not names:
-            return f"{_VERBS}: holds no uverbs device: no driver has found a device"
+            return f"{_VERBS}: contains no uverbs device: no driver has found a device"
         troubles = [_cannot_open(f"{_VERBS}/{name}") for name in names]
         return troubles[0] if all(troubles) else ""
 

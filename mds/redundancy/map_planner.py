@@ -75,7 +75,11 @@ class View:
         unusual = self.index.unusual.values()
         present = len(self.index.targets) - sum(t.state is TargetState.OUT for t in unusual)
         down = sorted((t for t in unusual if t.state is TargetState.DOWN), key=attrgetter("id"))
-        most = f"{len(down)} of {present} targets are down, which may be the network" if len(down) * 2 > present else ""
+        most = (
+            f"{len(down)} of {present} targets are down, which may be a network failure"
+            if len(down) * 2 > present
+            else ""
+        )
         usable = [t.id for t in self.index.targets.values() if t.state in _IN_SERVICE] if down and not most else []
         found: list[m.Absence] = []
         for target in down:
@@ -85,9 +89,9 @@ class View:
             elif self.is_opening(target.id):
                 kept = "its server is opening it"
             elif target.media == m.OBJECT_STORE:
-                kept = "it is an object store, which keeps everything while it is away"
+                kept = "it is an object store, which keeps its data during an outage"
             elif not _is_replaceable(self.index, target.id, usable):
-                kept = "all that are up are in the same groups already: add a target"
+                kept = "all targets that are up already belong to the same groups: add a target"
             # Metadata that were rebuilt do not have this time: the target was not started since.
             away_ms = max(0, self.now_ns - target.since_ns) // 1_000_000 if target.since_ns else self.led_ms
             out_in_ms = max(self.out_ms - away_ms, min(self.out_ms, TARGET_RETURN_MS) - self.led_ms, 0)
@@ -153,7 +157,7 @@ class Planner:
             steps = 1 + len(view.index.member_of(number))
             yield steps
             if view.repairs.is_in_sync(view.index, number):
-                text = f"target {number} on {view.index.targets[number].node} has all that it should and is up"
+                text = f"target {number} on {view.index.targets[number].node} has all its chunks and is up"
                 found.append(Change(m.Op.SET_TARGET_STATE, m.SetTargetState(number, TargetState.UP), text))
             looked += steps
             if looked >= CAUGHT_UP_MAX or len(found) == CHANGES_PER_ROUND_MAX:
@@ -168,7 +172,7 @@ class Planner:
             kept = _needed(view, group)
             if kept != group.leaving:
                 went = [target for target in group.leaving if target not in kept]
-                text = f"group {group.id} has moved: {went} is needed no more"
+                text = f"group {group.id} has moved: {went} is no longer needed"
                 found.append(Change(m.Op.SETTLE_GROUP, m.SettleGroup(group.id, group.epoch, kept), text))
                 if len(found) == CHANGES_PER_ROUND_MAX:
                     break
@@ -225,7 +229,7 @@ class Planner:
                 continue
             members = placement.resized(roster, group, pool)
             rosters.moved(group.targets, members)
-            text = f"group {number} goes from {list(group.targets)} to {list(members)}: it is to have {pool.redundancy}"
+            text = f"group {number} moves from {list(group.targets)} to {list(members)}: its pool has {pool.redundancy}"
             found.append(Change(m.Op.CHANGE_GROUP, m.ChangeGroup(number, group.epoch, members), text))
             ranked, moving = ranked + max(0, lacking) * roster.usable, moving + (lacking < 0)
             yield len(members) + max(0, lacking) * roster.usable // _RANKED_PER_STEP
@@ -298,7 +302,7 @@ def _out(view: View) -> Iterator[Change]:
     for absence in islice(due, CHANGES_PER_ROUND_MAX):
         node = view.index.targets[absence.target].node
         away_s = absence.away_ms // 1000
-        text = f"target {absence.target} on {node} was down for {away_s} s and is out: it is replaced"
+        text = f"target {absence.target} on {node} was down for {away_s} s and is out: its data is re-replicated"
         yield Change(m.Op.SET_TARGET_STATE, m.SetTargetState(absence.target, TargetState.OUT), text)
 
 

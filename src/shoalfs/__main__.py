@@ -28,7 +28,7 @@ _INTERRUPTED: Final = 130  # 128 + SIGINT, as shells have it
 
 _NEXT: Final[dict[type[errors.ShoalError], str]] = {
     errors.PeerUnreachable: "`shoal raft status` shows which metadata nodes answer: start the others",
-    errors.DeadlineExceeded: "see with `shoal raft status` what runs, then try again",
+    errors.DeadlineExceeded: "check the metadata nodes with `shoal raft status`, then try again",
     errors.WrongCluster: "check the address, and cluster.id in the configuration",
     errors.VersionMismatch: "install the same release of shoalfs on both sides",
     errors.Overloaded: "try again later",

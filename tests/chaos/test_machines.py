@@ -97,7 +97,7 @@ def test_cluster_is_founded_loses_its_first_machine_and_is_left(make_machines, t
     half_finished_join_is_repeated(a, d, f"{join_d} --disk /srv/disk1")
     wait_healthy(a)
     (risk,) = a.json("shoal status")["risks"]
-    assert "left on their disk" in risk, "these machines have small disks"
+    assert "left on its disk" in risk, "these machines have small disks"
     files.write(train1)
     b.run("shoal mount -d shoal: /mnt/shoal")
     files.verify(b)
@@ -320,14 +320,14 @@ def test_cluster_of_one_machine_grows_and_renews_its_certificates_by_itself(make
     server.run(f"{join} --disk /srv/disk1 --address server")
     server.run("shoal mount -d shoal: /mnt/shoal")
     files.verify(server)
-    assert any("the certificate of server ends on" in note for note in laptop.json("shoal status")["notes"])
+    assert any("the certificate of server expires on" in note for note in laptop.json("shoal status")["notes"])
 
     certificate = server.path(f"{KEYS}/host.pem")
     first = certificate.read_bytes()
     eventually(lambda: certificate.read_bytes() != first, "the certificate is renewed")
     files.write(server)
     files.verify(laptop)
-    eventually(lambda: "are lost with" not in str(laptop.json("shoal status")), "both machines have each chunk")
+    eventually(lambda: "would be lost if" not in str(laptop.json("shoal status")), "both machines have each chunk")
 
 
 def test_status_and_doctor_name_a_wrong_clock_name_and_authority(make_machines):

@@ -297,7 +297,7 @@ def test_a_handover_to_what_does_not_start_changes_nothing(cluster: Cluster, tmp
         config.write_text("[mount]\nnonsense = 1\n")
         done = shoal("handover", held.point, "--state", cluster.state)
         assert (done.returncode, done.stderr.count("\n")) == (1, 1)
-        assert "the mount goes on unchanged" in done.stderr
+        assert "the mount continues unchanged" in done.stderr
         assert "nonsense" in done.stderr
         assert held.status.takeovers == 0
         held.kill()

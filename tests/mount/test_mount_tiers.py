@@ -146,7 +146,7 @@ def test_a_policy_spares_a_writer_obeys_the_pause_and_counts_reads(cluster, mnt,
     unused(file, 40)
     cluster.run("tier", "policy", "set", mnt, "--to", cold, "--after", "30d", "--promote", "after 3 reads")
     with open(file, "ab"):
-        assert "1 files are left alone" in cluster.run("tier", "run", "--once", mnt)
+        assert "1 files were skipped" in cluster.run("tier", "run", "--once", mnt)
     cluster.run("tier", "pause", mnt)
     assert "moves are paused" in shoal("tier", "run", "--once", mnt).stderr
     cluster.run("tier", "resume", mnt)
@@ -191,7 +191,7 @@ def test_cost_and_load_are_shown(cluster, mnt, cold):
 def test_mistakes_are_one_clear_line(cluster, mnt, cold, tmp_path):
     (mnt / "f").write_bytes(b"")
     for command, said in (
-        (("tier", "move", mnt, cold), "is a directory: say --recursive"),
+        (("tier", "move", mnt, cold), "is a directory: use --recursive"),
         (("tier", "move", mnt / "f", "none"), "there is no pool none"),
         (("tier", "move", mnt / "none", cold), "there is no such file or directory"),
         (("tier", "move", tmp_path, cold, "-r"), "not in a shoalfs mount"),

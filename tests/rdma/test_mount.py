@@ -266,5 +266,5 @@ def test_a_cluster_over_verbs(cluster, capfd):
     code = main(["doctor", "--config", cluster.config("mount"), "-o", "json"])
     said = {line["topic"]: line for line in json.loads(capfd.readouterr().out)}
     assert code == 0, said
-    assert "a queue pair can be made" in said["address"]["text"]
+    assert "a queue pair can be created" in said["address"]["text"]
     assert said["metadata"]["text"] == f"{cluster.address('mds')}: over verbs rxe0"

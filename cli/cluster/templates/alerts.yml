@@ -73,7 +73,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} chunks have no good copy within reach"
+          summary: "{{ $value }} chunks have no readable copy"
       - alert: ShoalRepairStalled
         expr: shoal_repair_missing_chunks > 0 and rate(shoal_repair_copied_bytes_total[10m]) == 0
         for: 15m

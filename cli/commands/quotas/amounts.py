@@ -45,7 +45,7 @@ def changes(options: Mapping[str, str | None], number_max: int) -> dict[str, int
         except (ValueError, UserError) as error:
             raise UserError(f"quota set: {option}: {error}") from error
         if number is not None and number > number_max:
-            raise UserError(f"quota set: {option}: {text} is too large: for no limit, say {NONE}")
+            raise UserError(f"quota set: {option}: {text} is too large: for no limit, use {NONE}")
     if not fields:
         raise UserError("quota set: no limit is given: add --size, --files, --soft-size or --soft-files")
     return fields

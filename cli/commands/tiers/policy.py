@@ -38,7 +38,7 @@ _POLICY_COLUMNS: Final = {
     "size_bytes_min": "from",
     "match": "match",
     "keep_free_percent": "keep free",
-    "promote_reads": "back after reads",
+    "promote_reads": "promote after reads",
 }
 
 
@@ -231,7 +231,7 @@ async def _run_once(cluster: "Opened", rates: "Rates") -> "Done":
     from shoalfs.tiers.records import Records
 
     if await Records(cluster.client).is_paused():
-        raise UserError("tier run: moves are paused: `shoal tier resume` ends that")
+        raise UserError("tier run: moves are paused: run `shoal tier resume`")
     async with _runner(cluster, rates) as runner:
         return await runner.run_once(await cluster.status())
 

@@ -41,7 +41,7 @@ class ShownThrottle(Throttle):
         """So many bytes of one more file are to move."""
         self._files += 1
         self._total_bytes += size_bytes
-        self._show(f"looking: {size(self._total_bytes)} to move in {self._files} files")
+        self._show(f"scanning: {size(self._total_bytes)} to move in {self._files} files")
 
     def linked(self, size_bytes: int) -> None:
         """What was copied in vain does not count."""

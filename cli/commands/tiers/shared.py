@@ -39,13 +39,13 @@ def with_cluster(
 
 def tell(done: "Done", verb: str) -> None:
     """Say what was done. Raises UserError if files were left out."""
-    print_line(f"{verb} {size(done.size_bytes)} of {done.files} files; {done.seen} were looked at")
+    print_line(f"{verb} {size(done.size_bytes)} of {done.files} files; {done.seen} files scanned")
     if done.spared:
-        print_line(f"{done.spared} files are left alone for now: they are in use")
+        print_line(f"{done.spared} files were skipped because they are in use")
     for path, error in done.errors.items():
         say(f"{os.fsdecode(path)}: {error.strerror or error}")
     if done.failed:
-        raise UserError(f"{done.failed} files were not moved: the same command tries them again")
+        raise UserError(f"{done.failed} files were not moved: run the same command to retry them")
 
 
 def size_of(text: str) -> int:

@@ -51,7 +51,7 @@ def move(
     """Move the data of a file to another pool. The file can stay in use. Later writes also go to that pool, unless it
     is an object store. The move can be interrupted at any time; run the same command to resume it."""
     if os.path.isdir(path) and not recursive:
-        raise UserError(f"tier move: {path} is a directory: say --recursive for all files below it")
+        raise UserError(f"tier move: {path} is a directory: use --recursive for all files below it")
     work = partial(_move, pool=pool, bytes_per_s=size_of(rate), patience_s=seconds(wait))
     if dry_run:
         tell(with_cluster([path], config, state, partial(_count, pool=pool))[0], "would move")
@@ -70,7 +70,7 @@ def pause(path: policy_cli.PathArgument = None, config: ConfigOption = None, sta
 def resume(path: policy_cli.PathArgument = None, config: ConfigOption = None, state: StateOption = None) -> None:
     """Resume moves after `shoal tier pause`."""
     with_cluster(policy_cli.named(path), config, state, partial(_pause, is_paused=False))
-    say("moves go on")
+    say("moves are resumed")
 
 
 @app.command("find")

@@ -86,9 +86,9 @@ def test_long_state_directory_is_refused_before_anything_is_made():
 
 
 def test_a_server_without_targets_or_metadata_service_is_refused():
-    with pytest.raises(UserError, match=r"chunkserver\.targets: none"):
+    with pytest.raises(UserError, match=r"chunkserver\.targets: not set"):
         chunkserver_options(Config())
-    with pytest.raises(UserError, match=r"chunkserver\.mds: none"):
+    with pytest.raises(UserError, match=r"chunkserver\.mds: not set"):
         chunkserver_options(parse({"chunkserver": {"targets": [{"path": "/d"}]}}, "F"))
 
 

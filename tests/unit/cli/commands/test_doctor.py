@@ -132,7 +132,7 @@ def test_a_machine_on_which_all_is_well():
     texts = {line.topic: line.text for line in lines}
     assert texts["device"] == "mlx5_0/1: RoCE, active, packets of 4096 bytes"
     assert texts["GID"] == "mlx5_0/1: 0 fe80::1, 1 10.1.2.3"
-    assert texts["address"] == "10.1.2.3: mlx5_0/1, GID 1; a queue pair can be made"
+    assert texts["address"] == "10.1.2.3: mlx5_0/1, GID 1; a queue pair can be created"
     assert texts["metadata"] == "tcp:m1:7400: over verbs mlx5_0"
 
 
@@ -150,7 +150,7 @@ def test_a_machine_on_which_all_is_well():
         (Fake(table=[]), "device", "none", "rdma link show"),
         (Fake(table=NoVerbs("mlx5_0: Failed to open")), "device", "Failed to open", "ibv_devinfo"),
         (Fake(table=[port("down")]), "device", "mlx5_0/1: RoCE, down", "rdma link show mlx5_0/1"),
-        (Fake(table=[port(gids=[Gid(0, gid_of(IP), False)])]), "GID", "none of kind RoCE v2", "ip address show"),
+        (Fake(table=[port(gids=[Gid(0, gid_of(IP), False)])]), "GID", "no RoCE v2 GID", "ip address show"),
         (Fake(ips=("10.9.9.9",)), "address", "10.9.9.9: no RDMA device here carries", "ip address show"),
         (Fake(pair=NoVerbs("mlx5_0: Cannot allocate memory")), "address", "Cannot allocate", "ulimit -l"),
         (Fake(memlock=64 * 1024), "memlock", "64 KiB: enough for 0 connections", "LimitMEMLOCK=infinity"),
@@ -178,15 +178,15 @@ def test_what_is_wrong_names_the_next_step(machine, topic, text, next_):
         ),
         (Fake(helper="sudo shoal install-mount-helper"), "mount helper", "/etc/fstab do not work"),
         (Fake(allow_other=False), "allow_other", "only this user"),
-        (Fake(isal=False), "libisal", "no pools of fragments"),
+        (Fake(isal=False), "libisal", "erasure-coded pools cannot be used"),
         (Fake(certificates=in_days(12)), "tls", ", in 12 days"),
-        (Fake(answer=LinkInfo("tls", peer_until=in_days(0))), "metadata", "tcp:m1:7400: its certificate ends on"),
+        (Fake(answer=LinkInfo("tls", peer_until=in_days(0))), "metadata", "tcp:m1:7400: its certificate expires on"),
         (Fake(files=1024), "open files", "1024 at most"),
-        (Fake(huge=3), "huge pages", "3 free, 280 of 2 MiB"),
+        (Fake(huge=3), "huge pages", "3 free; each process can use 280 pages"),
         (Fake(memlock=100 * MIB), "memlock", "enough for 22 connections"),
         (Fake(table=[port(mtu=3)]), "MTU", "packets of 1024 bytes"),
         (Fake(table=[port(), port("down")]), "device", "mlx5_0/1: RoCE, down"),
-        (Fake(ips=()), "addresses", "none of the configuration's"),
+        (Fake(ips=()), "addresses", "no configured address"),
         (
             Fake(answer=LinkInfo("tls", reason="the peer declined: no RDMA device here")),
             "metadata",
@@ -224,7 +224,7 @@ def test_verbs_are_not_looked_at_if_nobody_wants_them():
     lines = list(examine(broken, Config(mount=CONFIG.mount, tls=CONFIG.tls)))
     assert Mark.WRONG not in {line.mark for line in lines}
     assert [line.next for line in lines if line.topic == "rdma"] == [
-        "shoal doctor --transport auto: whether it could be"
+        "to check whether RDMA would work: shoal doctor --transport auto"
     ]
 
 

@@ -39,7 +39,7 @@ async def test_it_begins_again():
 
 async def test_not_for_ever():
     desk = Unsteady(World(), 99)
-    with pytest.raises(UserError, match="3 leaders") as told:
+    with pytest.raises(UserError, match="interrupted 3 times") as told:
         await fsck.check(desk.operator, deep=False, grace_ms=0)
     assert "\n" not in str(told.value)
     assert desk.calls[m.OPEN_CHECK.number] == 3

@@ -73,13 +73,13 @@ def test_due_deletions_start_at_once_unless_they_are_held(told, monkeypatch, cap
 
     monkeypatch.setattr(gc, "ask_status", ask_status)
     assert entry.main(["gc", "now"]) == 2
-    assert "deletion is held: restored: " in capfd.readouterr().err
+    assert "deletion is suspended: restored: " in capfd.readouterr().err
     assert len(told) == 1
 
 
 def test_a_session_that_is_not_there_is_not_evicted(told, capfd):
     assert entry.main(["session", "evict", "8"]) == 2
-    assert capfd.readouterr().err == "shoal: session 8: there is none: see `shoal session list`\n"
+    assert capfd.readouterr().err == "shoal: session 8: no such session: see `shoal session list`\n"
 
 
 def test_numbers_are_set_right_also_where_some_are_not_known(capfd):

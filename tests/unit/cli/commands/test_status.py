@@ -52,12 +52,17 @@ BOTH = {1: True, 2: True}
         ((UP, UP, UP), BOTH, "healthy", []),
         ((UP, DRAINING, UP), BOTH, "healthy", []),
         ((UP, DOWN, UP), BOTH, "degraded", ["target 2 on node-2 is down"]),
-        ((UP, SYNCING, UP), BOTH, "degraded", ["target 2 on node-2 is syncing: what it lacks is copied to it"]),
+        (
+            (UP, SYNCING, UP),
+            BOTH,
+            "degraded",
+            ["target 2 on node-2 is syncing: its missing chunks are being copied to it"],
+        ),
         (
             (UP, UP, UP),
             {1: True, 2: False, 3: True},
             "degraded",
-            ["mds 2 does not answer: start it: the group cannot lose another"],
+            ["mds 2 does not answer: start it; quorum is lost if one more node fails"],
         ),
         (
             (UP, UP, UP),
@@ -71,7 +76,7 @@ BOTH = {1: True, 2: True}
             "broken",
             [
                 (
-                    "1 of 3 placement groups have too few targets that are up to be read: "
+                    "1 of 3 placement groups are unreadable because too few of their targets are up: "
                     "start the chunkservers that are down"
                 ),
                 "target 2 on node-2 is down",
@@ -82,7 +87,7 @@ BOTH = {1: True, 2: True}
             (UP, OUT, UP),
             BOTH,
             "degraded",
-            ["target 2 on node-2 is out: others take its place in 2 groups"],
+            ["target 2 on node-2 is out: 2 placement groups are moving to other targets"],
         ),
         ((), BOTH, "broken", ["no chunkserver has registered: only small files can be written"]),
     ],
@@ -97,7 +102,7 @@ def test_missing_copies_are_told_without_those_of_moves():
     def told(**fields):
         return assess(msgspec.structs.replace(cluster(UP, UP), repair=RepairStatus(**fields)), BOTH).reasons
 
-    last = ("3 copies of chunks are missing and being made, 2 of them from the last good one",)
+    last = ("3 copies of chunks are missing and being re-replicated, 2 of them from the last good copy",)
     assert told(missing_chunks=3, last_copies=2) == last
     assert told(missing_chunks=8, moving_chunks=5, last_copies=2) == last
     assert told(missing_chunks=5, moving_chunks=5) == ()
@@ -111,7 +116,7 @@ def test_full_metadata_are_told_with_their_remedy():
     (filled,) = told(used_bytes=90, bytes_max=100, is_full=True)
     assert "remove files, or raise mds.store_bytes_max" in filled
     (disk,) = told(used_bytes=10, bytes_max=100, disk_free_bytes=5 << 20, is_full=True)
-    assert "has 5.0 MiB free: make room on it" in disk
+    assert "has 5.0 MiB free: free some space on it" in disk
 
 
 def test_a_group_of_fragments_is_broken_with_fewer_than_it_takes():
@@ -151,21 +156,21 @@ def test_json_has_stable_keys():
 @pytest.mark.parametrize(
     ("states", "repair", "line"),
     [
-        ((UP, UP, UP), {}, "all copies are there, as far as targets have reported"),
-        ((UP, OUT, UP), {}, "the copies on 1 targets that are down or out do not count"),
-        ((UP, DOWN, UP), {}, "the copies on 1 targets that are down or out do not count"),
+        ((UP, UP, UP), {}, "all copies are present, according to the targets' last reports"),
+        ((UP, OUT, UP), {}, "the copies on 1 down or out targets are unavailable"),
+        ((UP, DOWN, UP), {}, "the copies on 1 down or out targets are unavailable"),
         (
             (UP, DOWN, UP),
             {"missing_chunks": 3, "missing_bytes": 2048, "moving_chunks": 1, "bytes_per_s": 1024, "eta_s": 3},
             (
-                "the copies on 1 targets that are down or out do not count, 3 copies to make (2.0 KiB), "
-                "1 of them where groups move to, 1.0 KiB/s, about 3 s left"
+                "the copies on 1 down or out targets are unavailable, 3 copies to create (2.0 KiB), "
+                "1 of them for rebalancing, 1.0 KiB/s, about 3 s left"
             ),
         ),
         (
             (UP, UP, UP),
             {"groups_moving": 4, "checked_percent": 40},
-            "0 copies to make (0 B), 4 groups moving, 40 % of the targets compared, there may be more",
+            "0 copies to create (0 B), 4 groups moving, 40 % of the targets checked, more may be missing",
         ),
     ],
 )

@@ -21,7 +21,7 @@ from unit.base.test_certificate import ENDS, Authority
     ("days", "refused", "ending"),
     [
         (-3, "n1 is refused for its certificate (", ""),
-        (12, "", "the certificate of n1 ends on "),
+        (12, "", "the certificate of n1 expires on "),
         (40, "", ""),
     ],
 )
@@ -38,7 +38,7 @@ async def test_certificate_of_a_server_is_named_in_time(tmp_path, nursery, days,
         found = await look(Carriers.standard(ours), [Server("n1", server.address), gone])
     for sentences, expected in ((found.refused, refused), (found.ending, ending)):
         assert len(sentences) == bool(expected)
-        assert all(expected in sentence and "read them again" in sentence for sentence in sentences)
+        assert all(expected in sentence and "reload them" in sentence for sentence in sentences)
 
 
 def test_status_dials_servers_only_with_certificates(tmp_path, monkeypatch):

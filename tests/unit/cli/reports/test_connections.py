@@ -62,14 +62,14 @@ def test_rows_have_stable_keys_and_leave_out_the_asker():
 def test_releases_that_differ_are_named():
     old, new = (LinkStatus("client", "a:1", "unix", "", "", {}, release) for release in ("0.2.0", "0.3.0"))
     of = {Server("mds 1", "tcp:m1:1"): Links((old, new, LOCAL))}
-    assert summary(as_rows(of, ""), 0) == "3 over unix, of several releases: 0.2.0 and 0.3.0"
+    assert summary(as_rows(of, ""), 0) == "3 over unix, mixed releases: 0.2.0 and 0.3.0"
     assert summary(as_rows({Server("mds 1", "tcp:m1:1"): Links((old, old))}, ""), 0) == "2 over unix"
 
 
 def test_the_screen_shows_what_goes_between_machines_and_why(capsys):
     connections.show(as_rows({Server("mds 1", "tcp:m1:1"): Links((VERBS, OVER_TCP, LOCAL))}, "shoal:77"))
     heading, first, second = [line.split() for line in capsys.readouterr().out.splitlines() if line.strip()]
-    assert heading == ["server", "peer", "over", "bulk", "why", "not", "verbs"]
+    assert heading == ["server", "peer", "over", "bulk", "why", "not", "RDMA"]
     assert first == ["mds", "1", "client", "a:1", "tls", "the", "peer", "declined:", "no", "RDMA", "device", "here"]
     assert second == ["mds", "1", "client", "b:2", "verbs", "rxe0", "3.0", "MiB", "in,", "0", "B", "out"]
 

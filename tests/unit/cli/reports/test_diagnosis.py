@@ -10,7 +10,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.messages import TargetState
 
 RAFT = m.RaftStatus(1, 1, "tcp:m:1", 1, 1, 1, ((1, "tcp:m:1"),))
-OLDEST_GO = "the oldest of them are let go: `shoal trash purge --all` lets all go"
+OLDEST_GO = "and the oldest are being purged: `shoal trash purge --all` purges all"
 HOT, COLD = m.Pool(1, "hot", 2, 1), m.Pool(2, "cold", 3, 3, 2)
 
 
@@ -31,8 +31,8 @@ def test_a_target_that_is_down_is_told_with_what_happens_next():
         absences=(m.Absence(2, 90_000, 510_000), m.Absence(3, 7_200_000, 0, "2 of 3 targets are down")),
     )
     assert targets_away(found) == [
-        "target 2 on n2 is down for 90 s: start its chunkserver, or others take its place in 8 min",
-        "target 3 on n3 is down for 2 h: start its chunkserver; others do not take its place: 2 of 3 targets are down",
+        "target 2 on n2 is down for 90 s: start its chunkserver, or its data is re-replicated in 8 min",
+        "target 3 on n3 is down for 2 h: start its chunkserver; its data is not re-replicated: 2 of 3 targets are down",
     ]
 
 
@@ -46,7 +46,7 @@ def test_target_with_a_failed_disk_is_shown_with_the_reason():
     (line,) = targets_away(found)
     assert line == (
         f"target 1 on n1 is down for 90 s: {said[0].failed}: "
-        "look at its disk, and start its chunkserver anew, or others take its place in 8 min"
+        "check its disk, and restart its chunkserver, or its data is re-replicated in 8 min"
     )
     assert describe(found)[0]["failed"] == said[0].failed
     assert targets_away(status(TargetState.UP, usage=said)) == [], "it is back"
@@ -55,19 +55,19 @@ def test_target_with_a_failed_disk_is_shown_with_the_reason():
 def test_target_that_is_being_opened_needs_no_operator():
     said = (m.TargetUsage(1, 1000, 0, 0, 300, m.BEING_OPENED),)
     found = status(TargetState.DOWN, TargetState.UP, usage=said, absences=(m.Absence(1, 900_000, 0, "opening"),))
-    assert targets_away(found) == ["target 1 on n1 is being opened: it will be back by itself"]
+    assert targets_away(found) == ["target 1 on n1 is being opened: it will come up automatically"]
 
 
 def test_server_that_says_what_to_do_is_not_corrected():
     failed = "/d: nothing is mounted at /d: mount its disk, and the target is served at once"
     said = (m.TargetUsage(1, 1000, 0, 0, 300, failed),)
     found = status(TargetState.DOWN, TargetState.UP, usage=said, absences=(m.Absence(1, 90_000, 510_000),))
-    assert targets_away(found) == [f"target 1 on n1 is down for 90 s: {failed}, or others take its place in 8 min"]
+    assert targets_away(found) == [f"target 1 on n1 is down for 90 s: {failed}, or its data is re-replicated in 8 min"]
 
 
 def test_target_that_is_out_is_missed_until_its_groups_moved():
     found = status(TargetState.UP, TargetState.OUT, TargetState.UP)
-    away = ["target 2 on n2 is out: others take its place in 1 groups"]
+    away = ["target 2 on n2 is out: 1 placement groups are moving to other targets"]
     stuck = (m.StuckGroups(1, (2,), 1, 1),)
     for group, stays, told in [
         (m.PlacementGroup(1, 1, (1, 2)), (), away),  # what comes next is not decided yet
@@ -83,11 +83,12 @@ def test_groups_that_cannot_move_are_told_with_the_ways_out():
     stuck = (m.StuckGroups(1, (2,), 16, 1), m.StuckGroups(2, (2, 3), 4, 2))
     found = status(TargetState.UP, TargetState.DRAINING, TargetState.OUT, stuck=stuck)
     hot = (
-        "16 groups of pool hot (2 replicas) cannot leave target 2 (draining): too few other targets are up: add 1 more "
-        "(`shoal target add`, or another chunkserver), or keep fewer copies (`shoal pool set hot --replicas 1`)"
+        "16 groups of pool hot (2 replicas) cannot move off target 2 (draining): too few other targets are up: "
+        "add 1 more (`shoal target add`, or another chunkserver), or keep fewer copies "
+        "(`shoal pool set hot --replicas 1`)"
     )
     cold = (
-        "4 groups of pool cold (2+1) cannot leave target 2 (draining), 3 (out): too few other targets are up: add 2 "
+        "4 groups of pool cold (2+1) cannot move off target 2 (draining), 3 (out): too few other targets are up: add 2 "
         "more (`shoal target add`, or another chunkserver), or resume a target"
     )
     assert stuck_groups(found) == [hot, cold]
@@ -99,18 +100,18 @@ def test_groups_that_cannot_move_are_told_with_the_ways_out():
     ("fields", "told"),
     [
         ({}, ""),
-        ({"garbage_chunks": 7}, "; 7 chunks of removed files wait for their deletion"),
+        ({"garbage_chunks": 7}, "; 7 chunks of removed files are waiting for deletion"),
         (
             {"trashed": 3, "trashed_bytes": 2 << 20},
-            f"; 3 removed files (2.0 MiB) are kept, {OLDEST_GO}",
+            f"; 3 removed files (2.0 MiB) are in the trash, {OLDEST_GO}",
         ),
         (
             {"trashed": 3, "trashed_bytes": None},
-            f"; 3 removed files are kept, {OLDEST_GO}",
+            f"; 3 removed files are in the trash, {OLDEST_GO}",
         ),
         (
             {"trashed": 3, "upkeep": m.Upkeep(deletions_held=True)},
-            "; nothing becomes free while deletion is held (`shoal gc release`)",
+            "; no space is freed while deletion is suspended (`shoal gc release`)",
         ),
     ],
 )
@@ -133,7 +134,7 @@ def test_what_goes_on_by_an_operators_wish():
     map_ = msgspec.structs.replace(found.map, groups=(group,), targets=(*found.map.targets[:4], down))
     found = msgspec.structs.replace(found, map=map_, upkeep=m.Upkeep(rebalance_paused=True))
     assert notes(found) == [
-        "target 2 on n2 is draining: 1 groups are still to leave it",
+        "target 2 on n2 is draining: 1 groups still have to move off it",
         (
             "target 3 on n3 is drained, and no group needs it: `shoal target remove 3`, or `shoal target resume 3` "
             "to use it again"
@@ -142,12 +143,14 @@ def test_what_goes_on_by_an_operators_wish():
             "target 5 on n5 is drained, and no group needs it: `shoal target remove 5`, or `shoal target resume 5` "
             "to use it again"
         ),
-        "moving data to even out targets is paused: `shoal rebalance start`",
+        "rebalancing is paused: `shoal rebalance start`",
     ]
-    assert targets_away(found) == ["target 4 on n4 is out: others take its place in 1 groups"], "nobody misses 5"
+    assert targets_away(found) == ["target 4 on n4 is out: 1 placement groups are moving to other targets"], (
+        "nobody misses 5"
+    )
     needed = msgspec.structs.replace(map_, groups=(m.PlacementGroup(1, 1, (1, 2), (5,)),))
     assert targets_away(msgspec.structs.replace(found, map=needed)) == [
-        "target 5 on n5 is down, and others take its place: it is draining"
+        "target 5 on n5 is down, and its data is re-replicated to other targets: it is draining"
     ]
     assert notes(status(TargetState.UP, TargetState.DOWN)) == []
 
@@ -155,7 +158,7 @@ def test_what_goes_on_by_an_operators_wish():
 def test_a_target_without_room_for_copies():
     found = status(TargetState.UP, repair=m.RepairStatus(full_targets=(1, 9)))
     assert full_targets(found) == [
-        ("target 1 on n1 is full: copies that it lacks cannot be made: add a target, or remove files")
+        ("target 1 on n1 is full: it cannot store its missing copies: add a target, or remove files")
     ]
 
 
@@ -174,8 +177,8 @@ def test_what_the_loss_of_a_disk_would_take_along():
 @pytest.mark.parametrize(
     ("room", "words"),
     [
-        (m.StoreRoom(50, 100, 900 << 20), "900 MiB left on their disk"),
-        (m.StoreRoom(81, 100, 9 << 40), "take 81 % of what they may"),
+        (m.StoreRoom(50, 100, 900 << 20), "900 MiB left on its disk"),
+        (m.StoreRoom(81, 100, 9 << 40), "uses 81 % of its maximum size"),
     ],
 )
 def test_metadata_that_will_be_full_soon(room, words):

@@ -29,14 +29,14 @@ def status(nodes, disks, pool):
     [
         ("abc", "ab", COPIES, []),
         ("aabbc", "aabb", FRAGMENTS, []),
-        ("a", "ab", COPIES, ["all metadata are on a only"]),
+        ("a", "ab", COPIES, ["all metadata is on a only"]),
         ("ab", "ab", COPIES, ["without a the 2 metadata nodes have no quorum"]),
         ("abb", "ab", COPIES, ["without b the 3 metadata nodes have no quorum"]),
-        ("abc", "aa", COPIES, ["1 of 1 placement groups of pool p are lost with a"]),
-        ("abc", "abbb", FRAGMENTS, ["1 of 1 placement groups of pool p are lost with b"]),
+        ("abc", "aa", COPIES, ["1 of 1 placement groups of pool p would be lost if a failed"]),
+        ("abc", "abbb", FRAGMENTS, ["1 of 1 placement groups of pool p would be lost if b failed"]),
         ("abc", "a", COPIES, ["pool p needs 2 targets"]),
         ("abc", "a", Pool(1, "p", 1, 1), ["pool p keeps one copy"]),
-        ("uuu", "uu", COPIES, ["all metadata are on this machine only", "1 of 1 placement groups"]),
+        ("uuu", "uu", COPIES, ["all metadata is on this machine only", "1 of 1 placement groups"]),
     ],
 )
 def test_risks_are_those_of_losing_one_machine(nodes, disks, pool, told):

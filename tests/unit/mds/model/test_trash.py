@@ -126,7 +126,7 @@ async def test_a_removed_tree_is_given_back_from_the_top(md):
     md.do(m.Rmdir(ROOT, ROOT_INODE, b"top"))
     assert {item.path for item in listed(md)} == {b"/top/below/x", b"/top/below/y", b"/top/below", b"/top"}
     operator = Desk(md).operator
-    with pytest.raises(UserError, match="nothing in the trash"):
+    with pytest.raises(UserError, match="no deleted file had this path"):
         await command.restore_path(operator, path=b"/else", to=None)
     assert await command.restore_path(operator, path=b"/top/below/x", to=None) == [
         b"/top",
@@ -174,10 +174,10 @@ async def test_what_cannot_be_given_back_says_where_and_what_to_do(md):
     md.do(m.Unlink(ROOT, ROOT_INODE, b"f"))
     md.create(b"f")
     operator = Desk(md).operator
-    with pytest.raises(UserError, match=r"^trash: /f: File exists: give it another place with --to PATH$"):
+    with pytest.raises(UserError, match=r"^trash: /f: File exists: restore it elsewhere with --to PATH$"):
         await command.restore_path(operator, path=b"/f", to=None)
     with pytest.raises(UserError, match=r"^trash: --to /no/f: /no: No such file or directory$"):
         await command.restore_path(operator, path=b"/f", to=b"/no/f")
-    with pytest.raises(UserError, match=r"^trash: --to : expected the PATH that it is to have$"):
+    with pytest.raises(UserError, match=r"^trash: --to : expected the new PATH, including its name$"):
         await command.restore_path(operator, path=b"/f", to=b"")
     assert counts(md)[0] == 1

@@ -35,7 +35,7 @@ def test_who_is_down_is_replaced_in_time():
     assert planned(view(UP, UP, DOWN, now_s=639)) == []
     ((_, request, text),) = planned(view(UP, UP, DOWN, now_s=640))
     assert request == m.SetTargetState(3, OUT)
-    assert text == "target 3 on n3 was down for 600 s and is out: it is replaced"
+    assert text == "target 3 on n3 was down for 600 s and is out: its data is re-replicated"
 
 
 def test_target_is_not_replaced_for_as_long_as_its_server_is_opening_it():
@@ -55,8 +55,8 @@ def test_target_is_not_replaced_for_as_long_as_its_server_is_opening_it():
 def test_nobody_is_replaced_while_most_are_down():
     found = view(UP, DOWN, DOWN, replicas=1, now_s=10_000)
     assert [(a.target, a.replaced_in_ms, a.kept) for a in found.absences] == [
-        (2, 0, "2 of 3 targets are down, which may be the network"),
-        (3, 0, "2 of 3 targets are down, which may be the network"),
+        (2, 0, "2 of 3 targets are down, which may be a network failure"),
+        (3, 0, "2 of 3 targets are down, which may be a network failure"),
     ]
     assert planned(found) == []
 
@@ -65,14 +65,14 @@ def test_who_cannot_be_replaced_in_any_group_is_not_out():
     """It would have to be resumed by an operator, and nothing was gained."""
     found = view(UP, DRAINING, DOWN, now_s=10_000, groups=((1, 3), (3, 1)))
     (absence,) = found.absences
-    assert absence.kept == "all that are up are in the same groups already: add a target"
+    assert absence.kept == "all targets that are up already belong to the same groups: add a target"
     assert not any(op is m.Op.SET_TARGET_STATE for op, _, _ in planned(found))
 
 
 def test_an_object_store_that_is_away_is_never_out():
     found = view(UP, UP, UP, DOWN, now_s=10_000, media=m.OBJECT_STORE)
     (absence,) = found.absences
-    assert absence.kept == "it is an object store, which keeps everything while it is away"
+    assert absence.kept == "it is an object store, which keeps its data during an outage"
 
 
 def test_pool_too_wide_for_the_remaining_targets_delays_no_other():
