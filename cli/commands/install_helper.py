@@ -15,7 +15,7 @@ from shoalfs.process.progress import say
 
 
 def install_mount_helper(
-    remove: Annotated[bool, typer.Option("Uninstall the helper.", help="Undo it.")] = False,
+    remove: Annotated[bool, typer.Option("--remove", help="Uninstall the helper.")] = False,
 ) -> None:
     """Install the mount helper, so that `mount -t shoal` and /etc/fstab use this installation."""
     try:
