@@ -1,4 +1,4 @@
-"""The tests that docs/reference/scale.md names exist."""
+"""The tests that documented_limits.md names exist."""
 
 import re
 from pathlib import Path
@@ -7,7 +7,7 @@ TESTS = Path(__file__).parents[1]
 
 
 def test_each_limit_names_tests_that_exist():
-    tables = (TESTS.parent / "docs/reference/scale.md").read_text().partition("## What guards each limit")[2]
+    tables = (TESTS / "unit/documented_limits.md").read_text().partition("\n|")[2]
     names = re.findall(r"`((?:\w+/)*test_\w+(?:\.py|\*)?)`", tables)
     assert names
     for name in names:

@@ -1,5 +1,4 @@
-"""The catalogue of damage in docs/operations/fsck.md, class by class: put in, found as it says, repaired or reported as
-it says.
+"""Each fault in fsck_catalogue.md is injected, found, and repaired or reported as its row says.
 
 Classes of the metadata are put into a state machine, those of chunks into the files of real chunkservers that do not
 run meanwhile. The commands are the real ones.
@@ -39,7 +38,8 @@ from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
 
-DOCUMENT = Path(__file__).resolve().parents[2] / "docs/operations/fsck.md"
+DOCUMENT = Path(__file__).with_name("fsck_catalogue.md")
+MANUAL = Path(__file__).resolve().parents[2] / "docs/operations/fsck.md"
 CLASSES_MIN = 30
 
 
@@ -302,3 +302,10 @@ def test_every_kind_of_finding_is_in_the_catalogue():
     not_injected = {Kind.MISSING_REPLICA, Kind.WRONG_REPLICA}  # the leader makes them good before anybody looks
     not_injected.add(Kind.ORPHAN_OBJECT)  # needs a bucket: tests/chaos/test_chaos_objects.py
     assert listed >= {str(kind) for kind in Kind} - not_injected
+
+
+def test_manual_explains_every_kind_of_finding():
+    from shoalfs.cli.reports.fsck_findings import Kind
+    from shoalfs.mds.check.repair_planner import WAYS
+
+    assert set(re.findall(r"`([a-z-]+)`", MANUAL.read_text())) >= {*WAYS, *map(str, Kind)}
