@@ -1,0 +1,64 @@
+# The manual as a site: `mkdocs serve`, or `mkdocs build --strict`, which fails on a broken link and on a page that `nav` lacks.
+# The pages are also read as plain files in the repository, so they link only to files below docs/, by relative paths.
+site_name: shoalfs
+site_dir: build/site
+use_directory_urls: false # the built site works from a local directory, too
+theme:
+  name: readthedocs
+  highlightjs: false # it would be loaded from the internet
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+exclude_docs: |
+  /*.py
+  __pycache__/
+not_in_nav: |
+  /decisions/0*.md
+nav:
+  - Home: README.md
+  - Guide:
+      - Installing: guide/install.md
+      - Tutorial: guide/tutorial.md
+      - Training on a mount: guide/mount.md
+      - Python and fsspec: guide/python.md
+      - PyTorch and TensorFlow: guide/pytorch.md
+      - S3: guide/s3.md
+      - Hot and cold data: guide/tiers.md
+  - Operations:
+      - Running a cluster: operations/cluster.md
+      - Services: operations/services.md
+      - Your own certificates: operations/own_pki.md
+      - Access control: operations/access.md
+      - Quotas: operations/quotas.md
+      - Pools and erasure coding: operations/erasure.md
+      - Object stores: operations/object_store.md
+      - Kubernetes: operations/kubernetes.md
+      - Mount holder: operations/holder.md
+      - RDMA: operations/rdma.md
+      - Monitoring: operations/monitoring.md
+      - Backup and restore: operations/backup.md
+      - Checking and repairing: operations/fsck.md
+      - Troubleshooting: operations/troubleshooting.md
+  - Reference:
+      - Commands: reference/commands.md
+      - Configuration: reference/configuration.md
+      - Durability: reference/durability.md
+      - POSIX: reference/posix.md
+      - Performance: reference/performance.md
+      - Scale: reference/scale.md
+      - Formats: reference/formats.md
+      - Changelog: changelog.md
+  - Internals:
+      - Architecture: internals/architecture.md
+      - Data path: internals/data_path.md
+      - Leases: internals/leases.md
+      - Native extension: internals/native.md
+      - Replicated log: internals/raft.md
+      - Chunk store: internals/chunk_store.md
+      - Redundancy: internals/redundancy.md
+      - Transport: internals/transport.md
+      - Testing: internals/testing.md
+      - Contributing: contributing.md
+      - Design decisions: decisions/README.md
