@@ -166,7 +166,7 @@ def _library() -> ctypes.CDLL:
     try:
         library = ctypes.CDLL(_LIBRARY)
     except OSError as error:
-        text = f"{_LIBRARY}: not installed: a pool of fragments needs ISA-L: install libisal2 on this machine"
+        text = f"{_LIBRARY}: not installed: an erasure-coded pool needs ISA-L: install libisal2 on this machine"
         raise PosixError(errno.EOPNOTSUPP, text) from error
     integer, pointer, text_ = ctypes.c_int, ctypes.c_void_p, ctypes.c_char_p
     for name, arguments, result in (

@@ -15,5 +15,5 @@ def decode_text(data: bytes) -> str:
         text = data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        raise ValueError(f"line {line}: byte 0x{data[error.start]:02x} is no UTF-8: save it as UTF-8") from None
+        raise ValueError(f"line {line}: byte 0x{data[error.start]:02x} is not valid UTF-8: save it as UTF-8") from None
     return text.replace("\r\n", "\n").replace("\r", "\n")

@@ -85,7 +85,7 @@ class Forwarder:
             return ()
         if self._held_bytes + len(payload) > FORWARDED_BYTES_MAX:
             self.counters["forwards_refused"] += len(request.targets)
-            full = Overloaded("the server passes on as much as it can already")
+            full = Overloaded("the server is already forwarding as much as it can")
             return tuple(failed(target, full) for target in request.targets)
         self._held_bytes += len(payload)
         try:
@@ -111,7 +111,7 @@ class Forwarder:
         left_ms = (deadline - trio.current_time()) * 1000
         timeout_ms = int(left_ms * len(request.targets) / (len(request.targets) + 1))
         if timeout_ms <= 0:
-            raise DeadlineExceeded("no time is left to pass the chunk on")
+            raise DeadlineExceeded("no time is left to forward the chunk")
         try:
             address: str | None = None
             with trio.move_on_after(timeout_ms / 1000):

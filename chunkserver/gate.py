@@ -80,7 +80,7 @@ class Gate:
                 await self._ask()
             except ShoalError as error:
                 if not is_failing:
-                    log.warning("cannot follow which clients are narrowed, trying again: %s", error)
+                    log.warning("cannot update the list of restricted clients, trying again: %s", error)
                 is_failing = True
             else:
                 is_failing = False
@@ -121,7 +121,7 @@ class Gate:
                 raise TargetDown("this chunkserver has not heard from the metadata service yet")
             if not self._allows(method, name, request):
                 self._service.counters["permits_refused"] += 1
-                raise NotAllowed(f"{method.name}: {name} is narrowed, and has no permit for that")
+                raise NotAllowed(f"{method.name}: {name} is a restricted client, and has no permit for that")
         return await handler(call, request, payload)
 
     def _prompt(

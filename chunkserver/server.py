@@ -139,7 +139,7 @@ async def _cluster_of_targets(disk: RealDisk, options: ServerOptions) -> bytes |
         watch = Watch(options.disk_call_ms_max)
 
         def look() -> bytes | None:
-            with watch.call("looking at it"):
+            with watch.call("reading its directory"):
                 return cluster_of(disk, path)
 
         try:

@@ -45,7 +45,7 @@ async def wait_for_room(error: BaseException, directory: Path) -> None:
     while not has_room:
         await trio.sleep(_LOOK_S)
         has_room = await trio.to_thread.run_sync(_has_room, directory, abandon_on_cancel=True)
-    log.info("there is room in %s: beginning again", directory)
+    log.info("%s has free space again: restarting", directory)
 
 
 def _has_room(directory: Path) -> bool:

@@ -30,7 +30,7 @@ def of_node(raft: RaftNode, store: LmdbStore, batcher: GroupCommit, service: Mds
 
 
 def _of_group(group: GroupStatus) -> Iterator[Family]:
-    yield gauge("raft_is_leader", "1 if this node leads.", group.leader == group.node)
+    yield gauge("raft_is_leader", "1 if this node is the leader.", group.leader == group.node)
     yield gauge("raft_term", "Raft term; it rises with each election.", group.term)
     yield gauge("raft_voters", "Voting nodes of the group.", len(group.members.voters))
     stages = {
@@ -48,7 +48,7 @@ def _of_store(room: StoreRoom) -> Iterator[Family]:
     yield gauge("mds_store_used_bytes", "Size of the metadata.", room.used_bytes)
     yield gauge("mds_store_limit_bytes", "The value of mds.store_bytes_max.", room.bytes_max)
     yield gauge("mds_disk_free_bytes", "Free space on the disk of the metadata.", room.disk_free_bytes)
-    yield gauge("mds_store_full", "1 if the metadata or their disk are too full for anything new.", room.is_full)
+    yield gauge("mds_store_full", "1 if the metadata store or its disk is too full for new data.", room.is_full)
 
 
 def _of_cluster(status: MdsStatus) -> Iterator[Family]:
@@ -76,19 +76,27 @@ def _of_targets(status: MdsStatus) -> Iterator[Family]:
     for name, text, values in (
         ("target_capacity_bytes", "Size of the target.", {key: usage.capacity_bytes for key, usage in usages}),
         ("target_used_bytes", "Used space of the target.", {key: usage.used_bytes for key, usage in usages}),
-        ("scrub_verified_bytes", "Verified in the present or last pass.", {key: one.bytes for key, one in scrubs}),
-        ("scrub_damaged_chunks", "Found in the present or last pass.", {key: one.damaged for key, one in scrubs}),
+        (
+            "scrub_verified_bytes",
+            "Bytes verified in the current or last scrub.",
+            {key: one.bytes for key, one in scrubs},
+        ),
+        (
+            "scrub_damaged_chunks",
+            "Damaged chunks found in the current or last scrub.",
+            {key: one.damaged for key, one in scrubs},
+        ),
     ):
         yield gauge(name, text, values, *labels)
     ended = {key: scrub.finished_ns / 1e9 for key, scrub in scrubs if scrub.finished_ns}
-    yield gauge("scrub_finished_timestamp_seconds", "End of the last complete pass.", ended, *labels)
+    yield gauge("scrub_finished_timestamp_seconds", "End of the last complete scrub.", ended, *labels)
     yield gauge("scrub_period_seconds", "The value of mds.scrub_period_ms.", status.scrub_period_ms / 1000)
 
 
 def _of_repair(repair: RepairStatus) -> Iterator[Family]:
     missing = repair.missing_chunks - repair.moving_chunks
-    yield gauge("repair_missing_chunks", "Copies that are to be made for full redundancy.", missing)
-    yield gauge("repair_moving_chunks", "Copies that are to be made because data moves.", repair.moving_chunks)
-    yield gauge("repair_remaining_bytes", "Size of all copies that are to be made.", repair.missing_bytes)
-    yield gauge("repair_lost_chunks", "Chunks without a good copy within reach.", repair.lost_chunks)
+    yield gauge("repair_missing_chunks", "Copies that have to be created to restore full redundancy.", missing)
+    yield gauge("repair_moving_chunks", "Copies that have to be created because data is moving.", repair.moving_chunks)
+    yield gauge("repair_remaining_bytes", "Size of all copies that have to be created.", repair.missing_bytes)
+    yield gauge("repair_lost_chunks", "Chunks without a readable copy.", repair.lost_chunks)
     yield counter("repair_copied_bytes", "Copied on the orders of this leader.", repair.copied_bytes)

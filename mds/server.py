@@ -189,8 +189,8 @@ def _prepare(store: LmdbStore, options: MdsOptions) -> bytes:
     if not directory.exists() or not any(directory.glob("*.log")):
         if applied:
             raise UserError(
-                f"mds: {directory}: the log is gone, the store has applied entries up to {applied}: "
-                "restore both from the same moment, or start a new node under another number"
+                f"mds: {directory}: the log is missing, but the store has applied entries up to {applied}: restore "
+                "both from the same moment, or start a new node under another number"
             )
         store.checkpoint().write()
         create_journal(directory, cluster_id, NodeId(options.node))
@@ -253,8 +253,8 @@ def _as_configured(members: Members, cluster_id: bytes, options: MdsOptions) -> 
     if members.incarnation not in (b"", configured.incarnation):
         raise UserError(
             f"mds: {options.data_dir}: begun for nodes {members.described()}, or with another replicas, min_ack, "
-            "chunk_bytes or inline_bytes than [mds] has, or by another release; nothing was founded yet: remove the "
-            "directory and start again"
+            "chunk_bytes or inline_bytes than [mds] has, or by another release; the group was not created yet: "
+            "remove the directory and start again"
         )
     return configured
 

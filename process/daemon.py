@@ -241,6 +241,6 @@ def _reopen(log_file: LogFile) -> None:
     try:
         log_file.reopen()
     except OSError as error:
-        log.error("%s: cannot be reopened, logging goes on in the old file: %s", log_file.path, error.strerror)
+        log.error("%s: cannot be reopened, logging continues in the old file: %s", log_file.path, error.strerror)
     else:
         log.info("SIGHUP: the log is %s", log_file.path or "no file and stays as it is")

@@ -50,5 +50,7 @@ def _of_certificates(paths: TlsPaths | None) -> Iterator[Family]:
             ends["ca"] = max(certificates_end(paths.ca)).timestamp()
             own_certificate_ends(paths)
             usable[()] = True
-    yield gauge("certificate_expiry_timestamp_seconds", "When the certificate in a file of [tls] ends.", ends, "file")
+    yield gauge(
+        "certificate_expiry_timestamp_seconds", "When the certificate in a file of [tls] expires.", ends, "file"
+    )
     yield gauge("certificate_usable", "1 if the files of [tls] fit together and are valid now.", usable)

@@ -69,7 +69,7 @@ class Settings:
         if later := changed - RELOADED - TAKEN_ONCE:
             log.warning("changed, but in force only after a restart: %s", ", ".join(sorted(later)))
         if never := changed & TAKEN_ONCE:
-            log.warning("changed, but taken only when a cluster is made: %s", ", ".join(sorted(never)))
+            log.warning("changed, but used only when a cluster is created: %s", ", ".join(sorted(never)))
         log.info("reloaded: %s", ", ".join(f"{key} = {wanted[key]}" for key in taken) or "no new value")
 
     def _read(self) -> Config:

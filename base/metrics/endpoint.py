@@ -78,7 +78,7 @@ class _Endpoint:
                 return _response(HTTPStatus.OK, *await render(self._registry.collect(), accept))
             except Exception as error:  # sources only read, so the process can go on with its work
                 log.error("the metrics cannot be collected: %s: %s", type(error).__name__, error)
-                log.debug("the traceback of it", exc_info=error)
+                log.debug("traceback:", exc_info=error)
                 return _response(HTTPStatus.INTERNAL_SERVER_ERROR, body=b"the log of this process says why\n")
             finally:
                 self._rendered_at = trio.current_time()

@@ -208,7 +208,7 @@ class LocalReads:
             self._refuse(target, "it is of an older release")
             return [None] * len(wanted)
         except NotAllowed:
-            self._refuse(target, "this client is narrowed")
+            self._refuse(target, "this client is restricted")
             return [None] * len(wanted)
         if len(locations) != len(wanted):
             raise ProtocolViolation(f"{target.address} located {len(locations)} chunks of {len(wanted)}")
@@ -234,7 +234,7 @@ class LocalReads:
         except (OSError, NotAllowed) as error:
             refusal, fd = str(error), None
         if fd is None:
-            self._refuse(target, refusal or "no descriptor came")
+            self._refuse(target, refusal or "no file descriptor was received")
         else:
             self._segments.add(which, fd)
 

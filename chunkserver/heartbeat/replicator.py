@@ -93,7 +93,7 @@ async def _rebuilt(order: CopyOrder, client: ChunkClient, failures: list[CopyFai
     fragments = {place: fetched.data for place, fetched in found.items()}
     (rebuilt,) = await trio.to_thread.run_sync(erasure.rebuild, fragments, [plan.place], plan.data, plan.parity)
     if await hash_chunk(rebuilt) != order.chunk_hash:
-        raise ChunkCorrupt("the fragment was rebuilt from good ones and is not right")
+        raise ChunkCorrupt("the fragment that was rebuilt from good fragments does not match its hash")
     other = next(iter(found.values()))
     return Fetched(rebuilt, other.ino, other.file_offset_bytes)
 

@@ -226,7 +226,7 @@ class ObstoreBucket:
             return f"no answer within {self._limits_s[kind]:g} s"
         if "Connect" in text:
             return "it cannot be reached: check endpoint and network"
-        return "the connection broke, or the answer is none of an object store"
+        return "the connection broke, or the reply is not from an object store"
 
     def _sync(self, name: str) -> None:
         """obstore leaves a local file to the page cache."""

@@ -119,7 +119,7 @@ class ObjectTarget:
         try:
             target = msgspec.json.decode(said, type=TargetFile)
         except msgspec.DecodeError:
-            raise UserError(f"{self._bucket.url}/{_TARGET} is no target's: use another prefix") from None
+            raise UserError(f"{self._bucket.url}/{_TARGET} does not describe a target: use another prefix") from None
         if target.format not in (FORMAT, _FORMAT_COMPRESSED):
             raise UserError(
                 f"{self._bucket.url} has format {target.format}, which this program cannot read: upgrade it"
@@ -141,8 +141,8 @@ class ObjectTarget:
             return said
         self._bucket.delete([_TARGET])
         raise UserError(
-            f"{self._bucket.url}: the store overwrites objects although it is told not to (If-None-Match), so two "
-            "servers could destroy each other's data: use another store"
+            f"{self._bucket.url}: the store ignores If-None-Match and overwrites objects, so two servers could "
+            "destroy each other's data: use another store"
         )
 
 

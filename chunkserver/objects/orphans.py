@@ -107,7 +107,9 @@ class Orphans:
         try:
             self._bucket.read_ranges(heads.data_name(number), [(0, 1)])
         except NoSuchObject:
-            _log.error("%s: object %d is gone, and %d chunks with it", self._bucket.url, number, row.live_records)
+            _log.error(
+                "%s: object %d is missing, and %d chunks are lost with it", self._bucket.url, number, row.live_records
+            )
             self._catalogue.forget([number])
             return
         try:

@@ -100,7 +100,7 @@ class Ownership:
             self._seen = (self._newest, said, now)
         if now - self._seen[2] < SILENT_S:
             raise StoredElsewhere(
-                f"{self._bucket.url}: served by {owner.node}; this server takes over when that one is silent"
+                f"{self._bucket.url}: served by {owner.node}; this server takes over when that one stops responding"
             )
 
     def _newest_term(self) -> int:
@@ -250,7 +250,9 @@ class Ownership:
             with self._lock:
                 self._say(msgspec.structs.replace(self._beat, left=True))
         except StoreAway as error:
-            _log.warning("others take over only after %.0f s: %s", SILENT_S, error)
+            _log.warning(
+                "cannot release the target, so other servers can take it over only after %.0f s: %s", SILENT_S, error
+            )
 
 
 def _name(term: int) -> str:

@@ -78,7 +78,7 @@ class Uploader:
                 self.unfinished.add(number)
                 raise
             return Uploaded(number, group, found, encoded)
-        raise StoreAway(f"{self._bucket.url}: says of new objects that they exist")
+        raise StoreAway(f"{self._bucket.url}: reports that new objects already exist")
 
     def _place_in_file(self, staged: Staged) -> tuple[int, int]:
         first = self._staged.get(staged[0], 0, 1)

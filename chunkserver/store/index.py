@@ -335,10 +335,10 @@ class Index:
                 self._checkpoint.close()
 
     def _look(self) -> Call:
-        return Call(self._watch, "a look into its index")
+        return Call(self._watch, "an index lookup")
 
     def _read(self) -> _Read:
-        return _Read(self._turns, Call(self._watch, "a look into its index"))
+        return _Read(self._turns, Call(self._watch, "an index lookup"))
 
     # --- reading -----------------------------------------------------------------------------------------------------
 

@@ -78,7 +78,7 @@ class Checkpoint:
         rows = {(table, key): value for entry in entries for table, key, value in _changes(entry)}
         with self._watch.call("a checkpoint of its index"), self._env.begin(write=True) as txn:
             for (table, key), value in sorted(rows.items()):
-                with self._watch.call("a look into its index"):  # each row may have to wait for a page
+                with self._watch.call("an index lookup"):  # each row may have to wait for a page
                     if value is None:
                         txn.delete(key, db=self._tables[table])
                     else:

@@ -141,8 +141,8 @@ class Segments:
         """The filesystem has no holes: use small segments from now on."""
         if self.holes:
             _log.warning(
-                "%s: this filesystem cannot free a part of a file: the room of deleted chunks comes back with all of "
-                "their segment, which holds up to %d MiB",
+                "%s: this filesystem cannot punch holes: the space of deleted chunks is freed only with their whole "
+                "segment, which holds up to %d MiB",
                 self._path,
                 _WITHOUT_HOLES_BYTES_MAX // MIB,
             )

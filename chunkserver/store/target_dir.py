@@ -164,7 +164,7 @@ class TargetDirectory:
         back = faults.after(state.failed)
         if back is faults.Return.NEVER:
             raise TargetDown(
-                f"{self.path} was taken out of service: {state.failed}: replace the disk; if it is well after all, "
+                f"{self.path} was taken out of service: {state.failed}: replace the disk; if the disk is healthy, "
                 f"`rm {self.path}/{_STATE_FILE}` and start the chunkserver again, which then verifies every byte"
             )
         _log.warning(
@@ -236,7 +236,7 @@ def read_target_file(disk: Disk, path: str) -> TargetFile:
     except ValueError as error:
         refuse(f"is damaged ({error})")
     if target.magic != MAGIC or len(target.cluster_id) != 32 or len(target.uuid) != 32:
-        refuse("is no target's")
+        refuse("does not describe a target")
     if target.format != FORMAT:
         raise UserError(f"{path} has format {target.format}, this program reads format {FORMAT}: upgrade it")
     return target

@@ -62,7 +62,7 @@ class AddedTargets:
             return msgspec.json.decode(read_file(self._disk, self.path, _FILE_BYTES_MAX), type=_Contents).targets
         except msgspec.DecodeError as error:
             raise UserError(
-                f"{self.path}: not what a chunkserver wrote ({error}): put it right, or remove it and add them again"
+                f"{self.path}: invalid contents ({error}): correct the file, or remove it and add the targets again"
             ) from error
 
     def _write(self, entries: tuple[AddedTarget, ...]) -> None:

@@ -125,7 +125,7 @@ class TargetLocations:
             return msgspec.json.decode(data, type=_Contents).places
         except msgspec.DecodeError as error:
             raise UserError(
-                f"{self._path}: not what a chunkserver wrote ({error}): mount all its disks, then remove the file"
+                f"{self._path}: invalid contents ({error}): mount all its disks, then remove the file"
             ) from error
 
     def _write(self) -> None:

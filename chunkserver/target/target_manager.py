@@ -210,7 +210,7 @@ class TargetManager:
         watch = Watch(self._call_ms_max)
 
         def watched() -> _T:
-            with watch.call("looking at it"):
+            with watch.call("reading its directory"):
                 return work()
 
         return await in_time(watch, path, watched)
@@ -336,8 +336,8 @@ class TargetManager:
         path = options.path
         if self._added is None:
             raise UserError(
-                "this chunkserver was started without a configuration file, so it cannot write down what is added: "
-                "start it with --config, or with one more --target"
+                "this chunkserver was started without a configuration file, so it cannot record new targets: start "
+                "it with --config, or with one more --target"
             )
         if not os.path.isabs(path) or "\0" in path or len(os.fsencode(path)) > TARGET_PATH_BYTES_MAX:
             raise UserError(f"{path[:100]!r}: expected an absolute path of at most {TARGET_PATH_BYTES_MAX} bytes")
@@ -462,7 +462,7 @@ class TargetManager:
         it. target.py limits the time that its disk may take."""
 
         def open_store(watch: Watch) -> Storage:
-            with watch.call("looking at it"):
+            with watch.call("reading its directory"):
                 opened.real_path = os.path.realpath(options.path)
             make = ChunkStore if options.objects is None else self._buckets.at(options.path, options.objects).open
             return make(

@@ -92,16 +92,17 @@ class Faults:
         self._told[places] = now, 0
         kind, file, line = places[0]
         log.error(
-            "%s of %s answered with EIO by a fault of shoalfs, all else goes on: %s: %s (%s:%d%s); please report it",
+            "%s of %s failed with EIO because of a bug in shoalfs, other requests are not affected: %s: %s "
+            "(%s:%d%s); please report it",
             request,
             about,
             kind,
             printable(str(next(leaves(error)))[:_TOLD_CHARACTERS_MAX]),
             file,
             line,
-            f", {since} more since last told" if since else "",
+            f", {since} more since the last report" if since else "",
         )
-        log.debug("the traceback of it", exc_info=error)
+        log.debug("traceback:", exc_info=error)
 
 
 def _origin(error: BaseException) -> tuple[str, int]:

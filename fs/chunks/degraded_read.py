@@ -101,7 +101,7 @@ class DegradedReads:
             if silent:
                 await self._metadata.refresh_map()
             if not self._placement().may_come_back(silent) or not await pauses.next():
-                text = f"chunk {extent.chunk:#x}: {len(found)} good fragments of {pool.data} that it takes"
+                text = f"chunk {extent.chunk:#x}: only {len(found)} good fragments of the {pool.data} required"
                 raise next(iter(failures.values()), ChunkMissing(text))
         lost = [place for place in wanted if place not in found]
         rebuilt = await trio.to_thread.run_sync(_decoded, found, lost, pool, extent.fragments)
@@ -155,5 +155,7 @@ def _decoded(found: _Found, lost: Collection[int], pool: Pool, fragments: bytes)
     rebuilt: _Found = dict(zip(lost, erasure.rebuild(found, list(lost), pool.data, pool.parity), strict=True))
     for place, data in rebuilt.items():
         if chunk_hash(block_hashes([data])) != fragment_hash(fragments, place):
-            raise ChunkCorrupt(f"the fragment at place {place} was rebuilt from good ones and is not right")
+            raise ChunkCorrupt(
+                f"the fragment at position {place} was rebuilt from good fragments and does not match its hash"
+            )
     return rebuilt

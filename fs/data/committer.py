@@ -399,7 +399,7 @@ class Committer:
         try:
             linked = await self._fetcher.linked_chunks()
         except ShoalError as error:
-            log.debug("inode %d: what it uses cannot be asked for: %s", self._contents.inode.ino, error)
+            log.debug("inode %d: cannot fetch the list of its chunks: %s", self._contents.inode.ino, error)
             return
         for chunk in committed:
             if chunk not in linked:

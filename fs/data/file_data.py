@@ -288,7 +288,7 @@ class FileData(FileView):
         try:
             await self.flush(durable=False)
         except ShoalError:
-            log.debug("inode %d is looked at, and cannot be committed", self.ino)  # writers get the error
+            log.debug("inode %d: commit before a stat failed", self.ino)  # writers get the error
 
     async def commit_backlog(self) -> None:
         """Commit what is already taken for chunks, but not the window that is still being filled."""
@@ -430,7 +430,7 @@ class FileData(FileView):
         """An unexpected exception ended a commit or a similar operation; written bytes are kept. Returns the error to
         raise."""
         self._contents.forget()
-        return Fault(errno_of("a commit", f"inode {self.ino}", error), "a fault of shoalfs: see the mount's log")
+        return Fault(errno_of("a commit", f"inode {self.ino}", error), "a bug in shoalfs: see the mount's log")
 
     def break_off(self, error: Exception) -> PosixError:
         """An exception interrupted the tracking of written bytes. Returns the error that all calls on this file raise

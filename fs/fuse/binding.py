@@ -6,6 +6,6 @@ from shoalfs.base.errors import UserError
 try:
     import pyfuse3
 except ImportError as error:  # the distribution was upgraded, and has another libfuse
-    raise UserError(f"pyfuse3 cannot be loaded: {error}: `shoal doctor` tells what helps") from error
+    raise UserError(f"pyfuse3 cannot be loaded: {error}: run `shoal doctor`") from error
 
 __all__ = ["loader", "pyfuse3"]

@@ -280,7 +280,7 @@ class KernelCache:
             self._notify(_INVAL_INODE, _RANGE.pack(node, offset_bytes, 0))
         except OSError as error:
             # ENOENT: the kernel has nothing of this inode.
-            log.debug("node %d: the kernel did not forget it: %s", node, error)
+            log.debug("node %d: the kernel did not invalidate it: %s", node, error)
 
     def _notify(self, code: int, body: bytes = b"") -> None:
         """Raises OSError."""
@@ -296,7 +296,7 @@ def resend_requests(fd: int) -> None:
     try:
         os.write(fd, _NOTIFY.pack(_NOTIFY.size, _RESEND, 0))
     except OSError as error:
-        log.debug("the kernel sends nothing again: %s", error)  # it was unmounted
+        log.debug("the kernel cannot resend requests: %s", error)  # it was unmounted
 
 
 def refuse_requests(fd: int) -> None:
@@ -309,4 +309,4 @@ def refuse_requests(fd: int) -> None:
             if opcode not in _UNANSWERED:
                 os.write(fd, _NOTIFY.pack(_NOTIFY.size, -errno.EIO, number))
     except OSError as error:
-        log.debug("the kernel asks no more: %s", error)  # it was unmounted between two of these calls
+        log.debug("the kernel has closed the connection: %s", error)  # it was unmounted between two of these calls

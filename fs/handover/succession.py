@@ -202,7 +202,9 @@ class Succession:
 
     async def _miss_holder(self) -> None:
         await trio.lowlevel.wait_readable(self.inheritance.holder)  # it sends nothing
-        log.warning("the holder has ended: the mount goes on, but no longer outlives this process: mount it again")
+        log.warning(
+            "the holder has ended: the mount continues, but will not survive the end of this process: mount it again"
+        )
 
     async def _finish(self) -> None:
         numbers = count(_OWN_NUMBERS)

@@ -411,7 +411,7 @@ class LocalCreates:
             return await self._mutate(m.Op.CREATE, requests, m.Created)
         except Exception as fault:  # it would end the list, and the mount with it
             number = errno_of("committing new files", f"{len(requests)} inodes", fault)
-            return [PosixError(number, "a fault of shoalfs: see the mount's log")] * len(requests)
+            return [PosixError(number, "a bug in shoalfs: see the mount's log")] * len(requests)
 
     def is_coming(self, ino: InodeId) -> bool:
         return self._closes.is_due(ino)

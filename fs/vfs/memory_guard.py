@@ -69,7 +69,8 @@ class MemoryGuard:
         if self._is_above(_HIGH) and trio.current_time() >= self._tell_at:
             self._tell_at = trio.current_time() + _TELL_S
             log.warning(
-                "%d MiB are in use without caches, of at most %d: reads are slowed down: raise mount.memory",
+                "%d MiB are in use after dropping the caches, and the limit is %d MiB: reads are throttled: raise "
+                "mount.memory",
                 self._used() // MIB,
                 self._ceiling_bytes // MIB,
             )

@@ -12,7 +12,7 @@ from shoalfs.base.certificate import RIGHTS, SERVER_ROLES
 from shoalfs.base.errors import NotAllowed
 from shoalfs.mds.messages.roster import Machine, Roster, check_address, check_name, digest_of, token_id
 
-_MAKE_ANOTHER = "make another with `shoal cluster token create`"
+_MAKE_ANOTHER = "create another with `shoal cluster token create`"
 _JOIN_AGAIN = "run `shoal cluster leave`, then join again"
 
 
@@ -51,7 +51,7 @@ def check_unique(roster: Roster, machine: Machine) -> None:
     for other in roster.members.values():
         if other.key_id == machine.key_id:
             continue
-        gone = f"if that machine is gone, `shoal cluster remove {other.name}`"
+        gone = f"if that machine no longer exists, `shoal cluster remove {other.name}`"
         if other.name == machine.name:
             raise NotAllowed(f"the name {machine.name} is taken: choose another with --name; {gone}")
         if machine.address and other.address == machine.address:
@@ -65,7 +65,7 @@ def renewed(roster: Roster, certified: Machine) -> tuple[str, Machine]:
     if (known := record_of(roster, certified.key_id)) is not None:
         return known
     if certified.ends_s < roster.now_s:
-        raise NotAllowed(f"the certificate of {certified.name} has ended, and it is not in the roster: {_JOIN_AGAIN}")
+        raise NotAllowed(f"the certificate of {certified.name} has expired, and it is not in the roster: {_JOIN_AGAIN}")
     check_unique(roster, certified)
     return certified.key_id, certified
 

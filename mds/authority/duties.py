@@ -60,4 +60,4 @@ async def _leave_unix_socket(raft: RaftNode, listen: str) -> None:
         except (NotLeader, Overloaded, PeerUnreachable):
             await trio.sleep(_RETRY_S)
         else:
-            log.info("this node is known at %s from now on", listen)
+            log.info("this node's address is now %s", listen)

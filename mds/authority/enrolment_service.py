@@ -199,4 +199,4 @@ async def _close_lingering(service: Service) -> None:
         since = {one: since.get(one, now) for one in sorted(service.accepted, key=lambda one: one.number)}
         for position, (connection, began) in enumerate(since.items()):
             if position < len(since) - _CONNECTIONS_MAX or now - began > ANSWER_MS / 1000:
-                connection.close("this port keeps no connection for long")
+                connection.close("this port does not keep connections open")

@@ -77,7 +77,7 @@ class DumpServer:
             while True:
                 await trio.sleep(_SWEEP_SECONDS)
                 if self._dump is not None and self._dump.until < trio.current_time():
-                    log.warning("dump %d: not read for the time of its lease, removed", self._dump.number)
+                    log.warning("dump %d was removed: it was not read before its lease expired", self._dump.number)
                     await self._remove(self._dump)
         finally:
             if self._dump is not None:
@@ -111,7 +111,7 @@ class DumpServer:
     async def _read(self, call: Call, request: ReadDump, payload: memoryview) -> tuple[DumpPiece, bytes]:
         made = self._dump
         if made is None or made.number != request.number or request.offset_bytes < 0:
-            raise BadMessage(f"there is no dump {request.number} here: begin again")
+            raise BadMessage(f"no dump {request.number} on this node: start the dump again")
         made.until = trio.current_time() + DUMP_LEASE_MS / 1000
         is_done = made.is_done  # before reading: if it is true, the file is complete
         if made.failure:

@@ -109,9 +109,9 @@ def _check_chunk(txn: ReadTxn, key: bytes, value: bytes, used: _Used | None, fin
         findings.add("wrong-chunk-count", _NONE, text, key)
     if use is not None and used is not None:
         if use.chunk_bytes != used.chunk_bytes:
-            findings.add("wrong-chunk-length", _NONE, f"chunk {chunk} is noted with {use.chunk_bytes} bytes", key)
+            findings.add("wrong-chunk-length", _NONE, f"chunk {chunk} is recorded with {use.chunk_bytes} bytes", key)
         if use.chunk_hash and _digest(use.chunk_hash, use.fragments) != used.digest:
-            text = f"chunk {chunk} is noted with another hash than its extents have"
+            text = f"chunk {chunk} is recorded with a hash that differs from its extents'"
             findings.add("wrong-chunk-hash", _NONE, text, key)
     _check_no_garbage(txn, chunk, findings)
 
@@ -135,7 +135,7 @@ def _check_garbage(txn: ReadTxn, findings: Findings) -> Iterator[None]:
         chunk = ChunkId(keys.second_field(key))
         row = findings.load(records.GARBAGE, txn, keys.garbage(chunk), _NONE)
         if row is None or row.since_ns != keys.first_field(key):
-            findings.add("wrong-garbage", _NONE, f"chunk {chunk} waits for its deletion and is no garbage", key)
+            findings.add("wrong-garbage", _NONE, f"chunk {chunk} is queued for deletion but is not garbage", key)
         if number % TICK_ROWS == 0:
             yield
 
@@ -149,14 +149,16 @@ def _check_trash(txn: ReadTxn, findings: Findings) -> Iterator[None]:
         ino = InodeId(keys.first_field(key))
         row = findings.decoded(records.TRASH, key, value, ino)
         if row is not None and findings.get(txn, keys.trash_by_time(row.deleted_ns, ino), ino) is None:
-            findings.add("wrong-trash", ino, "it is in the trash and would stay there for ever", key)
+            findings.add(
+                "wrong-trash", ino, "it is in the trash but has no expiry entry, so it would never be purged", key
+            )
         if number % TICK_ROWS == 0:
             yield
     for number, (key, _) in enumerate(findings.rows(txn, *keys.all_of(b"q")), 1):
         ino = InodeId(keys.second_field(key))
         row = findings.load(records.TRASH, txn, keys.trash(ino), ino)
         if row is None or row.deleted_ns != keys.first_field(key):
-            findings.add("wrong-trash", ino, "it would be taken out of the trash, and is not in it", key)
+            findings.add("wrong-trash", ino, "it has an expiry entry but is not in the trash", key)
         if number % TICK_ROWS == 0:
             yield
 
@@ -173,7 +175,7 @@ def _check_sessions(txn: ReadTxn, findings: Findings) -> Iterator[None]:
     rows = chain(findings.rows(txn, *keys.all_of(b"R"), _NONE), findings.rows(txn, *keys.all_of(b"n"), _NONE))
     for number, (key, _) in enumerate(rows, 1):
         if keys.first_field(key) not in sessions:
-            text = f"a row {key[:1]!r} is of session {keys.first_field(key)}, which is gone"
+            text = f"a row {key[:1]!r} belongs to session {keys.first_field(key)}, which has ended"
             findings.add("stray-row", _NONE, text, key)
         if number % TICK_ROWS == 0:
             yield
@@ -237,7 +239,7 @@ def _count_owned(txn: ReadTxn, seen: Counter[str], findings: Findings) -> Iterat
         else:
             prefix = _OWNED[order - 1]
             if ino != present:
-                text = f"a row {prefix.decode()} is of an inode that is not there"
+                text = f"a row {prefix.decode()} belongs to an inode that does not exist"
                 findings.add("stray-row", InodeId(ino), text, key)
             if prefix == b"L" and not (ino == present and is_symlink):
                 seen["inline_files"] += 1
@@ -251,7 +253,7 @@ def _count_owned(txn: ReadTxn, seen: Counter[str], findings: Findings) -> Iterat
 def _check_counters(txn: ReadTxn, counts: Counter[str], findings: Findings) -> None:
     counters = findings.load(records.COUNTERS, txn, keys.COUNTERS, _NONE)
     if counters is None:
-        findings.add("wrong-counter", _NONE, "the counters are not there")
+        findings.add("wrong-counter", _NONE, "the counters are missing")
         return
     for name, value in counts.items():
         said = getattr(counters, name)

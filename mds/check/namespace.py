@@ -203,14 +203,14 @@ def _check_orphan(txn: ReadTxn, inode: Inode, findings: Findings) -> None:
         text = "it is in the trash, although it has a name or is about to be removed"
         findings.add("wrong-trash", inode.ino, text, keys.trash(inode.ino))
     if inode.nlink == 0 and listed is None and kept is None:
-        findings.add("orphan-not-listed", inode.ino, "it has no links and no orphan row: it would stay for ever")
+        findings.add("orphan-not-listed", inode.ino, "it has no links and no orphan row: it would never be removed")
     if inode.nlink > 0 and listed is not None:
         findings.add("linked-orphan", inode.ino, f"it has {inode.nlink} links and an orphan row: it would be removed")
 
 
 def _check_names(txn: ReadTxn, inode: Inode, parents: list[InodeId], findings: Findings) -> None:
     if inode.nlink and not parents:
-        findings.add("unreachable-inode", inode.ino, f"nlink {inode.nlink}, but no name leads to it")
+        findings.add("unreachable-inode", inode.ino, f"nlink {inode.nlink}, but no directory entry refers to it")
     elif inode.nlink != len(parents):
         findings.add("wrong-nlink", inode.ino, f"nlink {inode.nlink}, but {len(parents)} names")
     elif parents:
@@ -229,7 +229,7 @@ def _check_where_counted(txn: ReadTxn, inode: Inode, parents: list[InodeId], fin
         how = "as a removed file" if inode.is_held else f"in {inode.parent}"
         findings.add("wrong-links", inode.ino, f"it counts {how}, its first name is in {min(parents)}")
     elif noted != (Counter(parents) if len(parents) > 1 else {}) and findings.damaged == damaged:
-        findings.add("wrong-links", inode.ino, f"its {len(parents)} names are not where they are noted")
+        findings.add("wrong-links", inode.ino, f"its {len(parents)} names are not in the directories recorded for them")
 
 
 def _check_directory_links(txn: ReadTxn, inode: Inode, parents: list[InodeId], findings: Findings) -> None:
@@ -241,12 +241,12 @@ def _check_directory_links(txn: ReadTxn, inode: Inode, parents: list[InodeId], f
         return
     if inode.nlink == 0:
         if parents:
-            findings.add("wrong-nlink", inode.ino, f"it was removed, but {len(parents)} names lead to it")
+            findings.add("wrong-nlink", inode.ino, f"it was removed, but {len(parents)} directory entries refer to it")
         return
     if not parents:
-        findings.add("unreachable-inode", inode.ino, "no name leads to the directory")
+        findings.add("unreachable-inode", inode.ino, "no directory entry refers to the directory")
     elif len(parents) > 1:
-        findings.add("directory-with-two-names", inode.ino, f"{len(parents)} names lead to it")
+        findings.add("directory-with-two-names", inode.ino, f"{len(parents)} directory entries refer to it")
     elif parents[0] != inode.parent:
         findings.add("wrong-parent", inode.ino, f"its name is in {parents[0]}, its parent is {inode.parent}")
     _check_way_up(txn, inode, findings)
@@ -257,7 +257,7 @@ def _check_way_up(txn: ReadTxn, inode: Inode, findings: Findings) -> None:
     above = inode.parent
     while above != ROOT_INODE:
         if above in seen:
-            findings.add("directory-cycle", inode.ino, f"going up from it comes back to {above}")
+            findings.add("directory-cycle", inode.ino, f"its chain of parents loops back to {above}")
             return
         seen.add(above)
         try:
@@ -265,7 +265,7 @@ def _check_way_up(txn: ReadTxn, inode: Inode, findings: Findings) -> None:
         except DamagedRecord:
             return  # reported as an inode
         if directory is None or not directory.is_dir:
-            findings.add("wrong-parent", inode.ino, f"going up from it comes to {above}, which is no directory")
+            findings.add("wrong-parent", inode.ino, f"its chain of parents reaches {above}, which is not a directory")
             return
         above = directory.parent
 
@@ -297,7 +297,7 @@ def _check_entry(txn: ReadTxn, directory: Inode, key: bytes, entry: Dentry, find
         pass  # reported as an inode
     else:
         if child is None:
-            text = f"{name!r} leads to inode {entry.ino}, which is not there"
+            text = f"{name!r} refers to inode {entry.ino}, which does not exist"
             findings.add("dangling-dentry", directory.ino, text, key)
         elif stat.S_IFMT(child.mode) != entry.kind:
             text = f"{name!r} is of type {entry.kind:o}, not {child.mode:o}"
@@ -318,7 +318,7 @@ def _check_listing(txn: ReadTxn, directory: Inode, findings: Findings) -> Steps:
             if entry is None or entry.cookie != cookie or entry.ino != row.ino:
                 findings.add("listing-without-dentry", directory.ino, f"{row.name!r} is listed at {cookie} only", key)
             if cookie >= directory.next_cookie:
-                text = f"{row.name!r} is at {cookie}, which is yet to be given"
+                text = f"{row.name!r} is at {cookie}, which has not been assigned yet"
                 findings.add("wrong-cookie", directory.ino, text, key)
         if number % TICK_ROWS == 0:
             yield
@@ -340,14 +340,14 @@ def _check_acls(inode: Inode, findings: Findings) -> None:
     try:
         listed, default = (acl.decode(data) if data else () for data in (inode.acl, inode.default_acl))
     except PosixError:
-        findings.add("bad-acl", inode.ino, "an access control list is no valid one")
+        findings.add("bad-acl", inode.ino, "an access control list is invalid")
         return
     if inode.acl and (inode.is_symlink or acl.is_minimal(listed)):
         findings.add("bad-acl", inode.ino, "it has an access control list that it should not have")
     elif listed and acl.permission_bits(listed) != inode.mode & 0o777:
         findings.add("bad-acl", inode.ino, f"mode {inode.mode:o} and access control list contradict each other")
     if default and not inode.is_dir:
-        findings.add("bad-acl", inode.ino, "it has a default access control list and is no directory")
+        findings.add("bad-acl", inode.ino, "it has a default access control list and is not a directory")
 
 
 def _extents(txn: ReadTxn, inode: Inode, findings: Findings) -> Iterator[Extent]:

@@ -51,7 +51,7 @@ def stray(view: View, finding: Finding) -> Change:
     what they show; its attributes and orphan rows alone are removed."""
     prefix = finding.key[:1]
     if prefix in (b"R", b"n"):
-        change = Change("remove what belongs to a session that is gone")
+        change = Change("remove the rows of a session that has ended")
         view.drop(change, finding.key)
         return change if change.is_repair else gone()
     if view.inode(finding.ino) is not None:
@@ -62,7 +62,7 @@ def stray(view: View, finding: Finding) -> Change:
         view.drop(change, finding.key)
         return change if change.is_repair else gone()
     kind = "directory" if inode.is_dir else "symlink" if inode.is_symlink else "file"
-    change = Change(f"make inode {inode.ino} anew as a {kind} of root's: its owner, mode and times are lost")
+    change = Change(f"recreate inode {inode.ino} as a {kind} owned by root: its owner, mode and times are lost")
     view.put(change, keys.inode(inode.ino), records.INODE.encode(inode))
     return change
 
@@ -132,7 +132,7 @@ def listing(view: View, finding: Finding) -> Change:
         view.see(change, key)
         view.drop(change, finding.key)
         return change
-    change = Change(f"let the name {row.name!r} lead to inode {row.ino} again")
+    change = Change(f"restore the directory entry {row.name!r} for inode {row.ino}")
     view.see(change, finding.key)
     view.put(change, key, records.DENTRY.encode(records.Dentry(row.ino, stat.S_IFMT(child.mode), cookie)))
     return change
@@ -174,7 +174,7 @@ def entry_type(view: View, finding: Finding) -> Change:
     if entry is None or child is None:
         return gone()
     kind = stat.S_IFMT(child.mode)
-    change = Change(f"note the type {kind:o} with the name {keys.name_of(finding.key)!r}")
+    change = Change(f"record the type {kind:o} in the directory entry {keys.name_of(finding.key)!r}")
     view.see(change, keys.inode(entry.ino))
     view.put(change, finding.key, records.DENTRY.encode(msgspec.structs.replace(entry, kind=kind)))
     return change
@@ -219,7 +219,9 @@ def parent(view: View, finding: Finding) -> Change:
         return view.set_inode("make the root its own parent", inode, parent=ROOT_INODE)
     if len(names) != 1 or names[0].parent == inode.parent:
         return unrepaired(_FOLLOWS)
-    change = view.set_inode(f"let its parent be {names[0].parent}, where its name is", inode, parent=names[0].parent)
+    change = view.set_inode(
+        f"set its parent to {names[0].parent}, which contains its name", inode, parent=names[0].parent
+    )
     view.see(change, keys.dentry(names[0].parent, names[0].name))
     return change
 
@@ -251,7 +253,7 @@ def unreachable(view: View, finding: Finding) -> Change:
     if inode is None or view.names(finding.ino):
         return gone()
     if inode.size_bytes == 0 and not inode.is_dir and view.txn.get(keys.orphan(inode.ino)) is not None:
-        return view.set_inode("let it be removed: it is empty, without a name, and listed as such", inode, nlink=0)
+        return view.set_inode("let it be removed: it is empty, has no name, and is listed as an orphan", inode, nlink=0)
     change = Change(f"give it the name /lost+found/#{inode.ino}")
     view.see(change, keys.inode(inode.ino))
     view.drop(change, keys.orphan(inode.ino))
@@ -266,7 +268,7 @@ def linked_orphan(view: View, finding: Finding) -> Change:
     inode = view.inode(finding.ino)
     if inode is None or inode.nlink == 0:
         return gone()
-    change = Change("strike it from the list of what is to be removed: it has a name")
+    change = Change("remove it from the orphan list: it has a name")
     view.see(change, keys.inode(inode.ino))
     view.drop(change, keys.orphan(inode.ino))
     return change if change.is_repair else gone()
@@ -278,7 +280,7 @@ def orphan(view: View, finding: Finding) -> Change:
         return unrepaired(_FOLLOWS)
     if view.txn.get(keys.trash(inode.ino)) is not None:
         return gone()
-    change = Change("have it removed: it has no name")
+    change = Change("add it to the orphan list for removal: it has no name")
     view.see(change, keys.trash(inode.ino))
     view.see(change, keys.inode(inode.ino))
     view.put(change, keys.orphan(inode.ino), b"")
@@ -288,7 +290,7 @@ def orphan(view: View, finding: Finding) -> Change:
 def trash(view: View, finding: Finding) -> Change:
     """An inode with a name, or about to be removed, leaves the trash. One in the trash gets its row by time."""
     if finding.key[:1] == b"q":
-        change = Change("strike it from the list of what is due: it is not in the trash")
+        change = Change("remove the stale expiry entry: it is not in the trash")
         view.drop(change, finding.key)
         return change if change.is_repair else gone()
     row = records.TRASH.load(view.txn, finding.key)
@@ -303,7 +305,7 @@ def trash(view: View, finding: Finding) -> Change:
         view.drop(change, finding.key)
         view.drop(change, by_time)
         return change
-    change.text = "let it leave the trash in its turn"
+    change.text = "add its missing expiry entry, so that it is purged when it is due"
     view.see(change, finding.key)
     view.put(change, by_time, b"")
     return change
@@ -314,12 +316,12 @@ def nlink(view: View, finding: Finding) -> Change:
     if inode is None:
         return gone()
     if not inode.is_dir:
-        return view.set_inode(f"count {len(names)} links", inode, nlink=len(names))
+        return view.set_inode(f"set the link count to {len(names)}", inode, nlink=len(names))
     if not names and inode.ino != ROOT_INODE:
         return unrepaired(_FOLLOWS)
     below = [records.DENTRY.decode(*row) for row in view.txn.range(*keys.under(b"D", inode.ino))]
     links = 2 + sum(entry.kind == stat.S_IFDIR for entry in below)
-    return view.set_inode(f"count {links} links", inode, nlink=links)
+    return view.set_inode(f"set the link count to {links}", inode, nlink=links)
 
 
 @_of_inode
@@ -337,7 +339,7 @@ def realm_of_names(view: View, inode: Inode) -> Change:
 @_of_inode
 def directory_size(view: View, inode: Inode) -> Change:
     entries = sum(1 for _ in view.txn.range(*keys.under(b"D", inode.ino)))
-    return view.set_inode(f"count {entries} entries", inode, size_bytes=entries)
+    return view.set_inode(f"set the number of entries to {entries}", inode, size_bytes=entries)
 
 
 @_of_inode
@@ -345,20 +347,20 @@ def cookies(view: View, inode: Inode) -> Change:
     entries = [records.DENTRY.decode(*row) for row in view.txn.range(*keys.under(b"D", inode.ino))]
     listed = [keys.second_field(key) for key, _ in view.txn.range(*keys.under(b"E", inode.ino))]
     following = _next_cookie(entries, listed)
-    return view.set_inode(f"let new entries begin at {following}", inode, next_cookie=following)
+    return view.set_inode(f"set the position of the next entry to {following}", inode, next_cookie=following)
 
 
 @_of_inode
 def used_bytes(view: View, inode: Inode) -> Change:
     used = len(view.txn.get(keys.inline(inode.ino)) or b"")
     used += sum(records.EXTENT.decode(*row).length_bytes for row in view.txn.range(*keys.under(b"X", inode.ino)))
-    return view.set_inode(f"count {used} bytes", inode, used_bytes=used)
+    return view.set_inode(f"set the used bytes to {used}", inode, used_bytes=used)
 
 
 @_of_inode
 def extent_count(view: View, inode: Inode) -> Change:
     count = sum(1 for _ in view.txn.range(*keys.under(b"X", inode.ino)))
-    return view.set_inode(f"count {count} extents", inode, extents=count)
+    return view.set_inode(f"set the number of extents to {count}", inode, extents=count)
 
 
 @_of_inode
@@ -366,17 +368,17 @@ def cut_off(view: View, inode: Inode) -> Change:
     """A repair never discards bytes: if an extent reaches across the place where the file was cut off, the file shows
     all of it. Then the list of extents to be removed is made to match the inode."""
     if inode.cut_off_bytes == NOT_CUT_OFF:
-        change = Change("strike it from the list of files with extents to be removed: nothing was cut off")
+        change = Change("remove it from the list of truncated files: it has no extents to remove")
         view.see(change, keys.inode(inode.ino))
         view.drop(change, keys.cut_off(inode.ino))
         return change if change.is_repair else gone()
     rows = view.txn.range(keys.under(b"X", inode.ino)[0], keys.extent(inode.ino, inode.cut_off_bytes), reverse=True)
     last = next((records.EXTENT.decode(*row) for row in rows), None)
     if last is not None and last.end_bytes > inode.cut_off_bytes:
-        text = f"let what was cut off begin at {last.end_bytes}"
+        text = f"set the truncation point to {last.end_bytes}"
         change = view.set_inode(text, inode, cut_off_bytes=last.end_bytes)
     else:
-        change = Change("have the extents removed that were cut off")
+        change = Change("queue the truncated extents for removal")
         view.see(change, keys.inode(inode.ino))
     view.put(change, keys.cut_off(inode.ino), b"")
     return change
@@ -385,7 +387,9 @@ def cut_off(view: View, inode: Inode) -> Change:
 @_of_inode
 def xattr_bytes(view: View, inode: Inode) -> Change:
     size_bytes = _xattr_bytes(view, inode.ino)
-    return view.set_inode(f"count {size_bytes} bytes of attributes", inode, xattr_bytes=size_bytes)
+    return view.set_inode(
+        f"set the size of its extended attributes to {size_bytes} bytes", inode, xattr_bytes=size_bytes
+    )
 
 
 def _xattr_bytes(view: View, ino: InodeId) -> int:
@@ -395,7 +399,7 @@ def _xattr_bytes(view: View, ino: InodeId) -> int:
 @_of_inode
 def symlink_size(view: View, inode: Inode) -> Change:
     size_bytes = len(view.txn.get(keys.inline(inode.ino)) or b"")
-    return view.set_inode(f"note its length, {size_bytes}", inode, size_bytes=size_bytes)
+    return view.set_inode(f"set its length to {size_bytes}", inode, size_bytes=size_bytes)
 
 
 @_of_inode
@@ -404,7 +408,7 @@ def size(view: View, inode: Inode) -> Change:
     end = len(view.txn.get(keys.inline(inode.ino)) or b"")
     for extent in extents.visible(view.txn, inode, 0, FILE_SIZE_BYTES_MAX):
         end = max(end, extent.end_bytes)
-    return view.set_inode(f"let it be {end} bytes long, as far as its bytes reach", inode, size_bytes=end)
+    return view.set_inode(f"set its size to {end} bytes, where its data ends", inode, size_bytes=end)
 
 
 @_of_inode
@@ -412,7 +416,7 @@ def access_lists(view: View, inode: Inode) -> Change:
     """Remove the list that contradicts the mode. With a list, the mode's group bits are its mask; without it, they
     would be the group's own permissions. So they are cleared: the group loses what only the list gave."""
     keep_default = inode.default_acl if inode.is_dir and _is_valid(inode.default_acl) else b""
-    text = "remove the list that contradicts the mode: set it again where it is needed"
+    text = "remove the access control list that contradicts the mode: set it again where it is needed"
     if not inode.acl:
         return view.set_inode(text, inode, default_acl=keep_default)
     mode = inode.mode if inode.is_symlink else inode.mode & ~0o070
@@ -429,7 +433,7 @@ def _is_valid(data: bytes) -> bool:
 
 @_of_inode
 def bytes_of_no_file(view: View, inode: Inode) -> Change:
-    change = Change("remove bytes of what is no file")
+    change = Change("remove the data of an inode that is not a regular file")
     view.see(change, keys.inode(inode.ino))
     if not inode.is_symlink:
         view.drop(change, keys.inline(inode.ino))

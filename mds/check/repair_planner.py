@@ -41,10 +41,10 @@ def _reported(why: str) -> _Way:
     return _Way(0, lambda view, finding: unrepaired(why))
 
 
-_FROM_COPY: Final = _reported("which bytes are right is not known: restore the file from a copy")
+_FROM_COPY: Final = _reported("the correct data is unknown: restore the file from a copy")
 
 WAYS: Final[dict[str, _Way]] = {
-    "damaged-record": _reported("in a group, replace the node with `shoal mds join`; alone, load a dump"),
+    "damaged-record": _reported("in a group, replace the node with `shoal mds join`; with a single node, load a dump"),
     "wrong-inode-number": _Way(0, repair_inodes.number),
     "stray-row": _Way(0, repair_inodes.stray),
     "listing-without-dentry": _Way(0, repair_inodes.listing),
@@ -86,7 +86,7 @@ WAYS: Final[dict[str, _Way]] = {
     "wrong-counter": _Way(5, repair_rows.counter),
     "wrong-usage": _Way(5, repair_usage.sums),
     "wrong-quota": _Way(4, repair_usage.quota),
-    "more-findings": _reported("they come with the next round"),
+    "more-findings": _reported("the next check reports them"),
 }
 
 
@@ -101,7 +101,7 @@ def plan(txn: ReadTxn, request: PlanMend) -> Iterator[MendPlans | None]:
     try:
         mended = inodes.load_counters(txn).mended
     except DamagedRecord as error:
-        text = f"the counters are gone, without them nothing can be changed: load a dump ({error})"
+        text = f"the counters are missing, and nothing can be changed without them: load a dump ({error})"
         yield MendPlans(tuple(Plan(text) for _ in findings), True)
         return
     plans: dict[int, Plan] = {}
@@ -124,7 +124,7 @@ def _plan(view: View, finding: Finding, mended: int) -> Plan:
     """The plan for one finding. Raises Unread."""
     way = WAYS.get(finding.kind)
     if way is None:
-        return Plan("this program does not know how")
+        return Plan("this release cannot repair it")
     try:
         change = way.work_out(view, finding)
     except DamagedRecord as error:

@@ -12,13 +12,13 @@ def chunk_use(view: View, finding: Finding) -> Change:
     chunk = ChunkId(keys.first_field(finding.key))
     extents = view.extents(chunk)
     if not extents:
-        change = Change(f"forget that chunk {chunk:016x} is in use")
+        change = Change(f"remove the reference count of chunk {chunk:016x}")
         view.drop(change, keys.chunk_use(chunk))
         return change
     kinds = {(e.chunk_bytes, e.chunk_hash, e.fragments) for e in extents}
     if len(kinds) > 1:
         return unrepaired("its extents have several lengths or hashes: restore the files from copies")
-    change = Change(f"note that {len(extents)} extents use chunk {chunk:016x}, with their length and hash")
+    change = Change(f"record that {len(extents)} extents use chunk {chunk:016x}, with their length and hash")
     view.put(change, keys.chunk_use(chunk), records.CHUNK_USE.encode(records.ChunkUse(len(extents), *kinds.pop())))
     return change
 
@@ -29,7 +29,7 @@ def used_garbage(view: View, finding: Finding) -> Change:
     row = records.GARBAGE.load(view.txn, keys.garbage(chunk))
     if row is None or not view.extents(chunk):
         return gone()
-    change = Change(f"take chunk {chunk:016x} off the garbage: it is in use")
+    change = Change(f"remove chunk {chunk:016x} from the garbage: it is in use")
     view.drop(change, keys.garbage(chunk))
     view.drop(change, keys.garbage_by_time(row.since_ns, chunk))
     return change
@@ -42,9 +42,9 @@ def garbage(view: View, finding: Finding) -> Change:
         row = records.GARBAGE.load(view.txn, finding.key)
         if row is None:
             return gone()
-        text = f"have chunk {chunk:016x} deleted in its turn"
+        text = f"queue chunk {chunk:016x} for deletion"
         return _beside(view, finding.key, text, keys.garbage_by_time(row.since_ns, chunk))
-    change = Change(f"strike chunk {keys.second_field(finding.key):016x} from the list of what is to be deleted")
+    change = Change(f"remove chunk {keys.second_field(finding.key):016x} from the deletion queue")
     view.drop(change, finding.key)
     return change if change.is_repair else gone()
 
@@ -54,7 +54,7 @@ def nonce(view: View, finding: Finding) -> Change:
     row = records.SESSION.load(view.txn, finding.key)
     if row is None:
         return gone()
-    text = f"let session {session} be found by its nonce"
+    text = f"restore the nonce entry of session {session}"
     return _beside(view, finding.key, text, keys.nonce(row.nonce), session.to_bytes(8, "big"))
 
 
@@ -64,10 +64,10 @@ def chunk_range(view: View, finding: Finding) -> Change:
         return gone()
     first = keys.first_field(finding.key)
     if view.txn.get(keys.session(row.session)) is None:
-        change = Change(f"forget range {first}: its session {row.session} has ended")
+        change = Change(f"remove range {first}: its session {row.session} has ended")
         view.drop(change, finding.key)
         return change
-    text = f"let range {first} end with its session {row.session}"
+    text = f"link range {first} to its session {row.session}, so that it ends with it"
     return _beside(view, finding.key, text, keys.chunk_range_of(row.session, first))
 
 
@@ -82,7 +82,7 @@ def _beside(view: View, seen: bytes, text: str, key: bytes, value: bytes = b"") 
 def counter(view: View, finding: Finding) -> Change:
     """``key`` is the counter's name. The repair adds the difference, so it is right while operations go on counting."""
     if not finding.key:
-        return unrepaired("the counters are gone, without them nothing can be changed: load a dump")
+        return unrepaired("the counters are missing, and nothing can be changed without them: load a dump")
     name = finding.key.decode("ascii", "replace")
     should = view.counted().get(name)
     counters = records.COUNTERS.require(view.txn, keys.COUNTERS)

@@ -14,7 +14,7 @@ def links(view: View, finding: Finding) -> Change:
     inode = view.inode(finding.ino)
     if inode is None or inode.is_dir or not (names := Counter(name.parent for name in view.names(inode.ino))):
         return gone()
-    change = view.set_inode(f"let it count in directory {min(names)}", inode, parent=min(names), is_held=False)
+    change = view.set_inode(f"count it in the usage of directory {min(names)}", inode, parent=min(names), is_held=False)
     wanted = {keys.links(inode.ino, ino): count for ino, count in names.items() if names.total() > 1}
     for key in [key for key, _ in view.txn.range(*keys.under(b"H", inode.ino)) if key not in wanted]:
         view.drop(change, key)
@@ -44,13 +44,13 @@ def quota(view: View, finding: Finding) -> Change:
         return gone()
     inode = view.inode(InodeId(account.id))
     if account.kind is AccountKind.DIRECTORY and (inode is None or not inode.is_dir):
-        change = Change(f"remove the quota of {usage.named(finding.key)}, which is not there")
+        change = Change(f"remove the quota of {usage.named(finding.key)}, which does not exist")
         view.drop(change, finding.key)
         return change
     key = keys.usage(account.kind, account.id)
     if usage.brought_up(found, usage.load(view.txn, key), 0) is found:
         return gone()
-    return Change(f"let the grace period of {usage.named(key)} follow its usage", usage=[(account, usage.NOTHING)])
+    return Change(f"make the grace period of {usage.named(key)} match its usage", usage=[(account, usage.NOTHING)])
 
 
 def _account(finding: Finding, prefix: bytes) -> Account | None:

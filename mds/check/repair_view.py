@@ -46,7 +46,7 @@ def unrepaired(why: str) -> Change:
 
 def gone() -> Change:
     """What was found is not true any more."""
-    return Change("it is gone: check again")
+    return Change("it no longer exists: check again")
 
 
 class Name(NamedTuple):

@@ -138,7 +138,7 @@ def _check_quotas(txn: ReadTxn, findings: Findings) -> Iterator[None]:
         used = findings.load(records.USAGE, txn, keys.usage(kind, ino), _NONE) or usage.NOTHING
         if quota is not None and findings.damaged == damaged:
             if is_stray:
-                findings.add("wrong-quota", _NONE, f"{usage.named(key)} has a quota, and is not there", key)
+                findings.add("wrong-quota", _NONE, f"{usage.named(key)} has a quota, but does not exist", key)
             elif usage.brought_up(quota, used, 0) is not quota:
                 text = f"the grace period of {usage.named(key)} does not fit its usage"
                 findings.add("wrong-quota", _inode_of(key), text, key)

@@ -88,7 +88,9 @@ class _Running:
         if answer.startswith(ERROR):
             raise PosixError(errno.EIO, answer[1:].decode(errors="replace"))
         if self.undo_log.failure:  # this page may be of a mixture of states
-            raise PosixError(errno.EIO, f"cannot keep the state that is checked: {self.undo_log.failure}: make room")
+            raise PosixError(
+                errno.EIO, f"cannot keep the state that is checked: {self.undo_log.failure}: free some disk space"
+            )
         return answer[1:], answer.startswith(LAST)
 
 
@@ -157,11 +159,13 @@ class CheckWorkers:
                 await trio.sleep(_SWEEP_SECONDS)
                 now = trio.current_time()
                 for running in [running for running in self._running.values() if running.until < now]:
-                    log.warning("inspection %d: not read for the time of its lease, ended", running.number)
+                    log.warning("inspection %d was ended: it was not read before its lease expired", running.number)
                     await self._end(running)
                 for running in [running for running in self._running.values() if not running.has_ended]:
                     if self._store.lacks_disk() and running.undo_log.written_bytes > FILE_BYTES:
-                        log.error("inspection %d: ended, the disk has no room to keep what it reads", running.number)
+                        log.error(
+                            "inspection %d was ended: the disk has no space for the state that it reads", running.number
+                        )
                         await self._end(running)
         finally:
             for running in list(self._running.values()):
@@ -213,7 +217,7 @@ class CheckWorkers:
     def _known(self, kind: type, number: int) -> _Running:
         running = self._running.get(number)
         if running is None or running.kind is not kind:
-            raise PosixError(errno.ESTALE, f"there is no inspection {number} here: begin again")
+            raise PosixError(errno.ESTALE, f"no inspection {number} on this node: start the check again")
         return running
 
     async def _ask(self, running: _Running, message: bytes = b"") -> tuple[bytes, bool]:

@@ -52,7 +52,7 @@ def admitted(reach: Reach, session: SessionId, command: m.Command) -> m.Command 
 
 def _decoded(command: m.Command) -> Any:
     if command.op not in _DECODERS:
-        raise NotAllowed(f"operation {command.op} is not for a narrowed client")
+        raise NotAllowed(f"operation {command.op} is not allowed for a restricted client")
     try:
         return _DECODERS[command.op].decode(command.body)
     except (msgspec.DecodeError, RecursionError) as error:
@@ -93,7 +93,7 @@ def _check_steps(reach: Reach, session: SessionId, request: m.Steps) -> None:
     if reach.narrowed.maps_ids:
         raise NotAllowed("a client whose ids are mapped changes no names by itself")
     if len(request.steps) > m.STEPS_TOGETHER_MAX:
-        raise BadMessage(f"at most {m.STEPS_TOGETHER_MAX} steps travel together")
+        raise BadMessage(f"at most {m.STEPS_TOGETHER_MAX} steps are allowed in one request")
     for step in request.steps:
         _admitted(reach, session, request_of(step))
         for ino in (step.ino, step.replaced):  # they are recalled, even if the step is then refused

@@ -109,7 +109,7 @@ class Guard:
             if narrowed is None:
                 return request, _same
             if method is not m.MUTATE and method not in RULES:
-                raise NotAllowed(f"{method.name} is not for a narrowed client")
+                raise NotAllowed(f"{method.name} is not allowed for a restricted client")
             session = SessionId(getattr(request, "session", 0))
             if session:
                 self._check_session(call, session)
@@ -137,7 +137,7 @@ class Guard:
 
     def _admit_commands(self, reach: Reach, request: m.Mutate) -> tuple[Any, Finish]:
         if not 0 < len(request.commands) <= ENTRY_COMMANDS_MAX:
-            raise BadMessage(f"1 to {ENTRY_COMMANDS_MAX} commands travel together")
+            raise BadMessage(f"1 to {ENTRY_COMMANDS_MAX} commands are allowed in one request")
         admitted = [commands.admitted(reach, request.session, command) for command in request.commands]
         proposed = tuple(one for one in admitted if isinstance(one, m.Command))
         narrowed = reach.narrowed

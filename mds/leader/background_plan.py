@@ -244,10 +244,10 @@ class BackgroundPlan:
         if step.inos:
             which = f"the {len(step.inos)} oldest removed files"
             text = (
-                f"the metadata store is full: {which} are kept no longer"
+                f"the metadata store is full: {which} are purged"
                 if is_full
                 else f"targets are {state.nearly_full[0].percent} % full: {which} with chunks "
-                f"({step.freed_bytes >> 20} MiB on disks) are kept no longer"
+                f"({step.freed_bytes >> 20} MiB on disks) are purged"
             )
             yield Proposal(m.Op.PURGE_TRASH, [m.PurgeTrash(step.inos)], text, logging.WARNING)
 
@@ -383,6 +383,6 @@ class BackgroundPlan:
             reason = deletion_guard.reason_to_hold(txn, index, self._state.targets, gone)
         if reason:
             hold = m.Upkeep(deletions_held=True, held_reason=reason)
-            text = f"deletion is held until an operator releases it: {reason}"
+            text = f"deletion is suspended until an operator releases it: {reason}"
             yield Proposal(m.Op.SET_UPKEEP, [hold], text, logging.ERROR)
         return bool(reason)

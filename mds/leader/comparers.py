@@ -87,7 +87,11 @@ class Comparers:
             try:
                 await self._one_process()
             except (OSError, EOFError, trio.BrokenResourceError, trio.TooSlowError) as error:
-                log.warning("a process that compares inventories has failed, this one does it for a while: %r", error)
+                log.warning(
+                    "the worker process that compares inventories has failed, so the server compares them itself "
+                    "for a while: %r",
+                    error,
+                )
                 self._failed_until = trio.current_time() + FAILED_S
                 while self._waiting:
                     self._give_up(self._waiting.popleft())

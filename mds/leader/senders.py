@@ -43,7 +43,7 @@ def authorised(request: m.Mutate, role: str, proved: str) -> m.Mutate:
     """What may be proposed of a ``request`` from a peer with this role and proved identity. Raises NotAllowed,
     BadMessage, and PosixError if it has no commands or too many."""
     if not 0 < len(request.commands) <= ENTRY_COMMANDS_MAX:
-        raise PosixError(errno.EINVAL, f"1 to {ENTRY_COMMANDS_MAX} commands travel together")
+        raise PosixError(errno.EINVAL, f"1 to {ENTRY_COMMANDS_MAX} commands are allowed in one request")
     in_session = request.session != 0
     allowed = _ALLOWED[role, in_session]
     has_xattrs = False

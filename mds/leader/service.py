@@ -215,7 +215,7 @@ class MdsService:
 
     @property
     def _coherence(self) -> Coherence:
-        assert self._state.coherence is not None, "this node has led nothing yet"
+        assert self._state.coherence is not None, "this node has not been the leader yet"
         return self._state.coherence
 
     def leads(self) -> bool:

@@ -98,7 +98,7 @@ class TierService:
         except UnknownMethod:
             return {ino for ino in inos if self._state.sessions.may_have_open(session, ino)}
         except ShoalError as error:
-            log.info("session %d does not tell which files it writes: %s", session, error)
+            log.info("session %d did not report which files it is writing: %s", session, error)
             return inos
         return inos.intersection(reply.body.inos)
 

@@ -92,7 +92,7 @@ class Upgrades:
             await self.network.call(member.peer_address, GET_GROUP, GetGroup(), timeout_ms=_ASK_MS)
             hellos[member.node] = await self.network.hello(member.peer_address)
         except ShoalError as error:
-            log.info("node %d does not tell its version: %s", member.node, error)
+            log.info("node %d did not report its version: %s", member.node, error)
 
     def _chunkservers(self) -> list[Process]:
         """Those that have a target in service. Of several connections with one name the oldest program counts."""

@@ -35,7 +35,7 @@ from shoalfs.mds.raft.messages import MEMBERS, Apart, Append, AskVote, Dismissed
 from shoalfs.mds.raft.progress import contradicts
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
 
-_NOT_FOUNDED: Final = "nothing is founded until that is cleared"
+_NOT_FOUNDED: Final = "the group is not created until that is resolved"
 _REMARKS_MAX: Final = 1_000
 
 
@@ -86,8 +86,8 @@ class RaftMember(GuardedRaft):
         """A trusted node has found the same cluster in this incarnation. If it is newer, this node must end."""
         if incarnations.is_newer(incarnation, self._history.applied.incarnation):
             self._unfit = (
-                f"this cluster was {incarnations.described(incarnation)}, on other nodes; what is here is from before: "
-                "put this data_dir aside, and join them with an empty one: `shoal mds join --mds ADDRESS`"
+                f"this cluster was {incarnations.described(incarnation)}, on other nodes; this node's data is older: "
+                "move this data_dir aside, and join them with an empty one: `shoal mds join --mds ADDRESS`"
             )
 
     def missing_founders(self, since: float) -> tuple[NodeId, ...]:
@@ -119,7 +119,7 @@ class RaftMember(GuardedRaft):
         elif is_sane and (lost := self._what_is_lost(message)):
             self._emit(sender, Dismissed(self.term, lost))
         elif is_sane and not self._is_of_this_group(message):
-            self._remark(message, f"is not heard: it is of another filesystem ({_shown(message)})")
+            self._remark(message, f"is ignored: it belongs to another filesystem ({_shown(message)})")
             if message.incarnation and not message.seed:
                 self.superseded(message.incarnation)
                 self._yield_to_older(message)
@@ -161,9 +161,9 @@ class RaftMember(GuardedRaft):
         ):
             self._unfit = self._unfit or (
                 f"node {message.sender} at {message.address} leads the group that this node was a member of, with "
-                f"{body.prev_index} entries; what is here was made anew beside it. Mount the disk if it is missing; if "
-                f"it is lost, `shoal mds leave {self.node}`, remove this data_dir, and `shoal mds join --mds "
-                f"{message.address}`"
+                f"{body.prev_index} entries; this node's data was created separately. Mount the disk if it is "
+                f"missing; if it is lost, `shoal mds leave {self.node}`, remove this data_dir, and `shoal mds join "
+                f"--mds {message.address}`"
             )
 
     def _is_denied_by(self, body: object) -> bool:
@@ -180,8 +180,8 @@ class RaftMember(GuardedRaft):
         if message.seed:
             self._remark(
                 message,
-                "would found another filesystem than this node: compare node numbers, replicas, min_ack, chunk_bytes "
-                f"and inline_bytes in [mds], and what was restored on each; {_NOT_FOUNDED}",
+                "would create a different filesystem than this node: compare node numbers, replicas, min_ack, "
+                f"chunk_bytes and inline_bytes in [mds], and what was restored on each; {_NOT_FOUNDED}",
             )
         elif seed and incarnations.is_newer(seed, message.incarnation):
             self._remark(
@@ -191,11 +191,11 @@ class RaftMember(GuardedRaft):
             )
         elif seed:
             self._unfit = (
-                f"{where} has a filesystem already ({body.entries} entries), this node has none: nothing is founded "
-                f"beside it. Remove this data_dir, and join: `shoal mds join --mds {message.address}`"
+                f"{where} has a filesystem already ({body.entries} entries), this node has none: no second one is "
+                f"created. Remove this data_dir, and join: `shoal mds join --mds {message.address}`"
             )
         else:
-            self._remark(message, f"is of another filesystem and does not hear this node ({_shown(message)})")
+            self._remark(message, f"belongs to another filesystem and ignores this node ({_shown(message)})")
             self.superseded(message.incarnation)
 
     def _remark(self, message: PeerMessage, what: str) -> None:

@@ -281,7 +281,9 @@ class RaftNode:
         self._settle()
         while self._guard.is_leader and self._guard.term == term:
             if not self._guard.is_handing_over:
-                raise DeadlineExceeded(f"node {node} did not get all entries in time: node {self.node} goes on leading")
+                raise DeadlineExceeded(
+                    f"node {node} did not get all entries in time: node {self.node} remains the leader"
+                )
             await self._stepped.park()
 
     def alive(self) -> frozenset[NodeId]:

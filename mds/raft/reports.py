@@ -40,7 +40,7 @@ class Reports:
             return
         for peer in set(behind) - set(self._behind):
             log.warning(
-                "member %d needs entries up to %d, gone from the log of node %d: it needs a snapshot",
+                "member %d needs entries up to %d, which the log of node %d no longer has: it needs a snapshot",
                 peer,
                 self._journal.base_index,
                 self._member.node,
@@ -52,7 +52,7 @@ class Reports:
         for node in self._member.missing_founders(now - PERIOD_SECONDS):
             member = self._member.members.get(node)
             log.warning(
-                "waiting for node %d at %s: an empty group begins when all of its founders are there",
+                "waiting for node %d at %s: a new group starts only when all its initial members are up",
                 node,
                 "?" if member is None else member.peer_address,
             )

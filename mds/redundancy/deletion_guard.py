@@ -44,7 +44,7 @@ def reason_to_hold(txn: ReadTxn, index: MapIndex, targets: TargetTable, gone: in
     limit = _limit(stored, percent)
     if percent >= 100 or scans.counts(txn).removed_garbage + gone <= limit:
         return ""
-    return f"more than {limit} of about {stored} chunks would be deleted at once ({percent} % are usual)"
+    return f"more than {limit} of about {stored} chunks would be deleted at once (the limit is {percent} %)"
 
 
 def room(txn: ReadTxn, index: MapIndex, targets: TargetTable) -> int:

@@ -120,7 +120,7 @@ async def _read(network: Caller, address: str, request: ReadSnapshot) -> Reply[S
         except (PeerUnreachable, DeadlineExceeded) as error:
             if trio.current_time() >= give_up:
                 raise
-            log.warning("the snapshot from %s is interrupted at %d bytes, going on: %s", address, request.offset, error)
+            log.warning("the snapshot from %s is interrupted at %d bytes, resuming: %s", address, request.offset, error)
             await trio.sleep(SNAPSHOT_RETRY_MS / 1000)
 
 

@@ -104,7 +104,7 @@ def finish(directory: Path) -> None:
     if (directory / INSTALLING).exists():
         owner = read_owner(directory / LOG)
         if owner is None:
-            raise JournalRefused(f"{directory}: a snapshot waits for a log that is gone: start a new node instead")
+            raise JournalRefused(f"{directory}: a snapshot waits for a log that is missing: start a new node instead")
         journal = Journal(directory / LOG, owner.cluster_id, NodeId(owner.node))
         try:
             _install(directory, journal)

@@ -221,7 +221,7 @@ def test_a_log_of_another_cluster_or_node_is_refused(made: Cluster):
 def test_a_store_without_its_log_is_refused(made: Cluster):
     log = made.state / "data" / "mds-1" / "log"
     with moved_away(log):
-        assert "the log is gone, the store has applied entries up to" in refusal_of_up(made)
+        assert "the log is missing, but the store has applied entries up to" in refusal_of_up(made)
     # A new, empty log is not the lost one: what the store has applied is not in it.
     own = bytes.fromhex(configuration(made, "mds-1")["cluster"]["id"])
     with moved_away(log):
@@ -327,7 +327,7 @@ def test_metadata_disk_full_under_a_writer_loses_nothing():
             wait_until(lambda: "is full: this node waits" in log.read_text(), "the node cannot write", 60.0)
             assert cluster.dead() == []
             (disk / "filler").unlink()
-            wait_until(lambda: "beginning again" in log.read_text(), "it begins again", 60.0)
+            wait_until(lambda: "has free space again" in log.read_text(), "it begins again", 60.0)
             stalled = writer.made
             wait_until(lambda: writer.made > stalled + 5, "the stalled call and further ones succeed", 60.0)
             writer.stop.set()

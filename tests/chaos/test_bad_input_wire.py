@@ -105,7 +105,7 @@ def test_a_configuration_that_cannot_be_read(tmp_path: Path):
     assert "make it a readable file" in one_line(shoal("mds", "run", "--config", tmp_path), 2)
     path = tmp_path / "binary.toml"
     path.write_bytes(Random(5).randbytes(1000))
-    assert "is no UTF-8: save it as UTF-8" in one_line(shoal("mds", "run", "--config", path), 2)
+    assert "is not valid UTF-8: save it as UTF-8" in one_line(shoal("mds", "run", "--config", path), 2)
 
 
 # --- mount points -----------------------------------------------------------------------------------------------------

@@ -184,7 +184,7 @@ def test_node_waits_for_room_on_its_disk(small_disk: Path):
             assert it.is_running()
 
             filler.unlink()
-            wait_until(lambda: "beginning again" in it.log.read_text(), "it begins again", 60)
+            wait_until(lambda: "has free space again" in it.log.read_text(), "it begins again", 60)
             assert (it.point / "before").read_bytes() == BYTES
             (it.point / "after").mkdir()
         finally:

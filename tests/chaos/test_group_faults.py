@@ -88,7 +88,7 @@ def test_a_node_with_a_full_disk_waits_and_the_others_go_on(group: MdsGroup, nem
     assert "Traceback" not in group.log(leader)
     nemesis.load.wait_progress(100)
     filler.unlink()
-    wait_for_line(group, "there is room in", leader)
+    wait_for_line(group, "has free space again", leader)
     nemesis.load.wait_progress(20)
     check_all(group, nemesis.load, was_full=True)
 

@@ -138,7 +138,7 @@ def own_certificate_ends(paths: TlsPaths) -> datetime:
             continue
         except ssl.SSLCertVerificationError as error:
             if ends <= datetime.now(UTC):
-                raise UserError(f"the certificate {paths.cert} has ended on {ends:%Y-%m-%d}: renew it") from error
+                raise UserError(f"the certificate {paths.cert} expired on {ends:%Y-%m-%d}: renew it") from error
             raise UserError(
                 f"the certificate {paths.cert} is refused by others: {error.verify_message}: have it signed by the "
                 f"authority of {paths.ca}"

@@ -485,4 +485,4 @@ class Connection:
         try:
             self._link.send_now([self._session.refusal(reason)])
         except ShoalError as error:
-            log.debug("%s did not hear that it was refused: %s", self._link.name, error)
+            log.debug("cannot notify %s that it was refused: %s", self._link.name, error)

@@ -66,13 +66,13 @@ class Compactor:
                     merged = await look.file.merge(look.start, look.end)
                 except ShoalError as error:
                     self._counters["merges_failed"] += 1
-                    log.debug("pieces of inode %d stay as they are: %s", look.file.ino, error)
+                    log.debug("the extents of inode %d are not merged: %s", look.file.ino, error)
                     is_worth = isinstance(error, LayoutConflict) and look.times < _TIMES_MAX
                     if is_worth and len(self._resting) < MERGES_QUEUED_MAX and look.file not in self._resting:
                         self._resting.add(look.file)
                         nursery.start_soon(self._again, look)
                 except Exception as error:
-                    errno_of("merging pieces", f"inode {look.file.ino}", error)  # logs it; other files are merged
+                    errno_of("merging extents", f"inode {look.file.ino}", error)  # logs it; other files are merged
                 else:
                     self._counters["merges"] += bool(merged)
                     self._counters["pieces_merged"] += merged

@@ -88,7 +88,7 @@ async def test_gate_is_shut_until_it_has_heard_the_leader_and_then_keeps_its_rul
             await get(7, PERMIT)
         for leader.answer in (RULES, PeerUnreachable("no leader"), UnknownMethod()):
             await get(7, PERMIT)
-            with pytest.raises(NotAllowed, match="gpu is narrowed"):
+            with pytest.raises(NotAllowed, match="gpu is a restricted client"):
                 await get(8, PERMIT)
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from shoalfs.base.printable import printable
 from shoalfs.cli import output
+from shoalfs.process.progress import say
 
 HOSTILE = os.fsdecode(b"\x1b[2Jx\r\nfsck: clean: 1 inodes\x07\x9b\xe9\xe2\x80\xae")
 SHOWN = r"\x1b[2Jx\x0d\x0afsck: clean: 1 inodes\x07\x9b\xe9\u202e"
@@ -30,7 +31,7 @@ def test_only_what_is_no_text_is_written_out(text, shown):
 
 def test_everything_that_is_printed_is_one_line_for_each_line(capsys):
     output.print_line(f"damaged: {HOSTILE}")
-    output.say(f"restored {HOSTILE}")
+    say(f"restored {HOSTILE}")
     output.print_table(("path", "size"), [(HOSTILE, 1)])
     out, err = capsys.readouterr()
     assert err == f"restored {SHOWN}\n"

@@ -4,7 +4,6 @@ import msgspec
 import pytest
 
 from shoalfs.base.errors import UserError
-from shoalfs.cli.commands import mount as mount_module
 from shoalfs.cli.commands.chunkserver import server_options as chunkserver_options
 from shoalfs.cli.commands.mds import server_options as mds_options
 from shoalfs.cli.commands.mount import mount_options
@@ -166,7 +165,7 @@ def test_options_that_every_filesystem_has():
 
 @pytest.mark.parametrize("selinux", [False, True])
 def test_a_label_is_left_out_where_nothing_reads_it(monkeypatch, tmp_path, selinux):
-    monkeypatch.setattr(mount_module, "_SELINUX", str(tmp_path if selinux else tmp_path / "absent"))
+    monkeypatch.setattr("shoalfs.host.mount_options._SELINUX", str(tmp_path if selinux else tmp_path / "absent"))
     options = "noatime,context=system_u:object_r:tmp_t:s0"
     if selinux:
         with pytest.raises(UserError, match="-o context=system_u:object_r:tmp_t:s0: "):

@@ -301,7 +301,7 @@ async def test_a_store_without_its_log_is_refused(tmp_path):
         await create(session, b"x")
     for path in (tmp_path / "log").iterdir():
         path.unlink()
-    with pytest.RaisesGroup(pytest.RaisesExc(UserError, match="the log is gone"), flatten_subgroups=True):
+    with pytest.RaisesGroup(pytest.RaisesExc(UserError, match="the log is missing"), flatten_subgroups=True):
         async with node(tmp_path):
             pass
 

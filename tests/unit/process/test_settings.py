@@ -23,7 +23,7 @@ def test_marked_keys_are_taken_and_the_others_named(file, caplog):
     assert seen[0].mds.scrub_period_ms == 5000
     assert seen[1] == Settings("mds", None, {"mds.node": 2, "mds.target_out_ms": 7000}).config
     assert "only after a restart: mds.data_dir\n" in caplog.text
-    assert "when a cluster is made: mds.replicas\n" in caplog.text
+    assert "when a cluster is created: mds.replicas\n" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -390,7 +390,7 @@ def test_calls_are_timed_one_by_one():
     now = [0.0]
     watch = Watch(10_000, lambda: now[0])
     assert (watch.late, watch.longest_s) == ("", 0.0)
-    with watch.call("a look into its index"):
+    with watch.call("an index lookup"):
         now[0] = 8.0
         with watch.call("read"):
             now[0] = 17.0
@@ -398,7 +398,7 @@ def test_calls_are_timed_one_by_one():
         now[0] = 26.0
         assert watch.late == "", "that the inner one returned was progress"
         now[0] = 28.0
-        assert watch.late == "its disk does not answer: a look into its index has not returned for 11 s"
+        assert watch.late == "its disk does not answer: an index lookup has not returned for 11 s"
     assert (watch.late, watch.longest_s) == ("", 0.0)
 
 

@@ -187,7 +187,7 @@ async def test_a_file_of_added_targets_that_is_none_stops_the_start(tmp_path):
     (tmp_path / "added").write_text("[]")
     with pytest.raises(UserError) as caught:
         AddedTargets(RealDisk(), str(tmp_path / "added"))
-    assert "put it right" in str(caught.value)
+    assert "correct the file" in str(caught.value)
 
 
 async def test_added_disk_that_is_not_mounted_is_left_out(tmp_path):

@@ -8,8 +8,8 @@ from typer.main import get_command
 
 from shoalfs.__main__ import app, main
 from shoalfs.base.errors import ShoalError
+from shoalfs.cli.cluster.draining import wait_drained
 from shoalfs.cli.commands import scrub, status, targets
-from shoalfs.host import operator_calls
 from shoalfs.mds import messages as m
 from shoalfs.process.progress import Meter
 
@@ -70,8 +70,10 @@ def answers(monkeypatch):
         asked.append(None)
         return left.pop(0)
 
-    monkeypatch.setattr(operator_calls, "ask_status", ask_status)
-    monkeypatch.setattr(operator_calls, "Meter", lambda *arguments: Meter(*arguments, None, lambda: 5.0 * len(asked)))
+    monkeypatch.setattr("shoalfs.cli.cluster.draining.ask_status", ask_status)
+    monkeypatch.setattr(
+        "shoalfs.cli.cluster.draining.Meter", lambda *arguments: Meter(*arguments, None, lambda: 5.0 * len(asked))
+    )
     return left
 
 
@@ -81,7 +83,7 @@ async def test_wait_for_a_drain_shows_its_progress_across_leaders(answers, autoj
         repair = m.RepairStatus(copied_bytes=copied_mib * MIB, uncompared_bytes=left_mib * MIB)
         answers.append(msgspec.structs.replace(draining, repair=repair))
     answers.append(msgspec.structs.replace(draining, map=msgspec.structs.replace(draining.map, groups=())))
-    await operator_calls.wait_drained(None, {1}, "a")
+    await wait_drained(None, {1}, "a")
     assert capsys.readouterr().err.splitlines() == [
         "draining a (goes on after Ctrl-C): 10.0 MiB of 100 MiB, 1.0 MiB/s, about 90 s left",
         "draining a (goes on after Ctrl-C): 20.0 MiB of 100 MiB, 1.0 MiB/s, about 80 s left",
@@ -91,4 +93,4 @@ async def test_wait_for_a_drain_shows_its_progress_across_leaders(answers, autoj
 async def test_wait_for_a_drain_ends_if_the_target_was_resumed(answers):
     answers.append(cluster(UP, UP, UP))
     with pytest.raises(ShoalError, match="target 1 was resumed"):
-        await operator_calls.wait_drained(None, {1}, "a")
+        await wait_drained(None, {1}, "a")

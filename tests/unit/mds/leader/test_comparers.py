@@ -199,7 +199,7 @@ async def test_when_the_process_dies_or_hangs_the_leader_compares_by_itself(worl
     monkeypatch.setattr(comparers, "FAILED_S", 1e6)
     os.kill(world.started[0].pid, fault)
     await until(world, lambda: not world.beside.works)
-    assert "a process that compares inventories has failed" in caplog.text
+    assert "the worker process that compares inventories has failed" in caplog.text
     lost = world.disks[3].chunks.pop()
     await until(world, lambda: world.disks[3].has(lost))
     assert len(world.started) == 1

@@ -203,5 +203,5 @@ def test_when_the_metadata_are_full_all_kinds_go(desk):
     assert desk.round() == []
     desk.md.do(m.Upkeep(deletions_held=False), session=0)
     ((_, text),) = desk.round()
-    assert text == f"the metadata store is full: the {len(kept)} oldest removed files are kept no longer"
+    assert text == f"the metadata store is full: the {len(kept)} oldest removed files are purged"
     assert desk.round() == []

@@ -238,5 +238,5 @@ def test_a_snapshot_without_a_log_is_refused(tmp_path, leader):
     receive(tmp_path / "n", leader)
     install.stage(tmp_path / "n", b"cluster-of-tests", leader[1], install.digest_file(leader[0]))
     shutil.rmtree(tmp_path / "n" / install.LOG)
-    with pytest.raises(JournalRefused, match="a log that is gone"):
+    with pytest.raises(JournalRefused, match="a log that is missing"):
         install.finish(tmp_path / "n")

@@ -69,7 +69,7 @@ def test_end_of_own_certificate_is_known(tmp_path, count):
 
 def test_certificate_that_has_ended_is_named(tmp_path):
     paths = issue(tmp_path, Authority(days(-2)))
-    with pytest.raises(UserError, match=rf"{paths.cert} has ended on {days(-2):%Y-%m-%d}: renew it"):
+    with pytest.raises(UserError, match=rf"{paths.cert} expired on {days(-2):%Y-%m-%d}: renew it"):
         own_certificate_ends(paths)
 
 
