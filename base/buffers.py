@@ -39,7 +39,7 @@ def aligned(size_bytes: int, at_bytes: int = 0) -> memoryview:
 
 def is_aligned(view: memoryview) -> bool:
     """Whether ``view`` begins at a page boundary. False for an empty view, and for read-only memory, whose address
-    ctypes does not tell."""
+    ctypes does not expose."""
     return not view.readonly and view.nbytes > 0 and _address(view) % PAGE_BYTES == 0
 
 

@@ -1,12 +1,12 @@
-"""Gate: lets a narrowed client use only the chunks for which it shows a permit (base/permit.py).
+"""Gate: lets a restricted client use only the chunks for which it shows a permit (base/permit.py).
 
-The leader says which names are narrowed, and has the key. The gate asks it every second, and again before it refuses,
-so a new grant holds at once. It also asks again after a change, which confirms it: the command that withdraws a grant
-waits for that. While no leader answers, what was heard last holds. Until the first answer no client that may be
-narrowed is served.
+The leader knows which names are restricted, and has the key. The gate asks it every second, and again before it
+refuses, so a new grant holds at once. It also asks again after a change, which confirms it: the command that withdraws
+a grant waits for that. While no leader answers, the last rules received stay in force. Until the first answer no client
+that may be restricted is served.
 
-A narrowed client gets no descriptors of segments, because they have the chunks of all. The first server of a chain
-checks for the others.
+A restricted client gets no descriptors of segments, because segments contain the chunks of all clients. The first
+server of a chain checks for the others.
 """
 
 import logging
@@ -50,7 +50,7 @@ SHOWN: Final[dict[AnyMethod, Callable[[Any], Iterable[tuple[ChunkId, bytes]]]]] 
     SYNC: _several,
     PUT_MANY: lambda request: ((put.chunk, put.permit) for put in request.puts),
 }
-"""The methods that a narrowed client may call, and the chunks of a request with their permits."""
+"""The methods that a restricted client may call, and the chunks of a request with their permits."""
 _WRITING: Final = frozenset({PUT, PUT_CHAIN, PUT_MANY})
 
 

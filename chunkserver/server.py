@@ -52,7 +52,7 @@ _log: Final = logging.getLogger("shoal.chunkserver.server")
 
 @dataclass(frozen=True)
 class ServerOptions:
-    """``advertise`` is the address that clients are told; None: the one it listens on. ``cluster_id`` None: that of the
+    """``advertise`` is the address that clients use; None: the one it listens on. ``cluster_id`` None: that of the
     targets, or, at the first start of all, that of the metadata service. ``mds``: any of its nodes.
 
     ``added_path`` is the file that lists the targets which are added while the server runs; None: none can be added.

@@ -44,7 +44,7 @@ def name_of(config: str) -> str:
 
 
 def configs() -> list[str]:
-    """Files that cannot be read or parsed are left out: nobody has named them."""
+    """Files that cannot be read or parsed are skipped, because the user did not name them."""
     found = []
     for directory in _directories():
         for path in sorted(glob.glob(f"{glob.escape(directory)}/*.toml")):

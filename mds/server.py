@@ -371,7 +371,7 @@ def _registers_quickly(map_rows: MapCache, command: Command) -> bool:
         with map_rows.read() as txn:
             return new_groups.is_complete(map_rows.index(txn)) and known_target(txn, command) is not None
     except DamagedRecord:
-        return False  # applying it tells its sender
+        return False  # its sender gets the error when it is applied
 
 
 def _take_reloaded(state: LeaderState, plan: BackgroundPlan, config: Config) -> None:

@@ -2,8 +2,8 @@
 
 A process that starts another one (``shoal up``, ``shoal mount -d``) gives it the writing end of a pipe, whose number is
 in the environment. The child writes once that it serves, or one line that says why it does not. Before that it may
-write what it waits for. If it ends without a message, the pipe closes, which is an answer too. systemd is told the
-same in its own way.
+write what it waits for. If it ends without a message, the pipe closes, which is an answer too. systemd is notified of
+the same through sd_notify.
 
 SIGTERM and SIGINT cancel the server's task, which finishes its work while it unwinds. A second signal ends the process
 at once. SIGHUP reopens the log, for logrotate(8), and reloads the configuration. If the log is a terminal, SIGHUP means
@@ -40,7 +40,7 @@ WAITING: Final = b"waiting: "
 
 
 class Readiness:
-    """Tells the process that started this one how the start goes, and in the end whether it succeeded."""
+    """Reports the progress of the start to the parent process, and finally whether it succeeded."""
 
     def __init__(self, fd: int | None = None, manager: ServiceManager | None = None) -> None:
         self.manager = manager or ServiceManager()

@@ -1,4 +1,5 @@
-"""Tells systemd the state of this process, as sd_notify(3) describes it: datagrams to the socket in $NOTIFY_SOCKET."""
+"""Notifies systemd of the state of this process, as sd_notify(3) describes it: datagrams to the socket in
+$NOTIFY_SOCKET."""
 
 import logging
 import os

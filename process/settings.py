@@ -76,7 +76,7 @@ class Settings:
         """Raises UserError, also for TLS files with which the process could not start."""
         from shoalfs.transport.carriers.tls import TlsContexts  # imports trio, which `shoal --help` does not need
 
-        if self._path is not None and not os.path.isfile(self._path):  # a pipe is empty by now, or would block
+        if self._path is not None and not os.path.isfile(self._path):  # a pipe has already been read, or would block
             raise UserError(f"configuration: {self._path}: missing, or not a regular file: put the file there")
         config = load(self._path, self._overrides)
         if config.tls.paths is not None:

@@ -1,6 +1,6 @@
 """Makes what shoalfs writes private to its owner, whatever umask it was started with.
 
-Metadata, chunks, logs, dumps and sockets tell what users store. Only directories for others, such as mount points,
+Metadata, chunks, logs, dumps and sockets reveal what users store. Only directories for others, such as mount points,
 follow the user's umask.
 """
 

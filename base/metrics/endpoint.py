@@ -1,6 +1,6 @@
 """Serves ``GET /metrics`` in the event loop, where the values are consistent. One request for each connection.
 
-Anybody who reaches the port may ask, so all that a request costs is bounded: its size, its time, the number of
+Any client that reaches the port may send requests, so the cost of each is bounded: its size, its time, the number of
 connections, and how often the text is made.
 """
 

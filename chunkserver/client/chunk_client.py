@@ -95,7 +95,7 @@ class Fetched(NamedTuple):
 
 class ChunkClient:
     """Every method may raise PeerUnreachable, DeadlineExceeded and TargetDown, besides the errors that it names; and
-    NotAllowed if this client is narrowed, and ``permits`` has no valid one for the chunk."""
+    NotAllowed if this client is restricted, and ``permits`` has no valid one for the chunk."""
 
     def __init__(self, network: Network, permits: Permits | None = None) -> None:
         self._permits = permits or Permits()

@@ -20,7 +20,7 @@ class PutChunk(Message, frozen=True):
     chunk_hash: bytes  # xxh3-128 over the xxh3-64 of each 64 KiB block of the payload
     durable: bool  # answer only when it is on disk
     fragment: Fragment | None = None  # set if this is a fragment; stored beside it
-    permit: bytes = b""  # of a narrowed client: base/permit.py
+    permit: bytes = b""  # of a restricted client: base/permit.py
 
 
 class ChunkStored(Message, frozen=True):
@@ -103,7 +103,7 @@ class GetChunks(Message, frozen=True):
 
     target: TargetId
     chunks: tuple[ChunkId, ...]
-    permits: tuple[bytes, ...] = ()  # of a narrowed client, one for each chunk
+    permits: tuple[bytes, ...] = ()  # of a restricted client, one for each chunk
 
 
 class FoundChunk(Message, frozen=True):

@@ -85,7 +85,7 @@ class SharedSegments:
         _all.add(self)
 
     def lend_to(self, borrower: Borrower | None) -> None:
-        """It has all segments for as long as they are kept here. None: nobody has."""
+        """Share all segments with ``borrower`` for as long as they are kept here. None: stop sharing them."""
         if self._borrower is not None:
             self._borrower.recall_segments()
         self._borrower = borrower
@@ -128,7 +128,7 @@ class SharedSegments:
             with suppress(trio.RunFinishedError):
                 token.run_sync_soon(end, result)
 
-        # Not trio.to_thread, which does not tell when an abandoned thread is done with the descriptors.
+        # Not trio.to_thread, which does not report when an abandoned thread is done with the descriptors.
         if _in_thread(partial(_read_all, reads), deliver):
             self._reads += 1
             for segment in segments:

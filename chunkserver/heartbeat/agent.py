@@ -60,7 +60,7 @@ BEAT_MS_MIN: Final = 50  # pause between heartbeats when ordered copies are done
 
 _log: Final = logging.getLogger("shoal.chunkserver.heartbeat")
 _LOOK_S: Final = 5.0
-_MEDIA_S: Final = 1.0  # a disk that does not tell its class by then is of an unknown one
+_MEDIA_S: Final = 1.0  # if a disk has not reported its media class by then, the class is unknown
 
 
 async def tell_of_absent(leader: LeaderFinder, node: str, targets: TargetSet, after_ms: int = 0) -> NoReturn:

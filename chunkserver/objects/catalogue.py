@@ -12,7 +12,7 @@ change of the index only, so after a loss deleted chunks are back until the meta
 again.
 
 They are also back when another server has had the target meanwhile. That one knew nothing of the deletion, and may have
-told somebody that it has the chunk. So the index remembers dead records, in its table ``quarantine``.
+confirmed to a peer that it has the chunk. So the index remembers dead records, in its table ``quarantine``.
 """
 
 import contextlib
@@ -42,7 +42,7 @@ _log: Final = logging.getLogger("shoal.chunkserver.catalogue")
 
 
 class Catalogue:
-    """Thread-safe, but for :meth:`catch_up`, which comes first. Methods may raise IndexDamaged."""
+    """Thread-safe, except for :meth:`catch_up`, which is called first. Methods may raise IndexDamaged."""
 
     def __init__(
         self, bucket: Bucket, path: str, *, cluster_id: bytes, boot_id: str, watch: Watch, threads: ThreadPoolExecutor
@@ -93,8 +93,8 @@ class Catalogue:
     # --- what the bucket has ------------------------------------------------------------------------------------------
 
     def catch_up(self, *, is_ours: bool) -> int:
-        """Compare with the bucket. Returns the highest number in it. ``is_ours``: nobody else has changed it since this
-        machine did, so what is missing there was not deleted on purpose. Raises StoreAway."""
+        """Compare with the bucket. Returns the highest number in it. ``is_ours``: no other server has changed it since
+        this machine did, so what is missing there was not deleted on purpose. Raises StoreAway."""
         listed, data = self.in_bucket("heads"), self.in_bucket("data")
         there = listed.keys() & data.keys()  # heads may have arrived late, when their data was removed as an orphan
         known = self.objects()

@@ -85,7 +85,8 @@ def _in_file(path: str, profile: str) -> Keys | None:
 
 
 def ini_section(path: str, name: str) -> Mapping[str, str]:
-    """A section of a file of credentials; empty if there is none. Raises StoreAway, without a word of the contents."""
+    """A section of a file of credentials; empty if there is none. Raises StoreAway, whose message never quotes the
+    file."""
     parser = configparser.ConfigParser(interpolation=None)
     try:
         with open(path, encoding="utf-8") as file:

@@ -1,7 +1,7 @@
 """The store of a target whose chunks lie in an object store. Synchronous and thread-safe.
 
-A chunk is staged first: in a chunk store on this machine's disk, the one whose directory the target has. What is staged
-is not durable for anybody else, because this machine may be lost. A sync puts everything that is staged into objects
+A chunk is staged first: in a chunk store on this machine's disk, the one whose directory the target has. A staged chunk
+does not count as durable, because this machine may be lost. A sync puts everything that is staged into objects
 (uploads.py), and so does the passing of STAGED_S.
 
 A failure of the store takes nothing out of service: ``failed`` says why it does not answer for as long as it does not.
@@ -46,11 +46,11 @@ from shoalfs.chunkserver.store.target_dir import ScrubFile
 from shoalfs.mds.messages import OBJECT_STORE
 
 CAPACITY_BYTES_DEFAULT: Final = 1 << 50
-STAGED_BYTES_MAX: Final = 1024 * MIB  # who stores more waits for uploads
-STAGED_S: Final = 30.0  # a chunk that nobody has synced is in the bucket after this time
+STAGED_BYTES_MAX: Final = 1024 * MIB  # beyond this, writers wait for uploads
+STAGED_S: Final = 30.0  # a chunk that no client has synced is uploaded after this time
 UPLOADS_AT_ONCE: Final = 3  # each has an object in memory
 _STAGED: Final = 0  # what to sync for a staged chunk; for others it is the number of their object
-_AGAIN_S: Final = 30.0  # after an upload that nobody has asked for failed
+_AGAIN_S: Final = 30.0  # pause after a background upload has failed
 _PAGE: Final = 4_096
 _log: Final = logging.getLogger("shoal.chunkserver.object_store")
 
@@ -231,7 +231,7 @@ class ObjectStore:
         return found
 
     def _drop_damaged(self) -> list[ShoalError]:
-        """Delete staged chunks that the local disk has damaged. Who waits for one has to store it again."""
+        """Delete staged chunks that the local disk has damaged. A client that waits for one has to store it again."""
         bad: list[ShoalError] = []
         for chunk, _ in self._staged():
             try:

@@ -1,8 +1,8 @@
 """A bucket over the package obstore: S3, Google Cloud Storage, Azure, or a local directory.
 
 obstore repeats requests that the store asks to repeat (503 SlowDown, 429, 5xx, broken connections), with pauses that
-double and vary, as the stores' documentation wants. What still fails is told as one line with what to do. The texts of
-obstore are never shown, because they quote answers of the store, which may name keys.
+double and vary, as the stores' documentation wants. A request that still fails is reported in one line, with a remedy.
+The texts of obstore are never shown, because they quote answers of the store, which may name keys.
 
 Every request is made at once and whole, so there are no multipart uploads that could be left behind. S3 verifies what
 it gets, because the hash of the data is signed. Its ETag is the MD5 of what it has stored, unless the bucket is

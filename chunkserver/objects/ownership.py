@@ -1,7 +1,7 @@
 """Decides which of several chunkservers serves the target of a bucket. No clock is compared with another one.
 
 Each time in service is a *term*, with a number. ``owner/T`` is made once and says whose term T is. ``owner/T.beat`` is
-written anew every BEAT_S by its owner. In order:
+rewritten every BEAT_S by its owner. In order:
 
 1. A server that wants the target reads the newest term's beat again and again. While it changes, the owner lives. If it
    has not changed for SILENT_S by the reader's own clock, if the owner has left in order, or if the term was this
@@ -11,13 +11,14 @@ written anew every BEAT_S by its owner. In order:
 
 An owner that was stopped, or cut off, and comes back may still believe that it is one. So after each upload, and before
 anything that it says about it, it asks whether ``owner/T+1`` exists. If not, what it uploaded was there before step 3
-of anybody else, and will be found. If it does, the server has lost the target, and gives no receipt.
+of any other server, and will be found. If it does, the server has lost the target, and gives no receipt.
 
 Objects are numbered. A beat also reserves numbers, so that none is used twice, whatever was deleted since.
 
-Removing objects has the same problem: a server that was stopped just before may go on when another one uses them. So
-it first says which ones, in ``removed/T-...``, and asks again whether ``owner/T+1`` exists. Who takes over reads these,
-and removes what they say before it serves anything. What an older term says after that has come too late, and is void.
+Removing objects has the same problem: a server that was stopped just before may go on when another one uses them. So it
+first says which ones, in ``removed/T-...``, and asks again whether ``owner/T+1`` exists. The server that takes over
+reads these, and removes what they say before it serves anything. What an older term says after that has come too late,
+and is void.
 """
 
 import contextlib
@@ -239,7 +240,7 @@ class Ownership:
 
     @property
     def is_sure(self) -> bool:
-        """Whether the last beats were so recent that nobody can have taken over. Does not ask the store."""
+        """Whether the last beats were so recent that no other server can have taken over. Does not ask the store."""
         return not self.lost and self._clock_s() - self._checked_s < _SURE_S
 
     def leave(self) -> None:

@@ -14,7 +14,8 @@ from shoalfs.chunkserver.store import record
 from shoalfs.chunkserver.store.index import Row
 
 RUN_BYTES_MAX: Final = 32 * MIB
-LEARNT_S: Final = 600.0  # then a store is measured anew: among many connections it cannot be seen what one alone gets
+# then a store is measured again: while many connections are busy, the rate of a single one is not visible
+LEARNT_S: Final = 600.0
 
 _MORE: Final = 1.5  # times the connections that were of use
 _MEASURED_BYTES_MIN: Final = CHUNK_BYTES_DEFAULT  # the time of less is mostly that until its first byte

@@ -3,8 +3,8 @@
 In durable order:
 
 1. The data object is made. A crash: it has no heads, so it is an orphan (orphans.py).
-2. The object with its heads is made. From here on everybody who reads the bucket finds the chunks.
-3. The server is seen to be still the owner. Else somebody may have read the bucket before 2: nothing is said.
+2. The object with its heads is made. From here on every server that reads the bucket finds the chunks.
+3. The server is seen to be still the owner. Else another server may have read the bucket before 2: no receipt is given.
 4. The index leads to the new records, and the staged ones are deleted. Now there may be receipts.
 """
 
@@ -85,7 +85,7 @@ class Uploader:
         return first.ino, first.file_offset_bytes
 
     def _make_heads(self, number: int, encoded: bytes) -> None:
-        """Only who made the data object makes them, so what is there already is ours."""
+        """Only the server that created the data object creates them, so any that exist already are ours."""
         try:
             self._bucket.create(heads.heads_name(number), encoded)
         except ObjectExists:

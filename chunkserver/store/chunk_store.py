@@ -244,7 +244,7 @@ class ChunkStore:
                 self._fail(f"cannot withdraw a record: {error}", faults.meaning(error))
 
     def _require_room(self, size_bytes: int) -> None:
-        """Raises TargetFull if a record of this size does not fit, TargetDown if the disk does not tell its free
+        """Raises TargetFull if a record of this size does not fit, TargetDown if the disk does not report its free
         space."""
         with self._writing():
             capacity, free = self._directory.space().for_chunks
@@ -398,7 +398,7 @@ class ChunkStore:
         if row is None:
             raise ChunkMissing(f"chunk {chunk:#x} is not here")
         reason = self.reader.check(chunk, row) if deep else ""
-        if reason and self._index.get(chunk) != row:  # deleted, moved or stored anew, while it was read
+        if reason and self._index.get(chunk) != row:  # deleted, moved or stored again, while it was read
             return self.verify(chunk, deep=deep)
         if reason:
             raise ChunkCorrupt(f"chunk {chunk:#x} is damaged: {reason}")
@@ -423,8 +423,8 @@ class ChunkStore:
         return self._index.quarantined()
 
     def usage(self) -> Usage:
-        """The target's space and counts. If its directory has vanished, or its disk does not tell its size, the target
-        is taken out of service, and has the last known size."""
+        """The target's space and counts. If its directory has vanished, or its disk does not report its size, the
+        target is taken out of service, and has the last known size."""
         try:
             self._space = self._directory.space().for_chunks
         except OSError as error:

@@ -93,7 +93,7 @@ def exists(path: str) -> bool:
 
 
 def make(path: str, watch: Watch) -> bool:
-    """Copy the index, which nobody is writing, as its first checkpoint. On disk when it returns. False: no space."""
+    """Copy the index, which no thread is writing, as its first checkpoint. On disk when it returns. False: no space."""
     if not _copy(path, INDEX_FILE, CHECKPOINT_FILE, watch, is_synced=True):
         return False
     with watch.call("fsync"):

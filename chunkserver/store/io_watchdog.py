@@ -1,4 +1,4 @@
-"""Times the calls to a target's disk, to tell a disk that hangs from one that is slow.
+"""Times the calls to a target's disk, to distinguish a disk that hangs from one that is slow.
 
 A disk fails in three ways: its calls fail, its bytes rot, or its calls do not return. The last happens with a
 controller that retries for minutes, a network that is cut, or a process in state D. Only the time of each single call

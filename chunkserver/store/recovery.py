@@ -10,7 +10,7 @@ the same, without a checkpoint        the index is deleted; sealed segments have
 state unknown or marked failed        each header of all segments is read and all data is verified, from the disk
 ====================================  ==============================================================================
 
-An index that is missing, damaged, or has more than the files hold is made anew, as if it had no checkpoint.
+An index that is missing, damaged, or has more than the files hold is rebuilt, as if it had no checkpoint.
 
 Valid live records are indexed, and dead ones are skipped. A torn tail of an unsealed segment is cut off: the file ends
 inside a record, or the header was never written. Everything else that is not a valid record of this place and cluster

@@ -97,7 +97,7 @@ class SavedRows:
             gathered.covered_bytes += record_bytes(row.chunk_bytes)
 
     def skip(self, segment: int, size_bytes: int) -> None:
-        """So many bytes of the segment hold no live record."""
+        """This many bytes of the segment hold no live record."""
         with self._lock:
             self._gathered.setdefault(segment, _Gathered()).covered_bytes += size_bytes
 

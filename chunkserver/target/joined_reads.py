@@ -26,7 +26,7 @@ _GATHER_S: Final = 0.001  # a client sends its readahead at once, but not always
 class _Get:
     wanted: tuple[ChunkId, int, int]
     result: Unverified | ShoalError | None = None
-    ended: trio.Event = field(default_factory=trio.Event)  # it has its result, or nobody waits for one
+    ended: trio.Event = field(default_factory=trio.Event)  # it has its result, or no caller waits for one
 
     def end(self, result: Unverified | ShoalError | None) -> None:
         if not self.ended.is_set():
@@ -36,7 +36,7 @@ class _Get:
 
 class JoinedReads:
     """``in_thread`` runs a function in one of the target's threads, and raises TargetDown. :meth:`run` must be running.
-    Bounded by its callers: a run for which nobody waits any more is not begun, or is broken off."""
+    Bounded by its callers: a run for which no caller waits any more is not started, or is cancelled."""
 
     def __init__(self, store: ObjectStore, in_thread: Callable[..., Awaitable[Any]]) -> None:
         self._store = store

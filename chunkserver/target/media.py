@@ -7,9 +7,9 @@ _DEVICES: Final = "/sys/dev/block"
 
 
 def media_of(path: str, devices: str = _DEVICES) -> str:
-    """ "nvme", "ssd" or "hdd"; empty if the filesystem has no block device of its own, or the device does not tell.
+    """ "nvme", "ssd" or "hdd"; empty if the filesystem has no block device of its own, or its class is unknown.
 
-    A virtual disk says what its host lets it say; an operator can set the class (`shoal target set`).
+    A virtual disk reports whatever its host presents; an operator can set the class (`shoal target set`).
     """
     try:
         device = os.stat(path).st_dev

@@ -1,7 +1,7 @@
 """JoinToken: the one word that a machine needs to join. Pure.
 
-``shoal1-`` and, in base64url without padding: msgpack of the fields, then their CRC-32. The checksum tells a token that
-was cut off in a terminal from one that the cluster does not know.
+``shoal1-`` and, in base64url without padding: msgpack of the fields, then their CRC-32. The checksum distinguishes a
+token that was truncated in a terminal from one that the cluster does not know.
 """
 
 import base64

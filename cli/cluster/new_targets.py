@@ -19,7 +19,7 @@ _PRESENT: Final = frozenset({TargetState.UP, TargetState.SYNCING, TargetState.DR
 
 async def add(request: AddTarget, node: str | None, pool: str, local: StateDir | None, operator: Operator) -> None:
     """``node`` None: all that are up. ``local``: of a cluster that `shoal up` made. Raises UserError; the servers that
-    were told of until then keep the target."""
+    have already added it keep the target."""
     map_ = (await ask_status(operator)).map
     media = {known.name: known.media for known in map_.pools}
     if media.get(pool, OBJECT_STORE) != OBJECT_STORE:

@@ -81,7 +81,7 @@ def describe(found: "MdsStatus") -> list[dict[str, Any]]:
 
 
 def _pace(report: "ScrubReport", chunks: int) -> dict[str, int | None]:
-    """Of a pass that runs, through so many chunks, at its mean rate so far."""
+    """The progress of a running scrub of this many chunks, at its mean rate so far."""
     passed_s = (time.time_ns() - report.began_ns) / 1e9
     if not report.began_ns or not report.chunks or passed_s <= 0:
         return dict.fromkeys(("done_percent", "bytes_per_s", "eta_s"))

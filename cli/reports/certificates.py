@@ -81,7 +81,7 @@ async def _clocks_off(machine: "MachineFiles", found: "MdsStatus") -> tuple[str,
         except UserError as error:
             told.append(str(error))
         except ShoalError:
-            return  # other lines tell whether the node is up
+            return  # other lines show whether the node is up
 
     with trio.move_on_after(_LOOK_S):
         async with trio.open_nursery() as nursery:
@@ -120,7 +120,7 @@ async def look(carriers: "Carriers", asked: "Sequence[Server]", remedy: str = _B
         except NotAllowed as error:
             refused[server.name] = f"{server.name} is refused for its certificate ({error}): {remedy}"
         except ShoalError:
-            return  # other lines tell whether the server is up
+            return  # other lines show whether the server is up
         else:
             if soon:
                 ending[server.name] = f"the certificate of {server.name} {soon}: {remedy}"

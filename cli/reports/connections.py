@@ -49,7 +49,7 @@ async def ask(operator: "Operator", asked: Sequence[Server]) -> "dict[Server, Li
         try:
             told[server] = (await operator.network.call(server.address, LINKS, GetLinks(), timeout_ms=_ASK_MS)).body
         except ShoalError:
-            return  # the `mds` and `target` lines on the same screen tell whether the server is up
+            return  # the `mds` and `target` lines on the same screen show whether the server is up
 
     async with trio.open_nursery() as nursery:
         for server in asked:

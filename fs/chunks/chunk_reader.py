@@ -73,7 +73,7 @@ class ChunkReader:
         self._rebuilder = DegradedReads(metadata, self.cache, self._failed, self._current, self._ask)
 
     def limit_gets(self, count: int) -> None:
-        """Fetch at most so many ranges at a time from disks, and as many from object stores."""
+        """Fetch at most this many ranges at a time from disks, and as many from object stores."""
         self._slots.total_tokens = self.cold.slots.total_tokens = count
 
     def cached(self, extent: Extent, start: int, end: int) -> memoryview | None:
@@ -206,7 +206,7 @@ class ChunkReader:
             for run in runs:
                 if run is not None and blocks[0] in run.blocks and blocks[-1] in run.blocks:
                     base = run.first * BLOCK_BYTES
-                    return [run.data[start - base : end - base]]  # in one piece, so that nobody has to join it
+                    return [run.data[start - base : end - base]]  # in one piece, so that the caller need not join it
                 if run is not None:
                     views.update((block, run.block(block)) for block in run.blocks if block in blocks)
         pieces = [views[block] for block in blocks]

@@ -11,7 +11,8 @@ from shoalfs.mds.messages import Target
 
 TARGET_AVOID_MS: Final = 5_000  # a target that failed is tried last for this long; then TARGET_DOWN_MS decides
 ANSWERS: Final = (ChunkMissing, ChunkCorrupt, NotAllowed)
-"""Errors of a target that works, so that asking again is of no use. NotAllowed: a narrowed client lacks the permit."""
+"""Errors of a target that works, so that asking again is of no use. NotAllowed: a restricted client lacks the
+permit."""
 
 
 class FailedTargets:

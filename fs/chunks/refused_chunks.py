@@ -1,4 +1,4 @@
-"""Gives back chunks that a quota has refused: they would take space on the targets until the session ends."""
+"""Releases chunks that a quota has refused: otherwise they would take space on the targets until the session ends."""
 
 import errno
 import logging

@@ -1,4 +1,5 @@
-"""CommitLock: exclusive access to the committed state of one file, and whom a failure under it concerns."""
+"""CommitLock: exclusive access to the committed state of one file, and which callers a failure under the lock
+affects."""
 
 import errno
 from collections.abc import Callable

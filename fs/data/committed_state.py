@@ -91,8 +91,8 @@ class CommittedState:
         self._adopt(reply.inode)
 
     def merged(self, reply: Committed, pieces: Sequence[Extent], extent: Extent) -> None:
-        """``extent`` has replaced ``pieces``, with the same bytes. If other extents are known there by now, they stay;
-        a read that finds them outdated fetches them again."""
+        """``extent`` has replaced ``pieces``, with the same bytes. If other extents are known there meanwhile, they
+        stay; a read that finds them outdated fetches them again."""
         is_current = reply.inode.data_version == self.inode.data_version and not self.is_inline
         if is_current or self._has(pieces):  # a file that is appended to has moved on by the time of the reply
             self.extents.overlay(extent)
@@ -136,8 +136,9 @@ class CommittedState:
         self.extents.forget()
 
     def take_hidden_change(self) -> bool:
-        """Whether the kernel, which has requested the attributes, must be told to drop its pages. It then ignores the
-        answer, so that has to wait for its next request if the answer has other permissions."""
+        """Whether the kernel's pages must be invalidated, now that it has requested the attributes. The kernel then
+        ignores the reply, so if the reply carries different permissions, the invalidation has to wait for its next
+        request."""
         before, now = self.before_hidden_change, self.inode
         has_same_rights, self._rights_told = self._rights_told == _rights(now), _rights(now)
         is_hidden = before is not None and _looks_same(before, now)

@@ -78,7 +78,7 @@ class Control:
         """Copying a chunk, or syncing a batch, has kept servers busy for so long."""
 
     def linked(self, size_bytes: int) -> None:
-        """A batch has ended, and so many of its bytes have moved."""
+        """A batch has ended, and this many of its bytes have moved."""
 
 
 class Run(NamedTuple):

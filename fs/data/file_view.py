@@ -146,7 +146,7 @@ class FileView:
         return self._contents.before_hidden_change is not None
 
     def take_hidden_change(self) -> bool:
-        """Whether the kernel must now be told to drop the pages of this file."""
+        """Whether the kernel's pages of this file must be invalidated now."""
         return self._contents.take_hidden_change()
 
     def pages_dropped(self) -> None:

@@ -111,7 +111,7 @@ def load(mountpoint: str, device: int, ino: int, thread: int) -> int:
 
 def touch(mountpoint: str, device: int, ino: int) -> int:
     """Set the access time alone: for a change of the owner, even to the same, the kernel would remove capabilities, and
-    for one of the mtime it would tell watchers of a write. Raises OSError."""
+    for one of the mtime it would notify watchers of a write. Raises OSError."""
     fd = _open(mountpoint, device, ino, os.O_PATH)
     try:
         times = (ctypes.c_long * 4)(*divmod(TOUCH_ATIME_NS, 10**9), 0, _UTIME_OMIT)

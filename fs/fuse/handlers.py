@@ -36,7 +36,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _DOTS = (b".", b"..")
-_PART_BYTES = 4096  # of a listing at a time: pyfuse3 does not tell how large the reply may be
+_PART_BYTES = 4096  # of a listing at a time: pyfuse3 does not expose how large the reply may be
 
 
 def _handler(
@@ -68,8 +68,8 @@ def _current() -> tuple[int, int, int, bytes] | None:
 
 
 def _present_times() -> tuple[bool, bool]:
-    """Which times the current SETATTR sets to the present. pyfuse3 does not tell, only the native extension does.
-    Without it the caller's clock is used, which may be a tick behind a time that the metadata service has set."""
+    """Which times the current SETATTR sets to the present. pyfuse3 does not expose that, only the native extension
+    does. Without it the caller's clock is used, which may be a tick behind a time that the metadata service has set."""
     last = _current()
     if last is None or last[0] != wire.Opcode.SETATTR:
         return False, False

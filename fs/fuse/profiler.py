@@ -1,6 +1,7 @@
 """Profiler: the mount's side of `shoal profile` (:mod:`shoalfs.fs.base.profile`).
 
-The handlers are wrapped while a profile runs, and put back afterwards, so a mount that nobody profiles reads no clock.
+The handlers are wrapped while a profile runs, and put back afterwards, so a mount that is not being profiled reads no
+clock.
 """
 
 import errno

@@ -75,7 +75,7 @@ def attach(held: Succession, kernel: KernelCache, *, keeps_names: bool) -> None:
 
 class Resumed:
     """The session of libfuse in a successor. ``descriptor`` is its device. ``ours``: major:minor of the mount; empty if
-    it was unmounted meanwhile, because another mount may have that number by now."""
+    it was unmounted meanwhile, because another mount may have that number already."""
 
     def __init__(self, held: Succession, operations: Operations, options: set[str]) -> None:
         assert held.mounted is not None

@@ -1,8 +1,8 @@
 """KeptFiles: the files of a mount with all that a successor must know of their bytes.
 
-That is the written bytes (`fs/handover/journal.py`); that committed ones may not be on disk, which the next fsync has
-to see to; and that bytes were lost, which the file's programs have to be told. Appends are committed before they
-return: they have no offset, so a successor could not tell whether a commit of several had landed.
+It records the written bytes (`fs/handover/journal.py`); whether committed bytes may not be on disk yet, so that the
+next fsync has to sync them; and whether bytes were lost, which has to be reported to the file's programs. Appends are
+committed before they return: they have no offset, so a successor could not tell whether a commit of several had landed.
 """
 
 import errno

@@ -1,9 +1,9 @@
 """Records: a table in memory that outlives the process of a mount, because its holder keeps the descriptor.
 
 It is an LMDB in a memfd, so a commit is atomic whenever the process is killed. Nothing is synced: without the machine
-there is no mount to go on with. One process at a time uses it, and in that only the main thread.
+there is no mount to resume. One process at a time uses it, and in that only the main thread.
 
-:meth:`Table.put` and :meth:`Table.remove` take effect with the next :meth:`Records.commit`, whoever calls it. The main
+:meth:`Table.put` and :meth:`Table.remove` take effect with the next :meth:`Records.commit`, from any caller. The main
 rule: what a reply promises is committed before the reply.
 """
 

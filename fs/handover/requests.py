@@ -3,10 +3,11 @@
 The metadata service applies a command once for each slot and sequence number of a session, and keeps its outcome. So
 before a command leaves, its slot, its sequence number and the kernel's number of the request are recorded. A successor
 continues the session, and first learns the outcome of the last command of each slot. When the kernel sends a request
-again whose command was applied, that outcome is the reply. A command that failed has changed nothing, and is made anew.
+again whose command was applied, that outcome is the reply. A command that failed has changed nothing, and is executed
+again.
 
-Commits of bytes at an offset, fallocate and clones are made anew as well, as after a lost reply: they say what a range
-is to contain.
+Commits of bytes at an offset, fallocate and clones are executed again as well, as after a lost reply: they say what a
+range is to contain.
 """
 
 import errno

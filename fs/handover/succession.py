@@ -6,7 +6,7 @@ The order of a takeover:
 2. Handles, written bytes and locks are restored, in one step and without a request. Until then no recall is answered
    and nothing is reported to a new leader: the answers would say that nothing is open or written.
 3. The kernel sends again what was not answered (`fs/fuse/takeover.py`).
-4. In the background the leader is told of each open file: which ones it knew is not recorded.
+4. In the background each open file is reported to the leader: the records do not say which ones it knew.
 """
 
 import logging
@@ -193,7 +193,7 @@ class Succession:
                 self.handles.lose((ino,))
 
     def _follow_closes(self) -> None:
-        """The leader keeps a removed file until it is told of its close. Records are committed with the release."""
+        """The leader keeps a removed file until the mount reports its close. Records are committed with the release."""
         releases = self._parts.releases
         releases.watch(lambda ino: self._closed.put(ino, True), self._closed.remove)
         for ino in self._closed.read():

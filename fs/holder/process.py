@@ -46,7 +46,7 @@ log = logging.getLogger("shoal.fs.holder")
 
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2, signal.SIGCHLD)
 _IMPORTED_LATE: Final = ("shoalfs.mds.client.renewal", "shoalfs.process.metrics")  # by other mounts
-_LOOK_S: Final = 0.2  # no signal tells that only the main thread of the server has ended
+_LOOK_S: Final = 0.2  # no signal indicates that only the main thread of the server has ended
 _GIVE_WAY_S: Final = 1.0  # then the server is killed
 _TRIAL_S: Final = 60.0
 _REFUSING_S: Final = 10.0

@@ -23,7 +23,7 @@ Name = tuple[InodeId, bytes]
 NAMES_MAX: Final = 262_144  # about 60 MB; beyond, whole directories are dropped, the oldest first
 NAMES_FILLED_MAX: Final = 2_097_152  # about 450 MB, in addition, for directories under a write lease of this mount
 INODES_MAX: Final = 262_144  # twice what the leader grants: reached only if a leader does not keep its limit
-_TRIMMED_SHARE: Final = 64  # one in so many inodes is dropped at a time: finding the oldest of a dict takes long
+_TRIMMED_SHARE: Final = 64  # one in this many inodes is dropped at a time: finding the oldest of a dict takes long
 
 
 DOUBTFUL_MAX: Final = 1_024  # names in a directory that others changed; beyond, it is listed again

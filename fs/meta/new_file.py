@@ -31,7 +31,7 @@ class Attempt:
 
     request: m.Create
     has_content: bool
-    is_awaited: bool = False  # a task waits to tell the file's data of the result
+    is_awaited: bool = False  # a task waits to pass the result to the file's data
     result: m.Created | ShoalError | None = None
 
 

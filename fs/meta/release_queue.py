@@ -36,7 +36,7 @@ class ReleaseQueue:
         self._work = trio.Event()
 
     def add(self, ino: InodeId, *, is_counted: bool = True) -> None:
-        """The last handle on ``ino`` is closed, or its write lease is given back. ``is_counted`` False: the leader may
+        """The last handle on ``ino`` is closed, or its write lease is released. ``is_counted`` False: the leader may
         not count it as open. The queue is bounded by the number of inodes that were open or leased."""
         self._pending[ino] = is_counted
         self._on_added(ino)

@@ -60,7 +60,7 @@ FILE_STEPS_BYTES_MAX: Final = 8 * MIB  # likewise
 log = logging.getLogger("shoal.fs.steps")
 
 _PAUSE_S: Final = STEPS_MS / 1000
-_FILES_SOON: Final = FILE_STEPS_MAX // 8  # so many are sent at once, well before creates have to wait
+_FILES_SOON: Final = FILE_STEPS_MAX // 8  # this many are sent at once, well before creates have to wait
 _OPEN_S: Final = NEW_FILE_MS / 1000
 _HELD_UP_S: Final = NEW_FILE_MS / 1000
 _AGAIN_S: Final = 1.0  # after the leader was not reached
@@ -76,7 +76,7 @@ class Teller(Protocol):
         """As :meth:`MdsClient.take_steps`, and correct what is cached."""
 
     def lost(self, inodes: Collection[InodeId], count: int, error: ShoalError) -> None:
-        """So many steps or new files, which had changed these inodes, will never be applied."""
+        """This many steps or new files, which had changed these inodes, will never be applied."""
 
 
 class Maker(Protocol):

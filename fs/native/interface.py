@@ -10,7 +10,7 @@ from shoalfs.fs.native.read_interface import Reads
 from shoalfs.mds import messages as m
 
 Shown: TypeAlias = tuple[bytes, m.Inode, int, bool, bool]
-"""An entry as the kernel is told of it: the name, the inode as programs here see it, the cookie, and whether the kernel
+"""An entry as the kernel receives it: the name, the inode as programs here see it, the cookie, and whether the kernel
 may keep the name and the attributes while leases last."""
 
 _NOTHING_SET = (None,) * 6
@@ -35,7 +35,7 @@ class Made(NamedTuple):
     attributes: tuple[int | None, int | None, int | None, int | None, int | None, int | None] | None
 
     def request(self, parent: InodeId) -> m.Create:
-        """What a program asked for. Whoever it was needs none of his groups to make a file there."""
+        """What a program asked for. Its user needs no supplementary group to create a file there."""
         who = m.Credentials(self.uid, self.gid, ())
         return m.Create(
             who,

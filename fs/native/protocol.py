@@ -272,7 +272,7 @@ def created(
 
 
 def statx(inode: Inode, attr_timeout_s: float) -> bytes:
-    """The reply to STATX: all that stat(2) tells, and the time of birth."""
+    """The reply to STATX: all that stat(2) returns, and the time of birth."""
     times = (inode.atime_ns, inode.btime_ns, inode.ctime_ns, inode.mtime_ns)
     return _STATX_REPLY.pack(
         *_seconds(attr_timeout_s),

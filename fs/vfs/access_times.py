@@ -10,7 +10,7 @@ second the native extension is asked which files it has opened.
 **Cached inodes** may have an access time that is weeks old, because the leader does not recall them for a new one. So
 every hour the mount invalidates inodes that, as far as it knows, were not read for a day.
 
-**Counts.** Policies bring a cold file back after some reads. So where there are several pools, the mount tells every
+**Counts.** Policies bring a cold file back after some reads. So where there are several pools, the mount reports every
 second which files with chunks were opened. That is a hint, which the leader only passes on.
 """
 

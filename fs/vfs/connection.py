@@ -141,5 +141,5 @@ def _once_restored(
 
 
 async def _list_written(handles: OpenHandles, call: Call, request: InodeList, payload: memoryview) -> InodeList:
-    """Tell the leader which of these files are open for writing here."""
+    """Report to the leader which of these files are open for writing here."""
     return InodeList(tuple(handles.open_for_writing().intersection(request.inos)))

@@ -144,8 +144,8 @@ class OpenFiles:
 
     def _open_here(self, ino: InodeId) -> m.Inode | None:
         """The inode, if everything that the leader would return is cached under a lease. The leader need not know of
-        the open: before the inode's last name is removed it recalls all leases on the inode, and is told that it is
-        open.
+        the open: before the inode's last name is removed it recalls all leases on the inode, and the mount then reports
+        that it is open.
 
         The kernel has checked the permission, with leased attributes and access control lists.
         """
@@ -238,7 +238,7 @@ class OpenFiles:
 
     def hold_known(self, ino: InodeId) -> None:
         """The kernel knows the file, on a mount for which it reports no opens. A report that it had forgotten the file
-        is cancelled: an acknowledgement may have told the leader since that the file is open."""
+        is cancelled: an acknowledgement may since have reported to the leader that the file is open."""
         self._handles.hold(ino)
         if self._releases.take_back(ino):
             self._handles.registered.add(ino)

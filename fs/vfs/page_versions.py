@@ -1,4 +1,4 @@
-"""PageVersions: tells whether the kernel's cached pages of a file are current. Pure.
+"""PageVersions: tracks whether the kernel's cached pages of a file are current. Pure.
 
 The kernel keeps pages from a close to the next open if the reply to the open allows it. They are current if the file
 still has the data version at which they were read or written. Commits of this mount raise the version and leave the

@@ -1,4 +1,4 @@
-"""RepeatedAnswers: lets the native extension repeat what the kernel was told of a name or an inode.
+"""RepeatedAnswers: lets the native extension repeat the last reply to the kernel about a name or an inode.
 
 A kernel before Linux 6.16 may cache no names (`fs/fuse/kernel_cache.py`), so it looks up each part of a path at each
 use. What it could cache otherwise, the native extension caches in its place (`fs/native/cache/names.h`). It is
@@ -21,7 +21,7 @@ from shoalfs.mds.messages import Inode
 
 
 class RepeatedAnswers:
-    """Inodes are given as programs see them (:meth:`Attributes.view`), in the step in which the kernel is told."""
+    """Inodes are given as programs see them (:meth:`Attributes.view`), in the step that replies to the kernel."""
 
     def __init__(self, handles: OpenHandles, attributes: Attributes) -> None:
         self._handles = handles

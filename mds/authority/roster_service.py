@@ -1,4 +1,4 @@
-"""RosterService: tells the roster from this node's store, and has this node refuse revoked certificates."""
+"""RosterService: serves the roster from this node's store, and makes this node refuse revoked certificates."""
 
 import logging
 import time

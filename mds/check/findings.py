@@ -14,7 +14,7 @@ from shoalfs.mds.store.txn import ReadTxn
 T = TypeVar("T", bound=Message)
 
 FINDINGS_MAX: Final = 1_000  # in one reply: at most 450 KiB, with their keys
-TICK_ROWS: Final = 400  # a check pauses after so many, so that its caller can do something else
+TICK_ROWS: Final = 400  # a check yields after this many rows, so that its caller can do other work
 
 NewFile = Callable[[], AbstractContextManager[IO[bytes]]]
 """An empty scratch file for reading and writing, removed at the end of its block."""

@@ -58,7 +58,7 @@ async def allow(
 
 
 async def revoke(leader: LeaderFinder, name: str, path: bytes | None = None, *, forgets: bool = False) -> GrantsChanged:
-    """Withdraw the grant of ``name`` that was given for ``path``, if it has one; None: all. The name stays narrowed,
+    """Withdraw the grant of ``name`` that was given for ``path``, if it has one; None: all. The name stays restricted,
     unless it ``forgets`` the name."""
     held = await grants_of(leader, name)
     roots = tuple(one.root for one in (held or Grants()).grants if path is None or one.path == normal(path))

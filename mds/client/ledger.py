@@ -1,4 +1,4 @@
-"""What a session tells about itself, so that another process can continue it if this one is killed."""
+"""The state that a session records, so that another process can continue it if this one is killed."""
 
 from collections.abc import Mapping, Sequence
 from typing import Protocol

@@ -36,8 +36,8 @@ def with_upkeep(serve: Serve, files: MachineFiles | None) -> Serve:
 async def follow_revocations(
     files: MachineFiles, leader: LeaderFinder, service: Service, *, task_status: "trio.TaskStatus[None]"
 ) -> None:
-    """Have ``service`` refuse revoked certificates, until cancelled. What was heard last holds while no leader answers,
-    also over a restart. Raises UserError if that cannot be read."""
+    """Have ``service`` refuse revoked certificates, until cancelled. While no leader answers, the last list received
+    stays in force, also across a restart. Raises UserError if the saved list cannot be read."""
     stored = frozenset(files.read_lines(files.revoked))
     service.revoke(stored)
     task_status.started()

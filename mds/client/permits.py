@@ -1,4 +1,4 @@
-"""Permits: what a narrowed client shows to chunkservers, as the leader has handed it out. Pure."""
+"""Permits: the tokens that the leader gives a restricted client, which presents them to chunkservers. Pure."""
 
 from bisect import bisect_right, insort
 from collections import OrderedDict
@@ -13,7 +13,7 @@ PERMITS_KEPT_MAX: Final = 131_072  # 25 MiB. A read of a chunk whose permit was 
 
 
 class Permits:
-    """Empty for a client that is not narrowed."""
+    """Empty for a client that is not restricted."""
 
     def __init__(self) -> None:
         self._of_chunks: OrderedDict[ChunkId, bytes] = OrderedDict()  # the one that came last at the end

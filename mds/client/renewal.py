@@ -26,7 +26,7 @@ log: Final = logging.getLogger("shoal.mds.machine")
 
 _FIRST_LOOK_S: Final = 1.0  # a metadata node of this process listens by then
 _LOOK_S: Final = 30.0
-_LOOK_ALONE_S: Final = 5.0  # with one known node: if that is lost, none can tell of the others
+_LOOK_ALONE_S: Final = 5.0  # with only one known node: if it is lost, no node is left to name the others
 _LOOKS_PER_LIFE: Final = 15
 _DUE_SHARE: Final = 3
 
@@ -102,10 +102,10 @@ async def _look(files: MachineFiles, own: signing.Certificate) -> None:
 
 
 async def _revive(files: MachineFiles) -> None:
-    """Replace a certificate that has ended. Raises ShoalError, UserError, OSError.
+    """Replace a certificate that has expired. Raises ShoalError, UserError, OSError.
 
     Metadata nodes with such certificates have no quorum that could renew them. So each signs one for itself that is due
-    at once; the renewal which follows tells the roster.
+    at once; the renewal that follows updates the roster.
     """
     if not files.authority_key.exists():
         await renew(files)

@@ -1,1 +1,1 @@
-"""Narrowed clients: what their grants let them ask, and what they are told."""
+"""Restricted clients: which requests their grants allow, and how replies to them are changed."""

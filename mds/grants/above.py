@@ -1,4 +1,4 @@
-"""The directories above those that are granted, as a narrowed client sees them. Pure.
+"""The directories above those that are granted, as a restricted client sees them. Pure.
 
 They are there so that a path means the same on every machine, as in the pseudo filesystem of NFSv4. Each has only the
 names that lead to a grant, attributes that say nothing, and no leases.

@@ -1,7 +1,8 @@
-"""Which mutations of a narrowed client are proposed, and as what. Pure.
+"""Which mutations of a restricted client are proposed, and in which form. Pure.
 
 Every inode that a command names must be covered, every chunk that it links must be its session's own, and its ids are
-mapped. A refused command is not proposed: it recalls no lease of another client, and those beside it go on.
+mapped. A refused command is not proposed: it recalls no lease of another client, and the other commands of its request
+are not affected.
 """
 
 from collections.abc import Iterable
@@ -31,7 +32,7 @@ CHANGED: Final[dict[type, tuple[str, ...]]] = {
     m.Link: ("ino", "new_parent"),
     m.Rename: ("parent", "new_parent"),
 }
-"""The requests that a narrowed client may send, with the fields that name what they change. Two are in one realm, or
+"""The requests that a restricted client may send, with the fields that name what they change. Two are in one realm, or
 the operation refuses."""
 
 _DECODERS: Final = {
@@ -60,7 +61,7 @@ def _decoded(command: m.Command) -> Any:
 
 
 def _recorded(reach: Reach, session: SessionId, command: m.Command) -> m.Outcome | None:
-    """A retry gets the outcome of the first try, also if the inodes that it names are gone by now."""
+    """A retry gets the outcome of the first try, also if the inodes that it names no longer exist."""
     if not 0 < session <= keys.U64_MAX or not 0 <= command.slot < SLOTS_PER_SESSION:
         return None
     recorded = records.RECORDED.load(reach.txn, keys.slot(session, command.slot))

@@ -1,8 +1,8 @@
-"""Guard: stands before every method that clients may call, and applies the grants of those that are narrowed.
+"""Guard: wraps every method that clients may call, and enforces the grants of restricted clients.
 
-A client can be narrowed if its certificate is for the role `client` and no other: with another role its holder could
-say in a hello that it is something else. Its grants are read from the store for each request, so a change holds from
-the next one on. Other peers pay one comparison.
+A client can be restricted if its certificate is for the role `client` and no other: with another role its holder could
+claim that role in its hello. Its grants are read from the store for each request, so a change holds from the next one
+on. Other peers pay one comparison.
 """
 
 from collections.abc import Awaitable, Callable
@@ -26,7 +26,7 @@ from shoalfs.transport.rpc.service import Call, Done, Handler, Prompt, Service
 _NOTHING_PROPOSED: Final = m.Mutated(0, ())
 
 Finish = Callable[[Any], Any]
-"""Makes what a handler returns into what the client is told."""
+"""Converts a handler's result into the reply that the client receives."""
 
 
 class Guard:

@@ -1,4 +1,4 @@
-"""What the leader changes in a reply to a narrowed client: it adds permits, and maps ids back. Pure.
+"""What the leader changes in a reply to a restricted client: it adds permits, and maps ids back. Pure.
 
 Under a grant that maps ids no file is leased. A client opens leased files without asking, and its kernel would let
 root open all of them.
@@ -27,7 +27,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def is_unchanged(maps_ids: bool, method: AnyMethod) -> bool:
-    """Whether :func:`told` may be left out."""
+    """Whether :func:`told` can be skipped."""
     return not maps_ids and method not in _WITH_PERMITS
 
 

@@ -1,4 +1,4 @@
-"""What the leader does with each request of a narrowed client, before it is carried out. Pure.
+"""What the leader does with each request of a restricted client, before it is carried out. Pure.
 
 A rule returns the request to carry out, which may be a part of the one that came, or has its ids mapped. Or it returns
 the reply, as :class:`Answered`, or raises the refusal. A method without a rule is refused.
@@ -198,4 +198,5 @@ RULES: Final[dict[AnyMethod, Callable[[Reach, Any], Any]]] = {
 """For MUTATE see :mod:`shoalfs.mds.grants.commands`."""
 
 FOR_ALL: Final = frozenset({WHO_LEADS, m.GET_MAP, m.RELEASE, m.CANCEL_LOCK, m.REPORT_REPLICAS})
-"""They tell nothing of files, and change only what is the session's own. A reported replica is verified."""
+"""These requests reveal nothing about files, and change only the session's own state. A reported replica is
+verified."""

@@ -1,4 +1,5 @@
-"""GrantService: changes and lists grants for operators, tells chunkservers their rules, and installs the guard.
+"""GrantService: changes and lists grants for operators, serves the access rules to chunkservers, and installs the
+guard.
 
 A session may hold leases, locks and open files under a grant, which it would keep without another request. So a change
 ends the sessions that have used the grant. Their clients open new ones, under the new terms.
@@ -160,8 +161,8 @@ class GrantService:
             )
 
     def _concerned(self, before: dict[str, Grants | None], begins_to_enforce: bool) -> list[SessionId]:
-        """The sessions of names that are newly narrowed, and those that have used a grant which is gone, has changed,
-        or has a new one inside. ``before``: of the name that has changed."""
+        """The sessions of names that are newly restricted, and those that have used a grant that was revoked, has
+        changed, or has a new one inside. ``before``: the previous grants of the name that has changed."""
         unbound = {one.proved for one in self._service.accepted if not one.client_name}
         found = []
         with self._store.read() as txn:

@@ -1,8 +1,8 @@
 """When a chunkserver or a mount of a large cluster is to send its next heartbeat or renewal. Pure.
 
 A request that wakes the leader's thread costs more than one that follows another: the thread returns from the kernel,
-and finds little in the processor's caches. So peers are told to come together, at the beginning of slots that are short
-enough for a client's request to wait behind one of them. Many peers also come less often.
+and finds little in the processor's caches. So the leader schedules the peers' requests together, at the beginning of
+slots that are short enough for a client's request to wait behind one of them. Many peers also send less often.
 
 A pause counts from when the peer sent its request. 0 leaves it to the peer. Peers of older releases ignore it.
 """
@@ -12,7 +12,7 @@ from typing import Final
 from shoalfs.base.limits import HEARTBEAT_MS, HEARTBEAT_MS_MAX, LEASE_TTLS, SESSION_RENEWALS_PER_TTL
 
 SLOT_MS: Final = 100
-FEW_PEERS_MAX: Final = 100  # of one kind; they are told nothing
+FEW_PEERS_MAX: Final = 100  # of one kind; up to this number the leader sets no pause
 RENEWALS_PER_S: Final = 125  # of all mounts together, as far as their leases allow
 
 _SLOTS_MIN: Final = 10  # in a period; a slot would change a shorter one too much

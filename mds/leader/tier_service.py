@@ -1,4 +1,5 @@
-"""The leader's part in policies: it tells what has changed, what is read, and what is open for writing.
+"""The leader's part in tiering policies: it reports which files have changed, which are read, and which are open for
+writing.
 
 The change feed begins with its first reader, so a cluster without policies pays nothing for it.
 """

@@ -1,4 +1,4 @@
-"""Has sessions drop what they cache, and waits until they have done so.
+"""Makes sessions invalidate their caches, and waits until they have done so.
 
 One message to a session is in flight at a time; recalls that come meanwhile travel together in the next one. So many
 concurrent mutations cost one round trip to each session concerned.
@@ -66,7 +66,7 @@ class Recalls:
         self._links[session] = connection
 
     def link(self, session: SessionId) -> Connection | None:
-        """The connection over which the session was last heard."""
+        """The connection over which the session's last request arrived."""
         return self._links.get(session)
 
     def ended(self, session: SessionId) -> None:

@@ -81,7 +81,8 @@ class Allow(Message, frozen=True):
 
 
 class Withdraw(Message, frozen=True):
-    """Remove the grants of these roots. The name stays narrowed, unless ``forgets``: then its whole record goes."""
+    """Remove the grants of these roots. The name stays restricted, unless ``forgets``: then its whole record is
+    deleted."""
 
     name: _Name
     roots: tuple[InodeId, ...]
@@ -127,7 +128,7 @@ class MarkRealm(Message, frozen=True):
 
 
 class PermittedChunks(ChunksReserved, frozen=True):
-    """The reply to RESERVE_CHUNKS as clients read it. The leader adds the ``permit`` for one that is narrowed."""
+    """The reply to RESERVE_CHUNKS as clients read it. The leader adds the ``permit`` for a restricted client."""
 
     permit: bytes = b""
 

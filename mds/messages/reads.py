@@ -168,7 +168,7 @@ class ExtentMap(Message, frozen=True):
     inode: Inode
     extents: tuple[Extent, ...]
     eof: bool  # the requested range has no further extent
-    permits: tuple[bytes, ...] = ()  # for a narrowed client, one for each extent: base/permit.py
+    permits: tuple[bytes, ...] = ()  # for a restricted client, one for each extent: base/permit.py
 
 
 class GetXattr(Message, frozen=True):

@@ -133,7 +133,7 @@ class Revoked(Message, frozen=True):
 
 
 class About(Message, frozen=True):
-    """What a metadata node tells anybody."""
+    """What a metadata node reports about itself to any peer."""
 
     authority: bytes
     now_s: int

@@ -51,7 +51,7 @@ def move(txn: Txn, inode: Inode, *, lost: InodeId = NOWHERE, gained: InodeId = N
 
 
 def count(txn: Txn, ino: InodeId, directory: InodeId, more: int) -> None:
-    """The file has so many more names in the directory."""
+    """The file has this many additional names in the directory."""
     names = _names(txn, ino, directory) + more
     if names > 0:
         records.LINKS.store(txn, keys.links(ino, directory), records.Links(names))

@@ -1,9 +1,10 @@
 """Decides whether a change fits into the quotas of all accounts that it makes larger. Pure.
 
-What makes no account larger is never refused. Nobody is exempt, not even root: a commit does not say who wrote.
+A change that makes no account larger is never refused. No user is exempt, not even root: a commit does not say who
+wrote.
 
 **Promised** changes are those that a mount has made under a write lease, and that programs have seen succeed. The
-leader takes such leases away before a limit is reached (`mds/leader/quota_leases.py`). What is on its way then is
+leader recalls such leases before a limit is reached (`mds/leader/quota_leases.py`). Changes that are in flight then are
 accepted even beyond the limit, as an *overdraft*. That has a bound, so a client gains little by calling everything
 promised.
 
@@ -95,7 +96,7 @@ def _beyond(txn: ReadTxn, changes: usage.Shifts, context: Context) -> list[tuple
 
 
 def _overdraft(before: int, more: int, left: int | None) -> int:
-    """It begins anew whenever the account was within its limit."""
+    """It is reset whenever the account is back within its limit."""
     if left is None:
         return 0
     return max(0, more - left) if left >= 0 else before + max(0, more)
@@ -114,11 +115,11 @@ def new_file(parent: Inode, uid: int, gid: int) -> Inode:
 def check_bytes(
     txn: Txn, context: Context, inode: Inode, written_bytes: int, replaced_bytes: Callable[[], int]
 ) -> Inode:
-    """Raises EDQUOT unless so many bytes may be written to the file. ``replaced_bytes`` says how many of its present
-    ones go; it is called only if that matters. Returns the inode to go on with.
+    """Raises EDQUOT unless this many bytes may be written to the file. ``replaced_bytes`` says how many of its current
+    bytes are replaced; it is called only if that matters. Returns the inode to continue with.
 
     A file without a name is held from its first write on. One in the trash is not, because it would count long after
-    its last close; but it cannot grow beyond the room that is left.
+    its last close; but it cannot grow beyond the remaining quota.
     """
     if not applies(txn, context):
         return inode

@@ -48,7 +48,7 @@ class _Ring:
 
 
 class ChangeFeed:
-    """``name`` tells this feed from all others, also from those of earlier processes."""
+    """``name`` distinguishes this feed from all others, also from those of earlier processes."""
 
     def __init__(self, name: bytes, kept_max: int = KEPT_MAX) -> None:
         self._name = name

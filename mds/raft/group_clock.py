@@ -55,7 +55,7 @@ class GroupClock:
 
     def off(self, node: NodeId, voters: Collection[NodeId], now: float) -> dict[NodeId, int]:
         """How far each clock that is off is ahead of most others, negative if behind. ``node`` is this one. Empty while
-        a voter that was not heard yet could change the result."""
+        a voter that has not reported its clock yet could change the result."""
         steady = [other for other, (first, last) in self._runs.items() if last - first >= _STEADY_SECONDS]
         ahead = self._ahead([other for other in steady if other in voters], now)
         middle = _correction_ns(ahead.values())

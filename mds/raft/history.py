@@ -1,4 +1,4 @@
-"""`RaftMember`: a member that accepts only nodes of the same filesystem, and founds none beside one that exists.
+"""`RaftMember`: a member that accepts only nodes of the same filesystem, and never creates a second one beside it.
 
 `GuardedRaft` makes the members of one group agree, and takes from the log which nodes these are. But an old group may
 still call a restored node, and an operator may configure founders around a node that has had a filesystem for years.
@@ -91,7 +91,7 @@ class RaftMember(GuardedRaft):
             )
 
     def missing_founders(self, since: float) -> tuple[NodeId, ...]:
-        """The founders that were not heard since then, while the founding waits for them."""
+        """The founders that have sent no message since then, while the founding waits for them."""
         if not self.seed or self._journal.last_index:
             return ()
         others = sorted(self.members.voters - {self.node})

@@ -1,4 +1,4 @@
-"""The incarnation of a filesystem, which tells apart filesystems under the same cluster id. Pure.
+"""The incarnation of a filesystem, which distinguishes filesystems with the same cluster id. Pure.
 
 The cluster's id is in configurations and on chunkservers, and stays when the metadata are created again or restored.
 The incarnation does not: 16 bytes that are made with the filesystem, and again when it is restored from a dump or from

@@ -1,8 +1,8 @@
 """The bytes of the replicated log's files. Pure: bytes in, records out.
 
 A segment is a header, then records. The ``number`` of a record counts from the first one ever written; up to number
-``synced``, records were on disk when it was written. This tells a torn tail from damage. A power loss may keep any
-pages of the writes that no sync had finished. So a bad record before a good one is normal after a crash, unless the
+``synced``, records were on disk when it was written. This distinguishes a torn tail from damage. A power loss may keep
+any pages of the writes that no sync had finished. So a bad record before a good one is normal after a crash, unless the
 good one says that the bad one had been synced.
 
 Each segment has a random salt in its checksums, so that a copy of a log inside an entry never looks like a record.

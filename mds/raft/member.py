@@ -314,8 +314,8 @@ class GuardedRaft:
         self._step()
 
     def _is_heard(self, message: PeerMessage) -> bool:
-        """Whether the sender's messages are accepted. A member that was removed, or came back without its log, is told
-        so."""
+        """Whether the sender's messages are accepted. A member that was removed, or came back without its log, is
+        notified of that."""
         sender, log_id = message.sender, message.log_id
         objection = self._history.applied.objection(sender, log_id)
         if objection:
@@ -382,7 +382,7 @@ class GuardedRaft:
 
     # --- elections ------------------------------------------------------------------------------------------
     def _refuses_votes(self) -> bool:
-        """Whether this node must not vote: it heard a leader a moment ago, or may have before its restart.
+        """Whether this node must not vote: it received a leader's message a moment ago, or may have before its restart.
 
         Leases depend on this: a member that helped to renew one helps no other leader before it has expired.
         """

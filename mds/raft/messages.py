@@ -3,8 +3,8 @@
 One method without a reply: a :class:`PeerMessage` wraps one of the bodies below, and anything else is rejected. Entries
 follow it as raw bytes, one after the other; `entries_of` checks every bound and separates them.
 
-These are not pysyncobj's messages: each has the term and the number by which its receiver tells a late message from a
-current one. `mds/raft/member.py` translates.
+These are not pysyncobj's messages: each has the term and the number by which its receiver distinguishes a late message
+from a current one. `mds/raft/member.py` translates.
 """
 
 from typing import Final, NewType

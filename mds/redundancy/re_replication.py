@@ -179,8 +179,8 @@ class ReReplication:
             self.group_bytes.update(zip(seen, map(view.sweep_bytes.__getitem__, seen), strict=True))
 
     def _pass_over_dead(self, index: MapIndex) -> None:
-        """A target that is down or out copies nothing, so it takes no share of LACKS_SHARED. What it lacks stays known
-        until others replace it, because it tells how many copies are left."""
+        """A target that is down or out copies nothing, so it takes no share of LACKS_SHARED. Its missing chunks stay
+        recorded until it is replaced, because they show how many copies are left."""
         self._lack_counts_epoch = index.epoch
         for number in [*filterfalse(index.targets.__contains__, self._views)]:
             del self._views[number]

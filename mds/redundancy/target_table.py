@@ -23,7 +23,8 @@ _RATE_MAX = 1 << 32  # whatever targets report, sums of their rates fit a messag
 
 
 class Counts(msgspec.Struct, frozen=True, gc=False):
-    """Of the requests that a target has served until ``at_ms``. They begin anew when its server starts."""
+    """Counters of the requests that a target has served until ``at_ms``. They restart at zero when its server
+    starts."""
 
     at_ms: int
     reads: int
@@ -31,7 +32,7 @@ class Counts(msgspec.Struct, frozen=True, gc=False):
 
 
 class Usage(msgspec.Struct, frozen=True, gc=False):
-    """Made for each target of each heartbeat, so whatever can be computed from it waits until somebody asks."""
+    """Created for each target of each heartbeat, so derived values are computed only on demand."""
 
     capacity_bytes: int
     used_bytes: int

@@ -83,8 +83,8 @@ class TargetView:
             self.lacking[chunk_pg(chunk)] += 1
 
     def note_lacks(self, after: int, found: Difference, since_ms: int, lacks_max: int) -> tuple[int, dict[PgId, int]]:
-        """Take what a comparison has found behind ``after``, until so many chunks are missing. Returns up to which id
-        it was taken, and what is used of each group up to there."""
+        """Take what a comparison has found behind ``after``, until the given number of chunks are missing. Returns up
+        to which id it was taken, and what is used of each group up to there."""
         through, used_bytes = found.through, found.used_bytes
         for copy in found.missing:
             if len(self.lacks) >= lacks_max and copy.chunk not in self.lacks:

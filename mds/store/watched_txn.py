@@ -1,4 +1,4 @@
-"""WatchedTxn: a transaction that tells which rows are written. Pure."""
+"""WatchedTxn: a transaction that reports which rows are written. Pure."""
 
 from collections.abc import Callable
 from typing import Any, Final

@@ -80,8 +80,8 @@ def _received(caller: socket.socket) -> int | None:
 
 
 def give(descriptor: int, ticket: bytes) -> bool:
-    """Send a duplicate of ``descriptor`` to the taker with this ticket. False: there is none here, or it runs as
-    another user than root and that of this process, who could not open this process's files himself."""
+    """Send a duplicate of ``descriptor`` to the taker with this ticket. False: there is none here, or it runs as a user
+    other than root and this process's own, which could not open this process's files directly."""
     try:
         with _socket() as sock:
             sock.connect(_address(ticket))

@@ -71,7 +71,7 @@ def as_peer(uid: int) -> str:
 
 def user_of_peer(sock: socket.socket) -> int | None:
     """The user of the process at the other end; None if no process holds its socket any more. Raises Stranger if the
-    kernel does not tell the user."""
+    kernel does not report the user."""
     try:
         here, there = End.of(sock.getsockname()), End.of(sock.getpeername())
     except OSError:

@@ -84,8 +84,9 @@ class TlsContexts:
 
 
 class WithoutCertificate:
-    """The TLS settings of a dialler that shows no certificate. ``authority``: in PEM, who must have signed the
-    server's. None: any server will do, so nothing secret may be sent, and nothing that it answers is proved."""
+    """The TLS settings of a dialler that shows no certificate. ``authority``: the CA certificate, in PEM, that must
+    have signed the server's. None: any server will do, so nothing secret may be sent, and nothing that it answers is
+    proved."""
 
     def __init__(self, authority: bytes | None) -> None:
         self.dialler = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -7,7 +7,7 @@ The set-up goes over the TCP connection, before the first frame. Each message is
 3. :class:`Verdict`, dialler to acceptor: the probe arrived, or it did not and the connection stays on TCP.
 
 A dialler that does not want verbs sends none of these. Their magic number differs from that of a frame, so the acceptor
-can tell after four bytes.
+can distinguish them after four bytes.
 
 On the queue pair each SEND carries a header, then stream bytes. More stream bytes may be in the next bulk slot.
 """

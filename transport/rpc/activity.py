@@ -1,4 +1,4 @@
-"""What a server tells `shoal top` and `shoal profile`: sums, of which the commands take differences."""
+"""What a server reports to `shoal top` and `shoal profile`: running totals, of which the commands take differences."""
 
 import os
 import time

@@ -219,7 +219,7 @@ class Connection:
     async def greet(self) -> None:
         """Handshake and hello. The caller limits the time.
 
-        Raises ShoalError. The link is closed then, also after a cancellation, and a refused peer is told why.
+        Raises ShoalError. The link is closed then, also after a cancellation, and a refused peer is sent the reason.
         """
         try:
             await self._link.handshake()
@@ -479,7 +479,7 @@ class Connection:
             await self._link.drain()
 
     def _refuse(self, reason: ShoalError) -> None:
-        """Tell the peer why, if that is possible without waiting and without splitting a queued frame."""
+        """Send the reason to the peer, if that is possible without waiting and without splitting a queued frame."""
         if not self._outbox.empty:
             return
         try:

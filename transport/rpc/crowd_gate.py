@@ -27,4 +27,4 @@ class CrowdGate:
 
     async def wait(self) -> None:
         async with self._places:
-            pass  # a place is taken, or handed on, in one turn and given back in the next
+            pass  # a place is taken, or handed on, in one turn and released in the next

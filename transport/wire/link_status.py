@@ -15,8 +15,8 @@ class GetLinks(Message, frozen=True):
 
 class LinkStatus(Message, frozen=True):
     """One connection. ``role`` and ``name`` are what the peer calls itself. ``carrier``, ``device``, ``reason`` and
-    ``counters`` are those of :class:`~shoalfs.transport.wire.link.LinkInfo` at the server. ``release`` of shoalfs at
-    the peer; empty if it does not tell."""
+    ``counters`` are those of :class:`~shoalfs.transport.wire.link.LinkInfo` at the server. ``release`` is the peer's
+    release of shoalfs; empty if it does not report one."""
 
     role: str
     name: str

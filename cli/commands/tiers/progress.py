@@ -38,7 +38,7 @@ class ShownThrottle(Throttle):
             self._bars.stop()
 
     def expect(self, size_bytes: int) -> None:
-        """So many bytes of one more file are to move."""
+        """Add one more file, with this many bytes, to the total that has to move."""
         self._files += 1
         self._total_bytes += size_bytes
         self._show(f"scanning: {size(self._total_bytes)} to move in {self._files} files")

@@ -23,8 +23,8 @@ TAIL_PIECES_MAX: Final = 4 * MERGED_EXTENTS_MAX  # likewise
 
 
 def is_as_durable(voters: int, pool: Pool) -> bool:
-    """Whether so many metadata nodes lose bytes no sooner than the pool: when the commit is acknowledged, which takes a
-    majority of them and ``min_ack`` targets, and when all have the bytes."""
+    """Whether this many metadata nodes lose bytes no sooner than the pool: when the commit is acknowledged, which takes
+    a majority of them and ``min_ack`` targets, and when all have the bytes."""
     return voters // 2 >= pool.min_ack - pool.data and voters > pool.parity
 
 

@@ -28,7 +28,7 @@ static struct valid valid_for(double left_s)
     return valid;
 }
 
-/* The fields of an Inode (mds/messages/records.py) that the kernel is told of. */
+/* The fields of an Inode (mds/messages/records.py) that the kernel receives. */
 enum { INO, SIZE, USED, MODE, NLINK, UID, GID, RDEV, NUMBERS, ATIME = NUMBERS, MTIME, CTIME, FIELDS };
 static const char *const field_names[FIELDS] = {"ino", "size_bytes", "used_bytes", "mode",     "nlink",   "uid",
                                                 "gid", "rdev",       "atime_ns",   "mtime_ns", "ctime_ns"};

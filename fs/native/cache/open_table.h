@@ -18,7 +18,7 @@ struct open_entry {
     uint32_t opened_in; /* the round in which it was opened last (just_opened()); 0: never */
     const char *data; /* all bytes of the file; NULL: they are not here */
     size_t size;
-    void *owner; /* of the data; whoever takes the entry out, or the data, lets go of it */
+    void *owner; /* of the data; the code that removes the entry, or its data, releases it */
 };
 
 /* The inode's entry, new or as it was; NULL if there is no room or no memory. Good as that of find. */

@@ -19,7 +19,7 @@
 static struct {
     uint64_t opened;         /* how many were; also what the next handle is made of */
     uint64_t held;           /* Invariant: the sum of the opens in the table */
-    bool refused;            /* nothing is opened, by anybody */
+    bool refused;            /* no process may open anything */
     uint64_t read[READ_MAX]; /* inodes that were read to their end */
     size_t read_count;
     uint64_t just_opened[READ_MAX]; /* inodes, each once */
@@ -49,7 +49,7 @@ bool open_here(const struct fuse_in_header *header, const void *body, size_t siz
             return false;
     }
     opened.open_flags = entry->keep ? FOPEN_KEEP_CACHE : 0;
-    if (!send_reply(header->unique, 0, &opened, sizeof opened)) { /* else nobody waits for it any more */
+    if (!send_reply(header->unique, 0, &opened, sizeof opened)) { /* else no program waits for it any more */
         entry->opens++;
         opens.held++;
         entry->keep = true; /* from here on the kernel has pages of these contents only */
@@ -153,8 +153,8 @@ static const char offer_doc[] = "offer(node, keep, data=None) -> bool\n\n"
                         "to let go of those that are here: with them it is read without a word, too. False if there is no "
                         "room.";
 
-/* The object's bytes, which stay where they are and as they are as long as the owner that is returned lives; of a
- * memoryview that is another, since anybody may release the one that was given. */
+/* The object's bytes, which keep their address and contents as long as the returned owner lives. For a memoryview
+ * the owner is a new view, since other code may release the one that was given. */
 static PyObject *own(PyObject *data, const char **bytes, size_t *size)
 {
     PyObject *view;

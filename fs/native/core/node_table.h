@@ -18,8 +18,8 @@ struct node_table {
 /* NULL if it is not there. Good until the next call that changes the table. */
 void *node_table_find(const struct node_table *table, uint64_t node);
 
-/* The entry that is there, or a new one, all zeros but for its number; NULL if there is no room or no memory. Good as that
- * of find. */
+/* The entry that is there, or a new one, all zeros except for its number; NULL if there is no room or no memory. The
+ * pointer is valid as long as one from find. */
 void *node_table_put(struct node_table *table, uint64_t node);
 
 /* It has to be there, and ``entry`` is where find says. */

@@ -1,6 +1,5 @@
-/*
- * The table of requests: for each operation of the kernel, who may answer it without Python, and what else is known of it.
- * Nothing else in the extension has a list of operations.
+/* The table of requests: for each operation of the kernel, which handler may answer it without Python, and what else
+ * is known of it. Nothing else in the extension has a list of operations.
  */
 #pragma once
 

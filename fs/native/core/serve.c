@@ -51,7 +51,8 @@ void serve_begin(int fd, size_t size, answer_function answer)
     serving.answer = answer;
 }
 
-/* Nobody will receive it, and whoever waits for its answer may hold a page locked, for which others of our threads wait. */
+/* No handler will receive it, and the program that waits for its answer may hold a page locked, for which others of
+ * our threads wait. */
 static void refuse_waiting(void)
 {
     struct fuse_in_header header;
@@ -189,7 +190,7 @@ void serve_idle(int events, int wake, double timeout_s)
     enum serve_outcome outcome;
 
     if (!serve_is_able() || serving.waiting || serving.wake >= 0)
-        return; /* somebody was woken already and has not come yet, or all workers are busy */
+        return; /* a worker was already woken and has not arrived yet, or all workers are busy */
     outcome = serve_some(BATCH);
     if (timeout_s <= 0 && outcome == SERVE_EMPTY)
         return;

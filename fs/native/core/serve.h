@@ -39,6 +39,6 @@ bool serve_is_able(void);
  */
 void serve_idle(int events, int wake, double timeout_s);
 
-/* The same for the task that receives, while trio has nothing else to do: it wakes nobody. True: a request waits for
- * serve_receive(). False: ``events`` is readable, or the time has passed. */
+/* The same for the task that receives, while trio has nothing else to do: it wakes no other thread. True: a request
+ * waits for serve_receive(). False: ``events`` is readable, or the time has passed. */
 bool serve_linger(int events, double timeout_s);

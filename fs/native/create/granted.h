@@ -18,7 +18,7 @@ struct made_name {
 
 struct grant {
     uint64_t node;
-    uint32_t uid;            /* who may make files in it whatever groups he is in, besides root */
+    uint32_t uid;            /* the user who may create files in it regardless of groups, besides root */
     bool over;               /* nothing is made, or said not to exist, any more */
     bool described;          /* the attributes are as they are */
     struct fuse_attr attr;

@@ -91,7 +91,8 @@ static bool hand_over(PyObject *list, struct made_file *file)
     return true;
 }
 
-/* All of a list that are this file, or in this directory, at most so many, and made before. */
+/* The entries of a list that are this file or are in this directory, and were created before the given time; at most
+ * the given number. */
 static bool hand_over_some(PyObject *list, struct made_list *from, uint64_t node, Py_ssize_t limit, int64_t before_ns)
 {
     struct made_file *file = TAILQ_FIRST(from);

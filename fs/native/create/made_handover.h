@@ -10,7 +10,7 @@
 #include <stdbool.h>
 #include <stddef.h>
 
-/* Whether Python has said who takes them. Before that nothing may be made. */
+/* Whether Python has registered the receiver of new files. Before that no file may be created. */
 bool made_files_have_taker(void);
 
 /* Call before a request goes to Python: Python takes over every file here that the request concerns. The caller holds the

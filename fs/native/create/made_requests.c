@@ -59,7 +59,8 @@ static bool can_count(uint64_t seconds, uint32_t nanoseconds)
     return (int64_t)seconds >= TIME_S_MIN && (int64_t)seconds < TIME_S_MAX && nanoseconds < NS;
 }
 
-/* What the leader will let whoever made the file set (mds/ops/namespace/create.py), and no time that is the leader's to say. */
+/* What the leader will allow the file's creator to set (mds/ops/namespace/create.py), excluding times that only the
+ * leader may choose. */
 static bool may_set(const struct fuse_in_header *header, const struct made_file *file, const struct fuse_setattr_in *asked)
 {
     const uint32_t known = FATTR_MODE | FATTR_UID | FATTR_GID | FATTR_ATIME | FATTR_MTIME | FATTR_FH | FATTR_LOCKOWNER;

@@ -86,7 +86,7 @@ bool make_here(const struct fuse_in_header *header, const void *body, size_t siz
     made_file_describe(file, &answer.entry.attr);
     set_entry_validity(&answer.entry, left_s);
     answer.open.fh = file->handle;
-    if (send_reply(header->unique, 0, &answer, sizeof answer)) { /* nobody waits for it any more */
+    if (send_reply(header->unique, 0, &answer, sizeof answer)) { /* no program waits for it any more */
         made_files_remove(&made_files, file);
         name->file = NULL;
         granted_forget(grant, name);
