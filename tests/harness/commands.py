@@ -2,17 +2,20 @@
 
 A process that has imported the whole program, and nothing else, forks one for each command: it has the arguments, the
 environment, the working directory and the output of a command that was started, and a process id and a session of
-signals like it. What a command starts in its turn (`shoal up -d`) is started as ever.
+signals like it. The servers that a command starts in its turn (`shoal up -d`) are forks, too: importing is most of
+what their start costs. The tier `package`, the tier `system` and ./demo start them as users do.
 
 The process ends when the one that asks it ends: its socket is closed then.
 """
 
 import array
+import atexit
 import contextlib
 import ctypes
 import gc
 import importlib
 import json
+import logging
 import os
 import pkgutil
 import selectors
@@ -24,6 +27,7 @@ import threading
 import time
 import traceback
 from collections.abc import Sequence
+from types import SimpleNamespace
 
 import typer.main
 
@@ -183,6 +187,64 @@ def _become(request: dict, out: int, err: int) -> None:
         os._exit(code)
 
 
+class _Forked(subprocess.Popen):
+    """What `Starting` of host/processes.py takes for ``python -P -m shoalfs ARGUMENT...``: a child of its caller, with
+    the same descriptors, environment and directory."""
+
+    def _execute_child(self, arguments, _program, _preexec, _close, pass_fds, cwd, env, *rest) -> None:
+        stdin, _, _, stdout, _, stderr = rest[3:9]
+        sys.stdout.flush()
+        self.pid = os.fork()
+        if self.pid != 0:
+            self._child_created = True
+            self._close_pipe_fds(*rest[3:9])
+            return
+        code = 1
+        try:
+            for own, given in enumerate((stdin, stdout, stderr)):
+                os.dup2(given, own)
+            _close_all_but({0, 1, 2, *pass_fds})
+            os.chdir(cwd)
+            os.environ.clear()
+            os.environ.update(env)
+            _forget_the_command()
+            from shoalfs.__main__ import main
+
+            code = main(arguments[4:])
+            threading._shutdown()
+            atexit._run_exitfuncs()
+        except BaseException:
+            traceback.print_exc()
+        finally:
+            os._exit(code)
+
+
+def _popen(arguments, **options) -> subprocess.Popen:
+    is_plain = options.keys() == {"stdin", "stdout", "stderr", "cwd", "env", "pass_fds"}
+    can_fork = is_plain and arguments[:4] == [sys.executable, "-P", "-m", "shoalfs"] and threading.active_count() == 1
+    return (_Forked if can_fork else subprocess.Popen)(arguments, **options)
+
+
+def _close_all_but(kept: set[int]) -> None:
+    """The objects that owned them are never finalized: the caller's frames stay, and the process ends by _exit."""
+    for number in {int(name) for name in os.listdir("/proc/self/fd")} - kept:
+        with contextlib.suppress(OSError):  # that of the listing
+            os.close(number)
+
+
+def _forget_the_command() -> None:
+    """Undo what a new interpreter would not inherit."""
+    from shoalfs.process import umask
+    from shoalfs.transport.rpc import activity
+
+    for number in signal.valid_signals():
+        if callable(signal.getsignal(number)):
+            signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
+    logging.getLogger().handlers.clear()
+    umask._users.clear()
+    activity._RUN = os.urandom(8)
+
+
 def _enter(namespace: str) -> None:
     fd = os.open(namespace, os.O_RDONLY)
     if ctypes.CDLL(None, use_errno=True).setns(fd, 0) != 0:
@@ -199,6 +261,9 @@ def _import_everything() -> None:
     for package in (shoalfs.host, shoalfs.cli):
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             importlib.import_module(module.name)
+    for name in ("mds.server", "chunkserver.server", "fs.vfs.parts", "fs.vfs.connection", "fs.handover.succession"):
+        importlib.import_module(f"shoalfs.{name}")
+    shoalfs.host.processes.subprocess = SimpleNamespace(**vars(subprocess) | {"Popen": _popen})
     typer.main.get_command(app).make_context("shoal", ["status"])
     gc.freeze()  # or the first collection of each fork would copy every page
 
