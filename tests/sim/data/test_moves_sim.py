@@ -6,11 +6,11 @@ import pytest
 
 from sim.data.data_moves import history
 from sim.data.data_run import POOLS
-from sim.seeds import SEEDS
+from sim.seeds import seed_range
 
 
-@pytest.mark.parametrize("pool", POOLS)
+@pytest.mark.parametrize("pool", [pytest.param(pool, marks=[pytest.mark.long] * (pool != "copies")) for pool in POOLS])
 def test_moves_among_writers_and_faults_keep_all_promises(pool: str) -> None:
-    met = sum((history(seed, pool).met for seed in SEEDS[: max(2, len(SEEDS) // 6)]), Counter())
+    met = sum((history(seed, pool).met for seed in seed_range(2)), Counter())
     print(dict(met))
     assert all(met[what] for what in ("replaced", "LayoutConflict", "power cut")), met

@@ -6,14 +6,15 @@ from shoalfs.mds.cluster import placement
 from shoalfs.mds.redundancy import map_planner
 from sim.broken import Broken
 from sim.data.placement_world import PlacementWorld
-from sim.seeds import SEEDS
+from sim.seeds import seeds
 
 
-@pytest.mark.parametrize("seed", SEEDS[::3])
+@pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_the_map_settles(seed: int) -> None:
     PlacementWorld(seed).run()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("owner", "name", "planted", "finding"),
     [

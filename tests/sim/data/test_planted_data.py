@@ -58,6 +58,7 @@ def found(name: str) -> tuple[int, str]:
     raise AssertionError(f"{name} is not found in {count} explorations and histories")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", BUGS)
 def test_a_planted_bug_is_found(name: str, record_property: Callable[[str, object], None]) -> None:
     count, what = found(name)
@@ -69,6 +70,7 @@ def test_there_are_enough() -> None:
     assert len(BUGS) >= 20
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("part", PARTS)
 def test_without_a_bug_the_exploration_finds_nothing(part: str) -> None:
     explored = explore_part(part)

@@ -1,9 +1,4 @@
-"""Copies that are missing come back, and no fault within the bounds loses the last one.
-
-SHOAL_SIM_SEEDS=200 runs more histories than the default.
-"""
-
-import os
+"""Copies that are missing come back, and no fault within the bounds loses the last one."""
 
 import pytest
 
@@ -14,8 +9,8 @@ from sim.data.data_run import POOLS, history
 from sim.data.data_server import copy_of
 from sim.data.data_world import OUT_MS, DataWorld
 from sim.data.data_writer import payload_of
+from sim.seeds import seeds
 
-SEEDS = range(int(os.environ.get("SHOAL_SIM_FIRST", "0")), int(os.environ.get("SHOAL_SIM_SEEDS", "3")))
 EVERYONE = set(range(1, 100))
 OTHER = copy_of(b"other bytes")
 
@@ -308,18 +303,20 @@ def test_a_wrong_fragment_of_the_right_chunk_is_replaced():
 
 
 @pytest.mark.parametrize("pool", POOLS)
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_no_order_of_events_breaks_a_promise(seed: int, pool: str):
     history(seed, pool)
 
 
+@pytest.mark.long
 def test_chunk_stored_long_after_a_fence_is_deleted():
     """Its chunk was garbage, and deleted, when its last piece arrived: found by python -m tests.long_runs sim_hours,
     where it was taken for a chunk that was forgotten too early."""
     history(21000, "fragments")
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.long
+@pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_other_numbers_of_copies_in_any_order_with_other_events(seed: int):
     history(seed, "three", kinds=("crash", "cut", "disk", "move", "mend", "resize"))
 

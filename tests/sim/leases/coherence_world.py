@@ -224,7 +224,8 @@ class World:
         self.counts["questions"] += 1
         now = trio.current_time()
         history = self._truth[register]
-        for number, (since, held) in enumerate(history):
+        for number in reversed(range(len(history))):  # nearly every answer is the newest value
+            since, held = history[number]
             if held != value or since > now:
                 continue
             until = history[number + 1][0] if number + 1 < len(history) else float("inf")

@@ -1,10 +1,6 @@
 """Checkpoints and a followed log in the simulated world: whatever breaks, a load finds the old checkpoint or the new
-one, whole, and what was saved survives; and planted mistakes are found.
+one, whole, and what was saved survives; and planted mistakes are found."""
 
-SHOAL_SIM_SEEDS=200 runs more histories than the default; SHOAL_SIM_FIRST says where to begin.
-"""
-
-import os
 from typing import Any
 
 import pytest
@@ -22,14 +18,14 @@ from sim.leases.checkpoint_world import (
     check_checkpoints,
     simulate_checkpoints,
 )
+from sim.seeds import seeds
 
-SEEDS = range(int(os.environ.get("SHOAL_SIM_FIRST", "0")), int(os.environ.get("SHOAL_SIM_SEEDS", "4")))
 SECONDS = 14.0
 PLANTED_SECONDS = 6.0
 PLANTED_SEEDS = 20
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_a_load_finds_a_whole_checkpoint_whatever_breaks(seed: int):
     counts = simulate_checkpoints(seed, SECONDS, CHECKPOINT_CAUSES).counts
     assert counts["save done"] > 10, counts
@@ -37,12 +33,14 @@ def test_a_load_finds_a_whole_checkpoint_whatever_breaks(seed: int):
     assert counts["records"], counts
 
 
+@pytest.mark.long
 def test_with_nothing_broken_every_save_and_load_succeeds():
     counts = simulate_checkpoints(1, SECONDS, ()).counts
     assert counts["save done"] > 50, counts
     assert not counts["save unknown"] + counts["load unknown"], counts
 
 
+@pytest.mark.long
 def test_power_is_lost_and_the_log_is_followed():
     counts = [simulate_checkpoints(seed, SECONDS, ("power",)).counts for seed in range(2)]
     assert sum(c["power"] for c in counts) > 3
@@ -92,6 +90,7 @@ MISTAKES = {
 """The faults among which each is looked for, and which history finds it."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("plant", MISTAKES)
 def test_a_planted_mistake_is_found(plant: Any, monkeypatch: Patch):
     plant(monkeypatch)
@@ -103,6 +102,7 @@ def test_a_planted_mistake_is_found(plant: Any, monkeypatch: Patch):
     hunt(plant.__name__, history, PLANTED_SEEDS, first)
 
 
+@pytest.mark.long
 def test_commands_that_do_little_change_nothing():
     """As if one command could remove a single extent."""
     with bounded(rows_max=1):

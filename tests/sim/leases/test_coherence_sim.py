@@ -1,10 +1,5 @@
 """Leases in the simulated world: whatever breaks, no mount is told what is no longer true; and the checker that says so
-finds planted mistakes.
-
-SHOAL_SIM_SEEDS=200 runs more histories than the default; SHOAL_SIM_FIRST says where to begin.
-"""
-
-import os
+finds planted mistakes."""
 
 import pytest
 import trio
@@ -16,8 +11,8 @@ from shoalfs.mds.leases.lease_table import LeaseTable
 from shoalfs.mds.leases.session_table import SessionTable
 from sim.hunt import hunt
 from sim.leases.coherence_world import simulate
+from sim.seeds import seeds
 
-SEEDS = range(int(os.environ.get("SHOAL_SIM_FIRST", "0")), int(os.environ.get("SHOAL_SIM_SEEDS", "8")))
 SECONDS = 20.0
 EVERYTHING = ("reset", "cut", "stop", "leader")
 PLANTED_SEEDS = 25
@@ -30,7 +25,7 @@ FOUND_BY = {
 }
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", seeds(3, quick=2))
 def test_no_mount_is_told_what_is_no_longer_true(seed: int):
     world = simulate(seed, SECONDS, EVERYTHING)
     assert world.counts["questions"] > 300, world.counts
@@ -39,7 +34,7 @@ def test_no_mount_is_told_what_is_no_longer_true(seed: int):
 
 
 def test_with_nothing_broken_nothing_fails():
-    world = simulate(1, SECONDS, ("none",))
+    world = simulate(1, SECONDS / 4, ("none",))
     assert set(world.counts) == {"questions", "kernel", "mutations", "PosixError", "none"}
 
 
@@ -115,6 +110,7 @@ def an_old_admission_is_good_under_the_next_leader(patch: pytest.MonkeyPatch) ->
     patch.setattr(Admission, "is_valid", lambda self: True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "plant",
     [

@@ -1,10 +1,5 @@
 """Write leases in the simulated world: whatever breaks, bytes of files are registers and a log is a log, as
-docs/internals/leases.md promises; and the checkers that say so find planted mistakes.
-
-SHOAL_SIM_SEEDS=200 runs more histories than the default; SHOAL_SIM_FIRST says where to begin.
-"""
-
-import os
+docs/internals/leases.md promises; and the checkers that say so find planted mistakes."""
 
 import pytest
 
@@ -13,8 +8,8 @@ from sim.hunt import hunt
 from sim.leases.file_histories import FileCall, LogCall, check_log, check_registers
 from sim.leases.file_world import CAUSES, simulate_files
 from sim.leases.planted_leases import MISTAKES
+from sim.seeds import seeds
 
-SEEDS = range(int(os.environ.get("SHOAL_SIM_FIRST", "0")), int(os.environ.get("SHOAL_SIM_SEEDS", "6")))
 SECONDS = 14.0
 PLANTED_SECONDS = 6.0
 PLANTED_SEEDS = 80
@@ -27,7 +22,7 @@ FOUND_BY = {
 }
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", seeds(3, quick=1))
 def test_bytes_are_registers_whatever_breaks(seed: int):
     world = simulate_files(seed, SECONDS, CAUSES)
     counts = world.counts
@@ -41,6 +36,7 @@ def test_bytes_are_registers_whatever_breaks(seed: int):
     assert excused < counts["writes"] / 2, counts
 
 
+@pytest.mark.long
 def test_without_faults_nothing_fails_and_nothing_is_excused():
     world = simulate_files(1, SECONDS, ())
     told = {"reads", "writes", "kernel", "commits checked", "checked", "records", "late", "unsure", "appended late"}
@@ -48,6 +44,7 @@ def test_without_faults_nothing_fails_and_nothing_is_excused():
     assert set(world.counts) <= told, world.counts
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_planted_mistake_is_found(name: str, monkeypatch: pytest.MonkeyPatch):
     plant, causes = MISTAKES[name]

@@ -1,10 +1,5 @@
 """Inline extents in the simulated world of write leases: three mounts append to one log and merge its tail, while all
-that can break breaks. After each command the log must be what it was, and more (file_world.py).
-
-SHOAL_SIM_SEEDS=200 runs more histories than the default.
-"""
-
-import os
+that can break breaks. After each command the log must be what it was, and more (file_world.py)."""
 
 import msgspec
 import pytest
@@ -20,8 +15,7 @@ from sim.hunt import hunt
 from sim.leases.file_mount import LOG, FileMount
 from sim.leases.file_world import CAUSES, FileWorld
 from sim.leases.lease_group import NODES, run_history
-
-SEEDS = range(int(os.environ.get("SHOAL_SIM_SEEDS", "3")))
+from sim.seeds import seeds
 
 
 class TailWorld(FileWorld):
@@ -64,7 +58,7 @@ def simulate(seed: int, seconds: float) -> TailWorld:
     return made[0]
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_a_log_with_a_tail_is_a_log_whatever_breaks(seed: int):
     counts = simulate(seed, 14.0).counts
     assert counts["inlined"] > 3, counts
@@ -88,6 +82,7 @@ def an_append_goes_where_its_mount_saw_the_end(patch: pytest.MonkeyPatch) -> Non
     patch.setattr(Committer, "_link", placed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("plant", [a_merge_joins_the_pieces_backwards, an_append_goes_where_its_mount_saw_the_end])
 def test_a_planted_mistake_is_found(plant, monkeypatch: pytest.MonkeyPatch):
     plant(monkeypatch)

@@ -1,10 +1,6 @@
 """Directories that one mount writes to alone, in the simulated world: whatever breaks, what all mounts see of names is
-what one directory could have done; and planted mistakes are found.
+what one directory could have done; and planted mistakes are found."""
 
-SHOAL_SIM_SEEDS=200 runs more histories than the default; SHOAL_SIM_FIRST says where to begin.
-"""
-
-import os
 from collections import Counter
 
 import pytest
@@ -16,15 +12,15 @@ from sim.names.directed_names import DIRECTED
 from sim.names.name_histories import NameCall, check_names
 from sim.names.name_world import NameWorld, OrderedNameWorld, simulate_names
 from sim.names.planted_names import MISTAKES
+from sim.seeds import seeds
 
-SEEDS = range(int(os.environ.get("SHOAL_SIM_FIRST", "0")), int(os.environ.get("SHOAL_SIM_SEEDS", "4")))
 SECONDS = 12.0
 PLANTED_SECONDS = 8.0
 PLANTED_SEEDS = 60
 FOUND_BY = {"times_are_told_before_the_commit_that_sets_them": 2}
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_names_are_those_of_one_directory_whatever_breaks(seed: int):
     counts = simulate_names(seed, SECONDS, CAUSES).counts
     assert counts["checked"] > 30, counts
@@ -32,6 +28,7 @@ def test_names_are_those_of_one_directory_whatever_breaks(seed: int):
     assert excused <= 2 + counts["make"] / 4, counts
 
 
+@pytest.mark.long
 def test_without_faults_nothing_fails_and_many_creates_are_local():
     counts = sum((simulate_names(seed, SECONDS, ()).counts for seed in range(1, 4)), Counter())
     told = {
@@ -53,13 +50,13 @@ def test_without_faults_nothing_fails_and_many_creates_are_local():
     assert counts["made by the native extension"] > 3, counts
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_names_are_those_of_one_directory_where_removals_are_steps(seed: int):
     world = simulate_names(seed, SECONDS, ("reset",) if seed % 2 else (), kind=OrderedNameWorld)
     assert world.counts["checked"] > 30, world.counts
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(2, quick=1))
 @pytest.mark.parametrize("name", DIRECTED)
 def test_a_directed_history_passes_and_finds_its_mistake(name: str, seed: int, monkeypatch: pytest.MonkeyPatch):
     play(NameWorld, DIRECTED[name], seed)
@@ -68,6 +65,7 @@ def test_a_directed_history_passes_and_finds_its_mistake(name: str, seed: int, m
         play(NameWorld, DIRECTED[name], seed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", [name for name in MISTAKES if name not in DIRECTED])
 def test_a_planted_mistake_is_found(name: str, monkeypatch: pytest.MonkeyPatch):
     MISTAKES[name](monkeypatch)

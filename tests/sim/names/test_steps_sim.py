@@ -1,10 +1,6 @@
 """Changes of names that return before they are committed, in the simulated world: whatever breaks, they are seen
-everywhere, applied once and in their order, and durable after fsync; and planted mistakes are found.
+everywhere, applied once and in their order, and durable after fsync; and planted mistakes are found."""
 
-SHOAL_SIM_SEEDS=200 runs more histories than the default; SHOAL_SIM_FIRST says where to begin.
-"""
-
-import os
 import stat
 
 import pytest
@@ -18,8 +14,8 @@ from sim.names.name_world import LARGE
 from sim.names.planted_steps import MISTAKES
 from sim.names.step_trees import Node, Tree
 from sim.names.step_world import Changer, StepWorld, simulate_steps
+from sim.seeds import seeds
 
-SEEDS = range(int(os.environ.get("SHOAL_SIM_FIRST", "0")), int(os.environ.get("SHOAL_SIM_SEEDS", "4")))
 SECONDS = 10.0
 
 
@@ -28,12 +24,13 @@ def no_timer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(step_list, "_PAUSE_S", PAUSE_S)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", seeds(3, quick=2))
 def test_trees_are_those_of_their_calls_whatever_breaks(seed: int):
     counts = simulate_steps(seed, SECONDS, CAUSES, calm_s=2.0).counts
     assert counts["calls"] > 10, counts
 
 
+@pytest.mark.long
 def test_without_faults_nothing_fails_and_many_calls_are_steps():
     counts = simulate_steps(1, SECONDS, ()).counts
     assert set(+counts) == {"calls", "looks", "synced", "steps"}, counts
@@ -55,12 +52,13 @@ def test_a_slow_program_has_few_batches_and_all_is_committed_soon_without_fsync(
     play(StepWorld, script)
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", seeds(2, quick=1))
 @pytest.mark.parametrize("name", DIRECTED)
 def test_a_directed_history_passes(name: str, seed: int, no_timer: None):
     play(StepWorld, DIRECTED[name], seed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_planted_mistake_is_found(name: str, no_timer: None, monkeypatch: pytest.MonkeyPatch):
     plant, script = MISTAKES[name]

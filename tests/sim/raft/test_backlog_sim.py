@@ -7,7 +7,7 @@ from sim.broken import Broken
 from sim.raft.faults import KINDS
 from sim.raft.raft_run import history
 from sim.raft.world import World
-from sim.seeds import SEEDS
+from sim.seeds import seed_range
 
 
 def histories(directory, seeds):
@@ -22,13 +22,14 @@ def small_pieces(monkeypatch):
     monkeypatch.setattr(World, "backlog_bytes_max", 1 << 30)
 
 
-@pytest.mark.parametrize("bytes_max", [1 << 30, 1 << 15])
+@pytest.mark.parametrize("bytes_max", [1 << 15, pytest.param(1 << 30, marks=pytest.mark.long)])
 def test_promises_hold(bytes_max, directory, monkeypatch):
     monkeypatch.setattr(World, "backlog_bytes_max", bytes_max)
-    worlds = histories(directory, SEEDS[: max(3, len(SEEDS) // 3)])
+    worlds = histories(directory, seed_range(2))
     assert sum(world.met["backlog read"] for world in worlds) > 5
 
 
+@pytest.mark.long
 def test_entries_of_another_place_are_found(directory, monkeypatch):
     real = backlog.Backlog.loaded
 

@@ -15,6 +15,7 @@ from sim.broken import Broken
 from sim.raft import founding, members_run, raft_run, scenarios, state_world
 from sim.raft.faults import KINDS
 from sim.raft.planted import BUGS, planted
+from sim.seeds import seeds
 
 History = Callable[[int, Path], Any]
 
@@ -65,6 +66,7 @@ def seeds_until_found(name: str, directory: Path) -> tuple[int, str]:
     raise AssertionError(f"{name} is not found in {bug.seeds} histories; {crashes} of them ended by themselves")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", BUGS)
 def test_a_planted_bug_is_found(name: str, directory: Path, record_property: Callable[[str, object], None]) -> None:
     count, found = seeds_until_found(name, directory)
@@ -79,6 +81,6 @@ def test_there_are_enough() -> None:
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(2, quick=0))
 def test_without_a_bug_the_scenario_passes(name: str, seed: int, directory: Path) -> None:
     WORLDS[name](seed, directory)

@@ -1,43 +1,31 @@
-"""Raft in the simulated world: faults of every kind, and the promises that must hold whatever happens.
-
-SHOAL_SIM_SEEDS=200 runs more histories than the default; a failure prints the line that repeats it.
-"""
+"""Raft in the simulated world: faults of every kind, and the promises that must hold whatever happens."""
 
 from pathlib import Path
 
 import pytest
 
-from sim.broken import Broken
 from sim.raft.faults import KINDS
 from sim.raft.raft_run import history
 from sim.raft.world import World
-from sim.seeds import SEEDS
+from sim.seeds import seeds
 
 
 @pytest.mark.parametrize("kinds", KINDS)
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_promises_hold(seed: int, kinds: str, directory: Path) -> None:
-    try:
-        world = history(seed, directory, KINDS[kinds])
-    except (Broken, AssertionError):
-        print(f"replay: pytest 'tests/sim/raft/test_raft_sim.py::test_promises_hold[{seed}-{kinds}]'")
-        raise
+    world = history(seed, directory, KINDS[kinds])
     assert len(world.acknowledged) > 20, "the group hardly ever worked"
     assert world.reads > 50
 
 
-@pytest.mark.parametrize("seed", range(SEEDS.start, SEEDS.start + len(SEEDS) // 5))
+@pytest.mark.parametrize("seed", seeds(1, quick=0))
 def test_promises_hold_among_five(seed: int, directory: Path) -> None:
-    try:
-        world = history(seed, directory, KINDS["power"], size=5)
-    except (Broken, AssertionError):
-        print(f"replay: pytest 'tests/sim/raft/test_raft_sim.py::test_promises_hold_among_five[{seed}]'")
-        raise
+    world = history(seed, directory, KINDS["power"], size=5)
     assert len(world.acknowledged) > 20, "the group hardly ever worked"
 
 
 @pytest.mark.parametrize("restarts", [False, True], ids=["steady", "voter restarts"])
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds(3, quick=1))
 def test_a_lease_is_good_though_another_wants_to_lead(seed: int, restarts: bool, directory: Path) -> None:
     """Only one of the two followers hears the leader. The other's candidacy must not make the lease a lie, also
     when the one that helped to renew it starts afresh and knows nothing of that.
@@ -69,12 +57,14 @@ def test_a_lease_is_good_though_another_wants_to_lead(seed: int, restarts: bool,
     assert world.reads > 100
 
 
+@pytest.mark.long
 def test_members_that_were_away_come_back_by_snapshot(directory: Path) -> None:
     """The histories above do install snapshots."""
     installed = [history(seed, directory / str(seed), KINDS["snapshot"]).installed for seed in range(6)]
     assert sum(installed) >= 3, installed
 
 
+@pytest.mark.long
 def test_the_same_seed_is_the_same_history(directory: Path) -> None:
     first = history(7, directory / "a", KINDS["power"])
     second = history(7, directory / "b", KINDS["power"])

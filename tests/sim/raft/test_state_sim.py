@@ -4,36 +4,25 @@ from pathlib import Path
 
 import pytest
 
-from sim.broken import Broken
 from sim.raft.faults import KINDS
 from sim.raft.state_world import history
-from sim.seeds import SEEDS
+from sim.seeds import seeds
 
 
 @pytest.mark.parametrize("kinds", KINDS)
-@pytest.mark.parametrize("seed", range(SEEDS.start, SEEDS.start + 2 * len(SEEDS)))
+@pytest.mark.parametrize("seed", seeds(3, quick=1))
 def test_what_clients_are_told_is_what_happened(seed: int, kinds: str, directory: Path) -> None:
-    try:
-        world = history(seed, directory, KINDS[kinds])
-    except (Broken, AssertionError):
-        test = "tests/sim/raft/test_state_sim.py::test_what_clients_are_told_is_what_happened"
-        print(f"replay: SHOAL_SIM_SEEDS={seed + 1} pytest '{test}[{seed}-{kinds}]'")
-        raise
+    world = history(seed, directory, KINDS[kinds])
     assert world.verified > 40, "the service hardly ever worked"
     assert world.promises.states_compared > 40
 
 
-@pytest.mark.parametrize("seed", range(SEEDS.start, SEEDS.start + len(SEEDS) // 5))
+@pytest.mark.parametrize("seed", seeds(1, quick=0))
 def test_among_five(seed: int, directory: Path) -> None:
-    try:
-        history(seed, directory, KINDS["power"], size=5)
-    except (Broken, AssertionError):
-        print(
-            f"replay: SHOAL_SIM_SEEDS={5 * seed + 5} pytest 'tests/sim/raft/test_state_sim.py::test_among_five[{seed}]'"
-        )
-        raise
+    history(seed, directory, KINDS["power"], size=5)
 
 
+@pytest.mark.long
 def test_much_happens(directory: Path) -> None:
     """The histories above meet what they are there for."""
     worlds = [history(seed, directory / str(seed), KINDS["snapshot"]) for seed in range(8)]
@@ -45,6 +34,7 @@ def test_much_happens(directory: Path) -> None:
     assert {0, 2, 17, 39, 61} <= answers, "ENOENT, EEXIST, ENOTEMPTY and ENODATA are met"
 
 
+@pytest.mark.long
 def test_the_same_seed_is_the_same_history(directory: Path) -> None:
     first, second = (history(7, directory / name, KINDS["power"]) for name in "ab")
     assert first.promises.history == second.promises.history
