@@ -4,52 +4,51 @@ import ast
 import re
 from pathlib import Path
 
-import pytest
-
 ROOT = Path(__file__).resolve().parents[2]
 SERVICES = sorted(link.name for link in (ROOT / "src/shoalfs").iterdir() if link.is_symlink())
 MODULES = sorted(path for service in SERVICES for path in (ROOT / service).rglob("*.py"))
 MODULE_LINES_MAX = 800
 FUNCTION_LINES_MAX = 60
+FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
+CHECKED = (ast.Module, *FUNCTIONS, ast.ExceptHandler, ast.Call, ast.Import, ast.ImportFrom)
 
 
 def name(path: Path) -> str:
     return str(path.relative_to(ROOT))
 
 
-@pytest.mark.parametrize("path", MODULES, ids=name)
-def test_a_module_is_one_idea(path: Path):
-    lines = path.read_text().count("\n")
-    assert lines <= MODULE_LINES_MAX, f"{lines} lines: this wants to be two modules"
+def test_a_module_is_one_idea():
+    assert not [name(path) for path in MODULES if path.read_text().count("\n") > MODULE_LINES_MAX]
 
 
-@pytest.mark.parametrize("path", MODULES, ids=name)
-def test_a_function_fits_a_screen(path: Path):
-    for node in ast.walk(ast.parse(path.read_text())):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            assert node.end_lineno is not None
-            lines = node.end_lineno - node.lineno + 1
-            assert lines <= FUNCTION_LINES_MAX, f"{node.name} has {lines} lines"
+def test_the_source_is_tidy():
+    faults = [
+        f"{name(path)}:{getattr(node, 'lineno', 1)}: {fault}"
+        for path in MODULES
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, CHECKED) and (fault := untidy(node))
+    ]
+    assert not faults
 
 
-@pytest.mark.parametrize("path", MODULES, ids=name)
-def test_a_module_opens_with_its_purpose(path: Path):
-    assert ast.get_docstring(ast.parse(path.read_text())), "no module docstring"
-
-
-@pytest.mark.parametrize("path", MODULES, ids=name)
-def test_nothing_is_swallowed_and_nothing_is_evaluated(path: Path):
-    for node in ast.walk(ast.parse(path.read_text())):
-        if isinstance(node, ast.ExceptHandler):
-            assert node.type is not None, f"line {node.lineno}: a bare except"
-            broad = isinstance(node.type, ast.Name) and node.type.id in {"Exception", "BaseException"}
-            silent = all(isinstance(step, ast.Pass) for step in node.body)
-            assert not (broad and silent), f"line {node.lineno}: an error is swallowed"
-        if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
-            assert node.func.id not in {"eval", "exec"}, f"line {node.lineno}: {node.func.id}"
-        if isinstance(node, ast.Import | ast.ImportFrom):
-            names = [alias.name for alias in node.names] + [getattr(node, "module", None) or ""]
-            assert not {"pickle", "marshal", "shelve"} & set(names), f"line {node.lineno}: unsafe decoder"
+def untidy(node: ast.AST) -> str:
+    if isinstance(node, ast.Module) and not ast.get_docstring(node):
+        return "no module docstring"
+    if isinstance(node, FUNCTIONS) and (lines := node.end_lineno - node.lineno + 1) > FUNCTION_LINES_MAX:
+        return f"{node.name} has {lines} lines"
+    if isinstance(node, ast.ExceptHandler):
+        if node.type is None:
+            return "a bare except"
+        broad = isinstance(node.type, ast.Name) and node.type.id in {"Exception", "BaseException"}
+        if broad and all(isinstance(step, ast.Pass) for step in node.body):
+            return "an error is swallowed"
+    if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in {"eval", "exec"}:
+        return node.func.id
+    if isinstance(node, ast.Import | ast.ImportFrom):
+        names = [alias.name for alias in node.names] + [getattr(node, "module", None) or ""]
+        if {"pickle", "marshal", "shelve"} & set(names):
+            return "unsafe decoder"
+    return ""
 
 
 def test_a_folder_has_a_subject():

@@ -7,6 +7,7 @@ import sys
 import threading
 
 import lmdb
+import pytest
 
 from shoalfs.base.ids import ChunkId
 from shoalfs.base.limits import DISK_CALL_MS_MAX
@@ -21,6 +22,7 @@ def row(round_: int, chunk: int) -> Row:
     return Row(round_ + 1, chunk * 4096, 4096, round_, bytes(16))
 
 
+@pytest.mark.long
 def test_readers_see_all_of_a_transaction_or_nothing_of_it(tmp_path):
     index = Index(str(tmp_path / "index"), Watch(DISK_CALL_MS_MAX))
     for chunk in range(1, CHUNKS + 1):

@@ -443,6 +443,7 @@ async def let_go_and_crash(cluster: Growing, monkeypatch, left: int) -> bool:
     return lived
 
 
+@pytest.mark.long
 async def test_crash_while_removing_ends_with_the_target_gone(tmp_path, monkeypatch):
     monkeypatch.setattr(agent, "HEARTBEAT_MS", BEAT_MS_MIN)
     monkeypatch.setattr(report_state, "HEARTBEAT_MS", BEAT_MS_MIN)

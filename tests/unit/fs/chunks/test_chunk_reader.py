@@ -145,6 +145,7 @@ async def test_a_damaged_block_fails_only_who_asks_for_it(autojump_clock) -> Non
         assert bytes(await file.read(4 * CHUNK, 2 * CHUNK)) == data[4 * CHUNK :]
 
 
+@pytest.mark.long
 async def test_a_file_of_many_extents_is_mapped_page_by_page(autojump_clock) -> None:
     world = World()
     mount = world.mount()

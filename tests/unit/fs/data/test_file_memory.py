@@ -77,6 +77,7 @@ async def test_discard_gives_the_memory_back() -> None:
     assert not file.needs_fsync
 
 
+@pytest.mark.long
 async def test_a_crash_leaves_a_prefix_of_the_commits_each_whole() -> None:
     world = World()
     file = await new_file(world, world.mount())

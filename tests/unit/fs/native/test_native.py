@@ -38,8 +38,9 @@ def test_it_is_built_here():
     assert loader.shim is not None, "gcc, pkg-config, libfuse3-dev: then install the package again"
 
 
-def test_requests_and_replies(tmp_path: Path):
-    assert drive(shim_driver, build(tmp_path)) == "passed\n"
+def test_requests_and_replies():
+    """As it is installed. The tier `package` compiles it in that way with -Werror."""
+    assert drive(shim_driver, loader.shim.__file__) == "passed\n"
 
 
 @pytest.fixture(scope="module")
@@ -58,21 +59,25 @@ def sanitized(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str,
     return library, {"LD_PRELOAD": preload, **options}
 
 
+@pytest.mark.long
 def test_requests_and_replies_under_sanitizers(sanitized: tuple[Path, dict[str, str]]):
     library, environment = sanitized
     assert drive(shim_driver, library, **environment) == "passed\n"
 
 
+@pytest.mark.long
 def test_reads_of_segments_under_sanitizers(sanitized: tuple[Path, dict[str, str]], tmp_path: Path):
     library, environment = sanitized
     assert drive(shim_driver_reads, library, tmp_path, **environment) == "passed\n"
 
 
+@pytest.mark.long
 def test_reads_over_lines_and_spoiled_replies_under_sanitizers(sanitized: tuple[Path, dict[str, str]], tmp_path: Path):
     library, environment = sanitized
     assert drive(shim_driver_lines, library, tmp_path, 1, 1_000, **environment) == "passed\n"
 
 
+@pytest.mark.long
 def test_spoiled_requests_under_sanitizers(sanitized: tuple[Path, dict[str, str]]):
     library, environment = sanitized
     answered = json.loads(drive(shim_fuzz, library, 1, 30_000, **environment))

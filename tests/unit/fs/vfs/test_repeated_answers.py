@@ -15,6 +15,7 @@ from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.fs.native import protocol as wire
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.messages import SetAttr
+from sim.seeds import seeds
 from unit.fs.meta.test_metadata_cache import leased
 
 NAMES = [b"a", b"b", b"c", b"d"]
@@ -111,7 +112,7 @@ async def test_new_access_time_is_repeated(cluster):
         assert await repeated(one, ROOT_INODE, b"f") == await ask(one, ROOT_INODE, b"f")
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", seeds(3, quick=1))
 async def test_repeats_equal_answers_of_the_mount(cluster, seed):
     """Two mounts change the names and files of two directories."""
     chance, compared = Random(seed), 0

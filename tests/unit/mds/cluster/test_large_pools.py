@@ -37,6 +37,7 @@ def large():
     return InventedCluster(disks, groups(disks)), targets(2_402, racks=10)[-2:]
 
 
+@pytest.mark.long
 def test_servers_that_come_one_by_one_share_the_groups_and_settle():
     cluster, disks = InventedCluster((), ()), targets(480, racks=10)
     register(cluster, disks)
@@ -63,6 +64,7 @@ def test_registering_and_opening_a_session_read_no_whole_map(large):
     assert len(cluster.index().member_of(other.id)) >= placement.PGS_PER_TARGET
 
 
+@pytest.mark.long
 def test_pools_are_made_in_short_steps_and_leave_numbers_for_more(large):
     cluster, _ = large
     for request in (m.CreatePool("two", 2), m.CreatePool("coded", 6, 4), m.CreatePool("three", 3)):
@@ -107,6 +109,7 @@ def test_entries_of_older_releases_make_the_groups_that_they_made_then():
     assert [group.targets for group in cluster.map().groups[-len(wanted) :]] == [group.targets for group in wanted]
 
 
+@pytest.mark.long
 def test_a_pool_of_thousands_of_disks_gets_other_replicas_in_short_steps():
     disks = targets(2_400, racks=10)
     cluster = InventedCluster(disks, groups(disks))

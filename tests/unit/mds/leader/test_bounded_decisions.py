@@ -56,6 +56,7 @@ def send(steps, outcomes):
         return None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("state", "lost"),
     [
@@ -75,6 +76,7 @@ def test_targets_that_come_and_go(disks, spread, state, lost):
     assert changes
 
 
+@pytest.mark.long
 def test_servers_that_came_one_by_one(disks):
     """The groups of the first have all their copies there."""
     cluster = InventedCluster(disks, groups(disks, one_by_one=True))
@@ -83,6 +85,7 @@ def test_servers_that_came_one_by_one(disks):
     assert changes
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("bytes_of", [lambda n: n % 2 * CAPACITY // 1_000, lambda n: CAPACITY // 50 // (1 + n % 7)])
 def test_targets_that_are_filled_unevenly(disks, spread, bytes_of):
     cluster = InventedCluster(disks, spread)

@@ -65,6 +65,7 @@ def test_an_unusual_share_is_held(md):
     assert "would be deleted at once" in reason(md, heard(md))
 
 
+@pytest.mark.long
 def test_what_is_of_no_removed_file_does_not_count(md):
     """Files that grow by a line at a time, and databases, leave more garbage than they hold chunks."""
     make_garbage(md, 1, STORED, 5, removed=False)

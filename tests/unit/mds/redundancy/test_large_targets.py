@@ -90,6 +90,7 @@ def test_comparison_that_began_under_an_older_map_does_not_count(large):
     assert large.repairs.has_all(group, staying)
 
 
+@pytest.mark.long
 def test_many_targets_share_what_the_leader_remembers_as_missing():
     large = Large(48)
     for target, disk in large.disks.items():

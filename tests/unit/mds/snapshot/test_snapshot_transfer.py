@@ -241,6 +241,7 @@ class Group:
             await run(options, self.carriers, task_status=task_status)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("backlog_bytes", [0, 1 << 30], ids=["by snapshot", "from the backlog"])
 async def test_absent_node_catches_up_while_others_write(backlog_bytes, tmp_path, monkeypatch, caplog):
     caplog.set_level("INFO")
