@@ -22,7 +22,7 @@ bool close_here(const struct fuse_in_header *header, const void *body, size_t si
 bool read_here(const struct fuse_in_header *header, const void *body, size_t size);
 
 /*
- * For mounts with `ro,nolock` (docs/internals/leases.md, "Mounts that are told of no open"): OPEN and FLUSH are answered with ENOSYS,
+ * For mounts with `ro,nolock` (docs/internals/leases.md, "Mounts without open requests"): OPEN and FLUSH are answered with ENOSYS,
  * so the kernel does not send them again. Its READ requests then have no handle; name_by_inode() writes one into the request,
  * made of the inode's number.
  */
