@@ -57,7 +57,7 @@ RDMA_MESSAGE_BYTES: Final = 4 * KIB  # a receive buffer: the header and the mess
 RDMA_BULK_SLOTS: Final = 8  # per direction; 2 MiB under way fill 100 Gbit/s at a round trip of 160 us
 RDMA_BULK_SLOT_BYTES: Final = 256 * KIB  # each costs 15 us of Python, which is no limit below 16 GB/s
 RDMA_SIGNAL_EVERY: Final = 8  # sends per signalled completion
-LINKS_TOLD_MAX: Final = 1_000  # connections in one answer; the name and reason of each take 600 bytes at most
+LINKS_REPORTED_MAX: Final = 1_000  # connections in one answer; the name and reason of each take 600 bytes at most
 LINK_REASON_CHARS_MAX: Final = 200
 LISTEN_BACKLOG: Final = 1_024
 REQUEST_TIMEOUT_MS_DEFAULT: Final = 10_000
@@ -79,7 +79,7 @@ LOST_FOUND: Final = b"lost+found"  # in the root directory; fsck repair links in
 TRASH_LIST_MAX: Final = 1_000  # entries listed or purged by one request
 TRASH_YIELDS_PERCENT: Final = 95  # when a pool's target is this full, the oldest files in the trash are purged early
 TRASH_YIELDED_PERCENT: Final = 93  # the purge ends here
-MEND_ROWS_MAX: Final = 10_000  # rows changed or compared by one repair
+REPAIR_ROWS_MAX: Final = 10_000  # rows changed or compared by one repair
 PLANS_MAX: Final = 200  # findings in one request for repair plans
 PATHS_MAX: Final = 10_000  # inodes in one request for paths
 INSPECTIONS_MAX: Final = 4  # checks and repair plans at one time; each is a process of its own beside the service
@@ -149,8 +149,8 @@ DISK_CALL_MS_MAX: Final = 30_000  # of one call; longer than under load, shorter
 DISK_STALL_MS: Final = 1_000  # copies to a disk with a longer call do not count towards COPIES_AT_ONCE_MAX
 DISK_SHED_MS: Final = 5_000  # a disk with a longer call holds STALLED_BYTES_MAX at most; half a request's timeout
 STALLED_BYTES_MAX: Final = 32 * MIB  # see DISK_SHED_MS; all disks of a server share the memory of its connections
-CONDITION_PATIENCE_MS: Final = 500  # a heartbeat waits for the disks' reports about themselves for this long
-OPEN_PATIENCE_MS: Final = 5_000  # a start waits this long for slow targets, so that the others do not count as down
+CONDITION_TIMEOUT_MS: Final = 500  # a heartbeat waits for the disks' reports about themselves for this long
+OPEN_TIMEOUT_MS: Final = 5_000  # a start waits this long for slow targets, so that the others do not count as down
 RECORD_ALIGN_BYTES: Final = 4 * KIB  # a filesystem block: the unit that a punched hole frees
 DIRECT_BYTES_MIN: Final = 1 * MIB  # written with O_DIRECT from this size on: a disk's latency is small beside it
 FORWARDED_BYTES_MAX: Final = 128 * MIB  # that one server forwards at one time; the rest is for its own disks
@@ -177,8 +177,8 @@ COLD_GET_TIMEOUT_MS: Final = 25_000  # longer than a chunkserver asks its object
 assert DISK_STALL_MS < TARGET_DOWN_MS
 assert 2 * DISK_SHED_MS <= REQUEST_TIMEOUT_MS_DEFAULT
 assert STALLED_BYTES_MAX <= PAYLOAD_IN_FLIGHT_BYTES_MAX // 8
-assert CONDITION_PATIENCE_MS < HEARTBEAT_MS <= HEARTBEAT_MS_MAX <= TARGET_DOWN_MS // 3
-assert OPEN_PATIENCE_MS < TARGET_DOWN_MS
+assert CONDITION_TIMEOUT_MS < HEARTBEAT_MS <= HEARTBEAT_MS_MAX <= TARGET_DOWN_MS // 3
+assert OPEN_TIMEOUT_MS < TARGET_DOWN_MS
 assert ALIGNED_PAYLOAD_BYTES_MIN <= DIRECT_BYTES_MIN
 assert RECORD_ALIGN_BYTES % PAGE_BYTES == 0
 assert HELLO_BYTES_MAX < RECEIVE_SCRATCH_BYTES // 2 < CONTROL_BYTES_MAX

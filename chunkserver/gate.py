@@ -103,7 +103,7 @@ class Gate:
         rules = self._rules
         if rules is None:
             return False
-        serials = rules.narrowed.get(name)
+        serials = rules.restricted.get(name)
         if serials is None:
             return not rules.policy.is_enforced or name in rules.unlimited
         allows = partial(permit.allows, rules.policy.key, name, serials, writes=method in _WRITING)

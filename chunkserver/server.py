@@ -17,21 +17,21 @@ import outcome
 import trio
 
 from shoalfs.base.errors import PeerUnreachable, TargetDown, UserError
-from shoalfs.base.limits import DISK_CALL_MS_MAX, OPEN_PATIENCE_MS, TARGETS_PER_SERVER_MAX
+from shoalfs.base.limits import DISK_CALL_MS_MAX, OPEN_TIMEOUT_MS, TARGETS_PER_SERVER_MAX
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.chunkserver import metrics
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.messages import ADD_TARGET
 from shoalfs.chunkserver.forwarder import Addresses, Forwarder
 from shoalfs.chunkserver.gate import Gate
-from shoalfs.chunkserver.heartbeat.agent import HeartbeatLoop, tell_of_absent
+from shoalfs.chunkserver.heartbeat.agent import HeartbeatLoop, report_absent_targets
 from shoalfs.chunkserver.service import ChunkService
 from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.io_watchdog import Watch, in_time
 from shoalfs.chunkserver.store.target_dir import cluster_of
 from shoalfs.chunkserver.target.target_list import AddedTargets
 from shoalfs.chunkserver.target.target_locations import TargetLocations
-from shoalfs.chunkserver.target.target_manager import open_keeper
+from shoalfs.chunkserver.target.target_manager import open_target_manager
 from shoalfs.chunkserver.target.target_options import TargetOptions
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.machine_upkeep import follow_revocations
@@ -45,7 +45,7 @@ from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.wire.link_status import DISK_TIME
 from shoalfs.transport.wire.session import Hello
 
-HEARTBEAT_PATIENCE_MS: Final = 3_000  # a heartbeat searches for the leader for this long; half of TARGET_DOWN_MS
+HEARTBEAT_TIMEOUT_MS: Final = 3_000  # a heartbeat searches for the leader for this long; half of TARGET_DOWN_MS
 
 _log: Final = logging.getLogger("shoal.chunkserver.server")
 
@@ -92,15 +92,20 @@ async def run(
     limit = options.disk_call_ms_max
     added = None if options.added_path is None else AddedTargets(disk, options.added_path)
     places = TargetLocations(disk, None if options.added_path is None else f"{options.added_path}.places", options.node)
-    async with open_keeper(disk, cluster_id, added, places, limit) as keeper, open_network(carriers, hello) as network:
-        leader = LeaderFinder(network, options.mds, HEARTBEAT_PATIENCE_MS)
+    async with (
+        open_target_manager(disk, cluster_id, added, places, limit) as manager,
+        open_network(carriers, hello) as network,
+    ):
+        leader = LeaderFinder(network, options.mds, HEARTBEAT_TIMEOUT_MS)
         async with trio.open_nursery() as opening:  # if all disks take long, they are still not replaced
-            opening.start_soon(tell_of_absent, leader, options.node, keeper.targets, OPEN_PATIENCE_MS)
-            await keeper.open_configured(options.targets)
+            opening.start_soon(report_absent_targets, leader, options.node, manager.targets, OPEN_TIMEOUT_MS)
+            await manager.open_configured(options.targets)
             opening.cancel_scope.cancel()
-        service = ChunkService(options.node, keeper.targets, Forwarder(network, Addresses(leader)), options.local_reads)
-        service.rpc.add(ADD_TARGET, keeper.answer_add)
-        service.rpc.add(DISK_TIME, partial(disk_time, partial(metrics.disk_timings, keeper.targets)))
+        service = ChunkService(
+            options.node, manager.targets, Forwarder(network, Addresses(leader)), options.local_reads
+        )
+        service.rpc.add(ADD_TARGET, manager.answer_add)
+        service.rpc.add(DISK_TIME, partial(disk_time, partial(metrics.disk_timings, manager.targets)))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(leader.learn)
             if options.listen.startswith("tcp:"):  # only there a client has a certificate
@@ -109,10 +114,10 @@ async def run(
                 await nursery.start(follow_revocations, options.machine, leader, service.rpc)
             address = await nursery.start(serve, carriers, options.listen, service.rpc, hello)
             peers = ChunkClient(network)
-            heart = HeartbeatLoop(leader, options.node, options.rack, options.advertise or address, keeper, peers)
-            nursery.start_soon(heart.run)
-            _log.info("%s serves %d targets on %s", options.node, len(keeper.targets.living), address)
-            with REGISTRY.reading(partial(metrics.of_targets, keeper.targets)):
+            heartbeats = HeartbeatLoop(leader, options.node, options.rack, options.advertise or address, manager, peers)
+            nursery.start_soon(heartbeats.run)
+            _log.info("%s serves %d targets on %s", options.node, len(manager.targets.living), address)
+            with REGISTRY.reading(partial(metrics.of_targets, manager.targets)):
                 task_status.started(address)
                 await trio.sleep_forever()
     raise AssertionError("a server ends by being cancelled")
@@ -167,7 +172,7 @@ async def _ask_cluster_id(options: ServerOptions, carriers: Carriers) -> bytes:
     """Ask the metadata service for the cluster's id, at the first start of all. Waits until it answers."""
     hello = Hello(cluster_id=b"", role=CHUNKSERVER, name=options.node)
     async with open_network(carriers, hello) as network:
-        leader = LeaderFinder(network, options.mds, HEARTBEAT_PATIENCE_MS)
+        leader = LeaderFinder(network, options.mds, HEARTBEAT_TIMEOUT_MS)
         while True:
             try:
                 reply = await leader.call(GET_MAP, GetMap())

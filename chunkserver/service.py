@@ -14,7 +14,7 @@ import trio
 from shoalfs.base.buffers import Buffer, Payload
 from shoalfs.base.errors import BadMessage, ChunkCorrupt, ChunkMissing, ShoalError, TargetDown, wire_code
 from shoalfs.base.ids import ChunkId, TargetId
-from shoalfs.base.limits import CHUNK_LIST_MAX, CONDITION_PATIENCE_MS, GET_MANY_CHUNKS_MAX, REPLICAS_MAX
+from shoalfs.base.limits import CHUNK_LIST_MAX, CONDITION_TIMEOUT_MS, GET_MANY_CHUNKS_MAX, REPLICAS_MAX
 from shoalfs.chunkserver.client.bucket_messages import SURVEY_BUCKET, BucketSurveyed, SurveyBucket
 from shoalfs.chunkserver.client.chain import failed
 from shoalfs.chunkserver.client.local_messages import (
@@ -163,7 +163,7 @@ class ChunkService:
         blocks = self._target(request.target).get_now(request.chunk, request.offset_bytes, request.length_bytes)
         if blocks is None:
             return False
-        done(_told(blocks))
+        done(_read_reply(blocks))
         return True
 
     async def _get(self, call: Call, request: GetChunk, payload: memoryview) -> tuple[ChunkRead, Payload]:
@@ -171,23 +171,23 @@ class ChunkService:
         target, wanted = self._target(request.target), (request.chunk, request.offset_bytes, request.length_bytes)
         came = await target.joined.get(*wanted) if request.may_be_unverified and target.joined is not None else None
         if came is None:
-            return _told(await target.get(*wanted))
+            return _read_reply(await target.get(*wanted))
         header = came.head.header
-        told = ChunkRead(came.offset_bytes, header.chunk_bytes, came.head.hashes, header.ino, header.offset_bytes)
-        return told, came.pieces
+        reply = ChunkRead(came.offset_bytes, header.chunk_bytes, came.head.hashes, header.ino, header.offset_bytes)
+        return reply, came.pieces
 
     async def _get_many(self, call: Call, request: GetChunks, payload: memoryview) -> tuple[ChunksRead, list[Buffer]]:
         _check_ids(*request.chunks)
         if not 0 < len(request.chunks) <= GET_MANY_CHUNKS_MAX:
             raise BadMessage(f"1 to {GET_MANY_CHUNKS_MAX} chunks are read at a time")
         found = await self._target(request.target).get_many(request.chunks)
-        told = [
+        reply = [
             FoundChunk(code=wire_code(one))
             if isinstance(one, ShoalError)
             else FoundChunk(one.chunk_bytes, one.block_hashes)
             for one in found
         ]
-        return ChunksRead(tuple(told)), [one.data for one in found if not isinstance(one, ShoalError)]
+        return ChunksRead(tuple(reply)), [one.data for one in found if not isinstance(one, ShoalError)]
 
     async def _locate(self, call: Call, request: LocateChunks, payload: memoryview) -> ChunksLocated:
         _check_ids(*request.chunks)
@@ -227,17 +227,17 @@ class ChunkService:
 
     async def _status(self, call: Call, request: GetServerStatus, payload: memoryview) -> ServerStatus:
         targets, left_out = tuple(self._targets.living.values()), dict(self._targets.dead)
-        told: dict[bytes, TargetStatus] = {}
+        statuses: dict[bytes, TargetStatus] = {}
 
         async def ask(target: Target) -> None:
             status = await _target_status(target)
             if status is not None:
-                told[target.uuid] = status
+                statuses[target.uuid] = status
 
         async with trio.open_nursery() as nursery:
             for target in targets:
                 nursery.start_soon(ask, target)
-        living = [told[target.uuid] for target in targets if target.uuid in told]
+        living = [statuses[target.uuid] for target in targets if target.uuid in statuses]
         dead = [TargetStatus(TargetId(0), b"", path, 0, 0, 0, 0, 0, 0, reason) for path, reason in left_out.items()]
         counters = self.rpc.counters + self._forwarder.counters
         for target in targets:
@@ -245,7 +245,7 @@ class ChunkService:
         return ServerStatus(self._node, (*living, *dead), dict(counters))
 
 
-def _told(blocks: Blocks) -> tuple[ChunkRead, memoryview]:
+def _read_reply(blocks: Blocks) -> tuple[ChunkRead, memoryview]:
     read = ChunkRead(blocks.offset_bytes, blocks.chunk_bytes, blocks.block_hashes, blocks.ino, blocks.file_offset_bytes)
     return read, blocks.data
 
@@ -262,7 +262,7 @@ async def _target_status(target: Target) -> TargetStatus | None:
     """None if the target is being removed. If its disk does not answer, the usage is the last known one."""
     usage = target.last_usage
     try:
-        with trio.move_on_after(CONDITION_PATIENCE_MS / 1000):
+        with trio.move_on_after(CONDITION_TIMEOUT_MS / 1000):
             usage = await target.usage()
     except TargetDown:
         if not target.failed:

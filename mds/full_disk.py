@@ -19,7 +19,7 @@ log: Final = logging.getLogger("shoal.mds.full_disk")
 
 _NEEDED_BYTES: Final = 64 << 20  # a segment of the log, and part of the store
 _LOOK_S: Final = 5.0
-_PATIENCE_S: Final = 10.0
+_TIMEOUT_S: Final = 10.0
 _NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
@@ -28,7 +28,7 @@ async def is_cause(error: BaseException, directory: Path) -> bool:
     if not all(isinstance(leaf, StorageFailed | OSError) for leaf in leaves(error)):
         return False
     has_room = True  # what is assumed of a disk that hangs
-    with trio.move_on_after(_PATIENCE_S):
+    with trio.move_on_after(_TIMEOUT_S):
         has_room = await trio.to_thread.run_sync(_has_room, directory, abandon_on_cancel=True)
     return not has_room
 

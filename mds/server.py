@@ -140,7 +140,7 @@ async def run(
     os.makedirs(directory, mode=0o700, exist_ok=True)
     if not (directory / STORE).exists():
         (await carriers.listen(options.listen)).close()  # a start that is refused leaves no filesystem behind
-    status = _ToldOnce(task_status)
+    status = _StartedOnce(task_status)
     while True:
         try:
             await _one_life(directory, options, carriers, status)
@@ -152,7 +152,7 @@ async def run(
             log.info("restarting with the received snapshot")
 
 
-async def _one_life(directory: Path, options: MdsOptions, carriers: Carriers, status: "_ToldOnce") -> None:
+async def _one_life(directory: Path, options: MdsOptions, carriers: Carriers, status: "_StartedOnce") -> None:
     with ExitStack() as files:
         finish(directory)
         store = LmdbStore.open(str(directory / STORE), bytes_max=options.store_bytes_max)
@@ -275,7 +275,7 @@ def _cluster_id(store: LmdbStore, options: MdsOptions) -> bytes:
     return made.cluster_id
 
 
-class _ToldOnce:
+class _StartedOnce:
     """Reports only once that the node serves, although it may start again within the same process."""
 
     def __init__(self, task_status: "trio.TaskStatus[str]") -> None:
@@ -293,7 +293,7 @@ async def _live(
     cluster_id: bytes,
     options: MdsOptions,
     carriers: Carriers,
-    status: _ToldOnce,
+    status: _StartedOnce,
 ) -> None:
     """Serve until cancelled, or until a snapshot is ready to be installed."""
     node = _node(Path(options.data_dir), options)

@@ -317,14 +317,14 @@ def _cut(
     memory."""
     chunks: list[memoryview | ShoalError] = []
     start = 0
-    for one, told in zip(wanted, found, strict=True):
-        data = payload[start : start + told.chunk_bytes] if not told.code else payload[:0]
+    for one, result in zip(wanted, found, strict=True):
+        data = payload[start : start + result.chunk_bytes] if not result.code else payload[:0]
         start += len(data)
-        if told.code:
-            chunks.append(from_wire(told.code, f"target {target.id} does not give chunk {one.chunk:#x}"))
-        elif len(data) != one.chunk_bytes or not hashes_fit(told.block_hashes, one.chunk_bytes, one.chunk_hash):
+        if result.code:
+            chunks.append(from_wire(result.code, f"target {target.id} does not give chunk {one.chunk:#x}"))
+        elif len(data) != one.chunk_bytes or not hashes_fit(result.block_hashes, one.chunk_bytes, one.chunk_hash):
             chunks.append(ChunkCorrupt(f"target {target.id} has another chunk {one.chunk:#x} than the file"))
-        elif (damaged := damaged_block(data, told.block_hashes)) is not None:
+        elif (damaged := damaged_block(data, result.block_hashes)) is not None:
             chunks.append(ChunkCorrupt(f"block {damaged} of chunk {one.chunk:#x} came damaged from target {target.id}"))
         else:
             chunks.append(memoryview(bytes(data)))

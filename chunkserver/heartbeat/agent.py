@@ -42,7 +42,7 @@ from shoalfs.chunkserver.target.target import Target
 from shoalfs.chunkserver.target.target_manager import TargetManager, TargetSet
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages import (
-    ABSENCE_TOLD_MS,
+    ABSENCE_REPORT_MS,
     GET_MAP,
     HEARTBEAT,
     MUTATE,
@@ -63,7 +63,7 @@ _LOOK_S: Final = 5.0
 _MEDIA_S: Final = 1.0  # if a disk has not reported its media class by then, the class is unknown
 
 
-async def tell_of_absent(leader: LeaderFinder, node: str, targets: TargetSet, after_ms: int = 0) -> NoReturn:
+async def report_absent_targets(leader: LeaderFinder, node: str, targets: TargetSet, after_ms: int = 0) -> NoReturn:
     """Report the targets that are missing or being opened, again and again, because a new leader does not know."""
     await trio.sleep(after_ms / 1000)
     while True:
@@ -74,24 +74,24 @@ async def tell_of_absent(leader: LeaderFinder, node: str, targets: TargetSet, af
                     await leader.call(HEARTBEAT, Heartbeat(node, reports))
             except ShoalError as error:
                 _log.info("cannot report missing targets to the metadata service: %s", error)
-        await trio.sleep(ABSENCE_TOLD_MS / 1000)
+        await trio.sleep(ABSENCE_REPORT_MS / 1000)
 
 
 class HeartbeatLoop:
     """``address`` is where clients reach this server. ``peers`` fetches missing chunks from other servers. Each
-    heartbeat reports the targets that ``keeper`` has then. Invariant between two heartbeats: members, scrubbers and
+    heartbeat reports the targets that ``manager`` has then. Invariant between two heartbeats: members, scrubbers and
     scopes are of the same targets."""
 
     def __init__(
-        self, leader: LeaderFinder, node: str, rack: str, address: str, keeper: TargetManager, peers: ChunkClient
+        self, leader: LeaderFinder, node: str, rack: str, address: str, manager: TargetManager, peers: ChunkClient
     ) -> None:
         self._leader = leader
         self._node = node
         self._rack = rack
         self._address = address
         self._peers = peers
-        self._keeper = keeper
-        self._targets = keeper.targets.living
+        self._manager = manager
+        self._targets = manager.targets.living
         self._membership = ReportState(node)
         self._scrubbers: dict[bytes, Scrubber] = {}
         self._looks = UsageReports(self._membership, lambda uuid: self._scrubbers[uuid].report)
@@ -133,7 +133,7 @@ class HeartbeatLoop:
     def _let_go(self, uuid: bytes, refusal: TargetRemoved) -> None:
         """Drop a target that the cluster has removed."""
         self._drop(uuid)
-        self._keeper.let_go(uuid, refusal)
+        self._manager.let_go(uuid, refusal)
 
     async def run(self) -> NoReturn:
         """Send heartbeats until cancelled. Raises WrongCluster if the first metadata service that answers is another
@@ -141,14 +141,14 @@ class HeartbeatLoop:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._note_added)
             nursery.start_soon(self._copy_forever, nursery)
-            nursery.start_soon(tell_of_absent, self._leader, self._node, self._keeper.targets)
+            nursery.start_soon(report_absent_targets, self._leader, self._node, self._manager.targets)
             reachable, known = True, False
             while True:
                 began = trio.current_time()
                 for uuid in [uuid for uuid, target in self._targets.items() if target.withdrawn]:
                     if uuid in self._scopes:
                         self._drop(uuid)
-                    self._keeper.withdraw(uuid)
+                    self._manager.withdraw(uuid)
                 for uuid in [uuid for uuid in self._targets if uuid not in self._scopes]:
                     self._take_in(self._targets[uuid], nursery)
                 try:
@@ -167,7 +167,7 @@ class HeartbeatLoop:
 
     async def _note_added(self) -> NoReturn:
         while True:
-            await self._keeper.targets.changed.wait()
+            await self._manager.targets.changed.wait()
             self._something_came.set()
 
     async def _wait_for_next_beat(self, began: float) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 import trio
 
 from shoalfs.base.errors import TargetDown
-from shoalfs.base.limits import CONDITION_PATIENCE_MS
+from shoalfs.base.limits import CONDITION_TIMEOUT_MS
 from shoalfs.chunkserver.heartbeat.report_state import Condition, ReportState
 from shoalfs.chunkserver.target.target import Target
 from shoalfs.mds.messages import ScrubReport
@@ -37,7 +37,7 @@ class UsageReports:
                 self._under_way[target.uuid] = trio.Event()
                 asked.append(self._under_way[target.uuid])
                 nursery.start_soon(self._ask, target)
-        with trio.move_on_after(CONDITION_PATIENCE_MS / 1000):
+        with trio.move_on_after(CONDITION_TIMEOUT_MS / 1000):
             for answered in asked:
                 await answered.wait()
 

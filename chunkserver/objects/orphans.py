@@ -18,7 +18,7 @@ from shoalfs.chunkserver.objects.catalogue import Catalogue
 from shoalfs.chunkserver.objects.heads import Head
 from shoalfs.chunkserver.store.index import SegmentRow
 
-ORPHANS_TOLD_MAX: Final = 1_000
+ORPHANS_REPORTED_MAX: Final = 1_000
 _log: Final = logging.getLogger("shoal.chunkserver.orphans")
 
 
@@ -58,16 +58,16 @@ class Orphans:
         """List the bucket. Changes nothing in it."""
         data, _, _ = self._compare()
         now = self._clock_s()
-        told = tuple(
+        reported = tuple(
             Orphan(
                 heads.data_name(number) if number in data else heads.heads_name(number),
                 data.get(number, 0),
                 int(now - since_s),
                 self._damage.get(number, ""),
             )
-            for number, since_s in sorted(self._since_s.items())[:ORPHANS_TOLD_MAX]
+            for number, since_s in sorted(self._since_s.items())[:ORPHANS_REPORTED_MAX]
         )
-        return BucketSurveyed(self._bucket.url, len(data), sum(data.values()), told)
+        return BucketSurveyed(self._bucket.url, len(data), sum(data.values()), reported)
 
     def look(self) -> list[int]:
         """List the bucket, and attend to known objects that are not there. Returns the orphans."""

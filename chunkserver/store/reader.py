@@ -183,7 +183,7 @@ class Reader:
             with self._segments.use(row.segment) as fd:
                 span.read(fd, row.position_bytes, self._read_all)
         except (OSError, EOFError) as error:
-            _check_told(error)
+            _check_is_about_chunk(error)
             raise self._explain(chunk, row, f"it cannot be read ({error})") from error
         header, reason = self._judge(chunk, row, span)
         if header is None or reason:
@@ -228,11 +228,11 @@ class Reader:
                 )
                 return check_row(segment, chunk, row)
         except OSError as error:
-            _check_told(error)
+            _check_is_about_chunk(error)
             return f"it cannot be read ({error})"
 
 
-def _check_told(error: OSError | EOFError) -> None:
+def _check_is_about_chunk(error: OSError | EOFError) -> None:
     """Raises TargetDown if a read has failed for a reason that says nothing about the chunk."""
     if isinstance(error, FileNotFoundError | EOFError) or faults.meaning(error) is faults.Meaning.BROKEN:
         return

@@ -38,7 +38,7 @@ from shoalfs.base.errors import Overloaded, PosixError, ShoalError, TargetDown, 
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import (
     DISK_CALL_MS_MAX,
-    OPEN_PATIENCE_MS,
+    OPEN_TIMEOUT_MS,
     TARGET_PATH_BYTES_MAX,
     TARGETS_PER_SERVER_MAX,
 )
@@ -118,8 +118,8 @@ class _Start:
 
 
 class TargetManager:
-    """Made by :func:`open_keeper`. ``added`` None: there is no file for the list. ``call_ms_max``: a disk hangs if one
-    of its calls takes longer."""
+    """Made by :func:`open_target_manager`. ``added`` None: there is no file for the list. ``call_ms_max``: a disk hangs
+    if one of its calls takes longer."""
 
     def __init__(
         self,
@@ -151,7 +151,7 @@ class TargetManager:
         """Open the configured and the added targets, all at the same time.
 
         One whose disk does not answer is left out and shown as failed. Once one is open, the start waits for the others
-        until OPEN_PATIENCE_MS are over. Those with much to recover or a disk that hangs are served when they are open,
+        until OPEN_TIMEOUT_MS are over. Those with much to recover or a disk that hangs are served when they are open,
         missing ones when they are there. Raises UserError for a mistake in the options, and if none can be opened.
         """
         self._configured = {_name(options.path): options for options in configured}
@@ -164,9 +164,9 @@ class TargetManager:
         for start in starts:
             self._note_absent(start.options.path, BEING_OPENED)
             self._nursery.start_soon(self._open_at_start, start, done)
-        patience = trio.current_time() + OPEN_PATIENCE_MS / 1000
+        deadline = trio.current_time() + OPEN_TIMEOUT_MS / 1000
         for _ in starts:
-            until = patience if any(start.target for start in starts) else math.inf
+            until = deadline if any(start.target for start in starts) else math.inf
             with trio.move_on_at(until) as waiting:
                 await get_done.receive()
             if waiting.cancelled_caught:
@@ -502,7 +502,7 @@ def _may_pass(error: Exception) -> bool:
 
 
 @asynccontextmanager
-async def open_keeper(
+async def open_target_manager(
     disk: Disk,
     cluster_id: bytes,
     added: AddedTargets | None,
@@ -511,8 +511,8 @@ async def open_keeper(
 ) -> AsyncIterator[TargetManager]:
     """All targets are put on disk and closed at the end of the ``with`` block. None may be in use then."""
     async with trio.open_nursery() as nursery:
-        keeper = TargetManager(nursery, disk, cluster_id, added, places, call_ms_max)
+        manager = TargetManager(nursery, disk, cluster_id, added, places, call_ms_max)
         try:
-            yield keeper
+            yield manager
         finally:
-            keeper.close_all()
+            manager.close_all()

@@ -103,14 +103,14 @@ async def carry_out(operator: Operator, *, apply: bool, deep: bool = False) -> O
     for _ in range(_ROUNDS_MAX):
         report = await check(operator, deep=deep, grace_ms=GARBAGE_GRACE_MS_DEFAULT)
         pairs = await _plans(operator, [found for found in report.findings if found.row is not None])
-        phase = min((plan.phase for _, plan in pairs if plan.mend is not None), default=None)
+        phase = min((plan.phase for _, plan in pairs if plan.repair is not None), default=None)
         if apply and phase is not None and refusals < _REFUSALS_MAX:
-            steps = await _apply(operator, [(f, p) for f, p in pairs if p.mend is not None and p.phase == phase])
+            steps = await _apply(operator, [(f, p) for f, p in pairs if p.repair is not None and p.phase == phase])
             repaired = [step for step in steps if step.outcome == "repaired"]
             outcome.steps += repaired
             refusals = 0 if repaired else refusals + 1
             continue
-        outcome.steps += [Step(f, p.text, "reported" if p.mend is None else "planned") for f, p in pairs]
+        outcome.steps += [Step(f, p.text, "reported" if p.repair is None else "planned") for f, p in pairs]
         outcome.steps += await _replicas(operator, [f for f in report.findings if f.row is None], apply=apply)
         break
     return outcome
@@ -127,10 +127,10 @@ async def _plans(operator: Operator, findings: "Sequence[Finding]") -> "list[tup
 
 async def _plans_of(operator: Operator, rows: "tuple[Row, ...]") -> "tuple[Plan, ...]":
     """Raises ESTALE if another metadata node is the leader now."""
-    from shoalfs.mds.messages import PLAN_MEND, READ_PLANS, MendPlans, PlanMend, ReadInspection
+    from shoalfs.mds.messages import PLAN_REPAIR, READ_PLANS, PlanRepair, ReadInspection, RepairPlans
 
-    number = (await operator.leader.call(PLAN_MEND, PlanMend(rows), ATTEMPT_MS)).body.number
-    page, found = 0, MendPlans((), False)
+    number = (await operator.leader.call(PLAN_REPAIR, PlanRepair(rows), ATTEMPT_MS)).body.number
+    page, found = 0, RepairPlans((), False)
     while not found.done:
         page += 1
         found = (await operator.leader.call(READ_PLANS, ReadInspection(number, page), ATTEMPT_MS)).body
@@ -145,9 +145,9 @@ async def _apply(operator: Operator, pairs: "Sequence[tuple[Finding, Plan]]") ->
     done = 0
     with Meter("repairing", "findings", len(pairs)) as meter:
         for finding, plan in pairs:
-            assert plan.mend is not None, plan
+            assert plan.repair is not None, plan
             try:
-                await mutate(operator, Op.MEND, msgspec.structs.replace(plan.mend, mended=plan.mend.mended + done))
+                await mutate(operator, Op.MEND, msgspec.structs.replace(plan.repair, mended=plan.repair.mended + done))
             except UserError as refused:
                 steps.append(Step(finding, plan.text, f"refused: {refused}"))
             else:

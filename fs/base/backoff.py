@@ -8,18 +8,18 @@ from typing import Final
 
 import trio
 
-TARGET_PATIENCE_MS: Final = 20_000  # the sum of a request's pauses for targets that count as up and do not answer
+TARGET_TIMEOUT_MS: Final = 20_000  # the sum of a request's pauses for targets that count as up and do not answer
 
 _FIRST_S: Final = 0.02
 _LONGEST_S: Final = 1.0
 
 
 class Backoff:
-    """The pauses of one request, at most TARGET_PATIENCE_MS in sum."""
+    """The pauses of one request, at most TARGET_TIMEOUT_MS in sum."""
 
     def __init__(self) -> None:
         self._next_s = _FIRST_S
-        self._left_s = TARGET_PATIENCE_MS / 1000
+        self._left_s = TARGET_TIMEOUT_MS / 1000
 
     async def next(self) -> bool:
         """Wait before the next attempt. Returns False at once if the bound is reached."""

@@ -23,7 +23,7 @@ log = logging.getLogger("shoal.fs.answers")
 
 _AGAIN_S: Final = 60.0  # until a repeated fault is logged again
 _FAULTS_MAX: Final = 256
-_TOLD_CHARACTERS_MAX: Final = 200  # of an exception's text in the log
+_LOGGED_CHARACTERS_MAX: Final = 200  # of an exception's text in the log
 
 _OPTIONAL: Final = frozenset(
     {
@@ -78,18 +78,18 @@ class Faults:
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._told: dict[tuple[object, ...], tuple[float, int]] = {}  # when last logged, and how often since
+        self._logged: dict[tuple[object, ...], tuple[float, int]] = {}  # when last logged, and how often since
 
     def note(self, request: str, about: object, error: Exception) -> None:
         places = tuple((type(leaf).__name__, *_origin(leaf)) for leaf in leaves(error))
         now = self._clock()
-        told_at, since = self._told.get(places, (now - _AGAIN_S, 0))
-        if now - told_at < _AGAIN_S:
-            self._told[places] = told_at, since + 1
+        logged_at, since = self._logged.get(places, (now - _AGAIN_S, 0))
+        if now - logged_at < _AGAIN_S:
+            self._logged[places] = logged_at, since + 1
             return
-        if len(self._told) >= _FAULTS_MAX:
-            self._told.clear()
-        self._told[places] = now, 0
+        if len(self._logged) >= _FAULTS_MAX:
+            self._logged.clear()
+        self._logged[places] = now, 0
         kind, file, line = places[0]
         log.error(
             "%s of %s failed with EIO because of a bug in shoalfs, other requests are not affected: %s: %s "
@@ -97,7 +97,7 @@ class Faults:
             request,
             about,
             kind,
-            printable(str(next(leaves(error)))[:_TOLD_CHARACTERS_MAX]),
+            printable(str(next(leaves(error)))[:_LOGGED_CHARACTERS_MAX]),
             file,
             line,
             f", {since} more since the last report" if since else "",

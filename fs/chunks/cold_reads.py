@@ -18,7 +18,7 @@ from shoalfs.fs.chunks.failed_targets import ANSWERS
 
 COLD_GETS_IN_FLIGHT_MAX: Final = 32
 COLD_READAHEAD_BYTES_MAX: Final = 112 * MIB  # leaves four of the slots to reads for which a program waits
-COLD_PATIENCE_S: Final = 60.0  # longer than a chunkserver needs to take over a bucket
+COLD_TIMEOUT_S: Final = 60.0  # longer than a chunkserver needs to take over a bucket
 _PAUSE_S: Final = 1.0
 _REPEATED_S: Final = 1.0  # the mount and the kernel both repeat a failed read at once; they get the same error
 _READING_S: Final = 2.0  # a file counts as being read for so long
@@ -58,13 +58,13 @@ class ColdReads:
         attempt: Callable[[], Awaitable[tuple[memoryview | None, dict[TargetId, ShoalError]]]],
         refresh_map: Callable[[], Awaitable[object]],
     ) -> memoryview:
-        """Repeat ``attempt`` until it gives the bytes, at most for COLD_PATIENCE_S. If ``target`` has been failing for
+        """Repeat ``attempt`` until it gives the bytes, at most for COLD_TIMEOUT_S. If ``target`` has been failing for
         so long, there is one attempt. Raises ChunkMissing, ChunkCorrupt, and TargetDown with the last reason."""
         until_s, reason = self._given_up.get(chunk, (-math.inf, ""))
         if trio.current_time() < until_s:
             raise TargetDown(reason)
-        reason = f"target {target} gives no answer within {COLD_PATIENCE_S:g} s"
-        with trio.move_on_after(COLD_PATIENCE_S):
+        reason = f"target {target} gives no answer within {COLD_TIMEOUT_S:g} s"
+        with trio.move_on_after(COLD_TIMEOUT_S):
             while True:
                 began_s = trio.current_time()
                 data, failures = await attempt()
@@ -75,18 +75,18 @@ class ColdReads:
                 if not passing:
                     raise next(iter(failures.values()), ChunkMissing(f"no target may hold chunk {chunk:#x}"))
                 reason = str(passing[0])
-                if self._failing_s(target, began_s) >= COLD_PATIENCE_S:
+                if self._failing_s(target, began_s) >= COLD_TIMEOUT_S:
                     break
                 await trio.sleep(_PAUSE_S)
                 await refresh_map()
         now = trio.current_time()
-        self._given_up = {other: told for other, told in self._given_up.items() if told[0] > now}
+        self._given_up = {other: entry for other, entry in self._given_up.items() if entry[0] > now}
         self._given_up[chunk] = (now + _REPEATED_S, reason)
         raise TargetDown(reason)
 
     def _failing_s(self, target: TargetId, began_s: float) -> float:
         """Note a failed attempt. Returns how long the target has been failing; after a long pause that is not known."""
         now, known = trio.current_time(), self._outages.get(target)
-        first_s = began_s if known is None or began_s - known.last_s > COLD_PATIENCE_S else known.first_s
+        first_s = began_s if known is None or began_s - known.last_s > COLD_TIMEOUT_S else known.first_s
         self._outages[target] = _Outage(first_s, now)
         return now - first_s

@@ -60,9 +60,9 @@ class CommitLock:
             if isinstance(error, ShoalError):
                 self._failed(error)
             elif isinstance(error, Exception):
-                told = self._broken(error)
-                self._failed(told)
-                raise told from error
+                reported = self._broken(error)
+                self._failed(reported)
+                raise reported from error
         finally:
             try:
                 self._done()

@@ -32,7 +32,7 @@ class CommittedState:
         # The inode before another client changed the bytes and left size and mtime as they were, which is all that the
         # kernel compares.
         self.before_hidden_change: Inode | None = None
-        self._rights_told = _rights(inode)  # when the kernel last requested the attributes
+        self._kernel_rights = _rights(inode)  # when the kernel last requested the attributes
         self.learn(inode, inline)
 
     @property
@@ -140,7 +140,7 @@ class CommittedState:
         ignores the reply, so if the reply carries different permissions, the invalidation has to wait for its next
         request."""
         before, now = self.before_hidden_change, self.inode
-        has_same_rights, self._rights_told = self._rights_told == _rights(now), _rights(now)
+        has_same_rights, self._kernel_rights = self._kernel_rights == _rights(now), _rights(now)
         is_hidden = before is not None and _looks_same(before, now)
         if has_same_rights or not is_hidden:
             self.before_hidden_change = None

@@ -74,7 +74,7 @@ class Committer:
     def __init__(
         self,
         metadata: Metadata,
-        uploader: ChunkWriter,
+        writer: ChunkWriter,
         contents: CommittedState,
         backlog: Backlog,
         fetcher: ExtentFetcher,
@@ -86,7 +86,7 @@ class Committer:
         self.may_have_landed = False  # the last append has sent a commit that the metadata service did not refuse
         self.is_landing = False  # the commit of an append is being sent
         self._metadata = metadata
-        self._uploader = uploader
+        self._writer = writer
         self._contents = contents
         self._backlog = backlog
         self._fetcher = fetcher
@@ -124,7 +124,7 @@ class Committer:
         self._in_flight[unit] = landed = trio.Event()
         try:
             offset = unit.offset_bytes + shift_bytes
-            unit.stored = await self._uploader.store(self._contents.inode, offset, unit.payload, durable=durable)
+            unit.stored = await self._writer.store(self._contents.inode, offset, unit.payload, durable=durable)
         finally:
             del self._in_flight[unit]
             landed.set()
@@ -155,7 +155,7 @@ class Committer:
             return None
         units = self._backlog.units
         if not self._fits_inline(self._backlog.end_bytes):
-            return WholeFile(units) if _can_be_told(units) else None
+            return WholeFile(units) if _fit_in_create(units) else None
         if self._in_flight:
             return None
         data = bytearray(self._backlog.end_bytes)
@@ -378,15 +378,15 @@ class Committer:
         return [Unit([(0, inline)])], self._contents.inode.data_version
 
     async def _store_all(self, units: list[Unit], *, durable: bool, shift_bytes: int = 0) -> None:
-        """Store all units, durably if requested, whatever was stored before. The uploader bounds how many at a time."""
+        """Store all units, durably if requested, whatever was stored before. The writer bounds how many at a time."""
         store = partial(self.store, durable=durable, shift_bytes=shift_bytes)
         await all_of([partial(store, unit) for unit in units])
         if not durable or not units:
             return
-        need = await self._uploader.min_ack(self._contents.inode.pool)
+        need = await self._writer.min_ack(self._contents.inode.pool)
         volatile = {unit.stored.chunk: unit for unit in units if unit.stored and unit.stored.durable_receipts < need}
         held = {chunk: unit.stored.holders for chunk, unit in volatile.items() if unit.stored}
-        for chunk, receipts in (await self._uploader.sync(held, dict.fromkeys(held, need))).items():
+        for chunk, receipts in (await self._writer.sync(held, dict.fromkeys(held, need))).items():
             unit = volatile[chunk]
             assert unit.stored is not None
             unit.stored = unit.stored._replace(receipts=receipts) if len(receipts) >= need else None
@@ -409,12 +409,12 @@ class Committer:
         """Sync what was committed without. Raises PosixError(EIO) if that is not possible."""
         if self.cloned:
             linked = await self._fetcher.linked_chunks()
-            self.undurable |= {chunk: self._uploader.holders(chunk) for chunk in linked - self.undurable.keys()}
+            self.undurable |= {chunk: self._writer.holders(chunk) for chunk in linked - self.undurable.keys()}
             self.cloned = False
         held = await self.to_sync()
         if not held:
             return
-        lacking = held.keys() - await self._uploader.sync_all(held)
+        lacking = held.keys() - await self._writer.sync_all(held)
         if lacking:
             # Chunks that were overwritten or cut off since may be deleted already, and need no sync.
             lacking &= await self._fetcher.linked_chunks()
@@ -427,9 +427,9 @@ class Committer:
         exists."""
         if not self.undurable:
             return {}
-        usual = await self._uploader.min_ack(self._contents.inode.pool)
+        usual = await self._writer.min_ack(self._contents.inode.pool)
         return {
-            chunk: Unsynced({*targets, *self._uploader.holders(chunk)}, syncs_needed(targets, usual))
+            chunk: Unsynced({*targets, *self._writer.holders(chunk)}, syncs_needed(targets, usual))
             for chunk, targets in self.undurable.items()
         }
 
@@ -441,7 +441,7 @@ class Committer:
     def _remember(self, units: Iterable[Unit], *, durable: bool) -> None:
         for unit in units:
             if unit.stored:
-                self._uploader.committed(unit.stored)
+                self._writer.committed(unit.stored)
             if unit.stored and not durable and unit.stored.durable_receipts < len(unit.stored.receipts):
                 self.undurable[unit.stored.chunk] = unit.stored.holders
 
@@ -463,7 +463,7 @@ class WholeFile(NamedTuple):
     data: bytes | None = None
 
 
-def _can_be_told(units: Sequence[Unit]) -> bool:
+def _fit_in_create(units: Sequence[Unit]) -> bool:
     """Whether the request that creates a file can contain these units: few parts, in order and without overlap."""
     parts = [part for unit in units for part in unit.parts]
     in_order = all(one.end_bytes <= other.offset_bytes for one, other in pairwise(parts))

@@ -57,7 +57,7 @@ class Services:
     before and after inline extents are committed, False if too many files have some."""
 
     metadata: Metadata
-    uploader: ChunkWriter
+    writer: ChunkWriter
     reader: ChunkReader
     budget: DirtyThrottle
     counters: Counter[str]
@@ -87,8 +87,8 @@ class FileData(FileView):
         contents, backlog = CommittedState(inode, kept=services.inline_kept), Backlog()
         self._fetcher = ExtentFetcher(services.metadata, contents)
         watch = partial(services.watch_tail, self)
-        self.merger = Merger(services.metadata, services.uploader, services.reader, contents, self._fetcher, watch)
-        committer = Committer(services.metadata, services.uploader, contents, backlog, self._fetcher, self.merger)
+        self.merger = Merger(services.metadata, services.writer, services.reader, contents, self._fetcher, watch)
+        committer = Committer(services.metadata, services.writer, contents, backlog, self._fetcher, self.merger)
         super().__init__(contents, DirtyRanges(inode.chunk_bytes), backlog, committer)
         self._services = services
         self.committed = CommittedReads(services.metadata, services.reader, services.counters, contents, self._fetcher)
@@ -98,7 +98,7 @@ class FileData(FileView):
         self._share = Share(services.budget)  # Invariant: it has ``_cost_bytes`` when a method here returns
         self._lost: ShoalError | None = None  # once set, all calls fail with EIO or ESTALE, until the file is closed
         self._refused: ShoalError | None = None  # Invariant: None if nothing is dirty
-        self._refusal_told = False  # a close has returned the error, so the bytes may be dropped
+        self._is_refusal_reported = False  # a close has returned the error, so the bytes may be dropped
 
     # --- reading --------------------------------------------------------------------------------------------
 
@@ -410,7 +410,7 @@ class FileData(FileView):
 
     def refusal_told(self) -> None:
         """A close has returned the error of the last commit."""
-        self._refusal_told = self._refused is not None
+        self._is_refusal_reported = self._refused is not None
 
     @property
     def is_refused(self) -> bool:
@@ -420,7 +420,7 @@ class FileData(FileView):
     def give_up(self) -> None:
         """The last handle was closed. Bytes that cannot be committed are dropped if a close has returned the error: the
         file keeps its committed content."""
-        if self._refused is None or not self._refusal_told:
+        if self._refused is None or not self._is_refusal_reported:
             return
         log.warning("inode %d: truncated, the rest could not be written: %s", self.ino, self._refused)
         self._contents.mixed = True  # the kernel has pages that were never committed
@@ -478,7 +478,7 @@ class FileData(FileView):
         """Report to the budget what this file holds now."""
         cost = self._cost_bytes
         if not cost:
-            self._refused, self._refusal_told = None, False
+            self._refused, self._is_refusal_reported = None, False
             if self._share.cost_bytes:
                 self._services.cleaned(self)
         self._share.set(cost, aside=self._refused is not None)

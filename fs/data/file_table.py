@@ -67,7 +67,7 @@ class FileTable:
         self._crowded = trio.Event()
         self._services = Services(
             metadata=metadata,
-            uploader=ChunkWriter(metadata, chunks, self._bad_replicas, self.counters, replication),
+            writer=ChunkWriter(metadata, chunks, self._bad_replicas, self.counters, replication),
             reader=ChunkReader(metadata, chunks, self._bad_replicas, self.counters, cache_bytes=cache_bytes),
             budget=self._write_back.budget,
             counters=self.counters,
@@ -99,12 +99,12 @@ class FileTable:
     def reads_into_page_cache(self) -> None:
         """The kernel keeps what programs have read, so the read cache need not. It drops what they have written to
         small files when it sees the new mtime, so the read cache keeps that."""
-        self._services.uploader.cache = self._services.reader.cache
+        self._services.writer.cache = self._services.reader.cache
         self._services.reader.cache.spent_runs_max = SPENT_RUNS_MAX
 
     def mover(self) -> ExtentMover:
         """Moves the chunks of files to other pools."""
-        return ExtentMover(self._services.metadata, self._services.uploader, self._services.reader)
+        return ExtentMover(self._services.metadata, self._services.writer, self._services.reader)
 
     @property
     def dirty_bytes(self) -> int:
@@ -184,7 +184,7 @@ class FileTable:
             with suppress(ShoalError):
                 held.update(await file.to_sync())
         if held:
-            synced = await self._services.uploader.sync_all(held)
+            synced = await self._services.writer.sync_all(held)
             for file in files:
                 file.synced(synced)
 

@@ -136,7 +136,7 @@ class Operations(pyfuse3.Operations):
         if self._known is not None:
             await self._known.before_attributes(inode)
 
-    def _told(self, inode: Inode) -> None:
+    def _add_reference(self, inode: Inode) -> None:
         """The kernel gets a reference to the inode with this reply."""
         if self._known is not None:
             self._known.told(inode)
@@ -198,7 +198,7 @@ class Operations(pyfuse3.Operations):
         if inode is None:
             return self._absent(parent, name)
         await self._before_attributes(inode)
-        self._told(inode)
+        self._add_reference(inode)
         return self._pack_entry(parent, name, inode)
 
     async def _by_handle(self, ino: InodeId, name: bytes) -> pyfuse3.EntryAttributes:
@@ -209,7 +209,7 @@ class Operations(pyfuse3.Operations):
         if not inode.nlink:
             raise PosixError(errno.ESTALE)
         await self._before_attributes(inode)
-        self._told(inode)
+        self._add_reference(inode)
         attributes = self._pack(inode)
         if self._node(inode.ino) != inode.ino:
             attributes.st_ino = self._node(inode.ino)

@@ -142,11 +142,11 @@ class KernelCache:
         fd, self._fd = self._fd, -1
         if fd < 0:
             return
-        with trio.move_on_after(_REFUSING_S) as patience:
+        with trio.move_on_after(_REFUSING_S) as timeout:
             while self._threads.borrowed_tokens:
                 refuse_requests(fd)
                 await trio.sleep(0.01)
-        if patience.cancelled_caught:
+        if timeout.cancelled_caught:
             log.warning("the kernel still waits for pages that are locked by reads")
 
     def forget_names(self) -> None:

@@ -25,7 +25,7 @@ from shoalfs.mds.messages import Inode
 
 
 @dataclass(slots=True)
-class _Told:
+class _KernelInode:
     count: int  # replies that named the file to the kernel
     size_bytes: int  # in the last reply; if the kernel ignored it, it sees the difference later
     mtime_ns: int
@@ -40,7 +40,7 @@ class KnownFiles:
         self._pages = pages
         self._kernel = kernel
         # Invariant: no zero counts; each file in here is held once.
-        self._told: dict[InodeId, _Told] = {}
+        self._known: dict[InodeId, _KernelInode] = {}
         self._dropping: dict[InodeId, trio.Event] = {}
 
     async def before_attributes(self, inode: Inode) -> None:
@@ -48,10 +48,10 @@ class KnownFiles:
         acknowledgement does (fs/fuse/kernel_cache.py)."""
         while (others := self._dropping.get(inode.ino)) is not None:
             await others.wait()
-        told = self._told.get(inode.ino)
-        if told is None:
+        known = self._known.get(inode.ino)
+        if known is None:
             return  # the kernel has no pages of it
-        seen, told.size_bytes, told.mtime_ns = (told.size_bytes, told.mtime_ns), inode.size_bytes, inode.mtime_ns
+        seen, known.size_bytes, known.mtime_ns = (known.size_bytes, known.mtime_ns), inode.size_bytes, inode.mtime_ns
         if not self._pages.are_older(inode):
             return
         # Reads from here on record their version again: their pages may be dropped, or arrive too late for that.
@@ -69,7 +69,7 @@ class KnownFiles:
         """Must be called before the kernel gets attributes that it requested by inode number, because an open may
         follow."""
         await self.before_attributes(inode)
-        if inode.ino in self._told and not self._files.attributes.attributes_left_s(inode.ino):
+        if inode.ino in self._known and not self._files.attributes.attributes_left_s(inode.ino):
             await self._files.register(inode.ino)
 
     def told(self, inode: Inode) -> None:
@@ -77,21 +77,21 @@ class KnownFiles:
         count."""
         if not inode.is_file:
             return
-        told = self._told.get(inode.ino)
-        if told is not None:
-            told.count += 1
+        known = self._known.get(inode.ino)
+        if known is not None:
+            known.count += 1
             return
-        self._told[inode.ino] = _Told(1, inode.size_bytes, inode.mtime_ns)
+        self._known[inode.ino] = _KernelInode(1, inode.size_bytes, inode.mtime_ns)
         self._files.hold_known(inode.ino)
 
     def forgotten(self, ino: InodeId, count: int) -> None:
         """The kernel has dropped ``count`` references."""
-        told = self._told.get(ino)
-        if told is None:
+        known = self._known.get(ino)
+        if known is None:
             return
-        told.count -= count
-        if told.count <= 0:
-            del self._told[ino]
+        known.count -= count
+        if known.count <= 0:
+            del self._known[ino]
             self._files.forgotten(ino)
 
     async def reading(self, ino: InodeId) -> int:

@@ -139,7 +139,7 @@ class _Holder:
             if pid := os.fork():
                 theirs.close()
                 self._server = Server(pid, ours)
-                self._tell()
+                self._publish_status()
                 return None
             ours.close()
             signal.set_wakeup_fd(-1)
@@ -186,7 +186,7 @@ class _Holder:
             log.info("process %d serves %s", self._server.pid, self._point)
         if self._is_handing_over:
             self._is_handing_over, self._handovers = False, self._handovers + 1
-        self._tell()
+        self._publish_status()
         self._readiness.ready()
         if self._is_stopping:
             self._server.send(signal.SIGTERM)
@@ -257,14 +257,14 @@ class _Holder:
         lost = f", and {lost_bytes} written bytes are lost" if lost_bytes else ""
         raise ShoalError(f"mount: {self._point}: {why}: the mount is dead{lost}: read the log, then mount it again")
 
-    def _tell(self) -> None:
+    def _publish_status(self) -> None:
         identity = processes.identity(os.getpid())
         assert identity is not None
         server = self._server
-        told = status.Status(
+        current = status.Status(
             identity.pid, server.pid, self._takeovers, server.is_serving, identity, self._handovers, self._refusal
         )
-        status.write(status.path_of(self._session_file_path), told)
+        status.write(status.path_of(self._session_file_path), current)
 
     # --- a handover --------------------------------------------------------------------------------------------------
 
@@ -306,7 +306,7 @@ class _Holder:
     def _refuse(self, why: str) -> None:
         log.error("no handover, the installed release does not start: %s", why)
         self._handovers, self._refusal = self._handovers + 1, why
-        self._tell()
+        self._publish_status()
 
     def _execute(self) -> None:
         """Returns only if that fails. Signals wait until the new program heeds them."""

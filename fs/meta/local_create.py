@@ -305,7 +305,7 @@ class LocalCreates:
             # The caller may have the lock of the file. Its close waits for that, and the places of later ones for it.
             await self.commit_these([ino])
             self._hurry_closes()
-            await self.steps.told_of(ino)
+            await self.steps.wait_committed_for(ino)
         if self.steps.steps and any(ino in self.steps for ino in self._read_by(request)):
             await self.tell_steps()
         if self.new_files:
@@ -338,11 +338,11 @@ class LocalCreates:
         return (*(getattr(request, field, None) for field in _INODE_FIELDS), *getattr(request, "inos", ()))
 
     async def tell_steps(self) -> None:
-        """As :meth:`StepList.told`, with the files that were closed in the native extension."""
+        """As :meth:`StepList.wait_committed`, with the files that were closed in the native extension."""
         if self.is_ordered:
             self._native.take_closed()
             self._hurry_closes()
-            await self.steps.told()
+            await self.steps.wait_committed()
 
     async def commit_closed(self) -> None:
         """Commit all steps and closed files, wherever they are. Raises ShoalError."""
@@ -416,12 +416,12 @@ class LocalCreates:
     def is_coming(self, ino: InodeId) -> bool:
         return self._closes.is_due(ino)
 
-    def created(self, request: m.Create, inode: m.Inode, *, is_told: bool) -> None:
-        ino, told = request.ino, request.attributes
-        if not is_told:
+    def created(self, request: m.Create, inode: m.Inode, *, has_waiter: bool) -> None:
+        ino, given = request.ino, request.attributes
+        if not has_waiter:
             self._files.created(inode)
-            if told is not None and told.mtime_ns is not None and self._files.is_dirty(ino):
-                self._kept_times_ns[ino] = told.mtime_ns  # for the commit of its content
+            if given is not None and given.mtime_ns is not None and self._files.is_dirty(ino):
+                self._kept_times_ns[ino] = given.mtime_ns  # for the commit of its content
         if not self._handles.holders(ino):
             self._cache.drop_write(ino)
             self._releases.add(ino)

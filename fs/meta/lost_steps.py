@@ -13,7 +13,7 @@ from typing import Final, Protocol
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 
-_UNTOLD_MAX: Final = 65_536  # inodes; beyond, the oldest are forgotten
+_UNREPORTED_MAX: Final = 65_536  # inodes; beyond, the oldest are forgotten
 
 
 class Handle(Protocol):
@@ -25,14 +25,14 @@ class Handle(Protocol):
 class LostSteps:
     def __init__(self) -> None:
         self.count = 0  # how often steps were lost
-        self._untold: OrderedDict[InodeId, None] = OrderedDict()
+        self._unreported: OrderedDict[InodeId, None] = OrderedDict()
 
     def add(self, inodes: Iterable[InodeId]) -> None:
         """Steps that had changed these inodes are lost."""
         self.count += 1
-        self._untold.update(dict.fromkeys(inodes))
-        while len(self._untold) > _UNTOLD_MAX:
-            self._untold.popitem(last=False)
+        self._unreported.update(dict.fromkeys(inodes))
+        while len(self._unreported) > _UNREPORTED_MAX:
+            self._unreported.popitem(last=False)
 
     def check_since(self, count: int) -> None:
         """Raises PosixError(EIO) if steps were lost since :attr:`count` had this value."""
@@ -42,8 +42,8 @@ class LostSteps:
     def report(self, handle: Handle, ino: InodeId) -> None:
         """Raises PosixError(EIO) if this fsync is one that has to."""
         seen, handle.losses_seen = handle.losses_seen, self.count
-        if ino in self._untold:
-            del self._untold[ino]
+        if ino in self._unreported:
+            del self._unreported[ino]
             raise _error()
         self.check_since(seen)
 

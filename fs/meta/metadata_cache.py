@@ -325,7 +325,7 @@ class MetadataCache:
         if (outcome := self.applied_before(op)) is not None:
             answer = msgspec.msgpack.decode(outcome, type=reply)
             found = effects(request, answer)  # others may have changed all that since, so nothing of it is cached
-            self.cache.drop(found.names, {*found.stale, *(inode.ino for inode in found.told)})
+            self.cache.drop(found.names, {*found.stale, *(inode.ino for inode in found.updated)})
             return answer
         with self.names.at_leader(request):
             await self.names.before(request)
@@ -339,7 +339,7 @@ class MetadataCache:
                     return cast("M", committed)
             made = self.cache.inode(request.ino) if isinstance(request, m.CommitExtents) else None
             await self.creates.settle(request)
-            if made is not None and (told := self.cache.inode(made.ino)) is not None and told.pool != made.pool:
+            if made is not None and (cached := self.cache.inode(made.ino)) is not None and cached.pool != made.pool:
                 raise StaleReceipt("the file was made in another pool than its directory's, which is being removed")
         if isinstance(request, m.Allocate | m.CloneRange | m.SetAttr) and _reshapes(request):
             self.creates.written(request.ino)
@@ -392,12 +392,12 @@ class MetadataCache:
         stale = {ino for one, _ in found for ino in one.stale}
         names = {name: ino for one, _ in found for name, ino in one.names.items()}
         self.cache.answered(asking)
-        self.cache.drop(names, stale.union(inode.ino for one, _ in found for inode in one.told))
+        self.cache.drop(names, stale.union(inode.ino for one, _ in found for inode in one.updated))
         for (directory, name), ino in names.items():
             if not isinstance(ino, Unknown):
                 self.cache.moved_name(asking, directory, name, ino)
         for one, leased in found:
-            for inode in one.told:
+            for inode in one.updated:
                 if leased and inode.ino not in stale:
                     self._learn(asking, inode)
         for changed in directories:
@@ -429,7 +429,7 @@ class MetadataCache:
             return m.Invalidated()  # nothing of an earlier session is cached
         if request.everything:
             self.drop_everything()
-            await self._forget_names_told()
+            await self._invalidate_listed_names()
             return m.Invalidated()
         for directory in {*request.directories, *request.inodes, *(parent for parent, _ in request.names)}:
             self._native.revoke(directory)
@@ -447,14 +447,14 @@ class MetadataCache:
         if concerned:
             await self._kernel.drop_pages(concerned)
         if listed:
-            await self._forget_names_told(listed)
+            await self._invalidate_listed_names(listed)
         # Last, in the step in which the reply is sent, so that a release that follows is sent after it.
         opens = tuple(ino for ino in request.inodes if self._handles.holders(ino))
         self._handles.registered.update(opens)
         self._kernel.recalled(opens)
         return m.Invalidated(opens)
 
-    async def _forget_names_told(self, directories: Collection[InodeId] | None = None) -> None:
+    async def _invalidate_listed_names(self, directories: Collection[InodeId] | None = None) -> None:
         """Names were invalidated here and in the kernel. Do the same for names that the kernel has processed since,
         from listings that were sent before."""
         within_s = min(TAKEN_IN_S, self._session.ttl_ms * WRITE_BACK_TTLS / 1000)  # or the leader fences this mount
@@ -483,7 +483,7 @@ class MetadataCache:
         """The new leader does not know what an earlier one has leased."""
         self.drop_everything()
         await trio.lowlevel.checkpoint()
-        await self._forget_names_told()
+        await self._invalidate_listed_names()
         self.write_leases.meet_new_leader()
         self._handles.registered.update(self._handles.reported())  # the report to the leader contains them
 

@@ -92,9 +92,9 @@ class NewFile:
 
     def written(self) -> None:
         """A program writes to the file: an mtime that was set before is no longer valid."""
-        told = self.request.attributes
-        if told is not None and told.mtime_ns is not None:
-            attributes = msgspec.structs.replace(told, mtime_ns=None, ctime_ns=None)
+        given = self.request.attributes
+        if given is not None and given.mtime_ns is not None:
+            attributes = msgspec.structs.replace(given, mtime_ns=None, ctime_ns=None)
             self.request = msgspec.structs.replace(self.request, attributes=attributes)
 
 

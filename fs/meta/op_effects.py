@@ -19,11 +19,11 @@ CHANGES_ATTRIBUTES: Final = (m.SetAttr, m.SetXattr, m.RemoveXattr)
 @dataclass(slots=True)
 class Effects:
     """``names``: where they lead now; None: they do not exist; UNKNOWN: the reply does not say. ``stale``: inodes that
-    changed in a way that the reply does not say. ``told``: inodes as they are now."""
+    changed in a way that the reply does not say. ``updated``: inodes as they are now."""
 
     names: dict[Name, InodeId | Unknown | None] = field(default_factory=dict)
     stale: set[InodeId] = field(default_factory=set)
-    told: tuple[m.Inode, ...] = ()
+    updated: tuple[m.Inode, ...] = ()
 
 
 def doubtful(request: Message) -> tuple[set[Name], set[InodeId]]:
@@ -43,7 +43,7 @@ def effects(request: Message, reply: Any) -> Effects:
     inode = getattr(reply, "inode", None)
     if inode is None:
         return Effects()
-    found = Effects(told=(inode,))
+    found = Effects(updated=(inode,))
     for name in names_of(request):
         found.names[name] = None if isinstance(request, m.Unlink | m.Rmdir) else inode.ino
         if not isinstance(request, m.Create) or reply.created:
@@ -53,15 +53,15 @@ def effects(request: Message, reply: Any) -> Effects:
 
 def _renamed(request: m.Rename, reply: m.Renamed) -> Effects:
     old, new = names_of(request)
-    told = (reply.moved,) if reply.other is None else (reply.moved, reply.other)
+    updated = (reply.moved,) if reply.other is None else (reply.moved, reply.other)
     if reply.other is not None and reply.other.ino == reply.moved.ino:
-        return Effects(told=told)  # two names of one inode: both stay
+        return Effects(updated=updated)  # two names of one inode: both stay
     left: InodeId | Unknown | None = None
     if request.flags & m.RenameFlags.EXCHANGE and reply.other is not None:
         left = reply.other.ino
     elif request.flags & m.RenameFlags.WHITEOUT:
         left = UNKNOWN
-    return Effects({old: left, new: reply.moved.ino}, {old[0], new[0]}, told)
+    return Effects({old: left, new: reply.moved.ino}, {old[0], new[0]}, updated)
 
 
 def names_of(request: Message) -> Iterator[Name]:

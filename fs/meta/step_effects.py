@@ -51,18 +51,18 @@ def new_symlink(parent: m.Inode, request: m.Symlink, ino: InodeId, at_ns: int) -
 def new_file(parent: m.Inode, request: m.Create, at_ns: int) -> m.Inode:
     """``request`` has the number, the bytes and all three times. Bytes raise the data version, and by that the mount
     knows that those which it has kept are still the file's."""
-    told, who, size_bytes = request.attributes, request.who, len(request.data)
-    assert told is not None
-    bits = request.mode & ~request.umask if told.mode is None else told.mode
+    given, who, size_bytes = request.attributes, request.who, len(request.data)
+    assert given is not None
+    bits = request.mode & ~request.umask if given.mode is None else given.mode
     return replace(
         _new(parent, who, request.ino, stat.S_IFREG | bits, at_ns),
-        uid=who.uid if told.uid is None else told.uid,
-        gid=who.gid if told.gid is None else told.gid,
+        uid=who.uid if given.uid is None else given.uid,
+        gid=who.gid if given.gid is None else given.gid,
         size_bytes=size_bytes,
         used_bytes=size_bytes,
-        atime_ns=told.atime_ns,
-        mtime_ns=told.mtime_ns,
-        ctime_ns=told.ctime_ns,
+        atime_ns=given.atime_ns,
+        mtime_ns=given.mtime_ns,
+        ctime_ns=given.ctime_ns,
         data_version=2 if size_bytes else 1,
     )
 

@@ -69,7 +69,7 @@ _created: Final = msgspec.msgpack.Decoder(m.Created).decode
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
-class Teller(Protocol):
+class StepSender(Protocol):
     """What the list needs of the rest of the mount."""
 
     async def send(self, number: int, steps: Sequence[m.Step]) -> m.Stepped | ShoalError:
@@ -88,8 +88,8 @@ class Maker(Protocol):
     def is_coming(self, ino: InodeId) -> bool:
         """Whether a task is about to commit the file with its content."""
 
-    def created(self, request: m.Create, inode: m.Inode, *, is_told: bool) -> None:
-        """The leader has the file. ``is_told``: with content, and the task that gave it gets the reply."""
+    def created(self, request: m.Create, inode: m.Inode, *, has_waiter: bool) -> None:
+        """The leader has the file. ``has_waiter``: it was sent with content, whose task waits for the reply."""
 
     def refused(self, request: m.Create, error: ShoalError) -> None:
         """The leader will never have the file."""
@@ -302,18 +302,18 @@ class StepList:
                 attempt.is_awaited = False
         return {ino: attempt.result for ino, attempt in attempts.items() if attempt.result is not None}
 
-    async def told(self) -> None:
+    async def wait_committed(self) -> None:
         """Return when all that has a place now is on the disks of a quorum, or lost. Raises ShoalError if an attempt
         to get there fails; the next one follows by itself."""
         last = self._awaited = self._last
         await self._until(lambda: next((n for n, one in self._entries.items() if one.has_place), math.inf) > last, last)
 
-    async def told_of(self, ino: InodeId) -> None:
-        """As :meth:`told`, only as far as steps change this inode."""
+    async def wait_committed_for(self, ino: InodeId) -> None:
+        """As :meth:`wait_committed`, only as far as steps change this inode."""
         await self._until(lambda: ino not in self._shown)
 
     async def few_files(self) -> None:
-        """Wait while :attr:`has_many_files`. Raises as :meth:`told`."""
+        """Wait while :attr:`has_many_files`. Raises as :meth:`wait_committed`."""
         if self.has_many_files:
             await self._until(lambda: not self.has_many_files)
 
@@ -339,9 +339,9 @@ class StepList:
 
     # --- sending -----------------------------------------------------------------------------------------------------
 
-    def attach(self, teller: Teller) -> None:
+    def attach(self, sender: StepSender) -> None:
         """Call before anything is in the list."""
-        self._teller = teller
+        self._sender = sender
 
     async def run(self) -> None:
         """Send batches until cancelled."""
@@ -406,7 +406,7 @@ class StepList:
         self.batches += 1
         while self._batch is batch:
             try:
-                answer = await self._teller.send(self.batches, steps)
+                answer = await self._sender.send(self.batches, steps)
             except ShoalError as error:
                 if not (is_final(error) or isinstance(error, NotAllowed)):
                     log.warning("cannot commit changes of names yet: %s", error)
@@ -450,7 +450,7 @@ class StepList:
             self._remove(file)
             if (shown := self._shown.get(request.parent)) is not None:  # later steps build on a size with the file
                 self._shown[request.parent] = msgspec.structs.replace(shown, size_bytes=shown.size_bytes + 1)
-            self._maker.created(request, result.inode, is_told=attempt.has_content and attempt.is_awaited)
+            self._maker.created(request, result.inode, has_waiter=attempt.has_content and attempt.is_awaited)
         elif is_final(result):
             self._remove(file)
             if file.has_place:
@@ -473,13 +473,13 @@ class StepList:
         for entry in lost:
             self._remove(entry)
         if lost:
-            self._teller.lost({ino for entry in lost for ino in entry.inodes}, len(lost), error)
+            self._sender.lost({ino for entry in lost for ino in entry.inodes}, len(lost), error)
 
     def lose_all(self, error: ShoalError) -> None:
         """The session has ended: nothing here can be applied any more. A batch without a reply may have been."""
         self._batch = None
         if count := self.steps + self.places:
-            self._teller.lost({*self._shown, *self._in}, count, error)
+            self._sender.lost({*self._shown, *self._in}, count, error)
         for entry in list(self._entries.values()):
             if isinstance(entry, NewFile) and entry.attempt is not None:
                 entry.attempt.result = error

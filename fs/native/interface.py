@@ -51,7 +51,7 @@ class Made(NamedTuple):
         """As :meth:`request`, of a closed file: with its number, its bytes, and the times that programs have seen."""
         mode, uid, gid, atime_ns, mtime_ns, ctime_ns = self.attributes or _NOTHING_SET
         written_ns = max(self.made_ns, self.written_ns)
-        told = m.NewAttributes(
+        given = m.NewAttributes(
             mode,
             uid,
             gid,
@@ -60,7 +60,7 @@ class Made(NamedTuple):
             written_ns if ctime_ns is None else ctime_ns,
         )
         who = m.Credentials(self.uid, self.gid, ())
-        return m.Create(who, parent, self.name, self.mode, True, self.umask, self.ino, self.data, attributes=told)
+        return m.Create(who, parent, self.name, self.mode, True, self.umask, self.ino, self.data, attributes=given)
 
 
 class Opens(Protocol):

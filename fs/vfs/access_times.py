@@ -155,7 +155,7 @@ class AccessTimes:
             while self._unsent:
                 reads = tuple(islice(self._unsent.values(), READS_NOTED_MAX))
                 await self._metadata.read(m.NOTE_READS, m.NoteReads(self._metadata.session, reads))
-                self._told(reads)
+                self._update_cached(reads)
         except (UnknownMethod, NotAllowed):
             log.warning("access times are not updated: the metadata service is of an older release")
             self._notes = False
@@ -163,7 +163,7 @@ class AccessTimes:
         except ShoalError as error:
             log.info("cannot update the access times of %d files yet: %s", len(self._unsent), error)
 
-    def _told(self, reads: Iterable[m.ReadFile]) -> None:
+    def _update_cached(self, reads: Iterable[m.ReadFile]) -> None:
         """The leader has these times: update what is cached here."""
         with self._metadata.cache.asking() as asking:
             for read in reads:

@@ -23,7 +23,7 @@ _HIGH: Final = 0.85  # of the ceiling: the guard acts
 _LOW: Final = 0.75  # it lets readers go again
 _LOOK_S: Final = 0.1
 _AGAIN_S: Final = 1.0  # between two drops: what is left after one is in use
-_TELL_S: Final = 600.0
+_WARN_EVERY_S: Final = 600.0
 
 
 def resident_bytes() -> int:
@@ -42,7 +42,7 @@ class MemoryGuard:
         self._metadata = metadata
         self._files = files
         self._used = used
-        self._tell_at = 0.0
+        self._warn_at = 0.0
 
     async def run(self) -> None:
         """Watch until cancelled."""
@@ -66,8 +66,8 @@ class MemoryGuard:
         self._files.drop_cached()
         self._metadata.cache.shrink()
         heap.give_back()
-        if self._is_above(_HIGH) and trio.current_time() >= self._tell_at:
-            self._tell_at = trio.current_time() + _TELL_S
+        if self._is_above(_HIGH) and trio.current_time() >= self._warn_at:
+            self._warn_at = trio.current_time() + _WARN_EVERY_S
             log.warning(
                 "%d MiB are in use after dropping the caches, and the limit is %d MiB: reads are throttled: raise "
                 "mount.memory",

@@ -43,11 +43,11 @@ async def run(store: LmdbStore, options: BackupOptions | None) -> None:
         return
     stopping = threading.Event()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_tell, stopping)
+        nursery.start_soon(_set_on_cancel, stopping)
         await _make_forever(store, Path(options.directory), options, stopping)
 
 
-async def _tell(stopping: threading.Event) -> None:
+async def _set_on_cancel(stopping: threading.Event) -> None:
     """Set the event when cancelled: a thread cannot be cancelled, but checks the event."""
     try:
         await trio.sleep_forever()

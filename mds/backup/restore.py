@@ -89,11 +89,11 @@ def _fill(store: LmdbStore, source: BinaryIO, cluster_id: bytes, members: Member
     upgrade(store, lambda: store.checkpoint().write())
     with store.write() as txn:
         check_format(txn)
-        _begin_anew(txn, header, members)
+        _reset_for_new_group(txn, header, members)
     return header
 
 
-def _begin_anew(txn: Txn, header: dump_format.Header, members: Members) -> None:
+def _reset_for_new_group(txn: Txn, header: dump_format.Header, members: Members) -> None:
     """Change what must differ from the dump, once all rows are written."""
     replace = msgspec.structs.replace
     old = inodes.load_counters(txn)

@@ -22,10 +22,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from shoalfs.base.errors import BadMessage, DamagedRecord
-from shoalfs.base.limits import MEND_ROWS_MAX, PLANS_MAX
+from shoalfs.base.limits import PLANS_MAX, REPAIR_ROWS_MAX
 from shoalfs.mds.check import repair_inodes, repair_rows, repair_usage
 from shoalfs.mds.check.repair_view import Change, Unread, View, unrepaired
-from shoalfs.mds.messages import Finding, Mend, MendPlans, Plan, PlanMend
+from shoalfs.mds.messages import ApplyRepair, Finding, Plan, PlanRepair, RepairPlans
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.txn import ReadTxn
@@ -90,7 +90,7 @@ WAYS: Final[dict[str, _Way]] = {
 }
 
 
-def plan(txn: ReadTxn, request: PlanMend) -> Iterator[MendPlans | None]:
+def plan(txn: ReadTxn, request: PlanRepair) -> Iterator[RepairPlans | None]:
     """None: planning goes on. The plans come last. Raises BadMessage."""
     findings = request.findings
     if len(findings) > PLANS_MAX:
@@ -102,7 +102,7 @@ def plan(txn: ReadTxn, request: PlanMend) -> Iterator[MendPlans | None]:
         mended = inodes.load_counters(txn).mended
     except DamagedRecord as error:
         text = f"the counters are missing, and nothing can be changed without them: load a dump ({error})"
-        yield MendPlans(tuple(Plan(text) for _ in findings), True)
+        yield RepairPlans(tuple(Plan(text) for _ in findings), True)
         return
     plans: dict[int, Plan] = {}
     while len(plans) < len(findings):
@@ -117,7 +117,7 @@ def plan(txn: ReadTxn, request: PlanMend) -> Iterator[MendPlans | None]:
         except DamagedRecord as error:
             text = f"a record that it depends on is damaged: {error}"
             plans |= {number: Plan(text) for number in range(len(findings)) if number not in plans}
-    yield MendPlans(tuple(plans[number] for number in range(len(findings))), True)
+    yield RepairPlans(tuple(plans[number] for number in range(len(findings))), True)
 
 
 def _plan(view: View, finding: Finding, mended: int) -> Plan:
@@ -129,9 +129,9 @@ def _plan(view: View, finding: Finding, mended: int) -> Plan:
         change = way.work_out(view, finding)
     except DamagedRecord as error:
         return Plan(f"a record that it depends on is damaged: {error}")
-    if not change.is_repair or len(change.seen) > MEND_ROWS_MAX:
+    if not change.is_repair or len(change.seen) > REPAIR_ROWS_MAX:
         return Plan(change.text if not change.is_repair else "too many rows: restore from a dump")
-    mend = Mend(
+    repair = ApplyRepair(
         mended,
         tuple(change.seen.items()),
         tuple(change.put.items()),
@@ -140,4 +140,4 @@ def _plan(view: View, finding: Finding, mended: int) -> Plan:
         tuple(change.counters.items()),
         tuple(change.usage),
     )
-    return Plan(change.text, way.phase, mend)
+    return Plan(change.text, way.phase, repair)

@@ -25,7 +25,7 @@ from shoalfs.base.limits import CONTROL_BYTES_MAX
 from shoalfs.base.method import Message
 from shoalfs.mds.check import find_paths, namespace, repair_planner
 from shoalfs.mds.check.earlier_state import EarlierState, read_earlier
-from shoalfs.mds.messages import Finding, FoundPaths, MendPlans, NamespaceChecked, PlanMend
+from shoalfs.mds.messages import Finding, FoundPaths, NamespaceChecked, PlanRepair, RepairPlans
 from shoalfs.mds.store.txn import ReadTxn
 
 INSPECTION_STEP_MS: Final = 500  # it answers after this time, with an empty page if it has no result yet
@@ -36,7 +36,7 @@ LAST: Final = b"L"
 ERROR: Final = b"E"
 _NICENESS: Final = 5  # the service comes first
 
-Page = NamespaceChecked | MendPlans | FoundPaths
+Page = NamespaceChecked | RepairPlans | FoundPaths
 
 
 class Task(Message, frozen=True):
@@ -100,7 +100,7 @@ class _Turns:
 def _begin(txn: ReadTxn, task: Task, scratch: str) -> tuple[Iterator[Page | None], Page]:
     """The work, and the empty page that says that it goes on."""
     if task.findings is not None:
-        return repair_planner.plan(txn, PlanMend(task.findings)), MendPlans((), False)
+        return repair_planner.plan(txn, PlanRepair(task.findings)), RepairPlans((), False)
     if task.inos is not None:
         return find_paths.find(txn, task.inos), FoundPaths((), False)
     return namespace.check(txn, lambda: tempfile.TemporaryFile(dir=scratch)), NamespaceChecked(False, 0, (), ())

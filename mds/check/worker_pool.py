@@ -29,18 +29,18 @@ from shoalfs.mds.check.worker import ERROR, LAST, LENGTH_BYTES, Task, framed
 from shoalfs.mds.messages import (
     FIND_PATHS,
     OPEN_CHECK,
-    PLAN_MEND,
+    PLAN_REPAIR,
     READ_CHECK,
     READ_PATHS,
     READ_PLANS,
     FindPaths,
     FoundPaths,
     Inspection,
-    MendPlans,
     NamespaceChecked,
     OpenCheck,
-    PlanMend,
+    PlanRepair,
     ReadInspection,
+    RepairPlans,
 )
 from shoalfs.mds.store.keys import U64_MAX
 from shoalfs.mds.store.lmdb_store import LmdbStore
@@ -53,7 +53,7 @@ _SWEEP_SECONDS: Final = 5.0
 _KILLED_SECONDS: Final = 5.0  # a killed process that waits for a disk is not waited for any longer
 _NOTHING: Final[dict[type, bytes]] = {
     NamespaceChecked: msgspec.msgpack.encode(NamespaceChecked(False, 0, (), ())),
-    MendPlans: msgspec.msgpack.encode(MendPlans((), False)),
+    RepairPlans: msgspec.msgpack.encode(RepairPlans((), False)),
     FoundPaths: msgspec.msgpack.encode(FoundPaths((), False)),
 }
 
@@ -106,8 +106,8 @@ async def _exactly(stream: "trio.abc.ReceiveStream", size_bytes: int) -> bytes:
 
 
 class CheckWorkers:
-    """Answers OPEN_CHECK, PLAN_MEND and FIND_PATHS, and what reads their pages. ``run`` must be running. ``directory``
-    is for its use alone."""
+    """Answers OPEN_CHECK, PLAN_REPAIR and FIND_PATHS, and what reads their pages. ``run`` must be running.
+    ``directory`` is for its use alone."""
 
     def __init__(self, store: LmdbStore, path: Path, directory: Path) -> None:
         shutil.rmtree(directory, ignore_errors=True)
@@ -126,9 +126,9 @@ class CheckWorkers:
             await leading()
             return await self._open(NamespaceChecked, Task())
 
-        async def plan(call: Call, request: PlanMend, payload: memoryview) -> Inspection:
+        async def plan(call: Call, request: PlanRepair, payload: memoryview) -> Inspection:
             await leading()
-            return await self._open(MendPlans, Task(findings=request.findings))
+            return await self._open(RepairPlans, Task(findings=request.findings))
 
         async def find(call: Call, request: FindPaths, payload: memoryview) -> Inspection:
             if len(request.inos) > PATHS_MAX or any(not 0 < ino <= U64_MAX for ino in request.inos):
@@ -140,7 +140,7 @@ class CheckWorkers:
             return await self._read(NamespaceChecked, request)
 
         async def read_plans(call: Call, request: ReadInspection, payload: memoryview) -> Any:
-            return await self._read(MendPlans, request)
+            return await self._read(RepairPlans, request)
 
         async def read_paths(call: Call, request: ReadInspection, payload: memoryview) -> Any:
             return await self._read(FoundPaths, request)
@@ -148,7 +148,7 @@ class CheckWorkers:
         service.add(OPEN_CHECK, check)
         service.add(FIND_PATHS, find)
         service.add(READ_PATHS, read_paths)
-        service.add(PLAN_MEND, plan)
+        service.add(PLAN_REPAIR, plan)
         service.add(READ_CHECK, read_check)
         service.add(READ_PLANS, read_plans)
 

@@ -160,9 +160,9 @@ class LeaderFinder:
             idle_looks += 1
             if await self._is_confirmed(address, idle_looks):
                 continue
-            told = await self._who_leads(address)
-            if told is not None:
-                self._follow(address, told.address)
+            reply = await self._who_leads(address)
+            if reply is not None:
+                self._follow(address, reply.address)
             else:
                 await self._leave_silent(address)
 
@@ -171,23 +171,23 @@ class LeaderFinder:
         others = [address for address in self._addresses if address != leader]
         if not others:
             return look % _LOOKS_PER_LEARNING != 1
-        told = await self._who_leads(others[look % len(others)])
-        return told is not None and told.address == leader
+        reply = await self._who_leads(others[look % len(others)])
+        return reply is not None and reply.address == leader
 
     async def _leave_silent(self, silent: str) -> None:
         """Go to the leader that the other members name, if it is not the one that does not respond."""
-        told: list[LeaderIs] = []
+        replies: list[LeaderIs] = []
 
         async def ask(address: str) -> None:
             answer = await self._who_leads(address)
             if answer is not None and answer.address:
-                told.append(answer)
+                replies.append(answer)
 
         async with trio.open_nursery() as nursery:
             for address in self._addresses:
                 if address != silent:
                     nursery.start_soon(ask, address)
-        newest = max(told, key=lambda one: one.term, default=None)
+        newest = max(replies, key=lambda one: one.term, default=None)
         if newest is not None and newest.address != silent:
             self._follow(silent, newest.address)
             await self._network.drop(silent)

@@ -75,7 +75,7 @@ async def run(files: MachineFiles, *, task_status: "trio.TaskStatus[None]") -> N
     if own_certificate(files).ends_s <= time.time():
         await _revive(files)
     task_status.started()
-    told, pause_s = "", _FIRST_LOOK_S
+    last_error, pause_s = "", _FIRST_LOOK_S
     while True:
         await trio.sleep(pause_s)
         try:
@@ -84,11 +84,11 @@ async def run(files: MachineFiles, *, task_status: "trio.TaskStatus[None]") -> N
             pause_s = min(_LOOK_ALONE_S if is_alone else _LOOK_S, own.life_s / _LOOKS_PER_LIFE)
             await _look(files, own)
         except (ShoalError, UserError, OSError) as error:
-            if str(error) != told:
+            if str(error) != last_error:
                 log.warning("cannot keep %s up to date, trying again: %s", files.directory, error)
-            told = str(error)
+            last_error = str(error)
         else:
-            told = ""
+            last_error = ""
 
 
 async def _look(files: MachineFiles, own: signing.Certificate) -> None:

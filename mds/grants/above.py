@@ -48,7 +48,7 @@ def parent_of(reach: Reach, directory: m.Inode) -> m.LookedUp | None:
 
 def _above(reach: Reach) -> set[InodeId]:
     found: set[InodeId] = set()
-    for root in reach.narrowed.by_root:
+    for root in reach.restricted.by_root:
         inode = reach.find(root)
         while inode is not None and inode.nlink and inode.parent not in found:
             found.add(inode.parent)
@@ -68,7 +68,7 @@ def _child(reach: Reach, above: set[InodeId], directory: m.Inode, name: bytes) -
     else:
         entry = dentry.find(reach.txn, directory, name)
         child = None if entry is None else reach.find(entry.ino)
-    if child is not None and child.ino in reach.narrowed.by_root:
+    if child is not None and child.ino in reach.restricted.by_root:
         return child
     if child is None or child.ino not in above:
         raise reach.refusal()
@@ -79,7 +79,7 @@ def _listing(reach: Reach, above: set[InodeId], directory: m.Inode, request: m.R
     """Tries the names in the grants' paths, because the directory may have millions. So a directory that was renamed
     since its grant is not listed."""
     children = []
-    for name in sorted({name for grant in reach.narrowed.by_root.values() for name in grant.path.split(b"/")}):
+    for name in sorted({name for grant in reach.restricted.by_root.values() for name in grant.path.split(b"/")}):
         with suppress(PosixError):
             children.append((name, _child(reach, above, directory, name)))
     entries = [m.DirEntry(cookie, *child) for cookie, child in enumerate(children, FIRST_COOKIE)]

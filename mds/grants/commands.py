@@ -91,7 +91,7 @@ def _covering(reach: Reach, session: SessionId, ino: InodeId, needs: int = 0) ->
 
 
 def _check_steps(reach: Reach, session: SessionId, request: m.Steps) -> None:
-    if reach.narrowed.maps_ids:
+    if reach.restricted.maps_ids:
         raise NotAllowed("a client whose ids are mapped changes no names by itself")
     if len(request.steps) > m.STEPS_TOGETHER_MAX:
         raise BadMessage(f"at most {m.STEPS_TOGETHER_MAX} steps are allowed in one request")

@@ -15,7 +15,7 @@ from shoalfs.base.limits import ENTRY_COMMANDS_MAX
 from shoalfs.base.method import AnyMethod
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants import commands, replies
-from shoalfs.mds.grants.reach import Narrowed, Reach
+from shoalfs.mds.grants.reach import Reach, RestrictedClient
 from shoalfs.mds.grants.requests import FOR_ALL, RULES, Answered
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.model.access import grants
@@ -40,7 +40,7 @@ class Guard:
         self._leading = leading
         self._leads = leads
         self._used: dict[SessionId, set[int]] = {}
-        self._known: dict[str, Narrowed | None] = {}  # as of ``_changes``
+        self._known: dict[str, RestrictedClient | None] = {}  # as of ``_changes``
         self._changes = 0
 
     def install(self, service: Service) -> None:
@@ -93,33 +93,33 @@ class Guard:
 
         return prompt(call, request, payload, finished)
 
-    def _narrowed(self, txn: ReadTxn, name: str) -> Narrowed | None:
+    def _restricted(self, txn: ReadTxn, name: str) -> RestrictedClient | None:
         changes = grants.load_policy(txn).changes
         if changes != self._changes:
             self._known, self._changes = {}, changes
         if name not in self._known:
-            held = grants.narrowing(txn, name)
-            self._known[name] = None if held is None else Narrowed(name, held)
+            held = grants.restrictions(txn, name)
+            self._known[name] = None if held is None else RestrictedClient(name, held)
         return self._known[name]
 
     def _admit(self, method: AnyMethod, call: Call, request: Any) -> tuple[Any, Finish]:
         """The request to carry out, or :class:`Answered`. Raises the refusal."""
         with self._store.read() as txn:
-            narrowed = self._narrowed(txn, call.connection.client_name)
-            if narrowed is None:
+            restricted = self._restricted(txn, call.connection.client_name)
+            if restricted is None:
                 return request, _same
             if method is not m.MUTATE and method not in RULES:
                 raise NotAllowed(f"{method.name} is not allowed for a restricted client")
             session = SessionId(getattr(request, "session", 0))
             if session:
                 self._check_session(call, session)
-            reach = Reach(txn, narrowed)
+            reach = Reach(txn, restricted)
             if method is m.MUTATE:
                 admitted, finish = self._admit_commands(reach, request)
             else:
                 admitted = RULES[method](reach, request)
-                is_unchanged = replies.is_unchanged(narrowed.maps_ids, method)
-                finish = _same if is_unchanged else partial(self._told, narrowed, method, admitted)
+                is_unchanged = replies.is_unchanged(restricted.maps_ids, method)
+                finish = _same if is_unchanged else partial(self._adjusted, restricted, method, admitted)
         if session:
             self._note_use(session, reach.used)
         return admitted, finish
@@ -140,20 +140,20 @@ class Guard:
             raise BadMessage(f"1 to {ENTRY_COMMANDS_MAX} commands are allowed in one request")
         admitted = [commands.admitted(reach, request.session, command) for command in request.commands]
         proposed = tuple(one for one in admitted if isinstance(one, m.Command))
-        narrowed = reach.narrowed
+        restricted = reach.restricted
 
         def finish(reply: Any) -> Any:
             with self._store.read() as txn:
-                return replies.mutated(Reach(txn, narrowed), request, admitted, reply)
+                return replies.mutated(Reach(txn, restricted), request, admitted, reply)
 
         return m.Mutate(request.session, proposed) if proposed else Answered(_NOTHING_PROPOSED), finish
 
-    def _told(self, narrowed: Narrowed, method: AnyMethod, request: Any, result: Any) -> Any:
+    def _adjusted(self, restricted: RestrictedClient, method: AnyMethod, request: Any, result: Any) -> Any:
         reply, payload = result if isinstance(result, tuple) else (result, b"")
         if isinstance(request, Answered) and not isinstance(reply, m.LookedUp | m.Listing | m.FoundMany):
             return result  # it has no inode of a grant
         with self._store.read() as txn:
-            return replies.told(Reach(txn, narrowed), method, request, reply), payload
+            return replies.adjusted(Reach(txn, restricted), method, request, reply), payload
 
 
 def _same(result: Any) -> Any:

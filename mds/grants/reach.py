@@ -18,7 +18,7 @@ from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 
 
-class Narrowed:
+class RestrictedClient:
     """The grants of one name, indexed. ``maps_ids``: any of them does."""
 
     def __init__(self, name: str, held: Grants) -> None:
@@ -30,9 +30,9 @@ class Narrowed:
 class Reach:
     """``used``: the serials of the grants that have covered an inode so far."""
 
-    def __init__(self, txn: ReadTxn, narrowed: Narrowed) -> None:
+    def __init__(self, txn: ReadTxn, restricted: RestrictedClient) -> None:
         self.txn = txn
-        self.narrowed = narrowed
+        self.restricted = restricted
         self.used: set[int] = set()
         self._of_realms: dict[InodeId, Grant | None] = {}
 
@@ -43,7 +43,7 @@ class Reach:
         if inode is None:
             return None
         if inode.realm not in self._of_realms:
-            by_root = self.narrowed.by_root
+            by_root = self.restricted.by_root
             grant = next((by_root[root] for root in realm.enclosing(self.txn, inode.realm) if root in by_root), None)
             self._of_realms[inode.realm] = grant
             if grant is not None:
@@ -61,7 +61,7 @@ class Reach:
         if grant is None:
             raise self.refusal()
         if writes and grant.read_only:
-            raise PosixError(errno.EROFS, f"the grant of {self.narrowed.name} is read-only")
+            raise PosixError(errno.EROFS, f"the grant of {self.restricted.name} is read-only")
         if needs and grant.maps_ids and inode.is_file and not ids.anybody_may(grant, inode, needs):
             raise PosixError(errno.EACCES)
         return grant
@@ -77,10 +77,10 @@ class Reach:
         """Whether only this session can create the inode, and has not yet. It will be in a directory that the name may
         write to. Any other number without an inode is refused, because it may have one by the time a command applies.
         So is this one if ids are mapped, since it is not known by which grant."""
-        if self.narrowed.maps_ids or not 0 < session <= keys.U64_MAX or self.find(ino) is not None:
+        if self.restricted.maps_ids or not 0 < session <= keys.U64_MAX or self.find(ino) is not None:
             return False
         row = records.SESSION.load(self.txn, keys.session(session))
         return row is not None and any(first <= ino < end for first, end in row.inodes)
 
     def refusal(self) -> PosixError:
-        return PosixError(errno.EACCES, f"no grant of {self.narrowed.name} covers it: see `shoal client list`")
+        return PosixError(errno.EACCES, f"no grant of {self.restricted.name} covers it: see `shoal client list`")

@@ -27,18 +27,18 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def is_unchanged(maps_ids: bool, method: AnyMethod) -> bool:
-    """Whether :func:`told` can be skipped."""
+    """Whether :func:`adjusted` can be skipped."""
     return not maps_ids and method not in _WITH_PERMITS
 
 
-def told(reach: Reach, method: AnyMethod, request: Any, reply: Any) -> Any:
+def adjusted(reach: Reach, method: AnyMethod, request: Any, reply: Any) -> Any:
     """``reply`` may have records as they are stored. Not for MUTATE."""
     reply = msgspec.msgpack.decode(_encode(reply), type=method.reply)
     if isinstance(reply, m.ExtentMap):
         reply = _with_permits(reach, reply)
     elif isinstance(reply, m.FetchedMany):
         reply = m.FetchedMany(tuple(_with_permits(reach, item) for item in reply.items))
-    if not reach.narrowed.maps_ids:
+    if not reach.restricted.maps_ids:
         return reply
     if isinstance(reply, m.Renewed):
         return replace(reply, takes_steps=False)
@@ -63,7 +63,7 @@ def mutated(reach: Reach, request: m.Mutate, admitted: Sequence[m.Command | m.Ou
         outcomes.append(outcome if outcome.code else _outcome(reach, request.session, command, outcome, files))
         leases.append(leased and not files)
     directories = reply.directories
-    if reach.narrowed.maps_ids:
+    if reach.restricted.maps_ids:
         directories = _shown(reach, msgspec.msgpack.decode(_encode(directories), type=tuple[m.Inode, ...]), [])
     return replace(reply, outcomes=tuple(outcomes), leased=tuple(leases), directories=directories)
 
@@ -71,7 +71,7 @@ def mutated(reach: Reach, request: m.Mutate, admitted: Sequence[m.Command | m.Ou
 def _outcome(
     reach: Reach, session: SessionId, command: m.Command, outcome: m.Outcome, files: list[InodeId]
 ) -> m.Outcome:
-    if command.op != m.Op.RESERVE_CHUNKS and not reach.narrowed.maps_ids:
+    if command.op != m.Op.RESERVE_CHUNKS and not reach.restricted.maps_ids:
         return outcome
     try:
         reply = msgspec.msgpack.decode(outcome.body, type=OPERATIONS[m.Op(command.op)].reply)
@@ -80,7 +80,7 @@ def _outcome(
     if isinstance(reply, m.ChunksReserved):
         if not _is_reserved(reach, session, reply):
             return outcome  # the same, with a reply of the same shape
-        signed = permit.of_range(load_policy(reach.txn).key, reach.narrowed.name, reply.first_sequence, reply.count)
+        signed = permit.of_range(load_policy(reach.txn).key, reach.restricted.name, reply.first_sequence, reply.count)
         reply = PermittedChunks(reply.first_sequence, reply.count, signed)
     return replace(outcome, body=msgspec.Raw(_encode(_shown(reach, reply, files))))
 
@@ -95,7 +95,7 @@ def _with_permits(reach: Reach, reply: Any) -> Any:
     grant = reach.covering(reply.inode) if reply.extents else None
     if grant is None:
         return reply
-    key, name = load_policy(reach.txn).key, reach.narrowed.name
+    key, name = load_policy(reach.txn).key, reach.restricted.name
     return replace(reply, permits=tuple(permit.of_chunk(key, name, grant.serial, one.chunk) for one in reply.extents))
 
 

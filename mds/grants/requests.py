@@ -62,7 +62,7 @@ def _lookup_many(reach: Reach, request: m.LookupMany) -> Any:
     def is_plain(item: tuple[InodeId, bytes]) -> bool:
         if item[0] not in grants:
             grants[item[0]] = reach.covering(reach.find(item[0]))
-        return grants[item[0]] is grant and (item[1] != b".." or item[0] not in reach.narrowed.by_root)
+        return grants[item[0]] is grant and (item[1] != b".." or item[0] not in reach.restricted.by_root)
 
     plain = tuple(takewhile(is_plain, request.items[:LOOKUP_BATCH_MAX])) if grant is not None else ()
     if grant is not None and plain:
@@ -115,14 +115,14 @@ def _get_extents(reach: Reach, request: m.GetExtents) -> Any:
 def _lease_write(reach: Reach, request: m.LeaseWrite) -> Any:
     """With a directory's lease a mount creates files by itself, and so decides on permissions and owners."""
     grant = reach.require(request.ino)
-    if not inodes.load(reach.txn, request.ino).is_file and (grant.read_only or reach.narrowed.maps_ids):
+    if not inodes.load(reach.txn, request.ino).is_file and (grant.read_only or reach.restricted.maps_ids):
         return Answered(m.WriteLeased(granted=False))
     return _as_caller(reach, request.ino, request, writes=True, needs=WRITE)
 
 
 def _lease_free(reach: Reach, request: m.LeaseFree) -> Any:
     is_too_long = len(request.needed) + len(request.wanted) > m.LEASED_TOGETHER_MAX
-    if is_too_long or reach.narrowed.maps_ids or not all(map(reach.may_write, request.needed)):
+    if is_too_long or reach.restricted.maps_ids or not all(map(reach.may_write, request.needed)):
         return Answered(m.FreeLeased(()))
     return replace(request, wanted=tuple(filter(reach.may_write, request.wanted)))
 
@@ -136,7 +136,7 @@ def _renew(reach: Reach, request: m.Renew) -> m.Renew:
     return replace(request, opens=tuple(opens), writes=tuple(writes))
 
 
-def _may_lock(reach: Reach, request: m.SetLock | m.GetLock | m.TellLocks, lock: m.Lock) -> bool:
+def _may_lock(reach: Reach, request: m.SetLock | m.GetLock | m.ReclaimLocks, lock: m.Lock) -> bool:
     if lock.kind == m.LockKind.UNLOCK and isinstance(request, m.SetLock):
         return True  # of its own locks only
     return reach.covering(reach.find(lock.ino)) is not None or reach.is_unborn(request.session, lock.ino)
@@ -148,7 +148,7 @@ def _lock(reach: Reach, request: m.SetLock | m.GetLock) -> Any:
     return request
 
 
-def _tell_locks(reach: Reach, request: m.TellLocks) -> m.TellLocks:
+def _reclaim_locks(reach: Reach, request: m.ReclaimLocks) -> m.ReclaimLocks:
     return replace(request, locks=tuple(lock for lock in request.locks if _may_lock(reach, request, lock)))
 
 
@@ -188,7 +188,7 @@ RULES: Final[dict[AnyMethod, Callable[[Reach, Any], Any]]] = {
     m.RENEW: _renew,
     m.SET_LOCK: _lock,
     m.GET_LOCK: _lock,
-    m.TELL_LOCKS: _tell_locks,
+    m.RECLAIM_LOCKS: _reclaim_locks,
     m.NOTE_READS: _note_reads,
     m.STATFS: _statfs,
     m.GET_USAGE: _get_usage,

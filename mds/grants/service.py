@@ -21,7 +21,7 @@ from shoalfs.base.ids import SessionId
 from shoalfs.base.limits import LISTING_BYTES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants.guard import Guard
-from shoalfs.mds.grants.reach import Narrowed, Reach
+from shoalfs.mds.grants.reach import Reach, RestrictedClient
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.service import MdsService
 from shoalfs.mds.leader.state import LeaderState
@@ -32,7 +32,7 @@ from shoalfs.mds.messages.grants import (
     PERMIT_KEY_BYTES,
     ChangeGrants,
     ChunkRules,
-    ChunkRulesTold,
+    ChunkRulesReply,
     GetChunkRules,
     GrantListing,
     Grants,
@@ -96,7 +96,7 @@ class GrantService:
             await self._leading()
             with self._store.read() as txn:
                 self._check(txn, request)
-                before = {name: grants.narrowing(txn, name) for name in _named(request)}
+                before = {name: grants.restrictions(txn, name) for name in _named(request)}
                 begins_to_enforce = bool(request.enforce) and not grants.load_policy(txn).is_enforced
             ended = await self._apply(call, request, partial(self._concerned, before, begins_to_enforce))
         log.info("%s has changed grants, which ends %d sessions", call.connection, len(ended))
@@ -166,21 +166,21 @@ class GrantService:
         unbound = {one.proved for one in self._service.accepted if not one.client_name}
         found = []
         with self._store.read() as txn:
-            after = {name: grants.narrowing(txn, name) for name in before}
+            after = {name: grants.restrictions(txn, name) for name in before}
             outdated = {name: _outdated(txn, name, before[name], after[name]) for name in before}
             for session, owner in scans.session_owners(txn).items():
                 if not owner or owner in unbound or not self._state.sessions.accepts(session):
                     continue
                 name = certificate.name_of(owner)
-                is_newly_narrowed = name in before and before[name] is None and after[name] is not None
-                is_newly_narrowed |= begins_to_enforce and txn.get(keys.grants(name)) is None
-                if is_newly_narrowed or outdated.get(name, set()) & self._guard.used_by(session):
+                is_newly_restricted = name in before and before[name] is None and after[name] is not None
+                is_newly_restricted |= begins_to_enforce and txn.get(keys.grants(name)) is None
+                if is_newly_restricted or outdated.get(name, set()) & self._guard.used_by(session):
                     found.append(session)
         return found
 
     def _end(self, call: Call, session: SessionId) -> trio.Event:
         """Fence the session. The event: it has ended, or is left to expire."""
-        self._state.sessions.condemn(session)
+        self._state.sessions.fence(session)
         ended = trio.Event()
 
         async def evict() -> None:
@@ -208,7 +208,7 @@ class GrantService:
                 names[name] = held
         return GrantListing(names, True, is_enforced)
 
-    async def _chunk_rules(self, call: Call, request: GetChunkRules, payload: memoryview) -> ChunkRulesTold:
+    async def _chunk_rules(self, call: Call, request: GetChunkRules, payload: memoryview) -> ChunkRulesReply:
         await self._leading()
         if call.connection not in self._known_by:
             self._known_by = {one: known for one, known in self._known_by.items() if one in self._service.accepted}
@@ -216,14 +216,14 @@ class GrantService:
         with self._store.read() as txn:
             policy = grants.load_policy(txn)
             if policy.changes == request.known:
-                return ChunkRulesTold(None)
+                return ChunkRulesReply(None)
             rows = dict(grants.by_name(txn))
-        narrowed = {
+        restricted = {
             name: {grant.serial: not grant.read_only for grant in held.grants}
             for name, held in rows.items()
             if not held.are_unlimited
         }
-        return ChunkRulesTold(ChunkRules(policy, narrowed, frozenset(rows.keys() - narrowed.keys())))
+        return ChunkRulesReply(ChunkRules(policy, restricted, frozenset(rows.keys() - restricted.keys())))
 
 
 def _named(request: ChangeGrants) -> set[str]:
@@ -231,7 +231,7 @@ def _named(request: ChangeGrants) -> set[str]:
 
 
 def _only_adds(txn: ReadTxn, name: str, before: Grants | None) -> bool:
-    after = grants.narrowing(txn, name)
+    after = grants.restrictions(txn, name)
     return after is None or (before is not None and set(before.grants) < set(after.grants))
 
 
@@ -241,7 +241,7 @@ def _outdated(txn: ReadTxn, name: str, before: Grants | None, after: Grants | No
         return set()
     after = after or Grants()
     old, new = ({grant.serial for grant in held.grants} for held in (before, after))
-    around = Reach(txn, Narrowed(name, before))
+    around = Reach(txn, RestrictedClient(name, before))
     for grant in after.grants:
         if grant.serial not in old:
             around.covering(around.find(grant.root))

@@ -489,7 +489,7 @@ class MdsService:
             "entries": self._batcher.entries,
             "commands": self._batcher.commands,
             "recalls_sent": self._coherence.recalls.sent,
-            "recalls_told": self._coherence.recalls.told,
+            "recalls_told": self._coherence.recalls.items_recalled,
         }
         return m.MdsStatus(
             raft=self._log.status(),

@@ -38,7 +38,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.leases.lease_table import Change, LeaseTable
 from shoalfs.mds.leases.recalls import Recalls
 from shoalfs.mds.leases.session_table import SessionTable
-from shoalfs.mds.ops.answers import Told, told_by
+from shoalfs.mds.ops.answers import InodePrefix, inodes_in_reply
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.mds.query.stored_replies import StoredFetchedMany, StoredFoundMany, StoredListing
@@ -57,11 +57,11 @@ GRACE_LOOKERS_MAX: Final = 32  # requests that look whether the grace period is 
 class _Made(Message, frozen=True):
     """The beginning of a reply to CREATE."""
 
-    inode: Told
+    inode: InodePrefix
     created: bool
 
 
-_told = msgspec.msgpack.Decoder(Told)
+_inode_prefix = msgspec.msgpack.Decoder(InodePrefix)
 _made = msgspec.msgpack.Decoder(_Made)
 _stepped = msgspec.msgpack.Decoder(m.Stepped)
 
@@ -132,15 +132,17 @@ class Coherence:
         session, now_ms, items = request.session, self._now_ms(), []
         is_known = not self._sessions.in_grace(session)
         for (parent, name), item in zip(request.items, answer.items, strict=False):
-            told = None if item.inode is None else _told.decode(item.inode)
+            prefix = None if item.inode is None else _inode_prefix.decode(item.inode)
             is_name = item.errno in (0, errno.ENOENT) and name not in (b".", b"..")
             name_leased = is_known and is_name and self.table.lease_names(session, parent, name, now_ms)
-            leased = is_known and told is not None and self._may_last(session, told) and self._lease(session, told)
+            leased = (
+                is_known and prefix is not None and self._may_last(session, prefix) and self._lease(session, prefix)
+            )
             items.append(msgspec.structs.replace(item, leased=leased, name_leased=name_leased))
         self._relieve(session)
         return StoredFoundMany(tuple(items), is_settled=True)
 
-    def lease(self, session: SessionId, inode: m.Inode | Told) -> bool:
+    def lease(self, session: SessionId, inode: m.Inode | InodePrefix) -> bool:
         """Whether the session may cache ``inode`` as the reply has it."""
         if not session or not self._may_last(session, inode):
             return False
@@ -148,13 +150,13 @@ class Coherence:
         self._relieve(session)
         return leased
 
-    def _lease(self, session: SessionId, inode: m.Inode | Told, own: Change | None = None) -> bool:
+    def _lease(self, session: SessionId, inode: m.Inode | InodePrefix, own: Change | None = None) -> bool:
         leased = self.table.lease_inode(session, inode.ino, own)
         if leased:
             self.table.note_name(session, inode.ino, has_name=bool(inode.nlink))
         return leased
 
-    def _may_last(self, session: SessionId, inode: m.Inode | Told) -> bool:
+    def _may_last(self, session: SessionId, inode: m.Inode | InodePrefix) -> bool:
         """An inode without a name is removed without any recall, so only a session that has it open may cache it."""
         return bool(inode.nlink) or self._sessions.may_have_open(session, inode.ino)
 
@@ -164,7 +166,7 @@ class Coherence:
             return listing
         grace = self._sessions.in_grace(session)
         leased = not grace and self.table.lease_names(session, request.ino, None, self._now_ms())
-        inos = [_told.decode(entry.inode).ino for entry in listing.entries if not entry.damaged]
+        inos = [_inode_prefix.decode(entry.inode).ino for entry in listing.entries if not entry.damaged]
         unleased = inos if grace else self.table.lease_inodes(session, inos)
         self._relieve(session)
         return msgspec.structs.replace(listing, leased=leased, unleased=tuple(unleased))
@@ -173,7 +175,7 @@ class Coherence:
         items = tuple(
             item
             if item.inode is None
-            else msgspec.structs.replace(item, leased=self.lease(request.session, _told.decode(item.inode)))
+            else msgspec.structs.replace(item, leased=self.lease(request.session, _inode_prefix.decode(item.inode)))
             for item in answer.items
         )
         return StoredFetchedMany(items)
@@ -190,9 +192,9 @@ class Coherence:
                 stepped.update(reply.changed)
                 leased.append(self._lease_made(change.session, reply))
                 continue
-            told = () if outcome.code else told_by(command.op, outcome.body)
+            inodes = () if outcome.code else inodes_in_reply(command.op, outcome.body)
             each = []
-            for inode in told:
+            for inode in inodes:
                 if self._may_last(change.session, inode):
                     each.append(self._lease(change.session, inode, change))
                 else:
@@ -275,9 +277,9 @@ class Coherence:
         if queue.value:
             queue.acquire_nowait()
         else:
-            with trio.move_on_at(give_up) as patience:
+            with trio.move_on_at(give_up) as timeout:
                 await queue.acquire()
-            if patience.cancelled_caught:
+            if timeout.cancelled_caught:
                 return
         try:
             while lasts() and not self.is_over and trio.current_time() < give_up:  # noqa: ASYNC110 - a pure table
@@ -442,5 +444,5 @@ class Coherence:
 
     def evict(self, session: SessionId, dropped: Callable[[], None]) -> None:
         """Have the session drop all caches; ``dropped`` is called when it has done so, or has ended."""
-        self._sessions.condemn(session)
+        self._sessions.fence(session)
         self.recalls.push(session, WriteSet(), dropped, everything=True)

@@ -162,13 +162,13 @@ class LeaseTable:
         if self._writers.get(directory, session) != session:
             return False
         held = self._held_by(session)
-        told = held.names.pop(directory, None)
-        if told is None:
+        changes = held.names.pop(directory, None)
+        if changes is None:
             if len(held.names) >= self._max:
                 return False
-            told = 0, now_ms
+            changes = 0, now_ms
             self._names_holders.setdefault(directory, set()).add(session)
-        held.names[directory] = told
+        held.names[directory] = changes
         return True
 
     def lease_write(self, session: SessionId, ino: InodeId) -> bool:
@@ -393,11 +393,11 @@ class LeaseTable:
 
     def _recall_name(self, recall: WriteSet, holder: SessionId, name: Name, changer: SessionId, now_ms: int) -> None:
         directory = name[0]
-        told, since_ms = self._held[holder].names[directory]
+        changes, since_ms = self._held[holder].names[directory]
         if now_ms - since_ms > CONTENDED_MS:
-            told, since_ms = 0, now_ms
-        self._held[holder].names[directory] = (told + 1, since_ms)
-        if told < CONTENDED_NAMES:
+            changes, since_ms = 0, now_ms
+        self._held[holder].names[directory] = (changes + 1, since_ms)
+        if changes < CONTENDED_NAMES:
             recall.names.add(name)
             return
         recall.directories.add(directory)

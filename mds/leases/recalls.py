@@ -4,7 +4,7 @@ One message to a session is in flight at a time; recalls that come meanwhile tra
 concurrent mutations cost one round trip to each session concerned.
 
 A session that gives no acknowledgement for RECALL_PATIENCE_TTLS is fenced
-(:meth:`~shoalfs.mds.leases.session_table.SessionTable.condemn`), and ends when its TTL is over: a client that is cut
+(:meth:`~shoalfs.mds.leases.session_table.SessionTable.fence`), and ends when its TTL is over: a client that is cut
 off relies on its leases until then. So no caller waits forever.
 
 The recall of a write lease (:meth:`Recalls.write_back`) is a message of its own, because a client may need seconds to
@@ -59,7 +59,7 @@ class Recalls:
         self._links: dict[SessionId, Connection] = {}
         self._lines: dict[SessionId, _Line] = {}
         self.sent = 0  # messages
-        self.told = 0  # names, inodes and directories in these messages
+        self.items_recalled = 0  # names, inodes and directories in these messages
 
     def heard(self, session: SessionId, connection: Connection) -> None:
         """Note that a request of the session came over this connection: recalls go back over it."""
@@ -107,7 +107,7 @@ class Recalls:
             tuple(what.directories),
             any(recall.everything for recall in batch),
         )
-        self.told += len(request.names) + len(request.inodes) + len(request.directories)
+        self.items_recalled += len(request.names) + len(request.inodes) + len(request.directories)
         reply = await self._call(session, INVALIDATE, request, RECALL_ATTEMPT_MS)
         for ino in () if reply is None else what.inodes.intersection(reply.opens):  # others may be beyond its grants
             if not self._sessions.hold(session, ino):
@@ -135,7 +135,7 @@ class Recalls:
                     session,
                     method.name,
                 )
-                self._sessions.condemn(session)
+                self._sessions.fence(session)
             link = self._links.get(session)
             if link is not None:
                 try:

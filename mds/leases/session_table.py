@@ -23,7 +23,7 @@ class _Live:
     client: str
     renewed_ms: int
     reported: bool  # its opens are known and its old caches dropped: it has reported, or was opened under this leader
-    condemned: bool = False  # fenced: it did not drop its caches in time, so its requests are rejected, and it expires
+    is_fenced: bool = False  # fenced: it did not drop its caches in time, so its requests are rejected, and it expires
     opens: set[InodeId] = field(default_factory=set)
     owner: str = ""  # the identity that may use it: see LinkInfo.peer
 
@@ -68,7 +68,7 @@ class SessionTable:
     def accepts(self, session: SessionId) -> bool:
         """Whether the session is alive and its requests are accepted."""
         live = self._live.get(session)
-        return live is not None and not live.condemned
+        return live is not None and not live.is_fenced
 
     def belongs(self, session: SessionId, who: str) -> bool:
         """Whether a client with the proved identity ``who`` may use the session, which must be known. A session without
@@ -79,11 +79,11 @@ class SessionTable:
             live.owner = who
         return live.owner == who
 
-    def condemn(self, session: SessionId) -> None:
+    def fence(self, session: SessionId) -> None:
         """Fence the session: reject all its further requests. It ends once it confirms that its caches are dropped, or
         when its TTL is over: until then its client may rely on its leases."""
         if session in self._live:
-            self._live[session].condemned = True
+            self._live[session].is_fenced = True
 
     def has_reported(self, session: SessionId) -> bool:
         live = self._live.get(session)

@@ -20,16 +20,16 @@ from shoalfs.mds.locks.table import LockTable
 from shoalfs.mds.messages import (
     CANCEL_LOCK,
     GET_LOCK,
+    RECLAIM_LOCKS,
     SET_LOCK,
-    TELL_LOCKS,
     CancelLock,
     GetLock,
     Lock,
     LockAnswer,
     LockKind,
     LockOutcome,
+    ReclaimLocks,
     SetLock,
-    TellLocks,
 )
 from shoalfs.transport.rpc.server import Reply
 
@@ -63,8 +63,8 @@ class LockClient:
         self._table = LockTable()
         # Replies of this leadership count; it knows our locks if _told is the same.
         self._term = 0
-        self._told = 0
-        self._telling = trio.Lock()
+        self._reclaimed_term = 0
+        self._reclaiming = trio.Lock()
         self._numbers = count(1)
         # Waits of this client at a leader, to be requested again when there is a new one.
         self._parked: set[trio.CancelScope] = set()
@@ -179,8 +179,8 @@ class LockClient:
         """The reply of a leadership that knows our locks. ``request`` makes the request again for each attempt."""
         while True:
             answer = (await self._client.read(method, request())).body
-            if answer.outcome == LockOutcome.TELL:
-                if answer.term <= self._told:
+            if answer.outcome == LockOutcome.RECLAIM:
+                if answer.term <= self._reclaimed_term:
                     await trio.sleep(LOCK_GRACE_RETRY_MS / 1000)  # an old leader that does not know of the new one yet
                 await self.leader_is(answer.term)
             elif answer.outcome == LockOutcome.GRACE:
@@ -192,18 +192,18 @@ class LockClient:
 
     async def leader_is(self, term: int) -> None:
         """Reclaim our locks from this leadership, unless that is done. Raises ShoalError."""
-        async with self._telling:
-            while term > self._told:
+        async with self._reclaiming:
+            while term > self._reclaimed_term:
                 # From here on older replies do not count, so no lock is added to those that are reclaimed.
                 self._term = term
                 locks = tuple(self._table.locks_of(_ME))
-                told = (await self._client.read(TELL_LOCKS, TellLocks(self._client.session, term, locks))).body
-                if told.term != term:
-                    term = told.term
+                reply = (await self._client.read(RECLAIM_LOCKS, ReclaimLocks(self._client.session, term, locks))).body
+                if reply.term != term:
+                    term = reply.term
                     continue
-                self._told = term
-                if told.lost:
-                    self._lose(told.lost)
+                self._reclaimed_term = term
+                if reply.lost:
+                    self._lose(reply.lost)
                 for scope in self._parked:
                     scope.cancel()
 
@@ -212,7 +212,7 @@ class LockClient:
         lost = {lock.ino for lock in self._table.locks_of(_ME)}
         self._table = LockTable()
         self._doubtful.clear()
-        self._term = self._told = 0
+        self._term = self._reclaimed_term = 0
         if lost:
             self._on_lost(lost)
 

@@ -1,8 +1,8 @@
 """The leader's side of file locks: who may request them, which requests wait, and what a new leader does first.
 
 Locks are in the leader's memory (docs/decisions/0008-locks.md). A new leader knows none, so it begins with a **grace
-period**: it grants no lock until each session that it found has reclaimed its locks (TELL_LOCKS), or that session's TTL
-is over. When a session ends, its locks are released at once, after it was fenced.
+period**: it grants no lock until each session that it found has reclaimed its locks (RECLAIM_LOCKS), or that session's
+TTL is over. When a session ends, its locks are released at once, after it was fenced.
 
 A request that waits stays here, for at most LOCK_PARK_MS, and is answered when its lock is granted: clients do not
 poll.
@@ -63,7 +63,7 @@ class LeaderLocks:
     def lead(self, term: int, sessions: Iterable[SessionId], grace_until_ms: int) -> None:
         """Leadership begins. Waiting requests end: their clients reclaim locks, then repeat them."""
         for parked in list(self._parked.values()):
-            parked.end(m.LockOutcome.TELL)
+            parked.end(m.LockOutcome.RECLAIM)
         self._table = LockTable()
         self._turns = Turns()
         self._parked = {}
@@ -199,7 +199,7 @@ class LockService:
         service.add(m.SET_LOCK, self._set)
         service.add(m.GET_LOCK, self._test)
         service.add(m.CANCEL_LOCK, self._cancel)
-        service.add(m.TELL_LOCKS, self._reclaim)
+        service.add(m.RECLAIM_LOCKS, self._reclaim)
 
     async def _set(self, call: Call, request: m.SetLock, payload: memoryview) -> m.LockAnswer:
         lock = request.lock
@@ -241,7 +241,7 @@ class LockService:
         self._locks.cancel(request.session, request.wait)
         return Nothing()
 
-    async def _reclaim(self, call: Call, request: m.TellLocks, payload: memoryview) -> m.LocksTold:
+    async def _reclaim(self, call: Call, request: m.ReclaimLocks, payload: memoryview) -> m.LocksReclaimed:
         await self._lead()
         self._hear(call, request.session)
         if len(request.locks) > LOCKS_PER_SESSION_MAX:
@@ -249,8 +249,8 @@ class LockService:
         for lock in request.locks:
             _check_lock(lock)
         if request.term != self._locks.term:
-            return m.LocksTold(self._locks.term)  # meant for another leader: nothing is reclaimed
-        return m.LocksTold(self._locks.term, tuple(self._locks.reclaim(request.session, request.locks)))
+            return m.LocksReclaimed(self._locks.term)  # meant for another leader: nothing is reclaimed
+        return m.LocksReclaimed(self._locks.term, tuple(self._locks.reclaim(request.session, request.locks)))
 
     async def _check(self, call: Call, session: SessionId, term: int, lock: m.Lock) -> m.LockAnswer | None:
         """The reply to a request that cannot be carried out now; None: it can. Raises SessionGone, NotAllowed,
@@ -259,7 +259,7 @@ class LockService:
         self._hear(call, session)
         _check_lock(lock)
         if term != self._locks.term or not self._locks.has_reclaimed(session):
-            return self._answer(m.LockOutcome.TELL)
+            return self._answer(m.LockOutcome.RECLAIM)
         if not self._locks.knows_all(self._now_ms()) and lock.kind != m.LockKind.UNLOCK:
             return self._answer(m.LockOutcome.GRACE)
         return None

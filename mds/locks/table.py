@@ -243,9 +243,9 @@ def _as_lock(session: SessionId, asked: Lock, held: Held) -> Lock:
 def restored(table: LockTable, session: SessionId, locks: Iterable[Lock]) -> list[InodeId]:
     """Add the locks that a session reclaims from a new leader. Returns the files where one conflicts with another
     session's lock: there the session gets none."""
-    told = list(locks)
-    lost = {lock.ino for lock in told if table.conflict(session, lock) is not None}
-    for lock in told:
+    claimed = list(locks)
+    lost = {lock.ino for lock in claimed if table.conflict(session, lock) is not None}
+    for lock in claimed:
         if lock.ino not in lost:
             table.set(session, lock)
     return sorted(lost)

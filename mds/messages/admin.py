@@ -4,7 +4,7 @@ import enum
 
 from shoalfs.base.ids import ChunkId, InodeId, PoolId, SessionId, TargetId
 from shoalfs.base.method import Message
-from shoalfs.mds.messages.cluster import Mend, Upkeep
+from shoalfs.mds.messages.cluster import ApplyRepair, Upkeep
 from shoalfs.mds.messages.heartbeat import ScrubReport
 from shoalfs.mds.messages.records import ClusterMap, Extent, Inode
 
@@ -221,22 +221,22 @@ class FoundPaths(Message, frozen=True):
     done: bool
 
 
-class PlanMend(Message, frozen=True):
+class PlanRepair(Message, frozen=True):
     """Plan repairs of these findings, from the present metadata. READ_PLANS reads the Inspection."""
 
     findings: tuple[Finding, ...]
 
 
 class Plan(Message, frozen=True):
-    """``mend`` None: the finding is not repaired, and ``text`` says why. Plans of a lower ``phase`` come first. The
+    """``repair`` None: the finding is not repaired, and ``text`` says why. Plans of a lower ``phase`` come first. The
     check runs again before the next phase, because one repair may make others unnecessary."""
 
     text: str
     phase: int = 0
-    mend: Mend | None = None
+    repair: ApplyRepair | None = None
 
 
-class MendPlans(Message, frozen=True):
+class RepairPlans(Message, frozen=True):
     """The plans in the order of the findings. Empty until ``done``."""
 
     plans: tuple[Plan, ...]

@@ -133,7 +133,7 @@ class RestoreTrash(Message, frozen=True):
     name: bytes = b""
 
 
-class Mend(Message, frozen=True):
+class ApplyRepair(Message, frozen=True):
     """Repair rows that contradict each other. Raises EAGAIN, without any change, if anything has changed since this was
     planned.
 

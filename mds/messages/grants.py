@@ -138,20 +138,20 @@ class GetChunkRules(Message, frozen=True):
 
 
 class ChunkRules(Message, frozen=True):
-    """What a chunkserver needs to check permits. ``narrowed``: by name, the serials of its grants, each with whether it
-    is for writing. ``unlimited``: the other names that have a record."""
+    """What a chunkserver needs to check permits. ``restricted``: by name, the serials of its grants, each with whether
+    it is for writing. ``unlimited``: the other names that have a record."""
 
     policy: GrantPolicy
-    narrowed: dict[str, dict[int, bool]] = field(default_factory=dict)
+    restricted: dict[str, dict[int, bool]] = field(default_factory=dict)
     unlimited: frozenset[str] = frozenset()
 
 
-class ChunkRulesTold(Message, frozen=True):
+class ChunkRulesReply(Message, frozen=True):
     rules: ChunkRules | None  # None: as the sender knows them
 
 
 CHANGE_GRANTS: Final = Method(360, "grants.change", ChangeGrants, GrantsChanged, roles=OPERATORS)
 LIST_GRANTS: Final = Method(361, "grants.list", ListGrants, GrantListing, roles=OPERATORS)
 GET_CHUNK_RULES: Final = Method(
-    362, "grants.chunk_rules", GetChunkRules, ChunkRulesTold, roles=frozenset({CHUNKSERVER}), has_long_reply=True
+    362, "grants.chunk_rules", GetChunkRules, ChunkRulesReply, roles=frozenset({CHUNKSERVER}), has_long_reply=True
 )

@@ -12,7 +12,7 @@ from shoalfs.base.method import Message
 
 BEING_OPENED: Final = "is being opened"
 """Instead of a failure: the target will be back by itself, so it is not replaced, however long that takes."""
-ABSENCE_TOLD_MS: Final = 15_000  # between two reports of a target that its server does not serve
+ABSENCE_REPORT_MS: Final = 15_000  # between two reports of a target that its server does not serve
 INVENTORY_CHUNKS_MAX: Final = 32_000  # of all targets in one heartbeat: 800 KB
 
 _decode: Final = msgspec.msgpack.Decoder(tuple[ChunkId, ...]).decode

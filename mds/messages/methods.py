@@ -19,14 +19,14 @@ from shoalfs.mds.messages.admin import (
     ListPoolUsers,
     ListTrash,
     MdsStatus,
-    MendPlans,
     NamespaceChecked,
     OpenCheck,
     OpenDump,
-    PlanMend,
+    PlanRepair,
     PoolUsers,
     ReadDump,
     ReadInspection,
+    RepairPlans,
     ResolvePath,
     TrashListing,
 )
@@ -73,11 +73,11 @@ from shoalfs.mds.messages.sessions import (
     LeaseFree,
     LeaseWrite,
     LockAnswer,
-    LocksTold,
+    LocksReclaimed,
+    ReclaimLocks,
     Renew,
     Renewed,
     SetLock,
-    TellLocks,
     WriteBack,
     WriteLeased,
     WrittenBack,
@@ -112,7 +112,7 @@ RENEW: Final = Method(114, "mds.renew", Renew, Renewed, roles=CLIENTS)
 SET_LOCK: Final = Method(115, "mds.set_lock", SetLock, LockAnswer, roles=CLIENTS)
 GET_LOCK: Final = Method(116, "mds.get_lock", GetLock, LockAnswer, roles=CLIENTS)
 CANCEL_LOCK: Final = Method(117, "mds.cancel_lock", CancelLock, Nothing, roles=CLIENTS)
-TELL_LOCKS: Final = Method(118, "mds.tell_locks", TellLocks, LocksTold, roles=CLIENTS)
+RECLAIM_LOCKS: Final = Method(118, "mds.tell_locks", ReclaimLocks, LocksReclaimed, roles=CLIENTS)
 INVALIDATE: Final = Method(119, "client.invalidate", Invalidate, Invalidated, roles=frozenset({MDS}))
 EVICT: Final = Method(121, "mds.evict", EvictSession, Nothing, roles=OPERATORS)
 FETCH_FILES: Final = Method(140, "mds.fetch_files", FetchFiles, FetchedMany, 0, _BULK, CLIENTS)
@@ -131,8 +131,8 @@ OPEN_CHECK: Final = Method(142, "mds.open_check", OpenCheck, Inspection, roles=O
 READ_CHECK: Final = Method(143, "mds.read_check", ReadInspection, NamespaceChecked, roles=OPERATORS)
 POOL_USERS: Final = Method(141, "mds.pool_users", ListPoolUsers, PoolUsers, roles=OPERATORS)
 CLASSIFY_CHUNKS: Final = Method(132, "mds.classify_chunks", ClassifyChunks, ChunkClasses, roles=OPERATORS)
-PLAN_MEND: Final = Method(144, "mds.plan_mend", PlanMend, Inspection, roles=OPERATORS)
-READ_PLANS: Final = Method(145, "mds.read_plans", ReadInspection, MendPlans, roles=OPERATORS)
+PLAN_REPAIR: Final = Method(144, "mds.plan_mend", PlanRepair, Inspection, roles=OPERATORS)
+READ_PLANS: Final = Method(145, "mds.read_plans", ReadInspection, RepairPlans, roles=OPERATORS)
 FIND_PATHS: Final = Method(146, "mds.find_paths", FindPaths, Inspection, roles=OPERATORS)
 READ_PATHS: Final = Method(147, "mds.read_paths", ReadInspection, FoundPaths, roles=OPERATORS)
 LIST_TRASH: Final = Method(137, "mds.list_trash", ListTrash, TrashListing, roles=OPERATORS)

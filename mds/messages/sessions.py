@@ -90,7 +90,7 @@ class CancelLock(Message, frozen=True):
     wait: int
 
 
-class TellLocks(Message, frozen=True):
+class ReclaimLocks(Message, frozen=True):
     """Reclaim all locks of the session from a new leader. A leader ignores repetitions."""
 
     session: SessionId
@@ -98,7 +98,7 @@ class TellLocks(Message, frozen=True):
     locks: tuple[Lock, ...]
 
 
-class LocksTold(Message, frozen=True):
+class LocksReclaimed(Message, frozen=True):
     """``lost``: files with a lock that was not reclaimed, because another session was granted a conflicting one."""
 
     term: int
@@ -112,7 +112,7 @@ class LockOutcome(enum.IntEnum):
     CANCELLED = 3
     DEADLOCK = 4  # waiting would never end
     GRACE = 5  # the leader is new and does not know all locks yet: repeat the request soon
-    TELL = 6  # the leader is new: reclaim the session's locks, then repeat the request
+    RECLAIM = 6  # the leader is new: reclaim the session's locks, then repeat the request
 
 
 class LockAnswer(Message, frozen=True):

@@ -14,7 +14,7 @@ from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.ops.write_set import nothing
 
 
-class Told(Message, frozen=True):
+class InodePrefix(Message, frozen=True):
     """The beginning of an inode record."""
 
     ino: InodeId
@@ -25,38 +25,38 @@ class Told(Message, frozen=True):
 class _One(Message, frozen=True):
     """The beginning of every reply that has one inode."""
 
-    inode: Told
+    inode: InodePrefix
 
 
 class _Two(Message, frozen=True):
     """The beginning of a reply to RENAME."""
 
-    moved: Told
-    other: Told | None
+    moved: InodePrefix
+    other: InodePrefix | None
 
 
 _decode_one: Final = msgspec.msgpack.Decoder(_One).decode
 _decode_two: Final = msgspec.msgpack.Decoder(_Two).decode
 
 
-def _one(reply: msgspec.Raw) -> tuple[Told, ...]:
+def _one(reply: msgspec.Raw) -> tuple[InodePrefix, ...]:
     return (_decode_one(reply).inode,)
 
 
-def _two(reply: msgspec.Raw) -> tuple[Told, ...]:
+def _two(reply: msgspec.Raw) -> tuple[InodePrefix, ...]:
     """A reply to RENAME has the inode that was moved, and the one that had the new name."""
     renamed = _decode_two(reply)
     return (renamed.moved,) if renamed.other is None else (renamed.moved, renamed.other)
 
 
-_TELLS: Final = {
+_DECODERS: Final = {
     int(op): _two if row.reply is Renamed else _one
     for op, row in OPERATIONS.items()
     if row.touches is not nothing and row.reply is not Stepped
 }
 
 
-def told_by(op: int, reply: msgspec.Raw) -> tuple[Told, ...]:
+def inodes_in_reply(op: int, reply: msgspec.Raw) -> tuple[InodePrefix, ...]:
     """The inodes in the reply of an operation that succeeded."""
-    tells = _TELLS.get(op)
-    return () if tells is None else tells(reply)
+    decode = _DECODERS.get(op)
+    return () if decode is None else decode(reply)

@@ -57,7 +57,7 @@ def is_bounded(data: bytes) -> bool:
     return data[:1] != _UNBOUNDED_VERSION
 
 
-def is_of_today(data: bytes) -> bool:
+def has_v6_rules(data: bytes) -> bool:
     """Whether commands of this entry may use what version 6 added."""
     return data[0] >= 6
 

@@ -36,8 +36,8 @@ from shoalfs.mds.ops.log_entry import (
     decode_entry,
     has_grants,
     has_large_pools,
+    has_v6_rules,
     is_bounded,
-    is_of_today,
 )
 from shoalfs.mds.ops.table import ALWAYS, NEVER, OPERATIONS
 from shoalfs.mds.store import keys, records
@@ -132,7 +132,7 @@ class Machine:
                         records.FORMAT.store(batch, keys.FORMAT, made)
                     now_ns = max(now_ns, entry.now_ns)
                     bounds = BOUNDS if is_bounded(data) else UNBOUNDED
-                    is_today, large_pools, grants = is_of_today(data), has_large_pools(data), has_grants(data)
+                    v6_rules, large_pools, grants = has_v6_rules(data), has_large_pools(data), has_grants(data)
                     for position, (session, command) in enumerate(entry.commands):
                         place = (index, position)
                         if place in refused:
@@ -141,7 +141,7 @@ class Machine:
                         try:
                             batch.between_commands()
                             context = Context(
-                                now_ns, session, bounds, entry.is_full, is_today, large_pools, grants,
+                                now_ns, session, bounds, entry.is_full, v6_rules, large_pools, grants,
                                 cluster_version=made.cluster_version,
                             )  # fmt: skip
                             entry_outcomes.append(_run(batch, context, command))

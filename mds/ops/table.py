@@ -16,6 +16,7 @@ from shoalfs.mds.messages import (
     CLIENTS,
     OPERATORS,
     Allocate,
+    ApplyRepair,
     ChangeGroup,
     ChunkList,
     ChunksReserved,
@@ -34,7 +35,6 @@ from shoalfs.mds.messages import (
     InodesReserved,
     Link,
     MapChanged,
-    Mend,
     MergeExtents,
     Mkdir,
     Mknod,
@@ -96,7 +96,7 @@ from shoalfs.mds.ops.data.discard_chunks import discard_chunks
 from shoalfs.mds.ops.data.drop_garbage import drop_garbage
 from shoalfs.mds.ops.data.merge_extents import merge_extents
 from shoalfs.mds.ops.data.trim import trim
-from shoalfs.mds.ops.namespace.apply_repair import mend
+from shoalfs.mds.ops.namespace.apply_repair import apply_repair
 from shoalfs.mds.ops.namespace.create import create
 from shoalfs.mds.ops.namespace.link import link
 from shoalfs.mds.ops.namespace.mkdir import mkdir
@@ -195,7 +195,7 @@ OPERATIONS: Final[dict[Op, Row]] = {
     Op.SET_POOL: Row(SetPool, PoolChanged, set_pool, OPERATORS, NEVER, write_set.nothing),
     Op.CHANGE_GRANTS: Row(ChangeGrants, Nothing, change_grants, LEADER_ONLY, NEVER, write_set.nothing),
     Op.MARK_REALM: Row(MarkRealm, Nothing, mark_realm, OPERATORS, NEVER, write_set.mark_realm),
-    Op.MEND: Row(Mend, Nothing, mend, OPERATORS, NEVER, write_set.mend),
+    Op.MEND: Row(ApplyRepair, Nothing, apply_repair, OPERATORS, NEVER, write_set.apply_repair),
     Op.PURGE_TRASH: Row(PurgeTrash, Nothing, purge_trash, OPERATORS, NEVER, write_set.nothing),
     Op.RESTORE_TRASH: Row(RestoreTrash, Entry, restore_trash, OPERATORS, NEVER, write_set.restore),
     Op.REMOVE_POOL: Row(RemovePool, MapChanged, remove_pool, OPERATORS, NEVER, write_set.nothing),

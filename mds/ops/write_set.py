@@ -113,7 +113,7 @@ def restore(txn: ReadTxn, request: m.RestoreTrash, found: WriteSet) -> None:
     found.inodes |= {parent, request.ino}
 
 
-def mend(txn: ReadTxn, request: m.Mend, found: WriteSet) -> None:
+def apply_repair(txn: ReadTxn, request: m.ApplyRepair, found: WriteSet) -> None:
     for key in (*(key for key, _ in request.put), *request.delete):
         if key[:1] == b"D" and len(key) > 9:
             found.names.add((InodeId(keys.first_field(key)), keys.name_of(key)))

@@ -49,7 +49,7 @@ class GroupService:
         service.add(LEAVE, self._leave)
         service.add(TRANSFER_LEADER, self._transfer_leader)
         service.add(GET_GROUP, self._get_group)
-        service.add(WHO_LEADS, self._who_leads, self._tell_who_leads)
+        service.add(WHO_LEADS, self._who_leads, self._answer_who_leads)
 
     async def _join(self, call: Call, request: Join, payload: memoryview) -> Joined:
         """Raises as RaftNode.change_members, and NotAllowed."""
@@ -106,7 +106,7 @@ class GroupService:
     async def _who_leads(self, call: Call, request: WhoLeads, payload: memoryview) -> LeaderIs:
         return self._leader()
 
-    def _tell_who_leads(self, call: Call, request: WhoLeads, payload: memoryview, done: Done[LeaderIs]) -> bool:
+    def _answer_who_leads(self, call: Call, request: WhoLeads, payload: memoryview, done: Done[LeaderIs]) -> bool:
         """Every idle mount asks once a second."""
         done(self._leader())
         return True

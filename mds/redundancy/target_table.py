@@ -13,7 +13,7 @@ import msgspec
 from shoalfs.base.ids import ChunkId, PoolId, TargetId, chunk_pg
 from shoalfs.base.limits import HEARTBEAT_MS, ORDERS_PER_HEARTBEAT_MAX, TARGET_DOWN_MS
 from shoalfs.mds.cluster.map_index import MapIndex
-from shoalfs.mds.messages import ABSENCE_TOLD_MS, BEING_OPENED, Pool, ScrubReport, Target, TargetReport, TargetState
+from shoalfs.mds.messages import ABSENCE_REPORT_MS, BEING_OPENED, Pool, ScrubReport, Target, TargetReport, TargetState
 
 GARBAGE_WINDOW_MAX = 60_000  # chunks whose deletion is ordered and not yet confirmed, which takes two heartbeats
 _REWIND_CHUNKS_MAX = 1_000  # so few are looked at again in each pass
@@ -120,7 +120,7 @@ class TargetTable:
     def is_opening(self, target: TargetId, now_ms: int) -> bool:
         """Whether its server has said lately that it is opening the target."""
         usage = self._usage.get(target)
-        return usage is not None and usage.failed == BEING_OPENED and now_ms - usage.seen_ms <= 4 * ABSENCE_TOLD_MS
+        return usage is not None and usage.failed == BEING_OPENED and now_ms - usage.seen_ms <= 4 * ABSENCE_REPORT_MS
 
     def rates(self, target: TargetId, now_ms: int) -> tuple[int, int]:
         """Reads and writes per second; none of a target that does not answer."""

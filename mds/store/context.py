@@ -27,14 +27,14 @@ class Context:
     cluster_version: int = field(default=NEWEST_VERSION, kw_only=True)  # says which features are switched on
     bounds: Bounds = BOUNDS
     is_full: bool = False
-    is_of_today: bool = True  # False for entries of programs that do not know whiteouts and times of writes
+    has_v6_rules: bool = True  # False for entries of programs that do not know whiteouts and times of writes
     has_large_pools: bool = True  # False for entries of programs that make the groups of all pools by one rule
     has_grants: bool = True  # False for entries of programs that know no grants
     quotas: Quotas = Quotas.STRICT
 
     def written_ns(self, asked_ns: int | None) -> int | None:
         """When a program wrote what is committed, as the request says; None: now. Raises BadMessage."""
-        if asked_ns is None or not self.is_of_today:
+        if asked_ns is None or not self.has_v6_rules:
             return None
         if not TIME_NS_MIN <= asked_ns <= TIME_NS_MAX:
             raise BadMessage(f"a file cannot be written at {asked_ns}")

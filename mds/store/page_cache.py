@@ -16,7 +16,7 @@ import time
 from typing import Final
 
 _WINDOW_BYTES: Final = 1 << 30
-_PATIENCE_S: Final = 5.0
+_TIMEOUT_S: Final = 5.0
 _PROBE_S: Final = 1.0
 _PAUSE_S: Final = 0.05
 
@@ -28,11 +28,11 @@ def forget(descriptor: int, directory: str) -> bool:
         probe.write(bytes(mmap.PAGESIZE))
         if not _forget(probe.fileno(), _PROBE_S):
             return True  # no other process has this file open, so it is the filesystem that keeps pages
-    return _forget(descriptor, _PATIENCE_S)
+    return _forget(descriptor, _TIMEOUT_S)
 
 
-def _forget(descriptor: int, patience_s: float) -> bool:
-    give_up = time.monotonic() + patience_s
+def _forget(descriptor: int, timeout_s: float) -> bool:
+    give_up = time.monotonic() + timeout_s
     while True:
         os.fsync(descriptor)  # only clean pages can be dropped
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)

@@ -7,23 +7,23 @@ from shoalfs.base.errors import NotAllowed, UnknownMethod
 
 log: Final = logging.getLogger("shoal.transport.refusals")
 
-_TOLD_MAX: Final = 20  # for one connection, so that a peer that repeats its requests cannot fill the disk
+_LOGGED_MAX: Final = 20  # for one connection, so that a peer that repeats its requests cannot fill the disk
 
 
 class Refusals:
     """The refusals of one connection."""
 
     def __init__(self) -> None:
-        self._told: set[str] = set()
+        self._logged: set[str] = set()
 
     def note(self, error: object, peer: object) -> None:
         """Log that ``peer`` got ``error``, if that is a refusal and was not logged before. The text of ``peer`` names
         it."""
         if (
             not isinstance(error, NotAllowed | UnknownMethod)
-            or len(self._told) >= _TOLD_MAX
-            or str(error) in self._told
+            or len(self._logged) >= _LOGGED_MAX
+            or str(error) in self._logged
         ):
             return
-        self._told.add(str(error))
+        self._logged.add(str(error))
         log.warning("refused to %s: %s", peer, error)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from shoalfs.base.buffers import Payload
 from shoalfs.base.errors import ShoalError
-from shoalfs.base.limits import LINKS_TOLD_MAX
+from shoalfs.base.limits import LINKS_REPORTED_MAX
 from shoalfs.base.method import A, AnyMethod, Method, Q
 from shoalfs.base.metrics.families import Family, counter, gauge
 from shoalfs.base.versions import OLDEST_VERSION
@@ -135,8 +135,8 @@ class Service:
         yield counter("rpc_events", "Connections and requests: accepted, refused, malformed.", self.counters, "event")
 
     async def _links(self, call: Call, request: GetLinks, payload: memoryview) -> Links:
-        told = tuple(connection.status for connection in islice(self.accepted, LINKS_TOLD_MAX))
-        return Links(told, len(self.accepted) - len(told))
+        statuses = tuple(connection.status for connection in islice(self.accepted, LINKS_REPORTED_MAX))
+        return Links(statuses, len(self.accepted) - len(statuses))
 
     async def _activity(self, call: Call, request: GetActivity, payload: memoryview) -> Activity:
         return activity.report(call.connection, self.accepted)

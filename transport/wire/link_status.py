@@ -28,7 +28,7 @@ class LinkStatus(Message, frozen=True):
 
 
 class Links(Message, frozen=True):
-    """``left_out`` is how many more than LINKS_TOLD_MAX are open."""
+    """``left_out`` is how many more than LINKS_REPORTED_MAX are open."""
 
     links: tuple[LinkStatus, ...]
     left_out: int = 0

@@ -15,7 +15,7 @@ def load_policy(txn: ReadTxn) -> GrantPolicy:
     return records.GRANT_POLICY.load(txn, keys.GRANT_POLICY) or _NO_POLICY
 
 
-def narrowing(txn: ReadTxn, name: str) -> Grants | None:
+def restrictions(txn: ReadTxn, name: str) -> Grants | None:
     """The grants that limit a client of this name; None: nothing does."""
     held = records.GRANTS.load(txn, keys.grants(name))
     if held is None:

@@ -12,9 +12,9 @@ import msgspec
 
 from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
-from shoalfs.base.limits import LOST_FOUND, MEND_ROWS_MAX
+from shoalfs.base.limits import LOST_FOUND, REPAIR_ROWS_MAX
 from shoalfs.base.method import Nothing
-from shoalfs.mds.messages import LIMIT_MAX, Account, AccountKind, Inode, Mend, Usage
+from shoalfs.mds.messages import LIMIT_MAX, Account, AccountKind, ApplyRepair, Inode, Usage
 from shoalfs.mds.model import dentry, usage
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
@@ -57,7 +57,7 @@ _COUNTED: Final = frozenset(
 _LOST_MODE: Final = 0o040700
 
 
-def mend(txn: Txn, context: Context, request: Mend) -> Nothing:
+def apply_repair(txn: Txn, context: Context, request: ApplyRepair) -> Nothing:
     """Raises BadMessage, and EAGAIN if anything has changed since the repair was planned."""
     _check_form(request)
     if len(request.usage) > 1 or not all(_is_correction(txn, *one) for one in request.usage):
@@ -104,9 +104,9 @@ def _present(txn: Txn, key: bytes) -> bytes | None:
         raise DamagedRecord(f"cannot be repaired before this is: {error}", error.key) from error
 
 
-def _check_form(request: Mend) -> None:
-    if len(request.seen) > MEND_ROWS_MAX:
-        raise BadMessage(f"a repair has at most {MEND_ROWS_MAX} rows")
+def _check_form(request: ApplyRepair) -> None:
+    if len(request.seen) > REPAIR_ROWS_MAX:
+        raise BadMessage(f"a repair has at most {REPAIR_ROWS_MAX} rows")
     seen = {key for key, _ in request.seen}
     if not seen >= {*(key for key, _ in request.put), *request.delete, *map(_inode_key, request.nameless)}:
         raise BadMessage("a repair changes a row that it did not see")
@@ -142,7 +142,7 @@ def _inode_key(ino: InodeId) -> bytes:
     return keys.inode(ino)
 
 
-def _lost_found(txn: Txn, request: Mend, counters: records.Counters, now_ns: int) -> Inode | None:
+def _lost_found(txn: Txn, request: ApplyRepair, counters: records.Counters, now_ns: int) -> Inode | None:
     """The directory /lost+found, created if it is missing, with the counters stored; None if no inode needs a name."""
     if not request.nameless:
         return None

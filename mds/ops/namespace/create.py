@@ -93,13 +93,13 @@ def _admitted(txn: Txn, context: Context, request: Create, parent: Inode, child:
     it exists already. Returns the context for making it. Raises EDQUOT."""
     if not request.ino or not quota.applies(txn, context):
         return context
-    who, told = request.who, request.attributes or _NO_ATTRIBUTES
+    who, given = request.who, request.attributes or _NO_ATTRIBUTES
     file = child or quota.new_file(parent, who.uid, permission.inherited(who, parent, stat.S_IFREG)[1])
     size_bytes = len(request.data) + sum(extent.length_bytes for extent in request.extents)
     after = msgspec.structs.replace(
         file,
-        uid=file.uid if told.uid is None else told.uid,
-        gid=file.gid if told.gid is None else told.gid,
+        uid=file.uid if given.uid is None else given.uid,
+        gid=file.gid if given.gid is None else given.gid,
         used_bytes=size_bytes if child is None or _is_empty(child) else child.used_bytes,
     )
     quota.check(txn, context, (child, after), is_promised=True)
@@ -113,15 +113,15 @@ def _is_empty(child: Inode) -> bool:
 
 def _complete(txn: Txn, context: Context, request: Create, child: Inode) -> Inode:
     child = _filled(txn, context, request, child)
-    told = request.attributes
-    if told is None:
+    given = request.attributes
+    if given is None:
         return child
-    if told.mtime_ns is not None and _are_times(told) and request.who.uid in (0, child.uid):
+    if given.mtime_ns is not None and _are_times(given) and request.who.uid in (0, child.uid):
         # The usual case for files that a mount created. The code below does the same, and takes three times as long.
-        atime_ns = child.atime_ns if told.atime_ns is None else told.atime_ns
-        ctime_ns = context.now_ns if told.ctime_ns is None else min(told.ctime_ns, context.now_ns)
-        return inodes.store_changed(txn, child, ctime_ns, atime_ns=atime_ns, mtime_ns=told.mtime_ns)
-    asked = msgspec.structs.asdict(told)
+        atime_ns = child.atime_ns if given.atime_ns is None else given.atime_ns
+        ctime_ns = context.now_ns if given.ctime_ns is None else min(given.ctime_ns, context.now_ns)
+        return inodes.store_changed(txn, child, ctime_ns, atime_ns=atime_ns, mtime_ns=given.mtime_ns)
+    asked = msgspec.structs.asdict(given)
     ctime_ns = asked.pop("ctime_ns")
     if any(value is not None for value in asked.values()):
         child = setattr_(txn, context, SetAttr(request.who, child.ino, **asked)).inode
@@ -131,8 +131,8 @@ def _complete(txn: Txn, context: Context, request: Create, child: Inode) -> Inod
     return child
 
 
-def _are_times(told: NewAttributes) -> bool:
-    return told.mode is None and told.uid is None and told.gid is None
+def _are_times(given: NewAttributes) -> bool:
+    return given.mode is None and given.uid is None and given.gid is None
 
 
 def _filled(txn: Txn, context: Context, request: Create, child: Inode) -> Inode:

@@ -48,7 +48,7 @@ def rename(txn: Txn, context: Context, request: Rename) -> Renamed:
     """If both names lead to one inode, nothing changes, as POSIX says; ``other`` is that inode then."""
     flags = _check_flags(request.flags)
     if flags & RenameFlags.WHITEOUT:
-        if not context.is_of_today:
+        if not context.has_v6_rules:
             raise PosixError(errno.EINVAL)
         inodes.check_credentials(request.who)
     old = _side(txn, request.who, request.parent, request.name)

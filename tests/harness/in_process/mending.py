@@ -49,7 +49,7 @@ class Desk:
             if method is m.OPEN_CHECK:
                 self.inspections.append([page for page in check(txn, io.BytesIO) if page is not None])
                 reply = m.Inspection(len(self.inspections) - 1)
-            elif method is m.PLAN_MEND:
+            elif method is m.PLAN_REPAIR:
                 self.inspections.append([page for page in repair_planner.plan(txn, request) if page is not None])
                 reply = m.Inspection(len(self.inspections) - 1)
             elif method is m.FIND_PATHS:

@@ -17,7 +17,7 @@ from shoalfs.base.limits import HEARTBEAT_MS, SESSION_RENEWALS_PER_TTL
 from shoalfs.base.method import Message
 from shoalfs.chunkserver.heartbeat.agent import BEAT_MS_MIN
 from shoalfs.chunkserver.heartbeat.report_state import Condition, ReportState
-from shoalfs.chunkserver.server import HEARTBEAT_PATIENCE_MS
+from shoalfs.chunkserver.server import HEARTBEAT_TIMEOUT_MS
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.session import caches_nothing
@@ -84,7 +84,7 @@ class Server:
         state = ReportState(self.node, [disk.uuid for disk in self.disks])
         with trio.CancelScope() as self.scope:
             async with open_network(Carriers.standard(None), Hello(role=m.CHUNKSERVER, name=self.node)) as network:
-                leader = LeaderFinder(network, addresses, HEARTBEAT_PATIENCE_MS)
+                leader = LeaderFinder(network, addresses, HEARTBEAT_TIMEOUT_MS)
                 await trio.sleep(random.Random(self.node).random())
                 while True:
                     began = trio.current_time()

@@ -338,18 +338,18 @@ class History:
 
     def plans(self, findings: Sequence[m.Finding]) -> list[m.Plan]:
         with self.world.md.store.read() as txn:
-            *_, last = repair_planner.plan(txn, m.PlanMend(tuple(findings[:100])))
+            *_, last = repair_planner.plan(txn, m.PlanRepair(tuple(findings[:100])))
         assert last is not None
         plans = last.plans
-        first = min((plan.phase for plan in plans if plan.mend is not None), default=0)
-        return [plan for plan in plans if plan.mend is not None and plan.phase == first]
+        first = min((plan.phase for plan in plans if plan.repair is not None), default=0)
+        return [plan for plan in plans if plan.repair is not None and plan.phase == first]
 
     def apply(self, plans: Sequence[m.Plan]) -> int:
         """How many were made: of those that were worked out together, one at most."""
         made = 0
         for plan in plans:
             try:
-                self.world.md.do(plan.mend, session=0)
+                self.world.md.do(plan.repair, session=0)
                 made += 1
             except PosixError:
                 self.met["mend refused"] += 1

@@ -398,7 +398,7 @@ def repairs_are_made_whatever_has_changed(stack: ExitStack) -> None:
 
         return unguarded
 
-    assert apply_repair.mend is OPERATIONS[m_op("MEND")].function
+    assert apply_repair.apply_repair is OPERATIONS[m_op("MEND")].function
     _operation(stack, m_op("MEND"), make)
 
 

@@ -12,7 +12,7 @@ from shoalfs.base.errors import NotAllowed, PeerUnreachable, TargetDown, Unknown
 from shoalfs.chunkserver.client.messages import GET, ChunkRead, GetChunk
 from shoalfs.chunkserver.gate import Gate
 from shoalfs.mds.client.roster import single_error
-from shoalfs.mds.messages.grants import ChunkRules, ChunkRulesTold, GrantPolicy
+from shoalfs.mds.messages.grants import ChunkRules, ChunkRulesReply, GrantPolicy
 from shoalfs.transport.carriers import signing
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tcp import TcpCarrier
@@ -40,7 +40,7 @@ class Leader:
         if isinstance(self.answer, Exception):
             raise self.answer
         return SimpleNamespace(
-            body=ChunkRulesTold(None if request.known == self.answer.policy.changes else self.answer)
+            body=ChunkRulesReply(None if request.known == self.answer.policy.changes else self.answer)
         )
 
 

@@ -201,7 +201,7 @@ async def test_orders_for_other_targets_are_carried_out(tmp_path, monkeypatch):
 
 
 async def test_a_server_ends_and_starts_while_a_disk_hangs(tmp_path, monkeypatch):
-    monkeypatch.setattr("shoalfs.chunkserver.target.target_manager.OPEN_PATIENCE_MS", 300)
+    monkeypatch.setattr("shoalfs.chunkserver.target.target_manager.OPEN_TIMEOUT_MS", 300)
     async with shaky(tmp_path, monkeypatch) as cluster:
         await use(cluster, HUNG, 10)
         cluster.hang()
@@ -233,7 +233,7 @@ async def test_a_server_ends_and_starts_while_a_disk_hangs(tmp_path, monkeypatch
 
 
 async def test_a_target_that_opens_late_is_served_then(tmp_path, monkeypatch):
-    monkeypatch.setattr("shoalfs.chunkserver.target.target_manager.OPEN_PATIENCE_MS", 300)
+    monkeypatch.setattr("shoalfs.chunkserver.target.target_manager.OPEN_TIMEOUT_MS", 300)
     async with shaky(tmp_path, monkeypatch) as cluster:
         await use(cluster, HUNG, 10)
         await cluster.stop_server()
@@ -250,8 +250,8 @@ async def test_a_target_that_opens_late_is_served_then(tmp_path, monkeypatch):
 
 
 async def test_targets_are_reported_while_all_are_being_opened(tmp_path, monkeypatch):
-    monkeypatch.setattr(server, "OPEN_PATIENCE_MS", 0)
-    monkeypatch.setattr(agent, "ABSENCE_TOLD_MS", 50)
+    monkeypatch.setattr(server, "OPEN_TIMEOUT_MS", 0)
+    monkeypatch.setattr(agent, "ABSENCE_REPORT_MS", 50)
     options = {"added_path": str(tmp_path / "cs.toml.targets"), "disk_call_ms_max": 60_000}
     async with shaky(tmp_path, monkeypatch) as cluster:
         await cluster.stop_server()

@@ -37,7 +37,7 @@ OF_SESSION = {
     m.SET_LOCK: lambda session: m.SetLock(session, 1, LOCK),
     m.GET_LOCK: lambda session: m.GetLock(session, 1, LOCK),
     m.CANCEL_LOCK: lambda session: m.CancelLock(session, 1),
-    m.TELL_LOCKS: lambda session: m.TellLocks(session, 1, ()),
+    m.RECLAIM_LOCKS: lambda session: m.ReclaimLocks(session, 1, ()),
     m.COUNT_READS: lambda session: m.CountReads(session, ()),
     m.NOTE_READS: lambda session: m.NoteReads(session, ()),
 }

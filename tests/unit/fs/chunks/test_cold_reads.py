@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from shoalfs.base.errors import ChunkCorrupt, PeerUnreachable, PosixError, TargetDown
 from shoalfs.base.limits import BLOCK_BYTES, MIB
-from shoalfs.fs.chunks.cold_reads import COLD_PATIENCE_S
+from shoalfs.fs.chunks.cold_reads import COLD_TIMEOUT_S
 from shoalfs.mds.messages import OBJECT_STORE, TargetState
 from unit.fs.chunks.test_chunk_reader import stored
 from unit.fs.world import CHUNK, World
@@ -97,7 +97,7 @@ async def test_reads_fail_after_the_limit_then_at_once_and_recover(autojump_cloc
         with pytest.raises(PosixError) as failed:
             await file.read(at * MIB, 1)
         assert failed.value.errno == errno.EIO
-        assert trio.current_time() - began == pytest.approx(COLD_PATIENCE_S, abs=1)
+        assert trio.current_time() - began == pytest.approx(COLD_TIMEOUT_S, abs=1)
     assert "503 SlowDown" in caplog.text
     world.servers.on_get = lambda *_: None
     await trio.sleep(2)
@@ -134,4 +134,4 @@ async def test_a_store_that_hangs_holds_up_no_read_from_a_disk(autojump_clock):
     async with trio.open_nursery() as nursery:
         for at in range(200):
             nursery.start_soon(read, at)
-    assert ended == [("read", 0)] * 100 + [("failed", COLD_PATIENCE_S)] * 100
+    assert ended == [("read", 0)] * 100 + [("failed", COLD_TIMEOUT_S)] * 100

@@ -118,13 +118,13 @@ async def test_many_small_files_are_stored_together(cluster):
         await client.write_many(files.items())
         numbers = {(await client.stat(path)).ino: path for path in files}
         syncs = []
-        sync = client.shared.files._services.uploader.sync
+        sync = client.shared.files._services.writer.sync
 
         async def counted(held, need):
             syncs.append(len(held))
             return await sync(held, need)
 
-        client.shared.files._services.uploader.sync = counted
+        client.shared.files._services.writer.sync = counted
         moved = await tiers.move({**numbers, 999_999: "/gone"}, tiers.pool("other"))
         assert isinstance(moved.pop(999_999), OSError)
         assert moved == {ino: len(files[path]) for ino, path in numbers.items()}

@@ -113,14 +113,14 @@ async def test_others_become_pending_files(cluster, mount, why, monkeypatch):  #
 async def test_it_overtakes_a_file_whose_chunks_hang_and_leaves_that_whole(mount, monkeypatch):
     one, top = mount
     monkeypatch.setattr(step_list, "_HELD_UP_S", 0.0)
-    uploader, stored = one.data_path._services.uploader, trio.Event()
-    real = uploader.store
+    writer, stored = one.data_path._services.writer, trio.Event()
+    real = writer.store
 
     async def late(*arguments, **options):
         await stored.wait()
         return await real(*arguments, **options)
 
-    uploader.store = late
+    writer.store = late
     slow, small = taken(one, top, b"slow", bytes(100_000)), taken(one, top, b"small")
     one.metadata.steps._hurry.set()
     with trio.fail_after(30):

@@ -145,7 +145,7 @@ def test_directory_that_is_filled_is_kept_beyond_the_bound(cache, monkeypatch):
 def test_what_mutations_of_this_mount_mean():
     name, new = (DIR, b"f"), (OTHER, b"g")
     made = effects(m.Create(ROOT, *name, 0o644, True), m.Created(inode(FILE), True))
-    assert (made.names, made.stale, made.told) == ({name: FILE}, {DIR}, (inode(FILE),))
+    assert (made.names, made.stale, made.updated) == ({name: FILE}, {DIR}, (inode(FILE),))
     found = effects(m.Create(ROOT, *name, 0o644, False), m.Created(inode(FILE), False))
     assert (found.names, found.stale) == ({name: FILE}, set())
     gone = effects(m.Unlink(ROOT, *name), m.Unlinked(inode(FILE)))
@@ -159,7 +159,7 @@ def test_what_mutations_of_this_mount_mean():
     assert effects(whiteout, m.Renamed(inode(FILE), None)).names == {name: UNKNOWN, new: FILE}
     assert effects(m.Rename(ROOT, *name, *new), m.Renamed(inode(FILE), inode(FILE))).names == {}
     assert effects(m.Link(ROOT, FILE, *new), m.Entry(inode(FILE))).names == {new: FILE}
-    assert effects(m.CommitInline(FILE, ()), m.Committed(inode(FILE), 0, 1)).told == (inode(FILE),)
+    assert effects(m.CommitInline(FILE, ()), m.Committed(inode(FILE), 0, 1)).updated == (inode(FILE),)
     assert doubtful(m.Rename(ROOT, *name, *new)) == ({name, new}, {DIR, OTHER})
     assert doubtful(m.SetAttr(ROOT, FILE)) == (set(), {FILE})
 

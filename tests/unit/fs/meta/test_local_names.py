@@ -245,14 +245,14 @@ async def test_a_file_whose_chunks_hang_holds_up_steps_only_for_a_while(cluster,
     monkeypatch.setattr(step_list, "_PAUSE_S", 0.01)
     monkeypatch.setattr(step_list, "_HELD_UP_S", 0.05)
     async with alone(cluster) as (one, top):
-        uploader, stored = one.data_path._services.uploader, trio.Event()
-        real = uploader.store
+        writer, stored = one.data_path._services.writer, trio.Event()
+        real = writer.store
 
         async def late(*arguments, **options):
             await stored.wait()
             return await real(*arguments, **options)
 
-        uploader.store = late
+        writer.store = late
         await one.write_file(b"slow", b"x" * 100_000, top)
         await one.vfs.mkdir(ROOT, top, b"after", 0o755)
         await one.write_file(b"small", b"data", top)

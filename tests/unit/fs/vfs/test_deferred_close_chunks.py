@@ -144,13 +144,13 @@ async def test_refused_receipts_have_it_stored_again(cluster, mount, monkeypatch
 
 async def test_what_cannot_be_stored_is_not_told_and_is_tried_again(cluster, mount, monkeypatch):
     one, directory = mount
-    uploader = one.data_path._services.uploader
+    writer = one.data_path._services.writer
 
     async def away(*_, **__):
         raise TargetDown("nobody is there")
 
     with monkeypatch.context() as patch:
-        patch.setattr(uploader, "store", away)
+        patch.setattr(writer, "store", away)
         ino = await one.write_file(b"f", LARGE, directory)
         small = await one.write_file(b"small", b"data", directory)
         assert isinstance(await one.vfs.files.closing.settle(), TargetDown)
@@ -192,14 +192,14 @@ async def test_writes_after_a_lost_answer_are_committed(cluster, mount, monkeypa
 
 async def test_file_committed_while_its_chunks_are_stored_goes_alone(cluster, mount, monkeypatch):
     one, directory = mount
-    uploader, gate = one.data_path._services.uploader, trio.Event()
-    store = uploader.store
+    writer, gate = one.data_path._services.writer, trio.Event()
+    store = writer.store
 
     async def held(*arguments, **options):
         await gate.wait()
         return await store(*arguments, **options)
 
-    monkeypatch.setattr(uploader, "store", held)
+    monkeypatch.setattr(writer, "store", held)
     sent = counted(one)
     ino = await one.write_file(b"f", LARGE, directory)
     async with trio.open_nursery() as nursery:
@@ -259,7 +259,7 @@ async def test_a_close_that_waits_with_the_others_tells_the_error(cluster, mount
         raise TargetDown("nobody is there")
 
     with monkeypatch.context() as patch:
-        patch.setattr(one.data_path._services.uploader, "store", away)
+        patch.setattr(one.data_path._services.writer, "store", away)
         await one.write_file(b"f0", LARGE, directory)
         ino, number = await one.make(b"f1", directory)
         await one.vfs.files.write(number, 0, LARGE)

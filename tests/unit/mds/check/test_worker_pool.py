@@ -154,9 +154,9 @@ async def test_what_is_wrong_is_found_and_planned(tmp_path):
             txn.put(keys.inode(ino), records.INODE.encode(msgspec.structs.replace(inode, nlink=9)))
         found = [finding for page in await desk.pages(await desk.open()) for finding in page.findings]
         assert [(f.kind, f.ino) for f in found] == [("wrong-nlink", ino)]
-        number = (await desk.ask(m.PLAN_MEND, m.PlanMend(tuple(found)))).number
+        number = (await desk.ask(m.PLAN_REPAIR, m.PlanRepair(tuple(found)))).number
         (plan,) = (await desk.pages(number, m.READ_PLANS))[-1].plans
-        desk.metadata.do(plan.mend, session=0)
+        desk.metadata.do(plan.repair, session=0)
         assert [page.findings for page in await desk.pages(await desk.open()) if page.findings] == []
 
 
@@ -249,7 +249,7 @@ async def test_answer_that_nobody_awaited_is_not_taken_for_the_next(tmp_path):
 async def test_what_cannot_be_done_is_one_line(tmp_path):
     async with a_desk(tmp_path) as desk:
         many = tuple(m.Finding("wrong-nlink", ROOT_INODE, "x") for _ in range(PLANS_MAX + 1))
-        number = (await desk.ask(m.PLAN_MEND, m.PlanMend(many))).number
+        number = (await desk.ask(m.PLAN_REPAIR, m.PlanRepair(many))).number
         with pytest.raises(PosixError, match="at most"):
             await desk.ask(m.READ_PLANS, m.ReadInspection(number, 1))
         assert desk.processes() == []

@@ -146,7 +146,7 @@ async def test_serial_changes_with_the_terms_only_and_a_name_has_a_limit():
 
     def serials():
         with fs.store.read() as txn:
-            return [grant.serial for grant in grants.narrowing(txn, "gpu").grants]
+            return [grant.serial for grant in grants.restrictions(txn, "gpu").grants]
 
     for number in range(g.GRANTS_PER_NAME_MAX + 1):
         fs.mkdir(b"%d" % number)

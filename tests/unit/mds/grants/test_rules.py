@@ -11,7 +11,7 @@ from shoalfs.base.ids import ROOT_INODE, InodeId, chunk_id
 from shoalfs.base.method import Method
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants import commands, ids, requests
-from shoalfs.mds.grants.reach import Narrowed, Reach
+from shoalfs.mds.grants.reach import Reach, RestrictedClient
 from shoalfs.mds.messages.grants import NOBODY, Grant, Grants, IdRange, MarkRealm
 from shoalfs.mds.model import acl, permission
 from shoalfs.mds.ops.table import OPERATIONS
@@ -39,7 +39,7 @@ def fs():
     fs = Metadata()
     fs.team = fs.mkdir(b"team").ino
     fs.do(MarkRealm(fs.team, is_last=True), session=0)
-    fs.narrowed = Narrowed("gpu", Grants((Grant(b"/team", fs.team, serial=1),)))
+    fs.restricted = RestrictedClient("gpu", Grants((Grant(b"/team", fs.team, serial=1),)))
     return fs
 
 
@@ -51,8 +51,8 @@ def test_retry_gets_its_recorded_outcome_although_its_directory_is_gone(fs):
     fs.do(m.Rmdir(ROOT, fs.team, b"sub"))
     fs.do(m.Reap(sub), session=0)
     with fs.store.read() as txn:
-        assert commands.admitted(Reach(txn, fs.narrowed), fs.session, unlink) == first
-        assert commands.admitted(Reach(txn, fs.narrowed), fs.session, command(m.Unlink(ROOT, sub, b"f"), seq=99)).code
+        assert commands.admitted(Reach(txn, fs.restricted), fs.session, unlink) == first
+        assert commands.admitted(Reach(txn, fs.restricted), fs.session, command(m.Unlink(ROOT, sub, b"f"), seq=99)).code
 
 
 def test_session_reclaims_from_a_new_leader_only_what_is_covered(fs):
@@ -61,9 +61,9 @@ def test_session_reclaims_from_a_new_leader_only_what_is_covered(fs):
     inos = (own, foreign, ROOT_INODE, unborn, unborn + 1)
     locks = tuple(m.Lock(ino, True, 1, 0, 1, m.LockKind.WRITE, 1) for ino in inos)
     with fs.store.read() as txn:
-        reach = Reach(txn, fs.narrowed)
+        reach = Reach(txn, fs.restricted)
         renew = requests.RULES[m.RENEW](reach, m.Renew(fs.session, inos, inos))
-        told = requests.RULES[m.TELL_LOCKS](reach, m.TellLocks(fs.session, 1, locks))
+        told = requests.RULES[m.RECLAIM_LOCKS](reach, m.ReclaimLocks(fs.session, 1, locks))
     assert renew.opens == renew.writes == tuple(lock.ino for lock in told.locks) == (own, unborn)
     assert reach.used == {1}
 
@@ -80,11 +80,11 @@ def test_damaged_command_is_refused_or_names_only_what_is_covered(fs):
         body[chance.randrange(len(body))] = chance.choice((0, 1, foreign.ino, 0xFF, chance.randrange(256)))
         with fs.store.read() as txn:
             damaged = m.Command(9, seq, sample.op, type(sample.body)(bytes(body)))
-            admitted = commands.admitted(Reach(txn, fs.narrowed), fs.session, damaged)
+            admitted = commands.admitted(Reach(txn, fs.restricted), fs.session, damaged)
         if isinstance(admitted, m.Command):
             fs.entry([(fs.session, admitted)])
     with fs.store.read() as txn:
-        reach = Reach(txn, fs.narrowed)
+        reach = Reach(txn, fs.restricted)
         assert (reach.find(foreign.ino), reach.find(ROOT_INODE).size_bytes) == (foreign, 2)
 
 

@@ -7,7 +7,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.leases.coherence import GRACE_LOOKERS_MAX, Coherence
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.mds.ops.answers import Told
+from shoalfs.mds.ops.answers import InodePrefix
 from shoalfs.mds.query.stored_replies import StoredListing
 
 FILE, DIRECTORY = InodeId(5), InodeId(6)
@@ -15,7 +15,7 @@ WRITER, OTHER = SessionId(1), SessionId(2)
 
 
 def record(ino):
-    return Told(ino, 0o100644, nlink=1)
+    return InodePrefix(ino, 0o100644, nlink=1)
 
 
 async def test_open_for_writing_during_a_recall_gets_no_write_lease(nursery):

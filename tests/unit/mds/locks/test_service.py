@@ -70,7 +70,7 @@ class Client:
             m.SET_LOCK: service._set,
             m.GET_LOCK: service._test,
             m.CANCEL_LOCK: service._cancel,
-            m.TELL_LOCKS: service._reclaim,
+            m.RECLAIM_LOCKS: service._reclaim,
         }[method]
         answer = Answer(await handler(None, request, b""))
         if self.group.lose_answers:

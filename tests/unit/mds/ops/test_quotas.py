@@ -284,12 +284,12 @@ def test_repair_of_usage_stays_right_if_files_are_written_and_moved_after_it_was
     ino = md.file(b"f", 10, sub)
     with md.store.write() as txn:
         records.USAGE.store(txn, keys.usage(0, sub), m.Usage(77, 5, 0))
-    request = m.PlanMend(tuple(md.findings()))
+    request = m.PlanRepair(tuple(md.findings()))
     (plans,) = md.read(lambda txn, asked: [page for page in plan(txn, asked) if page is not None], request)
     for mended, one in enumerate(plans.plans):
         md.write(ino, 10 + mended, 1)
         md.do(m.Rename(ROOT, (md.d, ROOT_INODE)[mended], b"sub", (ROOT_INODE, md.d)[mended], b"sub"))
-        md.do(msgspec.structs.replace(one.mend, mended=mended), session=0)
+        md.do(msgspec.structs.replace(one.repair, mended=mended), session=0)
     assert (md.used(sub), md.used(ROOT_INODE)) == ((12, 1, 0), (12, 1, 2))
     with pytest.raises(BadMessage):
-        md.do(m.Mend(2, (), usage=((account(sub), m.Usage(m.LIMIT_MAX)),)), session=0)
+        md.do(m.ApplyRepair(2, (), usage=((account(sub), m.Usage(m.LIMIT_MAX)),)), session=0)

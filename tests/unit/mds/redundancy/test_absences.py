@@ -46,8 +46,8 @@ def test_target_is_not_replaced_for_as_long_as_its_server_is_opening_it():
         seen = replace(view(UP, UP, DOWN, now_s=10_000), is_opening=lambda target: table.is_opening(target, now_ms))
         return [request for _, request, _ in planned(seen)]
 
-    assert changes(2 * m.ABSENCE_TOLD_MS) == []
-    assert changes(5 * m.ABSENCE_TOLD_MS) == [m.SetTargetState(3, OUT)], "its server has fallen silent"
+    assert changes(2 * m.ABSENCE_REPORT_MS) == []
+    assert changes(5 * m.ABSENCE_REPORT_MS) == [m.SetTargetState(3, OUT)], "its server has fallen silent"
     table.registered(3, 1_000)
     assert 3 not in table.lost(view(UP, UP, UP).index.targets, 1_001), "it is open, and has not reported yet"
 
