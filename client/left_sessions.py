@@ -21,7 +21,7 @@ from shoalfs.host.previous_session import SessionFile, session_file
 from shoalfs.mds.client.session import MdsClient
 from shoalfs.process import system
 
-log = logging.getLogger("shoal.fs.left_sessions")
+log = logging.getLogger("shoal.client.left_sessions")
 
 _LOOK_S: Final = 1.0
 _SUFFIX: Final = ".session"

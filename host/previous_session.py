@@ -24,7 +24,7 @@ from typing import Final
 
 from shoalfs.process import system
 
-log = logging.getLogger("shoal.fs.previous_session")
+log = logging.getLogger("shoal.host.previous_session")
 
 _TRIES: Final = 5  # attempts to lock the file before another mount removes it
 _LINE: Final = re.compile(rb"[0-9a-f]{32}\n")

@@ -13,7 +13,7 @@ from shoalfs.host.connection import locate, own_name
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process.progress import say
 
-log = logging.getLogger("shoal.fs.admin.stale_session")
+log = logging.getLogger("shoal.host.stale_session")
 
 _PATIENCE_MS: Final = 5_000
 

@@ -30,7 +30,7 @@ from shoalfs.process.settings import Settings
 if TYPE_CHECKING:  # trio is loaded when a server starts: `shoal --help` does not need it
     import trio
 
-log = logging.getLogger("shoal.transport.daemon")
+log = logging.getLogger("shoal.process.daemon")
 
 _YOUNG_OBJECTS: Final = 10_000  # new objects between two collections; a failed request leaves some hundred
 _PINGS_PER_WATCHDOG: Final = 4

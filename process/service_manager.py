@@ -8,7 +8,7 @@ from typing import Final
 
 from shoalfs.base.printable import printable
 
-log: Final = logging.getLogger("shoal.transport.daemon")
+log: Final = logging.getLogger("shoal.process.service_manager")
 
 _SEND_S: Final = 1.0  # while the manager's queue is full
 _VALUE_CHARS_MAX: Final = 900  # systemd drops a message of more than 4,096 bytes

@@ -24,7 +24,7 @@ from shoalfs.mds import messages as m
 from shoalfs.tiers.index import Index, Rules
 from shoalfs.tiers.records import Records
 
-log = logging.getLogger("shoal.fs.tiers")
+log = logging.getLogger("shoal.tiers")
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")

@@ -14,7 +14,7 @@ import trio
 
 from shoalfs.tiers.index import Index
 
-log = logging.getLogger("shoal.fs.tiers")
+log = logging.getLogger("shoal.tiers")
 
 _LAYOUT: Final = 1  # of the tables; a release with other tables uses another file
 _TEMPORARY: Final = ""  # for SQLite: a file without a name

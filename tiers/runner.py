@@ -26,7 +26,7 @@ from shoalfs.tiers.policy import Policy
 from shoalfs.tiers.records import Records
 from shoalfs.tiers.throttle import Rates, Throttle, shoal_errors
 
-log = logging.getLogger("shoal.fs.tiers")
+log = logging.getLogger("shoal.tiers")
 
 FOLLOW_S: Final = 2.0  # between looks at the change feed, and for files that are to come back
 RETRY_S: Final = 30.0  # after files could not be moved, or were in use

@@ -12,7 +12,7 @@ from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.fs.data.extent_mover import Control
 from shoalfs.tiers.records import Records
 
-log = logging.getLogger("shoal.fs.tiers")
+log = logging.getLogger("shoal.tiers")
 
 _LOOK_S: Final = 1.0
 _CATCH_UP_S: Final = 0.05  # sleeps end late; without this, small chunks would stay far below the rate

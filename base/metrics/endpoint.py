@@ -18,7 +18,7 @@ from shoalfs.base.errors import UserError
 from shoalfs.base.metrics.exposition import render
 from shoalfs.base.metrics.registry import Registry
 
-log: Final = logging.getLogger("shoal.transport.metrics")
+log: Final = logging.getLogger("shoal.base.metrics.endpoint")
 
 HEAD_BYTES_MAX: Final = 8_192
 CONNECTIONS_MAX: Final = 16  # one more ends the oldest, so that idle ones cannot keep Prometheus out

@@ -29,7 +29,7 @@ from shoalfs.base.limits import MIB
 from shoalfs.chunkserver.store import faults
 from shoalfs.chunkserver.store.io_watchdog import Watch
 
-_log: Final = logging.getLogger("shoal.chunkserver.checkpoint")
+_log: Final = logging.getLogger("shoal.chunkserver.index_checkpoint")
 INDEX_FILE: Final = "data.mdb"
 CHECKPOINT_FILE: Final = "checkpoint.mdb"
 _COPY_FILE: Final = "copy.new"

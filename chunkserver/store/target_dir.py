@@ -35,7 +35,7 @@ from shoalfs.base.limits import PAGE_BYTES
 from shoalfs.chunkserver.store import faults
 from shoalfs.chunkserver.store.disk import Disk, Space, read_file, replace_file
 
-_log: Final = logging.getLogger("shoal.chunkserver.directory")
+_log: Final = logging.getLogger("shoal.chunkserver.target_dir")
 FORMAT: Final = 1
 MAGIC: Final = "shoalfs target"
 _TARGET_FILE: Final = "target.json"

@@ -33,7 +33,7 @@ from shoalfs.chunkserver.store.disk import Disk, read_file, replace_file
 from shoalfs.chunkserver.store.target_dir import target_in
 from shoalfs.chunkserver.target import mount_tables
 
-_log: Final = logging.getLogger("shoal.chunkserver.places")
+_log: Final = logging.getLogger("shoal.chunkserver.target_locations")
 _PLACES_MAX: Final = 4 * TARGETS_PER_SERVER_MAX  # some of them of targets that were moved
 _FILE_BYTES_MAX: Final = _PLACES_MAX * (2 * 6 * PATH_BYTES_MAX + 200)  # JSON may write one byte of a path as 6
 

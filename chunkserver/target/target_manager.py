@@ -59,7 +59,7 @@ from shoalfs.chunkserver.target.target_options import TargetOptions, requested
 from shoalfs.mds.messages import BEING_OPENED
 from shoalfs.transport.rpc.service import Call
 
-_log: Final = logging.getLogger("shoal.chunkserver.keeper")
+_log: Final = logging.getLogger("shoal.chunkserver.target_manager")
 _T = TypeVar("_T")
 _REGISTER_S: Final = 15.0  # how long a request to add a target waits for the target's number
 _SEARCH_S: Final = 3.0  # between two searches for a missing target

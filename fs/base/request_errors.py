@@ -19,7 +19,7 @@ from typing import Final
 from shoalfs.base.errors import PosixError, ShoalError, leaves
 from shoalfs.base.printable import printable
 
-log = logging.getLogger("shoal.fs.answers")
+log = logging.getLogger("shoal.fs.request_errors")
 
 _AGAIN_S: Final = 60.0  # until a repeated fault is logged again
 _FAULTS_MAX: Final = 256

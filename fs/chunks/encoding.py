@@ -17,7 +17,7 @@ from shoalfs.chunkserver.client.chunk_client import hash_chunk
 from shoalfs.mds.messages import Pool
 from shoalfs.transport.wire.link import size_of
 
-_log: Final = logging.getLogger("shoal.fs.pieces")
+_log: Final = logging.getLogger("shoal.fs.chunks.encoding")
 
 
 class Pieces(NamedTuple):

@@ -17,7 +17,7 @@ from shoalfs.fs.data.extent_map import Span
 from shoalfs.fs.data.read_merge import extents_of, join, place
 from shoalfs.mds.messages import Extent
 
-log = logging.getLogger("shoal.fs.file")
+log = logging.getLogger("shoal.fs.committed_reads")
 
 
 class _Located(NamedTuple):

@@ -44,7 +44,7 @@ from shoalfs.fs.data.pending_writes import Backlog, Held, Unit
 from shoalfs.fs.data.readahead import Readahead
 from shoalfs.mds.messages import NOW, Allocate, Cloned, CloneRange, Committed, Entry, Inode, Op, SetAttr
 
-log = logging.getLogger("shoal.fs.file")
+log = logging.getLogger("shoal.fs.file_data")
 
 _LATE_NS = 100_000_000  # bytes written longer ago keep their own time, not that of the commit
 

@@ -25,7 +25,7 @@ from shoalfs.fs.data.file_data import FileData
 
 WRITE_BACK_MS: Final = 5_000  # written data is committed after this time at the latest
 
-log = logging.getLogger("shoal.fs.flush")
+log = logging.getLogger("shoal.fs.writeback")
 
 _PERIOD_S: Final = WRITE_BACK_MS / 1000
 _RELIEF_PAUSE_S: Final = 0.1  # after an attempt that failed

@@ -26,7 +26,7 @@ from shoalfs.mds import messages as m
 
 DIRECTORIES_WRITTEN_MAX: Final = 1_024  # directories of one mount with a write lease
 
-log = logging.getLogger("shoal.fs.own_directories")
+log = logging.getLogger("shoal.fs.directory_leases")
 
 _MADE: Final = 8  # files created within _WITHIN_S before the lease is requested
 _WITHIN_S: Final = 1.0

@@ -32,7 +32,7 @@ from shoalfs.fs.native.interface import Made
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient
 
-log = logging.getLogger("shoal.fs.making")
+log = logging.getLogger("shoal.fs.local_create")
 
 M = TypeVar("M", bound=Message)
 

@@ -33,7 +33,7 @@ from shoalfs.fs.meta.partners import Partners
 from shoalfs.fs.meta.step_list import step_of
 from shoalfs.mds import messages as m
 
-log = logging.getLogger("shoal.fs.names")
+log = logging.getLogger("shoal.fs.local_names")
 
 _MAY_BE_STEPS: Final = frozenset({m.Mkdir, m.Symlink, m.Link, m.Unlink, m.Rmdir, m.Rename})
 

@@ -35,7 +35,7 @@ from shoalfs.mds.client.session import MdsClient, boot_time
 from shoalfs.transport.rpc.server import Reply
 from shoalfs.transport.rpc.service import Call
 
-log = logging.getLogger("shoal.fs.coherent")
+log = logging.getLogger("shoal.fs.metadata_cache")
 
 M = TypeVar("M", bound=Message)
 

@@ -15,7 +15,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import Metadata
 from shoalfs.mds.messages import RELEASE, Release
 
-log = logging.getLogger("shoal.fs.releases")
+log = logging.getLogger("shoal.fs.release_queue")
 
 _BATCH_MAX = 1_000
 _DELAY_S = 0.05  # closes within this time are sent together

@@ -57,7 +57,7 @@ STEPS_MAX: Final = 2_048  # of one mount; beyond, calls go to the leader, and wa
 FILE_STEPS_MAX: Final = 512  # of these may be files; creates wait at half of it, further files become pending
 FILE_STEPS_BYTES_MAX: Final = 8 * MIB  # likewise
 
-log = logging.getLogger("shoal.fs.steps")
+log = logging.getLogger("shoal.fs.step_list")
 
 _PAUSE_S: Final = STEPS_MS / 1000
 _FILES_SOON: Final = FILE_STEPS_MAX // 8  # this many are sent at once, well before creates have to wait

@@ -45,7 +45,7 @@ from shoalfs.mds.messages import Created
 CLOSED_FILES_MAX: Final = 256  # of one mount, closed and not committed; further closes wait for the commit
 CLOSED_WAITING_BYTES_MAX: Final = 16 * MIB  # likewise; chunkservers with two cores store it in some tenths of a second
 
-log = logging.getLogger("shoal.fs.closing")
+log = logging.getLogger("shoal.fs.deferred_close")
 
 _PAUSE_S: Final = CLOSE_MS / 1000
 # Where names are ordered, few files wait longer: a batch costs as much processor time as ten files in it.

@@ -17,7 +17,7 @@ from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.process import heap
 
-log = logging.getLogger("shoal.fs.memory")
+log = logging.getLogger("shoal.fs.memory_guard")
 
 _HIGH: Final = 0.85  # of the ceiling: the guard acts
 _LOW: Final = 0.75  # it lets readers go again

@@ -35,7 +35,7 @@ from shoalfs.fs.vfs.page_versions import PageVersions
 if TYPE_CHECKING:
     from shoalfs.mds import messages as m
 
-log = logging.getLogger("shoal.fs.native_making")
+log = logging.getLogger("shoal.fs.native_creates")
 
 _TICK_S: Final = CLOSE_MS / 1000
 _OPEN_NS: Final = NEW_FILE_MS * 1_000_000 // 2  # a file of this age is taken over even if it is open

@@ -38,7 +38,7 @@ from shoalfs.mds import messages as m
 SCAN_BYTES_MAX: Final = 64 * MIB  # small files of one mount that were fetched before a program opened them
 SCAN_FILES_MAX: Final = 131_072  # files whose numbers are remembered for this; as many as the leader leases
 
-log = logging.getLogger("shoal.fs.scans")
+log = logging.getLogger("shoal.fs.scan_prefetch")
 
 _NAMES_MISSED: Final = 6  # names requested before the directory is listed
 _FILES_MISSED: Final = 3  # files requested before the first window is fetched

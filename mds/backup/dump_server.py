@@ -25,7 +25,7 @@ from shoalfs.transport.rpc.service import Call, Service
 
 DUMP_LEASE_MS: Final = 60_000  # a dump is removed if no client reads from it for this long
 
-log: Final = logging.getLogger("shoal.mds.dump")
+log: Final = logging.getLogger("shoal.mds.dump_server")
 
 _SWEEP_SECONDS: Final = 5.0
 _PAUSE_SECONDS: Final = 0.05  # before an empty piece is sent

@@ -47,7 +47,7 @@ from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.undo_log import FILE_BYTES, UndoLog
 from shoalfs.transport.rpc.service import Call, Service
 
-log: Final = logging.getLogger("shoal.mds.inspections")
+log: Final = logging.getLogger("shoal.mds.worker_pool")
 
 _SWEEP_SECONDS: Final = 5.0
 _KILLED_SECONDS: Final = 5.0  # a killed process that waits for a disk is not waited for any longer

@@ -13,7 +13,7 @@ from shoalfs.mds.messages.roster import GET_REVOKED, REVOCATION_MS
 from shoalfs.process.machine_files import MachineFiles
 from shoalfs.transport.rpc.service import Service
 
-log: Final = logging.getLogger("shoal.mds.machine")
+log: Final = logging.getLogger("shoal.mds.machine_upkeep")
 
 Serve = Callable[..., Awaitable[Any]]
 

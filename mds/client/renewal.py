@@ -22,7 +22,7 @@ from shoalfs.transport.carriers.tls import TlsPaths
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
 
-log: Final = logging.getLogger("shoal.mds.machine")
+log: Final = logging.getLogger("shoal.mds.renewal")
 
 _FIRST_LOOK_S: Final = 1.0  # a metadata node of this process listens by then
 _LOOK_S: Final = 30.0

@@ -21,7 +21,7 @@ from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.raft.interfaces import ReplicatedLog
 
-log = logging.getLogger("shoal.mds.duties")
+log = logging.getLogger("shoal.mds.background_jobs")
 
 ROUND_MS = 200  # how long it may take until an orphan or an expired session is noticed
 _NO_SESSION = SessionId(0)

@@ -22,7 +22,7 @@ from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.transport.rpc.server import Connection
 from shoalfs.transport.rpc.service import Call, Service
 
-log = logging.getLogger("shoal.mds.tiers")
+log = logging.getLogger("shoal.mds.tier_service")
 
 _ASK_MS: Final = 2_000
 

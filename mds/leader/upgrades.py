@@ -28,7 +28,7 @@ from shoalfs.transport.rpc.service import Call, Service
 from shoalfs.transport.wire.session import Hello
 from shoalfs.version import __version__
 
-log: Final = logging.getLogger("shoal.mds.upgrade")
+log: Final = logging.getLogger("shoal.mds.upgrades")
 
 _ASK_MS: Final = 2_000
 _LOOK_S: Final = 0.25

@@ -35,7 +35,7 @@ from shoalfs.transport.rpc.server import Reply
 
 LOCK_GRACE_RETRY_MS: Final = 200  # pause between attempts while a new leader does not know all locks yet
 
-log = logging.getLogger("shoal.mds.lock_client")
+log = logging.getLogger("shoal.mds.locks.client")
 
 Q = TypeVar("Q", bound=msgspec.Struct)
 A = TypeVar("A", bound=msgspec.Struct)

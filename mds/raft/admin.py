@@ -32,7 +32,7 @@ from shoalfs.transport.rpc.service import Call, Done, Service
 
 ADDRESS_BYTES_MAX: Final = 262  # tcp:, a host name of 253 bytes and a port
 
-log: Final = logging.getLogger("shoal.mds.group")
+log: Final = logging.getLogger("shoal.mds.raft.admin")
 
 LOG_ID_BYTES: Final = 16
 

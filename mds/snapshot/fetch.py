@@ -32,7 +32,7 @@ from shoalfs.mds.snapshot.install import RECEIVING, stage
 from shoalfs.mds.store.lmdb_store import DATA_FILE
 from shoalfs.transport.rpc.server import Reply
 
-log: Final = logging.getLogger("shoal.mds.catch_up")
+log: Final = logging.getLogger("shoal.mds.snapshot.fetch")
 
 _LOOK_SECONDS: Final = 0.25  # every node looks all the time
 _BYTES_PER_S: Final = 100_000_000

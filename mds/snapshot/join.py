@@ -41,7 +41,7 @@ from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import Network, open_network
 from shoalfs.transport.wire.session import Hello
 
-log: Final = logging.getLogger("shoal.mds.joining")
+log: Final = logging.getLogger("shoal.mds.snapshot.join")
 
 JOINING: Final = "joining"
 JOINED: Final = "joined"

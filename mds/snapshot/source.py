@@ -26,7 +26,7 @@ from shoalfs.transport.rpc.service import Call
 
 SNAPSHOTS_KEPT_MAX: Final = 2  # on one node at one time; Overloaded beyond
 
-log: Final = logging.getLogger("shoal.mds.snapshots")
+log: Final = logging.getLogger("shoal.mds.snapshot.source")
 
 _SWEEP_SECONDS: Final = 1.0
 

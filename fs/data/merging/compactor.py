@@ -21,7 +21,7 @@ MERGES_QUEUED_MAX: Final = 64
 TAIL_S: Final = 10.0
 TAILS_MAX: Final = 1_024  # files with inline extents; merging them all takes some seconds
 
-log = logging.getLogger("shoal.fs.merger")
+log = logging.getLogger("shoal.fs.compactor")
 
 _AGAIN_S: Final = 1.0
 _TIMES_MAX: Final = 6  # the last attempt is half a minute after the one before
