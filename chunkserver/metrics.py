@@ -11,7 +11,7 @@ _SHOWN_CALLS: Final = ("read", "write", "fdatasync")  # each takes 15 series for
 
 
 def disk_timings(targets: TargetSet) -> list[Timing]:
-    """Of the reads, writes and syncs of all targets."""
+    """The timings of the reads, writes and syncs of all targets."""
     timings = [target.watch.timings for target in targets.living.values()]
     return [of[call] for of in timings for call in _SHOWN_CALLS if call in of]
 

@@ -39,7 +39,7 @@ def _of_requests(name: str, what: str, timings: Timings) -> Iterator[Family]:
 
 
 def _of_certificates(paths: TlsPaths | None) -> Iterator[Family]:
-    """Of the files as they are now, because the next connection and the next start use these."""
+    """Metrics of the files as they are now, because the next connection and the next start use these."""
     ends: dict[str, float] = {}
     usable: dict[tuple[()], bool] = {}
     if paths is not None:

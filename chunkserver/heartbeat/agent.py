@@ -124,7 +124,7 @@ class HeartbeatLoop:
         nursery.start_soon(work)
 
     def _drop(self, uuid: bytes) -> None:
-        """End to report the target. The keeper stops serving it in the same step."""
+        """Stop reporting the target. The manager stops serving it in the same step."""
         self._scopes.pop(uuid).cancel()
         del self._scrubbers[uuid]
         self._membership.remove(uuid)

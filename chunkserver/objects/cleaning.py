@@ -1,4 +1,4 @@
-"""Removes what a bucket has in vain: objects without live chunks, half-empty and small ones, leftovers of crashes.
+"""Removes what wastes space in a bucket: objects without live chunks, half-empty and small ones, leftovers of crashes.
 
 What is removed is announced first (ownership.py), so that a server which was stopped in between, and goes on when
 another one owns the target, removes nothing that this one uses.

@@ -20,8 +20,8 @@ _ROWS_AT_ONCE = 10_000
 
 
 def headers(path: str, cluster_id: bytes) -> Iterator[tuple[Header, Fragment | None]]:
-    """Of a target's directory; nothing if the target is on a disk. Its lock is held. Objects whose heads are damaged or
-    missing here are left out. Raises IndexDamaged."""
+    """The record headers cached in a target's directory; none if the target is on a disk. The caller holds its lock.
+    Objects whose heads are damaged or missing here are left out. Raises IndexDamaged."""
     if not os.path.isdir(f"{path}/objects/index"):
         return
     index = Index(f"{path}/objects/index", Watch(DISK_CALL_MS_MAX))

@@ -25,7 +25,7 @@ from shoalfs.process import system
 _IOV_MAX: Final = 1024  # buffers in one call, sysconf(_SC_IOV_MAX) on Linux
 _FALLOC_FL_KEEP_SIZE: Final = 0x01
 _FALLOC_FL_PUNCH_HOLE: Final = 0x02
-# Of statfs(2): ext4, XFS, Btrfs, ZFS, F2FS, tmpfs, overlay.
+# Filesystem types of statfs(2): ext4, XFS, Btrfs, ZFS, F2FS, tmpfs, overlay.
 _LOCAL_FILESYSTEMS: Final = {0xEF53, 0x58465342, 0x9123683E, 0x2FC12FC1, 0xF2F52010, 0x01021994, 0x794C7630}
 
 

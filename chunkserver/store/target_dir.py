@@ -204,8 +204,8 @@ class TargetDirectory:
         self._write(_SCRUB_FILE, scrub)
 
     def space(self) -> Space:
-        """Of the target's filesystem. Raises OSError, also if the disk was unmounted and another filesystem answers to
-        its path."""
+        """The space of the target's filesystem. Raises OSError, also if the disk was unmounted and another filesystem
+        is at its path."""
         return self._disk.space(f"{self.path}/{_TARGET_FILE}")
 
     def _write(self, name: str, value: msgspec.Struct, mark: bytes = b"") -> None:

@@ -31,7 +31,7 @@ class ObjectTargets:
         return self._known[path][1]
 
     def uuid(self, path: str) -> bytes:
-        """Of a target that was tried to open."""
+        """The uuid of a target that this server has tried to open."""
         return self._known[path][1].uuid
 
     async def is_free(self, path: str, location: ObjectLocation) -> str:

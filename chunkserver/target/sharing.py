@@ -18,7 +18,8 @@ LOCATED_KEPT_MAX: Final = 32_768  # large chunks of a target: 128 GiB, about wha
 
 
 class Sharing:
-    """Of one target on a disk. ``in_thread`` runs a function in one of its threads, and raises TargetDown."""
+    """Shares the segments of one target on a disk with local clients. ``in_thread`` runs a function in one of its
+    threads, and raises TargetDown."""
 
     def __init__(self, store: ChunkStore, in_thread: Callable[..., Awaitable[Any]]) -> None:
         self._store = store

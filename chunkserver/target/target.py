@@ -248,8 +248,8 @@ class Target:
     @contextlib.contextmanager
     def _held(self, size_bytes: int) -> Iterator[int]:
         """Count ``size_bytes`` as waiting for the disk. Raises TargetDown if the disk has not answered for DISK_SHED_MS
-        and much is waiting already: otherwise requests that wait in vain would take the memory that the server's other
-        disks need."""
+        and much is waiting already: otherwise stuck requests would take the memory that the server's other disks need.
+        """
         if (
             self._held_bytes + size_bytes > STALLED_BYTES_MAX
             and self._held_bytes

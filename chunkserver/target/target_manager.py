@@ -324,7 +324,7 @@ class TargetManager:
         return target
 
     async def _add_standby(self, options: TargetOptions, owned: str) -> bytes:
-        """Serve an object store once its owner is silent. Returns the target's uuid."""
+        """Serve an object store once its owner stops responding. Returns the target's uuid."""
         uuid = self._buckets.uuid(options.path)
         await trio.to_thread.run_sync(self._write_down, options, uuid)
         if options.path not in self.targets.dead:
@@ -371,10 +371,11 @@ class TargetManager:
         if _name(options.path) not in self._configured:  # a configured path has its entry there
             self._added.put(AddedTarget(options.path, uuid.hex(), options.size_limit_bytes, options.objects))
 
-    # --- letting go --------------------------------------------------------------------------------------------------
+    # --- deregistering -----------------------------------------------------------------------------------------------
 
     def withdraw(self, uuid: bytes) -> None:
-        """Stop serving a target that another server has taken over, and search for it: it may be silent one day."""
+        """Stop serving a target that another server has taken over, and search for it: that server may stop responding
+        later."""
         self._nursery.start_soon(self._stand_by, self.targets.living.pop(uuid))
 
     async def _stand_by(self, target: Target) -> None:

@@ -66,7 +66,7 @@ async def _ending_in_roster(reach: "Reach") -> tuple[str, ...]:
 
 
 async def _clocks_off(machine: "MachineFiles", found: "MdsStatus") -> tuple[str, ...]:
-    """Of metadata nodes, which date the certificates."""
+    """Warnings about the clocks of metadata nodes, which date the certificates."""
     import trio
 
     from shoalfs.base.errors import ShoalError, UserError

@@ -16,7 +16,7 @@ _LOCAL: Final = "this machine"
 
 
 def risks(found: "MdsStatus") -> list[str]:
-    """Of a cluster in which everything is up."""
+    """The risks of a cluster in which everything is up."""
     pools = [line for pool in found.map.pools if (line := _of_pool(found, pool))]
     return [*_of_group(found), *single_copies(found), *pools, *scarce_metadata(found)]
 

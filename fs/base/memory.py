@@ -15,8 +15,8 @@ _PROGRAM_BYTES: Final = 80 * MIB  # the interpreter with its modules and threads
 # At their full bounds: names 60, inodes 160, files 64, their inline bytes 128, scans 90, versions of pages 30, and the
 # tables of the native extension 108.
 _TABLES_BYTES: Final = 640 * MIB
-# Of what the program leaves. The remaining quarter is for holes in the heap, replies on their way to the kernel,
-# fragments being encoded, and the kernel's own memory for the process.
+# A share of the memory that the program itself leaves free. The remaining quarter is for holes in the heap, replies on
+# their way to the kernel, fragments being encoded, and the kernel's own memory for the process.
 _DIRTY, _CACHE, _GETS, _TABLES = 0.15, 0.20, 0.10, 0.30
 
 

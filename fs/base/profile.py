@@ -17,7 +17,7 @@ LAST: Final = b".last"
 END: Final = b".end"
 LEASE_S: Final = 10.0
 FILES_SHOWN_MAX: Final = 10
-FILES_KEPT: Final = 4_096  # the slowest; up to as many others are on trial
+FILES_KEPT: Final = 4_096  # the slowest; up to as many others are candidates
 
 
 class Spent(msgspec.Struct):

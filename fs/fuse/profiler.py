@@ -37,7 +37,7 @@ _TIMED: Final = [name for name, one in vars(Operations).items() if hasattr(one, 
 
 @dataclass(frozen=True)
 class _Totals:
-    """Of the process since its start; a profile shows differences."""
+    """The totals of the process since its start; a profile shows differences."""
 
     at_s: float
     usage: resource.struct_rusage
@@ -167,7 +167,7 @@ class Profiler:
         return await self._timed(kind, self._root.inode(request.ino), handler(request))
 
     def _inode_of(self, kind: str, first: int) -> InodeId:
-        """Of the current request, whose first argument is an inode or a handle; of a name, its directory."""
+        """The inode of the current request, whose first argument is an inode or a handle; for a name, its directory."""
         if loader.shim is not None and (current := loader.shim.current()) is not None:
             return self._root.inode(current[2])
         if kind in _OF_FILE_HANDLES:

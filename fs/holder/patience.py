@@ -11,7 +11,7 @@ _PAUSE_S: Final = 0.05  # for each failed start in a row
 
 
 class Patience:
-    """Of one holder."""
+    """The restart policy of one holder."""
 
     def __init__(self) -> None:
         self._ends: deque[float] = deque(maxlen=ENDS_MAX)

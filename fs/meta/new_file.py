@@ -1,4 +1,5 @@
-"""NewFile: the step that creates a **pending file**, one that a program has made here and may still be busy with. Pure.
+"""NewFile: the step that creates a **pending file**, one that a program has created locally and may still be writing.
+Pure.
 
 Other steps (`fs/meta/step_list.py`) are complete when they are made. This one takes in attributes and another name in
 the same directory until it is sent, and gets the file's content last, with the attempt to send it.

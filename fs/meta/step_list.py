@@ -15,8 +15,8 @@ or a task waits.
 * With a step or file that the leader refuses, all later steps are lost, as if the mount had died there.
 
 **Invariant**: for each inode that a step here changes, and each directory of a pending file, the leader counts this
-session as the holder of the write lease, or will with the step that makes the inode; unless a recall has waited in
-vain, or the session is lost.
+session as the holder of the write lease, or will with the step that makes the inode; unless a recall has timed out, or
+the session is lost.
 """
 
 import errno

@@ -172,8 +172,8 @@ def lock(body: bytes) -> Lock:
 
 
 def present_times(body: bytes) -> tuple[bool, bool]:
-    """Of SETATTR: whether the time of access, and of modification, is to be the present one. What comes with it is the
-    clock of the caller's kernel, up to a tick behind."""
+    """Whether a SETATTR sets the access time, and the modification time, to the present. The value that it carries is
+    the clock of the caller's kernel, up to a tick behind."""
     (valid,) = _unpack(_SETATTR_VALID, body)
     return bool(valid & _ATIME_NOW), bool(valid & _MTIME_NOW)
 

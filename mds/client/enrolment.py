@@ -37,7 +37,7 @@ ANSWER_MS: Final = 30_000
 
 
 def host_of(node: str) -> str:
-    """Of the address of a metadata node; empty for a Unix socket."""
+    """The host in the address of a metadata node; empty for a Unix socket."""
     return host_and_port(node.removeprefix("tcp:"))[0] if node.startswith("tcp:") else ""
 
 

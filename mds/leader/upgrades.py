@@ -1,6 +1,6 @@
 """Finds out which versions the cluster's processes speak, and raises the cluster's version once all speak a newer one.
 
-The version is raised by a log entry of the new version. A node that is taken back between the survey and that entry
+The version is raised by a log entry of the new version. A node that is downgraded between the survey and that entry
 cannot read it, and stops; it never applies it wrongly. From then on each node refuses older programs, so none of them
 gets a session or the cluster map.
 """

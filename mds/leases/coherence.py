@@ -265,9 +265,9 @@ class Coherence:
             await self.recall_write(writer, ino).wait()
 
     async def _wait_for_reports(self, session: SessionId, give_up: float = math.inf) -> None:
-        """Of all other sessions, or for the end of this leadership. All mounts may be waiting, while the thread is
-        needed for their reports: so few look, and they go on a few in each turn. The last session to report does not
-        wait for itself, so it must not get behind those that do."""
+        """Wait for the reports of all other sessions, or for the end of this leadership. All mounts may be waiting,
+        while the thread is needed for their reports: so only a few tasks poll, and a few resume in each iteration of
+        the event loop. The last session to report does not wait for itself, so it must not get behind those that do."""
         await self._wait_while(lambda: self._sessions.unreported > 1, self._before_last_report, give_up)
         await self._wait_while(lambda: self._sessions.in_grace(session), self._for_last_report, give_up)
 

@@ -58,7 +58,7 @@ KINDS: Final[dict[type[Record], bytes]] = {Token: b"t", Machine: b"m", Revocatio
 
 
 def check_name(name: str) -> str:
-    """Of a machine or a cluster. Raises ValueError."""
+    """Check the name of a machine or a cluster. Raises ValueError."""
     if not _NAME.fullmatch(name):
         raise ValueError(f"name {name[:70]!r}: expected 1 to 63 letters, digits, '.', '_' and '-'")
     return name

@@ -29,7 +29,8 @@ from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context, Quotas
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
-# Of one account, for each open session. All nodes must agree on them: they change only with the version of log entries.
+# The overdraft limits of one account, for each open session. All nodes must agree on them: they change only with the
+# version of log entries.
 OVERDRAFT_BYTES: Final = 128 * MIB
 OVERDRAFT_FILES: Final = 8_192
 

@@ -303,7 +303,7 @@ def _where(txn: ReadTxn, inode: m.Inode) -> str:
 
 
 def getxattr_many(txn: ReadTxn, request: m.GetXattrMany) -> m.XattrValues:
-    """The same for as many of the inodes as fit the reply, at least one."""
+    """Read an attribute of as many of the inodes as fit the reply, at least one."""
     if len(request.inos) > FETCH_BATCH_MAX:
         raise BadMessage(f"at most {FETCH_BATCH_MAX} attributes are read at a time")
     found: list[m.XattrFound] = []

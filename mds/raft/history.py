@@ -5,7 +5,8 @@ still call a restored node, and an operator may configure founders around a node
 Raft itself would let the longer log win, or the majority. So:
 
 * Every message has the incarnation of its sender's filesystem (`mds/raft/incarnations.py`). Messages of another one are
-  rejected, and the sender is told. A node without an incarnation yet, or of a release that knows none, is recognised by
+  rejected, and
+the sender is notified. A node without an incarnation yet, or of a release that knows none, is recognised by
   its log id.
 * The first leader founds the group. It needs the pre-votes of all founders, so all are there, all are empty, and all
   would make the same filesystem (their seeds are alike). Its first entry has the log ids of all, and the incarnation,

@@ -25,7 +25,7 @@ SESSIONS_SKIPPED: Final = 1 << 20
 
 
 def made_of(parts: Iterable[bytes], restored_ns: int = 0) -> bytes:
-    """The same for the same parts. For a different one each time, pass random parts."""
+    """An incarnation that is determined by ``parts``. For a different one each time, pass random parts."""
     digest = xxhash.xxh3_64()
     for part in parts:
         digest.update(len(part).to_bytes(8, "big"))

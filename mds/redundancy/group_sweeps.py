@@ -34,7 +34,8 @@ class Detour:
 
 @dataclass(slots=True)
 class GroupSweeps:
-    """Of one target. ``swept``: the ``began_epoch`` of each group's last comparison that has ended."""
+    """The sweeps of one target's groups. ``swept``: the ``began_epoch`` of each group's last comparison that has
+    ended."""
 
     detour: Detour | None = None
     swept: dict[PgId, int] = field(default_factory=dict)

@@ -67,7 +67,7 @@ class Pace:
 
     def hurry(self, useful: Mapping[TargetId, int], sharers: int, *, is_beside: bool) -> dict[TargetId, int]:
         """The counts for urgent reports in the next heartbeat of a server with ``sharers`` targets. ``useful``: the
-        targets that are to report, each with the number of chunks beyond which it would list in vain."""
+        targets that are to report, each with the number of chunks beyond which listing more is useless."""
         share = (INVENTORY_CHUNKS_MAX if is_beside else INVENTORY_HURRIED_MAX) // max(1, len(useful))
         chunks = {target: min(share, count) for target, count in useful.items()}
         chunk_us = CHUNK_BESIDE_US if is_beside else CHUNK_US

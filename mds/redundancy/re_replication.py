@@ -416,7 +416,7 @@ class ReReplication:
         )
 
     def _waiting_bytes(self, index: MapIndex) -> int:
-        """Of the groups that wait for their turn to leave a target, while others move."""
+        """The bytes of the groups that wait for their turn to leave a target, while others move."""
         leaving = [target.id for target in index.unusual.values() if target.leaves] if index.moving else []
         return sum(self.group_bytes.get(group, 0) for target in leaving for group in index.member_of(target))
 

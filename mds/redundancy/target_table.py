@@ -131,7 +131,7 @@ class TargetTable:
         return _rate(new.reads - old.reads, passed_ms), _rate(new.writes - old.writes, passed_ms)
 
     def reads_per_s(self, now_ms: int) -> int:
-        """Of all targets together."""
+        """The read rate of all targets together."""
         return sum(self.rates(target, now_ms)[0] for target in self._usage)
 
     def lost(self, targets: Mapping[TargetId, Target], now_ms: int) -> list[TargetId]:

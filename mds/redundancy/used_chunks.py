@@ -60,9 +60,9 @@ class Missing(Message, frozen=True):
 
 
 class Difference(Message, frozen=True):
-    """Of a part up to ``through``, which may be less than it covers. ``missing``: all, in rising order. ``used_bytes``:
-    what the target should have of each group. ``others``: chunks that it has and that may have to go, because they are
-    of other groups or nothing refers to them."""
+    """The result of comparing a part of an inventory up to ``through``, which may be less than it covers. ``missing``:
+    all, in rising order. ``used_bytes``: what the target should have of each group. ``others``: chunks that it has and
+    that may have to go, because they are of other groups or nothing refers to them."""
 
     through: int
     missing: list[Missing]

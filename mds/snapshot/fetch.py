@@ -111,7 +111,7 @@ async def fetch(
 
 
 async def _read(network: Caller, address: str, request: ReadSnapshot) -> Reply[SnapshotPiece]:
-    """One piece. It is asked for again after a break of the connection, so that hours of fetching are not in vain: for
+    """One piece. It is asked for again after a break of the connection, so that hours of fetching are not wasted: for
     as long as they have taken at 100 MB/s, and at most for half of the lease. Raises ShoalError."""
     give_up = trio.current_time() + min(request.offset / _BYTES_PER_S, SNAPSHOT_LEASE_MS / 2000)
     while True:

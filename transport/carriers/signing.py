@@ -63,7 +63,7 @@ def public_of(key: bytes) -> bytes:
 
 
 def key_id(public_key: bytes) -> str:
-    """The same for every way to write the key."""
+    """An id of the key that does not depend on how the key is encoded."""
     return hashlib.sha256(_public_pem(_public(public_key))).hexdigest()[:_KEY_ID_DIGITS]
 
 
@@ -97,7 +97,7 @@ def cluster_of(authority: bytes) -> tuple[str, str]:
 
 
 def fingerprint(authority: bytes) -> bytes:
-    """Of all the text, because TLS would trust every certificate in it."""
+    """A hash of the whole text, because TLS would trust every certificate in it."""
     return hashlib.sha256(authority).digest()
 
 

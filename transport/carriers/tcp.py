@@ -190,7 +190,7 @@ def is_everywhere(address: str) -> bool:
 
 
 def host_and_port(place: str) -> tuple[str, int]:
-    """Of an address without its scheme. Raises UserError."""
+    """Split an address without its scheme. Raises UserError."""
     host, colon, port = place.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if not host or not colon or not port.isascii() or not port.isdigit() or int(port) > 65535:

@@ -1,7 +1,7 @@
 """Remembers the places that `auto` reaches over TCP for a while, because verbs to them failed. Pure.
 
-Otherwise each dial of such a place would wait for the probe in vain. And where a path carries a probe but little more,
-every new connection would break.
+Otherwise each dial of such a place would wait for the probe to time out. And where a path carries a probe but little
+more, every new connection would break.
 """
 
 from typing import Final

@@ -44,7 +44,7 @@ class ShownThrottle(Throttle):
         self._show(f"scanning: {size(self._total_bytes)} to move in {self._files} files")
 
     def linked(self, size_bytes: int) -> None:
-        """What was copied in vain does not count."""
+        """Bytes that were copied but not linked do not count."""
         self.moved_bytes += size_bytes
         if self._passed_bytes != self.moved_bytes:
             self._passed_bytes = self.moved_bytes

@@ -117,7 +117,7 @@ static bool offer(uint64_t parent, const char *bytes, size_t length, uint64_t no
     return false;
 }
 
-/* Those of a directory in which files are made here change with each of them. NULL: Python has to be asked. */
+/* The attributes of a directory change with each file that is created in it locally. NULL: Python has to be asked. */
 static const struct fuse_attr *attributes_now(uint64_t node)
 {
     const struct grant *grant = granted_find(node);
@@ -175,7 +175,7 @@ void names_forget(uint64_t parent, const char *bytes, size_t length)
 
 /* --- what Python sees --------------------------------------------------------------------------------------------- */
 
-/* In a directory in which files are made here they change with each of them: describe() has them. */
+/* A directory's attributes change with each file that is created in it locally: describe() has them. */
 static void offer_attr(uint64_t node, const struct fuse_attr *attr)
 {
     if (!granted_find(node))

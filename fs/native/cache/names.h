@@ -24,7 +24,7 @@
 bool lookup_here(const struct fuse_in_header *header, const void *body, size_t size);
 bool stat_here(const struct fuse_in_header *header, const void *body, size_t size);
 
-/* Where the name leads has changed: a file was made here. */
+/* Where the name leads has changed: a file was created locally. */
 void names_forget(uint64_t parent, const char *bytes, size_t length);
 
 /* The session ends. */

@@ -85,7 +85,7 @@ bool close_here(const struct fuse_in_header *header, const void *body, size_t si
     return true;
 }
 
-/* Of a file whose bytes are here. */
+/* For a file whose bytes are here. */
 bool read_here(const struct fuse_in_header *header, const void *body, size_t size)
 {
     struct open_entry *entry = open_table_find(header->nodeid);

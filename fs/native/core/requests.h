@@ -13,7 +13,7 @@
 /* Answers the request, of whose body ``size`` bytes are there. False: it has not, and the next one is asked. */
 typedef bool (*answerer)(const struct fuse_in_header *header, const void *body, size_t size);
 
-/* Which of the files that were made here Python needs before it carries out a request (concerned.h). */
+/* Which of the files that were created locally Python needs before it carries out a request (concerned.h). */
 enum concern {
     EVERY_FILE,    /* first, so that it holds for operations that are not in the table */
     NO_FILE,

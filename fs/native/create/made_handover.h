@@ -1,5 +1,5 @@
-/*
- * Gives the files that were made here to Python (makes.h): those that it asks for, and those that a request concerns.
+/* Gives the files that were created locally to Python (makes.h): those that it asks for, and those that a request
+ * concerns.
  */
 #pragma once
 

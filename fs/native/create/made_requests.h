@@ -1,6 +1,5 @@
-/*
- * Answers requests about a file that was made here and that Python has not taken over yet (makes.h). Each answerer returns
- * false for any other file, and for all that is unusual.
+/* Answers requests about a file that was created locally and that Python has not taken over yet (makes.h). Each
+ * answerer returns false for any other file, and for all that is unusual.
  */
 #pragma once
 

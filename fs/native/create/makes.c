@@ -14,7 +14,7 @@
 #include "core/reply.h"
 #include "core/serve.h"
 
-#define MADE_HERE ((uint64_t)1 << 62) /* set in the handle of every file that was made here */
+#define MADE_HERE ((uint64_t)1 << 62) /* set in the handle of every file that was created locally */
 
 static struct {
     uint64_t next, end; /* inode numbers to be used */
