@@ -6,6 +6,11 @@ use_directory_urls: false # the built site works from a local directory, too
 theme:
   name: readthedocs
   highlightjs: false # it would be loaded from the internet
+markdown_extensions: # numbered steps with code blocks between them, as GitHub shows them
+  - sane_lists
+  - pymdownx.superfences
+  - pymdownx.highlight:
+      use_pygments: false
 validation:
   omitted_files: warn
   absolute_links: warn
