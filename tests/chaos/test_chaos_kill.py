@@ -56,6 +56,7 @@ def all_copies_return(cluster: Cluster) -> None:
     wait_until(lambda: not cluster.findings(), "all chunks have their copies", 60.0)
 
 
+@pytest.mark.essential
 def test_files_stay_readable_while_a_chunkserver_is_gone(cluster: Cluster):
     data = {number: Random(number).randbytes(700_000) for number in range(12)}
     for number, content in data.items():
@@ -97,6 +98,7 @@ def only_the_new_session_is_there(cluster: Cluster) -> None:
     assert len(cluster.status()["sessions"]) == 1
 
 
+@pytest.mark.essential
 def test_a_killed_mount_leaves_what_was_synced(cluster: Cluster):
     data = Random(1).randbytes(6_000_000)
     fd = os.open(cluster.point / "f", os.O_WRONLY | os.O_CREAT)
@@ -117,6 +119,7 @@ def close_dead(fd: int) -> None:
         os.close(fd)
 
 
+@pytest.mark.essential
 @durable_names
 def test_everything_killed_at_once(cluster: Cluster, load: Workload):
     cluster.kill("mount", "mds", "chunkserver")

@@ -27,6 +27,7 @@ def leader_of(cluster: Cluster) -> str:
     return f"mds-{cluster.status()['leader']}"
 
 
+@pytest.mark.essential
 def test_work_continues_when_one_leader_after_another_dies(cluster: Cluster, load: Workload):
     for _ in range(3):
         cluster.kill(leader_of(cluster))

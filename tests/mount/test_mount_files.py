@@ -28,6 +28,7 @@ def noise(size: int, seed: int = 1) -> bytes:
     return Random(seed).randbytes(size)
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("size", SIZES)
 def test_what_is_written_is_read(mnt: Path, size: int):
     data = noise(size)
@@ -131,6 +132,7 @@ def test_a_handle_opened_before_sees_what_another_handle_writes(mnt: Path):
         assert os.pread(file.fileno(), 6, 0) == b"newnew"
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("largest", [6_000, 700_000])
 def test_random_writes_and_truncations_agree_with_a_bytearray(mnt: Path, largest: int):
     random = Random(largest)
@@ -262,6 +264,7 @@ def test_o_trunc_empties(mnt: Path, size: int):
     assert (mnt / "f").read_bytes() == b""
 
 
+@pytest.mark.essential
 def test_appends_of_several_processes_land_once_and_whole(mnt: Path):
     script = (
         "import os, sys\n"
@@ -341,6 +344,7 @@ def test_a_child_process_writes_through_an_inherited_descriptor(mnt: Path):
 # --- names that go away while a file is open -------------------------------------------------------------------------
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("size", [100, 5 * MIB])
 def test_an_unlinked_open_file_stays_readable(mnt: Path, size: int):
     (mnt / "f").write_bytes(noise(size))

@@ -121,6 +121,7 @@ def test_a_request_that_comes_again_is_applied_once(held: Held, mnt: Path, switc
     wait_until(lambda: opens_of(held) == 0, "handles that the kernel never got are released")
 
 
+@pytest.mark.essential
 def test_uncommitted_bytes_survive_and_other_mounts_get_them(held: Held, mnt: Path, opened):
     small, large, data = opened(held.point / "small"), opened(held.point / "large"), os.urandom(40 * MIB)
     os.write(large, data)  # more than the journal holds

@@ -1,5 +1,5 @@
-"""Every call on every kind of name by three users, beside a local filesystem. All of it is in python -m tests.long_runs
-posix_long; here are some of the names for each form of a call, the same ones each time."""
+"""Every call on every kind of name by three users, beside a local filesystem. Here are some of the names for each form
+of a call, the same ones each time; tests/long_runs/posix_long.py has all."""
 
 import os
 import tempfile

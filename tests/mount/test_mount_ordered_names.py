@@ -34,6 +34,7 @@ def commands_for_directories(cluster: Cluster, top: Path) -> int:
     return cluster.counters()["mutations"] - before
 
 
+@pytest.mark.essential
 def test_a_tree_is_unpacked_seen_elsewhere_and_removed(mnt: Path, there: Path, tmp_path: Path):
     unpack_and_remove(mnt, there, tmp_path)
 

@@ -51,6 +51,7 @@ def tree(tmp_path: Path) -> Path:
 # --- copies ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.essential
 def test_cp_a_there_around_and_back(mnt: Path, tree: Path, tmp_path: Path):
     run("cp", "-a", tree, mnt / "there", cwd=mnt)
     assert_same(tree, mnt / "there")
@@ -91,6 +92,7 @@ def test_rsync_copies_and_finds_nothing_left_to_do(mnt: Path, tree: Path):
 # --- developers' tools -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.essential
 def test_git(mnt: Path):
     repository = mnt / "repository"
     run("git", "init", "-q", "-b", "main", repository, cwd=mnt, env=GIT)

@@ -69,6 +69,7 @@ def fill(directory: Path, most: int) -> int:
     raise AssertionError(f"{most} files were accepted")
 
 
+@pytest.mark.essential
 def test_writer_beyond_the_size_gets_edquot_and_the_file_has_what_fitted(limited, top):
     quota(limited, "set", top, "--size", "10MiB")
     data = random.Random(1).randbytes(30 * MIB)

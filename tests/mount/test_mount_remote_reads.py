@@ -141,6 +141,7 @@ def test_reads_have_the_bytes_of_the_last_change_elsewhere(site):
         reader.until_native(but=2)
 
 
+@pytest.mark.essential
 def test_a_killed_chunkserver_fails_no_read(site):
     with Reader(site) as reader:
         reader.until_native()

@@ -34,6 +34,7 @@ def test_state_of_release_opens_whole(fresh: Cluster, release: str):
     fresh.down()
 
 
+@pytest.mark.essential
 def test_state_from_before_quotas_is_counted_and_can_be_limited(fresh: Cluster):
     manifest = stored.unpack("47af64e", fresh.root)
     below = [told for name, told in manifest.items() if bytes.fromhex(name).startswith(b"./small/")]

@@ -22,6 +22,7 @@ from harness.refusals import failing
 from harness.waits import waits_for_a_mount
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("size", [0, 100, 20_456, 20_457, 100_000, 5_000_000])
 def test_an_open_there_sees_what_was_closed_here(mnt: Path, there: Path, size: int):
     data = Random(size).randbytes(size)
@@ -83,6 +84,7 @@ def test_listing_begun_before_a_change_does_not_undo_it(mnt: Path, there: Path):
     assert (mnt / "d" / names[-1]).stat().st_size == 6
 
 
+@pytest.mark.essential
 def test_a_rename_is_seen(mnt: Path, there: Path):
     (mnt / "f").write_text("old name")
     assert (there / "f").read_text() == "old name"
@@ -219,6 +221,7 @@ def until_nobody_is_asked(cluster: Cluster, look: Callable[[], None]) -> None:
     wait_until(is_free, "all of it is leased")
 
 
+@pytest.mark.essential
 def test_what_was_read_once_is_read_again_without_asking_anybody(cluster: Cluster, mnt: Path, there: Path):
     sizes = (10, 5_000, 100_000)
     for size in sizes:
@@ -255,6 +258,7 @@ for number in range(rounds):
 """
 
 
+@pytest.mark.essential
 def test_checkpoint_is_the_old_or_the_new_one_on_each_mount(mnt: Path, there: Path):
     rounds, seen = 15, -1
     (mnt / "checkpoint").write_bytes(b"0 " * 20_000)
