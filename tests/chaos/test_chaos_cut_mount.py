@@ -87,7 +87,6 @@ def cluster() -> Iterator[DataCluster]:
         yield cluster
 
 
-@pytest.mark.long
 def test_mount_cut_off_past_its_lease_serves_nothing_old(cluster: DataCluster):
     here, host = cluster.point, cluster.hosts.hosts[1]
     there = cluster.mount_on(host)

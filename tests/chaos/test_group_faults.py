@@ -104,7 +104,6 @@ def test_full_disks_of_a_majority_stall_the_group_losing_nothing(group: MdsGroup
     check_all(group, nemesis.load, was_full=True)  # one of them may have been elected as it filled
 
 
-@pytest.mark.long
 def test_clocks_that_jump():
     """The wall clocks of all three, hours forth and back, each at another moment. What is stamped never goes back."""
     library = next(iter(_faketime()), None)
@@ -231,7 +230,6 @@ for number in range(12):
 """
 
 
-@pytest.mark.long
 def test_everything_together_for_a_while(group: MdsGroup):
     nemesis = Nemesis(group, Load(group), seed=7)
     until = time.monotonic() + 20.0

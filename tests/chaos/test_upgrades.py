@@ -17,8 +17,6 @@ from harness.workloads.load import Workload
 from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.host import processes
 
-pytestmark = pytest.mark.long
-
 OLD, NEW = NEWEST_VERSION, NEWEST_VERSION + 1
 PATIENCE_S = 90.0
 THIS_RELEASE = ""

@@ -80,12 +80,6 @@ def opens_of(held: Held) -> int:
     return session["opens"]
 
 
-def test_kills_during_a_writer_a_clone_and_a_loader_are_only_pauses(held: Held, tmp_path: Path):
-    kill_during_work(held, held.point, tmp_path, kills=8)
-    assert held.status.takeovers == 8
-
-
-@pytest.mark.long
 def test_fifty_kills_are_only_pauses(cluster: Cluster, mnt: Path, tmp_path: Path):
     with Held(cluster) as held:
         kill_during_work(held, held.point / mnt.name, tmp_path, kills=50)

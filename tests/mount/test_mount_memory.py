@@ -13,12 +13,9 @@ MIB = 1 << 20
 
 
 @needs_resend
-@pytest.mark.parametrize(
-    ("ceiling_mib", "names", "file_mib"), [(256, 15_000, 6), pytest.param(512, 120_000, 16, marks=pytest.mark.long)]
-)
-def test_readers_a_walk_and_a_writer_fit_a_cgroup_of_the_ceiling(
-    fresh: Cluster, ceiling_mib: int, names: int, file_mib: int
-):
+def test_readers_a_walk_and_a_writer_fit_a_cgroup_of_the_ceiling(fresh: Cluster):
+    """With the lowest ceiling. `python -m bench holder memory` does the same at any size."""
+    ceiling_mib, names, file_mib = 256, 30_000, 6
     with limited(ceiling_mib * MIB) as group:
         if group is None:
             pytest.skip("no cgroup can be made here")
