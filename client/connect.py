@@ -2,23 +2,38 @@
 
 import os
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
-from typing import TypeAlias
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from typing import Final, TypeAlias
 
 from shoalfs.base.errors import PosixError, ShoalError, UserError
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.errors import as_os_error, ungrouped
 from shoalfs.client.left_sessions import directory_of
+from shoalfs.client.mounted.client import MountClient
+from shoalfs.client.mounted.system_calls import errors_of, in_thread
+from shoalfs.client.mounted.tree import MountedTree
 from shoalfs.client.shared import Budget, share
 from shoalfs.fs.vfs.connection import Cluster
-from shoalfs.host import joined, mountinfo
+from shoalfs.host import joined, mountinfo, usable_mounts
 from shoalfs.host.connection import locate
 from shoalfs.mds.messages import Credentials
 
 Target: TypeAlias = str | os.PathLike[str] | Sequence[str] | None
 """Which cluster: a path in a mount, whose cluster it is, and then the directory is the root of the client's paths; the
 address of a metadata node, or several; a name, for the file NAME.toml in ~/.config/shoalfs or /etc/shoalfs;
-None: the one that ``config`` names, or that `shoal up` started here."""
+None: the path in SHOAL_MOUNT, else the one that ``config`` names, that `shoal up` started here, that this machine has
+joined, or that is mounted here."""
+
+_SCHEMES: Final = ("tcp:", "unix:")
+
+
+class _NotAdmitted(ConnectionError):
+    """This process has no configuration, key or permission for the servers. ``nodes``: empty if they are unknown."""
+
+    def __init__(self, text: str, nodes: tuple[str, ...] = ()) -> None:
+        super().__init__(text)
+        self.nodes = nodes
 
 
 @asynccontextmanager
@@ -35,17 +50,91 @@ async def connect_async(
     """A client for trio, with the rights of this process's user. ``root``: the directory that is the root of all
     paths. ``config``: a configuration file, which has the certificates of a cluster with TLS. ``state``: the directory
     of a cluster that `shoal up` started. ``label``: what `shoal session list` calls it. ``syncs_early``: faster for a
-    program that syncs all that it writes. Raises ConnectionError if there is no such cluster, or it is silent."""
+    program that syncs all that it writes. Raises ConnectionError if there is no such cluster, or it is silent.
+
+    If the servers do not admit this process, the client works through a mount of this machine."""
+    if target is None and config is None and state is None:
+        target = os.environ.get(usable_mounts.MOUNT_ENV) or None
+    direct = connect_direct(
+        target, root=root, config=config, state=state, budget=budget, label=label, syncs_early=syncs_early
+    )
+    async with AsyncExitStack() as stack:
+        try:
+            client = await stack.enter_async_context(direct)
+        except _NotAdmitted as refusal:
+            is_named = any((target, config, state, os.environ.get("SHOAL_CONFIG"), os.environ.get("SHOAL_STATE")))
+            tree = await in_thread(partial(_mounted_tree, target, root, refusal, is_named=is_named), abandon=True)
+            client = MountClient(tree, own_user())
+        yield client
+
+
+@asynccontextmanager
+async def connect_direct(
+    target: Target = None,
+    *,
+    root: str = "",
+    config: str | None = None,
+    state: str | None = None,
+    budget: Budget | None = None,
+    label: str = "python",
+    syncs_early: bool = False,
+) -> AsyncIterator[AsyncClient]:
+    """As :func:`connect_async`, but never through a mount: for services that act for other users."""
     cluster, root = find_cluster(target, root, config, state)
+    if usable_mounts.has_no_socket(cluster.nodes) and usable_mounts.of_cluster(cluster.nodes):
+        raise _NotAdmitted(f"{', '.join(cluster.nodes)}: this process cannot see the socket: use sudo", cluster.nodes)
     places = directory_of(cluster.nodes)
     sharing = share(cluster, root, budget or Budget(), places=places, label=label, syncs_early=syncs_early)
+    is_connected = False
     try:
         async with ungrouped(sharing) as shared:
+            is_connected = True
             yield AsyncClient(shared, own_user())
     except PosixError as error:
         raise as_os_error(error, root) from error
-    except ShoalError as error:
-        raise ConnectionError(f"{', '.join(cluster.nodes)}: {error}") from error
+    except (ShoalError, UserError) as error:
+        text = (
+            str(error) if any(node in str(error) for node in cluster.nodes) else f"{', '.join(cluster.nodes)}: {error}"
+        )
+        if not is_connected and usable_mounts.is_not_admitted(error):
+            raise _NotAdmitted(text, cluster.nodes) from error
+        if isinstance(error, UserError):
+            raise
+        raise ConnectionError(text) from error
+
+
+def _mounted_tree(target: Target, root: str, refusal: _NotAdmitted, *, is_named: bool) -> MountedTree:
+    """The files of the cluster that has refused this process. A cluster that was named and cannot be identified is
+    never replaced by whichever is mounted. Raises ConnectionError, and OSError for the root."""
+    if (inside := _in_mount(target)) is not None:
+        tree = MountedTree.below(*inside)
+    else:
+        try:
+            mounts = (
+                usable_mounts.of_cluster(refusal.nodes)
+                if is_named or refusal.nodes
+                else usable_mounts.of_only_cluster()
+            )
+        except UserError as error:
+            raise ConnectionError(str(error)) from None
+        if not mounts:
+            raise ConnectionError(f"{refusal}; or name a mount of the cluster that this user can use") from refusal
+        tree = MountedTree.of_cluster(mounts)
+    if inside is None and not root.strip("/"):
+        return tree
+    with errors_of(root or tree.branches[0].directory):
+        return tree.rooted(root)
+
+
+def _in_mount(target: Target) -> tuple[str, mountinfo.Mount] | None:
+    """The resolved path and its mount, if ``target`` is a path in one."""
+    if not isinstance(target, str | os.PathLike) or os.fspath(target).startswith(_SCHEMES):
+        return None
+    if isinstance(target, str) and _config_named(target) is not None:
+        return None
+    path = os.path.realpath(target)
+    mount = mountinfo.mount_of(path, mountinfo.mounts())
+    return (path, mount) if mount is not None and mount.is_shoal else None
 
 
 def find_cluster(target: Target, root: str, config: str | None, state: str | None) -> tuple[Cluster, str]:
@@ -53,25 +142,26 @@ def find_cluster(target: Target, root: str, config: str | None, state: str | Non
     mount, nodes = None, None
     if isinstance(target, Sequence) and not isinstance(target, str):
         nodes = list(target)
-    elif target is not None and os.fspath(target).startswith(("tcp:", "unix:")):
+    elif target is not None and os.fspath(target).startswith(_SCHEMES):
         nodes = [os.fspath(target)]
     elif isinstance(target, str) and config is None and (named := _config_named(target)) is not None:
         config = named
     elif target is not None:
-        path = os.path.realpath(target)
-        mount = mountinfo.mount_of(path, mountinfo.mounts())
-        if mount is None or not mount.is_shoal:
+        if (inside := _in_mount(target)) is None:
             raise ConnectionError(
                 f"{os.fspath(target)}: not in a shoalfs mount: name a path in one, or an address, "
                 "or a cluster that has a file NAME.toml in ~/.config/shoalfs or /etc/shoalfs"
             )
+        path, mount = inside
         root = f"{mountinfo.path_inside(path, mount)}/{root}"
+    known = tuple(nodes or ())
     try:
         config = config or (None if nodes or mount or state else os.environ.get("SHOAL_CONFIG"))
         reach = locate(nodes, config, state or os.environ.get("SHOAL_STATE"), mount)
+        known = reach.mds
         return Cluster(reach.mds, reach.cluster_id, reach.carriers()), root
-    except UserError as error:
-        raise ConnectionError(str(error)) from error
+    except (UserError, PermissionError) as error:
+        raise _NotAdmitted(str(error), known) from error
 
 
 def _config_named(name: str) -> str | None:

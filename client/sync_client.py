@@ -57,7 +57,7 @@ class Client:
 
     def _call(self, method: Callable[..., Any], *args: Any, **options: Any) -> Any:
         loop = self._running()
-        return loop.call(method, loop.client, *args, **options)
+        return loop.call(getattr(loop.client, method.__name__), *args, **options)  # a MountClient has its own
 
     def _forked(self) -> None:
         """This is a new process, which has no thread but the present one."""
@@ -103,7 +103,7 @@ class Client:
 
     def _iterate(self, method: Callable[..., Any], path: Path) -> Iterator[Any]:
         loop = self._running()
-        items = method(loop.client, path)
+        items = getattr(loop.client, method.__name__)(path)
         with suppress(StopAsyncIteration):
             while True:
                 yield loop.call(items.__anext__)

@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 import trio
 
 from shoalfs.client.client import AsyncClient
-from shoalfs.client.connect import connect_async
+from shoalfs.client.connect import connect_direct
 from shoalfs.client.errors import ungrouped
 from shoalfs.csi.refusal import Code, Refusal
 from shoalfs.host import connection
@@ -36,7 +36,7 @@ class Cluster:
 
     def files(self, root: str = "") -> AbstractAsyncContextManager[AsyncClient]:
         """Raises OSError."""
-        return connect_async(self.mds or None, root=root, config=self.config, state=self.state, label="csi")
+        return connect_direct(self.mds or None, root=root, config=self.config, state=self.state, label="csi")
 
     def operator(self) -> AbstractAsyncContextManager[connection.Operator]:
         return ungrouped(connection.connect(self.reach()))

@@ -8,7 +8,7 @@ which commands find the cluster that a path belongs to.
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 PATH: Final = "/proc/self/mountinfo"
@@ -27,6 +27,16 @@ class Mount:
     point: str
     fstype: str
     source: str
+    options: tuple[str, ...] = field(default=(), compare=False)  # of the mount, then of its filesystem
+
+    @property
+    def is_read_only(self) -> bool:
+        return "ro" in self.options
+
+    @property
+    def owner(self) -> int | None:
+        """The user who made a FUSE mount."""
+        return next((int(option[8:]) for option in self.options if option.startswith("user_id=")), None)
 
     @property
     def is_shoal(self) -> bool:
@@ -64,7 +74,9 @@ def parse(text: str) -> list[Mount]:
         left, dash, right = line.partition(" - ")
         fields, kind = left.split(" "), right.split(" ")
         if dash and len(fields) >= 6 and len(kind) >= 2:
-            mounts.append(Mount(fields[2], *map(_unescape, (fields[3], fields[4], kind[0], kind[1]))))
+            root, point, fstype, source = map(_unescape, (fields[3], fields[4], kind[0], kind[1]))
+            options = tuple(",".join((fields[5], *kind[2:3])).split(","))
+            mounts.append(Mount(fields[2], root, point, fstype, source, options))
     return mounts
 
 

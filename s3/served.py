@@ -6,7 +6,7 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 
 from shoalfs.client.client import AsyncClient
-from shoalfs.client.connect import Target, connect_async, find_cluster
+from shoalfs.client.connect import Target, connect_direct, find_cluster
 from shoalfs.host import mountinfo
 from shoalfs.host.connection import locate
 from shoalfs.process.machine_files import MachineFiles
@@ -23,7 +23,7 @@ class Served:
 
     def connect(self) -> AbstractAsyncContextManager[AsyncClient]:
         """A client whose root is the served directory. Raises OSError."""
-        return connect_async(
+        return connect_direct(
             self.target, root=self.root, config=self.config, state=self.state, label="s3", syncs_early=True
         )
 

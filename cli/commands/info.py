@@ -15,10 +15,11 @@ from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line, print_table
 from shoalfs.cli.readable import size
-from shoalfs.host import mountinfo, mountpoint
+from shoalfs.host import mountinfo, mountpoint, usable_mounts
 from shoalfs.host.connection import Operator, call, locate
 
 if TYPE_CHECKING:
+    from shoalfs.host.mount_attributes import Described
     from shoalfs.mds.messages import ClusterMap, Extent, Inode
 
 _TYPES = {
@@ -48,10 +49,16 @@ def info(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Show the inode of a path, its extents, and the targets that store them. A symlink is not followed."""
+    """Show the inode of a path, its extents, and the targets that store them. A symlink is not followed. Users who
+    are not operators get all but the extents."""
     mount, inside = locate_path(path, mountinfo.mounts())
-    held = call(locate(mds, config, state, mount), lambda operator: ask(operator, os.fsencode(inside)))
-    exact = as_json(path, held)
+    try:
+        held = call(locate(mds, config, state, mount), lambda operator: ask(operator, os.fsencode(inside)))
+        exact = as_json(path, held)
+    except Exception as error:
+        if mds or config or state or not usable_mounts.may_answer(error, mount):
+            raise
+        exact = _ask_mount(path)
     if output is Format.JSON:
         print_json(exact)
     else:
@@ -92,13 +99,31 @@ async def ask(operator: Operator, path: bytes) -> Held:
     return Held(inode, tuple(extents), map_)
 
 
+def _ask_mount(path: str) -> dict[str, Any]:
+    """As :func:`as_json`, but ``extents`` is None. Raises UserError."""
+    from shoalfs.host import mount_attributes as attributes
+
+    try:
+        found = attributes.read(path, attributes.INODE, attributes.Described, follow=False)
+        places = attributes.read(path, attributes.PLACES, dict[str, int], follow=False)
+    except OSError as error:
+        raise UserError(f"info: {path}: {error.strerror}: name a path that you can reach") from error
+    return _of_inode(path, found, places if found.inode.extents else {}) | {"extents": None}
+
+
 def as_json(path: str, held: Held) -> dict[str, Any]:
     """Everything that is shown, with exact values. Keys are only ever added."""
+    from shoalfs.host.mount_attributes import Described
+
+    extents = [_extent(extent, held.map) for extent in held.extents]
+    return _of_inode(path, Described.of(held.inode, held.map), _places(held)) | {"extents": extents}
+
+
+def _of_inode(path: str, found: "Described", places: dict[str, int]) -> dict[str, Any]:
     from shoalfs.mds.messages import NOT_CUT_OFF, Storage
 
-    inode = held.inode
+    inode = found.inode
     inline = inode.is_file and inode.storage is Storage.INLINE
-    pool = next((pool for pool in held.map.pools if pool.id == inode.pool), None)
     return {
         "path": path,
         "ino": inode.ino,
@@ -115,13 +140,12 @@ def as_json(path: str, held: Held) -> dict[str, Any]:
         "data_version": inode.data_version,
         "storage": ("inline" if inline else "extents") if inode.is_file else None,
         "pool": inode.pool,
-        "pool_name": None if pool is None else pool.name,
-        "redundancy": None if pool is None else pool.redundancy,
-        "places": _places(held),
+        "pool_name": found.pool_name,
+        "redundancy": found.redundancy,
+        "places": places,
         "chunk_bytes": inode.chunk_bytes,
         "extent_count": inode.extents,
         "cut_off_bytes": None if inode.cut_off_bytes == NOT_CUT_OFF else inode.cut_off_bytes,
-        "extents": [_extent(extent, held.map) for extent in held.extents],
     }
 
 

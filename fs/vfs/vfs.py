@@ -19,6 +19,7 @@ from shoalfs.fs.meta.listings_in_flight import ListingsInFlight
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.native.interface import Shown
+from shoalfs.fs.vfs.derived_attributes import DerivedAttributes
 from shoalfs.fs.vfs.directory_stream import DirectoryStreams
 from shoalfs.fs.vfs.open_files import Caching, OpenFiles
 from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
@@ -42,7 +43,8 @@ class Vfs:
     ) -> None:
         self.files = files
         self.attributes = files.attributes
-        self.xattrs = Xattrs(metadata, self.attributes.seen, self.attributes.set_here)
+        derived = DerivedAttributes(metadata, data_path, files)
+        self.xattrs = Xattrs(metadata, derived, self.attributes.seen, self.attributes.set_here)
         self.listings = DirectoryStreams(metadata, lambda ino: handles.node_of(ino) == ROOT_INODE)
         self.repeats = RepeatedAnswers(handles, self.attributes)
         self.fetch_named = scans.fetch_named

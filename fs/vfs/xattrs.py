@@ -7,6 +7,7 @@ from collections.abc import Callable
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.metadata_cache import MetadataCache
+from shoalfs.fs.vfs.derived_attributes import DerivedAttributes
 from shoalfs.mds import messages as m
 
 _NAMESPACES = (b"user.", b"trusted.", b"security.")
@@ -42,10 +43,12 @@ class Xattrs:
     def __init__(
         self,
         metadata: MetadataCache,
+        derived: DerivedAttributes,
         seen: Callable[[m.Inode], m.Inode],
         set_here: Callable[[m.SetAttr], m.Inode | None] = lambda request: None,
     ) -> None:
         self._metadata = metadata
+        self._derived = derived
         self._seen = seen
         self._set_here = set_here
 
@@ -58,6 +61,8 @@ class Xattrs:
             except KeyError:
                 self._metadata.offer_bare(ino)
                 raise PosixError(errno.ENODATA) from None
+        if name.startswith(b"system.shoal.") and (value := await self._derived.get(who, ino, name)) is not None:
+            return value
         if name == m.USAGE_XATTR:
             await self._metadata.creates.commit_closed()
         if _may_be_absent(name) and not (await self._metadata.getattr(ino)).xattr_bytes:

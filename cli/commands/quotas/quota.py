@@ -12,6 +12,7 @@ from shoalfs.cli.commands.quotas import amounts
 from shoalfs.cli.commands.quotas.accounts import Chosen, Names, choose
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_rows
+from shoalfs.host import usable_mounts
 from shoalfs.host.connection import Operator, Reach, call, locate
 from shoalfs.process.progress import say
 
@@ -122,9 +123,16 @@ def get(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Show the usage of a directory, user or group, and its limits if it has any."""
+    """Show the usage of a directory, user or group, and its limits if it has any. Where the cluster is mounted, any
+    user may ask about their own usage, their groups, and directories that they may read."""
     chosen = choose(path, user, group)
-    status = _ask("get", locate(mds, config, state, chosen.mount), chosen, lambda quotas: quotas.get(chosen.which))
+    try:
+        status = _ask("get", locate(mds, config, state, chosen.mount), chosen, lambda quotas: quotas.get(chosen.which))
+    except Exception as error:
+        is_named = bool(mds or config or state)
+        if is_named or not usable_mounts.may_answer(error, chosen.mount):
+            raise
+        status = _ask_mount(chosen, error)
     row = as_json(path or user or group or "", status, time.time_ns())
     if output is Format.JSON:
         print_json(row)
@@ -167,6 +175,26 @@ def _ask(command: str, reach: Reach, chosen: Chosen, work: "Callable[[QuotaClien
             raise UserError(f"quota {command}: {chosen.name}: {error}: {remedy}") from error
 
     return call(reach, asked)
+
+
+def _ask_mount(chosen: Chosen, refusal: Exception) -> "AccountStatus":
+    """Raises UserError, and ``refusal`` if there is no mount to ask."""
+    from shoalfs.host import mount_attributes
+    from shoalfs.mds.messages import AccountStatus
+
+    if chosen.mount is not None:
+        path, name = chosen.name, mount_attributes.QUOTA
+    elif not (mounts := usable_mounts.of_only_cluster()):
+        raise refusal
+    elif isinstance(chosen.which, bytes):
+        raise UserError(f"quota get: {chosen.name}: name the directory below a mount, such as {mounts[0].point}")
+    else:
+        path, name = mounts[0].point, mount_attributes.quota_of(chosen.which)
+    try:
+        return mount_attributes.read(path, name, AccountStatus)
+    except OSError as error:
+        remedy = "name a directory that you may read" if chosen.mount is not None else "ask an operator"
+        raise UserError(f"quota get: {chosen.name}: {error.strerror}: {remedy}") from error
 
 
 async def fetch(operator: Operator) -> list[dict[str, Any]]:

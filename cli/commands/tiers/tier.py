@@ -13,6 +13,7 @@ from shoalfs.cli.commands.tiers.shared import RateOption, WaitOption, size_of, t
 from shoalfs.cli.options import ConfigOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_line, print_name, print_rows
 from shoalfs.cli.readable import size
+from shoalfs.host import mountinfo, usable_mounts
 from shoalfs.process.progress import say
 from shoalfs.tiers.policy import seconds
 
@@ -94,9 +95,16 @@ def where(
     path: PathArgument, output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None
 ) -> None:
     """Show how much of a file, or of all files below a directory, is in which pool."""
-    print_rows(
-        output, with_cluster([path], config, state, _where), {"pool": "pool", "files": "files", "size_bytes": "size"}
-    )
+    try:
+        rows = with_cluster([path], config, state, _where)
+    except Exception as error:
+        mount = mountinfo.mount_of(os.path.realpath(path), mountinfo.mounts())
+        if config or state or mount is None or not mount.is_shoal or not usable_mounts.may_answer(error, mount):
+            raise
+        from shoalfs.host.mount_attributes import places_below
+
+        rows = as_rows(places_below(path))
+    print_rows(output, rows, {"pool": "pool", "files": "files", "size_bytes": "size"})
 
 
 def warmup(

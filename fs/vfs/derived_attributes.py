@@ -1,0 +1,54 @@
+"""DerivedAttributes: answers the extended attributes of `host/mount_attributes.py`."""
+
+import re
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from shoalfs.base.ids import InodeId
+from shoalfs.fs.data.file_table import FileTable
+from shoalfs.fs.meta.metadata_cache import MetadataCache
+from shoalfs.fs.vfs.open_files import OpenFiles
+from shoalfs.host.mount_attributes import COMMIT, INODE, PLACES, QUOTA, QUOTA_KINDS, Described
+from shoalfs.mds import messages as m
+
+_OF_ACCOUNT: Final = re.compile(re.escape(QUOTA) + rb"\.(user|group)\.([0-9]{1,10})")
+
+
+class DerivedAttributes:
+    """The kernel checks no permission for attributes in ``system.``, so the leader does that for quotas. The others
+    need none on the file itself, like stat(2). None names a chunk."""
+
+    def __init__(self, metadata: MetadataCache, data_path: FileTable, files: OpenFiles) -> None:
+        self._metadata = metadata
+        self._data_path = data_path
+        self._files = files
+
+    async def get(self, who: m.Credentials, ino: InodeId, name: bytes) -> bytes | None:
+        """None: the name is not one of these. Raises ShoalError."""
+        if name == COMMIT:  # as harmless as the recall that any reader causes, and errors stay for the writers
+            await self._files.commit(ino)
+            return b""
+        if name == INODE:
+            return msgspec.json.encode(Described.of(await self._committed(ino), self._metadata.map))
+        if name == PLACES:
+            return msgspec.json.encode(await self._places(ino))
+        if name == QUOTA:
+            return msgspec.json.encode(await self._quota(who, m.Account(m.AccountKind.DIRECTORY, ino)))
+        if found := _OF_ACCOUNT.fullmatch(name):
+            return msgspec.json.encode(await self._quota(who, m.Account(QUOTA_KINDS[found[1]], int(found[2]))))
+        return None
+
+    async def _quota(self, who: m.Credentials, account: m.Account) -> m.AccountStatus:
+        await self._metadata.creates.commit_closed()
+        return (await self._metadata.read(m.GET_USAGE, m.GetUsage(replace(who, is_checked=False), account))).body
+
+    async def _places(self, ino: InodeId) -> dict[str, int]:
+        by_pool = await self._data_path.mover().places(await self._committed(ino))
+        names = {pool.id: pool.name for pool in self._metadata.map.pools}
+        return {names.get(pool, "metadata"): size_bytes for pool, size_bytes in by_pool.items()}
+
+    async def _committed(self, ino: InodeId) -> m.Inode:
+        await self._files.commit(ino)
+        return await self._files.attributes.getattr(ino)

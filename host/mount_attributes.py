@@ -1,0 +1,73 @@
+"""Extended attributes by which a mount answers programs and commands of ordinary users. Both ends use this module.
+
+They can only be read and are not listed. The mount asks the cluster with the credentials that the kernel reports for
+the caller (`fs/vfs/derived_attributes.py`). Values are JSON of the types below.
+"""
+
+import errno
+import os
+import stat
+from contextlib import suppress
+from typing import Final, TypeVar
+
+import msgspec
+
+from shoalfs.base.errors import UserError
+from shoalfs.base.method import Message
+from shoalfs.mds.messages import Account, AccountKind, ClusterMap, Inode
+
+T = TypeVar("T")
+
+COMMIT: Final = b"system.shoal.commit"  # empty; reading it waits until the mount has committed the file
+INODE: Final = b"system.shoal.inode"  # Described
+PLACES: Final = b"system.shoal.places"  # dict[str, int]: the bytes of a file by pool, or in "metadata"
+QUOTA: Final = b"system.shoal.quota"  # AccountStatus of a directory; see also :func:`quota_of`
+QUOTA_KINDS: Final = {b"user": AccountKind.USER, b"group": AccountKind.GROUP}
+
+
+class Described(Message, frozen=True):
+    cluster_id: bytes
+    inode: Inode
+    pool_name: str | None
+    redundancy: str | None
+
+    @classmethod
+    def of(cls, inode: Inode, map_: ClusterMap) -> "Described":
+        pool = next((pool for pool in map_.pools if pool.id == inode.pool), None)
+        inode = msgspec.structs.replace(inode, acl=b"", default_acl=b"")  # they might not fit into an attribute
+        if pool is None:
+            return cls(map_.cluster_id, inode, None, None)
+        return cls(map_.cluster_id, inode, pool.name, pool.redundancy)
+
+
+def quota_of(account: Account) -> bytes:
+    """The attribute, of any file, with the AccountStatus of a user or group."""
+    return b"%s.%s.%d" % (QUOTA, account.kind.name.lower().encode(), account.id)
+
+
+def read(path: str, name: bytes, kind: type[T], *, follow: bool = True) -> T:
+    """Raises OSError, and UserError if the mount does not have the attribute."""
+    try:
+        return msgspec.json.decode(os.getxattr(path, name, follow_symlinks=follow), type=kind)
+    except OSError as error:
+        if error.errno == errno.EOPNOTSUPP:
+            raise UserError(f"{path}: its mount runs an older release: mount it again, or use sudo") from error
+        raise
+
+
+def places_below(path: str) -> dict[str, tuple[int, int]]:
+    """For each pool, how many files at or below ``path`` have bytes there, and how many bytes. Files that are removed
+    meanwhile are left out. Raises as :func:`read`."""
+    found: dict[str, tuple[int, int]] = {}
+    left = [(os.path.realpath(path), stat.S_ISDIR(os.stat(path).st_mode))]
+    while left:
+        one, is_directory = left.pop()
+        with suppress(FileNotFoundError):
+            if is_directory:
+                with os.scandir(one) as entries:
+                    left += [(entry.path, entry.is_dir(follow_symlinks=False)) for entry in entries]
+                continue
+            for pool, size_bytes in read(one, PLACES, dict[str, int], follow=False).items():
+                files_before, bytes_before = found.get(pool, (0, 0))
+                found[pool] = files_before + 1, bytes_before + size_bytes
+    return found

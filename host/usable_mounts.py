@@ -1,0 +1,67 @@
+"""Finds the mounts through which this process can work if the servers do not admit it."""
+
+import os
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from shoalfs.base.errors import NotAllowed, PosixError, UserError, leaves
+from shoalfs.host import mountinfo
+
+MOUNT_ENV: Final = "SHOAL_MOUNT"
+
+
+def is_not_admitted(error: BaseException) -> bool:
+    """Whether this error of finding or asking a cluster can mean that the process has no configuration, key or role
+    for it. A cluster that does not answer has other errors, and so has one that answers with an errno."""
+    return all(
+        isinstance(one, NotAllowed | UserError | PermissionError) and not isinstance(one.__cause__, PosixError)
+        for one in leaves(error)
+    )
+
+
+def may_answer(error: BaseException, mount: mountinfo.Mount | None) -> bool:
+    """Whether a command that failed with ``error`` should ask a mount instead. ``mount``: that of its path, if any."""
+    cause = error.__cause__ if isinstance(error, ConnectionError) else None  # of the Python client
+    return is_not_admitted(cause or error) or (mount is not None and has_no_socket(mount.mds))
+
+
+def has_no_socket(nodes: Collection[str]) -> bool:
+    """Whether these are Unix sockets in directories that this process does not see, as from a container."""
+    return all(node.startswith("unix:") and not os.path.isdir(os.path.dirname(node[5:])) for node in nodes)
+
+
+def of_cluster(nodes: Collection[str]) -> list[mountinfo.Mount]:
+    """The usable mounts of the cluster that has one of these metadata nodes."""
+    return [mount for mount in _trusted(mountinfo.mounts()) if not set(mount.mds).isdisjoint(nodes) and _admits(mount)]
+
+
+def of_only_cluster() -> list[mountinfo.Mount]:
+    """All usable mounts, or the one that MOUNT_ENV names. Raises UserError if they are of several clusters."""
+    if chosen := os.environ.get(MOUNT_ENV):
+        mount = mountinfo.mount_of(os.path.realpath(chosen), mountinfo.mounts())
+        if mount is None or not mount.is_shoal:
+            raise UserError(f"{MOUNT_ENV}: {chosen} is not in a mount of shoalfs: `findmnt -t fuse.shoalfs` lists them")
+        return [mount]
+    found = [mount for mount in _trusted(mountinfo.mounts()) if _admits(mount)]
+    if any(set(mount.mds).isdisjoint(found[0].mds) for mount in found):
+        points = ", ".join(mount.point for mount in found)
+        raise UserError(f"several clusters are mounted here: name one of {points}, or set {MOUNT_ENV} to it")
+    return found
+
+
+def _trusted(mounts: Sequence[mountinfo.Mount]) -> list[mountinfo.Mount]:
+    """Any user may mount a FUSE filesystem that calls itself shoalfs. So only those of root and of this user count."""
+    return [
+        mount
+        for mount in mounts
+        if mount.is_shoal and mount.owner in (0, os.geteuid()) and mountinfo.mount_of(mount.point, mounts) is mount
+    ]
+
+
+def _admits(mount: mountinfo.Mount) -> bool:
+    """A mount that has failed counts, so that its user gets its error and not another cluster."""
+    try:
+        os.stat(mount.point)
+    except OSError as error:
+        return not isinstance(error, PermissionError | FileNotFoundError)
+    return True
