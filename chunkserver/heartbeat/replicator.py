@@ -10,13 +10,15 @@ It works in this order, so that a crash leaves nothing to undo:
 """
 
 import logging
+import math
 from collections.abc import Collection
 from typing import Final
+from weakref import WeakKeyDictionary
 
 import trio
 
 from shoalfs.base import erasure
-from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, ShoalError, wire_code
+from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, ShoalError, TargetFull, wire_code
 from shoalfs.base.ids import TargetId
 from shoalfs.chunkserver.client.chunk_client import ChunkClient, Fetched, hash_chunk
 from shoalfs.chunkserver.target.target import Target
@@ -26,6 +28,8 @@ COPY_TIMEOUT_MS: Final = 60_000  # enough for the largest chunk at 1 MiB/s
 
 _log: Final = logging.getLogger("shoal.chunkserver.copier")
 _OURSELVES: Final = TargetId(0)
+_FULL_LOGGED_EVERY_S: Final = 600.0  # a full target refuses every chunk, and the leader orders each again
+_quiet_until: Final = WeakKeyDictionary[Target, float]()
 
 
 async def carry_out(target: Target, order: CopyOrder, client: ChunkClient) -> tuple[bool, list[CopyFailed]]:
@@ -50,7 +54,11 @@ async def carry_out(target: Target, order: CopyOrder, client: ChunkClient) -> tu
             )
             return True, failures
     except ShoalError as error:
-        _log.warning("%s: chunk %#x cannot be stored: %s", target.path, order.chunk, error)
+        if not isinstance(error, TargetFull):
+            _log.warning("%s: chunk %#x cannot be stored: %s", target.path, order.chunk, error)
+        elif trio.current_time() >= _quiet_until.get(target, -math.inf):
+            _quiet_until[target] = trio.current_time() + _FULL_LOGGED_EVERY_S
+            _log.warning("%s is full: missing copies cannot be stored: add a target, or remove files", target.path)
         failures.append(CopyFailed(order.chunk, _OURSELVES, wire_code(error)))
     if not failures:
         failures.append(CopyFailed(order.chunk, _OURSELVES, ChunkMissing.code))

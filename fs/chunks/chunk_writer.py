@@ -1,7 +1,8 @@
 """ChunkWriter: stores payloads as chunks on chunkservers and collects the receipts.
 
-If a group does not store a payload, it is stored in another group as another chunk. The failed attempt may leave a
-chunk that no file uses: the metadata service deletes it when the session ends or reports it.
+If a group does not store a payload, or one of its targets is full, it is stored in another group as another chunk. The
+failed attempt may leave a chunk that no file uses: the metadata service deletes it when the session ends or reports it.
+So that those stay few, a target that was full gets a chunk before the others of its group do.
 
 At most PUTS_IN_FLIGHT_MAX chunks are being stored at a time for the whole mount, and SMALL_PUTS_IN_FLIGHT_MAX small
 ones, which travel together.
@@ -64,6 +65,7 @@ class ChunkWriter:
         self._small_slots = trio.CapacityLimiter(SMALL_PUTS_IN_FLIGHT_MAX)
         self._failed = FailedTargets()
         self._full = FailedTargets()
+        self._was_full: set[TargetId] = set()  # until it has stored a chunk again
         self._placement = Placement(metadata.map)
 
     async def min_ack(self, pool: PoolId) -> int:
@@ -106,7 +108,8 @@ class ChunkWriter:
                     pieces = await prepare(payload, self._current().pool(inode.pool))
                 chunk = chunk_id(group.id, await self._metadata.chunk_sequence())
                 receipts, errors = await self._put(group, chunk, inode, offset_bytes, pieces, durable=durable)
-                if len(receipts) >= self._current().min_ack(inode.pool):
+                has_room = not any(isinstance(error, TargetFull) for error in errors)
+                if has_room and len(receipts) >= self._current().min_ack(inode.pool):
                     self._keep(chunk, offset_bytes, pieces)
                     return Stored(chunk, pieces.chunk_hash, receipts, pieces.fragments)
                 await self._recover(errors, pauses)
@@ -209,9 +212,16 @@ class ChunkWriter:
         # Targets that failed recently come last in a chain, where no other target waits for them.
         members = sorted(placement.targets(group), key=lambda member: member[1].id in failed)
         copies = Copies(chunk, inode.ino, offset_bytes, pieces, durable, placement.min_ack(inode.pool))
-        outcomes = await self._replicator.store(copies, members)
+        first = [member for member in members if member[1].id in self._was_full]
+        outcomes = await self._replicator.store(copies, first) if first else []
+        if any(isinstance(outcome, TargetFull) for outcome in outcomes):
+            members = first
+        else:
+            members = first + [member for member in members if member not in first]
+            outcomes += await self._replicator.store(copies, members[len(first) :])
         errors: list[ShoalError] = []
         for (_, target), outcome in zip(members, outcomes, strict=True):
+            (self._was_full.add if isinstance(outcome, TargetFull) else self._was_full.discard)(target.id)
             if isinstance(outcome, ShoalError):
                 (self._full if isinstance(outcome, TargetFull) else self._failed).add(target)
                 errors.append(outcome)

@@ -56,14 +56,23 @@ class Placement:
         return None if group is None else self._pools[group.pool]
 
     def group_for(
-        self, pool: PoolId, ino: InodeId, index: int, avoid: Collection[TargetId], *, least: int | None = None
+        self,
+        pool: PoolId,
+        ino: InodeId,
+        index: int,
+        avoid: Collection[TargetId],
+        *,
+        least: int | None = None,
+        full: Collection[TargetId] = (),
     ) -> PlacementGroup | None:
         """The group for chunk number ``index`` of a file: from its turn on, the first with all targets, or ``least`` of
-        them, up and not in ``avoid``. None if there is none."""
+        them, up and not in ``avoid``, and with none that is up and ``full``. None if there is none."""
         groups = self._order.get(pool, [])
         first = _hash(ino) + index
         for step in range(len(groups)):
             group = groups[(first + step) % len(groups)]
+            if full and any(target in full and self._is_up(target) for target in group.targets):
+                continue
             usable = sum(self._is_up(target) and target not in avoid for target in group.targets)
             if usable >= (len(group.targets) if least is None else least):
                 return group
@@ -73,10 +82,11 @@ class Placement:
         self, pool: PoolId, ino: InodeId, index: int, full: Collection[TargetId], failed: Collection[TargetId]
     ) -> PlacementGroup | None:
         """The group that is to store a chunk, or None. All its targets are up and not full, and if possible none failed
-        recently. If there is no such group, ``min_ack`` targets like that are enough."""
+        recently. If there is no such group, ``min_ack`` targets like that are enough, unless another is full: a target
+        that is down gets its copy when it returns or is replaced, but a full one would stay without."""
         for least in (None, self.min_ack(pool)):
-            for avoid in ({*full, *failed}, full):
-                group = self.group_for(pool, ino, index, avoid, least=least)
+            for avoid in (failed, ()):
+                group = self.group_for(pool, ino, index, avoid, least=least, full=full)
                 if group is not None:
                     return group
         return None

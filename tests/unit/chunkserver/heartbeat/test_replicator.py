@@ -99,11 +99,13 @@ async def test_with_no_good_source_nothing_is_changed(rig):
         assert (copied, [failed.source for failed in failures]) == (False, [0])
 
 
-async def test_target_that_cannot_store_reports_its_own_fault(make_rig):
+async def test_target_that_cannot_store_reports_its_own_fault(make_rig, caplog):
     rig = make_rig(size_limit_bytes=50_000)
     async with opened(rig) as target:
-        copied, failures = await replicator.carry_out(target, order(), Peers(t2=DATA))
-    assert (copied, failures) == (False, [CopyFailed(CHUNK, TargetId(0), TargetFull.code)])
+        for _ in range(3):
+            copied, failures = await replicator.carry_out(target, order(), Peers(t2=DATA))
+            assert (copied, failures) == (False, [CopyFailed(CHUNK, TargetId(0), TargetFull.code)])
+    assert caplog.text.count("cannot be stored") == 1, "a full target refuses hundreds of chunks a minute"
 
 
 # --- fragments --------------------------------------------------------------------------------------------------------

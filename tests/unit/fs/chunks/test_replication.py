@@ -11,7 +11,6 @@ from shoalfs.base.errors import (
     PeerUnreachable,
     ShoalError,
     TargetDown,
-    TargetFull,
     UnknownMethod,
 )
 from shoalfs.base.ids import TargetId, chunk_pg
@@ -103,15 +102,14 @@ async def test_a_dead_head_is_left_out_and_comes_last_the_next_time(autojump_clo
     assert last == dead[0]
 
 
-@pytest.mark.parametrize("error", [TargetFull, TargetDown])
-async def test_what_a_target_says_itself_is_not_asked_again(autojump_clock, error) -> None:
+async def test_what_a_target_says_itself_is_not_asked_again(autojump_clock) -> None:
     world = replicated()
     middle: list[TargetId] = []
 
     def fail(target, chunk) -> ShoalError | None:
         if world.servers.chains and target == world.servers.chains[-1][1]:
             middle.append(target)
-            return error()
+            return TargetDown()
         return None
 
     world.servers.on_put = fail

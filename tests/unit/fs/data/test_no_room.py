@@ -151,3 +151,31 @@ async def test_a_fault_of_a_commit_leaves_the_bytes_for_the_next(data, error, au
         world.service.before = lambda op, request: None
         await file.flush(durable=True)
         assert world.service.read_back(file.ino) == data
+
+
+@pytest.mark.parametrize("replication", ["fanout", "chain"])
+async def test_chunks_get_all_their_copies_while_one_target_is_full(autojump_clock, replication) -> None:
+    world = World(targets=3, replicas=2, min_ack=1)
+    world.servers.on_put = lambda target, chunk: TargetFull() if target == 1 else None
+    file = await new_file(world, world.mount(replication=replication))
+    unused = []
+    for turn in range(3):
+        await file.write(turn * 9 * CHUNK, noise(9 * CHUNK))
+        await file.flush(durable=True)
+        copies = Counter(chunk for chunks in world.servers.chunks.values() for chunk in chunks)
+        used = {extent.chunk for extent in world.service.files[file.ino].extents}
+        assert {copies[chunk] for chunk in used} == {2}
+        unused.append(len(copies.keys() - used))
+        await trio.sleep(10)  # by then full targets are tried again
+    assert len(set(unused)) == 1, "only the first attempts leave chunks behind"
+
+
+async def test_write_fails_if_a_copy_has_room_nowhere(autojump_clock) -> None:
+    world = World(targets=2, replicas=2, min_ack=1)
+    world.servers.on_put = lambda target, chunk: TargetFull() if target == 1 else None
+    file = await new_file(world, world.mount())
+    await file.write(0, noise(CHUNK))
+    await refused(file.flush, durable=True)
+    world.servers.on_put = lambda target, chunk: None
+    await trio.sleep(10)
+    await file.flush(durable=True)
