@@ -28,3 +28,19 @@ async def mutate(operator: Operator, op: int, request: "Message") -> None:
     (outcome,) = (await operator.leader.call(MUTATE, Mutate(SessionId(0), (command,)))).body.outcomes
     if outcome.code:
         raise UserError(outcome.text or f"refused with code {outcome.code}")
+
+
+async def machines_of(operator: Operator, status: "MdsStatus") -> dict[int, str]:
+    """The names of the metadata nodes' machines, by node; none in a cluster that machines do not join."""
+    from shoalfs.base.errors import UnknownMethod
+    from shoalfs.base.method import Nothing
+    from shoalfs.mds.client.enrolment import host_of
+    from shoalfs.mds.messages.roster import GET_ROSTER
+
+    nodes = {node: host_of(address) for node, address in status.raft.members if address.startswith("tcp:")}
+    try:
+        members = (await operator.leader.call(GET_ROSTER, Nothing())).body.members.values() if nodes else ()
+    except UnknownMethod:
+        return {}
+    names = {machine.address: machine.name for machine in members}
+    return {node: names[host] for node, host in nodes.items() if host in names}

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from shoalfs.base.metrics.families import Family, counter, gauge, histogram
+from shoalfs.mds.backup.periodic import Backups
 from shoalfs.mds.client.availability import unreadable_groups
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.service import MdsService
@@ -12,13 +13,18 @@ from shoalfs.mds.raft.node import RaftNode
 from shoalfs.mds.store.lmdb_store import LmdbStore
 
 
-def of_node(raft: RaftNode, store: LmdbStore, batcher: GroupCommit, service: MdsService) -> Iterator[Family]:
+def of_node(
+    raft: RaftNode, store: LmdbStore, batcher: GroupCommit, service: MdsService, backups: Backups
+) -> Iterator[Family]:
     group = raft.group_status()
     yield from _of_group(group)
     yield histogram("raft_sync_seconds", "Duration of writing and syncing the log.", raft.syncs)
     yield gauge("mds_queued_commands", "Mutations that wait for a log entry.", batcher.queued)
     yield counter("mds_commands", "Mutations that this node has put into the log.", batcher.commands)
     yield from _of_store(store.room())
+    backup = backups.status()
+    yield gauge("backup_failing", "1 if the last regular dump of this node failed.", bool(backup.failure))
+    yield gauge("backup_timestamp_seconds", "When its newest dump was written; 0: none.", backup.newest_ns / 1e9)
     status = service.status_if_leading()
     if status is None:
         return

@@ -36,9 +36,8 @@ from shoalfs.base.limits import (
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.base.versions import FEATURES
 from shoalfs.mds import checkpoints, full_disk, metrics
-from shoalfs.mds.backup import periodic
 from shoalfs.mds.backup.dump_server import DumpServer
-from shoalfs.mds.backup.periodic import BackupOptions
+from shoalfs.mds.backup.periodic import BackupOptions, Backups
 from shoalfs.mds.check.worker_pool import CheckWorkers
 from shoalfs.mds.cluster import new_groups
 from shoalfs.mds.cluster.map_cache import MapCache
@@ -296,9 +295,9 @@ async def _live(
     status: _StartedOnce,
 ) -> None:
     """Serve until cancelled, or until a snapshot is ready to be installed."""
-    node = _node(Path(options.data_dir), options)
-    hello = Hello(PROTOCOL_VERSION, cluster_id, MDS, peer_name(node))
-    service = Service()
+    directory = Path(options.data_dir)
+    node = _node(directory, options)
+    hello, service = Hello(PROTOCOL_VERSION, cluster_id, MDS, peer_name(node)), Service()
     async with open_network(carriers, hello) as network, AsyncExitStack() as stack:
         # One damaged record must not stop the only node. In a group, the machine stops the node, so that no node
         # differs.
@@ -319,6 +318,8 @@ async def _live(
         GroupService(raft, cluster_id).install(service)
         dumps = DumpServer(store, Path(options.data_dir, DUMPING))
         dumps.install(service, metadata.leading)
+        backups = Backups(store, options.backup)
+        backups.install(service)
         inspections = CheckWorkers(store, Path(options.data_dir, STORE), Path(options.data_dir, CHECKING))
         inspections.install(service, metadata.leading)
         service.add(DISK_TIME, partial(disk_time, lambda: [raft.syncs]))
@@ -329,14 +330,13 @@ async def _live(
         grants = GrantService(store, batcher, state, metadata, service)
         plan = _rounds(store, state, raft, options)
         duties = BackgroundJobs(plan, raft, batcher, state)
-        stack.enter_context(REGISTRY.reading(partial(metrics.of_node, raft, store, batcher, metadata)))
+        stack.enter_context(REGISTRY.reading(partial(metrics.of_node, raft, store, batcher, metadata, backups)))
         if options.settings is not None:
             stack.enter_context(options.settings.followed_by(partial(_take_reloaded, state, plan)))
         async with trio.open_nursery() as nursery:
             await nursery.start(raft.run)
-            for part in (metadata, grants, batcher, duties, comparers, snapshots, dumps, inspections):
+            for part in (metadata, grants, batcher, duties, comparers, snapshots, dumps, backups, inspections):
                 nursery.start_soon(part.run)
-            nursery.start_soon(periodic.run, store, options.backup)
             nursery.start_soon(checkpoints.run, store, journal)
             await nursery.start(Upgrades(store, machine, raft, state, network, service, metadata.leading).run)
             if options.machine is not None:
@@ -344,7 +344,6 @@ async def _live(
             address: str = await nursery.start(serve, carriers, options.listen, service, hello)
             log.info("metadata node %d of cluster %s listens at %s", node, cluster_id.hex(), address)
             status.started(address)
-            directory = Path(options.data_dir)
             await fetch.run(raft.snapshot_source, lambda: machine.applied_index, network, node, directory, cluster_id)
             nursery.cancel_scope.cancel()
 

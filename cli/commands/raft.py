@@ -85,14 +85,14 @@ async def ask(operator: Operator, *, addresses: tuple[str, ...]) -> "dict[int, G
 
     first: list[GroupStatus] = []
     for address in addresses:
-        first += [answer for answer in [await _ask_one(operator, address)] if answer is not None]
+        first += [answer for answer in [await ask_one(operator, address)] if answer is not None]
     if not first:
         raise PeerUnreachable(f"no metadata node answers at {', '.join(addresses)}")
     latest = max((answer.members for answer in first), key=lambda members: members.index)
     seen: dict[int, GroupStatus | None] = {}
 
     async def note(node: int, address: str) -> None:
-        seen[node] = await _ask_one(operator, address)
+        seen[node] = await ask_one(operator, address)
 
     async with trio.open_nursery() as nursery:
         for member in latest.members:
@@ -101,7 +101,7 @@ async def ask(operator: Operator, *, addresses: tuple[str, ...]) -> "dict[int, G
     return seen
 
 
-async def _ask_one(operator: Operator, address: str) -> "GroupStatus | None":
+async def ask_one(operator: Operator, address: str) -> "GroupStatus | None":
     from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable
     from shoalfs.mds.messages.membership import GET_GROUP, GetGroup
 

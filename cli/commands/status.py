@@ -1,29 +1,33 @@
 """`shoal status`: shows the cluster on one screen, and its health in one word."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 import typer
 
+from shoalfs.base.errors import PeerUnreachable, ShoalError
 from shoalfs.base.limits import STORE_FULL_PERCENT
+from shoalfs.cli.commands import raft
 from shoalfs.cli.commands.pool import describe as describe_pools
 from shoalfs.cli.commands.session import as_rows
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, console, print_json, print_line, print_rows
 from shoalfs.cli.readable import duration, size
-from shoalfs.cli.reports import certificates, connections
+from shoalfs.cli.reports import backups, certificates, connections
 from shoalfs.cli.reports.diagnosis import full_pools, full_targets, is_missed, is_out, notes, stuck_groups, targets_away
 from shoalfs.cli.reports.risks import risks
-from shoalfs.host.connection import Operator, call, locate, own_name
+from shoalfs.host.connection import Operator, Reach, call, locate, own_name
+from shoalfs.host.operator_calls import machines_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from shoalfs.base.ids import TargetId
     from shoalfs.mds.messages import MdsStatus, Target, TargetUsage
+    from shoalfs.mds.messages.backups import BackupStatus
     from shoalfs.transport.wire.link_status import Links
 
 _ASK_MS: Final = 2_000  # a member that does not respond by then counts as down
@@ -43,6 +47,14 @@ class Health:
         return Health("degraded" if self.word == "healthy" else self.word, (*self.reasons, *more))
 
 
+@dataclass(frozen=True)
+class Nodes:
+    """What the leader's status lacks of the metadata nodes, by their numbers."""
+
+    dumps: "Mapping[int, BackupStatus]" = field(default_factory=dict)
+    machines: Mapping[int, str] = field(default_factory=dict)
+
+
 def status(
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
@@ -53,20 +65,44 @@ def status(
     means that everything works, but one more failure could lose data or stop the service; JSON reports this as
     "healthy" with a list of `risks`."""
     reach = locate(mds, config, state)
-    found, members, told = call(reach, _ask_all)
+    found, members, told, nodes = call(reach, partial(_ask_all, reach))
     refused, ending = certificates.look_at_all(reach, found)
-    health = assess(found, members).with_reasons(refused)
+    health = assess(found, members).with_reasons([*refused, *backups.failures(nodes.dumps)])
+    exact = as_json(found, members, health, told, [*ending, *backups.notes(nodes.dumps, len(members))], nodes)
     if output is Format.JSON:
-        print_json(as_json(found, members, health, told, ending))
+        print_json(exact)
     else:
-        _print(found, members, health, told, ending)
+        _print(found, exact)
     if health.word != "healthy":
         raise typer.Exit(1)
 
 
-async def _ask_all(operator: Operator) -> "tuple[MdsStatus, dict[int, bool], dict[connections.Server, Links]]":
-    found, members = await ask(operator)
-    return found, members, await connections.ask(operator, connections.servers(found, members))
+async def _ask_all(
+    reach: Reach, operator: Operator
+) -> "tuple[MdsStatus, dict[int, bool], dict[connections.Server, Links], Nodes]":
+    try:
+        found, members = await ask(operator)
+    except PeerUnreachable:
+        await _raise_if_no_quorum(operator, reach.mds)
+        raise
+    dumps = await backups.ask(operator, {node: address for node, address in found.raft.members if members.get(node)})
+    nodes = Nodes(dumps, await machines_of(operator, found))
+    return found, members, await connections.ask(operator, connections.servers(found, members)), nodes
+
+
+async def _raise_if_no_quorum(operator: Operator, addresses: tuple[str, ...]) -> None:
+    """The error of the last address that was tried would hide that others answer. Raises ShoalError."""
+    try:
+        seen = await raft.ask(operator, addresses=addresses)
+    except PeerUnreachable:
+        return
+    known = {int(member.node): member for status in seen.values() if status for member in status.members.members}
+    down = [known[node].client_address for node, status in sorted(seen.items()) if status is None and node in known]
+    if 2 * len(down) >= len(seen):
+        raise ShoalError(
+            f"the metadata service has no leader: only {len(seen) - len(down)} of its {len(seen)} nodes answer: "
+            f"start those at {', '.join(down)}"
+        )
 
 
 async def ask(operator: Operator) -> "tuple[MdsStatus, dict[int, bool]]":
@@ -87,7 +123,7 @@ async def ask(operator: Operator) -> "tuple[MdsStatus, dict[int, bool]]":
 
 async def _probe(operator: Operator, node: int, address: str, up: dict[int, bool]) -> None:
     """Whether a member is up: one that is not the leader rejects the request, which shows that it is."""
-    from shoalfs.base.errors import NotLeader, ShoalError
+    from shoalfs.base.errors import NotLeader
     from shoalfs.mds.messages import STATUS, GetStatus
 
     try:
@@ -125,7 +161,11 @@ def assess(found: "MdsStatus", members: Mapping[int, bool]) -> Health:
     missing = found.repair.missing_chunks - found.repair.moving_chunks
     if missing:
         last = f", {found.repair.last_copies} of them from the last good copy" if found.repair.last_copies else ""
-        reasons.append(f"{missing} copies of chunks are missing and being re-replicated{last}")
+        if found.repair.full_targets:  # the next line says that they cannot be made
+            single = f", {found.repair.last_copies} chunks have only one" if found.repair.last_copies else ""
+            reasons.append(f"{missing} copies of chunks are missing{single}")
+        else:
+            reasons.append(f"{missing} copies of chunks are missing and being re-replicated{last}")
     reasons += full_targets(found)
     reasons += stuck_groups(found)
     reasons += full_pools(found)
@@ -143,10 +183,12 @@ def as_json(
     health: Health,
     told: "Mapping[connections.Server, Links]",
     more_notes: "Sequence[str]" = (),
+    nodes: Nodes | None = None,
 ) -> dict[str, Any]:
     """Everything that the screen shows, with exact values. Keys are only ever added."""
     usage = {entry.target: entry for entry in found.usage}
     present = [target for target in found.map.targets if not is_out(target)]
+    nodes = nodes or Nodes()
     return {
         "health": health.word,
         "reasons": list(health.reasons),
@@ -159,7 +201,8 @@ def as_json(
         "applied_index": found.raft.applied_index,
         "map_epoch": found.map.epoch,
         "members": [
-            {"node": node, "address": address, "up": members.get(node, False)} for node, address in found.raft.members
+            {"node": node, "address": address, "up": members.get(node, False), "machine": nodes.machines.get(node, "")}
+            for node, address in found.raft.members
         ],
         "pools": [row | {"replicas": row["data"] + row["parity"]} for row in describe_pools(found)],
         "targets": [_target(target, usage.get(target.id)) for target in found.map.targets],
@@ -181,10 +224,11 @@ def as_json(
         "links_left_out": connections.left_out(told),
         "metadata": msgspec.structs.asdict(found.store),
         "tiers": _tiers(present, usage),
+        "backups": backups.as_rows(nodes.dumps),
     }
 
 
-_MEMBERS: Final = {"node": "mds", "state": "state", "address": "address"}
+_MEMBERS: Final = {"node": "mds", "machine": "machine", "state": "state", "address": "address"}
 _POOLS: Final = {
     "id": "pool",
     "name": "name",
@@ -216,18 +260,11 @@ _SESSIONS: Final = {
 }
 
 
-def _print(
-    found: "MdsStatus",
-    members: Mapping[int, bool],
-    health: Health,
-    told: "Mapping[connections.Server, Links]",
-    more_notes: "Sequence[str]",
-) -> None:
-    exact = as_json(found, members, health, told, more_notes)
-    word = "at risk" if health.word == "healthy" and exact["risks"] else health.word
+def _print(found: "MdsStatus", exact: Mapping[str, Any]) -> None:
+    word = "at risk" if exact["health"] == "healthy" and exact["risks"] else exact["health"]
     colour = {"healthy": "green", "at risk": "yellow", "degraded": "yellow", "broken": "red"}[word]
     console().print(f"[bold {colour}]{word}[/]  cluster {exact['cluster_id']}  map epoch {exact['map_epoch']}")
-    for line in dict.fromkeys((*health.reasons, *exact["risks"], *exact["notes"])):
+    for line in dict.fromkeys((*exact["reasons"], *exact["risks"], *exact["notes"])):
         print_line(f"  {line}")
     print_line(
         f"namespace  {found.inodes} inodes, {found.inline_files} files inline ({size(found.inline_bytes)}), "

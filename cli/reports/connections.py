@@ -95,9 +95,10 @@ def summary(rows: Sequence[Mapping[str, Any]], left_out: int) -> str:
 
 
 def show(rows: Sequence[Mapping[str, Any]]) -> None:
-    """Print the connections between machines, with the reason where they do not use verbs. Unix sockets never do."""
+    """Print the connections between machines, with the reason where they do not use verbs. Unix sockets never do. Where
+    none has tried verbs, the summary says all."""
     between = [row for row in rows if row["carrier"] != "unix"]
-    if not between:
+    if not any(row["device"] or row["reason"] for row in between):
         return
     print_line()
     print_table(

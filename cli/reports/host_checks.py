@@ -8,10 +8,11 @@ import enum
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from shoalfs.base.errors import NotAllowed, ShoalError, UserError
 from shoalfs.base.limits import CONNECTIONS_MAX, MIB
+from shoalfs.cli.reports import backups
 from shoalfs.cli.reports.certificates import ends_soon, how_to_renew
 from shoalfs.fs.native.packages import AGAIN, ERASURE, FUSE, Packages, compiler
 from shoalfs.process.config import Config
@@ -19,6 +20,9 @@ from shoalfs.transport.rdma.memory import BLOCK_BYTES, SLAB_BLOCKS
 from shoalfs.transport.rdma.port_table import DevicePort, NoVerbs, choose_port
 from shoalfs.transport.wire.link import LinkInfo
 from shoalfs.version import __version__
+
+if TYPE_CHECKING:
+    from shoalfs.mds.messages.backups import BackupStatus
 
 _MEMLOCK_BYTES: Final = SLAB_BLOCKS * BLOCK_BYTES
 _MTU_WANTED_BYTES: Final = 4096
@@ -122,6 +126,10 @@ class Machine(Protocol):
         """Whether the cluster that this machine has joined answers, has the same time, and accepts its certificate."""
         ...
 
+    def backups(self, config: Config) -> "BackupStatus | None":
+        """What the metadata node of this configuration says of its regular dumps; None if it does not."""
+        ...
+
     def dial(self, address: str, config: Config) -> LinkInfo:
         """How a connection to this address moves bytes. Raises ShoalError, UserError."""
         ...
@@ -135,6 +143,8 @@ def examine(machine: Machine, config: Config) -> Iterator[Line]:
     if config.cluster.directory:
         trouble = machine.membership(config)
         yield Line(Mark.WRONG if trouble else Mark.OK, "cluster", trouble or f"a member of {config.cluster.name}")
+    if config.mds.backup_dir:
+        yield _backups(machine.backups(config))
     if config.net.transport == "tcp":
         yield Line(
             Mark.NOTE,
@@ -145,6 +155,14 @@ def examine(machine: Machine, config: Config) -> Iterator[Line]:
     else:
         yield from _rdma(machine, config)
     yield from _peers(machine, config)
+
+
+def _backups(status: "BackupStatus | None") -> Line:
+    if status is None or not status.directory:
+        return Line(Mark.NOTE, "backups", "no running metadata node writes them", "start it, or restart it")
+    if status.failure:
+        return Line(Mark.WRONG, "backups", backups.failure(status), backups.REMEDY)
+    return Line(Mark.OK, "backups", f"in {status.directory}, {backups.newest(status)}")
 
 
 def cannot_mount(machine: Machine) -> str:

@@ -7,7 +7,7 @@ import socket
 from collections.abc import Sequence
 from contextlib import closing
 from datetime import datetime
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from shoalfs.base.errors import PeerUnreachable, ShoalError, UserError
 from shoalfs.base.limits import DIAL_TIMEOUT_MS
@@ -17,6 +17,9 @@ from shoalfs.host import mount_helper_link
 from shoalfs.process.config import Config
 from shoalfs.transport.rdma.port_table import DevicePort
 from shoalfs.transport.wire.link import LinkInfo
+
+if TYPE_CHECKING:
+    from shoalfs.mds.messages.backups import BackupStatus
 
 _FUSE: Final = "/dev/fuse"
 _FUSE_CONF: Final = "/etc/fuse.conf"
@@ -155,6 +158,17 @@ class ThisMachine:
         except (ShoalError, UserError) as error:
             return str(error)
         return ""
+
+    def backups(self, config: Config) -> "BackupStatus | None":
+        from shoalfs.cli.reports import backups
+        from shoalfs.host.connection import Reach, call
+
+        own = str(config.mds.peers.get(config.mds.node, config.mds.listen))
+        reach = Reach((own,), config.cluster.id_bytes, config.tls)
+        try:
+            return call(reach, lambda operator: backups.ask(operator, {0: own})).get(0)
+        except UserError:
+            return None  # the check of the certificates reports it
 
     def dial(self, address: str, config: Config) -> LinkInfo:
         import trio

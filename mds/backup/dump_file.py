@@ -14,6 +14,7 @@ from shoalfs.mds.model.store_format import load_applied
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.records import Applied
 
+_DATE: Final = "%Y%m%dT%H%M%SZ"
 _AT_ONCE_BYTES: Final = 64 << 10  # about 2 ms of work, then an equal pause, in which the service works
 
 
@@ -39,11 +40,16 @@ def write(store: LmdbStore, file: BinaryIO, is_wanted: Callable[[], bool] = lamb
     return applied
 
 
-def name(cluster_id: bytes, index: int) -> str:
-    """The name of a backup's file: names sort as the entries do."""
-    return f"shoal-{cluster_id.hex()[:8]}-{index:020d}.jsonl"
+def name(cluster_id: bytes, index: int, now_s: float) -> str:
+    """The name of a backup's file. Names sort by time (UTC), because the entries begin again after a restore."""
+    return f"shoal-{cluster_id.hex()[:8]}-{time.strftime(_DATE, time.gmtime(now_s))}-{index:020d}.jsonl"
 
 
-def kept(directory: Path) -> list[Path]:
-    """Complete backups, the oldest first."""
-    return sorted(directory.glob("shoal-*-*.jsonl"), key=lambda path: (path.stat().st_mtime_ns, path.name))
+def kept(directory: Path, cluster_id: bytes) -> list[Path]:
+    """Complete backups of this cluster, the oldest first. Those of older releases have no date in their names."""
+
+    def age(path: Path) -> tuple[str, int]:
+        is_dated = path.name.count("-") > 2
+        return (path.name, 0) if is_dated else ("", path.stat().st_mtime_ns)
+
+    return sorted(directory.glob(f"shoal-{cluster_id.hex()[:8]}-*.jsonl"), key=age)

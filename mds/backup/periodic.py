@@ -3,29 +3,39 @@
 Each node that is configured for it writes its own, of what it has applied, so a backup does not depend on the leader.
 The order: write a temporary file, sync it, rename it, sync the directory, and only then remove the oldest backup. A
 crash leaves an incomplete file, which the next backup removes (`process/new_file.py`), and never fewer
-complete backups than are to be kept. If a backup fails, the node logs that, tries again at the next time, and goes on.
+complete backups than are to be kept. If a backup fails, the node goes on and tries again soon. Until then
+`shoal status`, `shoal doctor` and a metric report the failure.
 """
 
+import errno
 import logging
+import math
 import os
 import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import trio
 
 from shoalfs.base.errors import DamagedRecord, StorageFailed
 from shoalfs.base.limits import BACKUP_INTERVAL_MS_DEFAULT, BACKUPS_KEPT_DEFAULT
+from shoalfs.base.method import Nothing
 from shoalfs.mds.backup import dump_file
+from shoalfs.mds.messages.backups import GET_BACKUP, BackupStatus
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.process.new_file import new_file
+from shoalfs.transport.rpc.service import Call, Service
 
 log: Final = logging.getLogger("shoal.mds.backup")
 _PART_OF_0_1: Final = "backup.part"  # what a crash of release 0.1 left
+_RETRY_S: Final = 5.0  # doubled after each failure, up to the interval
+_LATE_S: Final = 3_600.0
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,14 +47,61 @@ class BackupOptions:
     keep: int = BACKUPS_KEPT_DEFAULT
 
 
-async def run(store: LmdbStore, options: BackupOptions | None) -> None:
-    """Write backups until cancelled. The first one is due when the newest existing one is older than the interval."""
-    if options is None or not options.directory:
-        return
-    stopping = threading.Event()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(_set_on_cancel, stopping)
-        await _make_forever(store, Path(options.directory), options, stopping)
+class Backups:
+    """The regular dumps of one node. ``options`` None: there are none."""
+
+    def __init__(self, store: LmdbStore, options: BackupOptions | None) -> None:
+        self._store = store
+        self._options = options or BackupOptions()
+        self._newest_ns = 0
+        self._failure = ""
+        self._late_at = math.inf  # when the attempt in progress counts as failed
+
+    def status(self) -> BackupStatus:
+        is_late = time.monotonic() > self._late_at
+        failure = "the dump in progress does not end" if is_late else self._failure
+        return BackupStatus(self._options.directory, self._newest_ns, failure)
+
+    def install(self, service: Service) -> None:
+        service.add(GET_BACKUP, self._get)
+
+    async def _get(self, call: Call, request: Nothing, payload: memoryview) -> BackupStatus:
+        return self.status()
+
+    async def run(self) -> None:
+        """Write backups until cancelled. The first is due when the newest existing one is older than the interval."""
+        if not self._options.directory:
+            return
+        stopping = threading.Event()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_set_on_cancel, stopping)
+            await self._make_forever(Path(self._options.directory), lambda: not stopping.is_set())
+
+    async def _make_forever(self, directory: Path, is_wanted: Callable[[], bool]) -> None:
+        interval_s, retry_s = self._options.interval_ms / 1000, _RETRY_S
+        while True:
+            try:
+                self._newest_ns = await self._attempt(partial(_newest_ns, self._store, directory))
+                age_s = max(0.0, time.time() - self._newest_ns / 1e9)
+                await trio.sleep(0 if self._failure else max(0.0, interval_s - age_s))
+                path = await self._attempt(partial(make, self._store, directory, self._options.keep, is_wanted))
+            except (OSError, StorageFailed, DamagedRecord) as error:
+                self._failure = str(getattr(error, "strerror", None) or error)
+                retry_s = min(retry_s, interval_s)
+                log.error("backup to %s failed: %s; next attempt in %g s", directory, error, retry_s)
+                await trio.sleep(retry_s)
+                retry_s *= 2
+            else:
+                self._newest_ns, self._failure, retry_s = time.time_ns(), "", _RETRY_S
+                log.info("backup %s is written", path)
+
+    async def _attempt(self, work: Callable[[], T]) -> T:
+        """In a thread. A directory on another machine may hang."""
+        self._late_at = time.monotonic() + max(_LATE_S, 2 * self._options.interval_ms / 1000)
+        try:
+            return await trio.to_thread.run_sync(work)
+        finally:
+            self._late_at = math.inf
 
 
 async def _set_on_cancel(stopping: threading.Event) -> None:
@@ -55,40 +112,32 @@ async def _set_on_cancel(stopping: threading.Event) -> None:
         stopping.set()
 
 
-async def _make_forever(store: LmdbStore, directory: Path, options: BackupOptions, stopping: threading.Event) -> None:
-    while True:
-        try:
-            await trio.sleep(await trio.to_thread.run_sync(_wait_s, directory, options.interval_ms))
-            path = await trio.to_thread.run_sync(make, store, directory, options.keep, lambda: not stopping.is_set())
-            log.info("backup %s is written", path)
-        except (OSError, StorageFailed, DamagedRecord) as error:
-            log.error("backup to %s failed: %s; next attempt in %d ms", directory, error, options.interval_ms)
-            await trio.sleep(options.interval_ms / 1000)
-
-
-def _wait_s(directory: Path, interval_ms: int) -> float:
+def _newest_ns(store: LmdbStore, directory: Path) -> int:
+    """When the newest backup was written; 0 if there is none. Raises OSError if no other could be written."""
     os.makedirs(directory, mode=0o700, exist_ok=True)
-    found = dump_file.kept(directory)
-    if not found:
-        return 0.0
-    age_s = time.time() - found[-1].stat().st_mtime
-    return min(max(0.0, interval_ms / 1000 - age_s), interval_ms / 1000)
+    if not os.access(directory, os.R_OK | os.W_OK | os.X_OK):
+        raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(directory))
+    return max((path.stat().st_mtime_ns for path in dump_file.kept(directory, _cluster_id(store))), default=0)
+
+
+def _cluster_id(store: LmdbStore) -> bytes:
+    with store.read() as txn:
+        return records.FORMAT.require(txn, keys.FORMAT).cluster_id
 
 
 def make(store: LmdbStore, directory: Path, keep: int, is_wanted: Callable[[], bool] = lambda: True) -> Path | None:
     """Write one backup now; slow, for a thread. None: ``is_wanted`` became false. Raises OSError, StorageFailed,
     DamagedRecord. Old backups are removed only after that."""
     os.makedirs(directory, mode=0o700, exist_ok=True)
-    with store.read() as txn:
-        cluster_id = records.FORMAT.require(txn, keys.FORMAT).cluster_id
+    cluster_id = _cluster_id(store)
     (directory / _PART_OF_0_1).unlink(missing_ok=True)
     with new_file(directory, "backup") as new:
         applied = dump_file.write(store, new.file, is_wanted)
         if applied is None:
             return None
-        path = directory / dump_file.name(cluster_id, applied.index)
+        path = directory / dump_file.name(cluster_id, applied.index, time.time())
         new.finish(path)
-    for old in dump_file.kept(directory)[:-keep]:
+    for old in dump_file.kept(directory, cluster_id)[:-keep]:
         if old != path:
             old.unlink()
     return path

@@ -44,6 +44,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The metadata of {{ $labels.instance }} are full"
+      - alert: ShoalBackupFailing
+        expr: shoal_backup_failing == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its dumps of the metadata"
       - alert: ShoalTargetDown
         expr: shoal_target_state{state="down"} == 1
         for: 2m

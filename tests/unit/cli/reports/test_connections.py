@@ -84,3 +84,8 @@ def test_a_long_table_is_cut_and_says_so(capsys):
 def test_nothing_is_shown_where_all_is_on_one_machine(capsys):
     connections.show(as_rows({Server("mds 1", "unix:/s"): Links((LOCAL,))}, "shoal:77"))
     assert capsys.readouterr().out == ""
+
+
+def test_nothing_is_shown_where_no_connection_tried_verbs(capsys):
+    connections.show(as_rows({Server("mds 1", "tcp:m1:1"): Links((OWN,))}, ""))
+    assert capsys.readouterr().out == ""

@@ -1,0 +1,19 @@
+"""How the regular dumps of one metadata node go. Pure: data only."""
+
+from typing import Final
+
+from shoalfs.base.method import Message, Method, Nothing
+from shoalfs.mds.messages import OPERATORS
+
+
+class BackupStatus(Message, frozen=True):
+    """``directory`` empty: the node writes none. ``newest_ns``: when its newest dump was written; 0: there is none.
+    ``failure``: why the last attempt failed, or that it does not end; empty if all is well."""
+
+    directory: str = ""
+    newest_ns: int = 0
+    failure: str = ""
+
+
+GET_BACKUP: Final = Method(396, "mds.get_backup", Nothing, BackupStatus, roles=OPERATORS)
+"""Every node answers for itself. One of an older release answers UnknownMethod."""

@@ -1,0 +1,53 @@
+"""Regular dumps: their names, and what a node says when they fail."""
+
+import os
+import re
+
+import trio
+
+from harness.in_process.metadata import Metadata
+from shoalfs.cli.reports import backups
+from shoalfs.mds.backup import dump_file, periodic
+from shoalfs.mds.messages.backups import BackupStatus
+from shoalfs.mds.store.lmdb_store import LmdbStore
+
+CLUSTER, OTHER = b"\x01" * 16, b"\x02" * 16
+
+
+def test_dumps_sort_by_date_across_a_restore_and_a_copy(tmp_path):
+    of_older_release = f"shoal-01010101-{5000:020d}.jsonl"
+    names = [of_older_release, dump_file.name(CLUSTER, 1168, 1.8e9), dump_file.name(CLUSTER, 8, 1.8e9 + 1)]
+    for age, name in enumerate([*names, dump_file.name(OTHER, 1, 0)]):
+        (tmp_path / name).touch()
+        os.utime(tmp_path / name, (100 - age, 100 - age))
+    assert [path.name for path in dump_file.kept(tmp_path, CLUSTER)] == names == sorted(names)
+    assert re.fullmatch(r"shoal-01010101-20270115T080000Z-0+1168\.jsonl", names[1])
+
+
+async def test_failure_is_reported_until_a_dump_succeeds(tmp_path):
+    store, place = LmdbStore.open(str(tmp_path / "store")), tmp_path / "dumps"
+    Metadata(store)
+    place.touch()
+    dumps = periodic.Backups(store, periodic.BackupOptions(str(place), 50, 2))
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(dumps.run)
+            with trio.fail_after(20):
+                while not dumps.status().failure:
+                    await trio.sleep(0.01)
+                (line,) = backups.failures({1: dumps.status()})
+                assert line.startswith(f"mds 1: dumps to {place} fail (File exists), there is none yet")
+                place.unlink()
+                while dumps.status().failure:
+                    await trio.sleep(0.01)
+            assert dumps.status().newest_ns
+            nursery.cancel_scope.cancel()
+    finally:
+        store.close()
+
+
+def test_group_without_dumps_is_noted_only_if_all_nodes_say_so():
+    none = dict.fromkeys((1, 2, 3), BackupStatus())
+    assert backups.notes(none, 3)
+    assert not backups.notes(none | {2: BackupStatus("/dumps")}, 3)
+    assert not backups.notes({1: BackupStatus()}, 3), "the others are down, or of an older release"
