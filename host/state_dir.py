@@ -3,12 +3,16 @@
     STATE/cluster.json   how the cluster was made; its presence makes a directory a state directory
     STATE/run/*.json     one record per process
     STATE/run/*.session  the session of a mount, for the next mount at its point (`host/previous_session.py`)
+    STATE/run/*.lost     what that mount could not commit at its end (`host/unmounting.py`)
     STATE/conf/*.toml    the configuration of each process
     STATE/conf/s3.key    the master key of the S3 gateways (`s3/keys.py`)
     STATE/data/*/        metadata and chunks
     STATE/sock/*.sock    the sockets of the servers
     STATE/log/*.log      the logs of the processes
     STATE/lock           held by `up` and `down` while they change anything
+
+Under systemd /var/lib/shoalfs belongs to the servers' user, who could put links in it. Root starts and stops nothing
+from a directory of another user, and keeps the logs and session files of its mounts in /var/lib/shoalfs-root instead.
 
 Files are written under another name and renamed. They are not synced: a record that is empty or lost after a power
 failure is about a process that the power failure has ended. For an empty cluster.json, commands print the remedy.
@@ -17,6 +21,7 @@ failure is about a process that the power failure has ended. For an empty cluste
 import hashlib
 import os
 import shutil
+import stat
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -32,6 +37,7 @@ from shoalfs.process.new_file import new_file
 KINDS: Final = ("mds", "chunkserver", "mount", "s3", "tier")  # in the order in which they are started
 
 _PARTS: Final = ("run", "conf", "data", "sock", "log")
+_OF_ROOT: Final = "/var/lib/shoalfs-root"
 T = TypeVar("T")
 
 
@@ -74,10 +80,30 @@ class StateDir:
         self.path = os.path.abspath(path or default_path(os.environ, os.geteuid()))
 
     def create(self) -> None:
-        """Create the directory and its parts; existing ones stay. Only the owner can access them."""
+        """Create the directory and its parts; existing ones stay. Only the owner can access them. Raises
+        UserError if it :attr:`is_foreign`."""
         os.makedirs(self.path, mode=0o700, exist_ok=True)
+        self._check_own()
         for part in _PARTS:
             os.makedirs(os.path.join(self.path, part), mode=0o700, exist_ok=True)
+
+    @property
+    def is_foreign(self) -> bool:
+        """Whether this process is root's, and another user can change what is in the directory. The user of sudo(8)
+        does not count: that one has root's rights anyway."""
+        if os.geteuid() != 0:
+            return False
+        try:
+            name, directory = os.lstat(self.path), os.stat(self.path)
+        except OSError:
+            return False
+        owners = {str(name.st_uid), str(directory.st_uid)} - {"0", os.environ.get("SUDO_UID")}
+        return bool(owners or directory.st_mode & stat.S_IWOTH)
+
+    @property
+    def for_mounts(self) -> "StateDir":
+        """Where the mounts of this user keep their logs and session files."""
+        return StateDir(_OF_ROOT) if self.is_foreign else self
 
     def at(self, *parts: str) -> str:
         return os.path.join(self.path, *parts)
@@ -87,10 +113,15 @@ class StateDir:
 
     def mount_log(self, point: str) -> str:
         """The log of a mount that does not belong to the cluster of `up`."""
-        return self.log(_name_of(point))
+        return self.for_mounts.log(_name_of(point))
 
     def session_file(self, point: str) -> str:
-        return self.at("run", f"{_name_of(point)}.session")
+        return self.session_files(point)[0]
+
+    def session_files(self, point: str) -> list[str]:
+        """:meth:`session_file`, and where a running mount has it that began before the directory became foreign or is
+        of an older release. The latter is for reading only, and may be forged."""
+        return list(dict.fromkeys(one.at("run", f"{_name_of(point)}.session") for one in (self.for_mounts, self)))
 
     @property
     def cluster(self) -> ClusterRecord | None:
@@ -122,7 +153,8 @@ class StateDir:
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Lock the directory for a change. Raises UserError if another command has locked it."""
+        """Lock the directory for a change. Raises UserError if another command has locked it, or it is foreign."""
+        self._check_own()
         fd = os.open(self.at("lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             if not system.lock(fd):
@@ -144,6 +176,13 @@ class StateDir:
                 os.unlink(self.at(name))
         if not os.listdir(self.path):
             os.rmdir(self.path)
+
+    def _check_own(self) -> None:
+        if self.is_foreign:
+            raise UserError(
+                f"state: {self.path}: another user can change it, so root does not use it: run this as its owner, or "
+                "name another directory with --state"
+            )
 
     def _read(self, path: str, kind: type[T]) -> T | None:
         try:

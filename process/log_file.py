@@ -2,11 +2,15 @@
 
 A server writes its log to stderr. The program that starts it decides where that leads: to a file, a terminal or the
 journal. Only a file can be moved away. The kernel tells its path, so that it is not configured twice.
+
+No link is followed when it is opened again: the directory may be one that another user can write to.
 """
 
 import os
 import stat
 from typing import Final
+
+from shoalfs.process.ownership import opened_directory
 
 _DELETED: Final = " (deleted)"  # what the kernel adds to the path of a deleted file
 
@@ -25,7 +29,10 @@ class LogFile:
             return
         old = os.fstat(self._descriptor)
         led_there = [fd for fd in (1, self._descriptor) if os.path.sameopenfile(fd, self._descriptor)]
-        new = os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, stat.S_IMODE(old.st_mode))
+        flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
+        parent, name = os.path.split(self.path)
+        with opened_directory(parent, follows=lambda owner: False) as directory:
+            new = os.open(name, flags, stat.S_IMODE(old.st_mode), dir_fd=directory)
         try:
             for descriptor in led_there:
                 os.dup2(new, descriptor)

@@ -42,7 +42,7 @@ _lines: Final = _Lines()
 
 
 def begin(level: str) -> None:
-    _lines.to_journal = _is_journal()
+    _lines.to_journal = is_journal()
     _lines.is_json = os.environ.get(FORMAT_ENV) == "json"
     to_stderr = logging.StreamHandler(sys.stderr)
     to_stderr.setFormatter(_lines)
@@ -63,7 +63,7 @@ def write_failure(line: str) -> None:
         print(line, file=sys.stderr)
 
 
-def _is_journal() -> bool:
+def is_journal() -> bool:
     """See $JOURNAL_STREAM in systemd.exec(5): children inherit it, also those whose stderr leads elsewhere."""
     try:
         found = os.fstat(2)

@@ -36,12 +36,17 @@ class MachineFiles:
     def read(self, path: Path) -> bytes:
         """Raises UserError."""
         try:
-            with open(path, "rb") as file:
+            with open(path, "rb", opener=self._open) as file:
                 return file.read(_FILE_BYTES_MAX)
         except PermissionError as error:
             raise UserError(f"{path}: {error.strerror}: run this as root") from error
         except OSError as error:
             raise UserError(f"{path}: {error.strerror}: `shoal cluster leave --force`, then join again") from error
+
+    def _open(self, path: str, flags: int) -> int:
+        """Root follows no link of the servers' user, who would get what it leads to by :meth:`write_nodes`."""
+        is_foreign = os.geteuid() == 0 and self.directory.stat().st_uid != 0
+        return os.open(path, flags | (os.O_NOFOLLOW | os.O_NONBLOCK if is_foreign else 0))
 
     def read_lines(self, path: Path) -> tuple[str, ...]:
         """Only ``nodes`` must exist. Raises UserError."""

@@ -23,12 +23,12 @@ def handover(
 ) -> None:
     """Hand a mount over to the installed release, without unmounting it. Programs only see a pause."""
     point = mountpoint.absolute(mnt)
-    path = status.path_of(StateDir(state).session_file(point))
-    before = status.read(path)
+    paths = [status.path_of(path) for path in StateDir(state).session_files(point)]
+    before = _status(paths)
     if before is None or not processes.send(before.identity, signal.SIGUSR2):
         raise UserError(f"handover: {point}: no holder runs for it: mount it with -o holder, and name the same --state")
     give_up = time.monotonic() + _PATIENCE_S
-    while (now := status.read(path)) is None or now.handovers == before.handovers:
+    while (now := _status(paths)) is None or now.handovers == before.handovers:
         if not processes.is_running(before.identity):
             raise ShoalError(f"handover: {point}: its holder has ended: read the mount's log")
         if time.monotonic() > give_up:
@@ -37,3 +37,8 @@ def handover(
     if now.refusal:
         raise ShoalError(f"handover: {point}: the mount continues unchanged: {now.refusal}")
     say(f"handed over {point}  pid {now.server}")
+
+
+def _status(paths: list[str]) -> status.Status | None:
+    """Of the holder that runs. The new release may write it to another of these places than the old one did."""
+    return next((found for found in map(status.read, paths) if found and processes.is_running(found.identity)), None)

@@ -59,17 +59,20 @@ def parts(mds: Sequence[str], config: str | None, state: str | None) -> dict[str
     }
     for words in map(str.split, _OF_CLUSTER):
         found[f"cluster/{words[0]}.json"] = partial(_output, *_SHOAL, *words, "-o", "json", *where)
-    for path in [*_files(directory.at("conf"), "*.toml"), *([] if config is None else [config])]:
+    of_up = [] if directory.is_foreign else _files(directory.at("conf"), "*.toml")  # they could be links to any file
+    for path in [*of_up, *([] if config is None else [config])]:
         found[f"config/{Path(path).name}"] = partial(_configuration, path)
         with suppress(UserError):  # the part above reports it
             tables = load(path)
             for role in ROLES:
                 if address := getattr(tables, role).metrics:
                     found[f"metrics/{role}-{address.port}.txt"] = partial(_metrics, address)
-    logs = sorted(_files(directory.at("log"), "*.log"), key=lambda path: -os.lstat(path).st_mtime)
+    own = os.path.realpath(directory.for_mounts.at("log"))
+    places = {own, *([os.path.join(os.path.realpath(directory.path), "log")] if directory.is_foreign else [])}
+    logs = sorted((path for one in places for path in _files(one, "*.log")), key=lambda path: -os.lstat(path).st_mtime)
     if not logs:  # so that missing.txt tells if they are another user's
-        found["log/files.txt"] = lambda: "\n".join(os.listdir(directory.at("log")))
-    return found | {f"log/{Path(path).name}": partial(_end_of, path) for path in logs[:LOGS_MAX]}
+        found["log/files.txt"] = partial(_listing, directory.at("log"))
+    return found | {f"log/{Path(path).name}": partial(_end_of, path) for path in reversed(logs[:LOGS_MAX])}
 
 
 def write(file: str, wanted: Mapping[str, Part]) -> list[str]:
@@ -106,6 +109,14 @@ def _add(archive: tarfile.TarFile, name: str, text: str) -> None:
 
 def _files(directory: str, pattern: str) -> list[str]:
     return sorted(glob.glob(os.path.join(glob.escape(directory), pattern)))
+
+
+def _listing(directory: str) -> str:
+    """A server under systemd has no such directory."""
+    try:
+        return "\n".join(os.listdir(directory))
+    except FileNotFoundError:
+        return ""
 
 
 def _output(*command: str) -> str:
@@ -152,6 +163,8 @@ def _end_of(path: str) -> str:
         found = os.fstat(file.fileno())
         if not stat.S_ISREG(found.st_mode):
             raise UserError("not a regular file")
+        if os.readlink(f"/proc/self/fd/{file.fileno()}") != path:
+            raise UserError("its directory is a link")
         start = file.seek(max(0, found.st_size - LOG_BYTES_MAX))
         data = file.read(LOG_BYTES_MAX)
     return (data.partition(b"\n")[2] if start else data).decode(errors="replace")

@@ -3,11 +3,13 @@
 import logging
 import os
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from shoalfs.host.processes import Identity
+from shoalfs.process.new_file import new_file
 
 log = logging.getLogger("shoal.fs.holder")
 
@@ -37,9 +39,11 @@ def path_of(session_file_path: str) -> str:
 
 
 def read(path: str) -> Status | None:
-    """None if there is none. Its holder may have been killed."""
+    """None if there is none, or another user has written it. Its holder may have been killed."""
     try:
-        with open(path, "rb") as file:
+        with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK)) as file:
+            if os.fstat(file.fileno()).st_uid != os.geteuid():
+                return None
             return msgspec.json.decode(file.read(), type=Status)
     except (FileNotFoundError, msgspec.DecodeError):
         return None
@@ -47,11 +51,12 @@ def read(path: str) -> Status | None:
 
 def write(path: str, status: Status) -> None:
     """A failure is logged: the mount does not depend on the file."""
-    made = f"{path}.{status.holder}"
+    place = Path(path)
     try:
-        with open(made, "wb") as file:
-            file.write(msgspec.json.encode(status))
-        os.replace(made, path)
+        place.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with new_file(place.parent, place.name) as new:
+            new.file.write(msgspec.json.encode(status))
+            new.finish(place, durable=False)
     except OSError as error:
         log.warning("%s: cannot be written, `shoal handover` will not find this mount: %s", path, error.strerror)
 
