@@ -4,7 +4,8 @@
 
 SOURCE is a cluster that this machine has joined ("NAME:", "NAME:/directory"), the addresses of metadata nodes
 ("tcp:a:7400,tcp:b:7400", "unix:/path"), or the absolute path of a configuration file. `shoal mount -d` does the work;
-this module only translates the arguments and exit codes of mount(8) (0 done, 1 wrong use, 32 not mounted).
+this module only translates the arguments and exit codes of mount(8) (0 done, 1 wrong use, 32 not mounted). The option
+``wait=S`` is its ``--wait``.
 
 A remount changes what the kernel enforces for the mount point: ``ro``, ``noexec``, ``nosymfollow``. The mount's process
 keeps its options; they are noted beside its session's file, so that a remount with others can be refused.
@@ -20,7 +21,7 @@ from typing import Final
 
 from shoalfs.base.errors import UserError
 from shoalfs.cli.output import print_line
-from shoalfs.host import mountinfo
+from shoalfs.host import mount_helper_link, mountinfo, shutdown_order
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process.progress import say
 
@@ -61,9 +62,12 @@ def command(asked: Asked) -> list[str]:
     """The arguments of ``shoal`` for this mount. Raises UserError for an unknown option."""
     from shoalfs.host.mount_options import known_options, parse_options
 
-    options = known_options(asked.options) if asked.sloppy else asked.options
+    given = asked.options.split(",")
+    waits = [f"--{option}" for option in given if option.startswith("wait=")]
+    options = ",".join(option for option in given if not option.startswith("wait="))
+    options = known_options(options) if asked.sloppy else options
     parse_options(options)
-    words = ["mount", "-d", *(["-o", options] if options else [])]
+    words = ["mount", "-d", *waits[-1:], *(["-o", options] if options else [])]
     if asked.source.startswith("/"):
         return [*words, "--config", asked.source, asked.target]
     return [*words, asked.source, asked.target]
@@ -141,6 +145,15 @@ def _remount(asked: Asked) -> int:
     return _NOT_MOUNTED if subprocess.run(words, stdin=subprocess.DEVNULL, check=False).returncode else 0
 
 
+def _link_umount_helper() -> None:
+    """An installation that was upgraded has only the link for mount(8), and systemd unmounts by umount(8)."""
+    if shutdown_order.has_systemd():
+        try:
+            mount_helper_link.link_umount_helper()
+        except (OSError, UserError) as error:
+            say(f"umount will not wait until files are committed, but `shoal umount` does: {error}")
+
+
 def mount(arguments: Sequence[str], shoal: Callable[[Sequence[str]], int]) -> int:
     """Mount with ``shoal``, which runs one command and returns its exit code. Returns the exit code for mount(8)."""
     try:
@@ -159,6 +172,7 @@ def mount(arguments: Sequence[str], shoal: Callable[[Sequence[str]], int]) -> in
     if already:
         say(f"{asked.target}: is mounted already")
         return 0
+    _link_umount_helper()
     code = shoal(words)
     if code == 0:
         _note_options(asked)

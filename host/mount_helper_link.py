@@ -1,4 +1,4 @@
-"""Manages the link /sbin/mount.shoal, by which mount(8) finds an installation of shoalfs."""
+"""Manages the links in /sbin by which mount(8) and umount(8) find an installation of shoalfs."""
 
 import os
 import sys
@@ -8,7 +8,9 @@ from typing import Final
 from shoalfs.base.errors import UserError
 
 PLACE: Final = "/sbin/mount.shoal"
+UMOUNT_PLACE: Final = "/sbin/umount.fuse.shoalfs"  # named after the type that the kernel shows
 _NAME: Final = "mount.shoal"
+_NAMES: Final = (_NAME, os.path.basename(UMOUNT_PLACE))
 
 
 def command() -> str:
@@ -26,6 +28,21 @@ def helper() -> str:
         if file.name == _NAME:
             return os.path.normpath(file.locate())
     raise UserError(f"{_NAME}: not installed beside {sys.executable}: install shoalfs with pip or pipx")
+
+
+def link_umount_helper() -> str:
+    """Link the helper of umount(8) to the installation that mount(8) uses. Returns what was done; empty if it was there
+    or that installation has none. Raises UserError, OSError."""
+    mount_helper = _leads_to(PLACE)
+    target = os.path.join(os.path.dirname(mount_helper), os.path.basename(UMOUNT_PLACE))
+    if not mount_helper or not os.path.exists(target) or _leads_to(UMOUNT_PLACE) == target:
+        return ""
+    return link(UMOUNT_PLACE, target)
+
+
+def take_all_away() -> str:
+    """As :func:`take_away`, for both links."""
+    return "\n".join(take_away(place) for place in (PLACE, UMOUNT_PLACE) if place == PLACE or os.path.lexists(place))
 
 
 def link(place: str, target: str) -> str:
@@ -57,6 +74,6 @@ def _leads_to(place: str) -> str:
         return ""
     except OSError:
         target = ""
-    if os.path.basename(target) != _NAME:
+    if os.path.basename(target) not in _NAMES:
         raise UserError(f"{place}: not a link that shoalfs made: remove it, or the package that it belongs to, first")
     return target

@@ -122,7 +122,8 @@ def unmount(point: str, *, lazy: bool) -> None:
     Raises ShoalError if it is busy, or if the caller may not unmount it.
     """
     if os.geteuid() == 0:
-        command = ["umount", *(["-l"] if lazy else []), point]
+        # -i: the helper calls this function. -c: no stat(2) of the mount, which waits if its cluster is away.
+        command = ["umount", "-i", "-c", *(["-l"] if lazy else []), point]
     else:
         tool = shutil.which("fusermount3")
         if tool is None:

@@ -115,16 +115,16 @@ def wait_end(process: Identity, timeout_s: float) -> bool:
 class Starting:
     """A shoal process that was started in the background and has not reported yet that it serves."""
 
-    def __init__(self, what: str, arguments: Sequence[str], log_path: str) -> None:
+    def __init__(self, what: str, arguments: Sequence[str], log_path: str, through: Sequence[str] = ()) -> None:
         """Start ``shoal`` with ``arguments``, its output appended to ``log_path``. It gets a session of its own when it
-        is ready."""
+        is ready. ``through``: a command that executes its arguments in the same process."""
         self._what = what
         self._log_path = log_path
         self._pipe, writing = os.pipe()
         try:
             with open(log_path, "ab") as log_file:
                 self.process = subprocess.Popen(
-                    [sys.executable, "-P", "-m", "shoalfs", *arguments],
+                    [*through, sys.executable, "-P", "-m", "shoalfs", *arguments],
                     stdin=subprocess.DEVNULL,
                     stdout=log_file,
                     stderr=log_file,

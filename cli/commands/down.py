@@ -14,11 +14,10 @@ import typer
 
 from shoalfs.base.errors import UserError
 from shoalfs.cli.options import StateOption
-from shoalfs.host import mountinfo, mountpoint, processes
+from shoalfs.host import mountinfo, processes, unmounting
 from shoalfs.host.state_dir import KINDS, StateDir
 from shoalfs.process.progress import say
 
-FLUSH_S: Final = 90.0  # an unmounted process writes back its dirty bytes before it ends
 STOP_S: Final = 10.0
 
 
@@ -49,33 +48,19 @@ def stop_servers(directory: StateDir, spare: Collection[str] = ()) -> None:
     """Stop every process except those in ``spare``, mounts first."""
     for kind in reversed(KINDS):
         for record in [record for record in directory.records() if record.kind == kind and record.name not in spare]:
-            # The end of the mount's process was waited for already; it is only stopped if it hangs.
+            # The mount's process has committed already, unless it hangs or is also mounted elsewhere.
             ended = processes.stop(record.process, STOP_S)
             directory.remove_record(record.name)
-            if ended:
-                say(f"stopped {record.name}")
-            elif kind != "mount":  # that one has ended because it was unmounted
-                say(f"{record.name} was not running")
+            if kind != "mount":  # that one ends because it was unmounted
+                say(f"stopped {record.name}" if ended else f"{record.name} was not running")
 
 
 def _unmount_all(directory: StateDir) -> None:
-    """Unmount every mount of this cluster, also those made by `shoal mount`. One that is dead or does not respond is
-    detached, because nothing in it can be saved any more."""
+    """Unmount every mount of this cluster, also those made by `shoal mount`."""
     sockets = f"unix:{directory.at('sock')}/"
     for mount in reversed(mountinfo.mounts()):
         if mount.is_shoal and any(address.startswith(sockets) for address in mount.mds):
-            answers = mountpoint.condition(mount.point) is mountpoint.Condition.SHOAL
-            mountpoint.unmount(mount.point, lazy=not answers)
-            say(f"unmounted {mount.point}")
-            if answers:
-                _wait_flushed(directory, mount.point)
-
-
-def _wait_flushed(directory: StateDir, point: str) -> None:
-    """Wait for the process of a mount that was unmounted: it still commits dirty bytes."""
-    for record in directory.records():
-        if record.point == point:
-            processes.wait_end(record.process, FLUSH_S)
+            unmounting.unmount_or_detach(mount, directory)
 
 
 def _confirm_purge(directory: StateDir) -> None:

@@ -2,17 +2,16 @@
 
 import dataclasses
 import os
+import signal
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
 from shoalfs.base.errors import ShoalError, UserError
-from shoalfs.cli.commands.down import FLUSH_S
 from shoalfs.cli.options import ConfigOption, StateOption
-from shoalfs.cli.reports.this_machine import require_fuse
 from shoalfs.fs.holder.status import is_upgrade
-from shoalfs.host import joined, mountinfo, mountpoint, processes
+from shoalfs.host import joined, mountinfo, mountpoint, processes, shutdown_order, unmounting
 from shoalfs.host.connection import locate
 from shoalfs.host.mount_options import parse_options
 from shoalfs.host.stale_session import end_session
@@ -77,12 +76,14 @@ def mount(
             overrides["mount.names"], options = local.names, f"{options},names={local.names}".lstrip(",")
         settings = Settings("mount", config, overrides)
     if not is_upgrade():
+        from shoalfs.cli.reports.this_machine import require_fuse
+
         require_fuse()
         mountpoint.make_ready(point, create=mkdir)
     arguments = _arguments(",".join(settings.config.mount.mds), point, options, config, state, wait_s)
     if background:
         tell_what_is_lost()
-        _in_background(arguments, point, StateDir(state), wait_s)
+        mount_in_background(arguments, point, StateDir(state), wait_s)
     else:
         _serve(settings, arguments, point, StateDir(state), context.obj, wait_s)
 
@@ -104,7 +105,7 @@ def umount(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Unmount a filesystem. Pending writes are committed first."""
+    """Unmount a filesystem, and wait until pending writes are committed. Exit code 1 if some were lost."""
     point = mountpoint.absolute(mnt)
     mounted = mountinfo.mounted_at(point, mountinfo.mounts())
     if mounted is None:
@@ -114,13 +115,13 @@ def umount(
     found = mountpoint.condition(point)
     if found is mountpoint.Condition.SILENT and not lazy:
         raise ShoalError(f"umount: {point}: the mount does not answer: shoal umount -l {point}")
-    mountpoint.unmount(point, lazy=lazy or found is mountpoint.Condition.DEAD)
     if found is mountpoint.Condition.DEAD:
+        mountpoint.unmount(point, lazy=True)
         end_session(mounted, state, config)
-    if not lazy:
-        for record in StateDir(state).records():
-            if record.point == point:
-                processes.wait_end(record.process, FLUSH_S)
+    elif lazy:
+        mountpoint.unmount(point, lazy=True)
+    else:
+        unmounting.unmount(mounted, StateDir(state))
 
 
 def mount_options(config: Config, point: str, session_file_path: str = "", wait_s: float = 30.0) -> "MountOptions":
@@ -194,12 +195,22 @@ def _arguments(
     return arguments
 
 
-def _in_background(arguments: list[str], point: str, state: StateDir, wait_s: float) -> None:
+def mount_in_background(arguments: list[str], point: str, state: StateDir, wait_s: float) -> None:
     """Start the mount in a session of its own, and wait until it responds. Its log is beside those of the cluster in
     ``state``."""
     log_path = state.mount_log(point)
+    os.makedirs(state.for_mounts.path, mode=0o700, exist_ok=True)
     os.makedirs(os.path.dirname(log_path), mode=0o700, exist_ok=True)
-    starting = processes.Starting("mount", arguments, log_path)
-    starting.wait_ready(wait_s + _ITSELF_S)
+    starting = processes.Starting("mount", arguments, log_path, shutdown_order.scope_for(point))
+
+    def give_up(_number: int, _frame: object) -> None:
+        """systemd stops a mount unit that still waits. The process is outside of that unit, and would mount later."""
+        processes.send(starting.identity, signal.SIGTERM)
+
+    before = signal.signal(signal.SIGTERM, give_up)
+    try:
+        starting.wait_ready(wait_s + _ITSELF_S)
+    finally:
+        signal.signal(signal.SIGTERM, before)
     mountpoint.wait_answers(point, wait_s + _ITSELF_S)
     say(f"mounted {point}  pid {starting.process.pid}  log {log_path}")

@@ -19,14 +19,14 @@ import typer
 from shoalfs.base.errors import UserError
 from shoalfs.base.limits import MIB
 from shoalfs.cli.commands import s3
-from shoalfs.cli.commands.down import FLUSH_S, STOP_S, stop_all, stop_servers
+from shoalfs.cli.commands.down import STOP_S, stop_all, stop_servers
 from shoalfs.cli.commands.mount import tell_what_is_lost
 from shoalfs.cli.options import StateOption
 from shoalfs.cli.output import print_line, print_table
-from shoalfs.cli.reports.this_machine import require_fuse
 from shoalfs.host import joined, local_cluster, mountpoint, processes
 from shoalfs.host.connection import Operator, call, locate
 from shoalfs.host.state_dir import ClusterRecord, RunRecord, StateDir
+from shoalfs.host.unmounting import FLUSH_S
 from shoalfs.process.config import render
 from shoalfs.process.progress import say
 
@@ -327,5 +327,7 @@ def _stay(directory: StateDir, point: str) -> None:
 
 
 def _make_ready(point: str, mkdir: bool) -> bool:
+    from shoalfs.cli.reports.this_machine import require_fuse
+
     require_fuse()
     return mountpoint.make_ready(point, create=mkdir)

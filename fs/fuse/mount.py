@@ -3,6 +3,7 @@
 Order at the end, whatever ends it (umount, SIGTERM): the kernel writes its dirty pages and unmounts the filesystem. If
 programs use the mount, it is not unmounted, and their next calls fail. Then the mount commits its dirty bytes, reports
 closed files, closes the session, and closes the connections. So each part lasts longer than those that need it.
+The kernel does not wait for any of this; commands that unmount do (`host/unmounting.py`).
 Cancelling keeps this order: once the filesystem is mounted, it only requests the unmount.
 
 A killed process skips all that. Bytes that were not flushed are lost, as documented. The next mount at the same point
@@ -52,7 +53,7 @@ from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.fs.vfs.memory_guard import MemoryGuard
 from shoalfs.fs.vfs.page_versions import PageVersions
 from shoalfs.fs.vfs.parts import Parts
-from shoalfs.host import mountinfo
+from shoalfs.host import mountinfo, shutdown_order, unmounting
 from shoalfs.host.previous_session import session_file
 from shoalfs.transport.carriers.addresses import Carriers
 
@@ -65,6 +66,7 @@ _TELL_AFTER_S: Final = 0.5  # an election takes about as long, and is not report
 _TOLD_MAX: Final = 8  # different reasons that are reported
 _WORKERS_MAX = 1024  # requests in progress; hundreds may wait for an object store, and others must pass them
 _FLUSH_AT_END_S = 60.0
+_REPORT_AT_END_S = 2.0  # closing the session releases all files anyway
 _READ_AHEAD_KIB = 1024
 
 
@@ -299,9 +301,30 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
                 async with _reading_natively(mount, connection, pages):
                     await _answer_kernel(mount, root, operations, native, written)
         finally:
-            with trio.move_on_after(_FLUSH_AT_END_S):
-                await parts.end()
+            await _commit_last(parts, options)
         nursery.cancel_scope.cancel()
+
+
+async def _commit_last(parts: Parts, options: MountOptions) -> None:
+    """Whatever keeps this from committing everything is logged, and noted for the command that waits."""
+
+    def note(loss: str) -> None:
+        if options.session_file_path:
+            unmounting.note_loss(options.session_file_path, loss)
+
+    loss = "writes may be lost: the mount's process ended before it had committed them"
+    note(loss)
+    try:
+        with trio.move_on_after(_FLUSH_AT_END_S) as limit:
+            loss = next(iter(await parts.commit_all()), "")
+        if limit.cancelled_caught:
+            loss = f"writes are lost unless they were synced: the cluster did not take them in {_FLUSH_AT_END_S:g} s"
+    finally:
+        note(loss)
+        if loss:
+            log.error("%s: %s", options.mountpoint, loss)
+    with trio.move_on_after(_REPORT_AT_END_S):
+        await parts.report_all()
 
 
 def _reading_natively(mount: _Mount, connection: Connection, pages: PageVersions) -> AbstractAsyncContextManager[None]:
@@ -426,6 +449,19 @@ async def _complete_mount(options: MountOptions) -> None:
     _tell_what_is_missing(options.mountpoint)
     if options.no_symfollow:
         await _forbid_symlinks(options)
+    if options.session_file_path:
+        unmounting.note_loss(options.session_file_path, "")  # of the previous mount here
+    await _register(options.mountpoint)
+
+
+async def _register(mountpoint: str) -> None:
+    """Mark the mount as one that needs the network, see `host/shutdown_order.py`."""
+    mounted = mountinfo.mounted_at(mountpoint, mountinfo.mounts())
+    if mounted is not None and (command := shutdown_order.registration(mounted)):
+        done = await trio.run_process(command, check=False, capture_stderr=True)
+        if done.returncode:
+            why = done.stderr.decode(errors="replace").strip()
+            log.warning("%s: umount and systemd will not wait for this mount: use `shoal umount`: %s", mountpoint, why)
 
 
 def _begin(options: MountOptions, operations: Operations) -> str:

@@ -122,10 +122,10 @@ class NativeOps:
                 finally:
                     nursery.cancel_scope.cancel()
         finally:
-            log.info("the native extension answered %d opens", self._shim.opened())
-            log.info("the native extension answered %d lookups", self._shim.looked_up())
-            log.info("the native extension created %d files", self._shim.made())
-            log.info("the native extension answered %d requests for extended attributes", self._shim.found_bare())
+            log.info(
+                "the native extension answered %d lookups, %d opens and %d getxattrs, and created %d files",
+                *(self._shim.looked_up(), self._shim.opened(), self._shim.found_bare(), self._shim.made()),
+            )
             self._last()
             # Also answers a request that was received and given to nobody. Its program may hold a page locked, for
             # which a thread of this process waits. Then the process could never end.

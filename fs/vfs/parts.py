@@ -121,18 +121,27 @@ class Parts:
             self._native_creates.revoke(None)
 
     async def end(self) -> None:
-        """Commit everything durably, with pending files, steps and access times, and report closed files. Errors are
-        logged; what they concern is lost."""
-        for error in await self._data_path.flush_all(durable=True):
-            log.error("uncommitted writes are lost: %s", error)
+        """:meth:`commit_all`, then :meth:`report_all`."""
+        await self.commit_all()
+        await self.report_all()
+
+    async def commit_all(self) -> list[str]:
+        """Commit everything durably, with pending files and steps. Returns what was lost, which is logged too."""
+        lost = [f"uncommitted writes are lost: {error}" for error in await self._data_path.flush_all(durable=True)]
         try:
             await self._metadata.creates.commit_these(self._metadata.new_files)
         except ShoalError as error:
-            log.error("pending creates are lost: %s", error)
+            lost.append(f"pending creates are lost: {error}")
         try:
             await self._metadata.creates.tell_steps()
         except ShoalError as error:
-            log.error("changes of names are lost: %s", error)
+            lost.append(f"changes of names are lost: {error}")
+        for line in lost:
+            log.error("%s", line)
+        return lost
+
+    async def report_all(self) -> None:
+        """Report access times and closed files. No data depend on that."""
         if self.vfs.attributes.access_times is not None:
             await self.vfs.attributes.access_times.send_all()
         await self.releases.send_all()

@@ -127,6 +127,13 @@ def mount_shoal() -> int:
     return mount_helper.mount(sys.argv[1:], main)
 
 
+def umount_shoal() -> int:
+    """The command ``umount.fuse.shoalfs``, which umount(8) runs."""
+    from shoalfs.cli import umount_helper
+
+    return umount_helper.umount(sys.argv[1:])
+
+
 def _answer(error: BaseException) -> tuple[int, str] | None:
     """Exit code and line for an error that was to be expected; None for a fault of ours."""
     if isinstance(error, KeyboardInterrupt):  # trio raises it in a group

@@ -20,6 +20,10 @@ def test_a_line_of_fstab():
     assert words("-o", "ro", "-o", "noexec", "unix:/s", "/mnt")[3] == "ro,noexec"
 
 
+def test_wait_is_an_option_of_the_command():
+    assert words("a:", "/mnt", "-o", "ro,wait=86400") == ["mount", "-d", "--wait=86400", "-o", "ro", "a:", "/mnt"]
+
+
 def test_sloppy_leaves_out_what_is_unknown():
     assert words("tcp:a:1", "/mnt", "-s", "-o", "nonsense,ro")[3] == "ro"
 
