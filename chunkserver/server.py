@@ -83,14 +83,14 @@ async def run(
 
     Raises UserError.
     """
-    _check(options)
     disk = RealDisk()
+    added = None if options.added_path is None else AddedTargets(disk, options.added_path)
+    _check(options, has_added=added is not None and bool(added.entries))
     cluster_id = options.cluster_id or await _cluster_of_targets(disk, options)
     if cluster_id is None:
         cluster_id = await _ask_cluster_id(options, carriers)
     hello = Hello(cluster_id=cluster_id, role=CHUNKSERVER, name=options.node)
     limit = options.disk_call_ms_max
-    added = None if options.added_path is None else AddedTargets(disk, options.added_path)
     places = TargetLocations(disk, None if options.added_path is None else f"{options.added_path}.places", options.node)
     async with (
         open_target_manager(disk, cluster_id, added, places, limit) as manager,
@@ -123,10 +123,10 @@ async def run(
     raise AssertionError("a server ends by being cancelled")
 
 
-def _check(options: ServerOptions) -> None:
+def _check(options: ServerOptions, *, has_added: bool) -> None:
     if not options.mds:
         raise UserError("a chunkserver needs the address of a metadata server")
-    if not 0 < len(options.targets) <= TARGETS_PER_SERVER_MAX:
+    if not (options.targets or has_added) or len(options.targets) > TARGETS_PER_SERVER_MAX:
         raise UserError(f"a chunkserver has 1 to {TARGETS_PER_SERVER_MAX} targets, not {len(options.targets)}")
     if options.advertise is None and is_everywhere(options.listen):
         raise UserError(

@@ -38,6 +38,7 @@ from shoalfs.cli.reports.host_checks import Line, Mark
 from shoalfs.fs.base.profile import Profile, Spent
 from shoalfs.host.mountinfo import Mount
 from shoalfs.mds.messages import AccountStatus, ClusterMap, Extent, Inode, MdsStatus, Trashed
+from shoalfs.mds.messages.backups import BackupStatus
 from shoalfs.mds.messages.grants import GrantListing, GrantsChanged
 from shoalfs.mds.messages.membership import GroupStatus
 from shoalfs.mds.messages.roster import Machine, Roster, Token
@@ -253,7 +254,8 @@ def _finding() -> Finding:
 
 def _status() -> object:
     links = {Server("mds 1", "address"): _of(Links)}
-    return status.as_json(_of(MdsStatus), {1: True}, status.Health("healthy", ("text",)), links, ("text",))
+    nodes = status.Nodes({1: BackupStatus("directory", 1, "text")}, {1: "name"})
+    return status.as_json(_of(MdsStatus), {1: True}, status.Health("healthy", ("text",)), links, ("text",), nodes)
 
 
 def _top() -> object:
@@ -291,6 +293,7 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
     "shoal config show": lambda: origins.describe(None, {}),
     "shoal config check": lambda: config_check.as_json(["text"]),
     "shoal cluster add-metadata": _new_tokens,
+    "shoal cluster readmit": _new_tokens,
     "shoal cluster token create": _new_tokens,
     "shoal cluster upgrade status": _upgrade,
     "shoal cluster token list": lambda: operating.token_rows(Roster(0, tokens={"id": _of(Token)})),

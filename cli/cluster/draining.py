@@ -1,13 +1,16 @@
 """Waits until targets are drained, and shows the progress."""
 
-from collections.abc import Collection
-from typing import Final
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING, Final
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.cli.reports.diagnosis import stuck_groups
 from shoalfs.host.connection import Operator
-from shoalfs.host.operator_calls import ask_status
-from shoalfs.process.progress import BYTES, Meter
+from shoalfs.host.operator_calls import ask_status, mutate
+from shoalfs.process.progress import BYTES, Meter, say
+
+if TYPE_CHECKING:
+    from shoalfs.mds.messages import Target
 
 _POLL_S: Final = 0.5
 
@@ -34,3 +37,16 @@ async def wait_drained(operator: Operator, targets: Collection[int], what: str) 
             meter.total = meter.done + copied_bytes + repair.missing_bytes + repair.uncompared_bytes
             meter.advance(copied_bytes)
             await trio.sleep(_POLL_S)
+
+
+async def drain_and_remove(operator: Operator, targets: "Sequence[Target]", what: str) -> None:
+    """Can be interrupted and repeated. Raises ShoalError, UserError."""
+    from shoalfs.mds import messages as m
+
+    for target in targets:
+        if not target.leaves:
+            await mutate(operator, m.Op.SET_TARGET_STATE, m.SetTargetState(target.id, m.TargetState.DRAINING))
+    await wait_drained(operator, {target.id for target in targets}, what)
+    for target in targets:
+        await mutate(operator, m.Op.REMOVE_TARGET, m.RemoveTarget(target.id))
+        say(f"target {target.id} is empty, and was removed")

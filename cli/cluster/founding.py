@@ -16,8 +16,9 @@ from shoalfs.cli.cluster import addresses, disks
 from shoalfs.cli.cluster.installation import Installation, Tables, Wishes
 from shoalfs.cli.cluster.joining import wait_serving
 from shoalfs.cli.commands.down import stop_all
+from shoalfs.cli.commands.mount import mount_in_background
 from shoalfs.cli.commands.up import READY_S
-from shoalfs.host import joined, local_cluster, mountpoint, processes
+from shoalfs.host import joined, local_cluster
 from shoalfs.host.state_dir import ClusterRecord, StateDir
 from shoalfs.mds.client import renewal
 from shoalfs.process.progress import say
@@ -109,14 +110,13 @@ def _write(place: Installation, tables: Tables, name: str, host: str, life_s: in
 
 
 def _start(place: Installation) -> None:
-    place.start(disks.added_in(place.load().chunkserver.added_targets))
+    added = place.load().chunkserver.added_targets
+    is_trusted = not StateDir(os.path.dirname(added)).is_foreign  # the servers' user could list any directory in it
+    place.start(disks.added_in(added) if is_trusted else ())
     trio.run(renewal.renew, place.files)  # this puts the founder into the roster
     wait_serving(place)
 
 
 def _mount(place: Installation, state: StateDir, point: str) -> None:
-    log = state.mount_log(point)
-    starting = processes.Starting("mount", ["mount", "--config", place.config, "--state", state.path, point], log)
-    starting.wait_ready(READY_S)
-    mountpoint.wait_answers(point, READY_S)
+    mount_in_background(["mount", "--config", place.config, "--state", state.path, point], point, state, READY_S)
     say(f"mounted {point} again, as `shoal mount {joined.name_of(place.config)}: {point}` does")

@@ -155,6 +155,10 @@ class Installation:
     def make_directory(self) -> None:
         _make_directories(self.files.directory)
 
+    def make_data_dir(self) -> None:
+        """The directory of the metadata."""
+        _make_directories(Path(self.load().mds.data_dir))
+
     def write(self, wanted: Tables) -> None:
         """Add the tables that the configuration lacks. The keys must be there."""
         path, written = Path(self.config), self.written()
@@ -162,23 +166,42 @@ class Installation:
         if missing.keys() & KINDS:
             for directory in self._directories(missing):
                 _make_directories(Path(directory))
-            _write(Path(joined.marker_of(self.state)), os.fsencode(self.config), 0o600)
+            self._mark_served()
         if missing:
             before = path.read_bytes() + b"\n" if written else b""
             _write(path, before + render(missing).encode(), 0o644)
             say(f"wrote {path}")
 
+    def install(self, more_directories: Sequence[str] = ()) -> None:
+        """Install what the configuration has. That is all that a reinstalled machine needs, once its configuration and
+        keys are back. No directory of data is made: its disk may not be mounted."""
+        if os.path.dirname(self.config) == joined.SYSTEM_DIRECTORY:
+            _link_helpers()
+        directories: list[str] = []
+        if kinds := self.kinds():
+            self._mark_served()
+            directories = [*filter(os.path.exists, [*self._directories(self.written()), *more_directories])]
+        self.services.install(kinds, directories)
+
     def start(self, more_directories: Sequence[str] = ()) -> None:
         """Install and start what the configuration has."""
-        if os.path.dirname(self.config) == joined.SYSTEM_DIRECTORY and not os.path.lexists(mount_helper_link.PLACE):
-            try:
-                say(mount_helper_link.link(mount_helper_link.PLACE, mount_helper_link.helper()))
-            except (OSError, UserError) as error:
-                say(f"lines in /etc/fstab will not work until `shoal install-mount-helper` does: {error}")
+        self.install(more_directories)
         if kinds := self.kinds():
-            directories = filter(os.path.exists, [*self._directories(self.written()), *more_directories])
-            self.services.install(kinds, list(directories))
             self.services.start(kinds)
+
+    def _mark_served(self) -> None:
+        _make_directories(Path(self.state.path))
+        _write(Path(joined.marker_of(self.state)), os.fsencode(self.config), 0o600)
+
+
+def _link_helpers() -> None:
+    try:
+        if not os.path.lexists(mount_helper_link.PLACE):
+            say(mount_helper_link.link(mount_helper_link.PLACE, mount_helper_link.helper()))
+        if done := mount_helper_link.link_umount_helper():
+            say(done)
+    except (OSError, UserError) as error:
+        say(f"lines in /etc/fstab will not work until `shoal install-mount-helper` does: {error}")
 
 
 def _make_directories(directory: Path) -> None:

@@ -5,7 +5,6 @@ The configuration goes last but for the keys' directory, so a command that was i
 
 import os
 import shutil
-import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -15,15 +14,13 @@ import trio
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, ShoalError, UserError
 from shoalfs.cli.cluster import disks
 from shoalfs.cli.cluster.installation import Installation
-from shoalfs.cli.commands.down import FLUSH_S
-from shoalfs.host import joined, mount_helper_link, mountinfo, mountpoint
-from shoalfs.host.previous_session import session_file
+from shoalfs.host import joined, mount_helper_link, mountinfo, unmounting
 from shoalfs.mds.client import enrolment
 from shoalfs.process.config import Config, parse
+from shoalfs.process.ownership import opened_directory
 from shoalfs.process.progress import say
 
 _FSTAB: Final = "/etc/fstab"
-_POLL_S: Final = 0.05
 
 
 def leave(place: Installation, *, purge: bool, force: bool) -> None:
@@ -34,13 +31,13 @@ def leave(place: Installation, *, purge: bool, force: bool) -> None:
     _unmount_all(place)
     if not force:
         _depart(place, is_trial=False)
+    place.services.uninstall(kinds)
     if kinds:
-        place.services.uninstall(kinds)
         for directory in _data_of(config, kinds):
             if os.path.islink(directory):  # the servers' user may have made it
                 say(f"kept {directory}, which is a link")
             elif purge:
-                _delete(directory)
+                _delete(place, directory)
                 say(f"removed {directory}")
             else:
                 say(f"kept {directory}")
@@ -76,40 +73,31 @@ def _unmount_all(place: Installation) -> None:
     """Raises ShoalError if one is in use."""
     for mount in reversed(mountinfo.mounts()):
         if mount.is_shoal and joined.config_with(mount.mds) == place.config:
-            answers = mountpoint.condition(mount.point) is mountpoint.Condition.SHOAL
-            mountpoint.unmount(mount.point, lazy=not answers)
-            if answers:
-                _wait_flushed(place.state.session_file(mount.point))
-            say(f"unmounted {mount.point}")
-
-
-def _wait_flushed(path: str) -> None:
-    """A mount's process has its session's file locked until it has committed all that was written."""
-    give_up = time.monotonic() + FLUSH_S
-    while os.path.exists(path) and time.monotonic() < give_up:
-        with session_file(path) as previous:
-            if previous is not None:
-                return
-        time.sleep(_POLL_S)
+            unmounting.unmount_or_detach(mount, place.state)
 
 
 def _data_of(config: Config, kinds: list[str]) -> list[str]:
     """The directories that hold this cluster's data."""
     table = config.chunkserver
-    targets = [*(target.path for target in table.targets), *disks.added_in(table.added_targets)]
+    listed = (*(target.path for target in table.targets), *disks.added_in(table.added_targets))
+    targets = dict.fromkeys(map(os.path.normpath, listed))
     found = [path for path in targets if disks.is_target_of(path, config.cluster.id_bytes)]
     return [*found, config.mds.data_dir] if "mds" in kinds and os.path.isdir(config.mds.data_dir) else found
 
 
-def _delete(directory: str) -> None:
-    """A mount point is only emptied."""
-    for path in Path(directory).iterdir():
-        if path.is_dir() and not path.is_symlink():
-            shutil.rmtree(path)
-        else:
-            path.unlink()
+def _delete(place: Installation, directory: str) -> None:
+    """A mount point is only emptied. That is done with the servers' rights, because they write the list of added
+    targets, and can put links into their directories."""
+    with place.services.as_servers():
+        for path in Path(directory).iterdir():
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
     if not os.path.ismount(directory):
-        os.rmdir(directory)
+        parent, name = os.path.split(os.path.abspath(directory))
+        with opened_directory(parent, follows=lambda owner: owner in (0, os.geteuid())) as fd:
+            os.rmdir(name, dir_fd=fd)
 
 
 def _tell_of_fstab(place: Installation) -> None:
@@ -121,4 +109,4 @@ def _tell_of_fstab(place: Installation) -> None:
         if source.startswith(f"{place.name}:") or source == place.config:
             say(f"{_FSTAB} still has a line for {point}: remove it")
     if not lines and not joined.configs() and os.path.dirname(place.config) == joined.SYSTEM_DIRECTORY:
-        say(mount_helper_link.take_away(mount_helper_link.PLACE))
+        say(mount_helper_link.take_all_away())

@@ -1,5 +1,6 @@
 """Adds a target to running chunkservers: a directory to one, or an object store to one or all, with its pool."""
 
+import re
 from typing import Final
 
 import msgspec
@@ -7,6 +8,7 @@ import msgspec
 from shoalfs.base.errors import Overloaded, PeerUnreachable, PosixError, TargetDown, TargetRemoved, UserError
 from shoalfs.chunkserver.client.bucket_messages import directory_for
 from shoalfs.chunkserver.client.messages import ADD_TARGET, AddTarget, TargetAdded
+from shoalfs.cli.cluster.draining import drain_and_remove
 from shoalfs.host.connection import Operator
 from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.host.state_dir import StateDir
@@ -14,6 +16,7 @@ from shoalfs.mds.messages import OBJECT_STORE, ClusterMap, CreatePool, Op, Targe
 from shoalfs.process.progress import say
 
 _ADD_MS: Final = 120_000  # a disk that belonged to another chunkserver has to be recovered first
+_IS_TARGET: Final = re.compile(r"is target (\d+) of this chunkserver already")
 _PRESENT: Final = frozenset({TargetState.UP, TargetState.SYNCING, TargetState.DRAINING})  # its server was up recently
 
 
@@ -40,6 +43,23 @@ async def add(request: AddTarget, node: str | None, pool: str, local: StateDir |
     if pool and pool not in media:
         await mutate(operator, Op.CREATE_POOL, CreatePool(pool, 1, 1, 0, OBJECT_STORE))
         say(f"pool {pool} was made: use it with `shoal tier move PATH {pool}`")
+
+
+async def replace(number: int, directory: str, operator: Operator) -> None:
+    """Add ``directory`` beside that target, and take the target out. Raises UserError, ShoalError."""
+    map_ = (await ask_status(operator)).map
+    old = next((target for target in map_.targets if target.id == number), None)
+    if old is None:
+        raise UserError(f"target {number}: there is none in the cluster map: see `shoal target list`")
+    request = AddTarget(directory)
+    try:
+        say(_outcome(old.node, request, await _ask(operator, old.node, address_of(map_, old.node), request)))
+    except UserError as error:
+        existing = _IS_TARGET.search(str(error))  # the command is repeated
+        if existing is None or int(existing[1]) == number:
+            raise
+    await drain_and_remove(operator, [old], f"target {number}")
+    say(f"if the configuration of {old.node} lists the directory of target {number}, take it out there")
 
 
 def address_of(map_: ClusterMap, node: str) -> str:

@@ -8,12 +8,13 @@ from typing import Any, Final
 from shoalfs.base.errors import UserError
 from shoalfs.base.ids import NodeId
 from shoalfs.base.method import Nothing
-from shoalfs.cli.cluster.draining import wait_drained
+from shoalfs.cli.cluster.draining import drain_and_remove
 from shoalfs.cli.cluster.installation import Installation
 from shoalfs.cli.cluster.join_token import JoinToken
 from shoalfs.host.connection import Operator, connect, locate, own_name
-from shoalfs.host.operator_calls import ask_status, mutate
+from shoalfs.host.operator_calls import ask_status
 from shoalfs.mds import messages as m
+from shoalfs.mds.client import renewal
 from shoalfs.mds.client.enrolment import host_of
 from shoalfs.mds.client.roster import RosterClient, open_roster, single_error
 from shoalfs.mds.messages.membership import LEAVE, Leave
@@ -120,6 +121,11 @@ async def revoke_certificate(place: Installation, name: str) -> None:
         await client.revoke(machine)
 
 
+def own_machine(place: Installation) -> str:
+    """The name of this machine in the cluster. Raises UserError."""
+    return renewal.own_certificate(place.files).holder.name
+
+
 def _named(roster: Roster, name: str) -> Machine:
     """A member, or else a revoked machine."""
     found = next((one for one in (*roster.members.values(), *roster.current.values()) if one.name == name), None)
@@ -137,18 +143,21 @@ def _node_of(machine: Machine, roster: Roster, status: m.MdsStatus) -> NodeId | 
 # --- machines ---------------------------------------------------------------------------------------------------------
 
 
-async def remove(place: Installation, name: str) -> Machine:
+async def remove(place: Installation, name: str, *, keeps_targets: bool = False) -> Machine:
     """Move a machine's data to others, take its metadata node out of the group, and revoke its certificate. It may be
-    dead. Can be interrupted and repeated. Raises UserError, ShoalError."""
+    dead. ``keeps_targets``: its data stay, for it will join again. Can be interrupted and repeated. Raises UserError,
+    ShoalError."""
     roster, status = await look(place)
     machine = _named(roster, name)
     node = _node_of(machine, roster, status)
     others = [address for number, address in status.raft.members if number != node]
     if not others:
         raise UserError(f"{name} has the only metadata node: first add another with `shoal cluster add-metadata`")
-    _check_room(name, status.map)
+    if not keeps_targets:
+        _check_room(name, status.map)
     async with _operator(place) as operator:
-        await _drain(operator, name, status.map)
+        if not keeps_targets:
+            await drain_and_remove(operator, [target for target in status.map.targets if target.node == name], name)
         if node is not None:
             await operator.leader.call(LEAVE, Leave(node))
             say(f"metadata node {node} has left the group")
@@ -172,14 +181,3 @@ def _check_room(name: str, map_: m.ClusterMap) -> None:
                 f"pool {pool.name} needs {pool.replicas} targets, and without {name} {staying} are up: first join "
                 "another storage machine"
             )
-
-
-async def _drain(operator: Operator, name: str, map_: m.ClusterMap) -> None:
-    own = [target for target in map_.targets if target.node == name]
-    for target in own:
-        if not target.leaves:
-            await mutate(operator, m.Op.SET_TARGET_STATE, m.SetTargetState(target.id, m.TargetState.DRAINING))
-    await wait_drained(operator, {target.id for target in own}, name)
-    for target in own:
-        await mutate(operator, m.Op.REMOVE_TARGET, m.RemoveTarget(target.id))
-        say(f"target {target.id} is empty, and was removed")

@@ -10,13 +10,15 @@ import stat
 import subprocess
 import sys
 from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Final, Protocol
 
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.cli.cluster import shipped
-from shoalfs.host import joined, processes
+from shoalfs.host import joined, processes, shutdown_order
 from shoalfs.host.state_dir import RunRecord, StateDir
+from shoalfs.process import ownership
 from shoalfs.process.new_file import new_file
 from shoalfs.process.progress import say
 from shoalfs.transport.carriers.tls import everybody_reads
@@ -24,8 +26,8 @@ from shoalfs.transport.carriers.tls import everybody_reads
 KINDS: Final = ("mds", "chunkserver")  # in the order in which they start
 USER: Final = "shoalfs"
 
-_BOOTED: Final = "/run/systemd/system"  # sd_booted(3)
 _UNITS: Final = Path("/etc/systemd/system")
+_MOUNT_UNIT: Final = "shoal-mount@.service"
 _READY_S: Final = 3_600.0  # a metadata node that joins copies all metadata first
 _STOP_S: Final = 120.0
 
@@ -37,7 +39,12 @@ class Services(Protocol):
         """Whether servers could run with these directories, which may not exist yet. Changes nothing."""
 
     def install(self, kinds: Sequence[str], directories: Iterable[str]) -> None:
-        """Make the servers known, and give them the directories with all that is in them."""
+        """Make the servers known, if there are any, and give them the directories with all that is in them."""
+
+    def is_installed(self, kinds: Sequence[str]) -> bool: ...
+
+    def as_servers(self) -> AbstractContextManager[None]:
+        """Within the block this process has the servers' rights, and no more."""
 
     def start(self, kinds: Sequence[str]) -> None:
         """Returns when they serve."""
@@ -52,7 +59,7 @@ class Services(Protocol):
 
 
 def services_of(config: str, state: StateDir) -> Services:
-    if os.geteuid() == 0 and os.path.dirname(config) == joined.SYSTEM_DIRECTORY and os.path.isdir(_BOOTED):
+    if os.path.dirname(config) == joined.SYSTEM_DIRECTORY and shutdown_order.has_systemd():
         return Systemd(config)
     return Background(config, state)
 
@@ -66,7 +73,14 @@ class Background:
         pass
 
     def install(self, kinds: Sequence[str], directories: Iterable[str]) -> None:
-        say("no systemd runs these servers: after a restart of this machine, run `shoal cluster start`")
+        if kinds:
+            say("no systemd runs these servers: after a restart of this machine, run `shoal cluster start`")
+
+    def is_installed(self, kinds: Sequence[str]) -> bool:
+        return True
+
+    def as_servers(self) -> AbstractContextManager[None]:
+        return nullcontext()
 
     def start(self, kinds: Sequence[str]) -> None:
         self._state.create()
@@ -79,6 +93,8 @@ class Background:
             say(f"started {kind}  pid {starting.process.pid}  log {log}")
 
     def stop(self, kinds: Sequence[str]) -> None:
+        if kinds:
+            self._state.create()  # it refuses records that another user could have written
         for record in reversed(self._state.records()):
             if record.name in kinds:
                 if processes.stop(record.process, _STOP_S):
@@ -109,17 +125,25 @@ class Systemd:
                     raise UserError(f"{directory}: the user {USER} cannot reach it: chmod o+x {above}")
 
     def install(self, kinds: Sequence[str], directories: Iterable[str]) -> None:
-        if _uid() is None:
+        if kinds and _uid() is None:
             _run("useradd", "--system", "--home-dir", StateDir().path, "--shell", "/usr/sbin/nologin", USER)
         for directory in directories:
-            _run("chown", "--recursive", "--no-dereference", f"{USER}:", directory)
-        for kind in kinds:
-            with new_file(_UNITS, f".{_unit(kind)}") as new:
-                new.file.write(shipped.text(_unit(kind), config=self._config).encode())
+            ownership.give(directory, pwd.getpwnam(USER))
+        mounts = [] if (_UNITS / _MOUNT_UNIT).exists() else [_MOUNT_UNIT]  # it may be that of another cluster
+        for unit in (*map(_unit, kinds), *mounts):
+            with new_file(_UNITS, f".{unit}") as new:
+                new.file.write(shipped.text(unit, config=self._config).encode())
                 os.fchmod(new.file.fileno(), 0o644)
-                new.finish(_UNITS / _unit(kind))
+                new.finish(_UNITS / unit)
         _run("systemctl", "daemon-reload")
-        _run("systemctl", "enable", *map(_unit, kinds))
+        if kinds:
+            _run("systemctl", "enable", *map(_unit, kinds))
+
+    def is_installed(self, kinds: Sequence[str]) -> bool:
+        return all((_UNITS / unit).exists() for unit in (*map(_unit, kinds), _MOUNT_UNIT))
+
+    def as_servers(self) -> AbstractContextManager[None]:
+        return nullcontext() if _uid() is None else ownership.acting_as(pwd.getpwnam(USER))
 
     def start(self, kinds: Sequence[str]) -> None:
         for kind in kinds:
@@ -137,6 +161,12 @@ class Systemd:
         for kind in installed:
             _run("systemctl", "disable", _unit(kind))
             (_UNITS / _unit(kind)).unlink()
+        template = _UNITS / _MOUNT_UNIT
+        if template.exists() and f"={self._config}\n" in template.read_text():
+            for instance in sorted({link.name for link in _UNITS.glob("*.wants/shoal-mount@*.service")}):
+                _run("systemctl", "disable", "--now", instance)
+                say(f"disabled {instance}")
+            template.unlink()
         _run("systemctl", "daemon-reload")
 
     def log_of(self, kind: str) -> str:

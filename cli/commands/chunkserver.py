@@ -95,13 +95,14 @@ def server_options(config: Config, path: str | None = None) -> "ServerOptions":
     from shoalfs.chunkserver.objects.location import ObjectLocation
     from shoalfs.chunkserver.server import ServerOptions
     from shoalfs.chunkserver.target.target_options import TargetOptions
+    from shoalfs.cli.cluster.disks import added_in
 
     table = config.chunkserver
-    if not table.targets:
+    added = table.added_targets or (path and f"{path}.targets")
+    if not table.targets and not (added and added_in(os.path.abspath(added))):
         raise UserError("chunkserver.targets: not set: name a directory with --target or in the configuration")
     if not table.mds:
         raise UserError("chunkserver.mds: not set: name a metadata node with --mds ADDRESS or in the configuration")
-    added = table.added_targets or (path and f"{path}.targets")
     return ServerOptions(
         node=table.name or socket.gethostname(),
         listen=str(table.listen),

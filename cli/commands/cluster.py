@@ -3,6 +3,7 @@
 import enum
 import socket
 import sys
+from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -181,6 +182,52 @@ def remove(node: MachineArgument, config: ConfigOption = None, state: StateOptio
 
 
 @app.command()
+def readmit(
+    node: MachineArgument, output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None
+) -> None:
+    """Print the command with which a reinstalled machine joins again, with the data on its disks. This revokes its old
+    certificate and removes its old metadata node."""
+    import trio
+
+    from shoalfs.cli.cluster import operating
+
+    place = _existing(config, state)
+    if node == operating.own_machine(place):
+        raise UserError(f"{node} is this machine: run this on another one of the role metadata or operator")
+    machine = trio.run(partial(operating.remove, place, node, keeps_targets=True))
+    say(f"run this on {node}, with the same --name, --address and --disk as before:")
+    _print_joins(place, Role(machine.role), _TOKEN_LIFE, 1, output)
+
+
+@app.command()
+def restore(
+    dump: Annotated[
+        str | None, typer.Argument(metavar="FILE", help="Output of `shoal dump`, or a regular dump; -: standard input.")
+    ] = None,
+    rejoin: Annotated[
+        bool, typer.Option("--rejoin", help="Copy the metadata from the machine that was restored, instead of FILE.")
+    ] = False,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Restore the metadata from a dump, and start this machine's servers. First stop all metadata machines; then run
+    this with FILE on one, and with --rejoin on the others. The former metadata are kept in their directory."""
+    from shoalfs.cli.cluster import restoring
+    from shoalfs.process.progress import metered
+
+    if rejoin == (dump is not None):
+        raise UserError("restore: name a FILE on the first metadata machine, or give --rejoin on the others")
+    place = _existing(config, state)
+    if dump is None:
+        restoring.rejoin(place)
+        return
+    with nullcontext(sys.stdin.buffer) if dump == "-" else open(dump, "rb") as file, metered("loading", file) as read:
+        restoring.from_dump(place, read)
+    say("on each other metadata machine, run `shoal cluster restore --rejoin`")
+    say("no chunk is deleted until `shoal gc release`: check first, with `shoal fsck`")
+
+
+@app.command()
 def leave(
     purge: Annotated[bool, typer.Option("--purge", help="Also delete this machine's metadata and chunks.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="With --purge: do not ask for confirmation.")] = False,
@@ -212,8 +259,14 @@ def leave(
 
 @app.command()
 def start(config: ConfigOption = None, state: StateOption = None) -> None:
-    """Start this machine's servers if they are not running. Without systemd, run this after each reboot."""
+    """Start this machine's servers if they are not running, and install their services if those are missing. Without
+    systemd, run this after each reboot."""
+    from shoalfs.cli.cluster import restoring
+
     place = _existing(config, state)
+    restoring.check_has_metadata(place)
+    if not place.services.is_installed(place.kinds()):
+        place.install()
     place.services.start(place.kinds())
 
 

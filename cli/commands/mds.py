@@ -1,5 +1,8 @@
 """`shoal mds run` and `shoal mds join`: one metadata node, of a new group or of one that exists."""
 
+import os
+import pwd
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
@@ -9,7 +12,7 @@ import typer
 from shoalfs.base.errors import UserError
 from shoalfs.cli.commands import raft
 from shoalfs.cli.output import print_line
-from shoalfs.process import daemon
+from shoalfs.process import daemon, ownership
 from shoalfs.process.config import Address, Config, load
 from shoalfs.process.progress import metered
 from shoalfs.process.settings import Settings
@@ -141,7 +144,8 @@ def rebuild(
     pool = Pool(PoolId(1), "default", options.replicas, options.min_ack)
     layout = Layout(options.chunk_bytes, options.inline_bytes)
     alone = founders_of(replace(options, members=None))
-    made = making.rebuild(found, Path(options.data_dir), pool, layout, alone)
+    with _as_node(chosen):
+        made = making.rebuild(found, Path(options.data_dir), pool, layout, alone)
     print_line(f"{options.data_dir}: {made.files} files of {made.chunks} chunks are in /lost+found")
     if made.left_out:
         print_line(f"{made.left_out} chunks are left out: their copies differ, or too few of their fragments remain")
@@ -169,11 +173,14 @@ def load_dump(
         except OSError as error:
             raise UserError(f"load: {source}: {error.strerror}") from error
         members = founders_of(options)
+        stack.enter_context(_as_node(chosen))
         header = load_into(
             stack.enter_context(metered("loading", file)), Path(options.data_dir), options.cluster_id, members
         )
     print_line(f"{options.data_dir} holds the metadata of cluster {header.cluster_id} as of entry {header.index}")
-    if len(members.members) == 1:
+    if chosen.cluster.directory:
+        print_line("start this node first; on every other metadata machine, run `shoal cluster restore --rejoin`")
+    elif len(members.members) == 1:
         print_line(
             "load it on this node only and start it; every other node comes back with an empty data directory: "
             f"shoal mds join --mds {options.listen}"
@@ -181,6 +188,31 @@ def load_dump(
     else:
         print_line(f"load the same file on each of the nodes {members.described()}, then start all of them")
     print_line("no chunk is deleted until `shoal gc release`: check first, with `shoal fsck`")
+
+
+def _as_node(config: Config) -> AbstractContextManager[None]:
+    """Root writes metadata with the rights of the node's user, who has to read them and could put links in their
+    place. That is the owner of the nearest directory that exists, or else of the machine's keys. Raises OSError."""
+    directory = os.path.abspath(config.mds.data_dir)
+    nearest = directory
+    while not os.path.lexists(nearest):
+        nearest = os.path.dirname(nearest)
+    if os.geteuid() != 0:
+        return nullcontext()
+    owner = os.lstat(nearest).st_uid or os.stat(nearest).st_uid
+    uid = owner or (os.stat(config.cluster.directory).st_uid if config.cluster.directory else 0)
+    if not uid:
+        return nullcontext()
+    try:
+        user = pwd.getpwuid(uid)
+    except KeyError:
+        raise UserError(
+            f"{nearest if owner else config.cluster.directory}: its owner {uid} is no user: chown it"
+        ) from None
+    if not owner:
+        os.makedirs(directory, mode=0o700, exist_ok=True)
+        ownership.give(directory, user)
+    return ownership.acting_as(user)
 
 
 async def _join_and_run(

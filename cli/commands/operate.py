@@ -14,6 +14,7 @@ from shoalfs.cli.readable import size
 from shoalfs.host import joined, mountinfo, mountpoint
 from shoalfs.host.connection import call, locate
 from shoalfs.host.state_dir import StateDir
+from shoalfs.process.log_format import is_journal, write_failure
 from shoalfs.process.progress import say
 
 config_app = typer.Typer(help="Show and check the configuration.", rich_markup_mode=None)
@@ -54,7 +55,7 @@ def check(
         print_json(config_check.as_json(found))
     else:
         for line in found or [f"{file}: no mistakes"]:
-            print_line(line)
+            (write_failure if found and is_journal() else print_line)(line)  # as ExecReload=, with a priority
     if found:
         raise typer.Exit(1)
 

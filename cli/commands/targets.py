@@ -221,6 +221,25 @@ def remove_target(
     say(f"target {target} was removed")
 
 
+@target_app.command("replace")
+def replace_target(
+    target: TargetArgument,
+    directory: Annotated[
+        str, typer.Argument(metavar="DIR", help="Empty directory on the new disk, on the machine of the target.")
+    ],
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Replace a disk, working or failed: add DIR to the target's chunkserver, drain the target, wait for that, and
+    remove it. If the command is interrupted, repeat it."""
+    from shoalfs.cli.cluster.new_targets import replace
+
+    if not os.path.isabs(directory):
+        raise UserError(f"{directory}: expected an absolute path, as it is on the machine of target {target}")
+    call(locate(mds, config, state), partial(replace, target, directory))
+
+
 # --- nodes ----------------------------------------------------------------------------------------------------------
 
 

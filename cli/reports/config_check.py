@@ -28,7 +28,7 @@ def mistakes(path: str) -> list[str]:
             parse({name: table}, path)
         except UserError as error:
             found.append(str(error))
-    return found or [f"configuration: {path}: {line}" for line in _conflicts(parse(tables, path))]
+    return found or [f"configuration: {path}: {line}" for line in _conflicts(parse(tables, path), path)]
 
 
 def as_json(found: list[str]) -> dict[str, Any]:
@@ -36,7 +36,7 @@ def as_json(found: list[str]) -> dict[str, Any]:
     return {"ok": not found, "mistakes": found}
 
 
-def _conflicts(config: Config) -> Iterator[str]:
+def _conflicts(config: Config, path: str) -> Iterator[str]:
     """A process whose table has only defaults is not meant to run with this file."""
     written = [role for role in ROLES if getattr(config, role) != getattr(Config(), role)]
     values = {key: value for key, value in by_key(config).items() if key.split(".")[0] in written}
@@ -45,7 +45,7 @@ def _conflicts(config: Config) -> Iterator[str]:
     for address in _repeated(config.mds.peers.values()):
         yield f"mds.peers: {address} appears twice: give each node its own address"
     if "chunkserver" in written:
-        yield from _of_chunkserver(config.chunkserver, has_joined=bool(config.cluster.directory))
+        yield from _of_chunkserver(config.chunkserver, path, has_joined=bool(config.cluster.directory))
     if not config.tls.ca and (remote := [key for key, value in values.items() if _is_remote(value)]):
         yield f"{', '.join(remote)}: an address that is not loopback needs TLS: set ca, cert and key in [tls]"
     places = {key: value.removeprefix("tcp:") for key, value in values.items() if key.endswith((".listen", ".metrics"))}
@@ -53,8 +53,8 @@ def _conflicts(config: Config) -> Iterator[str]:
         yield f"{', '.join(key for key in places if places[key] == place)}: all are {place}: give each its own address"
 
 
-def _of_chunkserver(table: ChunkserverTable, *, has_joined: bool) -> Iterator[str]:
-    if not table.targets:
+def _of_chunkserver(table: ChunkserverTable, file: str, *, has_joined: bool) -> Iterator[str]:
+    if not table.targets and not table.added_targets and not os.path.exists(f"{file}.targets"):  # `shoal target add`
         yield "chunkserver.targets: not set: add a table [[chunkserver.targets]] with a path"
     if not table.mds and not has_joined:
         yield "chunkserver.mds: not set: name a metadata node"

@@ -51,7 +51,10 @@ def check_unique(roster: Roster, machine: Machine) -> None:
     for other in roster.members.values():
         if other.key_id == machine.key_id:
             continue
-        gone = f"if that machine no longer exists, `shoal cluster remove {other.name}`"
+        gone = (
+            f"if this is that machine, reinstalled, `shoal cluster readmit {other.name}`; "
+            f"if that machine no longer exists, `shoal cluster remove {other.name}`"
+        )
         if other.name == machine.name:
             raise NotAllowed(f"the name {machine.name} is taken: choose another with --name; {gone}")
         if machine.address and other.address == machine.address:

@@ -55,7 +55,10 @@ def with_learner(members: Members, peer_address: str, client_address: str, log_i
     if node > NODE_MAX:
         raise NotAllowed(f"all {NODE_MAX} numbers of metadata nodes have been used")
     if any(member.peer_address == peer_address for member in members.members):
-        raise NotAllowed(f"a member is known at {peer_address} already: remove it first with `shoal mds leave`")
+        raise NotAllowed(
+            f"a member is known at {peer_address} already, and this node has none of its metadata: mount the disk of "
+            "mds.data_dir; if they are lost, remove it first with `shoal mds leave`"
+        )
     joined = Member(node, peer_address, client_address, False, log_id)
     return msgspec.structs.replace(members, members=(*members.members, joined), next_node=node + 1), node
 

@@ -15,7 +15,7 @@ from harness.daemons.scraping import own_host, value
 from shoalfs.cli.cluster import shipped
 from shoalfs.process.config import render
 
-UNITS = ("shoal-mds.service", "shoal-chunkserver.service", "shoal-mount@.service")
+UNITS = ("shoal-mds.service", "shoal-chunkserver.service", "shoal-mount@.service", "shoal-tier.service")
 
 
 def test_systemd_accepts_the_units(tmp_path):
