@@ -112,14 +112,14 @@ def run_command(
     *,
     env: dict[str, str],
     netns: str = "",
-    beside_pid: int = 0,
+    namespaces: Sequence[str] = (),
     release: str = "",
     timeout_s: float,
 ) -> subprocess.CompletedProcess[str]:
     """:meth:`Commands.run`, by a process of our own: a fork of us, which may be another user, has another one. It runs
-    in the network ``netns``, or with the network, host name and mounts of the process ``beside_pid``."""
-    namespaces = [f"/run/netns/{netns}"] if netns else []
-    namespaces += [f"/proc/{beside_pid}/ns/{kind}" for kind in ("net", "uts", "mnt") if beside_pid]
+    in the network ``netns``, or enters the ``namespaces`` at these paths in their order; a ``cgroup.procs`` among them
+    is a cgroup to join."""
+    namespaces = [f"/run/netns/{netns}"] if netns else list(namespaces)
     with _making:
         if release not in _commands or _commands[release].pid != os.getpid():
             _commands[release] = Commands(release)
@@ -149,6 +149,8 @@ def serve(asked: socket.socket) -> None:
 def _watch(request: dict, out: int, err: int, told: int) -> None:
     """Tell the process id of the command and how it ended."""
     try:
+        if request["namespaces"] and request["namespaces"][0].endswith("/pid"):  # it applies to children only
+            _enter(request["namespaces"].pop(0))
         pid = os.fork()
         if pid == 0:
             os.close(told)
@@ -246,6 +248,10 @@ def _forget_the_command() -> None:
 
 
 def _enter(namespace: str) -> None:
+    if namespace.endswith("/cgroup.procs"):
+        with open(namespace, "w") as members:
+            members.write("0")
+        return
     fd = os.open(namespace, os.O_RDONLY)
     if ctypes.CDLL(None, use_errno=True).setns(fd, 0) != 0:
         raise OSError(ctypes.get_errno(), f"setns {namespace}")

@@ -1,12 +1,12 @@
 """Hosts on which an operator types commands: each has its own name, /etc, /sbin, /var/lib, /run, /srv and /mnt.
 
-What a command writes there is on the host's disk, and never reaches this machine's own folders.
+What a command writes there is on the host's disk, and never reaches this machine's own folders. These have no
+systemd; those of systemd.py have.
 """
 
 import json
 import os
 import re
-import stat
 import subprocess
 import sys
 from pathlib import Path
@@ -16,7 +16,8 @@ from harness.cluster import wait_until
 from harness.commands import run_command
 from harness.machine.hosts import Host, Hosts, run
 
-_REPOSITORY = Path(__file__).parents[3]
+KEYS = "/etc/shoalfs/shoal"
+PATIENCE_S = 90.0
 _LIFE_S = 900  # of a host whose test was killed
 _COMMAND_S = 180.0
 _BOOT = rf"""
@@ -32,7 +33,7 @@ for folder in var/lib run srv mnt; do
     mkdir -p $folder
     mount --bind $folder /$folder
 done
-rm -rf /etc/shoalfs /usr/sbin/mount.shoal
+rm -rf /etc/shoalfs /usr/sbin/mount.shoal /usr/sbin/umount.fuse.shoalfs
 : >/etc/fstab
 rm -f /etc/resolv.conf
 mkdir /srv/disk1 /mnt/shoal
@@ -55,24 +56,32 @@ class Machine:
         self._holder = host.start(["unshare", "--uts", "sh", "-c", _BOOT, "sh", host.root, name], log)
         wait_until(lambda: (host.root / "booted").exists() or self._holder.poll() is not None, f"{name} has booted")
         assert self._holder.poll() is None, log.read_text()
+        self.pid = self._holder.pid
 
     def path(self, inside: str) -> Path:
         """A path of that machine, as this process reaches it."""
-        return Path(f"/proc/{self._holder.pid}/root{inside}")
+        return Path(f"/proc/{self.pid}/root{inside}")
+
+    def namespaces(self) -> list[str]:
+        """What a command enters, for :func:`run_command`."""
+        return [f"/proc/{self.pid}/ns/{kind}" for kind in ("net", "uts", "mnt")]
+
+    def shell(self, line: str) -> list[str]:
+        """The command that runs this line there."""
+        return ["nsenter", f"--target={self.pid}", "--mount", "--net", "--uts", "sh", "-c", line]
 
     def attempt(self, line: str) -> subprocess.CompletedProcess[str]:
         """Run a line of the shell as root."""
         self.typed.add(" ".join("TOKEN" if word.startswith("shoal1-") else word for word in line.split()))
         env = {name: value for name, value in os.environ.items() if not name.startswith(("SHOAL_", "XDG_"))}
-        env |= {"PATH": f"/run/bin:{os.path.dirname(sys.executable)}:{env['PATH']}", "HOME": "/srv"}
+        env |= {"PATH": f"{os.path.dirname(sys.executable)}:{env['PATH']}", "HOME": "/srv"}
         env |= {"PYTHONPATH": self.release} if self.release else {}
         if re.fullmatch(r"shoal [\w /:.-]+", line):  # needs no shell, and so no new interpreter
             return run_command(
-                line.split()[1:], env=env, beside_pid=self._holder.pid, release=self.release, timeout_s=_COMMAND_S
+                line.split()[1:], env=env, namespaces=self.namespaces(), release=self.release, timeout_s=_COMMAND_S
             )
-        enter = ["nsenter", f"--target={self._holder.pid}", "--mount", "--net", "--uts"]
         return subprocess.run(
-            [*enter, "sh", "-c", line],
+            self.shell(line),
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
@@ -102,28 +111,9 @@ class Machine:
 
     def files(self) -> set[str]:
         """Those that `shoal cluster` may make, without what running servers make in them."""
-        patterns = ("etc/shoalfs/*", "etc/shoalfs/*/*.???", "usr/sbin/mount.shoal", "var/lib/shoalfs/*", "srv/*/*")
+        patterns = ("etc/shoalfs/*", "etc/shoalfs/*/*.???", "usr/sbin/*mount*shoal*", "var/lib/shoalfs/*", "srv/*/*")
         root = self.path("/")
         return {str(path.relative_to(root)) for pattern in patterns for path in root.glob(pattern)}
-
-    def pretend_systemd(self) -> None:
-        """See systemctl.py."""
-        self.run("mkdir -p /run/systemd/system /run/bin /etc/systemd/system")
-        program = self.path("/run/bin/systemctl")
-        program.write_text(f'#!/bin/sh\nexec "{sys.executable}" -P "{Path(__file__).with_name("systemctl.py")}" "$@"\n')
-        program.chmod(0o755)
-        self._install_for_all()
-
-    def _install_for_all(self) -> None:
-        """Python and this checkout may lie in a directory that only root enters. On that machine it is replaced by one
-        that has nothing else."""
-        closed = set()
-        for needed in sorted({Path(path).resolve() for path in (sys.base_prefix, sys.prefix, _REPOSITORY)}):
-            if found := [above for above in needed.parents if not above.stat().st_mode & stat.S_IXOTH]:
-                closed.add(found[-1])
-                self.run(f"umask 022; mkdir -p '/run/open{needed}' && mount --bind '{needed}' '/run/open{needed}'")
-        for directory in closed:
-            self.run(f"mount --rbind '/run/open{directory}' '{directory}'")
 
     def is_idle(self) -> bool:
         return run("ip", "netns", "pids", self.host.netns).stdout.split() == [str(self._holder.pid)]
@@ -139,3 +129,11 @@ class Machine:
 
 def boot(hosts: Hosts, *names: str) -> list[Machine]:
     return [Machine(hosts, host, name) for host, name in zip(hosts.hosts, names, strict=True)]
+
+
+def eventually(condition, what: str) -> None:
+    wait_until(condition, what, PATIENCE_S)
+
+
+def wait_healthy(machine: Machine) -> None:
+    eventually(lambda: machine.attempt("shoal status").returncode == 0, "the cluster is healthy")
