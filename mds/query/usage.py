@@ -84,6 +84,8 @@ def within_quotas(txn: ReadTxn, ino: InodeId, whole: m.FsStat, now_ns: int) -> m
             taken = min(max(0, used.inodes), files)
             free = _least(files - taken, found.inodes_free, room_files)
             found = msgspec.structs.replace(found, inodes=taken, inodes_free=free)
+        elif size_bytes is not None:
+            found = msgspec.structs.replace(found, inodes=max(0, used.inodes))
     return found
 
 
