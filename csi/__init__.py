@@ -1,7 +1,7 @@
 """The CSI driver: directories of a cluster as volumes of Kubernetes.
 
     kubelet, sidecars --gRPC--> server.py --> identity.py
-                                              controller.py --> volumes.py --> the cluster
+                                              controller.py --> volumes.py --> directory.py --> the cluster
                                               node.py --> bind_mounts.py
                                                       --> mounter.py (a process of its own) --> `shoal mount`
 

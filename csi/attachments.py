@@ -17,19 +17,23 @@ from shoalfs.mds.messages import CLIENT
 from shoalfs.mds.messages.roster import GET_ROSTER
 
 
+async def by_volume(operator: Operator) -> dict[str, dict[str, bool]]:
+    """For each granted path, the names that have it, and whether each may only read it."""
+    found: dict[str, dict[str, bool]] = {}
+    for name, held in (await grants.list_all(operator.leader)).names.items():
+        for grant in held.grants:
+            found.setdefault(os.fsdecode(grant.path), {})[name] = grant.read_only
+    return found
+
+
 async def _nodes_of(operator: Operator, volume_id: str) -> dict[str, bool]:
-    """The names that have the volume, and whether each may only read it."""
-    names, path = (await grants.list_all(operator.leader)).names, os.fsencode(volume_id)
-    return {name: grant.read_only for name, held in names.items() for grant in held.grants if grant.path == path}
+    return (await by_volume(operator)).get(volume_id, {})
 
 
 async def attach(operator: Operator, volume_id: str, node_id: str, mode: Mode, *, read_only: bool) -> None:
     members = (await operator.leader.call(GET_ROSTER, Nothing())).body.members
     if not any(machine.name == node_id and machine.role == CLIENT for machine in members.values()):
-        raise Refusal(
-            Code.NOT_FOUND,
-            f"node {node_id!r}: no client of this name has joined: run `shoal cluster join` in its mounter's container",
-        )
+        raise Refusal(Code.NOT_FOUND, f"node {node_id!r}: no client of this name has joined: run `shoal csi add-nodes`")
     nodes = await _nodes_of(operator, volume_id)
     if node_id in nodes:
         if nodes[node_id] != read_only:

@@ -30,9 +30,13 @@ _UMOUNT_NOFOLLOW: Final = 8
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
-def bind(source: str, below: str, target: str, *, read_only: bool) -> None:
+def bind(source: str, below: str, target: str, *, read_only: bool, replaces: bool = False) -> None:
     """Mount the directory ``below`` of ``source`` at ``target``. No symlink in ``below`` is followed: pods have made
-    them, and they may lead anywhere on the node. Raises Refusal, OSError."""
+    them, and they may lead anywhere on the node. Raises Refusal, OSError.
+
+    ``replaces``: the mount at ``target``, which is taken off only when the new one is ready. A container that starts
+    while nothing is mounted there would write to the node's disk.
+    """
     with ExitStack() as stack:
         directory = None
         for name in (source, *filter(None, below.split("/"))):
@@ -48,6 +52,8 @@ def bind(source: str, below: str, target: str, *, read_only: bool) -> None:
         if read_only:
             change = struct.pack("4Q", _MOUNT_ATTR_RDONLY, 0, 0, 0)  # struct mount_attr
             _call(target, _MOUNT_SETATTR, tree, b"", _AT_EMPTY_PATH, change, len(change))
+        if replaces:
+            unmount(target, lazy=True)
         _call(target, _MOVE_MOUNT, tree, b"", _AT_FDCWD, os.fsencode(target), _MOVE_MOUNT_F_EMPTY_PATH)
 
 

@@ -80,6 +80,15 @@ def use_of(capability: m.VolumeCapability | None, unsupported: Code = Code.INVAL
     return Use(mode, options, is_for_readers(mode) or settings.read_only)
 
 
+def use_on_node(capability: m.VolumeCapability | None, publish_context: Mapping[str, str]) -> Use:
+    """Of a volume's access modes the kubelet passes on the first, while the attacher goes by the widest. So a volume
+    with [ReadOnlyMany, ReadWriteMany] is known to be writable only from its attachment."""
+    use = use_of(capability, Code.FAILED_PRECONDITION)
+    if use.mode is m.Mode.MULTI_NODE_READER_ONLY and m.MANY_WRITERS in publish_context:
+        return Use(m.Mode.MULTI_NODE_MULTI_WRITER, use.options, mount_options(use.options)[1].read_only)
+    return use
+
+
 def mount_options(flags: tuple[str, ...]) -> tuple[tuple[str, ...], MountTable]:
     """Each option by itself, and what they come to. Errors never show a value, which may be a secret."""
     if sum(len(flag.encode()) for flag in flags) > _FLAGS_BYTES_MAX or any("\0" in flag for flag in flags):

@@ -5,10 +5,9 @@ Its handlers run in threads, and raise Refusal or what `csi/refusal.py` turns in
 
 import logging
 import math
-import os
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import aclosing, asynccontextmanager
+from contextlib import asynccontextmanager
 from typing import Final, TypeVar
 
 import trio
@@ -34,16 +33,22 @@ _FEATURES: Final = (
     m.ControllerFeature.EXPAND_VOLUME,
     m.ControllerFeature.SINGLE_NODE_MULTI_WRITER,
 )
-_WITH_GRANTS: Final = (m.ControllerFeature.PUBLISH_UNPUBLISH_VOLUME, m.ControllerFeature.PUBLISH_READONLY)
+_WITH_GRANTS: Final = (
+    m.ControllerFeature.PUBLISH_UNPUBLISH_VOLUME,
+    m.ControllerFeature.PUBLISH_READONLY,
+    m.ControllerFeature.LIST_VOLUMES_PUBLISHED_NODES,
+)
 _LOOK_S: Final = 0.2
 _SWEEP_AGAIN_S: Final = 30.0
 
 
 class Controller:
     """``root``: the directory of the cluster in which volumes are made. ``gives_grants``: nodes prove their names, and
-    get each volume by a grant; otherwise they are trusted with everything."""
+    get each volume by a grant; otherwise they are trusted with everything. ``own_node``: the node of the same
+    process, which mounts with the controller's keys and so needs no grant."""
 
-    def __init__(self, where: cluster.Cluster, root: str, *, gives_grants: bool) -> None:
+    def __init__(self, where: cluster.Cluster, root: str, *, gives_grants: bool, own_node: str | None = None) -> None:
+        self._own_node = own_node
         self._gives_grants = gives_grants
         self._cluster = where
         self._root = root
@@ -72,7 +77,7 @@ class Controller:
             try:
                 async with self._volumes() as volumes:
                     is_done = await volumes.sweep()
-            except* (OSError, ShoalError) as errors:
+            except* (OSError, ShoalError, Refusal) as errors:
                 log.warning("cannot remove the files of deleted volumes, trying again later: %s", errors.exceptions[0])
                 is_done = False
             with trio.move_on_after(math.inf if is_done else _SWEEP_AGAIN_S):
@@ -141,12 +146,15 @@ class Controller:
 
         async def work(volumes: Volumes) -> None:
             await volumes.directory(volume_id)
-            await attachments.attach(volumes.operator, volume_id, request.node_id, use.mode, read_only=read_only)
+            if request.node_id != self._own_node:
+                await attachments.attach(volumes.operator, volume_id, request.node_id, use.mode, read_only=read_only)
 
         # The first grant of a directory walks all below it. That goes on when the caller gives up, for its next try.
         with self._turns.of(volume_id):
             self._with_volumes(work, math.inf)
-        return m.Attached({m.READ_ONLY: "true"} if read_only else {})
+        if read_only:
+            return m.Attached({m.READ_ONLY: "true"})
+        return m.Attached({m.MANY_WRITERS: "true"} if use.mode is m.Mode.MULTI_NODE_MULTI_WRITER else {})
 
     def detach(self, request: m.DetachVolume) -> m.Empty:
         checks.required(volume_id=request.volume_id)
@@ -173,21 +181,30 @@ class Controller:
         return m.Validated(m.Confirmed(request.volume_context, request.volume_capabilities, request.parameters))
 
     def list_volumes(self, request: m.ListVolumes) -> m.VolumePage:
-        """A token is the id of the last volume of its page, and holds also if that is deleted."""
+        """A token is the id of the last volume of its page, and holds also if that is deleted.
+
+        The attacher compares the nodes with its attachments, and attaches again where a grant is missing. So granted
+        directories that the controller has not made are listed, too, without a size.
+        """
         after = request.starting_token
         if request.max_entries < 0:
             raise invalid("max_entries: it is negative")
-        if after and not (volume_ids.is_id(after) and os.path.dirname(after) == self._root):
+        if after and not volume_ids.is_id(after):
             raise Refusal(Code.ABORTED, "starting_token: not one of this driver: list from the beginning")
 
         async def work(volumes: Volumes) -> m.VolumePage:
-            found: list[m.Volume] = []
-            async with aclosing(volumes.after(after)) as listed:
-                async for volume_id, record in listed:
-                    if len(found) == request.max_entries > 0:
-                        return m.VolumePage(tuple(map(m.OneVolume, found)), found[-1].volume_id)
-                    found.append(m.Volume(record.size_bytes, volume_id))
-            return m.VolumePage(tuple(map(m.OneVolume, found)))
+            granted = await attachments.by_volume(volumes.operator) if self._gives_grants else {}
+            known = {*await volumes.candidates(), *granted}
+            found: dict[str, m.OneVolume] = {}
+            for volume_id in sorted(path for path in known if path > after and volume_ids.is_id(path)):
+                record = await volumes.record_if_any(volume_id)
+                if record is None and volume_id not in granted:
+                    continue
+                if len(found) == request.max_entries > 0:
+                    return m.VolumePage(tuple(found.values()), max(found))
+                status = m.VolumeStatus(tuple(granted.get(volume_id, ()))) if self._gives_grants else None
+                found[volume_id] = m.OneVolume(m.Volume(record.size_bytes if record else 0, volume_id), status)
+            return m.VolumePage(tuple(found.values()))
 
         return self._with_volumes(work)
 

@@ -38,6 +38,7 @@ class ControllerFeature(enum.IntEnum):
     GET_CAPACITY = 4
     PUBLISH_READONLY = 8
     EXPAND_VOLUME = 9
+    LIST_VOLUMES_PUBLISHED_NODES = 10
     SINGLE_NODE_MULTI_WRITER = 13
 
 
@@ -56,6 +57,7 @@ class Unit(enum.IntEnum):
 CONTROLLER_SERVICE: Final = 1
 ONLINE_EXPANSION: Final = 1
 READ_ONLY: Final = "readOnly"  # our key in a publish_context: the node may only read the volume
+MANY_WRITERS: Final = "manyWriters"  # likewise: it is attached for writing, with MULTI_NODE_MULTI_WRITER
 
 
 # --- parts of several messages ---------------------------------------------------------------------------------------
@@ -128,8 +130,15 @@ class CreateVolume(Message, frozen=True):
     mutable_parameters: Annotated[dict[str, str], 8] = {}
 
 
+class VolumeStatus(Message, frozen=True):
+    published_node_ids: Annotated[tuple[str, ...], 1] = ()
+
+
 class OneVolume(Message, frozen=True):
+    """The reply to CreateVolume, and an entry of a list. Only the entry has ``status``."""
+
     volume: Annotated[Volume | None, 1] = None
+    status: Annotated[VolumeStatus | None, 2] = None
 
 
 class DeleteVolume(Message, frozen=True):
@@ -216,6 +225,7 @@ class PublishVolume(Message, frozen=True):
     volume_capability: Annotated[VolumeCapability | None, 5] = None
     readonly: Annotated[bool, 6] = False
     volume_context: Annotated[dict[str, str], 8] = {}
+    publish_context: Annotated[dict[str, str], 2] = {}
 
 
 class VolumeAt(Message, frozen=True):

@@ -10,18 +10,21 @@ for a start that its killed predecessor has begun: it neither mounts twice, nor 
 
 import logging
 import os
+import re
+import signal
 import subprocess
 import sys
 import time
+from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import BinaryIO, Final, Protocol
 
 from shoalfs.base.errors import UserError
-from shoalfs.csi import bind_mounts, checks, cluster, mounts, server, volume_ids
+from shoalfs.csi import bind_mounts, checks, cluster, mount_process, mounts, server, volume_ids
 from shoalfs.csi import messages as m
 from shoalfs.csi.refusal import Code, Refusal, no_volume
-from shoalfs.host import mountinfo
+from shoalfs.host import mountinfo, processes
 from shoalfs.host.stale_session import end_session
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process import system
@@ -30,9 +33,12 @@ log: Final = logging.getLogger("shoal.fs.csi")
 
 _START_S: Final = 20  # for a new mount to reach the cluster
 _TURN_S: Final = 30.0
-_END_S: Final = 60.0  # for an unmounted one to commit what it has
+_END_S: Final = 70  # for an unmounted one to commit what it has; it gives up after 60 s
+_LINGER_S: Final = 1.0  # an unmounted one that still runs after this is sent SIGTERM
 _CALL_S: Final = 110.0  # the kubelet waits for 120 s
 _POLL_S: Final = 0.02
+_ERRORS_KEPT: Final = 100
+_ERROR_LINE: Final = re.compile(r'^\S+ \S+ ERROR |"level": "error"')  # as text, or as JSON
 _CANNOT_HOLD: Final = "-o holder:"  # in the message of a mount whose kernel is too old for a holder
 
 
@@ -66,7 +72,7 @@ class Mounter:
         try:
             self._cluster.reach()
         except UserError as error:
-            why = f"this node has not joined: run `shoal cluster join` in its mounter's container ({error})"
+            why = f"this node has not joined: run `shoal csi add-nodes` ({error})"
             raise Refusal(Code.FAILED_PRECONDITION, why) from error
         with suppress(FileNotFoundError, NotADirectoryError):
             if cluster.run(is_directory):
@@ -126,14 +132,28 @@ class Mounter:
 
     def _await_end(self, point: str) -> None:
         """A mount has the lock of its session file as long as it lives (`host/previous_session.py`)."""
-        with suppress(FileNotFoundError), open(self._state.session_file(point), "rb") as session:
-            if not _lock_within(session.fileno(), _END_S):
-                raise Refusal(
-                    Code.UNAVAILABLE,
-                    f"{point}: unmounted, but its process goes on: the cluster is away, or a container still has it",
-                )
-        with suppress(FileNotFoundError):
-            os.unlink(self._state.mount_log(point))
+        path, signalled = self._state.session_file(point), set()
+        give_up = time.monotonic() + _END_S
+        with suppress(FileNotFoundError), open(path, "rb") as session:
+            while not _lock_within(session.fileno(), _LINGER_S):
+                if time.monotonic() > give_up:
+                    why = f"unmounted, but its process has not ended: read {self._state.mount_log(point)}"
+                    raise Refusal(Code.UNAVAILABLE, f"{point}: {why}")
+                if (process := mount_process.server_of(path)) is not None and process not in signalled:
+                    log.info(
+                        "%s: unmounted, but process %d still runs: asking it to commit and end", point, process.pid
+                    )
+                    signalled.add(process)
+                    processes.send(process, signal.SIGTERM)
+        self._remove_log(point)
+
+    def _remove_log(self, point: str) -> None:
+        """Its errors are copied to this process's log first: they report lost writes."""
+        path = self._state.mount_log(point)
+        with suppress(FileNotFoundError), open(path, encoding="utf-8", errors="replace") as lines:
+            for line in deque(filter(_ERROR_LINE.search, lines), _ERRORS_KEPT):
+                log.error("%s: its mount has logged: %s", point, line.rstrip())
+            os.unlink(path)
 
     @contextmanager
     def _turn(self, point: str) -> Iterator[BinaryIO]:

@@ -20,7 +20,7 @@ from shoalfs.host.mountinfo import Mount
 from shoalfs.mds.messages.grants import GRANTS_PER_NAME_MAX
 
 _TROUBLES: Final = {
-    errno.ENOTCONN: "its mount has ended: start the pod again, and read the log of the node's mounter",
+    errno.ENOTCONN: "its mount has ended: restart the pod's containers, and read the log of the node's mounter",
     errno.ENOENT: "its directory was removed from the cluster",
     errno.ESTALE: "its directory was removed from the cluster",
     errno.EACCES: "this node has no grant for it any more: see `shoal client list`",
@@ -50,7 +50,7 @@ class Node:
     def stage(self, request: m.StageVolume) -> m.Empty:
         checks.required(volume_id=request.volume_id, staging_target_path=request.staging_target_path)
         point = checks.absolute("staging_target_path", request.staging_target_path)
-        use = checks.use_of(request.volume_capability, Code.FAILED_PRECONDITION)
+        use = checks.use_on_node(request.volume_capability, request.publish_context)
         volume_id = volume_ids.checked(request.volume_id)
         read_only = use.is_read_only or m.READ_ONLY in request.publish_context
         wanted = Staged(point, use.mode, (*use.options, "ro") if read_only else use.options)
@@ -86,7 +86,7 @@ class Node:
     def publish(self, request: m.PublishVolume) -> m.Empty:
         checks.required(volume_id=request.volume_id, target_path=request.target_path)
         target = checks.absolute("target_path", request.target_path)
-        use = checks.use_of(request.volume_capability, Code.FAILED_PRECONDITION)
+        use = checks.use_on_node(request.volume_capability, request.publish_context)
         below = checks.sub_path(request.volume_context)
         if not request.staging_target_path:
             raise Refusal(Code.FAILED_PRECONDITION, "staging_target_path: missing: stage the volume first")
@@ -103,7 +103,8 @@ class Node:
                     raise Refusal(Code.ALREADY_EXISTS, f"{volume_id} is published at {target} with other arguments")
                 if found.device == source.device:
                     return m.Empty()
-                bind_mounts.unmount(target, lazy=True)  # it shows a mount that has ended
+                bind_mounts.bind(point, below, target, read_only=wanted.read_only, replaces=True)  # its mount has ended
+                return m.Empty()
             _check_shared(volume_id, wanted, record)
             record.published[target] = wanted
             self._records.write(volume_id, record)

@@ -81,11 +81,18 @@ def _target(path: str) -> str:
 
 def _check_free(path: str) -> None:
     """grpcio removes any socket that is in its way, also that of a server that runs."""
+    if is_served(path):
+        raise UserError(f"csi: {path}: another process serves there: end it, or name another socket")
+
+
+def is_served(path: str) -> bool:
+    """Whether a process listens at the socket ``path``. Raises UserError, OSError."""
     with suppress(FileNotFoundError, ConnectionRefusedError), socket.socket(socket.AF_UNIX) as probe:
         if not stat.S_ISSOCK(os.lstat(path).st_mode):
             raise UserError(f"csi: {path}: exists, and is no socket: name another")
         probe.connect(path)
-        raise UserError(f"csi: {path}: another process serves there: end it, or name another socket")
+        return True
+    return False
 
 
 def _answer(route: Route, room: threading.Semaphore, data: bytes, context: grpc.ServicerContext) -> bytes:

@@ -12,6 +12,7 @@ from shoalfs.csi.mounter import Mounter, RemoteMounter
 from shoalfs.csi.node import Node
 from shoalfs.csi.node_records import NodeRecords
 from shoalfs.host.state_dir import StateDir
+from shoalfs.process import system
 
 log: Final = logging.getLogger("shoal.fs.csi")
 
@@ -42,8 +43,22 @@ async def run_driver(
 
 async def run_mounter(path: str, where: Cluster, *, task_status: "trio.TaskStatus[None]") -> None:
     """Serve until cancelled, and then until the last volume is unstaged: when this process ends, its container does,
-    with all mounts."""
-    mounter = Mounter(where)
+    with all mounts.
+
+    A mounter whose pod was deleted by force goes on in that way, while Kubernetes starts the next. That one waits. The
+    lock covers the moments in which the old one does not listen.
+    """
+    async with await trio.open_file(f"{path}.lock", "ab") as lock:
+        has_logged = False
+        while not system.lock(lock.fileno()) or server.is_served(path):
+            if not has_logged:
+                log.warning("%s: an earlier mounter serves there until its last volume is unstaged: waiting", path)
+                has_logged = True
+            await trio.sleep(_LOOK_S)
+        await _serve_mounter(path, Mounter(where), task_status)
+
+
+async def _serve_mounter(path: str, mounter: Mounter, task_status: "trio.TaskStatus[None]") -> None:
     try:
         async with server.serving(path, mounter.routes()):
             task_status.started()

@@ -39,7 +39,7 @@ def is_relative(path: str) -> bool:
 
 def is_id(text: str) -> bool:
     """A comma would end the mount option subdir."""
-    return text == "/" or (text.startswith("/") and is_relative(text[1:]) and text.isprintable() and "," not in text)
+    return text == "/" or (text.startswith("/") and text.isprintable() and is_relative(text[1:]) and "," not in text)
 
 
 def checked(text: str) -> str:

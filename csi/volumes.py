@@ -7,13 +7,14 @@
 
 A volume appears by one rename when it is complete, and vanishes by one rename. So a crash leaves it whole or not there,
 and both take as long for any size. A directory without the attribute is somebody else's, and is never moved or removed.
+No symlink is followed (`csi/directory.py`).
 """
 
 import errno
 import logging
 import os
 import secrets
-from collections.abc import AsyncGenerator
+import stat
 from contextlib import suppress
 from typing import Final
 
@@ -21,7 +22,7 @@ import msgspec
 
 from shoalfs.base.errors import PosixError
 from shoalfs.client.client import AsyncClient
-from shoalfs.client.status import FileStatus
+from shoalfs.csi.directory import Directory
 from shoalfs.csi.parameters import Parameters
 from shoalfs.csi.refusal import Code, Refusal, invalid, no_volume
 from shoalfs.host.connection import Operator
@@ -45,40 +46,38 @@ class Record(msgspec.Struct, frozen=True):
 
 
 class Volumes:
-    """All methods raise OSError and ShoalError."""
+    """All methods raise OSError, ShoalError and Refusal."""
 
     def __init__(self, files: AsyncClient, operator: Operator, root: str) -> None:
         self.operator = operator
         self._files = files
+        self._top = Directory(files)
         self._quotas = QuotaClient(operator.leader)
         self._root = root
 
-    async def directory(self, volume_id: str) -> FileStatus:
+    async def directory(self, volume_id: str) -> Directory:
         """The directory of any volume. As for a mount, no symlink may lead there. Raises Refusal if there is none."""
-        path = ""
-        for name in volume_id[1:].split("/"):
-            path += f"/{name}"
-            try:
-                status = await self._files.stat(path, follow_symlinks=False)
-            except FileNotFoundError:
-                raise no_volume(volume_id) from None
-            if not status.is_dir:
-                raise no_volume(volume_id)
-        return status
+        try:
+            return await self._top.descend(volume_id)
+        except (FileNotFoundError, NotADirectoryError):
+            raise no_volume(volume_id) from None
 
     async def record(self, volume_id: str) -> Record | None:
         """None if the controller has not made it. Raises Refusal if there is no such directory."""
         await self.directory(volume_id)
-        return await self._record(volume_id) if os.path.dirname(volume_id) == self._root else None
+        return await self.record_if_any(volume_id)
 
-    async def _record(self, path: str) -> Record | None:
+    async def record_if_any(self, path: str) -> Record | None:
+        if os.path.dirname(path) != self._root:
+            return None
         try:
-            made = msgspec.json.decode(await self._files.get_xattr(path, _RECORD), type=Parameters)
+            directory = await self._top.descend(path)
+            made = msgspec.json.decode(await directory.files.get_xattr("/", _RECORD), type=Parameters)
             return Record(made, (await self._limits(path)).size_bytes or 0)
         except msgspec.DecodeError as error:
             log.warning("%s: the attribute %s is damaged, so this counts as no volume: %s", path, _RECORD, error)
         except (OSError, PosixError) as error:
-            if error.errno not in (errno.ENODATA, errno.ENOENT):
+            if error.errno not in (errno.ENODATA, errno.ENOENT, errno.ENOTDIR, errno.ESTALE):
                 raise
         return None
 
@@ -86,11 +85,12 @@ class Volumes:
         quota = (await self._quotas.get(os.fsencode(path))).quota
         return Limits() if quota is None else quota.limits
 
-    async def after(self, volume_id: str) -> AsyncGenerator[tuple[str, Record], None]:
-        """The volumes with greater ids, in their order."""
-        for path in sorted(await self._directories_in(self._root)):
-            if path > volume_id and (record := await self._record(path)) is not None:
-                yield path, record
+    async def candidates(self) -> list[str]:
+        """The paths that may be volumes of the controller."""
+        try:
+            return [f"{self._root}/{name}" for name in await (await self._top.descend(self._root)).subdirectories()]
+        except FileNotFoundError:
+            return []
 
     async def default_pool(self) -> str:
         """The pool of a volume that names none."""
@@ -99,44 +99,37 @@ class Volumes:
             path = os.path.dirname(path)
         return (await self._files.get_xattr(path, _POOL)).decode()
 
-    async def _directories_in(self, path: str) -> list[str]:
-        try:
-            return [f"{path}/{entry.name}" async for entry in self._files.scan(path) if entry.status.is_dir]
-        except FileNotFoundError:
-            return []
-
     async def create(self, volume_id: str, record: Record) -> Record:
-        """The record of the volume, which is another than ``record`` if it exists already. Raises Refusal."""
+        """The record of the volume, which is another than ``record`` if it exists already."""
         if not await self._files.exists(volume_id):
-            making = f"{await self._place(_MAKING)}/{secrets.token_hex(8)}"
-            await self._files.mkdir(making)
+            root, making = await self._place(_MAKING)
+            name = secrets.token_hex(8)
             try:
-                await self._set_up(making, record)
-                await self._files.rename(making, volume_id, replace=False)
+                await self._set_up(await making.child(name, create_mode=0o700), name, record)
+                await making.move(name, root, os.path.basename(volume_id))
             except FileExistsError:  # another controller was quicker
-                await self._files.rmdir(making)
+                await making.files.rmdir(f"/{name}")
             except Refusal:
-                await self._files.rmdir(making)
+                await making.files.rmdir(f"/{name}")
                 raise
-        is_directory = (await self._files.stat(volume_id, follow_symlinks=False)).is_dir
-        found = await self._record(volume_id) if is_directory else None
+        found = await self.record_if_any(volume_id)
         if found is None:
             raise Refusal(Code.ALREADY_EXISTS, f"{volume_id} exists, but the driver has not made it: move it away")
         return found
 
-    async def _set_up(self, path: str, record: Record) -> None:
-        wanted = record.parameters
+    async def _set_up(self, directory: Directory, name: str, record: Record) -> None:
+        files, wanted = directory.files, record.parameters
         if wanted.pool:
             try:
-                await self._files.set_xattr(path, _POOL, wanted.pool.encode())
+                await files.set_xattr("/", _POOL, wanted.pool.encode())
             except OSError as error:
                 if error.errno == errno.EINVAL:
                     raise invalid(f"parameter pool: there is no pool {wanted.pool!r}: see `shoal pool list`") from None
                 raise
-        await self._files.chown(path, wanted.uid, wanted.gid)
-        await self._files.chmod(path, int(wanted.mode, 8))
-        await self._quotas.set(os.fsencode(path), Limits(record.size_bytes, wanted.files))
-        await self._files.set_xattr(path, _RECORD, msgspec.json.encode(wanted))
+        await files.chown("/", wanted.uid, wanted.gid)
+        await files.chmod("/", int(wanted.mode, 8))
+        await self._quotas.set(os.fsencode(f"{self._root}/{_MAKING}/{name}"), Limits(record.size_bytes, wanted.files))
+        await files.set_xattr("/", _RECORD, msgspec.json.encode(wanted))
 
     async def resize(self, volume_id: str, size_bytes: int) -> None:
         """Other limits, which an operator may have set, stay."""
@@ -154,30 +147,50 @@ class Volumes:
     async def delete(self, volume_id: str, record: Record) -> None:
         """Take the volume away; :meth:`sweep` removes its files. Its new name differs from those of earlier volumes of
         the same name."""
-        place = await self._place(_RETAINED if record.parameters.on_delete == "retain" else _DELETED)
-        ino = (await self.directory(volume_id)).ino
-        await self._files.rename(volume_id, f"{place}/{os.path.basename(volume_id)}.{ino}", replace=False)
+        root, place = await self._place(_RETAINED if record.parameters.on_delete == "retain" else _DELETED)
+        name, ino = os.path.basename(volume_id), (await (await self.directory(volume_id)).status()).ino
+        await root.move(name, place, f"{name}.{ino}")
 
-    async def _place(self, name: str) -> str:
-        """One of the driver's own directories, which no other user may enter."""
-        await self._files.makedirs(self._root, 0o755)
-        await self._files.makedirs(f"{self._root}/{name}", 0o700)
-        return f"{self._root}/{name}"
+    async def _place(self, name: str, *, create: bool = True) -> tuple[Directory, Directory]:
+        """The directory of all volumes, and one of the driver's own in it. Raises Refusal for one that a user has put
+        there: the driver removes what it finds in them."""
+        with suppress(NotADirectoryError):
+            root = await self._top.descend(self._root, create_mode=0o755 if create else None)
+            place = await root.child(name, create_mode=0o700 if create else None)
+            status = await place.status()
+            if status.uid == 0 and not status.mode & (stat.S_IWGRP | stat.S_IWOTH):
+                return root, place
+        why = "expected a directory that only root can write to, and no symlink in its path: move it away"
+        raise Refusal(Code.FAILED_PRECONDITION, f"{self._root}/{name}: {why}")
+
+    async def _contents(self, name: str) -> list[tuple[Directory, str]]:
+        """The subdirectories of one of the driver's own directories, each with that as its parent."""
+        try:
+            _, place = await self._place(name, create=False)
+        except FileNotFoundError:
+            return []
+        return [(place, found) for found in await place.subdirectories()]
 
     async def forget_unfinished(self) -> None:
         """Remove what crashed controllers were setting up. If another one is still at it, its call fails and is
         repeated."""
-        for path in await self._directories_in(f"{self._root}/{_MAKING}"):
+        try:
+            unfinished = await self._contents(_MAKING)
+        except Refusal as refusal:
+            log.warning("no volume can be created: %s", refusal)  # the existing ones can still be attached
+            return
+        for place, name in unfinished:
             with suppress(FileNotFoundError):
-                await self._files.rmdir(path)
+                await place.files.rmdir(f"/{name}")
 
     async def sweep(self) -> bool:
         """Remove the files of deleted volumes, by which they come into the cluster's trash. Returns whether all are
         gone."""
         is_done = True
-        for path in await self._directories_in(f"{self._root}/{_DELETED}"):
+        for place, name in await self._contents(_DELETED):
+            path = f"{self._root}/{_DELETED}/{name}"
             try:
-                await self._files.remove_tree(path)
+                await place.remove_tree(name)
             except OSError as error:
                 log.warning("cannot remove all of %s, trying again later: %s", path, error)
                 is_done = False

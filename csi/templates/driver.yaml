@@ -6,6 +6,17 @@ metadata:
   labels:
     pod-security.kubernetes.io/enforce: privileged  # the pods of the nodes mount
 ---
+# Some clusters, such as those of GKE, admit pods of these classes only to a namespace that has a quota for them.
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: critical-pods
+  namespace: "$namespace"
+spec:
+  scopeSelector:
+    matchExpressions:
+      - {scopeName: PriorityClass, operator: In, values: [system-node-critical, system-cluster-critical]}
+---
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:
@@ -13,6 +24,7 @@ metadata:
 spec:
   attachRequired: true  # attaching gives the node its grant
   podInfoOnMount: false
+  requiresRepublish: true  # so a container that restarts gets a new mount if the old one has ended
   fsGroupPolicy: None  # otherwise the kubelet changes the group of every file when a pod starts
   volumeLifecycleModes: [Persistent]
 ---

@@ -48,14 +48,15 @@ KNOWN = [
     (m.DetachVolume("/v", "n"), fields("/v", "n")),
     (m.ListVolumes(3, "t"), fields(3, "t")),
     (m.VolumePage((m.OneVolume(m.Volume(7, "/v")),), "t"), fields(fields(fields(7, "/v")), "t")),
+    (m.OneVolume(None, m.VolumeStatus(("n",))), fields(None, fields("n"))),
     (m.GetCapacity((USE,), MAP), fields(USE_BYTES, MAP_BYTES)),
     (m.Capacity(7), fields(7)),
     (m.ExpandVolume("/v", RANGE, USE), fields("/v", RANGE_BYTES, None, USE_BYTES)),
     (m.Expanded(7, True), fields(7, 1)),
     (m.StageVolume("/v", MAP, "/s", USE), fields("/v", MAP_BYTES, "/s", USE_BYTES)),
     (
-        m.PublishVolume("/v", "/s", "/t", USE, True, MAP),
-        fields("/v", None, "/s", "/t", USE_BYTES, 1, None, MAP_BYTES),
+        m.PublishVolume("/v", "/s", "/t", USE, True, MAP, MAP),
+        fields("/v", MAP_BYTES, "/s", "/t", USE_BYTES, 1, None, MAP_BYTES),
     ),
     (m.VolumeAt("/v", "/t"), fields("/v", "/t")),
     (m.VolumeStats((m.Usage(3, 7, 4, 2),), m.Condition(True, "m")), fields(fields(3, 7, 4, 2), fields(1, "m"))),
@@ -71,7 +72,7 @@ def test_a_message_has_these_bytes_and_unknown_fields_are_skipped(message, data)
 
 
 def test_every_request_and_reply_is_among_them():
-    assert {kind for call in CALLS for kind in (call.request, call.reply)} - {m.Empty, m.OneVolume} <= {
+    assert {kind for call in CALLS for kind in (call.request, call.reply)} - {m.Empty} <= {
         type(message) for message, _ in KNOWN
     }
 
