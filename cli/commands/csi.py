@@ -1,4 +1,4 @@
-"""`shoal csi`: the driver, the mounter of a node, and the objects that install both in Kubernetes."""
+"""`shoal csi`: the driver, the mounter of a node, and the commands that install and uninstall both in Kubernetes."""
 
 import enum
 import importlib.util
@@ -16,6 +16,7 @@ import typer
 from shoalfs.base.errors import UserError
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.csi import volume_ids
+from shoalfs.host.state_dir import StateDir
 from shoalfs.process import daemon
 from shoalfs.process.config import UNIX_PATH_BYTES_MAX
 from shoalfs.version import __version__
@@ -29,6 +30,7 @@ _LABEL: Final = r"[a-z0-9]([a-z0-9-]*[a-z0-9])?"
 app = typer.Typer(help="Volumes for Kubernetes: the CSI driver.", rich_markup_mode=None)
 
 NameOption = Annotated[str, typer.Option(metavar="NAME", help="Of the driver; one for each cluster of shoalfs.")]
+ClassOption = Annotated[str, typer.Option(metavar="NAME", help="The name of the StorageClass.")]
 RootOption = Annotated[str, typer.Option(metavar="PATH", help="The directory of the cluster where volumes are made.")]
 
 
@@ -75,7 +77,9 @@ def serve(
 
     where = Cluster(tuple(mds or ()), config, state)
     machine = None if role is Role.NODE and mounter else where.reach().machine
-    controller = None if role is Role.NODE else Controller(where, root, gives_grants=machine is not None)
+    own_node = node_id if role is Role.ALL and not mounter else None
+    gives_grants = machine is not None
+    controller = None if role is Role.NODE else Controller(where, root, gives_grants=gives_grants, own_node=own_node)
     node = None if role is Role.CONTROLLER else service.node_of(node_id, where, mounter or None)
     daemon.run(with_upkeep(partial(service.run_driver, path, name, controller, node), machine), context.obj)
 
@@ -89,7 +93,7 @@ def run_mounter(
     state: StateOption = None,
 ) -> None:
     """Start and end a node's mounts for the driver, so that they are not in the driver's container. When interrupted,
-    it goes on until the last volume is unstaged."""
+    it goes on until the last volume is unstaged. If another mounter has the socket, it waits until that has ended."""
     path = _socket("endpoint", endpoint)
     _check_can_run("mounter")
     from shoalfs.csi import service
@@ -104,7 +108,7 @@ def manifest(
         str, typer.Option(metavar="IMAGE", help="The container image of shoalfs.")
     ] = f"localhost/shoalfs:{__version__}",
     namespace: Annotated[str, typer.Option(metavar="NAME", help="For the driver alone; it is made.")] = "shoalfs",
-    storage_class: Annotated[str, typer.Option(metavar="NAME", help="Of the StorageClass.")] = "shoalfs",
+    storage_class: ClassOption = "shoalfs",
     keys: Annotated[
         str, typer.Option("--secret", metavar="NAME", help="The Secret with the controller's keys; it is not made.")
     ] = "shoalfs-controller",
@@ -117,10 +121,39 @@ def manifest(
     _check("--image", image, r"\w[\w.:/@-]{0,500}", "a name such as HOST/shoalfs:1.0")
     _check("--kubelet-dir", kubelet_dir, r"(/[\w.-]+)+", "an absolute path of letters, digits, '.', '_' and '-'")
     for option, value in (("--namespace", namespace), ("--storage-class", storage_class), ("--secret", keys)):
-        _check(option, value, rf"(?=.{{1,63}}\Z){_LABEL}", "up to 63 small letters, digits and '-'")
+        _check_label(option, value)
     template = Template((resources.files("shoalfs.csi") / "templates/driver.yaml").read_text())
     values = {"image": image, "namespace": namespace, "storage_class": storage_class, "secret": keys}
     sys.stdout.write(template.substitute(values, kubelet_dir=kubelet_dir, root=root, name=name))
+
+
+@app.command("add-nodes")
+def add_nodes(
+    wait_s: Annotated[
+        float, typer.Option("--wait", metavar="S", min=0, max=86_400, help="Seconds to wait for the mounters' pods.")
+    ] = 300.0,
+    name: NameOption = NAME,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Let every node of Kubernetes that has not joined the cluster join it, and leave the others as they are. It needs
+    kubectl and an operator's keys."""
+    from shoalfs.cli.cluster.installation import Installation
+    from shoalfs.cli.kubernetes import nodes
+
+    _check_name(name)
+    nodes.add_nodes(Installation.existing(config, StateDir(state)), name, wait_s)
+
+
+@app.command()
+def uninstall(storage_class: ClassOption = "shoalfs", name: NameOption = NAME) -> None:
+    """Delete the objects of the manifest, with the driver's namespace, unless a volume is in use. Claims, volumes and
+    their files stay. It needs kubectl."""
+    from shoalfs.cli.kubernetes import uninstalling
+
+    _check_name(name)
+    _check_label("--storage-class", storage_class)
+    uninstalling.uninstall(name, storage_class)
 
 
 def _check(option: str, value: str, pattern: str, expected: str) -> None:
@@ -128,8 +161,16 @@ def _check(option: str, value: str, pattern: str, expected: str) -> None:
         raise UserError(f"{option} {value!r}: expected {expected}")
 
 
-def _check_driver(name: str, root: str) -> None:
+def _check_label(option: str, value: str) -> None:
+    _check(option, value, rf"(?=.{{1,63}}\Z){_LABEL}", "up to 63 small letters, digits and '-'")
+
+
+def _check_name(name: str) -> None:
     _check("--name", name, rf"(?=.{{1,63}}\Z){_LABEL}(\.{_LABEL})*", "a domain name of up to 63 characters")
+
+
+def _check_driver(name: str, root: str) -> None:
+    _check_name(name)
     most = volume_ids.ROOT_BYTES_MAX
     _check("--root", root, rf"(?=.{{1,{most}}}\Z)(/\w[\w.-]*)+", f"a path such as {ROOT}, of up to {most} characters")
 

@@ -1,6 +1,6 @@
 # Brings a part of the dataset back from a cold pool. That takes an operator's keys, so it runs in the driver's namespace.
 #
-#   kubectl apply -f warmup.yaml
+#   sed "s|DRIVER_IMAGE|$IMAGE|" warmup.yaml | kubectl apply -f -
 #   kubectl -n shoalfs wait --for=condition=complete --timeout=12h job/warmup && kubectl apply -f training.yaml
 apiVersion: v1
 kind: PersistentVolume
@@ -38,7 +38,7 @@ spec:
       automountServiceAccountToken: false
       containers:
         - name: warmup
-          image: localhost/shoalfs  # as given to `shoal csi manifest --image`
+          image: DRIVER_IMAGE  # as given to `shoal csi manifest --image`
           args: [warmup, /mnt/data]
           volumeMounts:
             - {name: data, mountPath: /mnt/data, readOnly: true}

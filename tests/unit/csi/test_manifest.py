@@ -8,7 +8,8 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from harness.cluster import shoal
+from harness.cluster import COMMAND_S, shoal
+from harness.commands import run_command
 
 EXAMPLES = sorted((Path(__file__).parents[3] / "docs/kubernetes").glob("*.yaml"))
 OTHER = (
@@ -57,6 +58,22 @@ def test_only_the_controller_has_the_secret_and_a_token_and_it_is_not_privileged
         assert ("'privileged': True" in str(pod)) == (name != "controller")
 
 
+def test_a_quota_admits_the_priority_classes_of_all_pods():
+    objects = manifest()
+    (quota,) = (each["spec"] for each in objects if each["kind"] == "ResourceQuota")
+    used = {spec["template"]["spec"]["priorityClassName"] for spec in pods(objects).values()}
+    assert set(quota["scopeSelector"]["matchExpressions"][0]["values"]) == used
+
+
+def test_no_example_guesses_the_image_of_the_driver():
+    assert not [path for path in EXAMPLES if "localhost/" in path.read_text()]
+
+
+def test_without_kubectl_uninstall_says_so(tmp_path):
+    done = run_command(["csi", "uninstall"], env={"PATH": str(tmp_path)}, timeout_s=COMMAND_S)
+    assert (done.returncode, done.stderr.count("\n"), "kubectl: not found" in done.stderr) == (2, 1, True)
+
+
 def test_nothing_restarts_the_mounter():
     mounter = pods(manifest())["mounter"]
     (container,) = mounter["template"]["spec"]["containers"]
@@ -81,6 +98,8 @@ def test_nothing_restarts_the_mounter():
         ("serve", "--endpoint", "unix:///" + "x" * 200),
         ("serve", "--endpoint", "unix:///nowhere/csi.sock", "--node-id", ""),
         ("mounter", "mounter.sock"),
+        ("add-nodes", "--name", "a,b"),
+        ("uninstall", "--storage-class", "--all"),
     ],
     ids=lambda arguments: " ".join(arguments)[:40],
 )

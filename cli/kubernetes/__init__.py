@@ -1,0 +1,1 @@
+"""What `shoal csi` does through kubectl: adding nodes, and uninstalling the driver."""
