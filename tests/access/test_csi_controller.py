@@ -5,7 +5,9 @@ import json
 import os
 import re
 import stat
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -14,6 +16,10 @@ from harness.cluster import shoal, wait_until
 from harness.kubernetes.csi import BLOCK, GIB, SHARED, Site, capability, refused, site_of
 from shoalfs.csi import encoding
 from shoalfs.csi import messages as m
+from shoalfs.csi.cluster import Cluster
+from shoalfs.csi.refusal import Refusal
+from shoalfs.csi.volumes import Volumes
+from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.host import connection
 from shoalfs.mds.client.quotas import QuotaClient
 from shoalfs.mds.messages.quotas import Limits
@@ -190,6 +196,52 @@ def test_delete_removes_all_files_and_can_be_repeated(site, csi, name):
     assert os.listdir(site.files(csi.create(name))) == []
     wait_until(lambda: not os.listdir(site.files(site.root) / ".deleted"), "the files are removed")
     assert os.listdir(site.files(other)) == ["kept"]
+
+
+def test_delete_removes_a_tree_deeper_than_the_longest_path(site, csi, name):
+    volume_id = csi.create(name)
+    subprocess.run(["mkdir", "-p", "/".join(["d" * 250] * 20)], cwd=site.files(volume_id), check=True)
+    csi(m.DELETE, volume_id)
+    wait_until(lambda: not os.listdir(site.files(site.root) / ".deleted"), "the files are removed")
+
+
+async def test_sweep_follows_no_symlink_that_replaces_a_directory(site, name, monkeypatch):
+    """A pod that still has the volume does that after the sweep has listed the directory above."""
+    base = f"{os.path.dirname(site.root)}/{name}"
+    deleted, readdir = f"{base}/.deleted/volume", MetadataCache.readdir
+    async with Cluster((), None, str(site.cluster.state)).files() as files:
+        await files.makedirs(f"{deleted}/directory", 0o700)
+        await files.makedirs(f"{base}/other")
+        await files.write(f"{base}/other/kept", b"kept")
+        ino = (await files.stat(deleted)).ino
+
+        async def then_replace(self, request):
+            page = await readdir(self, request)
+            if request.ino == ino:
+                monkeypatch.undo()
+                await files.rmdir(f"{deleted}/directory")
+                await files.symlink("../../other", f"{deleted}/directory")
+            return page
+
+        monkeypatch.setattr(MetadataCache, "readdir", then_replace)
+        volumes = Volumes(files, SimpleNamespace(leader=None), base)
+        assert not await volumes.sweep()
+        assert await files.read(f"{base}/other/kept") == b"kept"
+        assert await volumes.sweep()
+
+
+@pytest.mark.parametrize("kind", ["symlink", "directory"])
+async def test_sweep_refuses_what_a_user_has_named_deleted(site, name, kind):
+    base = f"{os.path.dirname(site.root)}/{name}"
+    kept = f"{base}/other/kept" if kind == "symlink" else f"{base}/.deleted/kept"
+    async with Cluster((), None, str(site.cluster.state)).files() as files:
+        await files.makedirs(kept, 0o700)
+        await (
+            files.symlink("other", f"{base}/.deleted") if kind == "symlink" else files.chown(f"{base}/.deleted", 7, 7)
+        )
+        with pytest.raises(Refusal, match="only root can write"):
+            await Volumes(files, SimpleNamespace(leader=None), base).sweep()
+        assert await files.exists(kept)
 
 
 def test_delete_with_retain_keeps_the_files_of_each_volume_of_a_name(site, csi, name):

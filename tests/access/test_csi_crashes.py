@@ -20,11 +20,19 @@ _DYING = Path(__file__).parents[1] / "harness/kubernetes/dying_driver.py"
 class Crashing:
     def __init__(self, site: Site) -> None:
         self._order = site.directory / "die-after"
+        self._deaths, self._hold = self._order.with_suffix(".deaths"), self._order.with_suffix(".hold")
+        self._deaths.touch()
+        self._seen = 0
         self.csi = site.driver()
-        self.start()
+        self.csi.start(("-P", _DYING, self._order))
+
+    def wait_killed(self, why: str = "") -> None:
+        self._seen += 1
+        wait_until(lambda: self._deaths.stat().st_size == self._seen, f"it has killed itself: {why}", COMMAND_S)
 
     def start(self) -> None:
-        self.csi.start(("-P", _DYING, self._order))
+        self._hold.unlink()
+        self.csi.wait_answers()
 
     def dies(self, changes: int, call: Callable[[], object]) -> bool:
         """Whether ``call`` has made so many changes. Then a new driver runs."""
@@ -32,13 +40,14 @@ class Crashing:
         try:
             call()
         except grpc.RpcError as error:
-            assert self.csi.process.wait(COMMAND_S) == -9, error.details()
+            self.wait_killed(error.details())
             self.start()
             return True
         self.arm(0)
         return False
 
     def arm(self, changes: int) -> None:
+        self._hold.touch()
         self._order.with_suffix(".new").write_text(str(changes))
         self._order.with_suffix(".new").rename(self._order)
 
@@ -94,7 +103,7 @@ def test_delete_is_finished_by_the_successor_without_being_asked(site):
     driver.arm(10)
     with suppress(grpc.RpcError):  # it may die before its answer has left
         csi(m.DELETE, volume)
-    assert csi.process.wait(COMMAND_S) == -9
+    driver.wait_killed()
     assert os.listdir(deleted)
     driver.start()
     wait_until(lambda: not os.listdir(deleted), "the rest is removed")

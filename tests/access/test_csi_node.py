@@ -10,10 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from harness.cluster import wait_until
+from harness.cluster import COMMAND_S, wait_until
 from harness.kubernetes.csi import BLOCK, SHARED, capability, refused, site_of
 from shoalfs.csi import bind_mounts
 from shoalfs.csi import messages as m
+from shoalfs.host import processes
+from shoalfs.host.state_dir import StateDir
 
 MIB = 1 << 20
 _numbers = itertools.count()
@@ -90,10 +92,57 @@ def test_every_step_can_be_repeated_and_the_last_leaves_nothing(site, csi, volum
     assert set(site.state.rglob("*.*")) <= before
 
 
-def test_a_pod_of_any_user_can_write(staged, csi, target):
+@pytest.mark.essential
+def test_a_pod_of_any_user_can_write(site, staged, csi, target):
     csi.publish(*staged, target)
-    subprocess.run(["touch", "by-1234"], cwd=target, user=1234, group=1234, extra_groups=[], check=True)
-    assert (staged[1] / "by-1234").stat().st_uid == 1234
+    subprocess.run(["sh", "-c", "echo data >file"], cwd=target, user=1234, group=1234, extra_groups=[], check=True)
+    written = site.files(staged[0]) / "file"
+    assert (written.stat().st_uid, written.read_text()) == (1234, "data\n")
+
+
+def test_statistics_count_the_files_of_the_volume_alone(site, staged, csi):
+    def counted() -> bool:
+        return csi(m.STATS, staged[0], str(staged[1])).usage[1].used == len(list(staged[1].rglob("*")))
+
+    (staged[1] / "counted").touch()
+    wait_until(counted, "the used inodes are those of the volume")
+
+
+@pytest.mark.parametrize("flags", [(), ("noholder",)], ids=["holder", "noholder"])
+def test_unstage_commits_and_ends_a_mount_that_another_pod_has_copied(site, csi, volume, flags):
+    point = site.staging()
+    csi.stage(volume, point, capability(5, *flags))
+    started = site.mount_processes(point)
+    copy = os.open(point, os.O_PATH)
+    tree = bind_mounts._call("", bind_mounts._OPEN_TREE, copy, b"", 1 | bind_mounts._AT_EMPTY_PATH | os.O_CLOEXEC)
+    os.close(copy)
+    try:  # ``tree`` is a mount of the volume that is attached nowhere, so no unmount reaches it
+        for number in range(20):
+            (point / f"{number}").write_text("closed")
+        csi.unstage(volume, point)
+        assert all(processes.wait_end(process, COMMAND_S) for process in started)
+    finally:
+        os.close(tree)
+    assert [file.read_text() for file in site.files(volume).iterdir()] == ["closed"] * 20
+    assert str(point) not in site.cluster.run("session", "list", "--state", site.cluster.state, "-o", "json")
+
+
+def test_second_mounter_waits_until_the_first_has_no_volume(session_cluster):
+    with site_of(session_cluster) as site, site.mounter() as first:
+        volume, point, second = site.root, site.staging(), site.mounter()
+        site.files(volume).mkdir(parents=True)
+        first(m.MOUNT, volume, str(point))
+        first.process.terminate()
+        second.launch()
+        for line in ("drain the node", "an earlier mounter"):
+            wait_until(lambda line=line: line in first.log.read_text(), f"they log {line}", COMMAND_S)
+        with open(StateDir(str(site.state)).mount_log(str(point)), "a") as log:
+            print("2026-01-01 00:00:00,000 ERROR shoal.fs: uncommitted writes are lost", file=log)
+        first(m.UNMOUNT, volume, str(point))
+        assert first.process.wait(COMMAND_S) == 0
+        assert "uncommitted writes are lost" in first.log.read_text(), "errors outlast the mount's own log"
+        second.wait_answers()
+        second.stop()
 
 
 @pytest.mark.parametrize(
@@ -306,13 +355,20 @@ def test_where_no_holder_can_run_a_volume_is_mounted_without_unless_it_asks_for_
 
 
 def test_a_mount_that_has_ended_is_abnormal_and_the_next_pod_gets_a_new_one(site, csi, volume):
-    point, old, new = site.staging(), site.target(), site.target()
+    point, old, new, part = site.staging(), site.target(), site.target(), site.target()
     csi.stage(volume, point)
+    (point / "part").mkdir()
+    csi.publish(volume, point, part, subPath="part")
     csi.publish(volume, point, old)
     (site.files(volume) / "file").write_text("kept")
     site.kill_mounts(point)
     condition = csi(m.STATS, volume, str(old)).volume_condition
     assert (condition.abnormal, "has ended" in condition.message) == (True, True)
+    (site.files(volume) / "part").rename(site.files(volume) / "moved")
+    with refused("FAILED_PRECONDITION", "subPath"):
+        csi.publish(volume, point, part, subPath="part")
+    assert site.mounted(part) == [str(part)], "a container that restarts must not get a directory of the node"
+    csi.unpublish(volume, part)
     for target in (new, old):
         csi.publish(volume, point, target)
         assert (target / "file").read_text() == "kept"

@@ -96,8 +96,12 @@ class Driver(Socket):
         self._env |= {"CSI_ENDPOINT": f"unix://{path}", **(env or {})}
 
     def start(self, program: Sequence[object] = ("-m", "shoalfs")) -> None:
+        self.launch(program)
+        self.wait_answers()
+
+    def launch(self, program: Sequence[object] = ("-m", "shoalfs")) -> None:
         with open(self.log, "ab") as log:
-            process = self.process = subprocess.Popen(
+            self.process = subprocess.Popen(
                 [sys.executable, *map(str, program), "csi", *self._arguments],
                 cwd="/",
                 env=self._env,
@@ -106,6 +110,9 @@ class Driver(Socket):
                 stderr=log,
                 start_new_session=True,
             )
+
+    def wait_answers(self) -> None:
+        process = self.process
         wait_until(lambda: process.poll() is not None or self.answers(), "the driver answers", COMMAND_S)
         assert process.poll() is None, self.log.read_text()
 
@@ -129,6 +136,30 @@ class Driver(Socket):
 
     def __exit__(self, *_: object) -> None:
         self.kill()
+
+
+def _mounted(below: Path) -> list[str]:
+    return [mount.point for mount in mountinfo.mounts() if mount.point.startswith(str(below))]
+
+
+def _mount_processes(below: Path) -> list[processes.Identity]:
+    found = []
+    for pid in filter(str.isdecimal, os.listdir("/proc")):
+        try:
+            words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+        except OSError:
+            continue
+        if b"mount" in words and any(word.startswith(bytes(below)) for word in words):
+            found.append(processes.identity(int(pid)))
+    return [process for process in found if process is not None]
+
+
+def clear_mounts(below: Path) -> None:
+    """Unmount everything in a directory of the test's own, and end the processes that were started for it."""
+    for point in reversed(_mounted(below)):
+        bind_mounts.unmount(point, lazy=True)
+    for process in _mount_processes(below):
+        processes.stop(process, 10.0)
 
 
 class Site:
@@ -169,19 +200,11 @@ class Site:
         return Path(tempfile.mkdtemp(prefix="pod-", dir=self.directory)) / "mount"
 
     def mounted(self, below: Path | None = None) -> list[str]:
-        return [mount.point for mount in mountinfo.mounts() if mount.point.startswith(str(below or self.directory))]
+        return _mounted(below or self.directory)
 
     def mount_processes(self, below: Path | None = None) -> list[processes.Identity]:
         """Those that were started for mount points of this site."""
-        found = []
-        for pid in filter(str.isdecimal, os.listdir("/proc")):
-            try:
-                words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-            except OSError:
-                continue
-            if b"mount" in words and any(word.startswith(bytes(below or self.directory)) for word in words):
-                found.append(processes.identity(int(pid)))
-        return [process for process in found if process is not None]
+        return _mount_processes(below or self.directory)
 
     def kill_mounts(self, below: Path | None = None) -> None:
         while doomed := self.mount_processes(below):
@@ -196,10 +219,7 @@ class Site:
     def __exit__(self, *_: object) -> None:
         for driver in self._drivers:
             driver.kill()
-        for point in reversed(self.mounted()):
-            bind_mounts.unmount(point, lazy=True)
-        for process in self.mount_processes():
-            processes.stop(process, 10.0)
+        clear_mounts(self.directory)
         shutil.rmtree(self.directory)
         if (made := self.files(self.root).parent).exists():
             shutil.rmtree(made)
