@@ -22,7 +22,7 @@ from shoalfs.csi.volumes import Record, Volumes
 from shoalfs.host.operator_calls import ask_status
 from shoalfs.mds.messages import TargetState
 
-log: Final = logging.getLogger("shoal.fs.csi")
+log: Final = logging.getLogger("shoal.csi")
 
 T = TypeVar("T")
 

@@ -29,7 +29,7 @@ from shoalfs.host.stale_session import end_session
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process import system
 
-log: Final = logging.getLogger("shoal.fs.csi")
+log: Final = logging.getLogger("shoal.csi")
 
 _START_S: Final = 20  # for a new mount to reach the cluster
 _TURN_S: Final = 30.0

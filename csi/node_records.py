@@ -13,7 +13,7 @@ import msgspec
 
 from shoalfs.process.new_file import new_file
 
-log: Final = logging.getLogger("shoal.fs.csi")
+log: Final = logging.getLogger("shoal.csi")
 
 
 class Staged(msgspec.Struct, frozen=True):

@@ -29,7 +29,7 @@ from shoalfs.csi import encoding
 from shoalfs.csi.messages import Call, Reply, Request
 from shoalfs.csi.refusal import Code, Refusal, invalid, refusal_of
 
-log: Final = logging.getLogger("shoal.fs.csi")
+log: Final = logging.getLogger("shoal.csi")
 
 _CALLS_MAX: Final = 32  # at one time, of those that may wait
 _SPARE_THREADS: Final = 4  # for all others, so that a busy driver is not taken for a dead one

@@ -14,7 +14,7 @@ from shoalfs.csi.node_records import NodeRecords
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process import system
 
-log: Final = logging.getLogger("shoal.fs.csi")
+log: Final = logging.getLogger("shoal.csi")
 
 _LOOK_S: Final = 0.5
 
@@ -69,6 +69,6 @@ async def _serve_mounter(path: str, mounter: Mounter, task_status: "trio.TaskSta
             while points := await trio.to_thread.run_sync(mounter.in_use):
                 async with server.serving(path, mounter.routes()):
                     log.warning("serving on until the last of %d volumes is unstaged: drain the node", len(points))
-                    while await trio.to_thread.run_sync(mounter.in_use):  # noqa: ASYNC110 - nothing tells of it
+                    while await trio.to_thread.run_sync(mounter.in_use):  # noqa: ASYNC110 - there is no event for it
                         await trio.sleep(_LOOK_S)
         raise

@@ -6,7 +6,7 @@
     ROOT/.retained/NAME.INO one that was deleted, and whose files stay
 
 A volume appears by one rename when it is complete, and vanishes by one rename. So a crash leaves it whole or not there,
-and both take as long for any size. A directory without the attribute is somebody else's, and is never moved or removed.
+and both take as long for any size. A directory without the attribute is another's, and is never moved or removed.
 No symlink is followed (`csi/directory.py`).
 """
 
@@ -29,7 +29,7 @@ from shoalfs.host.connection import Operator
 from shoalfs.mds.client.quotas import QuotaClient
 from shoalfs.mds.messages.quotas import LIMIT_MAX, Limits
 
-log: Final = logging.getLogger("shoal.fs.csi")
+log: Final = logging.getLogger("shoal.csi")
 
 _RECORD: Final = "trusted.csi.volume"
 _POOL: Final = "trusted.shoal.pool"
