@@ -1,18 +1,20 @@
 """AsyncClient: the files of a cluster for programs that use trio, without a mount.
 
-It is a client as a mount is, with the same permissions and leases: everybody sees a change as soon as its call has
-returned. `client/many.py` has the calls that POSIX lacks, for many files at once.
+It is a client as a mount is, with the same permissions and leases. Unlike a mount it ends with its user's process, so
+a change is committed when its call returns. `client/many.py` has the calls that POSIX lacks, for many files at once.
 """
 
 import dataclasses
 import errno
 import os
+import shutil
 import stat
 from collections.abc import AsyncGenerator, Iterable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Final
 
 import msgspec
+import trio
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError
@@ -21,7 +23,7 @@ from shoalfs.base.limits import READDIR_ENTRIES_MAX
 from shoalfs.client import many
 from shoalfs.client.errors import os_errors
 from shoalfs.client.file import AsyncFile
-from shoalfs.client.paths import Path, Place, Walker
+from shoalfs.client.paths import Path, Place
 from shoalfs.client.read_many import hand_over, held, prefetch, read_many
 from shoalfs.client.shared import Shared
 from shoalfs.client.status import Entry, FileStatus
@@ -39,10 +41,10 @@ _ACCESS: Final = {
 class AsyncClient:
     """Paths are str, bytes or os.PathLike, absolute from the client's root. All methods raise OSError, with the path.
 
-    Cancelled: a change may or may not have been made.
+    ``umask`` None: that of this process, at the time of each call. Cancelled: a change may or may not have been made.
     """
 
-    def __init__(self, shared: Shared, who: m.Credentials, umask: int = 0o022) -> None:
+    def __init__(self, shared: Shared, who: m.Credentials, umask: int | None = 0o022) -> None:
         self.user = who
         self.umask = umask
         self.shared = shared
@@ -54,8 +56,11 @@ class AsyncClient:
 
     def confined(self) -> "AsyncClient":
         """The same client, whose paths stay beneath their first component: see :class:`Walker`."""
-        walker = Walker(self._vfs, self.shared.metadata, self.shared.walker.root, confines=True)
-        return AsyncClient(dataclasses.replace(self.shared, walker=walker), self.user, self.umask)
+        shared = dataclasses.replace(self.shared, walker=self.shared.walker.confined())
+        return AsyncClient(shared, self.user, self.umask)
+
+    def _umask(self) -> int:
+        return _process_umask() if self.umask is None else self.umask
 
     # --- looking -----------------------------------------------------------------------------------------------------
 
@@ -160,6 +165,10 @@ class AsyncClient:
         with os_errors(path):
             return await self._vfs.readlink((await self.shared.walker.inode(self.user, path, follow=False)).ino)
 
+    async def filesystem_id(self) -> str:
+        """The same text for all clients of one cluster with the same root, and another for all others."""
+        return f"{self.shared.metadata.map.cluster_id.hex()}-{self.shared.walker.root}"
+
     async def statfs(self) -> m.FsStat:
         """The capacity of the cluster."""
         with os_errors():
@@ -167,8 +176,13 @@ class AsyncClient:
 
     # --- files -------------------------------------------------------------------------------------------------------
 
-    async def open(self, path: Path, flags: int = os.O_RDONLY, mode: int = 0o666) -> AsyncFile:
-        """As open(2), with the flags of the module os. O_NONBLOCK and the like have no meaning here."""
+    async def open(
+        self, path: Path, flags: int = os.O_RDONLY, mode: int = 0o666, *, commit_at_close: bool = False
+    ) -> AsyncFile:
+        """As open(2), with the flags of the module os. O_NONBLOCK and the like have no meaning here.
+
+        ``commit_at_close`` takes fewer requests, but until the close the file's creation and its writes are lost if
+        this process is killed or its session ends; in the second case the close raises OSError."""
         with os_errors(path):
             is_new_only = flags & (os.O_CREAT | os.O_EXCL) == os.O_CREAT | os.O_EXCL
             follow = not (is_new_only or flags & os.O_NOFOLLOW)
@@ -178,12 +192,22 @@ class AsyncClient:
                     raise PosixError(errno.ENOENT)
                 self._check_creation(place)
                 made, number, _ = await self._vfs.create(
-                    self.user, place.parent.ino, place.name, stat.S_IMODE(mode), flags, umask=self.umask
+                    self.user, place.parent.ino, place.name, stat.S_IMODE(mode), flags, umask=self._umask()
                 )
-                return AsyncFile(self.shared, self.user, made.ino, number, path)
-            if is_new_only:
+                ino = made.ino
+            elif is_new_only:
                 raise PosixError(errno.EEXIST)
-            return await self._open_existing(place.inode, flags, path)
+            else:
+                ino, number = place.inode.ino, await self._open_existing(place.inode, flags)
+            file = AsyncFile(self.shared, self.user, ino, number, path, flags, commit_at_close=commit_at_close)
+            if place.inode is None and not commit_at_close:
+                try:
+                    await self._vfs.files.commit(ino)
+                except BaseException:
+                    with trio.CancelScope(shield=True):
+                        await self._vfs.files.release(number)
+                    raise
+            return file
 
     async def open_unnamed(self, directory: Path, mode: int = 0o666) -> AsyncFile:
         """A new file that has no name until :meth:`AsyncFile.link`, and vanishes if it is closed before. It has what a
@@ -191,10 +215,12 @@ class AsyncClient:
         with os_errors(directory):
             above = await self.shared.walker.inode(self.user, directory)
             permission.check(self.user, above, permission.WRITE | permission.EXECUTE)
-            made, number, _ = await self._vfs.tmpfile(self.user, above.ino, stat.S_IMODE(mode), os.O_RDWR, self.umask)
-            return AsyncFile(self.shared, self.user, made.ino, number, directory)
+            made, number, _ = await self._vfs.tmpfile(
+                self.user, above.ino, stat.S_IMODE(mode), os.O_RDWR, self._umask()
+            )
+            return AsyncFile(self.shared, self.user, made.ino, number, directory, os.O_RDWR, commit_at_close=True)
 
-    async def _open_existing(self, inode: m.Inode, flags: int, path: Path) -> AsyncFile:
+    async def _open_existing(self, inode: m.Inode, flags: int) -> int:
         wanted = _ACCESS[flags & os.O_ACCMODE] | (permission.WRITE if flags & os.O_TRUNC else 0)
         if inode.is_symlink:
             raise PosixError(errno.ELOOP)
@@ -206,7 +232,7 @@ class AsyncClient:
         hand_over(self.shared, inode)
         number, caching = await self._vfs.files.open(self.user, inode.ino, flags)
         self._vfs.attributes.opened(inode.ino, flags, keeps_pages=caching.keep)
-        return AsyncFile(self.shared, self.user, inode.ino, number, path)
+        return number
 
     def _check_creation(self, place: Place) -> None:
         """What a kernel would check before it asks for a new name."""
@@ -222,7 +248,7 @@ class AsyncClient:
 
     async def write(self, path: Path, data: Buffer, *, mode: int = 0o666, durable: bool = False) -> None:
         """Make the file, or replace its bytes. ``durable``: they are on disks when this returns."""
-        async with await self.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode) as file:
+        async with await self.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode, commit_at_close=True) as file:
             await file.write_at(0, data)
             if durable:
                 await file.sync()
@@ -232,10 +258,16 @@ class AsyncClient:
             await file.truncate(size_bytes)
 
     async def copy_file(self, source: Path, target: Path) -> None:
-        """Copy the bytes of a file by sharing its chunks, so that it takes as long for any size."""
+        """Copy the bytes of a file by sharing its chunks, so that it takes as long for any size. Raises
+        shutil.SameFileError if both paths lead to one file."""
         async with await self.open(source) as old:
             status = await old.status()
-            async with await self.open(target, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, stat.S_IMODE(status.mode)) as new:
+            async with await self.open(target, os.O_WRONLY | os.O_CREAT, stat.S_IMODE(status.mode)) as new:
+                replaced = await new.status()
+                if replaced.ino == status.ino:
+                    raise shutil.SameFileError(f"{os.fsdecode(source)} and {os.fsdecode(target)} are the same file")
+                if replaced.size_bytes:
+                    await new.truncate(0)
                 await new.copy_range(old, 0, 0, status.size_bytes)
 
     # --- many files at once ------------------------------------------------------------------------------------------
@@ -279,7 +311,7 @@ class AsyncClient:
     async def mkdir(self, path: Path, mode: int = 0o777) -> None:
         with os_errors(path):
             place = await self._new_name(path)
-            await self._vfs.mkdir(self.user, place.parent.ino, place.name, stat.S_IMODE(mode), umask=self.umask)
+            await self._vfs.mkdir(self.user, place.parent.ino, place.name, stat.S_IMODE(mode), umask=self._umask())
 
     async def makedirs(self, path: Path, mode: int = 0o777) -> None:
         """Make a directory with those above it; it may exist."""
@@ -319,8 +351,11 @@ class AsyncClient:
             await self._vfs.rmdir(self.user, place.parent.ino, place.name)
 
     async def remove_tree(self, path: Path) -> None:
-        """Remove a directory with everything in it."""
+        """Remove a directory with everything in it. Raises NotADirectoryError for a symlink, also to a directory."""
         root = os.fsencode(path).rstrip(b"/")
+        with suppress(FileNotFoundError):
+            if (await self.stat(root or b"/", follow_symlinks=False)).is_symlink:
+                raise NotADirectoryError(errno.ENOTDIR, "a symlink: remove it with unlink", path)
         directories = []
         async with aclosing(self.walk(root)) as tree:
             async for directory, entries in tree:
@@ -399,3 +434,9 @@ class AsyncClient:
         with os_errors(path):
             inode = await self.shared.walker.inode(self.user, path)
             await self._vfs.xattrs.remove(self.user, inode.ino, os.fsencode(name))
+
+
+def _process_umask() -> int:
+    """os.umask cannot read it without setting it, which would disturb other threads."""
+    with open("/proc/self/status", "rb") as status:
+        return next(int(line.split()[1], 8) for line in status if line.startswith(b"Umask:"))

@@ -61,6 +61,7 @@ async def connect_async(
     async with AsyncExitStack() as stack:
         try:
             client = await stack.enter_async_context(direct)
+            client.umask = None  # that of the process; services keep 022
         except _NotAdmitted as refusal:
             is_named = any((target, config, state, os.environ.get("SHOAL_CONFIG"), os.environ.get("SHOAL_STATE")))
             tree = await in_thread(partial(_mounted_tree, target, root, refusal, is_named=is_named), abandon=True)

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from itertools import count
 from types import TracebackType
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 import trio
@@ -25,6 +25,9 @@ from shoalfs.fs.chunks.chunk_reader import GET_BYTES_MAX
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.mds.messages import LOCK_END, Credentials, Lock, LockKind, SetAttr
 
+if TYPE_CHECKING:
+    from shoalfs.client.client import AsyncClient
+
 _AHEAD_BYTES: Final = 2 * GET_BYTES_MAX  # of one stream
 _COPY_BYTES: Final = 8 * MIB
 _UNLOCK_S: Final = 10.0  # then the lock ends with the session
@@ -35,17 +38,38 @@ _lock_owners: Final = count(1)
 class AsyncFile:
     """Made by :meth:`AsyncClient.open`. Positions are given with each call, so several tasks may use one file.
 
-    Everything written is visible to all clients when the call returns, and on disks after :meth:`sync`. Use it as
-    context manager: the end closes the file. All methods raise OSError.
+    What a call has written is committed when it returns: all clients see it, and it survives the end of this process
+    and of its session. It is on disks after :meth:`sync`. With ``commit_at_close`` the commit may wait until the file
+    is linked, synced or closed. Use it as context manager: the end closes the file. All methods raise OSError.
     """
 
-    def __init__(self, shared: Shared, who: Credentials, ino: InodeId, number: int, path: Path) -> None:
+    def __init__(
+        self,
+        shared: Shared,
+        who: Credentials,
+        ino: InodeId,
+        number: int,
+        path: Path,
+        flags: int,
+        *,
+        commit_at_close: bool = False,
+    ) -> None:
         self.path = path
         self._shared = shared
         self._who = who
         self.ino = ino
         self._number = number
+        self._flags = flags
+        self._commit_at_close = commit_at_close
+        self._first_session = shared.metadata.session
         self._is_open = True
+
+    async def reopen(self, client: "AsyncClient") -> "AsyncFile":
+        """The same file for the client of a forked process, also if it was renamed or replaced since it was opened."""
+        flags = self._flags & (os.O_ACCMODE | os.O_APPEND)
+        with os_errors(self.path):
+            number, _ = await client.shared.vfs.files.open(self._who, self.ino, flags)
+        return AsyncFile(client.shared, self._who, self.ino, number, self.path, flags)
 
     async def status(self) -> FileStatus:
         with os_errors(self.path):
@@ -101,13 +125,17 @@ class AsyncFile:
         self._check_open()
         view = memoryview(data).cast("B")
         with os_errors(self.path):
+            await self._shared.watch.confirm()
             for start in range(0, len(view), _WRITE_BYTES):
                 part = as_bytes(view[start : start + _WRITE_BYTES])  # the caller may change its buffer afterwards
                 await self._shared.vfs.files.write(self._number, offset_bytes + start, part)
+            if not self._commit_at_close:
+                await self._shared.vfs.files.commit(self.ino)
 
     async def truncate(self, size_bytes: int) -> None:
         self._check_open()
         with os_errors(self.path):
+            await self._shared.watch.confirm()
             request = SetAttr(self._who, self.ino, size_bytes=size_bytes, by_handle=True)
             await self._shared.vfs.attributes.setattr(request)
 
@@ -115,10 +143,12 @@ class AsyncFile:
         """As fsync(2): what was written is on the disks of enough servers when this returns."""
         self._check_open()
         with os_errors(self.path):
+            await self._shared.watch.confirm()
             await self._shared.vfs.files.fsync(self._number)
 
     async def chmod(self, mode: int) -> None:
         with os_errors(self.path):
+            await self._shared.watch.confirm()
             request = SetAttr(self._who, self.ino, mode=stat.S_IMODE(mode))
             await self._shared.vfs.attributes.setattr(request)
 
@@ -129,6 +159,7 @@ class AsyncFile:
 
     async def set_xattr(self, name: str, value: bytes) -> None:
         with os_errors(self.path):
+            await self._shared.watch.confirm()
             await self._shared.vfs.xattrs.set(self._who, self.ino, os.fsencode(name), value)
 
     async def link(self, path: Path) -> None:
@@ -137,6 +168,7 @@ class AsyncFile:
             place = await self._shared.walker.find(self._who, path, follow=False)
             if place.inode is not None:
                 raise PosixError(errno.EEXIST)
+            await self._shared.vfs.files.commit(self.ino)
             await self._shared.vfs.link(self._who, self.ino, place.parent.ino, place.name)
 
     @asynccontextmanager
@@ -146,6 +178,7 @@ class AsyncFile:
         self._check_open()
         lock = Lock(self.ino, False, next(_lock_owners), first_byte, last_byte, LockKind.WRITE, os.getpid())
         with os_errors(self.path):
+            await self._shared.watch.confirm()
             await self._shared.locks.wait(lock)
         try:
             yield
@@ -159,6 +192,8 @@ class AsyncFile:
         """Copy from another file of this client by sharing its chunks; where that is impossible the bytes are read and
         written. Returns how many bytes, fewer than ``length_bytes`` only at the end of the source."""
         self._check_open()
+        with os_errors(self.path):
+            await self._shared.watch.confirm()
         done = 0
         while done < length_bytes:
             at, to = source_offset_bytes + done, offset_bytes + done
@@ -185,10 +220,24 @@ class AsyncFile:
         self._is_open = False
         with os_errors(self.path):
             try:
-                await self._shared.vfs.files.flush(self._number)
+                if self._flags & os.O_ACCMODE != os.O_RDONLY:
+                    await self._commit_closed()
             finally:
                 with trio.CancelScope(shield=True):
                     await self._shared.vfs.files.release(self._number)
+
+    async def _commit_closed(self) -> None:
+        """A mount commits a new file a moment after its close. A client may be killed in that moment, so it waits;
+        files that its tasks close meanwhile still share one request. Raises ShoalError."""
+        files = self._shared.vfs.files
+        await files.flush(self._number)
+        if (error := await files.closing.settle((self.ino,))) is not None:
+            if (file := self._shared.files.find(self.ino)) is not None:
+                file.refusal_told()
+                file.give_up()
+            raise error
+        if self._commit_at_close and self._shared.metadata.session != self._first_session:
+            await self._shared.vfs.attributes.getattr(self.ino)  # raises if its creation was lost with the session
 
     async def __aenter__(self) -> "AsyncFile":
         return self

@@ -1,6 +1,10 @@
 """LoopThread: a trio loop in a thread of its own, in which one client is connected, for callers in other threads."""
 
 import contextvars
+import logging
+import math
+import os
+import sys
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
@@ -9,19 +13,29 @@ from typing import Final, Generic, ParamSpec, TypeVar
 
 import trio
 
+log = logging.getLogger("shoal.client")
+
 P = ParamSpec("P")
 T = TypeVar("T")
 ClientT = TypeVar("ClientT")
 
-_END_S: Final = 90.0  # what is written is committed for at most a minute, then the session is closed
+_END_S: Final = 90.0  # what is written is synced for at most a minute, then the session is closed
+
+
+class ClientClosed(ConnectionError):
+    """The loop has ended, or cannot run any more."""
 
 
 class LoopThread(Generic[ClientT]):
     """``connect`` is entered in the loop, and left at the end. Raises what it raises."""
 
     def __init__(self, connect: Callable[[], AbstractAsyncContextManager[ClientT]]) -> None:
+        if sys.is_finalizing():  # a new thread would never run
+            raise ConnectionError("cannot connect while the interpreter shuts down")
         self._connect = connect
-        self._ended = trio.Event()
+        self._pid = os.getpid()
+        # Bounded by the files that the garbage collector closes.
+        self._jobs, self._queued = trio.open_memory_channel[Callable[[], Awaitable[object]]](math.inf)
         self._token: trio.lowlevel.TrioToken
         self.client: ClientT
         started: SimpleQueue[BaseException | None] = SimpleQueue()
@@ -34,6 +48,16 @@ class LoopThread(Generic[ClientT]):
         if error is not None:
             raise error
 
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the loop runs in a process from which this one was forked."""
+        return self._pid != os.getpid()
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller runs in the loop's thread, as finalizers do when that thread collects garbage."""
+        return threading.current_thread() is self._thread
+
     def _run(self, started: "SimpleQueue[BaseException | None]") -> None:
         is_started = False
 
@@ -43,30 +67,53 @@ class LoopThread(Generic[ClientT]):
                 self._token = trio.lowlevel.current_trio_token()
                 is_started = True
                 started.put(None)
-                await self._ended.wait()
+                async for job in self._queued:
+                    try:
+                        await job()
+                    except (OSError, ValueError) as error:
+                        log.error("cannot write a file that the program did not close: %s", error)
 
         try:
             trio.run(serve)
         except BaseException as error:
             if is_started:
-                raise  # the thread's exception hook tells it, and calls get ConnectionError from now on
+                raise  # the thread's exception hook prints it, and calls get ConnectionError from now on
             started.put(error)
 
     def call(self, function: "Callable[P, Awaitable[T]]", /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run an async function in the loop, and return its result. Raises ConnectionError if the loop has ended."""
+        """Run an async function in the loop, and return its result. Raises ConnectionError if the loop does not run in
+        this process."""
 
         async def run() -> T:
             return await function(*args, **kwargs)
 
+        if self.is_inherited:
+            raise ConnectionError("this listing began in the parent process: begin it again after fork")
+        if sys.is_finalizing():  # the loop's thread is frozen
+            raise ClientClosed("the client is closed: the interpreter shuts down")
         try:
             return trio.from_thread.run(run, trio_token=self._token)
         except trio.RunFinishedError:
-            raise ConnectionError("the client is closed") from None
+            raise ClientClosed("the client is closed") from None
+
+    def call_later(self, job: Callable[[], Awaitable[object]]) -> None:
+        """Run ``job`` in the loop, after earlier jobs and before the end. Its failure is logged."""
+
+        def enqueue() -> None:
+            try:
+                self._jobs.send_nowait(job)
+            except trio.ClosedResourceError:
+                log.error("cannot write a file that the program did not close: the client is closed")
+
+        self._token.run_sync_soon(enqueue)
 
     def end(self) -> None:
         """Leave the client's context, and wait for that."""
+        if self.is_inherited:
+            return
         try:
-            self._token.run_sync_soon(self._ended.set)
+            self._token.run_sync_soon(self._jobs.close)
         except trio.RunFinishedError:
             return
-        self._thread.join(_END_S)
+        if not self.is_current and not sys.is_finalizing():
+            self._thread.join(_END_S)

@@ -1,6 +1,7 @@
 """Walks paths as the kernel does for a mount: symlinks, ``..`` and search permission.
 
-The root of the client is the root of every path, and of absolute symlinks, as after chroot(2).
+The root of the client is the root of every path, as after chroot(2). So it is of absolute symlinks, except for those
+that lead into one of this machine's mounts of the cluster: they lead to the file that programs find there.
 """
 
 import errno
@@ -11,6 +12,8 @@ from typing import Final, NamedTuple, TypeAlias
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import NAME_BYTES_MAX, PATH_BYTES_MAX
+from shoalfs.client.mount_paths import MountPaths
+from shoalfs.client.session_watch import SessionWatch
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.client import permission
@@ -48,11 +51,25 @@ class Walker:
     first component names, as with RESOLVE_BENEATH of openat2(2): a ``..`` that leaves it, and any absolute symlink in
     it, is EACCES."""
 
-    def __init__(self, vfs: Vfs, metadata: MetadataCache, root: InodeId, *, confines: bool = False) -> None:
+    def __init__(
+        self,
+        vfs: Vfs,
+        metadata: MetadataCache,
+        watch: SessionWatch,
+        root: InodeId,
+        mounts: MountPaths,
+        *,
+        confines: bool = False,
+    ) -> None:
         self._vfs = vfs
         self._metadata = metadata
         self._confines = confines
+        self._watch = watch
+        self._mounts = mounts
         self.root = root
+
+    def confined(self) -> "Walker":
+        return Walker(self._vfs, self._metadata, self._watch, self.root, self._mounts, confines=True)
 
     def leased(self, who: Credentials, path: Path) -> InodeId | None:
         """What the path leads to, if it has no symlink and no dots, and all of it is cached. None: :meth:`find` has to
@@ -71,6 +88,7 @@ class Walker:
         """``follow``: a symlink in the last component, too. Raises PosixError: ENOENT if a directory of the path does
         not exist, ENOTDIR, EACCES, ELOOP, ENAMETOOLONG."""
         left = deque(split(path))
+        await self._watch.confirm()  # every change of a path begins here
         above = [await self._vfs.attributes.getattr(self.root)]  # the directories from the root to the present one
         place = Place(above[0], b"", above[0])
         links = 0
@@ -105,6 +123,7 @@ class Walker:
                     if floor:
                         raise PosixError(errno.EACCES)
                     del above[1:]
+                    target = self._mounts.to_client(target) or target
                 left.extendleft(reversed(split(target)))
                 place = Place(above[-1], b"", above[-1])
                 continue

@@ -3,16 +3,28 @@
 import errno
 import io
 import os
-from collections.abc import Callable
+import weakref
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
 from typing import IO, TYPE_CHECKING, Any, Final
 
+from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import MIB
+from shoalfs.client.client import AsyncClient
 from shoalfs.client.file import AsyncFile
+from shoalfs.client.loop_thread import ClientClosed, LoopThread
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
 
 BUFFER_BYTES: Final = MIB
+WRITE_BUFFER_BYTES: Final = 8 * MIB  # each flush of it is a commit
+_INHERITED: Final = "opened for writing by the parent process: open it again after fork, or open it to append"
+
+_writers: "Final[weakref.WeakSet[PythonFile]]" = weakref.WeakSet()
+_buffered_writers: "Final[set[PythonFile]]" = set()
+"""Kept alive until they are closed: in a garbage cycle a file might be finalized before the buffer above it."""
 
 _FLAGS: Final = {
     "r": os.O_RDONLY,
@@ -32,19 +44,46 @@ def flags_of(mode: str) -> int:
 
 
 class PythonFile(io.RawIOBase):
-    """A file with a position. ``call`` runs an async function in the client's loop."""
+    """A file with a position. ``running`` returns the client's loop in the calling process.
 
-    def __init__(self, file: AsyncFile, flags: int, call: Callable[..., Any]) -> None:
+    A forked process opens the same inode again, and has a position of its own. So it may read and append, but not
+    write at its position, where the parent writes too."""
+
+    def __init__(self, file: AsyncFile, flags: int, running: Callable[[], LoopThread[AsyncClient]]) -> None:
         super().__init__()
         self.name = file.path
         self._file = file
-        self._call = call
+        self._running = running
+        self._loop = running()
+        self._pid = os.getpid()
         self._access = flags & os.O_ACCMODE
         self._at_end = bool(flags & os.O_APPEND)
-        self._position = call(self._size) if self._at_end else 0
+        self._position = self._call(self._size) if self._at_end else 0
+        if self.writable():
+            _writers.add(self)
+
+    def keep_until_closed(self) -> None:
+        """Call this when a buffer is put above the file: only that buffer's finalizer closes it then."""
+        if self.writable():
+            _buffered_writers.add(self)
+
+    def _call(self, function: Callable[..., Awaitable[Any]], *args: Any) -> Any:
+        """``function`` must get ``_file`` when it runs: that is replaced after fork."""
+        if self._loop.is_inherited:
+            loop = self._running()
+            self._file, self._loop = loop.call(self._file.reopen, loop.client), loop
+        return self._loop.call(function, *args)
 
     async def _size(self) -> int:
         return (await self._file.status()).size_bytes
+
+    async def _read_at(self, position: int, size_bytes: int) -> Buffer:
+        return await self._file.read_at(position, size_bytes)
+
+    async def _write_at(self, position: int, data: memoryview) -> int:
+        """Returns the position afterwards."""
+        await self._file.write_at(position, data)
+        return await self._size() if self._at_end else position + len(data)
 
     def readable(self) -> bool:
         return self._access != os.O_WRONLY
@@ -76,7 +115,7 @@ class PythonFile(io.RawIOBase):
         if not self.readable():
             raise io.UnsupportedOperation("not readable")
         view = memoryview(buffer).cast("B")
-        data = self._call(self._file.read_at, self._position, len(view))
+        data = self._call(self._read_at, self._position, len(view))
         view[: len(data)] = data
         self._position += len(data)
         return len(data)
@@ -85,7 +124,7 @@ class PythonFile(io.RawIOBase):
         self._check()
         if not self.readable():
             raise io.UnsupportedOperation("not readable")
-        data = bytes(self._call(self._file.read_at, self._position, max(0, self._call(self._size) - self._position)))
+        data = bytes(self._call(self._read_at, self._position, max(0, self._call(self._size) - self._position)))
         self._position += len(data)
         return data
 
@@ -94,29 +133,49 @@ class PythonFile(io.RawIOBase):
         if not self.writable():
             raise io.UnsupportedOperation("not writable")
         view = memoryview(data).cast("B")
-        self._call(self._file.write_at, self._position, view)
-        self._position = self._call(self._size) if self._at_end else self._position + len(view)
+        self._refuse_inherited()
+        if self._loop.is_current:
+            self._loop.call_later(partial(self._file.write_at, self._position, bytes(view)))
+            self._position += len(view)
+        else:
+            self._position = self._call(self._write_at, self._position, view)
         return len(view)
 
     def truncate(self, size: int | None = None, /) -> int:
         self._check()
         size = self._position if size is None else size
-        self._call(self._file.truncate, size)
+        self._refuse_inherited()
+        self._call(lambda: self._file.truncate(size))
         return size
 
     def sync(self) -> None:
         """As os.fsync: what was written is on disks when this returns. Flush the buffers above first."""
         self._check()
-        self._call(self._file.sync)
+        self._call(lambda: self._file.sync())
 
     def close(self) -> None:
-        if not self.closed:
-            super().close()
-            self._call(self._file.aclose)
+        if self.closed:
+            return
+        super().close()
+        _buffered_writers.discard(self)
+        if self._loop.is_current:
+            self._loop.call_later(self._file.aclose)
+        elif not self._loop.is_inherited:
+            with suppress(ClientClosed):  # all writes were committed before
+                self._loop.call(self._file.aclose)
+
+    def _refuse_inherited(self) -> None:
+        if self._pid != os.getpid() and not self._at_end:
+            raise OSError(errno.EBADF, _INHERITED, self.name)
 
     def _check(self) -> None:
         if self.closed:
             raise ValueError("I/O operation on closed file.")
+
+
+def open_writers(loop: LoopThread[AsyncClient]) -> list[PythonFile]:
+    """The files that are open for writing in this loop."""
+    return [file for file in list(_writers) if file._loop is loop and not file.closed]
 
 
 def buffered(
@@ -128,7 +187,8 @@ def buffered(
         if is_text:
             raise ValueError("can't have unbuffered text I/O")
         return raw  # type: ignore[return-value]
-    size = BUFFER_BYTES if buffering < 2 else buffering
+    size = buffering if buffering > 1 else BUFFER_BYTES if raw.readable() else WRITE_BUFFER_BYTES
+    raw.keep_until_closed()
     layer: Any
     if raw.readable() and raw.writable():
         layer = io.BufferedRandom(raw, size)

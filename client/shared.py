@@ -12,8 +12,10 @@ import trio
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import DIRTY_BYTES_DEFAULT, READ_CACHE_BYTES_DEFAULT
 from shoalfs.client.left_sessions import end_left, own_file
+from shoalfs.client.mount_paths import MountPaths
 from shoalfs.client.no_kernel import NoKernel
 from shoalfs.client.paths import Walker
+from shoalfs.client.session_watch import SessionWatch
 from shoalfs.client.small_files import SmallFiles
 from shoalfs.fs.base.interfaces import Chunks
 from shoalfs.fs.chunks.upload_chunks import UploadChunks
@@ -25,6 +27,7 @@ from shoalfs.fs.vfs.file_locks import Locks
 from shoalfs.fs.vfs.file_ranges import FileRanges
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.fs.vfs.vfs import Vfs
+from shoalfs.host import mountinfo
 from shoalfs.mds.messages import ROOT_CREDENTIALS
 
 START_MS: Final = 10_000  # how long a client waits for a metadata service that does not respond
@@ -51,6 +54,7 @@ class Shared:
     files: FileTable
     ranges: FileRanges
     walker: Walker
+    watch: SessionWatch
     locks: Locks
     small: SmallFiles
     background: trio.Nursery
@@ -107,7 +111,8 @@ async def share(
             if places:
                 nursery.start_soon(end_left, places, connection.session)
             try:
-                yield replace(await _shared(connection, parts.vfs, handles, root, budget, nursery), uploads=uploads)
+                shared = await _shared(cluster, connection, parts.vfs, handles, root, budget, nursery)
+                yield replace(shared, uploads=uploads)
             finally:
                 with trio.move_on_after(_COMMIT_AT_END_S, shield=True):
                     await parts.end()
@@ -115,16 +120,25 @@ async def share(
 
 
 async def _shared(
-    connection: Connection, vfs: Vfs, handles: OpenHandles, root: str, budget: Budget, background: trio.Nursery
+    cluster: Cluster,
+    connection: Connection,
+    vfs: Vfs,
+    handles: OpenHandles,
+    root: str,
+    budget: Budget,
+    background: trio.Nursery,
 ) -> Shared:
     with trio.move_on_after(_LEASES_S):  # nothing is kept in memory before the first renewal of the session
         while not connection.metadata.left_s():  # noqa: ASYNC110 - nothing tells of it
             await trio.sleep(0.001)
-    walker = Walker(vfs, connection.metadata, ROOT_INODE)
+    watch, mounts = SessionWatch(connection.session, cluster.nodes), mountinfo.mounts()
+    background.start_soon(watch.warn_of_silence)
+    walker = Walker(vfs, connection.metadata, watch, ROOT_INODE, MountPaths(mounts, cluster.nodes))
     if root.strip("/"):
-        walker = Walker(vfs, connection.metadata, (await walker.inode(ROOT_CREDENTIALS, root)).ino)
+        top = await walker.inode(ROOT_CREDENTIALS, root)
+        walker = Walker(vfs, connection.metadata, watch, top.ino, MountPaths(mounts, cluster.nodes, root))
     ranges = FileRanges(handles, vfs.statfs, vfs.attributes.getattr)
     small = SmallFiles(budget.cache_bytes)
     return Shared(
-        vfs, connection.metadata, connection.files, ranges, walker, connection.session.locks, small, background
+        vfs, connection.metadata, connection.files, ranges, walker, watch, connection.session.locks, small, background
     )

@@ -5,12 +5,12 @@ used by one trio loop in a thread; a process that was forked, and one that gets 
 of its own from its first call on.
 """
 
+import logging
 import os
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
-from multiprocessing import util as multiprocessing_util
 from types import TracebackType
 from typing import IO, Any, Final, cast
 
@@ -19,10 +19,13 @@ from shoalfs.client.client import AsyncClient
 from shoalfs.client.connect import Target, connect_async
 from shoalfs.client.loop_thread import LoopThread
 from shoalfs.client.paths import Path
-from shoalfs.client.python_file import PythonFile, buffered, flags_of
+from shoalfs.client.process_exit import call_at_exit, close_with_wrappers
+from shoalfs.client.python_file import PythonFile, buffered, flags_of, open_writers
 from shoalfs.client.shared import Budget
 from shoalfs.client.status import Entry, FileStatus
 from shoalfs.mds.messages import FsStat
+
+log = logging.getLogger("shoal.client")
 
 _clients: "Final[weakref.WeakSet[Client]]" = weakref.WeakSet()
 _left_behind: Final[list[object]] = []
@@ -31,7 +34,7 @@ _left_behind: Final[list[object]] = []
 
 class Client:
     """Safe to use from several threads. Use it as context manager, or call :meth:`close`; at the end of the process it
-    is closed anyway. Everything that was written is committed then."""
+    is closed anyway. Either flushes and closes the files that are still open for writing."""
 
     def __init__(self, connect: Callable[[], AbstractAsyncContextManager[AsyncClient]]) -> None:
         self._connect = connect
@@ -50,9 +53,7 @@ class Client:
                 loop = self._loop
                 if loop is None:
                     loop = self._loop = LoopThread(self._connect)
-                    multiprocessing_util.Finalize(
-                        self, _end, (loop,), exitpriority=10
-                    )  # atexit is not for its children
+                    weakref.finalize(self, loop.end).atexit = False
         return loop
 
     def _call(self, method: Callable[..., Any], *args: Any, **options: Any) -> Any:
@@ -69,12 +70,19 @@ class Client:
         return Client, (self._connect,)
 
     def close(self) -> None:
-        """Commit what was written, and end the session."""
+        """Close the files that are open for writing, and end the session. Raises the first error of these files."""
+        for error in self._disconnect(for_good=True):
+            raise error
+
+    def _disconnect(self, *, for_good: bool) -> list[OSError | ValueError]:
+        """Returns the errors of the files that were still open."""
+        errors = [] if self._loop is None else close_with_wrappers(open_writers(self._loop))
         with self._starting:
-            self._is_closed = True
+            self._is_closed |= for_good
             loop, self._loop = self._loop, None
         if loop is not None:
             loop.end()
+        return errors
 
     def __enter__(self) -> "Client":
         return self
@@ -111,6 +119,9 @@ class Client:
     def readlink(self, path: Path) -> bytes:
         return cast("bytes", self._call(AsyncClient.readlink, path))
 
+    def filesystem_id(self) -> str:
+        return cast("str", self._call(AsyncClient.filesystem_id))
+
     def statfs(self) -> FsStat:
         return cast("FsStat", self._call(AsyncClient.statfs))
 
@@ -128,7 +139,7 @@ class Client:
         """As Python's open(). For fsync call :meth:`sync`."""
         flags = flags_of(mode)
         file = self._call(AsyncClient.open, path, flags)
-        raw = PythonFile(file, flags, self._running().call)
+        raw = PythonFile(file, flags, self._running)
         try:
             return buffered(raw, mode, buffering, encoding, errors, newline)
         except ValueError:
@@ -249,8 +260,11 @@ def connect(
     return Client(_Connect(target, {"root": root, "config": config, "state": state, "budget": budget}))
 
 
-def _end(loop: LoopThread[AsyncClient]) -> None:
-    loop.end()
+def _disconnect_all() -> None:
+    for client in list(_clients):
+        if client._loop is not None and not client._loop.is_inherited:
+            for error in client._disconnect(for_good=False):
+                log.error("cannot write a file that the program did not close: %s", error)
 
 
 def _forked() -> None:
@@ -259,3 +273,4 @@ def _forked() -> None:
 
 
 os.register_at_fork(after_in_child=_forked)
+call_at_exit(_disconnect_all)

@@ -14,9 +14,7 @@ from typing import TYPE_CHECKING
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import ShoalError
-from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FETCH_BATCH_MAX, GET_MANY_CHUNK_BYTES_MAX
-from shoalfs.client.errors import as_os_error
 from shoalfs.client.find_many import find_many
 from shoalfs.client.paths import Path
 from shoalfs.client.read_many import learn
@@ -32,32 +30,24 @@ async def write_many(
 ) -> list[OSError | None]:
     """See :meth:`AsyncClient.write_many`."""
 
-    async def write(path: Path, data: Buffer, exists: bool) -> InodeId | OSError:
+    async def write(path: Path, data: Buffer, exists: bool) -> OSError | None:
         is_synced = exists and len(data) <= GET_MANY_CHUNK_BYTES_MAX
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | (os.O_SYNC if is_synced else 0)
         try:
-            async with await client.open(path, flags, mode) as file:
+            async with await client.open(path, flags, mode, commit_at_close=True) as file:
                 await file.write_at(0, data)
                 if durable:
                     await file.sync()
         except OSError as error:
             return error
-        return file.ino
+        return None
 
     results: list[OSError | None] = []
     left = iter(files)
     while batch := list(islice(left, FETCH_BATCH_MAX)):
         existing = await _existing(client, [path for path, _ in batch])
-        written = await all_of([partial(write, *file, exists) for file, exists in zip(batch, existing, strict=True)])
-        for (path, _), one in zip(batch, written, strict=True):
-            results.append(one if isinstance(one, OSError) else await _committed(client, one, path))
+        results += await all_of([partial(write, *file, exists) for file, exists in zip(batch, existing, strict=True)])
     return results
-
-
-async def _committed(client: "AsyncClient", ino: InodeId, path: Path) -> OSError | None:
-    """The close of a new file does not wait for its commit, which may find no room."""
-    error = await client.shared.vfs.files.closing.settle((ino,))
-    return None if error is None else as_os_error(error, path)
 
 
 async def _existing(client: "AsyncClient", paths: list[Path]) -> list[bool]:

@@ -1,8 +1,11 @@
 """ShoalFileSystem: shoal:// for fsspec, and so for pandas, pyarrow, zarr and all others that use it."""
 
+import errno
 import os
+import shutil
 import stat
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final, TypeVar
 
@@ -10,6 +13,7 @@ from shoalfs.base.limits import MIB
 from shoalfs.client.adapters.clients import missing, shared_client
 from shoalfs.client.adapters.fsspec_files import Reader, TransactionWriter, Writer, open_raw
 from shoalfs.client.connect import Target
+from shoalfs.client.python_file import WRITE_BUFFER_BYTES
 from shoalfs.client.status import Entry, FileStatus
 from shoalfs.client.sync_client import Client
 
@@ -22,6 +26,7 @@ except ImportError as error:
 T = TypeVar("T")
 
 _NS: Final = 1_000_000_000
+_MISSING: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ESTALE)  # the last: removed while it was listed
 
 
 class ShoalFileSystem(AbstractFileSystem):
@@ -30,7 +35,8 @@ class ShoalFileSystem(AbstractFileSystem):
     are made when a file is written, as with object stores. ``durable``: a file is on disks when it was closed, as after
     fsync(2); otherwise that takes some seconds.
 
-    Nothing is cached here: the client has a cache that is always current.
+    Nothing is cached here: the client has a cache that is always current. Unlike fsspec's defaults, calls that look for
+    files raise every error but that of a missing name: a cluster that does not answer is not an empty one.
     """
 
     protocol = "shoal"
@@ -59,7 +65,7 @@ class ShoalFileSystem(AbstractFileSystem):
 
     @property
     def fsid(self) -> str:
-        return "shoal"
+        return f"shoal-{self.client.filesystem_id()}"
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
@@ -101,6 +107,8 @@ class ShoalFileSystem(AbstractFileSystem):
         infos = {}
         targets = self.client.stat_many([f"{above}/{entry.name}" for entry in links])
         for entry, target in zip(links, targets, strict=True):
+            if isinstance(target, OSError) and target.errno not in (*_MISSING, errno.EACCES):
+                raise target
             info = _info(f"{above}/{entry.name}", entry.status if isinstance(target, OSError) else target)
             infos[entry.raw_name] = info | {"islink": True, "type": "file" if info["type"] == "file" else "other"}
         return infos
@@ -109,11 +117,31 @@ class ShoalFileSystem(AbstractFileSystem):
         return self.client.exists(self._strip_protocol(path))
 
     def lexists(self, path: str, **kwargs: Any) -> bool:
+        return self._status(path, follow_symlinks=False) is not None
+
+    def isfile(self, path: str) -> bool:
+        return (status := self._status(path)) is not None and status.is_file
+
+    def isdir(self, path: str) -> bool:
+        return (status := self._status(path)) is not None and status.is_dir
+
+    def _status(self, path: str, *, follow_symlinks: bool = True) -> FileStatus | None:
+        """None: there is no such name."""
+        client = self.client
         try:
-            self.client.stat(self._strip_protocol(path), follow_symlinks=False)
-        except (FileNotFoundError, NotADirectoryError):
-            return False
-        return True
+            return client.stat(self._strip_protocol(path), follow_symlinks=follow_symlinks)
+        except OSError as error:
+            _raise_unless_missing(error)
+            return None
+
+    def walk(
+        self, path: str, maxdepth: int | None = None, topdown: bool = True, on_error: Any = None, **kwargs: Any
+    ) -> Iterator[Any]:
+        """By default only missing directories are left out. ``find``, ``glob`` and ``du`` use this."""
+        self._connect()  # a missing root is an error, too
+        # fsspec passes other arguments on to subdirectories, but not on_error.
+        on_error = kwargs.setdefault("on_error_below", on_error or _raise_unless_missing)
+        yield from super().walk(path, maxdepth, topdown=topdown, on_error=on_error, **kwargs)
 
     def sizes(self, paths: Iterable[str]) -> list[int]:
         found = self.client.stat_many([self._strip_protocol(path) for path in paths])
@@ -155,30 +183,90 @@ class ShoalFileSystem(AbstractFileSystem):
         self.client.unlink(self._strip_protocol(path))
 
     def rm(self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None) -> None:
-        """A directory is removed with everything in it if ``recursive``."""
+        """A directory is removed with everything in it if ``recursive``. What is deeper than ``maxdepth`` stays, with
+        the directories above it."""
         for one in reversed(self.expand_path(path, maxdepth=maxdepth)):
-            if recursive and self.client.stat(one, follow_symlinks=False).is_dir:
-                self.client.remove_tree(one)
-            else:
+            if not recursive or not self.client.stat(one, follow_symlinks=False).is_dir:
                 self.client.unlink(one)
+            elif maxdepth is None:
+                self.client.remove_tree(one)
+            else:  # as in fsspec, what a pattern matches is the first level
+                self._remove_levels(one, maxdepth - (one not in self._strip_protocol(_as_list(path))))
+
+    def _remove_levels(self, directory: str, levels: int) -> None:
+        for entry in self.client.scandir(directory) if levels else ():
+            below = f"{directory.rstrip('/')}/{entry.name}"
+            if entry.status.is_dir:
+                self._remove_levels(below, levels - 1)
+            else:
+                self.client.unlink(below)
+        self._remove_if_empty(directory)
+
+    def _remove_if_empty(self, directory: str) -> None:
+        try:
+            self.client.rmdir(directory)
+        except OSError as error:
+            if error.errno != errno.ENOTEMPTY:
+                raise
 
     def mv(self, path1: str, path2: str, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
-        """One rename, also of a directory with everything in it; into ``path2`` if that is a directory."""
+        """One rename, also of a directory with everything in it; into ``path2`` if that is a directory. Of a list or a
+        pattern each file is renamed to where ``copy`` would put it, and nothing else is removed but emptied
+        directories."""
         if not isinstance(path1, str) or "*" in path1:
-            super().mv(path1, path2, recursive=recursive, maxdepth=maxdepth, **kwargs)
+            emptied: dict[str, str] = {}
+            self.copy(path1, path2, recursive=recursive, maxdepth=maxdepth, on_error="raise", moving=emptied)
+            for directory in sorted(emptied.keys() - set(emptied.values()), reverse=True):
+                self._remove_if_empty(directory)
             return
         old, new = self._strip_protocol(path1), self._strip_protocol(path2)
-        if old != new and (path2.endswith("/") or self.isdir(new)):
+        if old != new and (stringify_path(path2).endswith("/") or self.isdir(new)):
             new = f"{new.rstrip('/')}/{os.path.basename(old)}"
+        self._rename(old, new)
+
+    def _rename(self, old: str, new: str) -> None:
+        """rename(2) would replace a file by a symlink to itself; mv(1) refuses that."""
+        if self.client.stat(old, follow_symlinks=False).is_symlink:
+            target, replaced = self._status(old), self._status(new, follow_symlinks=False)
+            if target is not None and replaced is not None and target.ino == replaced.ino:
+                raise shutil.SameFileError(f"{old} and {new} are the same file")
         self._with_parent(new, lambda: self.client.rename(old, new))
 
-    def cp_file(self, path1: str, path2: str, **kwargs: Any) -> None:
-        """The copy shares the chunks of the file, so it takes as long for any size."""
+    def cp_file(self, path1: str, path2: str, moving: dict[str, str] | None = None, **kwargs: Any) -> None:
+        """The copy shares the chunks of the file, so it takes as long for any size. ``moving`` is for :meth:`mv`: it
+        gets each directory and its new path."""
         old, new = self._strip_protocol(path1), self._strip_protocol(path2)
-        if self.isdir(old):
+        if self.client.stat(old, follow_symlinks=moving is None).is_dir:
             self.client.makedirs(new)
-        else:
+            if moving is not None:
+                moving[old] = new
+        elif moving is None:
             self._with_parent(new, lambda: self.client.copy_file(old, new))
+        else:
+            try:
+                self._rename(old, new)
+            except OSError as error:
+                if error.errno != errno.EXDEV:
+                    raise
+                self.client.copy_file(old, new)
+                self.client.unlink(old)
+
+    def put_file(self, lpath: str, rpath: str, *args: Any, **kwargs: Any) -> None:
+        self._refuse_same_file(lpath, rpath)
+        super().put_file(lpath, rpath, *args, **kwargs)
+
+    def get_file(self, rpath: str, lpath: Any = None, *args: Any, **kwargs: Any) -> None:
+        if isinstance(lpath, str | os.PathLike):
+            self._refuse_same_file(lpath, rpath)
+        super().get_file(rpath, lpath, *args, **kwargs)
+
+    def _refuse_same_file(self, local_path: str | os.PathLike[str], path: str) -> None:
+        """The local file may be this very file in a mount, which has the same inode numbers."""
+        if os.path.isfile(local_path) and (status := self._status(path)) is not None:
+            with suppress(FileNotFoundError):
+                local = os.stat(local_path)
+                if (local.st_ino, local.st_size, local.st_mtime_ns) == (status.ino, status.size_bytes, status.mtime_ns):
+                    raise shutil.SameFileError(f"{local_path} and {self.unstrip_protocol(path)} are the same file")
 
     def touch(self, path: str, truncate: bool = True, **kwargs: Any) -> None:
         path = self._strip_protocol(path)
@@ -255,7 +343,7 @@ class ShoalFileSystem(AbstractFileSystem):
         **kwargs: Any,
     ) -> Any:
         """``mode``: any of Python's open() for bytes. A transaction cannot change a file in place."""
-        buffer_bytes = block_size or MIB
+        buffer_bytes = block_size or (MIB if mode == "rb" or "+" in mode else WRITE_BUFFER_BYTES)
         if mode == "rb":
             return Reader(open_raw(self.client, path, mode), path, buffer_bytes, self.open)
         if "+" in mode:
@@ -278,6 +366,15 @@ class ShoalFileSystem(AbstractFileSystem):
                 raise
         self.client.makedirs(self._parent(path))
         return change()
+
+
+def _as_list(path: str | list[str]) -> list[str]:
+    return path if isinstance(path, list) else [path]
+
+
+def _raise_unless_missing(error: OSError) -> None:
+    if error.errno not in _MISSING:
+        raise error
 
 
 def _info(path: str, status: FileStatus) -> dict[str, Any]:

@@ -51,6 +51,7 @@ class Writer(io.BufferedWriter):
         self.path = path
         self._file = raw
         self._durable = durable
+        raw.keep_until_closed()
 
     def close(self) -> None:
         try:

@@ -380,7 +380,7 @@ class MdsClient:
         async with self._reopening:
             if self.session != lost:
                 return  # another task was first
-            log.error("session %d has ended: uncommitted writes are lost; opening a new session", lost)
+            log.warning("session %d has ended; opening a new session", lost)  # each loss is logged where it occurs
             self._on_lost()
             self.locks.session_lost()
             self._adopt(await _open_new(self._leader, self._client, self._previous))

@@ -1,9 +1,11 @@
 """shoal:// beside a mount of the same cluster."""
 
+import errno
 import json
 import multiprocessing
 import os
 import random
+import shutil
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -176,3 +178,82 @@ def test_without_fsspec_the_message_says_what_to_install():
     program = "import sys; sys.modules['fsspec'] = None; import shoalfs.fsspec"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.stderr.splitlines()[-1] == "ImportError: fsspec is not installed: pip install 'shoalfs[fsspec]'"
+
+
+def test_no_copy_or_move_destroys_its_source(fs, here, there):
+    (there / "a").write_bytes(b"bytes")
+    (there / "link").symlink_to("a")
+    for call in (
+        lambda: fs.copy(f"{here}/a", f"{here}/"),
+        lambda: fs.copy(f"{here}/link", f"{here}/a"),
+        lambda: fs.mv(f"{here}/link", f"{here}/a"),
+        lambda: fs.put(str(there / "a"), f"{here}/a"),
+        lambda: fs.get(f"{here}/a", str(there)),
+    ):
+        with pytest.raises(shutil.SameFileError):
+            call()
+        assert (there / "a").read_bytes() == b"bytes"
+    fs.mv(f"{here}/a*", f"{here}/")
+    fs.mv([f"{here}/a"], here)
+    assert (there / "a").read_bytes() == b"bytes"
+
+
+def tree(top):
+    return sorted(str(path.relative_to(top)) for path in top.rglob("*"))
+
+
+def test_move_by_pattern_removes_only_what_it_moved(fs, here, there):
+    fs.pipe({f"{here}/{name}": b"1" for name in ("d/a", "d/into/b", "d/sub/c", "d/sub/deep/e")})
+    fs.mv(f"{here}/d/*", f"{here}/d/into/", recursive=True, maxdepth=2)
+    files = [name for name in tree(there / "d") if (there / "d" / name).is_file()]
+    assert files == ["into/a", "into/into/b", "into/sub/c", "sub/deep/e"]
+    fs.mv(f"{here}/d/s*", f"{here}/e", recursive=True)
+    assert os.listdir(there / "d") == ["into"]
+    assert tree(there / "e") == ["deep", "deep/e"], "where fsspec's copy puts the only match"
+
+
+def test_rm_stops_at_maxdepth(fs, here, there):
+    fs.pipe({f"{here}/{name}": b"1" for name in ("d/a", "d/sub/b", "d/sub/deep/c")})
+    fs.rm(f"{here}/d", recursive=True, maxdepth=1)
+    assert tree(there / "d") == ["sub", "sub/b", "sub/deep", "sub/deep/c"]
+    fs.rm(f"{here}/d/*", recursive=True, maxdepth=2)
+    assert tree(there / "d") == ["sub", "sub/deep", "sub/deep/c"]
+    fs.rm(f"{here}/d", recursive=True, maxdepth=3)
+    assert tree(there) == []
+
+
+def test_fsid_tells_roots_apart(cluster, fs, here, there):
+    below = fsspec.filesystem("shoal", state=str(cluster.state), root=here)
+    assert fs.fsid != below.fsid == fsspec.filesystem("shoal", target=str(there)).fsid
+
+
+LOOKS = {
+    "isfile": lambda fs, path: fs.isfile(path),
+    "isdir": lambda fs, path: fs.isdir(path),
+    "find": lambda fs, path: fs.find(path),
+    "glob": lambda fs, path: fs.glob(f"{path}/**"),
+    "walk": lambda fs, path: list(fs.walk(path)),
+    "du": lambda fs, path: fs.du(path),
+    "mapper": lambda fs, path: list(fs.get_mapper(path)),
+}
+
+
+@pytest.mark.parametrize("look", LOOKS.values(), ids=LOOKS)
+def test_only_a_missing_name_gives_an_empty_answer(fs, here, tmp_path, look):
+    assert not look(fs, f"{here}/none")
+    with pytest.raises(ConnectionError):
+        look(fsspec.filesystem("shoal", state=str(tmp_path)), here)
+
+
+def test_error_in_a_subdirectory_is_raised(fs, here, monkeypatch):
+    def scandir(path, original=fs.client.scandir):
+        if path.endswith("/sub"):
+            raise OSError(errno.EIO, "no answer")
+        return original(path)
+
+    fs.pipe({f"{here}/a": b"", f"{here}/sub/b": b""})
+    monkeypatch.setattr(fs.client, "scandir", scandir)
+    for name in ("find", "glob", "walk", "du"):
+        with pytest.raises(OSError, match="no answer"):
+            LOOKS[name](fs, here)
+    assert fs.find(here, on_error="omit") == [f"{here}/a"]
