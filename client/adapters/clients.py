@@ -1,4 +1,4 @@
-"""The clients that adapters share, and the message if a package that they need is not installed."""
+"""What the adapters share: their clients, how they read files, and the message if a package is not installed."""
 
 import os
 from collections.abc import Sequence
@@ -7,6 +7,7 @@ from functools import cache
 from shoalfs.client.connect import Target
 from shoalfs.client.shared import Budget
 from shoalfs.client.sync_client import Client, connect
+from shoalfs.host import mountinfo
 
 
 def shared_client(
@@ -26,6 +27,23 @@ def _connected(
     target: str | tuple[str, ...] | None, root: str, config: str | None, state: str | None, budget: Budget
 ) -> Client:
     return connect(target, root=root, config=config, state=state, budget=budget)
+
+
+def client_path(path: str) -> str:
+    """The path of a ``shoal://`` URL; any other path as it is."""
+    return "/" + path.removeprefix("shoal://") if isinstance(path, str) and path.startswith("shoal://") else path
+
+
+def explained(error: OSError, path: str) -> OSError:
+    """The error of reading a file, with a hint if its path is that in a mount. Such a path is not translated: the
+    cluster may have a directory with the name of the mount point."""
+    if not isinstance(error, FileNotFoundError) or not os.path.isabs(path):
+        return error
+    mount = mountinfo.mount_of(os.fsdecode(path), mountinfo.mounts())
+    if mount is None or not mount.is_shoal:
+        return error
+    hint = f"paths begin at the client's root, not at the root of this machine: leave out {mount.point}"
+    return FileNotFoundError(error.errno, f"{error.strerror} ({hint})", path)
 
 
 def missing(package: str, install: str) -> ImportError:

@@ -1,11 +1,12 @@
 """A tf.data source of files, read without a mount, and fetched ahead in the order of the epoch."""
 
+import os
 import random
-from collections.abc import Iterator, Sequence
-from itertools import count
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, count
 from typing import Any
 
-from shoalfs.client.adapters.clients import missing, shared_client
+from shoalfs.client.adapters.clients import client_path, explained, missing, shared_client
 from shoalfs.client.adapters.epoch import Share, announced
 from shoalfs.client.adapters.read_ahead import AHEAD_BYTES_DEFAULT, ReadAhead
 from shoalfs.client.connect import Target
@@ -34,31 +35,55 @@ def file_dataset(
     """A tf.data.Dataset of pairs: the path and the bytes of each file, both as string tensors.
 
     Each iteration is an epoch of its own, from number ``epoch`` on, shuffled by ``seed`` and that number. Each of
-    ``ranks`` gets as many files as the others. ``read_together``: files that are read with one call. ``target``,
-    ``root``, ``config`` and ``state`` are those of :func:`shoalfs.connect`. Errors of files have their path.
+    ``ranks`` gets as many files as the others, and the same ones in every epoch: the ranks cannot agree on the number
+    of the epoch, since any may iterate more often than the others. ``read_together``: files that are read with one
+    call. ``target``, ``root``, ``config`` and ``state`` are those of :func:`shoalfs.connect`. A file that cannot be
+    read raises tf.errors.InvalidArgumentError with its path, and the iteration can go on with the next one.
     """
     client = shared_client(target, root=root, config=config, state=state, ahead_bytes=ahead_bytes)
     share = Share(len(paths), read_together, rank, ranks)
     epochs = count(epoch)
 
-    def read(numbers: Sequence[int]) -> list[bytes]:
-        found = []
-        for data in client.read_many([paths[number] for number in numbers]):
-            if isinstance(data, OSError):
-                raise data
-            found.append(data)
-        return found
-
-    def batches() -> Iterator[tuple[list[str], list[bytes]]]:
-        order = list(range(len(paths)))
+    def shuffled(numbers: Iterable[int], epoch: int) -> list[int]:
+        order = list(numbers)
         if shuffle:
-            random.Random(f"{seed} {next(epochs)}").shuffle(order)  # noqa: S311 - no secret
-        ahead = ReadAhead(lambda numbers: client.prefetch([paths[number] for number in numbers]), ahead_bytes)
-        for batch in announced(share.batches(order), 1, read_together):
+            random.Random(f"{seed} {epoch}").shuffle(order)  # noqa: S311 - no secret
+        return order
+
+    def read(named: Sequence[str]) -> tuple[list[bytes], list[bytes], list[bytes]]:
+        """The paths, the bytes and the errors. An exception would end the generator as if the epoch were complete."""
+        found: Sequence[bytes | OSError]
+        try:
+            found = client.read_many([client_path(path) for path in named])
+        except OSError as error:
+            found = [error] * len(named)
+        errors = [_error_text(path, data) for path, data in zip(named, found, strict=True)]
+        return list(map(os.fsencode, named)), [b"" if isinstance(data, OSError) else data for data in found], errors
+
+    def batches() -> Iterator[tuple[list[bytes], list[bytes], list[bytes]]]:
+        own: Iterable[int] = range(len(paths))
+        if ranks > 1:
+            own = chain.from_iterable(share.batches(shuffled(own, -1)))
+        order = shuffled(own, next(epochs))
+        ahead = ReadAhead(lambda numbers: client.prefetch([client_path(paths[n]) for n in numbers]), ahead_bytes)
+        for batch in announced(Share(len(order), read_together).batches(order), 1, read_together):
             ahead.reading(batch)
-            found = read(batch)
+            found = read([paths[number] for number in batch])
             ahead.expect(batch.coming)
-            yield [paths[number] for number in batch], found
+            yield found
 
     strings = tf.TensorSpec([None], tf.string)
-    return tf.data.Dataset.from_generator(batches, output_signature=(strings, strings)).unbatch()
+    files = tf.data.Dataset.from_generator(batches, output_signature=(strings, strings, strings)).unbatch()
+    return files.apply(tf.data.experimental.assert_cardinality(share.size)).map(_checked)
+
+
+def _error_text(path: str, found: bytes | OSError) -> bytes:
+    if not isinstance(found, OSError):
+        return b""
+    return os.fsencode(f"cannot read {path}: {explained(found, path).strerror or found}")
+
+
+@tf.autograph.experimental.do_not_convert  # type: ignore[untyped-decorator]
+def _checked(path: Any, data: Any, error: Any) -> tuple[Any, Any]:
+    with tf.control_dependencies([tf.debugging.Assert(tf.equal(error, b""), [error])]):
+        return tf.identity(path), tf.identity(data)

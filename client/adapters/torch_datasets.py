@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from shoalfs.client.adapters.clients import missing, shared_client
+from shoalfs.client.adapters.clients import client_path, explained, missing, shared_client
 from shoalfs.client.adapters.epoch import Batch
 from shoalfs.client.adapters.mounted_files import read_into_kernel, tell_mount
 from shoalfs.client.adapters.read_ahead import AHEAD_BYTES_DEFAULT, ReadAhead
@@ -50,8 +50,9 @@ class _ReadingAhead(Dataset):
 class FileDataset(_ReadingAhead):
     """Files of a cluster, read without a mount. Item n is ``load(paths[n], data)``, by default the bytes of the file.
 
-    ``target``, ``root``, ``config`` and ``state`` are those of :func:`shoalfs.connect`. Each worker has a client of its
-    own. Reading raises OSError with the path; an error of ``load`` has a note with the path.
+    Paths are those of a client, or ``shoal://`` URLs. ``target``, ``root``, ``config`` and ``state`` are those of
+    :func:`shoalfs.connect`. Each worker has a client of its own.
+    Reading raises OSError with the path; an error of ``load`` has a note with the path.
     """
 
     def __init__(
@@ -79,13 +80,13 @@ class FileDataset(_ReadingAhead):
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
         paths = [self.paths[index] for index in indices]
         self._reading(indices)
-        found = self._client().read_many(paths)
+        found = self._client().read_many([client_path(path) for path in paths])
         self._go_on(indices)
         return [self._item(path, data) for path, data in zip(paths, found, strict=True)]
 
     def _item(self, path: str, data: bytes | OSError) -> Any:
         if isinstance(data, OSError):
-            raise data
+            raise explained(data, path)
         if self.load is None:
             return data
         try:
@@ -95,7 +96,7 @@ class FileDataset(_ReadingAhead):
             raise
 
     def _fetch(self, indices: Sequence[int]) -> int:
-        return self._client().prefetch([self.paths[index] for index in indices])
+        return self._client().prefetch([client_path(self.paths[index]) for index in indices])
 
 
 class MountedDataset(_ReadingAhead):

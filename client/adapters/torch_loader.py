@@ -1,48 +1,159 @@
 """EpochLoader: a DataLoader that tells each worker which files it will need next, and can go on in mid-epoch."""
 
-from collections.abc import Iterator
-from typing import Any
+import hashlib
+import os
+import warnings
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Any, Final, NoReturn
 
 from shoalfs.client.adapters.clients import missing
 from shoalfs.client.adapters.epoch import Batch, Position, Share, announced
+from shoalfs.client.adapters.torch_datasets import FileDataset, MountedDataset
 
 try:
     import torch
     from torch import distributed
-    from torch.utils.data import DataLoader
+    from torch.utils.data import DataLoader, DistributedSampler
 except ImportError as error:
     raise missing("torch", "'shoalfs[torch]'") from error
 
+_REBUILT: Final = (
+    "another loader was built from an EpochLoader, as accelerator.prepare and skip_first_batches do, and would get the "
+    "wrong samples: iterate the EpochLoader itself, or give the library a plain DataLoader of the same dataset"
+)
+_OWN_ORDER: Final = (
+    "EpochLoader takes no sampler or batch_sampler, because it makes the order itself: use a plain DataLoader of the "
+    "same dataset, also for Lightning's predict"
+)
+
 
 class _Order:
-    """The batches of one epoch, for a DataLoader as its batch sampler."""
+    """The batches of the current epoch, and where the program is. ``rank``, ``ranks`` None: those of torch.distributed,
+    which may be initialized after the loader was made."""
 
-    def __init__(self, share: Share, seed: int, workers: int, *, shuffle: bool) -> None:
-        self.share = share
+    def __init__(
+        self, whole: Share, rank: int | None, ranks: int | None, seed: int, workers: int, *, shuffle: bool
+    ) -> None:
         self.seed = seed
-        self.begin = Position(0, 0)
+        self.shuffle = shuffle
+        self.begin = Position(0, 0)  # of the current iteration
+        self.reached = self.begin  # after the batch that the program got last
+        self.next = self.begin  # where the next iteration begins
+        self.is_resumed = False
+        self._is_chosen = True  # the program has set ``next``
+        self._looks = 0  # iterations in a row that were left after at most one batch
+        self._whole = whole
+        self._rank = rank
+        self._ranks = ranks
         self._workers = max(1, workers)
-        self._shuffle = shuffle
+
+    @property
+    def share(self) -> Share:
+        if distributed.is_available() and distributed.is_initialized():
+            self._rank = distributed.get_rank() if self._rank is None else self._rank
+            self._ranks = distributed.get_world_size() if self._ranks is None else self._ranks
+        return replace(self._whole, rank=self._rank or 0, ranks=1 if self._ranks is None else self._ranks)
 
     def __len__(self) -> int:
         return len(self.share)
 
     def __iter__(self) -> Iterator[Batch]:
         """DataLoader calls this more than once for an epoch."""
-        epoch, first = self.begin
-        return announced(self.share.batches(self._files(epoch), first), self._workers, self.share.batch_size)
+        share, (epoch, first) = self.share, self.begin
+        files = range(share.files)
+        if self.shuffle:
+            files = torch.randperm(share.files, generator=torch.Generator().manual_seed(self.seed + epoch))
+        return announced(share.batches(files, first), self._workers, share.batch_size)
 
-    def _files(self, epoch: int) -> Any:
-        if not self._shuffle:
-            return range(self.share.files)
-        return torch.randperm(self.share.files, generator=torch.Generator().manual_seed(self.seed + epoch))
+    def start(self) -> None:
+        """An iteration begins. A look at one batch does not count as an epoch among several ranks: often only one rank
+        looks, and it would be an epoch ahead of the others from then on."""
+        was_look = self.reached.epoch == self.begin.epoch and self.reached.batch <= self.begin.batch + 1
+        if was_look and not self._is_chosen and self.share.ranks > 1:
+            self._looks += 1
+            if self._looks == 3:
+                warnings.warn("next(iter(loader)) gives the same batch each time: keep the iterator", stacklevel=3)
+        else:
+            self.begin, self._looks = self.next, 0
+        self.reached, self.next, self._is_chosen = self.begin, Position(self.begin.epoch + 1, 0), False
+
+    def go_to(self, position: Position) -> None:
+        self.next = self.reached = position
+        self._is_chosen = True
+
+    def set_epoch(self, epoch: int) -> None:
+        self.go_to(self.next if epoch == self.next.epoch else Position(epoch, 0))
+
+
+class _Batches:
+    """One iteration. As with a DataLoader's, the program may catch the error of a batch and ask for the next one."""
+
+    def __init__(self, order: _Order, batches: Any) -> None:
+        self._order = order
+        self._batches = batches
+        self._begin = order.begin
+        self._count = len(order)
+        self._asked = 0
+
+    def __iter__(self) -> "_Batches":
+        return self
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __next__(self) -> Any:
+        """A batch that fails counts once a later one has come: a program that ends with the error repeats it."""
+        epoch, first = self._begin
+        self._asked += 1
+        try:
+            batch = next(self._batches)
+        except StopIteration:
+            if self._order.reached.epoch == epoch:
+                self._order.reached = Position(epoch + 1, 0)
+            raise
+        # With workers a call may fail without using up a batch, after a timeout or Ctrl-C.
+        number = first + getattr(self._batches, "_rcvd_idx", self._asked)
+        self._order.reached = Position(epoch, number) if number < self._count else Position(epoch + 1, 0)
+        return batch
+
+
+class _BatchSampler:
+    """What other libraries find as ``batch_sampler``. A loader that they build around it would share the batches out
+    to the ranks a second time, and never change the epoch."""
+
+    def __init__(self, order: _Order) -> None:
+        self._order = order
+
+    def __len__(self) -> int:
+        return len(self._order)
+
+    def __iter__(self) -> NoReturn:
+        raise TypeError(_REBUILT)
+
+
+class _Sampler(DistributedSampler):
+    """What they find as ``sampler``. By its class Lightning knows that the loader is shared out to the ranks."""
+
+    def __init__(self, order: _Order) -> None:
+        self._order = order
+
+    def __len__(self) -> int:
+        return self._order.share.size
+
+    def __iter__(self) -> NoReturn:
+        raise TypeError(_REBUILT)
+
+    def set_epoch(self, epoch: int) -> None:
+        if not self._order.is_resumed:  # Lightning Fabric counts from 0 again after a restart
+            self._order.set_epoch(epoch)
 
 
 class EpochLoader(DataLoader):
     """A DataLoader for a FileDataset or a MountedDataset. ``options`` are further ones of DataLoader.
 
     Each iteration is an epoch of its own, shuffled by ``seed`` and the number of the epoch. Each of ``ranks`` gets its
-    part, and as many batches as the others; by default they are those of torch.distributed, if it is initialized.
+    part, and as many batches as the others; by default they are those of torch.distributed, once it is initialized.
     """
 
     def __init__(
@@ -60,46 +171,58 @@ class EpochLoader(DataLoader):
     ) -> None:
         if not options.get("in_order", True):
             raise ValueError("in_order=False: files are fetched ahead in the order of the batches only")
-        is_distributed = distributed.is_available() and distributed.is_initialized()
-        rank = rank if rank is not None else distributed.get_rank() if is_distributed else 0
-        ranks = ranks if ranks is not None else distributed.get_world_size() if is_distributed else 1
-        self._order = _Order(
-            Share(len(dataset), batch_size, rank, ranks, drop_last), seed, num_workers, shuffle=shuffle
-        )
-        self._next = Position(0, 0)  # where the next iteration begins
-        self._reached = self._next  # where the program is
+        if options.pop("sampler", None) is not None or options.pop("batch_sampler", None) is not None:
+            raise ValueError(_OWN_ORDER)
+        whole = Share(len(dataset), batch_size, drop_last=drop_last)
+        self._order = _Order(whole, rank, ranks, seed, num_workers, shuffle=shuffle)
+        len(self._order)  # raises ValueError for a wrong rank
+        self._hashed: tuple[Sequence[Any], str] | None = None
         options.setdefault("persistent_workers", num_workers > 0)  # they keep their clients and caches
-        super().__init__(dataset, batch_sampler=self._order, num_workers=num_workers, **options)
+        super().__init__(dataset, batch_sampler=_BatchSampler(self._order), num_workers=num_workers, **options)
+        # DataLoader refuses to have these set.
+        self.__dict__.update(sampler=_Sampler(self._order), batch_size=batch_size, drop_last=drop_last)
+
+    @property
+    def _index_sampler(self) -> _Order:
+        """Where DataLoader's iterators get their batches."""
+        return self._order
 
     def __iter__(self) -> Iterator[Any]:
-        self._order.begin = self._reached = self._next
-        self._next = Position(self._next.epoch + 1, 0)
-        return self._counted(super().__iter__())
-
-    def _counted(self, batches: Iterator[Any]) -> Iterator[Any]:
-        epoch, first = self._reached
-        for number, batch in enumerate(batches, first + 1):
-            self._reached = Position(epoch, number) if number < len(self._order) else Position(epoch + 1, 0)
-            yield batch
+        self._order.start()
+        return _Batches(self._order, super().__iter__())
 
     def set_epoch(self, epoch: int) -> None:
         """The next iteration is this epoch. If a state was loaded that is in this epoch, it goes on from there."""
-        if epoch != self._next.epoch:
-            self._next = Position(epoch, 0)
-        self._reached = self._next
+        self._order.set_epoch(epoch)
 
     def state_dict(self) -> dict[str, Any]:
         """Where the program is: after the batch that it got last."""
-        return {**self._reached._asdict(), **self._identity()}
+        return {**self._order.reached._asdict(), **self._identity()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Go on after the batch that was the last one. Raises ValueError if that is impossible: in the middle of an
-        epoch the files, the seed, the batch size and the number of ranks have to be the same."""
-        for name, value in self._identity().items():
+        epoch the paths and their order, ``shuffle``, the seed, the batch size and the number of ranks have to be the
+        same. If ``state["files"]`` is a number, as release 0.2.0 saved it, only the number of paths is compared."""
+        identity = self._identity()
+        if isinstance(state["files"], int):
+            identity["files"] = self._order.share.files
+        for name, value in identity.items():
             if state["batch"] and state[name] != value:
                 raise ValueError(f"{name} is {value} and was {state[name]}: an epoch can only go on with the same")
-        self._next = self._reached = Position(state["epoch"], state["batch"])
+        self._order.go_to(Position(state["epoch"], state["batch"]))
+        self._order.is_resumed = True
 
     def _identity(self) -> dict[str, Any]:
+        """A further key would make torch.distributed.checkpoint refuse older checkpoints, which lack it."""
         share = self._order.share
-        return {"files": share.files, "seed": self._order.seed, "batch_size": share.batch_size, "ranks": share.ranks}
+        files = f"{share.files} paths with hash {self._paths_hash()} and shuffle={bool(self._order.shuffle)}"
+        return {"files": files, "seed": self._order.seed, "batch_size": share.batch_size, "ranks": share.ranks}
+
+    def _paths_hash(self) -> str:
+        paths = self.dataset.paths if isinstance(self.dataset, FileDataset | MountedDataset) else ()
+        if self._hashed is None or self._hashed[0] is not paths:
+            digest = hashlib.blake2b(digest_size=8)
+            for path in paths:
+                digest.update(os.fsencode(path) + b"\0")
+            self._hashed = paths, digest.hexdigest()
+        return self._hashed[1]

@@ -1,31 +1,62 @@
-"""The tf.data source. TensorFlow is installed by hand: it is large, and asks for older versions of what others use."""
+"""The tf.data source."""
 
+import importlib.util
+import os
+import platform
 import random
 import subprocess
 import sys
+from collections import Counter
 
 import pytest
 
 
-def test_all_files_come_in_another_order_each_epoch(cluster, here, there):
-    pytest.importorskip("tensorflow", reason="NOT TESTED: tensorflow is not installed: pip install tensorflow-cpu")
+@pytest.fixture(scope="module")
+def file_dataset():
+    if importlib.util.find_spec("tensorflow") is None:
+        is_offered = platform.machine() == "x86_64" and sys.version_info < (3, 14)
+        (pytest.fail if is_offered and os.environ.get("CI") else pytest.skip)("NOT TESTED: tensorflow is not installed")
     from shoalfs.tensorflow import file_dataset
 
-    data = {f"{here}/{n}": random.Random(n).randbytes(n * 50) for n in range(300)}
+    return file_dataset
+
+
+@pytest.fixture
+def data(here, there):
+    data = {f"{here}/{n}": random.Random(n).randbytes(n * 50) for n in range(100)}
     for path, content in data.items():
         (there / path.rsplit("/")[-1]).write_bytes(content)
-    source = file_dataset(list(data), read_together=64, state=str(cluster.state))
-    epochs = [[(path.decode(), content) for path, content in source.as_numpy_iterator()] for _ in range(2)]
+    return data
+
+
+def epoch_of(source):
+    return [(path.decode(), content) for path, content in source.as_numpy_iterator()]
+
+
+def test_all_files_come_in_another_order_each_epoch(cluster, file_dataset, data):
+    source = file_dataset(list(data), read_together=16, state=str(cluster.state))
+    epochs = [epoch_of(source) for _ in range(2)]
     for epoch in epochs:
-        assert len(epoch) == len(data)
+        assert len(epoch) == len(data) == len(source)
         assert dict(epoch) == data
     assert epochs[0] != epochs[1]
-    ranks = [file_dataset(list(data), rank=rank, ranks=2, epoch=1, state=str(cluster.state)) for rank in range(2)]
-    for rank, part in enumerate(ranks):
-        contents = part.map(lambda path, content: content).batch(64).prefetch(2).unbatch()
-        assert list(contents.as_numpy_iterator()) == [content for _, content in epochs[1][rank::2]]
-    with pytest.raises(Exception, match=f"{here}/none"):
-        list(file_dataset([f"{here}/none"], state=str(cluster.state)))
+    assert epoch_of(file_dataset(list(data), epoch=1, state=str(cluster.state)).skip(30)) == epochs[1][30:]
+
+
+def test_ranks_cover_all_files_after_one_has_looked(cluster, file_dataset, data):
+    ranks = [file_dataset(list(data), rank=rank, ranks=2, state=str(cluster.state)) for rank in range(2)]
+    next(iter(ranks[0]))
+    epochs = [[epoch_of(part) for part in ranks] for _ in range(2)]
+    for first, second in epochs:
+        assert Counter(first + second) == Counter(data.items())
+    assert all(earlier != later for earlier, later in zip(*epochs, strict=True))
+
+
+def test_epoch_goes_on_after_a_missing_file(cluster, file_dataset, data, here):
+    source = file_dataset([f"{here}/none", *data], shuffle=False, read_together=16, state=str(cluster.state))
+    with pytest.raises(Exception, match=f"cannot read {here}/none: No such file"):
+        epoch_of(source)
+    assert epoch_of(source.ignore_errors()) == list(data.items())
 
 
 def test_without_tensorflow_the_message_says_what_to_install():

@@ -9,6 +9,7 @@ import time
 
 import pytest
 import torch
+import torch.distributed.checkpoint as dcp
 from torch.utils.data import DataLoader
 
 from harness.cluster import wait_until
@@ -135,6 +136,77 @@ def test_errors_name_the_file(dataset, there, workers):
     with pytest.raises(ZeroDivisionError) as raised:
         list(EpochLoader(dataset, BATCH, num_workers=workers))
     assert f"{there.name}/9" in str(raised.value) + str(getattr(raised.value, "__notes__", ""))
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_epoch_goes_on_after_a_caught_error(dataset, there, workers):
+    (there / str(BATCH)).unlink()
+    loader = EpochLoader(dataset, BATCH, shuffle=False, num_workers=workers, collate_fn=list)
+    batches = iter(loader)
+    next(batches)
+    with pytest.raises(FileNotFoundError):
+        next(batches)
+    assert loader.state_dict()["batch"] == 1, "a program that ends here repeats the batch"
+    third = next(batches)
+    assert loader.state_dict()["batch"] == 3
+    assert [number for batch in numbers([third, *batches]) for number in batch] == list(range(2 * BATCH, FILES))
+
+
+def numbered(paths):
+    """A dataset whose item n is n, which needs no files."""
+    return MountedDataset(range(len(paths)), paths, ahead_bytes=0)
+
+
+PATHS = [f"/none/{number}" for number in range(40)]
+
+
+def test_state_of_other_paths_or_order_is_refused():
+    first = EpochLoader(numbered(PATHS), 4)
+    next(iter(first))
+    for other in (
+        EpochLoader(numbered(PATHS[::-1]), 4),
+        EpochLoader(numbered([f"{path}x" for path in PATHS]), 4),
+        EpochLoader(numbered(PATHS), 4, shuffle=False),
+    ):
+        with pytest.raises(ValueError, match="files is 40 paths with hash"):
+            other.load_state_dict(first.state_dict())
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+def test_state_of_release_0_2_0_is_loaded(tmp_path):
+    state = {"epoch": 1, "batch": 3, "files": 40, "seed": 5, "batch_size": 4, "ranks": 1}
+    rest = torch.randperm(40, generator=torch.Generator().manual_seed(6))[12:].tolist()
+    loaders = [EpochLoader(numbered(PATHS), 4, seed=5) for _ in range(2)]
+    loaders[0].load_state_dict(state)
+    dcp.save({"loader": state}, checkpoint_id=tmp_path)
+    dcp.load({"loader": loaders[1]}, checkpoint_id=tmp_path)
+    for loader in loaders:
+        assert torch.cat(list(loader)).tolist() == rest
+    with pytest.raises(ValueError, match="files is 39 and was 40"):
+        EpochLoader(numbered(PATHS[1:]), 4, seed=5).load_state_dict(state)
+
+
+def test_ranks_cover_all_files_after_one_has_looked():
+    ranks = [EpochLoader(numbered(PATHS), 4, rank=rank, ranks=2) for rank in range(2)]
+    for _ in range(2):
+        next(iter(ranks[0]))
+        assert sorted(torch.cat([*ranks[0], *ranks[1]]).tolist()) == list(range(40))
+    with pytest.warns(UserWarning, match="same batch each time"):
+        assert len({tuple(next(iter(ranks[0])).tolist()) for _ in range(4)}) == 1
+
+
+def test_sampler_is_refused_and_batch_size_is_known():
+    with pytest.raises(ValueError, match="takes no sampler"):
+        EpochLoader(numbered(PATHS), 4, sampler=range(40))
+    assert EpochLoader(numbered(PATHS), 4).batch_size == 4
+
+
+def test_url_is_read_and_path_in_a_mount_gets_a_hint(cluster, here, there):
+    (there / "f").write_bytes(b"1")
+    dataset = FileDataset([f"shoal:/{here}/f", str(there / "f")], state=str(cluster.state))
+    assert dataset[0] == b"1"
+    with pytest.raises(FileNotFoundError, match=f"leave out {cluster.point}"):
+        dataset[1]
 
 
 class Opened(torch.utils.data.Dataset):
