@@ -1,7 +1,6 @@
 """Moves the files that a user names, many at a time, and counts what was done."""
 
 import errno
-import os
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
@@ -11,13 +10,13 @@ import trio
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import READDIR_ENTRIES_MAX
 from shoalfs.client.client import AsyncClient
-from shoalfs.client.errors import as_os_error, os_errors
+from shoalfs.client.errors import as_os_error
 from shoalfs.client.tiers import OutageError, Tiers
 from shoalfs.fs.data.extent_mover import Control
-from shoalfs.mds.client import permission
-from shoalfs.mds.messages import OBJECT_STORE, Inode, Pool, ReadDir
+from shoalfs.mds.messages import OBJECT_STORE, Inode, Pool
+from shoalfs.tiers.linked_files import LinkedFiles
+from shoalfs.tiers.tree import FoundFile, files_below
 
 GROUP_FILES: Final = 256  # that move together
 GROUP_BYTES: Final = 256 << 20
@@ -53,8 +52,8 @@ class Done:
 
 
 class Movement:
-    """Moves all files at and below ``paths`` to ``pool``; None: each to where it is warm (:func:`warm_pool`). Methods
-    raise OSError."""
+    """Moves all files at and below ``paths`` to ``pool``; None: each to where it is warm (:func:`warm_pool`), and then
+    also the files that symlinks there lead to. Methods raise OSError."""
 
     def __init__(self, client: AsyncClient, paths: Sequence[bytes], pool: Pool | None) -> None:
         self._client = client
@@ -62,6 +61,7 @@ class Movement:
         self._pool = pool
         self._tiers = Tiers(client.shared, client.user)
         self.all_bytes = 0  # of the files that the last walk has found, wherever they are
+        self.broken_links: Sequence[bytes] = ()  # of that walk: symlinks that lead to no file of the cluster
 
     async def elsewhere(self) -> AsyncIterator[tuple[bytes, int | OSError]]:
         """Each file, and how many of its bytes would move."""
@@ -121,19 +121,31 @@ class Movement:
         """Files that move together, also of several directories, and where to."""
         groups: dict[Pool, list[tuple[bytes, Inode]]] = {}
         self.all_bytes = count = size_bytes = 0
-        for top in self._paths:
-            async with aclosing(files_below(self._client, top)) as files:
-                async for path, inode, directory in files:
-                    pool = self._pool or warm_pool(self._client.shared.metadata.map.pools, inode, directory)
-                    groups.setdefault(pool, []).append((path, inode))
-                    self.all_bytes += inode.used_bytes
-                    count, size_bytes = count + 1, size_bytes + inode.used_bytes
-                    if count >= GROUP_FILES or size_bytes >= GROUP_BYTES:
-                        for group in groups.items():
-                            yield group
-                        groups, count, size_bytes = {}, 0, 0
+        async with aclosing(self._files()) as files:
+            async for path, inode, directory in files:
+                pool = self._pool or warm_pool(self._client.shared.metadata.map.pools, inode, directory)
+                groups.setdefault(pool, []).append((path, inode))
+                self.all_bytes += inode.used_bytes
+                count, size_bytes = count + 1, size_bytes + inode.used_bytes
+                if count >= GROUP_FILES or size_bytes >= GROUP_BYTES:
+                    for group in groups.items():
+                        yield group
+                    groups, count, size_bytes = {}, 0, 0
         for group in groups.items():
             yield group
+
+    def _files(self) -> AsyncGenerator[FoundFile, None]:
+        if self._pool is not None:
+            return self._named_files()
+        linked = LinkedFiles(self._client)
+        self.broken_links = linked.broken
+        return linked.below(self._paths)
+
+    async def _named_files(self) -> AsyncGenerator[FoundFile, None]:
+        for top in self._paths:
+            async with aclosing(files_below(self._client, top)) as files:
+                async for found in files:
+                    yield found
 
 
 def warm_pool(pools: Sequence[Pool], file: Inode, directory: Inode) -> Pool:
@@ -152,33 +164,3 @@ async def places(client: AsyncClient, inode: Inode) -> dict[str, int]:
         return {}
     names = {pool.id: pool.name for pool in client.shared.metadata.map.pools}
     return {names.get(pool, "metadata"): size_bytes for pool, size_bytes in by_pool.items()}
-
-
-async def files_below(client: AsyncClient, path: bytes) -> AsyncGenerator[tuple[bytes, Inode, Inode], None]:
-    """All regular files below a directory, or the file itself: path, inode, and the inode of its directory. What is
-    removed meanwhile is left out."""
-    walker = client.shared.walker
-    with os_errors(path):
-        top = await walker.inode(client.user, path)
-        if top.is_file:
-            yield path, top, await walker.inode(client.user, os.path.dirname(path))
-    left = [(path, top, 0)] if top.is_dir else []
-    while left:
-        above, directory, cookie = left.pop()
-        try:
-            with os_errors(above):
-                permission.check(client.user, directory, permission.EXECUTE)
-                page = await client.shared.metadata.readdir(
-                    ReadDir(client.user, directory.ino, cookie, READDIR_ENTRIES_MAX)
-                )
-        except OSError as error:
-            if error.errno != errno.ESTALE:
-                raise
-            continue
-        if not page.eof:
-            left.append((above, directory, page.entries[-1].cookie))
-        for entry in page.entries:
-            if entry.inode.is_dir:
-                left.append((os.path.join(above, entry.name), entry.inode, 0))
-            elif entry.inode.is_file:
-                yield os.path.join(above, entry.name), entry.inode, directory

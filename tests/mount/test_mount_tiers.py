@@ -208,3 +208,19 @@ def test_mistakes_are_one_clear_line(cluster, mnt, cold, tmp_path):
         done = shoal(*command)
         assert said in one_line(done, done.returncode)
         assert done.returncode in (1, 2)
+
+
+def test_warmup_follows_symlinks(cluster, mnt, cold):
+    (mnt / "snapshot").mkdir()
+    for name, target in (("a", "../a"), ("b", mnt / "b")):
+        (mnt / name).write_bytes(BYTES)
+        (mnt / "snapshot" / name).symlink_to(target)
+    (mnt / "snapshot/broken").symlink_to("none")
+    cluster.run("tier", "move", mnt, cold, "-r")
+    for name in ("a", "b"):
+        os.setxattr(mnt / name, "trusted.shoal.pool", b"default")
+    check = shoal("warmup", "--check", mnt / "snapshot")
+    assert (check.returncode, "left out 1 symlinks" in check.stderr) == (1, True)
+    (mnt / "list").write_text(f"{mnt}/snapshot\r\n", encoding="utf-16")
+    cluster.run("warmup", "--from", mnt / "list")
+    assert places(cluster, mnt) == {"default": 2 * len(BYTES), "metadata": (mnt / "list").stat().st_size}

@@ -15,6 +15,7 @@ from shoalfs.cli.output import Format, OutputOption, print_line, print_name, pri
 from shoalfs.cli.readable import size
 from shoalfs.host import mountinfo, usable_mounts
 from shoalfs.process.progress import say
+from shoalfs.tiers.path_list import read_paths
 from shoalfs.tiers.policy import seconds
 
 if TYPE_CHECKING:
@@ -124,8 +125,8 @@ def warmup(
     state: StateOption = None,
 ) -> None:
     """Bring data back from cold pools before a job needs it. Each file moves to its own pool, or to its directory's
-    pool if that is faster. This counts as a read of the files."""
-    named = [*(paths or ()), *_lines(listed)]
+    pool if that is faster. Symlinks are followed. This counts as a read of the files."""
+    named = [*(paths or ()), *(() if listed is None else read_paths(listed))]
     if not named:
         raise UserError("warmup: name a PATH, or a list of them with --from")
     work = partial(_move, pool=None, bytes_per_s=size_of(rate), patience_s=seconds(wait))
@@ -175,6 +176,7 @@ async def _count(cluster: "Opened", pool: str | None) -> "tuple[Done, int]":
     movement, done = _movement(cluster, pool), Done()
     async for path, outcome in movement.elsewhere():
         done.note(path, outcome)
+    _report_broken_links(movement)
     return done, movement.all_bytes
 
 
@@ -188,7 +190,13 @@ async def _move(cluster: "Opened", pool: str | None, *, bytes_per_s: int, patien
             throttle.expect(outcome if isinstance(outcome, int) else 0)
         done = await movement.move(throttle, patience_s, throttle.waiting)
     done.size_bytes = throttle.moved_bytes  # with the parts of files that moved before a failure
+    _report_broken_links(movement)
     return done
+
+
+def _report_broken_links(movement: "Movement") -> None:
+    if links := movement.broken_links:
+        say(f"left out {len(links)} symlinks that lead to no file of this cluster, such as {os.fsdecode(links[0])}")
 
 
 async def _pause(cluster: "Opened", *, is_paused: bool) -> None:
@@ -199,7 +207,8 @@ async def _pause(cluster: "Opened", *, is_paused: bool) -> None:
 
 async def _find(cluster: "Opened", named: str, pool: str | None, show: Callable[[str], None]) -> None:
     from shoalfs.client.tiers import Tiers
-    from shoalfs.tiers.movement import files_below, places, warm_pool
+    from shoalfs.tiers.movement import places, warm_pool
+    from shoalfs.tiers.tree import files_below
 
     client, top = cluster.client, cluster.paths[0]
     if pool not in (None, "metadata"):
@@ -212,7 +221,8 @@ async def _find(cluster: "Opened", named: str, pool: str | None, show: Callable[
 
 
 async def _where(cluster: "Opened") -> list[dict[str, Any]]:
-    from shoalfs.tiers.movement import files_below, places
+    from shoalfs.tiers.movement import places
+    from shoalfs.tiers.tree import files_below
 
     found: dict[str, tuple[int, int]] = {}
     async for _, inode, _ in files_below(cluster.client, cluster.paths[0]):
@@ -245,15 +255,3 @@ async def _pin(cluster: "Opened", *, is_kept: bool) -> None:
             await records.drop(record)
         else:
             raise UserError(f"unpin: {os.fsdecode(path)}: was not pinned: see `shoal pin`")
-
-
-def _lines(listed: str | None) -> list[str]:
-    if listed is None:
-        return []
-    try:
-        with open(
-            0 if listed == "-" else listed, encoding="utf-8", errors="surrogateescape", closefd=listed != "-"
-        ) as file:
-            return [line.rstrip("\r\n") for line in file if line.strip()]
-    except OSError as error:
-        raise UserError(f"--from {listed}: {error.strerror}") from error

@@ -1,0 +1,59 @@
+"""Lists of paths, as people save them."""
+
+import os
+
+import pytest
+
+from shoalfs.base.errors import UserError
+from shoalfs.tiers.path_list import read_paths
+
+
+@pytest.fixture
+def paths(tmp_path):
+    names = [str(tmp_path / name) for name in ("a b.tar", "größe", "日本\u2028語")]
+    for name in names:
+        open(name, "wb").close()
+    return names
+
+
+def read(tmp_path, data):
+    (tmp_path / "list").write_bytes(data)
+    return read_paths(str(tmp_path / "list"))
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_list_is_read_in_any_unicode_encoding(tmp_path, paths, end):
+    text = end.join([*paths, "", ""])
+    for encoding in ("utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"):
+        assert read(tmp_path, f"\ufeff{text}".encode(encoding)) == paths, encoding
+    for encoding in ("utf-8", "utf-16-le", "utf-16-be"):
+        assert read(tmp_path, text.replace(end * 2, "\n").encode(encoding)) == paths, encoding
+
+
+def test_list_of_find_print0_has_exact_names(tmp_path):
+    names = [os.fsencode(tmp_path) + name for name in (b"/line\n", b"/\xff")]
+    for name in names:
+        open(name, "wb").close()
+    assert read(tmp_path, b"".join(name + b"\0" for name in names)) == list(map(os.fsdecode, names))
+
+
+@pytest.mark.parametrize(
+    ("line", "encoding", "cause"),
+    [
+        ("{}/none", "utf-8", "No such file"),
+        ("{}/größe ", "utf-8", "spaces"),
+        ('"{}/größe"', "utf-8", "quotes"),
+        ("{}\\größe", "utf-8", "backslash"),
+        ("{}/größe;7", "utf-8", "columns"),
+        ("{}/größe", "cp1252", "Windows-1252"),
+        ("{}/gro\u0308ße", "utf-8", "NFC"),
+    ],
+)
+def test_missing_path_is_named_with_line_and_cause(tmp_path, paths, line, encoding, cause):
+    with pytest.raises(UserError, match=f"line 2: .*: .*{cause}"):
+        read(tmp_path, f"{paths[0]}\n{line.format(tmp_path)}\n".encode(encoding))
+
+
+def test_truncated_utf16_is_refused(tmp_path, paths):
+    with pytest.raises(UserError, match="invalid utf-16"):
+        read(tmp_path, paths[0].encode("utf-16")[:-1])
