@@ -1,5 +1,6 @@
-"""The examples in the documentation, run as they are."""
+"""The examples in the documentation, run as they are printed."""
 
+import importlib.util
 import os
 import re
 import subprocess
@@ -9,14 +10,60 @@ from pathlib import Path
 import pytest
 
 DOCS = Path(__file__).resolve().parents[2] / "docs/guide"
+USER = 41_000
+
+RUN = "import runpy, sys\nfor page in sys.argv[1:]: runpy.run_path(page, run_name='__main__')"
+AFTERWARDS = {
+    "python.md": "assert type(client._running().client).__name__ == os.environ['EXPECTED_CLIENT']",
+    "mount.md": """
+assert [sample for batch in loader for sample in batch] == [b"1"]
+save({"step": 1}, "/mnt/shoal/last.pt")
+assert torch.load("/mnt/shoal/last.pt") == {"step": 1}
+""",
+    "pytorch.md": """
+class Interrupts:
+    def __reduce__(self):
+        raise KeyboardInterrupt
+
+try:
+    save({"model": model, "loader": loader, "last": Interrupts()}, 200)
+except BaseException:
+    assert fs.exists("/checkpoints/200.partial")
+assert load_last({"model": model, "loader": loader}) == 100
+""",
+}
 
 
-@pytest.mark.parametrize("page", ["python.md", "pytorch.md"])
-def test_the_examples_of_a_page_run_in_their_order(cluster, tmp_path, page):
-    blocks = re.findall(r"^```python\n(.*?)^```", (DOCS / page).read_text(), re.MULTILINE | re.DOTALL)
-    assert len(blocks) >= 4
-    program = tmp_path / "examples.py"
-    program.write_text(f"MOUNT = {str(cluster.point)!r}\n" + "\n".join(blocks))
-    env = {**os.environ, "SHOAL_STATE": str(cluster.state)}
-    done = subprocess.run([sys.executable, program], env=env, capture_output=True, text=True, timeout=400, check=False)
+def run_examples(pages, root, expected_client, *prefix):
+    """One process runs all pages, each with names of its own: importing their libraries takes longest."""
+    for page in pages:
+        blocks = re.findall(r"^```python\n(.*?)^```", (DOCS / page).read_text(), re.MULTILINE | re.DOTALL)
+        assert len(blocks) >= 2
+        if importlib.util.find_spec("tensorflow") is None:  # test_tf_data.py reports that
+            blocks = [block for block in blocks if "tensorflow" not in block]
+        program = "\n".join([*blocks, "import os", AFTERWARDS[page]])
+        (root / f"{page}.py").write_text(program.replace("/mnt/shoal", str(root)))
+    env = {name: value for name, value in os.environ.items() if not name.startswith(("SHOAL_", "XDG_"))}
+    env |= {"SHOAL_MOUNT": str(root), "HOME": str(root), "USER": "user", "EXPECTED_CLIENT": expected_client}
+    env["TORCHINDUCTOR_CACHE_DIR"] = str(root / "cache")
+    command = [*prefix, sys.executable, "-c", RUN, *(root / f"{page}.py" for page in pages)]
+    done = subprocess.run(command, cwd="/", env=env, capture_output=True, text=True, timeout=400, check=False)
     assert done.returncode == 0, done.stderr
+
+
+def test_python_examples_run_with_a_direct_connection(there):
+    run_examples(["python.md"], there, "AsyncClient")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+def test_all_examples_run_as_an_ordinary_user(there):
+    (there / "train").mkdir()
+    (there / "train/0").write_bytes(b"1")
+    for path in (there, there / "train", there / "train/0"):
+        os.chown(path, USER, USER)
+    become = ["setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups"]
+    needed = (Path(sys.executable).resolve(), Path(sys.executable), DOCS)
+    if not all(above.stat().st_mode & 0o001 for path in needed for above in path.parents):
+        # The interpreter is in root's home. This lets the user read it, but neither write nor connect as root.
+        become += ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]
+    run_examples(["python.md", "mount.md", "pytorch.md"], there, "MountClient", *become)
