@@ -97,11 +97,31 @@ class MountedTree:
         resolve = system.RESOLVE_NO_XDEV | (system.RESOLVE_BENEATH if branch.prefix else system.RESOLVE_IN_ROOT)
         with system.closed_after(_enter(branch, os.O_PATH)) as top:
             try:
-                return system.openat2(top, b"/".join(below) or b".", flags, mode, resolve)
+                try:
+                    return system.openat2(top, b"/".join(below) or b".", flags, mode, resolve)
+                except OSError as error:
+                    if error.errno not in (errno.ENOENT, errno.EXDEV) or not (real := _resolved(branch, below, flags)):
+                        raise
+                    return system.openat2(top, real, flags, mode, resolve)
             except OSError as error:
                 if error.errno == errno.EXDEV:
                     raise PermissionError(errno.EACCES, f"leads out of the mount at {branch.mount.point}") from None
                 raise
+
+
+def _resolved(branch: Branch, names: list[bytes], flags: int) -> bytes | None:
+    """The path below the branch without symlinks, if the path has some and they lead back into the branch, as absolute
+    ones do that were made in the mount."""
+    if b".." in names:
+        return None
+    is_last_kept = flags & (os.O_NOFOLLOW | os.O_EXCL) or names[-1:] == [b"."]
+    followed, kept = (names[:-1], names[-1:]) if is_last_kept else (names, [])
+    top = os.fsencode(branch.directory)
+    named = os.path.join(top, *followed)
+    real = os.path.realpath(named)
+    if real == named or os.path.commonpath((top, real)) != top:
+        return None
+    return os.path.join(os.path.relpath(real, top), *kept)
 
 
 def _enter(branch: Branch, flags: int) -> int:

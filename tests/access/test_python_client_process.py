@@ -12,6 +12,7 @@ import pytest
 import shoalfs
 from harness.cluster import wait_until
 from harness.daemons.parts import configuration, running
+from harness.users import run_as
 
 PRELUDE = "import os, sys, shoalfs\nclient = shoalfs.connect(sys.argv[1])\n"
 
@@ -194,5 +195,7 @@ def test_absolute_symlink_into_a_mount_is_followed(cluster, mnt):
         assert client.read_many(["/link"]) == [client.read("/link")] == [b"sample"]
     with shoalfs.connect(state=str(cluster.state)) as client:
         assert client.read(f"/{mnt.name}/link") == b"sample"
+    if os.geteuid() == 0:  # another user's client works through the mount
+        assert run_as(lambda: shoalfs.connect(mnt).read("/link").decode()) == "sample"
     with shoalfs.connect(mnt / "all") as client, pytest.raises(FileNotFoundError):
         client.read("/out")  # no path leaves the client's root
