@@ -94,6 +94,14 @@ def algorithm_of(name: str) -> str:
     return algorithm
 
 
+def asked(headers: Mapping[str, str]) -> str:
+    """The algorithm in x-amz-checksum-algorithm; empty if there is none. Raises S3Error if it is unknown."""
+    algorithm = headers.get(f"{PREFIX}algorithm", "").upper()
+    if algorithm and algorithm not in ALGORITHMS:
+        raise S3Error(Code.InvalidRequest, f"{algorithm} is no checksum that is known here.")
+    return algorithm
+
+
 def content_md5(headers: Mapping[str, str]) -> bytes | None:
     """The digest in Content-MD5. Raises S3Error if it is none."""
     value = headers.get("content-md5")

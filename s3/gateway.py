@@ -73,18 +73,17 @@ class Gateway:
         query: Sequence[tuple[str, str]],
         parameters: Mapping[str, str],
     ) -> tuple[Mapping[str, str], Caller, str, ChunkSignatures | None]:
-        """The headers, to which those belong that a presigned URL has in its query; who asks; and what he has signed of
+        """The headers, to which those belong that the URL has in its query; who asks; and what he has signed of
         the body: arguments of :class:`RequestBody`."""
-        headers = request.headers
+        headers = _with_those_of_query(request.headers, query)
         old = old_signatures.claim(parameters)
         if old is not None:
-            headers = _with_those_of_query(headers, query)
             key, secret = await self._secret(old.access_key)
             is_virtual = addressing.bucket_in_host(headers.get("host", ""), self._domains) is not None
             resource = f"/{bucket}{request.path}" if is_virtual else request.path
             old_signatures.verify(old, secret, request.method, resource, request.query, headers, self._clock())
             return headers, await self._caller(key), signatures.UNSIGNED, None
-        signable = Signable(request.method, addressing.decode(request.path), query, headers)
+        signable = Signable(request.method, addressing.decode(request.path), query, request.headers)
         claim = signatures.claim(signable)
         if claim is None:
             return headers, await self._anonymous(bucket), signatures.UNSIGNED, None
@@ -93,8 +92,6 @@ class Gateway:
         chain = None
         if claim.payload in (signatures.SIGNED_CHUNKS, signatures.SIGNED_CHUNKS_TRAILER):
             chain = ChunkSignatures(signatures.signing_key(secret, claim.scope), claim)
-        if claim.expires_s is not None:
-            headers = _with_those_of_query(headers, query)
         return headers, await self._caller(key), claim.payload, chain
 
     async def _secret(self, key_id: str) -> tuple[keys.AccessKey, str]:

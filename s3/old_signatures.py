@@ -9,7 +9,7 @@ import hmac
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from shoalfs.s3.addressing import decode
+from shoalfs.s3.addressing import parameters
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.signatures import same, server_time
 
@@ -84,8 +84,9 @@ def verify(
         raise S3Error(Code.AccessDenied, "The request has expired.", details=server_time(now))
     lines = [method, headers.get("content-md5", ""), headers.get("content-type", ""), claimed.expires]
     lines += [f"{name}:{value.strip()}" for name, value in sorted(headers.items()) if name.startswith("x-amz-")]
-    asked = [part.partition("=") for part in query.split("&")]
-    signed = [f"{name}{equals}{decode(value)}" for name, equals, value in sorted(asked) if name in _SIGNED_PARAMETERS]
+    # Decoded as for routing: otherwise an escaped letter would hide a parameter from the signature.
+    asked = [(name, "=" * ("=" in part), value) for part in query.split("&") for name, value in parameters(part)]
+    signed = ["".join(one) for one in sorted(asked, key=lambda one: one[0]) if one[0] in _SIGNED_PARAMETERS]
     text = "\n".join([*lines, resource + ("?" + "&".join(signed) if signed else "")])
     digest = hmac.digest(secret.encode(), text.encode(errors="surrogateescape"), "sha1")
     if not same(base64.b64encode(digest).decode(), claimed.signature):

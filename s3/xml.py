@@ -79,12 +79,19 @@ class Element:
     def all(self, name: str) -> "list[Element]":
         return [child for child in self.children if child.name == name]
 
+    def only(self, *names: str) -> "Element":
+        """This element. Raises S3Error if it has a child with another name, which would be ignored."""
+        for child in self.children:
+            if child.name not in names:
+                raise S3Error(Code.MalformedXML, f"{child.name} is not supported in {self.name}.")
+        return self
+
     def value(self, name: str) -> str | None:
         """The text of the only child ``name``; None if there is none. Raises S3Error if there are more."""
         found = self.all(name)
         if len(found) > 1:
             raise S3Error(Code.MalformedXML, f"{self.name} has more than one {name}.")
-        return found[0].text if found else None
+        return found[0].only().text if found else None
 
     def needed(self, name: str) -> str:
         value = self.value(name)
@@ -131,21 +138,28 @@ def parse(text: bytes, root: str) -> Element:
 
 @dataclass(frozen=True, slots=True)
 class Doomed:
-    """An object of a DeleteObjects request."""
+    """An object to delete, with the conditions on it as the client wrote them. None: no such condition."""
 
     key: str
     version: str | None
-    etag: str | None  # delete it only if it has this one
+    etag: str | None
+    size: str | None = None
+    modified: str | None = None
+
+    @property
+    def is_conditional(self) -> bool:
+        return (self.etag, self.size, self.modified) != (None, None, None)
 
 
 def keys_to_delete(text: bytes) -> tuple[list[Doomed], bool]:
     """The objects that DeleteObjects names, and whether only errors are to be answered."""
-    root = parse(text, "Delete")
+    root = parse(text, "Delete").only("Object", "Quiet")
     objects = root.all("Object")
     if not 0 < len(objects) <= KEYS_MAX:
         raise S3Error(Code.MalformedXML, f"Delete has to name 1 to {KEYS_MAX} objects.")
-    doomed = [Doomed(found.needed("Key"), found.value("VersionId"), found.value("ETag")) for found in objects]
-    return doomed, root.value("Quiet") == "true"
+    optional = ("VersionId", "ETag", "Size", "LastModifiedTime")
+    doomed = [Doomed(found.only("Key", *optional).needed("Key"), *map(found.value, optional)) for found in objects]
+    return doomed, (root.value("Quiet") or "").strip().lower() == "true"
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +173,7 @@ class Part:
 
 def parts_to_join(text: bytes) -> list[Part]:
     """The parts of CompleteMultipartUpload, in the order in which they are named."""
-    found = parse(text, "CompleteMultipartUpload").all("Part")
+    found = parse(text, "CompleteMultipartUpload").only("Part").all("Part")
     if not 0 < len(found) <= PARTS_MAX:
         raise S3Error(Code.MalformedXML, f"CompleteMultipartUpload has to name 1 to {PARTS_MAX} parts.")
     return [Part(_number(part.needed("PartNumber")), part.needed("ETag").strip('"'), _checksum(part)) for part in found]
@@ -174,15 +188,16 @@ def _number(text: str) -> int:
 def _checksum(part: Element) -> Checksum | None:
     """Its element is called as the header, but in another way: ChecksumCRC32."""
     names = [child.name for child in part.children if child.name.startswith("Checksum")]
+    part.only("PartNumber", "ETag", "Size", "LastModified", *names)  # some clients pass on all that ListParts said
     return checksums.sent({checksums.header(name.removeprefix("Checksum")): part.needed(name) for name in names})
 
 
 def tags(text: bytes, tags_max: int) -> dict[str, str]:
     """The tags of a Tagging request."""
-    sets = parse(text, "Tagging").all("TagSet")
+    sets = parse(text, "Tagging").only("TagSet").all("TagSet")
     if len(sets) != 1:
         raise S3Error(Code.MalformedXML, "Tagging has to have one TagSet.")
-    found = [(tag.needed("Key"), tag.needed("Value")) for tag in sets[0].all("Tag")]
+    found = [(tag.only("Key", "Value").needed("Key"), tag.needed("Value")) for tag in sets[0].only("Tag").children]
     return checked_tags(found, tags_max)
 
 
@@ -200,4 +215,6 @@ def checked_tags(found: Sequence[tuple[str, str]], tags_max: int) -> dict[str, s
 
 def bucket_region(text: bytes) -> str:
     """The region that CreateBucket asks for; empty if it asks for none."""
-    return parse(text, "CreateBucketConfiguration").value("LocationConstraint") or "" if text else ""
+    if not text:
+        return ""
+    return parse(text, "CreateBucketConfiguration").only("LocationConstraint").value("LocationConstraint") or ""

@@ -35,7 +35,8 @@ class Buckets:
             if entry.status.is_dir and is_bucket_name(entry.name) and request.caller.bucket in ("", entry.name)
         }
         wanted = [name for name in sorted(found) if name.startswith(prefix) and name > after]
-        wanted = [name for name in wanted if await _may_list(files, name)]
+        is_here = query.get("bucket-region", REGION) == REGION
+        wanted = [name for name in wanted if is_here and await _may_list(files, name)]
         page = wanted[: int(count)]
         content: dict[str, xml.Content] = {
             "Owner": headers.owner(files.user.uid),
@@ -53,9 +54,6 @@ class Buckets:
     async def create(self, request: Request, files: AsyncClient) -> Response:
         """A bucket is private until its owner gives others permissions on the directory. To make one's own again is no
         error, as in the oldest region of S3. Any region is as good as another: they have no meaning here."""
-        headers.check_offered(request.headers)
-        if request.headers.get("x-amz-bucket-object-lock-enabled", "false").lower() == "true":
-            raise S3Error(Code.NotImplemented, "Object lock is not offered.")
         if not is_new_bucket_name(request.bucket):
             raise S3Error(Code.InvalidBucketName, details={"BucketName": request.bucket})
         xml.bucket_region(await request.body.read_all(XML_BYTES_MAX))

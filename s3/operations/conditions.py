@@ -13,8 +13,10 @@ from typing import Final
 
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.operations.record import Found
+from shoalfs.s3.xml import Doomed
 
 _RANGE: Final = re.compile(r"\s*bytes\s*=\s*([0-9]{0,18})\s*-\s*([0-9]{0,18})\s*")
+_SIZE: Final = re.compile(r"[0-9]{1,19}")
 _COPY_RANGE: Final = re.compile(r"bytes=([0-9]{1,18})-([0-9]{1,18})")
 
 
@@ -65,6 +67,29 @@ def check_write(headers: Mapping[str, str], present: Found | None) -> None:
             raise S3Error(Code.NoSuchKey)
         if not _matches(wanted, present.etag):
             raise _failed("If-Match")
+
+
+def check_delete(asked: Doomed, present: Found) -> None:
+    """The conditions on the object that is deleted. Raises S3Error."""
+    if asked.etag is not None and not _matches(asked.etag, present.etag):
+        raise _failed("If-Match")
+    if asked.size is not None:
+        if not _SIZE.fullmatch(asked.size):
+            raise S3Error(Code.InvalidArgument, "x-amz-if-match-size has to be a number of bytes.")
+        if int(asked.size) != present.size_bytes:
+            raise _failed("x-amz-if-match-size")
+    check_time("x-amz-if-match-last-modified-time", asked.modified, present.status.mtime_ns)
+
+
+def check_time(condition: str, date: str | None, time_ns: int) -> None:
+    """Raises S3Error unless ``date``, the value of this condition, is None or the second of ``time_ns``."""
+    if date is None:
+        return
+    seconds = _seconds(date)
+    if seconds is None:
+        raise S3Error(Code.InvalidArgument, f"{condition} has to be a date like {http_date(0)}.")
+    if seconds != time_ns // 1_000_000_000:
+        raise _failed(condition)
 
 
 def is_only_new(headers: Mapping[str, str]) -> bool:

@@ -4,20 +4,26 @@ import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from hashlib import md5
+from typing import Final
 
 import msgspec
+import trio
 
+from shoalfs.base.limits import MIB
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.file import AsyncFile
-from shoalfs.s3 import xml
+from shoalfs.s3 import checksums, xml
 from shoalfs.s3.addressing import CopySource, copy_source
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.messages import XML, Request, Response
 from shoalfs.s3.operations import conditions, headers, names
 from shoalfs.s3.operations.objects import NOWHERE, Objects
 from shoalfs.s3.operations.placing import Places
-from shoalfs.s3.operations.record import Found, Record, without_bytes
-from shoalfs.s3.operations.writes import Writes, finish
+from shoalfs.s3.operations.record import Found, Record, after_change, without_digests
+from shoalfs.s3.operations.writes import CONTENT_BYTES_MAX, Writes, finish
+
+_READ_BYTES: Final = 4 * MIB
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,18 +78,24 @@ class Copying:
         self._writes = writes
 
     async def copy(self, request: Request, files: AsyncClient) -> Response:
-        headers.check_offered(request.headers)
         path = names.new_path(request.bucket, request.key)
         await self._objects.check_bucket(files, request.bucket)
         async with opened(self._objects, request, files) as source:
             described = _described(request, source.found.record)
+            algorithm = checksums.asked(request.headers)
             await self._writes.check_place(request, files, path)
             if names.is_directory(request.key):
-                raise S3Error(Code.NotImplemented, 'Nothing is copied to a key that ends in "/".')
-            async with await self._places.new_file(files, path) as file:
-                await source.copy(file, 0, source.found.size_bytes)
-                made = await finish(file, described if await source.is_same() else without_bytes(described))
-                await self._places.publish(files, file, path, request.headers)
+                described = await _as_directory(source, described, algorithm)
+                made = await self._writes.put_directory(request, files, path, described)
+            else:
+                async with await self._places.new_file(files, path) as file:
+                    await source.copy(file, 0, source.found.size_bytes)
+                    if not await source.is_same():
+                        described = _described(request, after_change(source.found.record))
+                    if algorithm not in ("", described.checksum[0]):
+                        described = await with_digests(described, file, algorithm)
+                    made = await finish(file, described)
+                    await self._places.publish(files, file, path, request.headers)
         content: dict[str, xml.Content] = {
             "LastModified": conditions.iso_date(made.status.mtime_ns),
             "ETag": conditions.quoted(made.etag),
@@ -92,12 +104,42 @@ class Copying:
         return Response(200, XML, xml.document("CopyObjectResult", content))
 
 
+async def with_digests(described: Record, file: AsyncFile, algorithm: str) -> Record:
+    """The record with the ETag and checksum of the file's bytes, which are read for that."""
+    digest, checksum = md5(usedforsecurity=False), checksums.ALGORITHMS[algorithm].new()
+    for at in range(0, (await file.status()).size_bytes, _READ_BYTES):
+        data = await file.read_at(at, _READ_BYTES)
+        await trio.to_thread.run_sync(digest.update, data)
+        await trio.to_thread.run_sync(checksum.update, data)
+    value = headers.whole(checksums.of_digest(algorithm, checksum.digest()))
+    return msgspec.structs.replace(without_digests(described), etag=digest.hexdigest(), checksum=value)
+
+
+async def _as_directory(source: Source, described: Record, algorithm: str) -> Record:
+    """The record of a copy whose key ends in "/". Raises S3Error if the source is too large for one."""
+    if source.found.size_bytes > CONTENT_BYTES_MAX:
+        raise S3Error(Code.EntityTooLarge, f'An object whose key ends in "/" has at most {CONTENT_BYTES_MAX} bytes.')
+    content = source.found.record.content
+    if source.file is not None:
+        content = bytes(await source.file.read_at(0, CONTENT_BYTES_MAX))
+    algorithm = algorithm or described.checksum[0] or checksums.DEFAULT
+    checksum = checksums.ALGORITHMS[algorithm].new()
+    checksum.update(content)
+    return msgspec.structs.replace(
+        without_digests(described),
+        etag=md5(content, usedforsecurity=False).hexdigest(),
+        checksum=headers.whole(checksums.of_digest(algorithm, checksum.digest())),
+        content=content,
+    )
+
+
 def _described(request: Request, source: Record) -> Record:
     """The record of the copy. Raises S3Error if it would be the source itself, unchanged."""
     metadata = _directive(request, "x-amz-metadata-directive")
     tagging = _directive(request, "x-amz-tagging-directive")
     asked = copy_source(request.headers["x-amz-copy-source"])
-    if (asked.bucket, asked.key) == (request.bucket, request.key) and (metadata, tagging) == ("COPY", "COPY"):
+    is_unchanged = (metadata, tagging) == ("COPY", "COPY") and not checksums.asked(request.headers)
+    if (asked.bucket, asked.key) == (request.bucket, request.key) and is_unchanged:
         raise S3Error(Code.InvalidRequest, "An object can be copied to itself only with other metadata or tags.")
     new = headers.described(request.headers)
     described = msgspec.structs.replace(source, content=b"", is_made=False)

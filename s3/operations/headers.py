@@ -29,35 +29,6 @@ _METADATA_BYTES_MAX: Final = 2048
 _HEADERS_BYTES_MAX: Final = 8192  # of those that are kept, so that all fit into one attribute
 _TRANSFER: Final = re.compile(r"(?:^|,)\s*aws-chunked\s*(?=,|$)")  # an encoding that is not the object's
 _TYPE: Final = "binary/octet-stream"  # of objects that came without one
-_PRIVATE: Final = ("private", "bucket-owner-read", "bucket-owner-full-control")
-_CLASSES: Final = (
-    "STANDARD",
-    "REDUCED_REDUNDANCY",
-    "STANDARD_IA",
-    "ONEZONE_IA",
-    "INTELLIGENT_TIERING",
-    "GLACIER_IR",
-    "EXPRESS_ONEZONE",
-)
-_NOT_OFFERED: Final = (
-    "x-amz-server-side-encryption",
-    "x-amz-object-lock-",
-    "x-amz-website-redirect-location",
-    "x-amz-write-offset-bytes",
-)
-
-
-def check_offered(headers: Mapping[str, str]) -> None:
-    """Raises S3Error for headers that ask for what the gateway does not do: to ignore them would deceive the client."""
-    for name in headers:
-        if name.startswith(_NOT_OFFERED):
-            raise S3Error(Code.NotImplemented, f"{name} is not offered.")
-        if name.startswith("x-amz-grant-"):
-            raise S3Error(Code.AccessControlListNotSupported)
-    if headers.get("x-amz-acl", _PRIVATE[0]) not in _PRIVATE:
-        raise S3Error(Code.AccessControlListNotSupported)
-    if headers.get("x-amz-storage-class", _CLASSES[0]) not in _CLASSES:
-        raise S3Error(Code.InvalidStorageClass)
 
 
 def described(headers: Mapping[str, str]) -> Record:
@@ -103,7 +74,7 @@ def about(found: Found) -> dict[str, str]:
         "Last-Modified": http_date(found.status.mtime_ns),
         "Accept-Ranges": "bytes",
         "Content-Type": _TYPE,
-        **{name.title(): value for name, value in record.headers.items()},
+        **{name.title(): value for name, value in record.headers.items() if name in _KEPT},
         **{_METADATA + name: value for name, value in record.metadata.items()},
     }
     if record.tags:

@@ -115,10 +115,17 @@ def _described(request: Request, upload: Upload, parts: Sequence[Found]) -> Reco
 def _joined_checksum(request: Request, upload: Upload, parts: Sequence[Found]) -> tuple[str, str, str]:
     """None if some part has none. Raises S3Error if the client expects another one."""
     found = [(one, part.size_bytes) for part in parts if (one := _checksum(part)) is not None]
-    if len(found) < len(parts) or len({one.algorithm for one, _ in found}) != 1:
+    algorithms = {one.algorithm for one, _ in found}
+    algorithm = algorithms.pop() if len(found) == len(parts) and len(algorithms) == 1 else ""
+    for other in checksums.ALGORITHMS.keys() - {algorithm}:
+        if checksums.header(other) in request.headers:
+            raise S3Error(Code.InvalidRequest, f"The object's {other} cannot be verified: send one with each part.")
+    if not algorithm:
         return "", "", ""
-    algorithm = found[0][0].algorithm
-    kind = upload.kind or (headers.WHOLE if algorithm == checksums.DEFAULT else headers.COMPOSITE)
+    asked = request.headers.get("x-amz-checksum-type", "").upper()
+    kind = upload.kind or asked or (headers.WHOLE if algorithm == checksums.DEFAULT else headers.COMPOSITE)
+    if asked not in ("", kind) or kind not in (headers.WHOLE, headers.COMPOSITE):
+        raise S3Error(Code.BadDigest, f"The upload has no checksum of the type {asked}.")
     whole = checksums.of_whole(found) if kind == headers.WHOLE else checksums.composite([one for one, _ in found])
     expected = request.headers.get(checksums.header(algorithm))
     if expected is not None and expected.partition("-")[0] != whole.value.partition("-")[0]:

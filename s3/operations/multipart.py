@@ -3,16 +3,13 @@
 from hashlib import md5
 from typing import Final
 
-import trio
-
-from shoalfs.base.limits import MIB
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.file import AsyncFile
 from shoalfs.s3 import checksums, xml
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.messages import XML, Request, Response
 from shoalfs.s3.operations import conditions, headers, names
-from shoalfs.s3.operations.copying import Source, opened
+from shoalfs.s3.operations.copying import Source, opened, with_digests
 from shoalfs.s3.operations.objects import Objects
 from shoalfs.s3.operations.placing import Places
 from shoalfs.s3.operations.record import Record
@@ -20,7 +17,6 @@ from shoalfs.s3.operations.uploads import Upload, Uploads
 from shoalfs.s3.operations.writes import finish, receive
 
 _LISTED_MAX: Final = 1000  # parts or uploads in one answer
-_READ_BYTES: Final = 4 * MIB
 
 
 class Multipart:
@@ -30,7 +26,6 @@ class Multipart:
         self._uploads = uploads
 
     async def create(self, request: Request, files: AsyncClient) -> Response:
-        headers.check_offered(request.headers)
         path = names.new_path(request.bucket, request.key)
         if names.is_directory(request.key):
             raise S3Error(Code.InvalidArgument, 'A key that ends in "/" is a directory here: upload it in one piece.')
@@ -88,7 +83,10 @@ class Multipart:
         return Response(200, XML, xml.document("CopyPartResult", content))
 
     async def abort(self, request: Request, files: AsyncClient) -> Response:
-        await self._uploads.remove(files, await self._uploads.find(files, request))
+        upload = await self._uploads.find(files, request)
+        condition = "x-amz-if-match-initiated-time"
+        conditions.check_time(condition, request.headers.get(condition), upload.begun_ns)
+        await self._uploads.remove(files, upload)
         return Response(204)
 
     async def list_parts(self, request: Request, files: AsyncClient) -> Response:
@@ -197,15 +195,13 @@ def _number(request: Request, name: str, usual: int) -> int:
 
 def _checksum_asked(request: Request) -> tuple[str, str]:
     """Algorithm and type of the checksum that the parts will have. Raises S3Error."""
-    algorithm = request.headers.get("x-amz-checksum-algorithm", "").upper()
+    algorithm = checksums.asked(request.headers)
     kind = request.headers.get("x-amz-checksum-type", "").upper()
     if not algorithm:
         if kind:
             raise S3Error(Code.InvalidRequest, "x-amz-checksum-type needs x-amz-checksum-algorithm.")
         return "", ""
-    known = checksums.ALGORITHMS.get(algorithm)
-    if known is None:
-        raise S3Error(Code.InvalidRequest, f"{algorithm} is no checksum that is known here.")
+    known = checksums.ALGORITHMS[algorithm]
     kind = kind or (headers.WHOLE if algorithm == checksums.DEFAULT else headers.COMPOSITE)
     if kind not in (headers.WHOLE, headers.COMPOSITE):
         raise S3Error(Code.InvalidRequest, f"x-amz-checksum-type has to be {headers.WHOLE} or {headers.COMPOSITE}.")
@@ -230,10 +226,4 @@ async def _copied(source: Source, start: int, end: int, file: AsyncFile, algorit
     if not algorithm:
         named = f"{source.found.etag} {source.found.status.ino} {start}-{end}"
         return Record(etag=md5(named.encode(), usedforsecurity=False).hexdigest() + "-1")
-    digest, checksum = md5(usedforsecurity=False), checksums.ALGORITHMS[algorithm].new()
-    for at in range(0, end - start, _READ_BYTES):
-        data = await file.read_at(at, _READ_BYTES)
-        await trio.to_thread.run_sync(digest.update, data)
-        await trio.to_thread.run_sync(checksum.update, data)
-    value = checksums.of_digest(algorithm, checksum.digest())
-    return Record(etag=digest.hexdigest(), checksum=headers.whole(value))
+    return await with_digests(Record(), file, algorithm)

@@ -1,8 +1,9 @@
 """Record: what S3 knows of an object and a file does not have.
 
-It is kept in an extended attribute of the file, as JSON. An ETag, a checksum and the sizes of parts are true of the
-bytes that were uploaded. So the record names the file and its data version of then; if a mount has changed the file
-since, or the attribute was copied to another one, they are left out, and the ETag is derived from the file.
+It is kept in an extended attribute of the file, as JSON. ETag, checksum, parts, headers and metadata describe the bytes
+that were uploaded, so the record names the file and its data version of then. If a mount has changed the file since,
+only the tags remain, and the ETag is derived from the file. A copy with the attribute and the times, as `cp -a` makes,
+keeps headers and metadata until it is written to.
 """
 
 from itertools import groupby
@@ -21,10 +22,7 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
     """``headers`` are those that GET gives back (content-type, ...), ``metadata`` is without the prefix x-amz-meta-."""
 
     etag: str = ""  # without quotes; empty: derived from the file
-    bytes_of: tuple[int, int] = (
-        0,
-        0,
-    )  # inode and data version of the file that has the bytes of etag, checksum and parts
+    bytes_of: tuple[int, int] = (0, 0)  # inode and data version of the file whose bytes are described
     checksum: tuple[str, str, str] = ("", "", "")  # algorithm, value, type
     parts: tuple[tuple[int, int], ...] = ()  # of a multipart upload: (how many, of which size in bytes), in their order
     part_checksums: str = ""  # their checksums, with commas between, unless that is too long
@@ -56,10 +54,24 @@ def decode(value: bytes) -> Record:
         return EMPTY
 
 
-def without_bytes(record: Record) -> Record:
-    """The record without what is true only of the bytes that were uploaded."""
-    kept = Record(headers=record.headers, metadata=record.metadata, tags=record.tags)
-    return msgspec.structs.replace(kept, content=record.content, is_made=record.is_made)
+def without_digests(record: Record) -> Record:
+    """The record without ETag, checksum and parts."""
+    return Record(headers=record.headers, metadata=record.metadata, tags=record.tags)
+
+
+def after_change(record: Record) -> Record:
+    """What remains of the record when its file has other bytes. Clients keep times and MD5s in the metadata."""
+    return Record(tags=record.tags)
+
+
+def _current(record: Record, status: FileStatus) -> Record:
+    """What of the record is true of this regular file."""
+    ino, data_version = record.bytes_of
+    if (ino, data_version) == (status.ino, status.data_version) or not (ino or record.etag):
+        return record
+    if ino != status.ino and status.mtime_ns < status.btime_ns:  # a write would have made it newer than its creation
+        return msgspec.structs.replace(without_digests(record), bytes_of=record.bytes_of)
+    return after_change(record)
 
 
 def runs(sizes: list[int]) -> tuple[tuple[int, int], ...]:
@@ -80,10 +92,8 @@ class Found:
     __slots__ = ("record", "status")
 
     def __init__(self, status: FileStatus, record: Record) -> None:
-        if not status.is_dir and record.etag and record.bytes_of != (status.ino, status.data_version):
-            record = without_bytes(record)
         self.status = status
-        self.record = record
+        self.record = record if status.is_dir else _current(record, status)
 
     @property
     def is_object(self) -> bool:

@@ -7,6 +7,7 @@ from shoalfs.client.client import AsyncClient
 from shoalfs.s3.addressing import copy_source
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.messages import Request, Response
+from shoalfs.s3.operations import options
 from shoalfs.s3.operations.buckets import Buckets
 from shoalfs.s3.operations.copying import Copying
 from shoalfs.s3.operations.joining import Joining
@@ -40,7 +41,7 @@ class Operations:
             *Unoffered(objects).table(),
             *self._without_marker(Reads(objects), Buckets(objects)),
         )
-        self.table = [replace(row, run=_of_owner(objects, row.run)) for row in rows]
+        self.table = [replace(row, run=_checked(objects, row)) for row in rows]
 
     async def run(self) -> None:
         """Remove uploads that were abandoned, until cancelled."""
@@ -79,10 +80,12 @@ class Operations:
         return await self._listing.v2(request, files)
 
 
-def _of_owner(objects: Objects, run: Run) -> Run:
-    """The same operation, refused if the client says whose the bucket, or that of a copy's source, is, and is wrong."""
+def _checked(objects: Objects, row: Operation) -> Run:
+    """The same operation, refused if it has an unsupported option, or if the client expects another owner of the bucket
+    or of a copy's source."""
 
     async def checked(request: Request, files: AsyncClient) -> Response:
+        options.check(request, row.name, row.marker, writes=row.writes)
         headers = request.headers
         owners = [(request.bucket, headers.get("x-amz-expected-bucket-owner"))]
         if "x-amz-copy-source" in headers:
@@ -91,7 +94,7 @@ def _of_owner(objects: Objects, run: Run) -> Run:
         for bucket, owner in owners:
             if owner is not None and str((await objects.check_bucket(files, bucket)).uid) != owner:
                 raise S3Error(Code.AccessDenied, f"{bucket} does not belong to {owner}.")
-        return await run(request, files)
+        return await row.run(request, files)
 
     return checked
 

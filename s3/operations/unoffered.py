@@ -6,9 +6,11 @@ from typing import Final
 from shoalfs.client.client import AsyncClient
 from shoalfs.s3 import xml
 from shoalfs.s3.errors import Code, S3Error
+from shoalfs.s3.limits import XML_BYTES_MAX
 from shoalfs.s3.messages import XML, Request, Response
 from shoalfs.s3.operations import headers
 from shoalfs.s3.operations.objects import Objects
+from shoalfs.s3.operations.reads import check_version
 from shoalfs.s3.routing import About, Operation, Run
 
 _NONE_OF_BUCKET: Final = {
@@ -48,6 +50,7 @@ _OTHERS: Final = {
         "analytics",
         "intelligent-tiering",
         "inventory",
+        "metadataAnnotationTable",
         "metadataConfiguration",
         "metadataInventoryTable",
         "metadataJournalTable",
@@ -55,7 +58,7 @@ _OTHERS: Final = {
         "metrics",
         "session",
     ),
-    About.KEY: ("encryption", "legal-hold", "renameObject", "restore", "retention", "select", "torrent"),
+    About.KEY: ("annotation", "encryption", "legal-hold", "renameObject", "restore", "retention", "select", "torrent"),
 }
 _METHODS: Final = ("GET", "PUT", "POST", "DELETE")
 
@@ -73,9 +76,9 @@ class Unoffered:
             yield Operation(f"GetBucket {marker}", "GET", About.BUCKET, self._empty(root, content), marker)
         for marker in _REMOVABLE:
             yield Operation(f"DeleteBucket {marker}", "DELETE", About.BUCKET, self._remove, marker, writes=True)
-        for about in (About.BUCKET, About.KEY):
-            yield Operation("GetAcl", "GET", about, self._access, "acl")
-            yield Operation("PutAcl", "PUT", about, self._set_access, "acl", writes=True)
+        for about, subject in ((About.BUCKET, "Bucket"), (About.KEY, "Object")):
+            yield Operation(f"Get{subject}Acl", "GET", about, self._access, "acl")
+            yield Operation(f"Put{subject}Acl", "PUT", about, self._set_access, "acl", writes=True)
         markers = {
             About.BUCKET: ("acl", "uploads", "versions", "location", "delete", *_NONE_OF_BUCKET, *_EMPTY_OF_BUCKET),
             About.KEY: ("acl", "attributes", "tagging", "uploads", "uploadId"),
@@ -106,13 +109,14 @@ class Unoffered:
 
     async def _set_access(self, request: Request, files: AsyncClient) -> Response:
         """Everything is private already, as far as S3 knows."""
-        if request.headers.get("x-amz-acl") != "private":
+        if request.headers.get("x-amz-acl") != "private" or await request.body.read_all(XML_BYTES_MAX):
             raise S3Error(Code.AccessControlListNotSupported)
         return await self._access(request, files)
 
     async def _access(self, request: Request, files: AsyncClient) -> Response:
         """S3 answers so if lists are not used: the owner may do all. What others may do, files and directories say."""
         if request.key:
+            check_version(request)
             uid = (await self._objects.find(files, request.bucket, request.key)).status.uid
         else:
             uid = (await self._objects.check_bucket(files, request.bucket)).uid

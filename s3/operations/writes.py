@@ -70,13 +70,16 @@ class Writes:
         self._places = places
 
     async def put(self, request: Request, files: AsyncClient) -> Response:
-        headers.check_offered(request.headers)
         described = headers.described(request.headers)
         path = names.new_path(request.bucket, request.key)
         await self._objects.check_bucket(files, request.bucket)
         await self.check_place(request, files, path)
         if names.is_directory(request.key):
-            return await self._put_directory(request, files, path, described)
+            content = await request.body.read_all(CONTENT_BYTES_MAX)
+            checksum = headers.whole(request.body.checksum)
+            described = msgspec.structs.replace(described, etag=request.body.md5.hex(), checksum=checksum)
+            await self.put_directory(request, files, path, msgspec.structs.replace(described, content=content))
+            return _stored(described)
         async with await self._places.new_file(files, path) as file:
             await receive(file, request.body)
             checksum = headers.whole(request.body.checksum)
@@ -103,20 +106,18 @@ class Writes:
         if status.is_dir != is_directory:
             raise names.conflict(f"{request.key} is {'a directory' if status.is_dir else 'an object'}")
 
-    async def _put_directory(self, request: Request, files: AsyncClient, path: bytes, described: Record) -> Response:
-        content = await request.body.read_all(CONTENT_BYTES_MAX)
-        described = msgspec.structs.replace(
-            described, etag=request.body.md5.hex(), checksum=headers.whole(request.body.checksum), content=content
-        )
-        async with self._places.locks.hold(path):
+    async def put_directory(self, request: Request, files: AsyncClient, path: bytes, described: Record) -> Found:
+        """Store an object whose key ends in "/". ``described`` has its content."""
+        is_conditional = request.headers.keys() & {"if-match", "if-none-match"}
+        async with self._places.hold(path) if is_conditional else self._places.locks.hold(path):
+            if is_conditional:
+                conditions.check_write(request.headers, await self._objects.find_at(files, path, is_directory=True))
             await self._places.make_directories(files, path)
             status = await files.stat(path)
             before = await self._objects.record(files, path, status)
-            if before.etag:
-                conditions.check_write(request.headers, Found(status, before))
             described = msgspec.structs.replace(described, is_made=before.is_made)
             await files.set_xattr(path, record.ATTRIBUTE, record.encode(described))
-        return _stored(described)
+        return Found(status, described)
 
     # --- deleting ----------------------------------------------------------------------------------------------------
 
@@ -124,7 +125,8 @@ class Writes:
         """There is no error if there is no such object, as with S3."""
         check_version(request)
         await self._objects.check_bucket(files, request.bucket)
-        await self._remove(files, request.bucket, request.key, request.headers.get("if-match"))
+        asked = map(request.headers.get, ("if-match", "x-amz-if-match-size", "x-amz-if-match-last-modified-time"))
+        await self._remove(files, request.bucket, xml.Doomed(request.key, None, *asked))
         return Response(204)
 
     async def delete_many(self, request: Request, files: AsyncClient) -> Response:
@@ -136,7 +138,7 @@ class Writes:
             try:
                 if one.version not in (None, "", "null"):
                     raise S3Error(Code.NoSuchVersion)
-                await self._remove(files, request.bucket, one.key, one.etag)
+                await self._remove(files, request.bucket, one)
             except (S3Error, OSError) as error:
                 errors[index] = error if isinstance(error, S3Error) else of_file(error) or S3Error(Code.InternalError)
 
@@ -157,18 +159,18 @@ class Writes:
         content: dict[str, xml.Content] = {"Deleted": [] if is_quiet else deleted, "Error": refused}
         return Response(200, XML, xml.document("DeleteResult", content))
 
-    async def _remove(self, files: AsyncClient, bucket: str, key: str, etag: str | None) -> None:
-        """Remove an object if there is one. ``etag``: only this one. Raises S3Error, OSError."""
-        if not names.is_path(key):
+    async def _remove(self, files: AsyncClient, bucket: str, asked: xml.Doomed) -> None:
+        """Remove an object if there is one and the conditions hold. Raises S3Error, OSError."""
+        if not names.is_path(asked.key):
             return
-        path = names.path_of(bucket, key)
-        is_directory = names.is_directory(key)
-        async with self._places.locks.hold(path) if etag is None else self._places.hold(path):
-            if etag is not None:
+        path = names.path_of(bucket, asked.key)
+        is_directory = names.is_directory(asked.key)
+        async with self._places.hold(path) if asked.is_conditional else self._places.locks.hold(path):
+            if asked.is_conditional:
                 present = await self._objects.find_at(files, path, is_directory=is_directory)
                 if present is None:
                     return
-                conditions.check_write({"if-match": etag}, present)
+                conditions.check_delete(asked, present)
             try:
                 if is_directory:
                     await self._remove_directory(files, path)

@@ -68,3 +68,12 @@ def test_whatever_comes_as_a_time_is_refused(expires):
     claim = old_signatures.OldClaim("KEY", expires, "")
     with pytest.raises(S3Error):
         old_signatures.verify(claim, "secret", "GET", "/", "", {}, time.time())
+
+
+@pytest.mark.parametrize("added", ["%74agging", "response-content-%74ype=text/html", "part%4Eumber=7", "partNumber=0"])
+def test_parameter_added_to_a_url_is_refused_also_if_escaped(added):
+    url = presigned("PUT", "/data/a", "partNumber=1&uploadId=a")
+    verify("PUT", url)
+    with pytest.raises(S3Error) as raised:
+        verify("PUT", f"{url}&{added}")
+    assert raised.value.code is Code.SignatureDoesNotMatch

@@ -1,7 +1,8 @@
 """Writing, reading and deleting objects, beside a client that sees the same files."""
 
 import random
-from hashlib import md5
+from base64 import b64encode
+from hashlib import md5, sha256
 
 import pytest
 import trio
@@ -43,7 +44,6 @@ async def test_file_changed_by_others_has_a_new_etag_that_is_no_md5(cluster, s3)
         assert changed.body == b"two"
         assert changed.headers["etag"] != stored.headers["etag"]
         assert changed.headers["etag"].endswith('-1"')
-        assert (changed.headers["content-type"], changed.headers["x-amz-meta-a"]) == ("text/plain", "1")
         assert (await s3("GET", "bbb/f")).headers["etag"] == changed.headers["etag"]
         made = (await s3("HEAD", "bbb/g")).headers
         assert made["etag"].endswith('-1"')
@@ -51,7 +51,7 @@ async def test_file_changed_by_others_has_a_new_etag_that_is_no_md5(cluster, s3)
 
 
 async def test_etag_does_not_follow_copied_attributes_to_another_file(s3):
-    """As with `cp --attributes-only` or `rsync -X` in two steps."""
+    """As with `cp -a` or `rsync -aX`."""
     stored = await s3("PUT", "bbb/f", b"one", x_amz_meta_a="1")
     value = await s3.files.get_xattr("/bbb/f", "user.s3.object")
     for n in range(5):
@@ -61,8 +61,27 @@ async def test_etag_does_not_follow_copied_attributes_to_another_file(s3):
                 await file.sync()
             await file.set_xattr("user.s3.object", value)
             await file.link(f"/bbb/{n}")
+        await s3.files.utime(f"/bbb/{n}", mtime_ns=(await s3.files.stat("/bbb/f")).mtime_ns)
         found = (await s3("HEAD", f"bbb/{n}")).headers
         assert (found["etag"] == stored.headers["etag"], found["x-amz-meta-a"]) == (False, "1")
+    await s3("DELETE", "bbb/4?tagging")
+    await s3.files.write("/bbb/4", b"changed")
+    assert "x-amz-meta-a" not in (await s3("HEAD", "bbb/4")).headers
+
+
+async def test_changed_file_loses_metadata_and_headers_and_keeps_tags(s3):
+    described = {"content_type": "text/plain", "content_encoding": "gzip", "x_amz_meta_a": "1", "x_amz_tagging": "t=1"}
+    await s3("PUT", "bbb/uploaded", b"one", **described)
+    await s3.files.write("/bbb/plain", b"one")
+    replace = {"x_amz_metadata_directive": "REPLACE", "x_amz_tagging_directive": "REPLACE"}
+    await s3("PUT", "bbb/copied", x_amz_copy_source="bbb/plain", **replace, **described)
+    for key in ("uploaded", "copied"):
+        assert (await s3("HEAD", f"bbb/{key}")).headers["x-amz-meta-a"] == "1"
+        await s3.files.write(f"/bbb/{key}", b"two")
+        await s3("PUT", "bbb/again", x_amz_copy_source=f"bbb/{key}")
+        for found in (await s3("GET", f"bbb/{key}"), await s3("HEAD", "bbb/again")):
+            assert not found.headers.keys() & {"x-amz-meta-a", "content-encoding"}
+            assert (found.headers["content-type"], found.headers["x-amz-tagging-count"]) == ("binary/octet-stream", "1")
 
 
 async def test_an_upload_that_breaks_leaves_nothing(cluster, s3):
@@ -174,6 +193,31 @@ async def test_conditions_of_writes(s3):
         assert (await s3("DELETE", "bbb/f", if_match=second)).status == 204
 
 
+async def test_delete_with_false_size_or_time_deletes_nothing(s3):
+    def many(size, date):
+        conditions = f"<Size>{size}</Size><LastModifiedTime>{date}</LastModifiedTime>"
+        return s3("POST", "bbb?delete", f"<Delete><Object><Key>f</Key>{conditions}</Object></Delete>".encode())
+
+    def one(size, date):
+        return s3("DELETE", "bbb/f", x_amz_if_match_size=size, x_amz_if_match_last_modified_time=date)
+
+    for delete in (one, many):
+        await s3("PUT", "bbb/f", b"123")
+        date = (await s3("HEAD", "bbb/f")).headers["last-modified"]
+        for wrong, code in (
+            (("0", date), Code.PreconditionFailed),
+            (("3", "Mon, 01 Jan 2001 00:00:00 GMT"), Code.PreconditionFailed),
+            (("", date), Code.InvalidArgument),
+            (("3", "today"), Code.InvalidArgument),
+        ):
+            await refused(one(*wrong), code)
+            assert (await many(*wrong)).value("Code") == code.name
+        assert await s3.files.exists("/bbb/f")
+        await delete("3", date)
+        assert not await s3.files.exists("/bbb/f")
+    assert (await one("0", date)).status == 204
+
+
 async def test_no_conditional_write_of_several_gateways_is_lost(cluster, s3):
     """Each counts up an object, and tries again if somebody was faster."""
     await s3("PUT", "bbb/counter", b"0")
@@ -222,7 +266,17 @@ async def test_keys_that_are_no_paths_are_refused_and_not_found(s3):
     for key in ("n" * 256, "ä" * 128, "a/" * 520):
         await refused(s3("PUT", f"bbb/{key}", b"x"), Code.KeyTooLongError)
         await refused(s3("HEAD", f"bbb/{key}"), Code.NoSuchKey)
-    for key in ("n" * 255, " ", "a\n\x01b", "ä\U0001f41f", "a/" * 500 + "b", "...", "%2e", "a b+c", "*"):
+    for key in (
+        "n" * 255,
+        " ",
+        "a\n\x01b",
+        "ä\U0001f41f",
+        "a/" * 12 + ("n" * 249 + "/") * 3 + "b" * 250,
+        "...",
+        "%2e",
+        "a b+c",
+        "*",
+    ):
         await s3("PUT", f"bbb/{key}", key.encode())
         assert (await s3("GET", f"bbb/{key}")).body == key.encode()
         await s3("DELETE", f"bbb/{key}")
@@ -343,6 +397,30 @@ async def test_a_copy_has_bytes_etag_and_metadata_of_its_source(s3):
     await s3.files.write("/bbb/small", b"by a mount")
     assert (await s3("PUT", "bbb/h", x_amz_copy_source="bbb/small")).value("ETag").endswith('-1"')
     assert (await s3("GET", "bbb/h")).body == b"by a mount"
+
+
+async def test_folder_is_renamed_by_copying_and_deleting_its_keys(s3):
+    contents = {"": b"note", "empty/": b"", "logs/": b"", "logs/0.txt": b"1"}
+    for name, content in contents.items():
+        await s3("PUT", f"bbb/old/{name}", content, x_amz_meta_a=name)
+    for name in contents:
+        await s3("PUT", f"bbb/new/{name}", x_amz_copy_source=f"bbb/old/{name}")
+        await s3("DELETE", f"bbb/old/{name}")
+    assert [entry.name for entry in await s3.files.scandir("/bbb")] == ["new"]
+    for name, content in contents.items():
+        read = await s3("GET", f"bbb/new/{name}")
+        assert (read.body, read.headers["x-amz-meta-a"]) == (content, name)
+        assert read.headers["etag"] == f'"{md5(content).hexdigest()}"'
+    await s3("PUT", "bbb/d/", x_amz_copy_source="bbb/new/logs/0.txt")
+    assert (await s3("GET", "bbb/d/")).body == b"1"
+    await s3("PUT", "bbb/large", bytes(16 * 1024 + 1))
+    await refused(s3("PUT", "bbb/d/", x_amz_copy_source="bbb/large"), Code.EntityTooLarge)
+
+
+async def test_copy_gets_the_checksum_that_is_asked_for(s3):
+    await s3("PUT", "bbb/f", b"x")
+    copied = await s3("PUT", "bbb/f", x_amz_copy_source="bbb/f", x_amz_checksum_algorithm="SHA256")
+    assert copied.value("ChecksumSHA256") == b64encode(sha256(b"x").digest()).decode()
 
 
 async def test_checksums_are_told_to_those_who_ask(s3):

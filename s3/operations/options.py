@@ -1,0 +1,128 @@
+"""The headers and query parameters that each operation accepts. Pure.
+
+A client relies on the conditions and options that it sends, so one that is not listed here is refused. That includes
+those that S3 will add. Headers outside of S3's vocabulary pass, as do unknown parameters of requests that only read:
+proxies and browsers add both.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+from shoalfs.s3 import checksums
+from shoalfs.s3.errors import Code, S3Error
+from shoalfs.s3.messages import Request
+
+_ETAG_CONDITIONS: Final = ("if-match", "if-none-match")
+_READ_CONDITIONS: Final = (*_ETAG_CONDITIONS, "if-modified-since", "if-unmodified-since")
+_SOURCE: Final = (
+    "x-amz-copy-source",
+    "x-amz-source-expected-bucket-owner",
+    *(f"x-amz-copy-source-{name}" for name in _READ_CONDITIONS),
+)
+
+_HEADERS: Final[Mapping[str, tuple[str, ...]]] = {
+    "GetObject": _READ_CONDITIONS,
+    "HeadObject": _READ_CONDITIONS,
+    "GetObjectAttributes": (
+        *_READ_CONDITIONS,
+        "x-amz-object-attributes",
+        "x-amz-max-parts",
+        "x-amz-part-number-marker",
+    ),
+    "PutObject": _ETAG_CONDITIONS,
+    "CopyObject": (*_ETAG_CONDITIONS, *_SOURCE),
+    "UploadPartCopy": (*_SOURCE, "x-amz-copy-source-range"),
+    "CompleteMultipartUpload": (*_ETAG_CONDITIONS, "x-amz-mp-object-size"),
+    "AbortMultipartUpload": ("x-amz-if-match-initiated-time",),
+    "DeleteObject": ("if-match", "x-amz-if-match-size", "x-amz-if-match-last-modified-time"),
+}
+_PARAMETERS: Final[Mapping[str, tuple[str, ...]]] = {  # of the operations that write, beside their markers
+    "DeleteObject": ("versionId",),
+    "PutObjectTagging": ("versionId",),
+    "DeleteObjectTagging": ("versionId",),
+    "PutObjectAcl": ("versionId",),
+    "UploadPart": ("partNumber",),
+    "UploadPartCopy": ("partNumber",),
+}
+_AS_COPY: Final = {"PutObject": "CopyObject", "UploadPart": "UploadPartCopy"}
+
+_METADATA: Final = "x-amz-meta-"
+_EVERYWHERE: Final = frozenset(
+    [
+        # Signature, body and owner: checked for every request.
+        "x-amz-content-sha256",
+        "x-amz-date",
+        "x-amz-decoded-content-length",
+        "x-amz-expected-bucket-owner",
+        "x-amz-sdk-checksum-algorithm",
+        "x-amz-trailer",
+        *map(checksums.header, checksums.ALGORITHMS),
+        # Descriptions of an object, like its metadata: clients repeat them on requests where S3 gives them no meaning.
+        "x-amz-checksum-algorithm",
+        "x-amz-checksum-mode",
+        "x-amz-checksum-type",
+        "x-amz-metadata-directive",
+        "x-amz-tagging",
+        "x-amz-tagging-directive",
+        # Without effect: there are no locks, annotations, archives, bills or temporary keys.
+        "x-amz-bypass-governance-retention",
+        "x-amz-object-annotation-directive",
+        "x-amz-optional-object-attributes",
+        "x-amz-request-payer",
+        "x-amz-security-token",
+        # What SDKs say of themselves.
+        "x-amz-api-version",
+        "x-amz-te",
+        "x-amz-user-agent",
+    ]
+)
+_VALUES: Final[Mapping[str, tuple[tuple[str, ...], Code]]] = {  # accepted with these values only, in lower case
+    "x-amz-acl": (("private", "bucket-owner-read", "bucket-owner-full-control"), Code.AccessControlListNotSupported),
+    "x-amz-bucket-namespace": (("global",), Code.NotImplemented),
+    "x-amz-bucket-object-lock-enabled": (("false",), Code.NotImplemented),
+    "x-amz-object-ownership": (("bucketownerenforced",), Code.AccessControlListNotSupported),
+    "x-amz-storage-class": (
+        (
+            "standard",
+            "reduced_redundancy",
+            "standard_ia",
+            "onezone_ia",
+            "intelligent_tiering",
+            "glacier_ir",
+            "express_onezone",
+        ),
+        Code.InvalidStorageClass,
+    ),
+}
+_CHECKED_OF_READS: Final = ("x-amz-", "if-match", "if-unmodified-since")  # the other conditions only save a transfer
+_CHECKED_OF_WRITES: Final = ("x-amz-", "if-", "content-range")
+_OF_SIGNATURE: Final = ("AWSAccessKeyId", "Expires", "Signature")
+_NO_PARAMETERS: Final = ("x-", "content-md5", "content-type")  # headers in a URL, and labels for logs such as x-id
+
+
+def check(request: Request, operation: str, marker: str, *, writes: bool) -> None:
+    """Raises S3Error if the request has an option that ``operation`` does not carry out. ``marker`` is the parameter
+    that selects the operation."""
+    if "x-amz-copy-source" in request.headers:
+        operation = _AS_COPY.get(operation, operation)
+    checked = _CHECKED_OF_WRITES if writes else _CHECKED_OF_READS
+    for name, value in request.headers.items():
+        if name.startswith(checked) and name not in _EVERYWHERE and not name.startswith(_METADATA):
+            _check_header(operation, name, value)
+    if not writes:
+        return
+    for name in request.query:
+        is_known = name in (marker, *_PARAMETERS.get(operation, ()), *_OF_SIGNATURE)
+        if not is_known and not name.lower().startswith(_NO_PARAMETERS):
+            raise S3Error(Code.NotImplemented, f"{operation} does not support the parameter {name}.")
+
+
+def _check_header(operation: str, name: str, value: str) -> None:
+    if name in _VALUES:
+        values, code = _VALUES[name]
+        if value.lower() not in values:
+            raise S3Error(code, f"{name}: {value} is not supported. {code.text}")
+    elif name.startswith("x-amz-grant-"):
+        raise S3Error(Code.AccessControlListNotSupported)
+    elif name not in _HEADERS.get(operation, ()):
+        raise S3Error(Code.NotImplemented, f"{operation} does not support the header {name}.", details={"Header": name})
