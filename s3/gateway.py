@@ -46,6 +46,10 @@ class Gateway:
         self._keys = keys.AccessKeys(files)
         self._accounts = Accounts()
 
+    async def prepare(self) -> None:
+        """Take hold of the access keys. Raises UserError if others than root could change them."""
+        await self._keys.prepare()
+
     async def answer(self, request: Head, body: Incoming, request_id: str) -> Response:
         """Carry out one request. Raises S3Error, or what the operation raises."""
         query = addressing.parameters(request.query)

@@ -20,15 +20,15 @@ import msgspec
 
 from shoalfs.base.errors import UserError
 from shoalfs.client.client import AsyncClient
+from shoalfs.client.status import FileStatus
 from shoalfs.process.new_file import new_file
+from shoalfs.s3.by_inode import readlink, rooted
 from shoalfs.s3.errors import Code, S3Error
+from shoalfs.s3.private import KEYS, PrivateDirectory, is_roots_alone
 
-HIDDEN: Final = "/.shoal-s3"  # what belongs to the gateways, in the served directory
-UPLOADS: Final = f"{HIDDEN}/uploads"
-
-_KEYS: Final = f"{HIDDEN}/keys"
 _ID_DIGITS: Final = 20
 _MASTER_BYTES: Final = 32
+_SYMLINKS_MAX: Final = 40
 
 
 class AccessKey(msgspec.Struct, frozen=True):
@@ -48,11 +48,13 @@ def master_key(path: str) -> bytes:
             new.file.write(secrets.token_bytes(_MASTER_BYTES))
             new.finish(Path(path), durable=True)
     with open(path, "rb") as file:
-        mode = os.fstat(file.fileno()).st_mode
+        found = os.fstat(file.fileno())
         master = file.read(_MASTER_BYTES + 1)
     if len(master) != _MASTER_BYTES:
         raise UserError(f"{path}: no master key: it has to have {_MASTER_BYTES} bytes: copy that of another gateway")
-    if mode & (stat.S_IRWXG | stat.S_IRWXO):
+    if found.st_uid not in (0, os.geteuid(), os.stat(os.path.dirname(path) or ".").st_uid):
+        raise UserError(f"{path}: the master key belongs to user {found.st_uid}, who can read it: name another file")
+    if found.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
         raise UserError(f"{path}: others can read the master key: chmod 600 {path}")
     return master
 
@@ -68,41 +70,35 @@ class AccessKeys:
 
     def __init__(self, files: AsyncClient) -> None:
         """``files`` has the served directory as its root."""
-        self._files = files.as_user(0, 0)
+        self._private = PrivateDirectory(files)
         self._known: dict[str, tuple[int, int, AccessKey]] = {}  # by id: inode, version, and what was read then
 
     async def prepare(self) -> None:
-        """Make the directories of the gateways. Raises UserError if somebody else has made them."""
-        for path, mode in ((HIDDEN, 0o711), (_KEYS, 0o700), (UPLOADS, 0o711)):
-            try:
-                await self._files.mkdir(path, mode)
-            except FileExistsError:
-                found = await self._files.stat(path, follow_symlinks=False)
-                if not found.is_dir or found.uid != 0 or found.mode & (stat.S_IWGRP | stat.S_IWOTH):
-                    raise UserError(f"{path}: not a directory of root's alone: remove or rename it") from None
+        """Make the directories of the gateways. Raises UserError if others than root could change them."""
+        await self._private.prepare()
 
     async def create(self, user: str, bucket: str = "", *, read_only: bool = False) -> AccessKey:
         """Make a key that acts as ``user``."""
         await self.prepare()
         key_id = "SH" + base64.b32encode(secrets.token_bytes(12)).decode()[: _ID_DIGITS - 2]
         key = AccessKey(key_id, user, bucket, read_only, datetime.now(UTC).isoformat(timespec="seconds"))
-        await self._files.write(f"{_KEYS}/{key_id}", msgspec.json.encode(key), mode=0o600, durable=True)
+        private = await self._private.open()
+        await private.write(f"{KEYS}/{key_id}", msgspec.json.encode(key), mode=0o600, durable=True)
         return key
 
     async def list(self) -> "list[AccessKey]":
         """All keys, the oldest first."""
-        try:
-            names = [entry.name for entry in await self._files.scandir(_KEYS)]
-        except FileNotFoundError:
+        private = await self._private.find()
+        if private is None:
             return []
-        found = [await self._find(name) for name in names]
+        found = [await self._find(entry.name) for entry in await private.scandir(KEYS)]
         return sorted((key for key in found if key is not None), key=lambda key: (key.created, key.id))
 
     async def revoke(self, key_id: str) -> None:
         """End a key on all gateways. Raises UserError if there is none."""
         if await self._find(key_id) is None:
             raise UserError(f"{key_id}: no such access key: see `shoal s3 key list`")
-        await self._files.unlink(f"{_KEYS}/{key_id}")
+        await (await self._private.open()).unlink(f"{KEYS}/{key_id}")
 
     async def find(self, key_id: str) -> AccessKey:
         """The key with this id. Raises S3Error if there is none, or not any more."""
@@ -112,17 +108,18 @@ class AccessKeys:
         return key
 
     async def _find(self, key_id: str) -> AccessKey | None:
-        if not key_id.isascii() or not key_id.isalnum():
+        private = await self._private.find()
+        if private is None or not key_id.isascii() or not key_id.isalnum() or len(key_id) > _ID_DIGITS:
             return None
-        path = f"{_KEYS}/{key_id}"
+        path = f"{KEYS}/{key_id}"
         try:
-            status = await self._files.stat(path, follow_symlinks=False)
+            status = await private.stat(path, follow_symlinks=False)
             known = self._known.get(key_id)
             if known is not None and known[:2] == (status.ino, status.version):
                 return known[2]
-            if not status.is_file or status.uid != 0:  # root alone decides who acts as whom
+            if not status.is_file or not is_roots_alone(status):  # root alone decides who acts as whom
                 return None
-            key = msgspec.json.decode(await self._files.read(path), type=AccessKey)
+            key = msgspec.json.decode(await private.read(path), type=AccessKey)
         except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError):
             self._known.pop(key_id, None)
             return None
@@ -146,11 +143,37 @@ async def allows_anonymous(files: AsyncClient, bucket: str) -> bool:
 
 
 async def allow_anonymous(files: AsyncClient, bucket: str, *, allow: bool) -> None:
-    """Raises OSError if there is no such bucket."""
+    """Raises OSError if there is no such bucket, and UserError if a user's symlink leads to the one to be opened."""
     root = files.as_user(0, 0)
     if allow:
-        await root.set_xattr(f"/{bucket}", _ANONYMOUS, b"on")
+        await rooted(root, (await _resolve(root, bucket)).ino).set_xattr("/", _ANONYMOUS, b"on")
     elif await allows_anonymous(files, bucket):
         await root.remove_xattr(f"/{bucket}", _ANONYMOUS)
     else:
         await root.stat(f"/{bucket}")
+
+
+async def _resolve(root: AsyncClient, bucket: str) -> FileStatus:
+    """The directory of a bucket. Symlinks on the way have to be root's or its owner's: another user could point one at
+    a bucket that must stay closed."""
+    above, left, owners = [await root.stat("/")], [bucket.encode()], []
+    while left:
+        name = left.pop(0)
+        if name == b"..":
+            above = above[:-1] or above
+        elif name not in (b"", b"."):
+            found = await rooted(root, above[-1].ino).stat(name, follow_symlinks=False)
+            if not found.is_symlink:
+                above.append(found)
+                continue
+            target = await readlink(root, found.ino)
+            owners.append(found.uid)
+            if len(owners) > _SYMLINKS_MAX:
+                raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), bucket)
+            above = above[:1] if target.startswith(b"/") else above
+            left[:0] = target.split(b"/")
+    if not above[-1].is_dir:
+        raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), bucket)
+    if others := set(owners) - {0, above[-1].uid}:
+        raise UserError(f"{bucket}: a symlink of user {min(others)} leads to another user's directory: remove the link")
+    return above[-1]

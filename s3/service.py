@@ -14,13 +14,13 @@ from shoalfs.process.heap import reuse_large_buffers
 from shoalfs.s3.gateway import Gateway
 from shoalfs.s3.http.server import HttpServer
 from shoalfs.s3.http.tls import ServerCertificate
-from shoalfs.s3.keys import AccessKeys
 from shoalfs.s3.operations.table import Operations
 from shoalfs.s3.served import Served
 
 log: Final = logging.getLogger("shoal.s3")
 
 _BACKLOG: Final = 1024
+_UMASK: Final = 0o022  # of new objects, whatever that of the process is
 _LISTEN: Final = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|([^:\[\]]*)):([0-9]{1,5})")
 
 
@@ -56,9 +56,11 @@ async def _serve(
     certificate: ServerCertificate | None,
     task_status: trio.TaskStatus[None],
 ) -> None:
-    await AccessKeys(files).prepare()
+    files.umask = _UMASK
     operations = Operations(files)
-    server = HttpServer(Gateway(files, master, operations.table, domains), certificate=certificate)
+    gateway = Gateway(files, master, operations.table, domains)
+    await gateway.prepare()
+    server = HttpServer(gateway, certificate=certificate)
     host, port = parse_listen(listen)
     try:
         listeners = await trio.open_tcp_listeners(port, host=host, backlog=_BACKLOG)

@@ -88,14 +88,14 @@ class Copying:
                 described = await _as_directory(source, described, algorithm)
                 made = await self._writes.put_directory(request, files, path, described)
             else:
-                async with await self._places.new_file(files, path) as file:
-                    await source.copy(file, 0, source.found.size_bytes)
+                async with self._places.new_file(files, path, source.found.size_bytes) as draft:
+                    await source.copy(draft.file, 0, source.found.size_bytes)
                     if not await source.is_same():
                         described = _described(request, after_change(source.found.record))
                     if algorithm not in ("", described.checksum[0]):
-                        described = await with_digests(described, file, algorithm)
-                    made = await finish(file, described)
-                    await self._places.publish(files, file, path, request.headers)
+                        described = await with_digests(described, draft.file, algorithm)
+                    made = await finish(draft.file, described)
+                    await self._places.publish(files, draft, path, request.headers)
         content: dict[str, xml.Content] = {
             "LastModified": conditions.iso_date(made.status.mtime_ns),
             "ETag": conditions.quoted(made.etag),

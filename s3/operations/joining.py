@@ -1,5 +1,6 @@
 """CompleteMultipartUpload: the object gets the chunks of the parts. No bytes are copied."""
 
+import errno
 from collections.abc import Sequence
 from hashlib import md5
 from itertools import pairwise
@@ -15,13 +16,14 @@ from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.limits import XML_BYTES_MAX
 from shoalfs.s3.messages import XML, Checksum, Request, Response
 from shoalfs.s3.operations import conditions, headers, names
+from shoalfs.s3.operations.assembly import Assembly
 from shoalfs.s3.operations.objects import Objects
 from shoalfs.s3.operations.placing import Places
 from shoalfs.s3.operations.record import Found, Record, joined, runs
 from shoalfs.s3.operations.uploads import Upload, Uploads
-from shoalfs.s3.operations.writes import finish
 
 PART_BYTES_MIN: Final = 5 * MIB  # of all but the last
+_REFUSED: Final = (errno.EACCES, errno.EPERM, errno.EDQUOT, errno.ENOSPC, errno.EXDEV)
 
 
 class Joining:
@@ -44,15 +46,19 @@ class Joining:
                 return _completed(request, done)
             parts = _chosen(asked, await self._uploads.parts(files, upload))
             described = _described(request, upload, parts)
-            async with await self._places.new_file(files, path) as file:
-                at = 0
-                for part, found in zip(asked, parts, strict=True):
-                    async with await files.open(await self._uploads.part_path(files, upload, part.number)) as source:
-                        if await file.copy_range(source, 0, at, found.size_bytes) != found.size_bytes:
-                            raise S3Error(Code.InvalidPart)
-                    at += found.size_bytes
-                made = await finish(file, described)
-                await self._places.publish(files, file, path, request.headers)
+            if request.headers.keys() & {"if-match", "if-none-match"}:
+                conditions.check_write(request.headers, await self._objects.find_at(files, path))
+            async with self._places.new_file(files, path, sum(part.size_bytes for part in parts)) as draft:
+                numbered = [(part.number, found) for part, found in zip(asked, parts, strict=True)]
+                assembly = Assembly(self._uploads, files, upload, numbered, draft.file)
+                made = await assembly.build(described)
+                try:
+                    await self._places.publish(files, draft, path, request.headers)
+                except (S3Error, OSError) as error:
+                    # After any other error the file may be the object already, and must stay as it is.
+                    if isinstance(error, S3Error) or error.errno in _REFUSED:
+                        await assembly.undo()
+                    raise
             await self._uploads.remove(files, upload)
         return _completed(request, made)
 

@@ -3,37 +3,39 @@
 from hashlib import md5
 from typing import Final
 
+from shoalfs.base.limits import MIB
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.file import AsyncFile
 from shoalfs.s3 import checksums, xml
 from shoalfs.s3.errors import Code, S3Error
-from shoalfs.s3.messages import XML, Request, Response
+from shoalfs.s3.messages import XML, Body, Request, Response
 from shoalfs.s3.operations import conditions, headers, names
 from shoalfs.s3.operations.copying import Source, opened, with_digests
 from shoalfs.s3.operations.objects import Objects
-from shoalfs.s3.operations.placing import Places
+from shoalfs.s3.operations.part_quotas import PartQuotas
+from shoalfs.s3.operations.placing import Draft
 from shoalfs.s3.operations.record import Record
 from shoalfs.s3.operations.uploads import Upload, Uploads
-from shoalfs.s3.operations.writes import finish, receive
+from shoalfs.s3.operations.writes import finish
 
 _LISTED_MAX: Final = 1000  # parts or uploads in one answer
+_UNCHECKED_BYTES: Final = 64 * MIB  # of a part, between two checks of the quotas
 
 
 class Multipart:
-    def __init__(self, objects: Objects, places: Places, uploads: Uploads) -> None:
+    def __init__(self, objects: Objects, uploads: Uploads) -> None:
         self._objects = objects
-        self._places = places
         self._uploads = uploads
+        self._quotas = PartQuotas(uploads)
 
     async def create(self, request: Request, files: AsyncClient) -> Response:
-        path = names.new_path(request.bucket, request.key)
+        names.new_path(request.bucket, request.key)
         if names.is_directory(request.key):
             raise S3Error(Code.InvalidArgument, 'A key that ends in "/" is a directory here: upload it in one piece.')
         await self._objects.check_bucket(files, request.bucket)
         described = headers.described(request.headers)
         algorithm, kind = _checksum_asked(request)
-        async with await self._places.new_file(files, path):  # refuses those who may not write there
-            upload = await self._uploads.begin(files, request, described, algorithm, kind)
+        upload = await self._uploads.begin(files, request, described, algorithm, kind)
         content: dict[str, xml.Content] = {"Bucket": upload.bucket, "Key": upload.key, "UploadId": upload.id}
         answer = dict(XML)
         if algorithm:
@@ -45,24 +47,33 @@ class Multipart:
             return await self._copy_part(request, files)
         number = part_number(request)
         upload = await self._uploads.find(files, request)
-        async with await self._places.new_file(files, names.path_of(upload.bucket, upload.key)) as file:
-            await receive(file, request.body)
+        async with self._uploads.new_part(files, upload) as draft:
+            await self._receive(files, upload, number, draft.file, request.body)
             checksum = headers.whole(request.body.checksum)
             if upload.algorithm and checksum[0] != upload.algorithm:
                 raise S3Error(Code.InvalidRequest, f"The parts of this upload need a checksum: {upload.algorithm}.")
             part = Record(etag=request.body.md5.hex(), checksum=checksum)
-            await self._store(files, upload, number, file, part)
+            await self._store(files, upload, number, draft, part)
         answer = headers.of_checksum(part)
         answer.pop("x-amz-checksum-type", None)
         return Response(200, {"ETag": conditions.quoted(part.etag), **answer})
 
-    async def _store(self, files: AsyncClient, upload: Upload, number: int, file: AsyncFile, part: Record) -> int:
+    async def _receive(self, files: AsyncClient, upload: Upload, number: int, file: AsyncFile, body: Body) -> None:
+        """Write the body to the file. A large one that does not fit is refused before all of it has come."""
+        size_bytes = checked_bytes = 0
+        async for piece in body:
+            expected_bytes = body.size_bytes or size_bytes
+            if expected_bytes > checked_bytes + _UNCHECKED_BYTES:
+                await self._quotas.check(files, upload, number, expected_bytes)
+                checked_bytes = expected_bytes
+            await file.write_at(size_bytes, piece)
+            size_bytes += len(piece)
+
+    async def _store(self, files: AsyncClient, upload: Upload, number: int, draft: Draft, part: Record) -> int:
         """Make the file a part, instead of an earlier one with this number. Returns its modification time."""
-        made = await finish(file, part)
-        try:
-            await self._places.put(files, file, await self._uploads.part_path(files, upload, number))
-        except FileNotFoundError:  # aborted meanwhile
-            raise S3Error(Code.NoSuchUpload, details={"UploadId": upload.id}) from None
+        made = await finish(draft.file, part)
+        async with self._quotas.admit(files, upload, number, made.size_bytes):
+            await self._uploads.store_part(files, upload, number, draft)
         return made.status.mtime_ns
 
     async def _copy_part(self, request: Request, files: AsyncClient) -> Response:
@@ -71,10 +82,10 @@ class Multipart:
         async with opened(self._objects, request, files) as source:
             size_bytes = source.found.size_bytes
             start, end = conditions.copied_range(request.headers.get("x-amz-copy-source-range"), size_bytes)
-            async with await self._places.new_file(files, names.path_of(upload.bucket, upload.key)) as file:
-                await source.copy(file, start, end)
-                part = await _copied(source, start, end, file, upload.algorithm)
-                mtime_ns = await self._store(files, upload, number, file, part)
+            async with self._uploads.new_part(files, upload) as draft:
+                await source.copy(draft.file, start, end)
+                part = await _copied(source, start, end, draft.file, upload.algorithm)
+                mtime_ns = await self._store(files, upload, number, draft, part)
         content: dict[str, xml.Content] = {
             "LastModified": conditions.iso_date(mtime_ns),
             "ETag": conditions.quoted(part.etag),

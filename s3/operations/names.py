@@ -4,12 +4,16 @@ A key is the path of a file below the bucket's directory; one that ends in "/" i
 are no paths. There are no such objects: reading one finds nothing, and writing one is refused.
 """
 
+import re
 from typing import Final
 
 from shoalfs.base.limits import NAME_BYTES_MAX
 from shoalfs.s3.errors import Code, S3Error
 
 KEY_BYTES_MAX: Final = 1024
+SPARE: Final = b".shoal-s3-"  # with "new-" and digits: a file that is about to replace an object
+
+_SPARE_NAME: Final = re.compile(re.escape(SPARE) + rb"new-[0-9a-f]{16}")
 
 
 def bucket_path(bucket: str) -> bytes:
@@ -51,6 +55,11 @@ def key_of(path: bytes, bucket: str) -> str:
 
 def is_directory(key: str) -> bool:
     return key.endswith("/")
+
+
+def is_spare(name: bytes) -> bool:
+    """Whether this is the temporary name of a replacement, which listings leave out."""
+    return name.startswith(SPARE) and _SPARE_NAME.fullmatch(name) is not None
 
 
 def is_text(name: bytes) -> bool:

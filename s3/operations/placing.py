@@ -3,6 +3,9 @@
 A new object is a file without a name until all of it is there and on disks. So what breaks before leaves nothing. The
 file is made in the directory where it will be, or the nearest one above that exists, and has that one's pool, group and
 access control list.
+
+No single operation gives a file without a name the name of another. So a replacement first gets a spare name in its
+user's directory of uploads, and is renamed from there.
 """
 
 import errno
@@ -11,46 +14,97 @@ import secrets
 import stat
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Final
 
+import trio
+
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.file import AsyncFile
-from shoalfs.s3 import keys
+from shoalfs.client.status import FileStatus
+from shoalfs.s3 import by_inode
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.operations import conditions, names, record
 from shoalfs.s3.operations.locks import Locks
-from shoalfs.s3.operations.objects import Objects
+from shoalfs.s3.operations.objects import NOWHERE, Objects
 from shoalfs.s3.operations.record import Record
+from shoalfs.s3.private import LOCKS, PrivateDirectory
 
-UPLOADS: Final = keys.UPLOADS.encode()  # has a directory for each user, by number
-
-_LOCKS: Final = os.path.dirname(UPLOADS) + b"/locks"  # a file in which each object has a byte to be locked
 _RETRIES_MAX: Final = 20  # while others make and remove the directories above an object all the time
+_CLEAN_UP_S: Final = 5.0  # then a spare name is left to the sweep
 _MADE: Final = record.encode(Record(is_made=True))
 
 
-class Places:
-    """``root``: a client with the rights of root, for the users' directories of uploads."""
+@dataclass(slots=True)
+class Draft:
+    """A file that is not an object yet. ``spare``: its name in the user's directory of uploads, if it has one."""
 
-    def __init__(self, root: AsyncClient, objects: Objects) -> None:
-        self.locks = Locks()  # of paths: whoever checks a condition on an object, and then changes it
-        self._root = root
+    file: AsyncFile
+    spare: bytes = b""
+
+
+async def nearest_directory(files: AsyncClient, path: bytes) -> FileStatus:
+    """The nearest directory above an object that exists, if the user may write there. Raises S3Error, OSError."""
+    return (await _nearest(files, path))[1]
+
+
+async def _nearest(files: AsyncClient, path: bytes) -> tuple[bytes, FileStatus]:
+    above = path
+    while (above := os.path.dirname(above)) != b"/":
+        try:
+            return above, await files.check_access(above + b"/", os.W_OK | os.X_OK)
+        except FileNotFoundError:
+            continue
+        except NotADirectoryError:
+            raise names.conflict(f"Something above {os.fsdecode(path)} is an object") from None
+    raise S3Error(Code.NoSuchBucket)
+
+
+async def replaced_bytes(files: AsyncClient, path: bytes) -> int:
+    """How many bytes quotas regain when the object with this path is replaced."""
+    try:
+        status = await files.stat(path, follow_symlinks=False)
+    except OSError as error:
+        if error.errno not in NOWHERE:
+            raise
+        return 0
+    return status.used_bytes if status.is_file and status.nlink == 1 else 0
+
+
+class Places:
+    def __init__(self, private: PrivateDirectory, objects: Objects) -> None:
+        self.locks = Locks()  # of paths: held while a condition on an object is checked and the object is changed
+        self._private = private
         self._objects = objects
 
-    async def new_file(self, files: AsyncClient, path: bytes) -> AsyncFile:
-        """A file without a name that will be the object with this path. Raises S3Error if there can be none."""
-        above = path
-        while (above := os.path.dirname(above)) != b"/":
-            try:
-                return await files.open_unnamed(above)
-            except FileNotFoundError:
-                continue
-            except NotADirectoryError:
-                raise names.conflict(f"Something above {os.fsdecode(path)} is an object") from None
-        raise S3Error(Code.NoSuchBucket)
+    @asynccontextmanager
+    async def new_file(self, files: AsyncClient, path: bytes, size_bytes: int | None) -> AsyncIterator[Draft]:
+        """A file that will be the object with this path, and is gone at the end unless it was published. Raises S3Error
+        if there can be no such object.
 
-    async def publish(self, files: AsyncClient, file: AsyncFile, path: bytes, headers: Mapping[str, str]) -> None:
+        If the size fits into a directory's quota only in the place of the old object, the file gets its spare name at
+        once. It counts outside of that directory then, and the rename is checked for the difference.
+        """
+        file, directory = await _unnamed(files, path)
+        async with file, self.draft(files, file) as draft:
+            replaced = await replaced_bytes(files, path) if size_bytes else 0
+            if size_bytes and replaced and 0 < size_bytes - await by_inode.free_bytes(files, directory.ino) <= replaced:
+                await self._give_spare_name(files, draft)
+            yield draft
+
+    @asynccontextmanager
+    async def draft(self, files: AsyncClient, file: AsyncFile) -> AsyncIterator[Draft]:
+        """A draft of this file without a name. A spare name that it has at the end is removed."""
+        draft = Draft(file)
+        try:
+            yield draft
+        finally:
+            if draft.spare:
+                with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(OSError):  # the sweep has it otherwise
+                    await (await self._private.home(files)).unlink(draft.spare)
+
+    async def publish(self, files: AsyncClient, draft: Draft, path: bytes, headers: Mapping[str, str]) -> None:
         """Give the file its name, if the conditions in ``headers`` hold. What had the name before is replaced. Raises
         S3Error, OSError."""
         only_new = conditions.is_only_new(headers)
@@ -60,7 +114,7 @@ class Places:
                 conditions.check_write(headers, await self._objects.find_at(files, path))
             for _ in range(_RETRIES_MAX):
                 try:
-                    return await self.put(files, file, path, only_new=only_new)
+                    return await self.put(files, draft, path, only_new=only_new)
                 except FileNotFoundError:
                     await self.make_directories(files, os.path.dirname(path))
                 except NotADirectoryError:
@@ -72,48 +126,42 @@ class Places:
         """Keep away other writers of this object that have conditions, on all gateways. Writers without conditions are
         kept away here only: what they write counts as written before."""
         async with self.locks.hold(path):
-            await self._make_uploads()
+            private = await self._private.open()
             byte = int.from_bytes(blake2b(path, digest_size=7).digest())
-            async with await self._root.open(_LOCKS, os.O_RDWR | os.O_CREAT, 0o600) as file, file.locked(byte, byte):
+            async with await private.open(LOCKS, os.O_RDWR | os.O_CREAT, 0o600) as file, file.locked(byte, byte):
                 yield
 
-    async def _make_uploads(self) -> None:
-        for directory in (os.path.dirname(UPLOADS), UPLOADS):
-            with suppress(FileExistsError):
-                await self._root.mkdir(directory, 0o711)
-
-    async def put(self, files: AsyncClient, file: AsyncFile, path: bytes, *, only_new: bool = False) -> None:
+    async def put(self, files: AsyncClient, draft: Draft, path: bytes, *, only_new: bool = False) -> None:
         """Give the file a name in a directory that exists. Raises S3Error, OSError."""
         try:
-            await file.link(path)
-        except FileExistsError:
-            if only_new:
-                raise S3Error(Code.PreconditionFailed, details={"Condition": "If-None-Match"}) from None
-            await self._replace(files, file, path)
-
-    async def _replace(self, files: AsyncClient, file: AsyncFile, path: bytes) -> None:
-        spare = await self.home(files) + b"/new-" + secrets.token_hex(8).encode()
-        await file.link(spare)
-        try:
-            await files.rename(spare, path)
+            if draft.spare or not await _link(draft.file, path, only_new=only_new):
+                await self._replace(files, draft, path, only_new=only_new)
         except OSError as error:
-            with suppress(OSError):
-                await files.unlink(spare)
+            if error.errno == errno.EEXIST and only_new:
+                raise S3Error(Code.PreconditionFailed, details={"Condition": "If-None-Match"}) from None
             if error.errno in (errno.EISDIR, errno.ENOTEMPTY, errno.EEXIST):
                 raise names.conflict(f"{os.fsdecode(path)} is a directory") from error
             raise
 
-    async def home(self, files: AsyncClient) -> bytes:
-        """The user's own directory of uploads, which nobody else can enter."""
-        path = b"%b/%d" % (UPLOADS, files.user.uid)
+    async def _replace(self, files: AsyncClient, draft: Draft, path: bytes, *, only_new: bool) -> None:
+        home = await self._private.home(files)
+        if draft.spare or await self._give_spare_name(files, draft):
+            await by_inode.move(home, draft.spare, files, path, replace=not only_new)
+            draft.spare = b""
+        else:
+            await _replace_in_realm(files, home, draft.file, path)
+
+    async def _give_spare_name(self, files: AsyncClient, draft: Draft) -> bool:
+        """False: the file is in a granted directory, whose border no link crosses."""
+        spare = _spare_name()
         try:
-            await files.check_access(path, os.X_OK)
-        except FileNotFoundError:
-            await self._make_uploads()
-            with suppress(FileExistsError):
-                await self._root.mkdir(path, 0o700)
-            await self._root.chown(path, files.user.uid, files.user.gid)
-        return path
+            await by_inode.link(draft.file, await self._private.home(files), spare)
+        except OSError as error:
+            if error.errno != errno.EXDEV:
+                raise
+            return False
+        draft.spare = spare
+        return True
 
     async def make_directories(self, files: AsyncClient, path: bytes) -> None:
         """Make this directory and those above it, marked as made for the objects in them. The bucket has to exist."""
@@ -147,3 +195,52 @@ class Places:
             except OSError:
                 return  # somebody needs it, or has removed it, or it is not this user's
             directory = os.path.dirname(directory)
+
+
+async def _unnamed(files: AsyncClient, path: bytes) -> tuple[AsyncFile, FileStatus]:
+    """A new file without a name in the nearest directory above ``path``, and that directory."""
+    for _ in range(_RETRIES_MAX):
+        above, directory = await _nearest(files, path)
+        with suppress(FileNotFoundError):  # removed with its last object just now
+            return await files.open_unnamed(above), directory
+    raise S3Error(Code.SlowDown, "Others remove the directory of this object again and again.")
+
+
+async def _link(file: AsyncFile, path: bytes, *, only_new: bool) -> bool:
+    """False: the name is taken, and may be replaced."""
+    try:
+        await file.link(path)
+    except FileExistsError:
+        if only_new:
+            raise
+        return False
+    return True
+
+
+def _spare_name() -> bytes:
+    return b"new-" + secrets.token_hex(8).encode()
+
+
+async def _replace_in_realm(files: AsyncClient, home: AsyncClient, file: AsyncFile, path: bytes) -> None:
+    """The spare name is beside the object. A symlink in ``home`` leads the sweep to it after a crash."""
+    note = _spare_name()
+    spare = os.path.dirname(path) + b"/" + names.SPARE + note
+    await home.symlink(spare, note)
+    try:
+        await file.link(spare)
+        await files.rename(spare, path)
+    except OSError:
+        with suppress(OSError):  # the sweep has it otherwise
+            await remove_noted(files, home, note)
+        raise
+    with suppress(OSError):  # the object is stored, and the sweep removes the symlink
+        await home.unlink(note)
+
+
+async def remove_noted(files: AsyncClient, home: AsyncClient, note: bytes) -> None:
+    """Remove a symlink of :func:`_replace_in_realm`, and the spare name that it stands for. Raises OSError."""
+    spare = await home.readlink(note)
+    if os.path.basename(spare) == names.SPARE + note:
+        with suppress(FileNotFoundError, NotADirectoryError):
+            await files.unlink(spare)
+    await home.unlink(note)

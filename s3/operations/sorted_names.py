@@ -16,7 +16,7 @@ from shoalfs.base.limits import MIB
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.status import FileStatus
 from shoalfs.s3.operations.locks import Locks
-from shoalfs.s3.operations.names import is_text
+from shoalfs.s3.operations.names import is_spare, is_text
 
 BYTES_MAX: Final = 256 * MIB  # about ten million names
 
@@ -100,7 +100,7 @@ async def _read(files: AsyncClient, path: bytes) -> SortedNames:
         for name, mode in page:
             if stat.S_ISDIR(mode):
                 found.append(name + b"/")
-            elif stat.S_ISREG(mode) or stat.S_ISLNK(mode):
+            elif (stat.S_ISREG(mode) and not is_spare(name)) or stat.S_ISLNK(mode):
                 found.append(name)
     if not is_text(b"\0".join(found)):
         found = [name for name in found if is_text(name)]

@@ -16,10 +16,12 @@ from shoalfs.s3.operations.multipart import Multipart
 from shoalfs.s3.operations.objects import Objects
 from shoalfs.s3.operations.placing import Places
 from shoalfs.s3.operations.reads import Reads
+from shoalfs.s3.operations.sweep import Sweep
 from shoalfs.s3.operations.tagging import Tagging
 from shoalfs.s3.operations.unoffered import Unoffered
 from shoalfs.s3.operations.uploads import Uploads
 from shoalfs.s3.operations.writes import Writes
+from shoalfs.s3.private import PrivateDirectory
 from shoalfs.s3.routing import About, Operation, Run
 
 
@@ -27,16 +29,17 @@ class Operations:
     """``files`` has the served directory as its root. :meth:`run` has to be running."""
 
     def __init__(self, files: AsyncClient) -> None:
-        root = files.as_user(0, 0)
+        private = PrivateDirectory(files)
         objects = Objects()
-        places = Places(root, objects)
-        self.uploads = Uploads(root, objects, places)
+        places = Places(private, objects)
+        uploads = Uploads(private, objects, places)
+        self.sweep = Sweep(files, private)
         self._writes = Writes(objects, places)
         self._copying = Copying(objects, places, self._writes)
         self._listing = Listing(objects)
         rows: Sequence[Operation] = (
             *_of_objects(Reads(objects), Tagging(objects, places)),
-            *_of_uploads(Multipart(objects, places, self.uploads), Joining(objects, places, self.uploads)),
+            *_of_uploads(Multipart(objects, uploads), Joining(objects, places, uploads)),
             *self._of_buckets(Buckets(objects)),
             *Unoffered(objects).table(),
             *self._without_marker(Reads(objects), Buckets(objects)),
@@ -45,7 +48,7 @@ class Operations:
 
     async def run(self) -> None:
         """Remove uploads that were abandoned, until cancelled."""
-        await self.uploads.run()
+        await self.sweep.run()
 
     def _of_buckets(self, buckets: Buckets) -> Sequence[Operation]:
         return (

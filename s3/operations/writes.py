@@ -80,12 +80,12 @@ class Writes:
             described = msgspec.structs.replace(described, etag=request.body.md5.hex(), checksum=checksum)
             await self.put_directory(request, files, path, msgspec.structs.replace(described, content=content))
             return _stored(described)
-        async with await self._places.new_file(files, path) as file:
-            await receive(file, request.body)
+        async with self._places.new_file(files, path, request.body.size_bytes) as draft:
+            await receive(draft.file, request.body)
             checksum = headers.whole(request.body.checksum)
             described = msgspec.structs.replace(described, etag=request.body.md5.hex(), checksum=checksum)
-            await finish(file, described)
-            await self._places.publish(files, file, path, request.headers)
+            await finish(draft.file, described)
+            await self._places.publish(files, draft, path, request.headers)
         return _stored(described)
 
     async def check_place(self, request: Request, files: AsyncClient, path: bytes) -> None:

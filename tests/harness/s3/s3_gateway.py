@@ -92,11 +92,12 @@ class Client:
 async def gateway(cluster: World, root: str = "") -> AsyncIterator[Running]:
     """A gateway for the directory ``root``, at a free port of 127.0.0.1."""
     async with connected(cluster, root) as files:
-        await AccessKeys(files).prepare()
         operations = Operations(files)
+        handler = Gateway(files, MASTER, operations.table, [DOMAIN])
+        await handler.prepare()
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(operations.run)
-            await nursery.start(HttpServer(Gateway(files, MASTER, operations.table, [DOMAIN])).serve, listeners)
+            await nursery.start(HttpServer(handler).serve, listeners)
             yield Running(files, listeners[0].socket.getsockname()[1], operations)
             nursery.cancel_scope.cancel()

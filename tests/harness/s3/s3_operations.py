@@ -27,8 +27,8 @@ class Sent:
         self._checksum = checksum
 
     @property
-    def size_bytes(self) -> None:
-        return None
+    def size_bytes(self) -> int:
+        return sum(len(piece) for piece in self._pieces if not isinstance(piece, Exception))
 
     async def __aiter__(self) -> AsyncIterator[Piece]:
         for piece in self._pieces:

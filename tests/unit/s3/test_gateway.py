@@ -1,5 +1,6 @@
 """Who may do what: access keys, users, buckets and requests without a key. boto3 asks a real gateway."""
 
+import os
 import urllib.error
 import urllib.request
 from base64 import b64decode, b64encode
@@ -161,11 +162,64 @@ async def test_a_key_that_somebody_else_made_is_none(server):
 
 
 async def test_directories_of_the_gateway_have_to_be_roots(cluster, server):
+    await server.files.chmod("/other", 0o1777)
     await server.files.mkdir("/other/.shoal-s3")
     await server.files.chown("/other/.shoal-s3", int(ANNA), int(ANNA))
     with pytest.raises(UserError, match=r"\.shoal-s3"):
         async with gateway(cluster, "/other"):
             pass
+
+
+async def test_served_directory_that_others_write_to_needs_the_sticky_bit(cluster, server):
+    with pytest.raises(UserError, match=r"chmod \+t"):
+        async with gateway(cluster, "/other"):
+            pass
+    await server.files.chmod("/other", 0o1777)
+    async with gateway(cluster, "/other"):
+        pass
+
+
+async def test_swapping_the_gateways_directory_changes_nothing(server):
+    key = await server.keys.create(BEN)
+    await server.files.write("/roots", b"")
+    await server.files.chmod("/", 0o777)
+    anna = server.files.as_user(int(ANNA), int(ANNA))
+    await anna.rename("/.shoal-s3", "/moved")
+    await anna.makedirs("/.shoal-s3/uploads")
+    await anna.symlink("/roots", "/.shoal-s3/locks")
+    await anna.symlink("/made-by-root", f"/.shoal-s3/uploads/{BEN}")
+    for headers in ({}, {"If-Match": "*"}):
+        assert (await server.send("PUT", "data/a", b"1", headers, key)).status == 200
+    assert (await server.files.stat(f"/moved/uploads/{BEN}")).uid == int(BEN)
+    with pytest.raises(UserError, match="root's alone"):
+        await server.keys.list()
+
+
+async def test_gateway_uses_a_directory_that_root_made_again(server):
+    await server.files.remove_tree("/.shoal-s3")
+    key = await server.keys.create("0")
+    for _ in range(2):
+        assert (await server.send("PUT", "data/a", b"1", key=key)).status == 200
+
+
+async def test_users_symlink_opens_no_other_bucket_to_the_public(server):
+    anna = server.files.as_user(int(ANNA), int(ANNA))
+    await anna.symlink("../other", "/data/link")
+    await server.files.symlink("/data/link", "/public")
+    with pytest.raises(UserError, match=f"symlink of user {ANNA}"):
+        await keys.allow_anonymous(server.files, "public", allow=True)
+    assert not await keys.allows_anonymous(server.files, "other")
+    await server.files.chown("/other", int(ANNA))
+    await keys.allow_anonymous(server.files, "public", allow=True)
+    assert await keys.allows_anonymous(server.files, "other")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root gives a file to another user")
+def test_master_key_that_another_user_planted_is_refused(tmp_path):
+    keys.master_key(str(tmp_path / "key"))
+    os.chown(tmp_path / "key", int(ANNA), -1)
+    with pytest.raises(UserError, match=f"belongs to user {ANNA}"):
+        keys.master_key(str(tmp_path / "key"))
 
 
 async def test_a_wrong_secret_is_refused(server):

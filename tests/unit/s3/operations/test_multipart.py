@@ -7,10 +7,12 @@ from hashlib import md5
 import pytest
 
 from harness.in_process.clients import connected
+from shoalfs.client.client import AsyncClient
 from shoalfs.s3 import checksums
 from shoalfs.s3.errors import Code, S3Error
 
 MIB = 1 << 20
+FUTURE_NS = 1 << 62
 BYTES = random.Random(5).randbytes(17 * MIB + 12_345)
 PARTS = [BYTES[: 5 * MIB], BYTES[5 * MIB : 11 * MIB + 7], BYTES[11 * MIB + 7 :]]
 
@@ -108,9 +110,61 @@ async def test_abandoned_uploads_are_removed_and_others_stay(s3):
     await send(s3, old, [b"1"])
     between_ns = time.time_ns()
     await send(s3, new, [b"1"])
-    assert await s3.operations.uploads.remove_abandoned(between_ns) == 1
+    assert await s3.operations.sweep.remove_abandoned(between_ns) == 1
     await refused(s3("GET", old), Code.NoSuchUpload)
     assert (await s3("GET", new)).values("PartNumber") == ["1"]
+
+
+async def test_sweep_follows_no_symlink_out_of_the_users_directory(s3, monkeypatch):
+    await s3.files.chmod("/bbb", 0o777)
+    await s3.files.mkdir("/secret", 0o700)
+    await s3.files.write("/secret/file", b"root's")
+    user = s3.as_user(1000)
+    path = "/.shoal-s3/uploads/1000/" + (await begin(user)).partition("=")[2]
+    scandir = AsyncClient.scandir
+
+    async def swapping(self, directory="/"):
+        """The user swaps the upload for a symlink just after the sweep has listed it."""
+        entries = await scandir(self, directory)
+        if any(entry.status.is_dir and path.endswith(f"/{entry.name}") for entry in entries):
+            await user.files.rmdir(path)
+            await user.files.symlink("/secret", path)
+        return entries
+
+    monkeypatch.setattr(AsyncClient, "scandir", swapping)
+    await s3.operations.sweep.remove_abandoned(FUTURE_NS)
+    assert await s3.files.readlink(path) == b"/secret"
+    await s3.operations.sweep.remove_abandoned(FUTURE_NS)
+    assert await s3.files.read("/secret/file") == b"root's"
+    assert await s3.files.scandir("/.shoal-s3/uploads/1000") == []
+
+
+async def test_sweep_goes_on_after_what_it_cannot_remove(s3, caplog):
+    await s3.files.chmod("/bbb", 0o777)
+    user, home = s3.as_user(1000), "/.shoal-s3/uploads/1000"
+    await user("DELETE", await begin(user))
+    for name in ("closed", "nested"):
+        await user.files.makedirs(f"{home}/{name}/x/y")
+    await user.files.chmod(f"{home}/closed/x", 0)
+    await send(user, await begin(user), [b"1"])
+    assert await s3.operations.sweep.remove_abandoned(FUTURE_NS) == 2
+    assert [entry.name for entry in await s3.files.scandir(home)] == ["closed"]
+    assert "'closed' of user 1000 cannot be removed" in caplog.text
+
+
+async def test_upload_stored_by_release_0_2_is_completed(s3):
+    upload_id = "0" * 32
+    path = f"/.shoal-s3/uploads/0/{upload_id}"
+    await s3.files.makedirs(path, 0o711)
+    upload = f'{{"id":"{upload_id}","bucket":"bbb","key":"f","described":{{"metadata":{{"a":"1"}}}},'
+    await s3.files.set_xattr(path, "user.s3.upload", f'{upload}"algorithm":"","kind":"","begun_ns":1}}'.encode())
+    await s3.files.write(f"{path}/00001", b"x", durable=True)
+    status, etag = await s3.files.stat(f"{path}/00001"), md5(b"x").hexdigest()
+    part = f'{{"etag":"{etag}","bytes_of":[{status.ino},{status.data_version}]}}'
+    await s3.files.set_xattr(f"{path}/00001", "user.s3.object", part.encode())
+    await s3("POST", f"bbb/f?uploadId={upload_id}", named({1: etag}))
+    read = await s3("GET", "bbb/f")
+    assert (read.body, read.headers["x-amz-meta-a"]) == (b"x", "1")
 
 
 async def test_parts_are_copied_from_objects(s3):
