@@ -3,18 +3,24 @@
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
+from dataclasses import replace
 from functools import lru_cache
 from typing import Final
 
 from shoalfs.client.client import AsyncClient
-from shoalfs.s3 import addressing, checksums, keys, old_signatures, signatures, xml
+from shoalfs.s3 import addressing, checksums, cors, keys, old_signatures, signatures, xml
 from shoalfs.s3.accounts import NOBODY, Accounts
 from shoalfs.s3.errors import Code, S3Error, of_file
+from shoalfs.s3.forms import fields, policy
+from shoalfs.s3.forms.form import Form
 from shoalfs.s3.http.head import Head
 from shoalfs.s3.http.incoming import Incoming
 from shoalfs.s3.messages import XML, Caller, Request, Response
+from shoalfs.s3.operations import options
+from shoalfs.s3.operations.bucket_cors import rules_of
 from shoalfs.s3.request_body import RequestBody
-from shoalfs.s3.routing import Operation, Routes, about
+from shoalfs.s3.routing import FORM_UPLOAD, Operation, Routes, about
 from shoalfs.s3.signatures import ChunkSignatures, Signable
 
 log: Final = logging.getLogger("shoal.s3")
@@ -52,23 +58,58 @@ class Gateway:
 
     async def answer(self, request: Head, body: Incoming, request_id: str) -> Response:
         """Carry out one request. Raises S3Error, or what the operation raises."""
-        query = addressing.parameters(request.query)
         bucket, key = addressing.address(request.path, request.headers.get("host", ""), self._domains)
+        if request.method == "OPTIONS":
+            return Response(200, cors.for_preflight(await rules_of(self._files, bucket), request.headers))
+        origin = request.headers.get("origin")
+        if origin is None:
+            return await self._carry_out(request, bucket, key, body, request_id)
+        added = cors.for_request(await rules_of(self._files, bucket), origin, request.method)
+        try:
+            response = await self._carry_out(request, bucket, key, body, request_id)
+        except Exception as error:  # without these headers a page could not read why
+            response = self.refuse(error, request.path, request_id)
+        return replace(response, headers={**response.headers, **added})
+
+    async def _carry_out(self, request: Head, bucket: str, key: str, body: Incoming, request_id: str) -> Response:
+        query = addressing.parameters(request.query)
         parameters = dict(query)
         operation = self._routes.choose(request.method, about(bucket, key), parameters)
+        if operation.name == FORM_UPLOAD:
+            return await self._upload_form(operation, request, bucket, body, request_id)
         headers, caller, payload, chain = await self._identify(request, bucket, query, parameters)
         _check(caller, operation, bucket, headers)
         if request.method == "PUT" and key and not request.has_length and "x-amz-copy-source" not in headers:
             raise S3Error(Code.MissingContentLength)  # by HTTP it would have an empty body
-        log.debug("%s: %s %s/%s by %s", request_id, operation.name, bucket, key, caller.user)
-        files = (self._confined if caller.bucket else self._files).as_user(caller.uid, caller.gid, caller.groups)
         received = RequestBody(body, _about_body(headers, operation), payload, chain)
-        try:
-            return await operation.run(
-                Request(request.method, bucket, key, parameters, headers, received, caller, request_id), files
+        with closing(received):
+            return await self._run(
+                operation, Request(request.method, bucket, key, parameters, headers, received, caller, request_id)
             )
-        finally:
-            received.close()
+
+    async def _upload_form(
+        self, operation: Operation, request: Head, bucket: str, body: Incoming, request_id: str
+    ) -> Response:
+        """The signature, the key and the headers of the upload are fields of the form."""
+        form = Form(body, request.headers.get("content-type", ""))
+        given = fields.completed(await form.read_fields(), bucket, form.filename)
+        claim = policy.claim(given)
+        key, secret = await self._secret(claim.access_key)
+        form.sizes = policy.verify(claim, secret, given, self._clock())
+        caller, headers = await self._caller(key), fields.as_headers(given)
+        _check(caller, operation, bucket, headers)
+        options.check_form(_with_those_of_query(request.headers, addressing.parameters(request.query)))
+        with closing(RequestBody(form, headers, signatures.UNSIGNED, None)) as file:
+            stored = await self._run(
+                operation, Request(request.method, bucket, given["key"], {}, headers, file, caller, request_id)
+            )
+        return fields.answer(given, stored, request.path)
+
+    async def _run(self, operation: Operation, request: Request) -> Response:
+        caller = request.caller
+        log.debug("%s: %s %s/%s by %s", request.id, operation.name, request.bucket, request.key, caller.user)
+        files = (self._confined if caller.bucket else self._files).as_user(caller.uid, caller.gid, caller.groups)
+        return await operation.run(request, files)
 
     async def _identify(
         self,

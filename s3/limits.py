@@ -7,6 +7,7 @@ from shoalfs.base.limits import KIB, MIB
 
 HEAD_BYTES_MAX: Final = 32 * KIB  # request line and headers together
 HEADERS_MAX: Final = 100
+FORM_BYTES_MAX: Final = 64 * KIB  # of a form without its file
 XML_BYTES_MAX: Final = 2 * MIB  # of a request: 1,000 keys to delete, or 10,000 parts with their checksums
 
 

@@ -34,6 +34,7 @@ class PrivateDirectory:
     def __init__(self, files: AsyncClient) -> None:
         """``files`` has the served directory as its root."""
         self._served = files.as_user(0, 0)
+        self._served.umask = 0  # the modes here are exact
         self._held: AsyncClient | None = None
 
     async def prepare(self) -> None:
@@ -83,7 +84,7 @@ class PrivateDirectory:
         found = await held.stat(path, follow_symlinks=False)
         if found.uid != user.uid:
             await held.chown(path, user.uid, user.gid)
-        return rooted(held, found.ino).as_user(user.uid, user.gid, user.groups)
+        return rooted(files, found.ino)
 
 
 def _check(path: str, status: FileStatus) -> None:

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import suppress
 from functools import cached_property, partial
 from hashlib import md5, sha256
-from typing import Final
+from typing import Final, Protocol
 
 import trio
 
@@ -18,7 +18,6 @@ from shoalfs.fs.base.gather import all_of
 from shoalfs.s3 import checksums, signatures
 from shoalfs.s3.chunked_body import ChunkedDecoder, ChunkStart, Event, Trailer
 from shoalfs.s3.errors import Code, S3Error
-from shoalfs.s3.http.incoming import Incoming
 from shoalfs.s3.messages import Checksum, Piece
 from shoalfs.s3.signatures import ChunkSignatures
 
@@ -30,6 +29,16 @@ _IN_CHUNKS: Final = (
     signatures.SIGNED_CHUNKS_TRAILER,
     signatures.UNSIGNED_CHUNKS_TRAILER,
 )
+
+
+class Source(Protocol):
+    """Where the bytes of a body come from: the connection, or the file of a form."""
+
+    nursery: trio.Nursery  # for tasks that go along with the body
+    size_bytes: int | None  # None: not known before the end
+
+    async def receive(self) -> bytes:
+        """The next piece; empty at the end. Raises S3Error."""
 
 
 class Digests:
@@ -142,7 +151,7 @@ class RequestBody:
     """What operations see as the body: `messages.Body`. Most requests have none, so hashes are made when it is read."""
 
     def __init__(
-        self, incoming: Incoming, headers: Mapping[str, str], payload: str, chain: ChunkSignatures | None
+        self, incoming: Source, headers: Mapping[str, str], payload: str, chain: ChunkSignatures | None
     ) -> None:
         """``payload`` and ``chain`` are as in :class:`Digests`."""
         self._incoming = incoming

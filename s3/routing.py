@@ -3,7 +3,7 @@
 import enum
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.messages import Request, Response
@@ -11,6 +11,8 @@ from shoalfs.s3.messages import Request, Response
 Run = Callable[[Request, Any], Awaitable[Response]]
 """An operation. Its second argument is the cluster's client (`client`), acting as the caller, with the served directory
 as its root: bucket and key are the path ``/BUCKET/KEY``."""
+
+FORM_UPLOAD: Final = "PostObject"  # its signature, key and headers are in its body
 
 
 class About(enum.Enum):

@@ -25,7 +25,7 @@ SIGNED_CHUNKS: Final = "STREAMING-AWS4-HMAC-SHA256-PAYLOAD"
 SIGNED_CHUNKS_TRAILER: Final = "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER"
 UNSIGNED_CHUNKS_TRAILER: Final = "STREAMING-UNSIGNED-PAYLOAD-TRAILER"
 
-_ALGORITHM: Final = "AWS4-HMAC-SHA256"
+ALGORITHM: Final = "AWS4-HMAC-SHA256"
 _EMPTY_SHA256: Final = sha256().hexdigest()
 _TIMESTAMP: Final = "%Y%m%dT%H%M%SZ"
 _SPACES: Final = re.compile(r"[ \t]+")
@@ -71,22 +71,22 @@ def claim(request: Signable) -> Claim | None:
 
 
 def _old_version() -> S3Error:
-    return S3Error(Code.InvalidRequest, f"This kind of signature is not supported: use {_ALGORITHM}.")
+    return S3Error(Code.InvalidRequest, f"This kind of signature is not supported: use {ALGORITHM}.")
 
 
 def _of_header(authorization: str, headers: Mapping[str, str]) -> Claim:
     kind, _, rest = authorization.partition(" ")
     if kind == "AWS":
         raise _old_version()
-    if kind != _ALGORITHM:
-        raise S3Error(Code.InvalidArgument, f"This kind of authorization is not supported: use {_ALGORITHM}.")
+    if kind != ALGORITHM:
+        raise S3Error(Code.InvalidArgument, f"This kind of authorization is not supported: use {ALGORITHM}.")
     fields = dict(_field(part) for part in rest.split(","))
     if fields.keys() != {"Credential", "SignedHeaders", "Signature"}:
         raise _malformed("it needs Credential, SignedHeaders and Signature")
     payload = headers.get("x-amz-content-sha256")
     if payload is None:
         raise S3Error(Code.InvalidRequest, "The header x-amz-content-sha256 is missing.")
-    access_key, scope = _credential(fields["Credential"], _malformed)
+    access_key, scope = credential(fields["Credential"], _malformed)
     return Claim(
         access_key=access_key,
         scope=scope,
@@ -104,14 +104,14 @@ def _field(part: str) -> tuple[str, str]:
 
 
 def _of_query(query: Mapping[str, str], headers: Mapping[str, str]) -> Claim:
-    if query.get("X-Amz-Algorithm") != _ALGORITHM:
-        raise _bad_query(f"X-Amz-Algorithm has to be {_ALGORITHM}")
+    if query.get("X-Amz-Algorithm") != ALGORITHM:
+        raise _bad_query(f"X-Amz-Algorithm has to be {ALGORITHM}")
     if missing := _OF_QUERY - query.keys():
         raise _bad_query(f"{min(missing)} is missing")
     expires = query["X-Amz-Expires"]
     if not expires.isascii() or not expires.isdecimal() or len(expires) > 9 or int(expires) > EXPIRES_S_MAX:
         raise _bad_query(f"X-Amz-Expires has to be a number of seconds up to {EXPIRES_S_MAX}")
-    access_key, scope = _credential(query["X-Amz-Credential"], _bad_query)
+    access_key, scope = credential(query["X-Amz-Credential"], _bad_query)
     return Claim(
         access_key=access_key,
         scope=scope,
@@ -132,7 +132,7 @@ def _bad_query(what: str) -> S3Error:
 
 
 @lru_cache(maxsize=64)  # a client has one a day
-def _credential(text: str, error: Callable[[str], S3Error]) -> tuple[str, str]:
+def credential(text: str, error: Callable[[str], S3Error]) -> tuple[str, str]:
     """Access key and scope. An access key may have slashes."""
     access_key, *scope = text.rsplit("/", 4)
     if not access_key or len(scope) != 4 or not _DATE.fullmatch(scope[0]) or scope[2:] != ["s3", "aws4_request"]:
@@ -169,7 +169,7 @@ def verify(claimed: Claim, secret: str, request: Signable, now: float) -> None:
             Code.AccessDenied, "There were headers present in the request which were not signed", details=details
         )
     canonical = canonical_request(claimed, request)
-    text = "\n".join((_ALGORITHM, claimed.timestamp, claimed.scope, sha256(canonical).hexdigest()))
+    text = "\n".join((ALGORITHM, claimed.timestamp, claimed.scope, sha256(canonical).hexdigest()))
     wanted = hmac.digest(signing_key(secret, claimed.scope), text.encode(errors="surrogateescape"), "sha256").hex()
     if not same(wanted, claimed.signature):
         details = {"AWSAccessKeyId": claimed.access_key, "StringToSign": text, "CanonicalRequest": _text(canonical)}
@@ -260,11 +260,11 @@ class ChunkSignatures:
 
     def verify_chunk(self, digest: str, signature: str) -> None:
         """Raises S3Error unless ``signature`` is that of the next chunk, whose data has the SHA-256 ``digest``."""
-        self._verify(f"{_ALGORITHM}-PAYLOAD", f"{_EMPTY_SHA256}\n{digest}", signature)
+        self._verify(f"{ALGORITHM}-PAYLOAD", f"{_EMPTY_SHA256}\n{digest}", signature)
 
     def verify_trailer(self, trailer: bytes, signature: str) -> None:
         """``trailer`` is ``name:value\\n`` for each header behind the last chunk."""
-        self._verify(f"{_ALGORITHM}-TRAILER", sha256(trailer).hexdigest(), signature)
+        self._verify(f"{ALGORITHM}-TRAILER", sha256(trailer).hexdigest(), signature)
 
     def _verify(self, kind: str, signed: str, signature: str) -> None:
         text = f"{kind}\n{self._when}\n{self._last}\n{signed}"

@@ -22,6 +22,7 @@ from shoalfs.s3.messages import Piece, Response
 log: Final = logging.getLogger("shoal.s3.http")
 
 _CLOSE_S: Final = 5.0  # for giving back what an answer needed
+_OF_CORS: Final = ("Access-Control-", "Vary")  # headers that a browser needs on an error, too
 
 
 class Handler(Protocol):
@@ -102,9 +103,12 @@ class Connection:
             if isinstance(response.body, AsyncIterator) and request.method != "HEAD":
                 return replace(response, body=_Begun(await anext(response.body, b""), response.body))
         except Exception as error:
-            if response is not None:
-                await _close(response)
-            return self._handler.refuse(error, request.path, request_id)
+            refusal = self._handler.refuse(error, request.path, request_id)
+            if response is None:
+                return refusal
+            await _close(response)
+            kept = {name: value for name, value in response.headers.items() if name.startswith(_OF_CORS)}
+            return replace(refusal, headers={**refusal.headers, **kept})
         return response
 
 

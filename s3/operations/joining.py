@@ -11,6 +11,7 @@ import msgspec
 
 from shoalfs.base.limits import MIB
 from shoalfs.client.client import AsyncClient
+from shoalfs.client.file import AsyncFile
 from shoalfs.s3 import checksums, xml
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.limits import XML_BYTES_MAX
@@ -56,11 +57,19 @@ class Joining:
                     await self._places.publish(files, draft, path, request.headers)
                 except (S3Error, OSError) as error:
                     # After any other error the file may be the object already, and must stay as it is.
-                    if isinstance(error, S3Error) or error.errno in _REFUSED:
+                    is_refused = isinstance(error, S3Error) or error.errno in _REFUSED
+                    if is_refused and not await _has_name(files, path, draft.file):
                         await assembly.undo()
                     raise
             await self._uploads.remove(files, upload)
         return _completed(request, made)
+
+
+async def _has_name(files: AsyncClient, path: bytes, file: AsyncFile) -> bool:
+    try:
+        return (await files.stat(path, follow_symlinks=False)).ino == file.ino
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return False
 
 
 def _once(asked: Sequence[xml.Part]) -> list[xml.Part]:

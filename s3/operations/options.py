@@ -30,6 +30,7 @@ _HEADERS: Final[Mapping[str, tuple[str, ...]]] = {
         "x-amz-part-number-marker",
     ),
     "PutObject": _ETAG_CONDITIONS,
+    "PostObject": _ETAG_CONDITIONS,
     "CopyObject": (*_ETAG_CONDITIONS, *_SOURCE),
     "UploadPartCopy": (*_SOURCE, "x-amz-copy-source-range"),
     "CompleteMultipartUpload": (*_ETAG_CONDITIONS, "x-amz-mp-object-size"),
@@ -47,6 +48,7 @@ _PARAMETERS: Final[Mapping[str, tuple[str, ...]]] = {  # of the operations that 
 _AS_COPY: Final = {"PutObject": "CopyObject", "UploadPart": "UploadPartCopy"}
 
 _METADATA: Final = "x-amz-meta-"
+_OF_SENDER: Final = ("x-amz-api-version", "x-amz-te", "x-amz-user-agent")  # what SDKs say of themselves
 _EVERYWHERE: Final = frozenset(
     [
         # Signature, body and owner: checked for every request.
@@ -70,10 +72,7 @@ _EVERYWHERE: Final = frozenset(
         "x-amz-optional-object-attributes",
         "x-amz-request-payer",
         "x-amz-security-token",
-        # What SDKs say of themselves.
-        "x-amz-api-version",
-        "x-amz-te",
-        "x-amz-user-agent",
+        *_OF_SENDER,
     ]
 )
 _VALUES: Final[Mapping[str, tuple[tuple[str, ...], Code]]] = {  # accepted with these values only, in lower case
@@ -115,6 +114,13 @@ def check(request: Request, operation: str, marker: str, *, writes: bool) -> Non
         is_known = name in (marker, *_PARAMETERS.get(operation, ()), *_OF_SIGNATURE)
         if not is_known and not name.lower().startswith(_NO_PARAMETERS):
             raise S3Error(Code.NotImplemented, f"{operation} does not support the parameter {name}.")
+
+
+def check_form(headers: Mapping[str, str]) -> None:
+    """Raises S3Error if the request that brings a form has options in its own headers, which no policy covers."""
+    for name in headers:
+        if name.startswith(_CHECKED_OF_WRITES) and name not in _OF_SENDER:
+            raise S3Error(Code.NotImplemented, f"A form cannot have the header {name}: send it as a field.")
 
 
 def _check_header(operation: str, name: str, value: str) -> None:

@@ -8,6 +8,7 @@ from shoalfs.s3.addressing import copy_source
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.messages import Request, Response
 from shoalfs.s3.operations import options
+from shoalfs.s3.operations.bucket_cors import BucketCors
 from shoalfs.s3.operations.buckets import Buckets
 from shoalfs.s3.operations.copying import Copying
 from shoalfs.s3.operations.joining import Joining
@@ -22,7 +23,7 @@ from shoalfs.s3.operations.unoffered import Unoffered
 from shoalfs.s3.operations.uploads import Uploads
 from shoalfs.s3.operations.writes import Writes
 from shoalfs.s3.private import PrivateDirectory
-from shoalfs.s3.routing import About, Operation, Run
+from shoalfs.s3.routing import FORM_UPLOAD, About, Operation, Run
 
 
 class Operations:
@@ -41,6 +42,7 @@ class Operations:
             *_of_objects(Reads(objects), Tagging(objects, places)),
             *_of_uploads(Multipart(objects, uploads), Joining(objects, places, uploads)),
             *self._of_buckets(Buckets(objects)),
+            *_of_cors(BucketCors(objects)),
             *Unoffered(objects).table(),
             *self._without_marker(Reads(objects), Buckets(objects)),
         )
@@ -64,6 +66,7 @@ class Operations:
             Operation("HeadObject", "HEAD", About.KEY, reads.head),
             Operation("PutObject", "PUT", About.KEY, self._put, writes=True),
             Operation("DeleteObject", "DELETE", About.KEY, self._writes.delete, writes=True),
+            Operation(FORM_UPLOAD, "POST", About.BUCKET, self._writes.put, writes=True),
             Operation("ListObjects", "GET", About.BUCKET, self._listing.v1),
             Operation("HeadBucket", "HEAD", About.BUCKET, buckets.head),
             Operation("CreateBucket", "PUT", About.BUCKET, buckets.create, writes=True),
@@ -108,6 +111,14 @@ def _of_objects(reads: Reads, tagging: Tagging) -> Sequence[Operation]:
         Operation("GetObjectTagging", "GET", About.KEY, tagging.get, "tagging"),
         Operation("PutObjectTagging", "PUT", About.KEY, tagging.put, "tagging", writes=True),
         Operation("DeleteObjectTagging", "DELETE", About.KEY, tagging.delete, "tagging", writes=True),
+    )
+
+
+def _of_cors(cors: BucketCors) -> Sequence[Operation]:
+    return (
+        Operation("GetBucketCors", "GET", About.BUCKET, cors.get, "cors"),
+        Operation("PutBucketCors", "PUT", About.BUCKET, cors.put, "cors", writes=True),
+        Operation("DeleteBucketCors", "DELETE", About.BUCKET, cors.delete, "cors", writes=True),
     )
 
 

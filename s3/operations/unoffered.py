@@ -14,7 +14,6 @@ from shoalfs.s3.operations.reads import check_version
 from shoalfs.s3.routing import About, Operation, Run
 
 _NONE_OF_BUCKET: Final = {
-    "cors": Code.NoSuchCORSConfiguration,
     "encryption": Code.ServerSideEncryptionConfigurationNotFoundError,
     "lifecycle": Code.NoSuchLifecycleConfiguration,
     "object-lock": Code.ObjectLockConfigurationNotFoundError,
@@ -34,7 +33,6 @@ _EMPTY_OF_BUCKET: Final[dict[str, tuple[str, xml.Content]]] = {
     "versioning": ("VersioningConfiguration", ""),
 }
 _REMOVABLE: Final = (
-    "cors",
     "encryption",
     "lifecycle",
     "ownershipControls",
@@ -80,7 +78,16 @@ class Unoffered:
             yield Operation(f"Get{subject}Acl", "GET", about, self._access, "acl")
             yield Operation(f"Put{subject}Acl", "PUT", about, self._set_access, "acl", writes=True)
         markers = {
-            About.BUCKET: ("acl", "uploads", "versions", "location", "delete", *_NONE_OF_BUCKET, *_EMPTY_OF_BUCKET),
+            About.BUCKET: (
+                "acl",
+                "cors",
+                "uploads",
+                "versions",
+                "location",
+                "delete",
+                *_NONE_OF_BUCKET,
+                *_EMPTY_OF_BUCKET,
+            ),
             About.KEY: ("acl", "attributes", "tagging", "uploads", "uploadId"),
         }
         for about, others in _OTHERS.items():

@@ -46,12 +46,16 @@ def client(key: dict[str, str], url: str, **more: object):
     )
 
 
+@pytest.mark.essential
 def test_buckets_are_directories_of_the_mount(cluster):
     key = json.loads(cluster.run("s3", "key", "create", "--user", "root", "-o", "json", "--state", cluster.state))
     s3 = client(key, f"http://{HOST}:{PORT}")
     s3.create_bucket(Bucket="data")
     s3.put_object(Bucket="data", Key="a/b", Body=b"by S3")
     assert (cluster.point / "data/a/b").read_bytes() == b"by S3"
+    with pytest.raises(ClientError, match="PreconditionFailed"):
+        s3.delete_object(Bucket="data", Key="a/b", IfMatchSize=4)
+    assert (cluster.point / "data/a/b").stat().st_mode & 0o777 == 0o644
     (cluster.point / "data/a/b").write_bytes(b"by the mount")
     assert s3.get_object(Bucket="data", Key="a/b")["Body"].read() == b"by the mount"
     assert key["access_key_id"] in cluster.run("s3", "key", "list", "--dir", cluster.point)

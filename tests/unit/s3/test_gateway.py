@@ -10,28 +10,11 @@ import pytest
 import trio
 from botocore.exceptions import ClientError
 
-from harness.in_process.vfs_world import world
 from harness.s3.s3_gateway import DOMAIN, gateway
 from shoalfs.base.errors import UserError
 from shoalfs.s3 import keys
 
 ANNA, BEN = "7001", "7002"
-
-
-@pytest.fixture
-async def cluster(tmp_path):
-    async with world(tmp_path) as running:
-        yield running
-
-
-@pytest.fixture
-async def server(cluster):
-    async with gateway(cluster) as running:
-        await running.files.mkdir("/data", 0o777)
-        await running.files.chmod("/data", 0o777)
-        await running.files.mkdir("/other", 0o777)
-        await running.files.chmod("/other", 0o777)
-        yield running
 
 
 async def refusal(call) -> str:

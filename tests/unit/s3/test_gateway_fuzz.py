@@ -9,7 +9,6 @@ from botocore.auth import S3SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-from harness.in_process.vfs_world import world
 from harness.s3.s3_gateway import MASTER, gateway
 from shoalfs.s3.keys import secret
 
@@ -77,9 +76,9 @@ async def answer(port: int, text: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("seed", [1, 108])
-async def test_damaged_requests_get_an_answer_or_lose_their_connection(tmp_path, seed):
+async def test_damaged_requests_get_an_answer_or_lose_their_connection(cluster, seed):
     chance = random.Random(seed)
-    async with world(tmp_path) as cluster, gateway(cluster) as server:
+    async with gateway(cluster) as server:
         key = await server.keys.create("0", read_only=True)
         await server.files.makedirs("/data")
         await server.files.write("/data/a", b"text")

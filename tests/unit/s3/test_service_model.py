@@ -8,10 +8,7 @@ from functools import cache
 from urllib.parse import quote
 
 import botocore.session
-import pytest
 
-from harness.in_process.vfs_world import world
-from harness.s3.s3_gateway import gateway
 from shoalfs.s3.routing import Routes, about
 
 HARMLESS = {
@@ -49,6 +46,10 @@ HEADERS = {
     "PutBucketAcl": {"x-amz-acl": "private"},
 }
 BODIES = {
+    "PutBucketCors": {
+        "CORSConfiguration/CORSRule/AllowedOrigin": "*",
+        "CORSConfiguration/CORSRule/AllowedMethod": "GET",
+    },
     "DeleteObjects": {"Delete/Object/Key": "f"},
     "PutObjectTagging": {"Tagging/TagSet/Tag/Key": "a", "Tagging/TagSet/Tag/Value": "b"},
     "CompleteMultipartUpload": {
@@ -61,6 +62,7 @@ OFFERED = """
     PutObjectTagging DeleteObjectTagging GetObjectAcl PutObjectAcl CreateMultipartUpload UploadPart UploadPartCopy
     CompleteMultipartUpload AbortMultipartUpload ListParts ListMultipartUploads ListObjects ListObjectsV2
     ListObjectVersions ListBuckets CreateBucket HeadBucket DeleteBucket GetBucketLocation GetBucketAcl PutBucketAcl
+    PutBucketCors GetBucketCors DeleteBucketCors
 """.split()  # noqa: SIM905 - a line for each would fill the page
 
 
@@ -150,63 +152,59 @@ class Probe:
             if name == "CreateMultipartUpload":
                 await self.add_part(answer.value("UploadId"))
                 await self.complete(answer.value("UploadId"))
-            text += str([await self.send("GET", stored) for stored in ("data/f", "data/f?tagging")])
+            stored = ["data?cors"] if "Cors" in name else ["data/f", "data/f?tagging"]
+            text += str([await self.send("GET", one) for one in stored])
             if name.startswith(("Abort", "Complete", "UploadPart")):
                 await self.begin()
             elif name == "DeleteBucket":
                 await self.send("PUT", "empty")
+            elif "Cors" in name:
+                await self.send("PUT", "data?cors", as_xml(BODIES["PutBucketCors"]).encode())
             else:
                 await self.send("PUT", "data/f", b"x")
         return succeeded, text
 
 
-async def test_no_option_of_an_offered_operation_is_ignored(tmp_path):
+async def test_no_option_of_an_offered_operation_is_ignored(server):
     ignored, seen = [], set()
-    async with world(tmp_path) as cluster, gateway(cluster) as server:
-        probe = Probe(server, await server.keys.create("0"))
-        await probe.fill()
-        for name in OFFERED:
-            succeeded, plain = await probe.outcome(name)
-            assert succeeded, (name, plain)
-            for place, option in options(name):
-                seen.add(option)
-                if option in HARMLESS:
-                    continue
-                succeeded, text = await probe.outcome(name, place, option)
-                effect = EFFECTS.get(option, PROBE)
-                if succeeded and (effect in text) == (effect in plain) and PROBE not in text:
-                    ignored.append((name, option))
+    probe = Probe(server, await server.keys.create("0"))
+    await probe.fill()
+    for name in OFFERED:
+        succeeded, plain = await probe.outcome(name)
+        assert succeeded, (name, plain)
+        for place, option in options(name):
+            seen.add(option)
+            if option in HARMLESS:
+                continue
+            succeeded, text = await probe.outcome(name, place, option)
+            effect = EFFECTS.get(option, PROBE)
+            if succeeded and (effect in text) == (effect in plain) and PROBE not in text:
+                ignored.append((name, option))
     assert not ignored, str(ignored)
     assert seen >= HARMLESS.keys()
 
 
-async def test_no_other_operation_is_taken_for_an_offered_one(tmp_path):
+async def test_no_other_operation_is_taken_for_an_offered_one(server):
     """DeleteObjectAnnotation, say, must not delete the object."""
-    async with world(tmp_path) as cluster, gateway(cluster) as server:
-        routes = Routes(server.operations.table)
-        for name in set(model().operation_names) - {*OFFERED, "ListDirectoryBuckets", "WriteGetObjectResponse"}:
-            http = model().operation_model(name).http
-            path, _, query = http["requestUri"].partition("?")
-            chosen = routes.choose(http["method"], about("data", "f" * ("Key" in path)), {query.split("&")[0]: ""})
-            assert chosen.name not in OFFERED, name
+    routes = Routes(server.operations.table)
+    for name in set(model().operation_names) - {*OFFERED, "ListDirectoryBuckets", "WriteGetObjectResponse"}:
+        http = model().operation_model(name).http
+        path, _, query = http["requestUri"].partition("?")
+        chosen = routes.choose(http["method"], about("data", "f" * ("Key" in path)), {query.split("&")[0]: ""})
+        assert chosen.name not in OFFERED, name
 
 
-@pytest.mark.parametrize(
-    ("method", "query", "headers"),
-    [
+async def test_write_with_an_option_outside_the_model_is_refused(server):
+    await server.files.write("/data/f", b"before")
+    key = await server.keys.create("0")
+    for method, query, headers in (
         ("DELETE", "?future", {}),
         ("DELETE", "?x-amz-if-match-size=7", {}),
         ("DELETE", "", {"x-amz-if-match-future": "1"}),
         ("DELETE", "", {"If-Unmodified-Since": PAST}),
         ("PUT", "?partNumber=1", {}),
         ("PUT", "", {"Content-Range": "bytes 5-5/6"}),
-    ],
-)
-async def test_write_with_an_option_outside_the_model_is_refused(tmp_path, method, query, headers):
-    async with world(tmp_path) as cluster, gateway(cluster) as server:
-        await server.files.mkdir("/data")
-        await server.files.write("/data/f", b"before")
-        key = await server.keys.create("0")
-        assert (await server.send(method, f"data/f{query}", b"", headers, key)).status in (412, 501)
-        read = await server.send("GET", "data/f?_=1&x-id=GetObject", b"", {"x-amz-api-version": "2006-03-01"}, key)
-        assert read.body == b"before"
+    ):
+        assert (await server.send(method, f"data/f{query}", b"", headers, key)).status in (412, 501), (query, headers)
+    read = await server.send("GET", "data/f?_=1&x-id=GetObject", b"", {"x-amz-api-version": "2006-03-01"}, key)
+    assert read.body == b"before"

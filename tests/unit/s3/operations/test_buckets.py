@@ -77,7 +77,6 @@ async def test_a_bucket_is_deleted_once_it_has_no_objects(s3):
 
 async def test_unsupported_configuration_reads_as_not_configured(s3):
     for name, code in (
-        ("cors", Code.NoSuchCORSConfiguration),
         ("lifecycle", Code.NoSuchLifecycleConfiguration),
         ("policy", Code.NoSuchBucketPolicy),
         ("tagging", Code.NoSuchTagSet),

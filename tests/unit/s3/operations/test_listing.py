@@ -4,6 +4,7 @@ import random
 from urllib.parse import quote, unquote
 
 import pytest
+import trio
 
 from harness.in_process.clients import connected
 from shoalfs.s3.errors import Code, S3Error
@@ -56,8 +57,9 @@ async def listed(s3, query, **parameters):
 @pytest.fixture
 async def filled(s3):
     await s3.files.makedirs("/bbb/b")
-    for key in KEYS:
-        await s3("PUT", f"bbb/{key}", b"x")
+    async with trio.open_nursery() as nursery:  # together they share commits
+        for key in KEYS:
+            nursery.start_soon(s3, "PUT", f"bbb/{key}", b"x")
     return s3
 
 
@@ -91,6 +93,14 @@ async def test_pages_of_the_first_version_go_on_from_the_last_name(filled):
             break
         marker = page.value("NextMarker")
     assert sorted(found, key=str.encode) == expected(KEYS, "", "/")
+
+
+async def test_first_version_encodes_the_prefix_as_s3_documents(s3):
+    """boto3 does not decode this element of version 1, whichever server sends it."""
+    await s3("PUT", "bbb/p=1/a=b/f", b"x")
+    page = await s3("GET", "bbb?prefix=p%3D1/&marker=p%3D&delimiter=%3D&encoding-type=url")
+    assert page.values("Prefix") == ["p%3D1/", "p%3D1/a%3D"]
+    assert (page.value("Marker"), page.value("Delimiter")) == ("p%3D", "%3D")
 
 
 async def test_every_object_has_one_version(filled):

@@ -10,6 +10,7 @@ from harness.in_process.clients import connected
 from shoalfs.client.client import AsyncClient
 from shoalfs.s3 import checksums
 from shoalfs.s3.errors import Code, S3Error
+from shoalfs.s3.operations import joining
 
 MIB = 1 << 20
 FUTURE_NS = 1 << 62
@@ -196,28 +197,33 @@ def checksum_of(algorithm, data):
     return checksums.of_digest(algorithm, whole.digest()).value
 
 
-async def test_the_joined_object_has_a_checksum(s3):
+async def test_the_joined_object_has_a_checksum(s3, monkeypatch):
+    monkeypatch.setattr(joining, "PART_BYTES_MIN", 1)
+    parts = [part[: len(part) // 100] for part in PARTS]
     for algorithm, kind in (("", ""), ("CRC64NVME", ""), ("CRC32", "FULL_OBJECT"), ("CRC32", ""), ("SHA256", "")):
         headers = {"x_amz_checksum_algorithm": algorithm} if algorithm else {}
         target = await begin(s3, **headers, **({"x_amz_checksum_type": kind} if kind else {}))
         etags = {}
-        for n, part in enumerate(PARTS, 1):
+        for n, part in enumerate(parts, 1):
             name = algorithm or checksums.DEFAULT
             sent = checksums.Checksum(name, checksum_of(name, part))
             etags[n] = (await s3("PUT", f"{target}&partNumber={n}", part, checksum=sent)).headers["etag"]
         done = await s3("POST", target, named(etags))
         value = done.value(f"Checksum{algorithm or 'CRC64NVME'}")
         if kind or algorithm in ("", "CRC64NVME"):
-            assert (value, done.value("ChecksumType")) == (checksum_of(algorithm or "CRC64NVME", BYTES), "FULL_OBJECT")
+            assert (value, done.value("ChecksumType")) == (
+                checksum_of(algorithm or "CRC64NVME", b"".join(parts)),
+                "FULL_OBJECT",
+            )
         else:
             assert (value[-2:], done.value("ChecksumType")) == ("-3", "COMPOSITE")
         told = await s3(
             "GET", "bbb/d/f?attributes", x_amz_object_attributes="ObjectParts", x_amz_part_number_marker="1"
         )
-        assert (told.value("PartsCount"), told.values("Size")) == ("3", [str(len(part)) for part in PARTS[1:]])
-        assert told.values(f"Checksum{name}") == [checksum_of(name, part) for part in PARTS[1:]]
+        assert (told.value("PartsCount"), told.values("Size")) == ("3", [str(len(part)) for part in parts[1:]])
+        assert told.values(f"Checksum{name}") == [checksum_of(name, part) for part in parts[1:]]
         part = await s3("GET", "bbb/d/f?partNumber=2", x_amz_checksum_mode="ENABLED")
-        assert part.headers[checksums.header(name)] == checksum_of(name, PARTS[1])
+        assert part.headers[checksums.header(name)] == checksum_of(name, parts[1])
     for wrong in (
         {"x_amz_checksum_algorithm": "SHA1", "x_amz_checksum_type": "FULL_OBJECT"},
         {"x_amz_checksum_algorithm": "X"},

@@ -366,7 +366,7 @@ async def test_files_belong_to_the_keys_user_who_has_only_his_rights(s3):
 
 # --- deleting many, copying ------------------------------------------------------------------------------------------
 async def test_many_objects_are_deleted_with_an_answer_for_each(s3):
-    keys = [f"d{n % 3}/{n}<&>" for n in range(100)]
+    keys = [f"d{n % 3}/{n}<&>" for n in range(40)]  # more than are deleted at a time
     for key in keys:
         await s3("PUT", f"bbb/{key}", b"x")
     named = "".join(f"<Object><Key>{key.replace('&', '&amp;').replace('<', '&lt;')}</Key></Object>" for key in keys)

@@ -1,0 +1,1 @@
+"""Uploads by an HTML form (PostObject): its body, its signed policy, and what its fields mean."""
