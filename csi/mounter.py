@@ -24,7 +24,7 @@ from shoalfs.base.errors import UserError
 from shoalfs.csi import bind_mounts, checks, cluster, mount_process, mounts, server, volume_ids
 from shoalfs.csi import messages as m
 from shoalfs.csi.refusal import Code, Refusal, no_volume
-from shoalfs.host import mountinfo, processes
+from shoalfs.host import mountinfo, processes, unmounting
 from shoalfs.host.stale_session import end_session
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process import system
@@ -145,6 +145,8 @@ class Mounter:
                     )
                     signalled.add(process)
                     processes.send(process, signal.SIGTERM)
+        if loss := unmounting.take_loss(path):
+            log.error("%s: unmounted, but %s", point, loss)
         self._remove_log(point)
 
     def _remove_log(self, point: str) -> None:

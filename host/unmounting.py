@@ -45,7 +45,7 @@ def unmount(mounted: mountinfo.Mount, state: StateDir) -> None:
                     raise ShoalError(f"umount: {point}: unmounted, but not committed after {FLUSH_S:g} s: read its log")
                 say(f"{point}: it is still mounted elsewhere, as in a container, so its process goes on")
                 return
-            if loss := _take_loss(path):
+            if loss := take_loss(path):
                 raise ShoalError(f"umount: {point}: unmounted, but {loss}: read its log")
     finally:
         for fd in sessions.values():
@@ -88,7 +88,8 @@ def _loss_file(session_file: str) -> Path:
     return Path(f"{session_file}.lost")
 
 
-def _take_loss(session_file: str) -> str:
+def take_loss(session_file: str) -> str:
+    """What the mount's process could not commit, once it has ended; empty: nothing. The note is removed."""
     path = _loss_file(session_file)
     try:
         with open(path, "rb", opener=_without_following) as file:
