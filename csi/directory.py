@@ -5,16 +5,14 @@ replaces one of its directories by a symlink would redirect the controller. Here
 inode, and follows no symlink.
 """
 
-import dataclasses
 import errno
 import os
 from contextlib import suppress
 
-from shoalfs.base.ids import InodeId
 from shoalfs.client import many
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.errors import os_errors
-from shoalfs.client.paths import Walker
+from shoalfs.client.rooted import rooted
 from shoalfs.client.status import FileStatus
 from shoalfs.mds.messages import RenameFlags
 
@@ -36,9 +34,7 @@ class Directory:
         status = await self.files.stat(f"/{name}", follow_symlinks=False)
         if not status.is_dir:
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), name)
-        shared = self.files.shared
-        walker = Walker(shared.vfs, shared.metadata, InodeId(status.ino))
-        return Directory(AsyncClient(dataclasses.replace(shared, walker=walker), self.files.user, self.files.umask))
+        return Directory(rooted(self.files, status.ino))
 
     async def descend(self, path: str, *, create_mode: int | None = None) -> "Directory":
         """As :meth:`child` for each component of ``path``."""

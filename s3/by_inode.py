@@ -3,8 +3,6 @@
 A path can lead elsewhere at each use if others may write to a directory on it. An inode stays what was checked.
 """
 
-import copy
-import dataclasses
 import errno
 import stat
 from typing import Final
@@ -18,13 +16,6 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
 
 _POOL: Final = b"trusted.shoal.pool"
-
-
-def rooted(files: AsyncClient, ino: int) -> AsyncClient:
-    """The same client with this directory as its root: no symlink and no ".." leads out of it."""
-    walker = copy.copy(files.shared.walker)
-    walker.root = InodeId(ino)
-    return AsyncClient(dataclasses.replace(files.shared, walker=walker), files.user, files.umask)
 
 
 async def readlink(files: AsyncClient, ino: int) -> bytes:

@@ -20,9 +20,10 @@ import msgspec
 
 from shoalfs.base.errors import UserError
 from shoalfs.client.client import AsyncClient
+from shoalfs.client.rooted import rooted
 from shoalfs.client.status import FileStatus
 from shoalfs.process.new_file import new_file
-from shoalfs.s3.by_inode import readlink, rooted
+from shoalfs.s3.by_inode import readlink
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.private import KEYS, PrivateDirectory, is_roots_alone
 

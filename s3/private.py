@@ -12,8 +12,8 @@ from typing import Final
 
 from shoalfs.base.errors import UserError
 from shoalfs.client.client import AsyncClient
+from shoalfs.client.rooted import rooted
 from shoalfs.client.status import FileStatus
-from shoalfs.s3.by_inode import rooted
 
 KEYS: Final = "/keys"
 UPLOADS: Final = "/uploads"  # has a directory for each user, by number
