@@ -24,6 +24,7 @@ from shoalfs.process.settings import Settings
 if TYPE_CHECKING:
     from shoalfs.fs.fuse.mount import MountOptions
 
+_EXIT_S: Final = 10.0
 _ITSELF_S: Final = 15.0  # extra time, so that a mount which finds no cluster can report the cause itself
 
 
@@ -122,6 +123,9 @@ def umount(
         mountpoint.unmount(point, lazy=True)
     else:
         unmounting.unmount(mounted, StateDir(state))
+        for record in StateDir(state).records():
+            if record.point == point:  # `shoal up` takes its cluster for mounted until the process has exited
+                processes.wait_end(record.process, _EXIT_S)
 
 
 def mount_options(config: Config, point: str, session_file_path: str = "", wait_s: float = 30.0) -> "MountOptions":
