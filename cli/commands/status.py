@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import typer
 
-from shoalfs.base.errors import PeerUnreachable, ShoalError
+from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, ShoalError
 from shoalfs.base.limits import STORE_FULL_PERCENT
 from shoalfs.cli.commands import raft
 from shoalfs.cli.commands.pool import describe as describe_pools
@@ -82,7 +82,7 @@ async def _ask_all(
 ) -> "tuple[MdsStatus, dict[int, bool], dict[connections.Server, Links], Nodes]":
     try:
         found, members = await ask(operator)
-    except PeerUnreachable:
+    except (PeerUnreachable, DeadlineExceeded):
         await _raise_if_no_quorum(operator, reach.mds)
         raise
     dumps = await backups.ask(operator, {node: address for node, address in found.raft.members if members.get(node)})
