@@ -45,18 +45,18 @@ def as_json(found: Versions) -> dict[str, Any]:
     }
 
 
-def show(told: Mapping[str, Any]) -> None:
+def show(status: Mapping[str, Any]) -> None:
     """Print what :func:`as_json` returns. Processes are counted: a cluster may have thousands."""
-    version, newest = told["cluster_version"], told["newest_version"]
+    version, newest = status["cluster_version"], status["newest_version"]
     print_line(
         {
             "finished": f"the cluster has version {version}, and no server has a newer one",
             "mixed": f"the cluster has version {version}, some servers have {newest}; each can go back",
             "ready": f"the cluster has version {version}, all processes have {newest}: shoal cluster upgrade finish",
-        }[told["state"]]
+        }[status["state"]]
     )
     print_line()
-    kinds = Counter((one["role"], one["release"], one["version"]) for one in told["processes"])
+    kinds = Counter((one["role"], one["release"], one["version"]) for one in status["processes"])
     print_table(
         ("role", "processes", "release", "version"),
         [
@@ -64,9 +64,9 @@ def show(told: Mapping[str, Any]) -> None:
             for (role, release, number), count in kinds.items()
         ],
     )
-    lines = [f"feature {one['name']}: {'on' if one['is_on'] else 'off'}" for one in told["features"]]
-    lines += told["obstacles"][:_OBSTACLES_SHOWN_MAX]
-    if more := told["obstacles"][_OBSTACLES_SHOWN_MAX:]:
+    lines = [f"feature {one['name']}: {'on' if one['is_on'] else 'off'}" for one in status["features"]]
+    lines += status["obstacles"][:_OBSTACLES_SHOWN_MAX]
+    if more := status["obstacles"][_OBSTACLES_SHOWN_MAX:]:
         lines.append(f"{len(more)} more: shoal cluster upgrade status -o json")
     for line in ["", *lines] if lines else ():
         print_line(line)

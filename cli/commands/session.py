@@ -64,7 +64,7 @@ def evict(
         from shoalfs.mds.messages import EVICT, STATUS, EvictSession, GetStatus
 
         known = (await operator.leader.call(STATUS, GetStatus())).body.sessions  # fails fast if there is no leader
-        if all(told.session != session for told in known):
+        if all(info.session != session for info in known):
             raise UserError(f"session {session}: no such session: see `shoal session list`")
         leader = LeaderFinder(operator.network, reach.mds, EVICT_MS)
         await leader.call(EVICT, EvictSession(SessionId(session)), EVICT_MS)

@@ -55,14 +55,14 @@ async def _ending_in_roster(reach: "Reach") -> tuple[str, ...]:
     from shoalfs.mds.client.roster import read_roster
 
     roster = await read_roster(reach.carriers(), reach.mds, reach.cluster_id, own_name())
-    now, told = datetime.fromtimestamp(roster.now_s, UTC), []
+    now, lines = datetime.fromtimestamp(roster.now_s, UTC), []
     for machine in sorted(roster.members.values(), key=lambda machine: (machine.ends_s, machine.name)):
         if soon := ends_soon(datetime.fromtimestamp(machine.ends_s, UTC), now):
-            told.append(
+            lines.append(
                 f"the certificate of {machine.name} {soon}: on that machine, {how_to_renew(reach.machine)}; if the "
                 f"machine no longer exists, `shoal cluster remove {machine.name}`"
             )
-    return tuple(told)
+    return tuple(lines)
 
 
 async def _clocks_off(machine: "MachineFiles", found: "MdsStatus") -> tuple[str, ...]:
@@ -73,13 +73,13 @@ async def _clocks_off(machine: "MachineFiles", found: "MdsStatus") -> tuple[str,
     from shoalfs.mds.client.enrolment import ask_about
     from shoalfs.transport.carriers.signing import fingerprint
 
-    own, told = fingerprint(machine.read(machine.ca)), []
+    own, lines = fingerprint(machine.read(machine.ca)), []
 
     async def one(address: str) -> None:
         try:
             await ask_about([address], own)
         except UserError as error:
-            told.append(str(error))
+            lines.append(str(error))
         except ShoalError:
             return  # other lines show whether the node is up
 
@@ -87,7 +87,7 @@ async def _clocks_off(machine: "MachineFiles", found: "MdsStatus") -> tuple[str,
         async with trio.open_nursery() as nursery:
             for _, address in found.raft.members:
                 nursery.start_soon(one, address)
-    return tuple(sorted(told))
+    return tuple(sorted(lines))
 
 
 def servers(found: "MdsStatus") -> "list[Server]":

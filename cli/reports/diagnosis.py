@@ -97,20 +97,20 @@ def notes(found: "MdsStatus") -> list[str]:
     a problem yet."""
     from shoalfs.mds.messages import TargetState
 
-    told: list[str] = []
+    lines: list[str] = []
     for target in found.map.targets:
         held = _held(target, found.map)
         if target.leaves and not held:
             how = "out" if is_out(target) else "drained"
-            told.append(
+            lines.append(
                 f"target {target.id} on {target.node} is {how}, and no group needs it: "
                 f"`shoal target remove {target.id}`, or `shoal target resume {target.id}` to use it again"
             )
         elif target.state is TargetState.DRAINING:
-            told.append(f"target {target.id} on {target.node} is draining: {held} groups still have to move off it")
+            lines.append(f"target {target.id} on {target.node} is draining: {held} groups still have to move off it")
     if found.upkeep.rebalance_paused:
-        told.append("rebalancing is paused: `shoal rebalance start`")
-    return told + single_copies(found) + scarce_metadata(found)
+        lines.append("rebalancing is paused: `shoal rebalance start`")
+    return lines + single_copies(found) + scarce_metadata(found)
 
 
 def single_copies(found: "MdsStatus") -> list[str]:

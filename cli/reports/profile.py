@@ -69,18 +69,18 @@ class _Disks:
         }
 
     async def _ask(self) -> dict[str, Traffic]:
-        told = {}
+        totals = {}
 
         async def one(address: str) -> None:
             try:
-                told[address] = (await self._network.call(address, DISK_TIME, Nothing(), timeout_ms=_ASK_MS)).body
+                totals[address] = (await self._network.call(address, DISK_TIME, Nothing(), timeout_ms=_ASK_MS)).body
             except (ShoalError, UserError) as error:
                 self.trouble = f"{self._servers[address]}: {error}"
 
         async with trio.open_nursery() as nursery:
             for address in self._servers:
                 nursery.start_soon(one, address)
-        return told
+        return totals
 
 
 async def run(mount: Mount, reach: Reach, seconds: float, on_begin: Callable[[], None]) -> dict[str, Any]:
@@ -169,21 +169,21 @@ def _ms(seconds: float) -> float:
     return round(seconds * 1000, 3)
 
 
-def show(told: Mapping[str, Any]) -> None:
+def show(report: Mapping[str, Any]) -> None:
     """Print what :func:`as_json` returns."""
-    answered = sum(row["requests"] for row in told["requests"])
+    answered = sum(row["requests"] for row in report["requests"])
     print_line(
-        f"{told['mount']}: {answered} requests in {told['passed_ms'] / 1000:.1f} s, {told['native_answers']} more "
-        f"answered natively, {told['unanswered']} still in progress"
+        f"{report['mount']}: {answered} requests in {report['passed_ms'] / 1000:.1f} s, {report['native_answers']} "
+        f"more answered natively, {report['unanswered']} still in progress"
     )
     print_line()
     print_table(
         ("where", "requests", "time", "mean", ""),
-        [(row["name"], *_cells(row), _MEANINGS[row["name"]]) for row in told["parts"]],
+        [(row["name"], *_cells(row), _MEANINGS[row["name"]]) for row in report["parts"]],
     )
-    if told["trouble"]:
-        print_line(f"not all disks are counted: {told['trouble']}")
-    for title, rows in (("request", told["requests"]), ("slowest files", told["files"])):
+    if report["trouble"]:
+        print_line(f"not all disks are counted: {report['trouble']}")
+    for title, rows in (("request", report["requests"]), ("slowest files", report["files"])):
         if rows:
             print_line()
             print_table(

@@ -19,10 +19,10 @@ class Server(NamedTuple):
 
 
 class Sample(NamedTuple):
-    """``told``: the answer of each server, or why there is none. ``trouble``: why servers and sessions are those of an
-    earlier sample."""
+    """``replies``: the answer of each server, or why there is none. ``trouble``: why servers and sessions are those of
+    an earlier sample."""
 
-    told: Mapping[Server, Activity | str]
+    replies: Mapping[Server, Activity | str]
     sessions: Sequence[SessionInfo]
     trouble: str = ""
 
@@ -50,8 +50,8 @@ def between(before: Sample, now: Sample) -> dict[str, Any]:
     """The view. Keys are only ever added."""
     servers = []
     of_peers = defaultdict[tuple[str, str], _Rate](_Rate)  # by their name and the role of the server
-    for server, new in now.told.items():
-        old = before.told.get(server)
+    for server, new in now.replies.items():
+        old = before.replies.get(server)
         if isinstance(new, Activity) and isinstance(old, Activity) and old.run == new.run:
             servers.append({**server._asdict(), **_of_server(old, new), "trouble": ""})
             for number, (name, traffic) in new.peers.items():

@@ -57,29 +57,29 @@ async def run(interval_s: float, count: int | None, output: Format, operator: Op
 
 
 async def _sample(operator: Operator, before: Sample | None) -> Sample:
-    told: dict[Server, Activity | str]
+    replies: dict[Server, Activity | str]
     try:
         status = (await operator.leader.call(STATUS, GetStatus())).body
     except ShoalError as error:
         if before is None:
             raise
-        told = dict(before.told)
-        sample = Sample(told, before.sessions, f"no leader answers: {error}")
+        replies = dict(before.replies)
+        sample = Sample(replies, before.sessions, f"no leader answers: {error}")
     else:
-        told = dict.fromkeys(_servers(status), "")
-        sample = Sample(told, status.sessions)
+        replies = dict.fromkeys(_servers(status), "")
+        sample = Sample(replies, status.sessions)
 
     async def ask(server: Server) -> None:
         try:
             reply = await operator.network.call(server.address, ACTIVITY, GetActivity(), timeout_ms=_ASK_MS)
-            told[server] = reply.body
+            replies[server] = reply.body
         except UnknownMethod:
-            told[server] = "its release does not report its load: upgrade it"
+            replies[server] = "its release does not report its load: upgrade it"
         except ShoalError as error:
-            told[server] = str(error)
+            replies[server] = str(error)
 
     async with trio.open_nursery() as nursery:
-        for server in told:
+        for server in replies:
             nursery.start_soon(ask, server)
     return sample
 

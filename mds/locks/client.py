@@ -61,7 +61,7 @@ class LockClient:
         self._client = client
         self._on_lost = on_lost
         self._table = LockTable()
-        # Replies of this leadership count; it knows our locks if _told is the same.
+        # Replies of this leadership count; it knows our locks if _reclaimed_term is the same.
         self._term = 0
         self._reclaimed_term = 0
         self._reclaiming = trio.Lock()

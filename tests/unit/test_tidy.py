@@ -11,6 +11,23 @@ MODULE_LINES_MAX = 800
 FUNCTION_LINES_MAX = 60
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 CHECKED = (ast.Module, *FUNCTIONS, ast.ExceptHandler, ast.Call, ast.Import, ast.ImportFrom)
+RETIRED_WORDS = {
+    "told": "reported, committed, notified or invalidated",
+    "untold": "uncommitted or unreported",
+    "teller": "sender",
+    "narrowed": "restricted",
+    "condemn": "fence",
+    "condemned": "fenced",
+    "keeper": "manager",
+    "heir": "next mount",
+    "whoever": "the caller, or the client that",
+    "somebody": "another client, or the caller",
+    "nobody": "no client, or no caller",
+    "anew": "again",
+}
+NOT_RETIRED = re.compile(r'"recalls_told"|NOBODY|_or_nobody')  # a key of `shoal status -o json`; the user 65534
+PLAIN_FOLDERS = ("base", "chunkserver", "host", "mds", "process", "transport")
+PLAIN_FOLDERS += tuple(f"fs/{part}" for part in ("base", "chunks", "handover", "holder", "meta"))
 
 
 def name(path: Path) -> str:
@@ -49,6 +66,19 @@ def untidy(node: ast.AST) -> str:
         if {"pickle", "marshal", "shelve"} & set(names):
             return "unsafe decoder"
     return ""
+
+
+def test_source_uses_no_retired_word():
+    """In names, messages and comments. Names are split at underscores and capitals."""
+    faults = [
+        f"{name(path)}:{number}: {word}: write {RETIRED_WORDS[word.lower()]}"
+        for folder in PLAIN_FOLDERS
+        for path in sorted((ROOT / folder).rglob("*.py"))
+        for number, line in enumerate(path.read_text().splitlines(), 1)
+        for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", NOT_RETIRED.sub("", line))
+        if word.lower() in RETIRED_WORDS
+    ]
+    assert not faults
 
 
 def test_a_folder_has_a_subject():

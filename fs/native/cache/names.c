@@ -184,7 +184,7 @@ static void offer_attr(uint64_t node, const struct fuse_attr *attr)
 
 static const char offer_name_doc[] = "offer_name(parent, name, attributes) -> bool\n\n"
                              "From now on the name leads to the inode that has these attributes, a struct fuse_attr, or (empty) "
-                             "does not exist. It is looked up without a word until the name or the attributes are withdrawn; "
+                             "does not exist. It is looked up without Python until the name or the attributes are withdrawn; "
                              "once, if the kernel keeps names. False if there is no memory.";
 
 static PyObject *offer_name(PyObject *self, PyObject *args)

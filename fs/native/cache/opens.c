@@ -148,9 +148,9 @@ void opens_end(void)
 /* --- what Python sees --------------------------------------------------------------------------------------------- */
 
 static const char offer_doc[] = "offer(node, keep, data=None) -> bool\n\n"
-                        "From now on the inode is opened for reading, flushed and closed without a word. keep: pages that "
+                        "From now on the inode is opened for reading, flushed and closed without Python. keep: pages that "
                         "the kernel has of it are its contents. data: all its bytes, as bytes or as a memoryview, or None "
-                        "to let go of those that are here: with them it is read without a word, too. False if there is no "
+                        "to release those that are here: with them it is read without Python, too. False if there is no "
                         "room.";
 
 /* The object's bytes, which keep their address and contents as long as the returned owner lives. For a memoryview
@@ -257,7 +257,7 @@ static PyObject *withdraw_all(PyObject *self, PyObject *args)
 
 static const char read_through_doc[] = "read_through() -> list[int]\n\n"
                                "Inodes of which all bytes were read here since the last call, and that are still offered as "
-                               "they were then. Their bytes are let go of: the kernel has them.";
+                               "they were then. Their bytes are released: the kernel has them.";
 
 static PyObject *read_through(PyObject *self, PyObject *args)
 {
@@ -324,7 +324,7 @@ static PyObject *opened(PyObject *self, PyObject *args)
 }
 
 static const char refuse_doc[] = "refuse_opens()\n\n"
-                          "The kernel shall not ask for opens and closes of files at all; whoever would change something "
+                          "The kernel shall not ask for opens and closes of files at all; a program that changes something "
                           "gets EROFS. A READ, LSEEK or FSYNC then has a handle that is made of the inode's number.";
 
 static PyObject *refuse_opens(PyObject *self, PyObject *args)

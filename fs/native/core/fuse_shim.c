@@ -264,7 +264,7 @@ static PyObject *granted(PyObject *self, PyObject *args)
 }
 
 PyDoc_STRVAR(serve_doc, "serve(limit) -> int\n\n"
-                        "Answer what comes, at most so many requests. 1: one is there for pyfuse3 to receive; 0: nothing "
+                        "Answer what comes, at most this many requests. 1: one is there for pyfuse3 to receive; 0: nothing "
                         "is; 2: there may be more; -1: libfuse receives, nothing can be said here.");
 
 static PyObject *serve(PyObject *self, PyObject *args)

@@ -25,7 +25,7 @@ struct made_file {
     uint32_t set_mode, set_uid, set_gid;
     int64_t set_atime_ns, set_mtime_ns;
     int64_t changed_ns; /* when one was set last; 0: never */
-    bool told;          /* a program has asked for the times since they changed last: they stay */
+    bool reported;      /* a program has asked for the times since they changed last: they stay */
     char *data;
     size_t size, room;
     struct made_name *entry; /* among the names of its directory; NULL: that is not granted any more */

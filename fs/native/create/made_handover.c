@@ -60,14 +60,14 @@ static PyObject *number_or_none(uint32_t is_set, long long number)
 
 static PyObject *attributes_of(const struct made_file *file)
 {
-    if (!file->set && !file->told)
+    if (!file->set && !file->reported)
         return Py_NewRef(Py_None);
     return Py_BuildValue("NNNNNN", number_or_none(file->set & FATTR_MODE, file->set_mode),
                          number_or_none(file->set & FATTR_UID, file->set_uid),
                          number_or_none(file->set & FATTR_GID, file->set_gid),
-                         number_or_none(file->told || file->set & FATTR_ATIME, made_file_atime_ns(file)),
-                         number_or_none(file->told || file->set & FATTR_MTIME, made_file_mtime_ns(file)),
-                         number_or_none(file->told, made_file_ctime_ns(file)));
+                         number_or_none(file->reported || file->set & FATTR_ATIME, made_file_atime_ns(file)),
+                         number_or_none(file->reported || file->set & FATTR_MTIME, made_file_mtime_ns(file)),
+                         number_or_none(file->reported, made_file_ctime_ns(file)));
 }
 
 /* Puts the file into the list and takes it out here. False: an error is set, and the file stays. */
@@ -111,7 +111,7 @@ static bool hand_over_some(PyObject *list, struct made_list *from, uint64_t node
 static const char take_made_doc[] = "take_made(node) -> list[tuple]\n\n"
                             "This file, those of this directory, or (0) all are Python's from now on, closed ones first, in "
                             "the order of their closes: (parent, name, node, handle, mode, umask, flags, uid, gid, closed, "
-                            "made_ns, written_ns, data, attributes) of each; attributes: None, or what was set, or told "
+                            "made_ns, written_ns, data, attributes) of each; attributes: None, or what was set, or reported "
                             "to a program, of (mode, uid, gid, atime_ns, mtime_ns, ctime_ns).";
 
 static PyObject *take_made(PyObject *self, PyObject *args)
@@ -131,7 +131,7 @@ static PyObject *take_made(PyObject *self, PyObject *args)
 }
 
 static const char take_closed_doc[] = "take_closed(limit, before_ns) -> list[tuple]\n\n"
-                              "The same of at most so many that are closed, and of those besides that are open and were made "
+                              "As take_made(), for at most `limit` closed files, and also for open ones that were created "
                               "before that time.";
 
 static PyObject *take_closed(PyObject *self, PyObject *args)

@@ -27,7 +27,7 @@ bool describe_made(const struct fuse_in_header *header, const void *body, size_t
     if (!file->size) /* else they are asked for each time, as it is being written */
         set_attr_validity(&answer, left_s);
     made_file_describe(file, &answer.attr);
-    file->told = true;
+    file->reported = true;
     send_reply(header->unique, 0, &answer, sizeof answer);
     return true;
 }
@@ -48,7 +48,7 @@ bool write_made(const struct fuse_in_header *header, const void *body, size_t si
         return false;
     file->written_ns = present_ns();
     file->set &= ~(uint32_t)FATTR_MTIME;
-    file->told = false;
+    file->reported = false;
     done.size = asked.size;
     send_reply(header->unique, 0, &done, sizeof done);
     return true;

@@ -69,7 +69,7 @@ def _check_owners(request: SetAttr, inode: Inode) -> None:
 def _asks_nothing(request: SetAttr) -> bool:
     """Linux sends a request without fields for two calls, and both clear set-id bits and capabilities: chown(2) that
     keeps owner and group (fs/open.c, chown_common), which is for the owner only, and write(2) to a file with
-    capabilities (fs/inode.c, file_remove_privs), which needs write permission. They cannot be told apart."""
+    capabilities (fs/inode.c, file_remove_privs), which needs write permission. The two look the same."""
     fields = (request.mode, request.uid, request.gid, request.size_bytes, request.atime_ns, request.mtime_ns)
     return all(field is None for field in fields)
 
