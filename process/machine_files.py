@@ -4,9 +4,9 @@
     authority.key  its key; on metadata machines only
     host.key       this machine's key; it stays when the certificate is renewed, so one rename renews
     host.pem       this machine's certificate
-    nodes          the addresses of the metadata nodes, as last heard; one in each line
+    nodes          the addresses of the metadata nodes, as last received; one in each line
     former_nodes   those that were in it before: a mount is known by the addresses with which it began
-    revoked        the holders that a chunkserver refuses, as last heard; one in each line
+    revoked        the holders that a chunkserver refuses, as last received; one in each line
 
 All are for the owner of the directory alone, who runs the servers. Any process of the machine may replace a file.
 """

@@ -108,7 +108,7 @@ class Installation:
             "name": wishes.name,
             "rack": wishes.rack,
             "listen": address,
-            "advertise": address,  # as in the certificate; a DNS name would otherwise be told as its IP address
+            "advertise": address,  # as in the certificate; a DNS name would otherwise be advertised as its IP address
             "added_targets": self.state.at("added.targets"),
             "targets": list(targets),
         }

@@ -1,6 +1,6 @@
 """`shoal cluster leave`: takes a cluster's mounts, services, keys and configuration off this machine.
 
-The configuration goes last but for the keys' directory, so a command that was interrupted can be repeated.
+The configuration is removed last, except for the keys' directory, so a command that was interrupted can be repeated.
 """
 
 import os

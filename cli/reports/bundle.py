@@ -70,7 +70,7 @@ def parts(mds: Sequence[str], config: str | None, state: str | None) -> dict[str
     own = os.path.realpath(directory.for_mounts.at("log"))
     places = {own, *([os.path.join(os.path.realpath(directory.path), "log")] if directory.is_foreign else [])}
     logs = sorted((path for one in places for path in _files(one, "*.log")), key=lambda path: -os.lstat(path).st_mtime)
-    if not logs:  # so that missing.txt tells if they are another user's
+    if not logs:  # so that missing.txt shows if they are another user's
         found["log/files.txt"] = partial(_listing, directory.at("log"))
     return found | {f"log/{Path(path).name}": partial(_end_of, path) for path in reversed(logs[:LOGS_MAX])}
 

@@ -127,8 +127,8 @@ class NativeOps:
                 *(self._shim.looked_up(), self._shim.opened(), self._shim.found_bare(), self._shim.made()),
             )
             self._last()
-            # Also answers a request that was received and given to nobody. Its program may hold a page locked, for
-            # which a thread of this process waits. Then the process could never end.
+            # Also answers a request that was received and not passed to any handler. Its program may hold a page
+            # locked, for which a thread of this process waits. Then the process could never end.
             self._shim.detach()
 
     def _take(self, opcode: int, unique: int, ino: int, uid: int, gid: int, pid: int, body: bytes) -> bool:

@@ -1,4 +1,4 @@
-"""What a holder tells about itself, in a file beside the session file of its mount."""
+"""The status that a holder publishes in a file beside the session file of its mount."""
 
 import logging
 import os
