@@ -18,7 +18,9 @@ from shoalfs.process.progress import say
 if TYPE_CHECKING:
     from shoalfs.mds.messages.grants import Grant, GrantListing, GrantsChanged, IdRange
 
-app = typer.Typer(help="Narrow machines to directories, to reading, or to some users.", rich_markup_mode=None)
+app = typer.Typer(
+    help="Restrict client machines to directories, to read-only access, or to certain users.", rich_markup_mode=None
+)
 
 _RANGE: Final = re.compile(r"([0-9]{1,10})(?:-([0-9]{1,10}))?(?::([0-9]{1,10}))?")
 _NAME_CHARS_MAX: Final = 64
@@ -31,31 +33,38 @@ class Squash(enum.StrEnum):
     ROOT = "root"
 
 
-NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The machine's name in its certificate.")]
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Name of the machine, as in its certificate.")]
 
 
 @app.command()
 def allow(
     name: NameArgument,
-    path: Annotated[str, typer.Option("--path", metavar="DIR", help="A directory, from the cluster's root.")],
-    read_only: Annotated[bool, typer.Option("--read-only", help="It may change nothing there.")] = False,
-    squash: Annotated[Squash, typer.Option(help="root: its root is user and group 65534.")] = Squash.NONE,
+    path: Annotated[
+        str,
+        typer.Option("--path", metavar="DIR", help="Directory to grant, as a path from the root of the filesystem."),
+    ],
+    read_only: Annotated[bool, typer.Option("--read-only", help="Allow reading only.")] = False,
+    squash: Annotated[Squash, typer.Option(help="root: map the machine's root to user and group 65534.")] = Squash.NONE,
     uids: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="FIRST-LAST:TO", help="Its users FIRST to LAST are stored from TO on, others as 65534; repeatable."
+            metavar="FIRST-LAST:TO",
+            help="Map the machine's user ids FIRST to LAST to ids starting at TO, and all others to 65534; may be "
+            "repeated.",
         ),
     ] = None,
     gids: Annotated[
-        list[str] | None, typer.Option(metavar="FIRST-LAST:TO", help="The same for groups; default: as --uids.")
+        list[str] | None,
+        typer.Option(metavar="FIRST-LAST:TO", help="Map group ids in the same way; default: the same as --uids."),
     ] = None,
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Give a machine a directory, or change its grant for it. From its first grant on, it reaches nothing else.
-    Sessions that a change concerns are ended at once: their uncommitted writes are lost, and their mounts go on."""
+    """Grant a machine access to a directory, or change that grant. Once a machine has a grant, it can access only its
+    granted directories. Sessions that a change affects are ended at once: their uncommitted writes are lost, but their
+    mounts keep working."""
     from shoalfs.mds.client import grants
 
     users = _ranges("--uids", uids or [])
@@ -80,17 +89,26 @@ def allow(
 def revoke(
     name: NameArgument,
     path: Annotated[
-        str | None, typer.Option("--path", metavar="DIR", help="Only this grant, as it is listed; default: all.")
+        str | None,
+        typer.Option(
+            "--path",
+            metavar="DIR",
+            help="Revoke only the grant for this path, as `shoal client list` shows it; default: all grants.",
+        ),
     ] = None,
     forget: Annotated[
-        bool, typer.Option("--forget", help="Remove the name, too: it is then like one that never had a grant.")
+        bool,
+        typer.Option(
+            "--forget", help="Also remove the machine's record, so that it is treated as if it had never had a grant."
+        ),
     ] = False,
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Withdraw grants at once, also from mounts that use them. After its last one a machine reaches nothing."""
+    """Revoke grants at once, also for mounts that are using them. A machine whose last grant is revoked can access
+    nothing."""
     from shoalfs.mds.client import grants
 
     if forget and path is not None:
@@ -109,13 +127,15 @@ def revoke(
 
 @app.command()
 def enforce(
-    off: Annotated[bool, typer.Option("--off", help="Clients without a grant reach everything again.")] = False,
+    off: Annotated[
+        bool, typer.Option("--off", help="Stop enforcing: clients without a grant can access everything again.")
+    ] = False,
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """From now on a client without a grant reaches nothing, and a certificate without a role is refused."""
+    """Enforce grants: clients without a grant can access nothing, and certificates without a role are refused."""
     from shoalfs.mds.client import grants
 
     async def switch(operator: Operator) -> "GrantsChanged":
@@ -131,7 +151,7 @@ def list_grants(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """List the grants of all names."""
+    """List the grants of all machines."""
     from shoalfs.mds.client import grants
 
     listing = call(locate(mds, config, state), lambda operator: grants.list_all(operator.leader))
