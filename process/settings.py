@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from shoalfs.base.errors import UserError
 from shoalfs.process.config import RELOADED, TAKEN_ONCE, Config, HostPort, by_key, load
 
-log: Final = logging.getLogger("shoal.transport.settings")
+log: Final = logging.getLogger("shoal.process.settings")
 
 Role = Literal["mds", "chunkserver", "mount"]
 ROLES: Final[tuple[Role, ...]] = ("mds", "chunkserver", "mount")

@@ -26,7 +26,7 @@ from shoalfs.mds.messages import CopyFailed, CopyOrder, CopySource, FragmentSour
 
 COPY_TIMEOUT_MS: Final = 60_000  # enough for the largest chunk at 1 MiB/s
 
-_log: Final = logging.getLogger("shoal.chunkserver.copier")
+_log: Final = logging.getLogger("shoal.chunkserver.replicator")
 _OURSELVES: Final = TargetId(0)
 _FULL_LOGGED_EVERY_S: Final = 600.0  # a full target refuses every chunk, and the leader orders each again
 _quiet_until: Final = WeakKeyDictionary[Target, float]()

@@ -24,7 +24,7 @@ app = typer.Typer(
 
 _RANGE: Final = re.compile(r"([0-9]{1,10})(?:-([0-9]{1,10}))?(?::([0-9]{1,10}))?")
 _NAME_CHARS_MAX: Final = 64
-_TELL_S: Final = 5.0
+_REPORT_EVERY_S: Final = 5.0
 _PATIENCE_MS: Final = 60_000  # the walk may have to wait until the session of a silent client has expired
 
 
@@ -201,15 +201,15 @@ def _change(
 
 
 def _progress(path: str) -> Callable[[int], None]:
-    tell_at = time.monotonic() + _TELL_S
+    report_at = time.monotonic() + _REPORT_EVERY_S
 
-    def tell(names: int) -> None:
-        nonlocal tell_at
-        if time.monotonic() >= tell_at:
+    def report(names: int) -> None:
+        nonlocal report_at
+        if time.monotonic() >= report_at:
             say(f"the first grant of {path} walks it three times: {names} names so far")
-            tell_at = time.monotonic() + _TELL_S
+            report_at = time.monotonic() + _REPORT_EVERY_S
 
-    return tell
+    return report
 
 
 def _ranges(option: str, texts: list[str]) -> "tuple[IdRange, ...]":

@@ -120,8 +120,8 @@ def profile(
     if mount is None or not mount.is_shoal:
         raise UserError(f"{mnt}: not in a mount of shoalfs: `findmnt -t fuse.shoalfs` lists them")
     on_begin = partial(say, f"profiling {mount.point} for {seconds:g} s, or until Ctrl-C")
-    told = trio.run(profiling.run, mount, locate(None, config, None, mount), seconds, on_begin)
-    (print_json if output is Format.JSON else profiling.show)(told)
+    report = trio.run(profiling.run, mount, locate(None, config, None, mount), seconds, on_begin)
+    (print_json if output is Format.JSON else profiling.show)(report)
 
 
 @debug_app.command()

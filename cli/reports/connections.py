@@ -43,21 +43,21 @@ async def ask(operator: "Operator", asked: Sequence[Server]) -> "dict[Server, Li
     from shoalfs.base.errors import ShoalError
     from shoalfs.transport.wire.link_status import LINKS, GetLinks
 
-    told: dict[Server, Links] = {}
+    replies: dict[Server, Links] = {}
 
     async def one(server: Server) -> None:
         try:
-            told[server] = (await operator.network.call(server.address, LINKS, GetLinks(), timeout_ms=_ASK_MS)).body
+            replies[server] = (await operator.network.call(server.address, LINKS, GetLinks(), timeout_ms=_ASK_MS)).body
         except ShoalError:
             return  # the `mds` and `target` lines on the same screen show whether the server is up
 
     async with trio.open_nursery() as nursery:
         for server in asked:
             nursery.start_soon(one, server)
-    return {server: told[server] for server in asked if server in told}
+    return {server: replies[server] for server in asked if server in replies}
 
 
-def as_rows(told: "Mapping[Server, Links]", own_name: str) -> list[dict[str, Any]]:
+def as_rows(replies: "Mapping[Server, Links]", own_name: str) -> list[dict[str, Any]]:
     """One entry for each connection, without this command's own. Keys are only ever added."""
     return [
         {
@@ -71,15 +71,15 @@ def as_rows(told: "Mapping[Server, Links]", own_name: str) -> list[dict[str, Any
             "counters": dict(sorted(link.counters.items())),
             "release": link.release,
         }
-        for server, links in told.items()
+        for server, links in replies.items()
         for link in sorted(links.links, key=_order)
         if link.name != own_name
     ]
 
 
-def left_out(told: "Mapping[Server, Links]") -> int:
+def left_out(replies: "Mapping[Server, Links]") -> int:
     """The number of connections that did not fit into the servers' reports."""
-    return sum(links.left_out for links in told.values())
+    return sum(links.left_out for links in replies.values())
 
 
 def summary(rows: Sequence[Mapping[str, Any]], left_out: int) -> str:

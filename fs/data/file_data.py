@@ -408,7 +408,7 @@ class FileData(FileView):
         self._backlog.drop(self._backlog.units)
         self._recharge()
 
-    def refusal_told(self) -> None:
+    def mark_refusal_reported(self) -> None:
         """A close has returned the error of the last commit."""
         self._is_refusal_reported = self._refused is not None
 

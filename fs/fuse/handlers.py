@@ -139,7 +139,7 @@ class Operations(pyfuse3.Operations):
     def _add_reference(self, inode: Inode) -> None:
         """The kernel gets a reference to the inode with this reply."""
         if self._known is not None:
-            self._known.told(inode)
+            self._known.add_reference(inode)
 
     def _pack(self, inode: Inode) -> pyfuse3.EntryAttributes:
         """The attributes, which the kernel may cache while they are leased."""
@@ -399,7 +399,7 @@ class Operations(pyfuse3.Operations):
                 attributes = self._packed(inode, part.entry_s * keeps_name, part.attr_s * keeps_attributes)
                 if not pyfuse3.readdir_reply(token, name, attributes, cookie):
                     return
-                self._pages.told(entry)
+                self._pages.add_reference(entry)
 
     @_handler
     async def releasedir(self, fh: int) -> None:

@@ -62,8 +62,8 @@ log = logging.getLogger("shoal.fs.mount")
 FSTYPE: Final = "shoalfs"
 _LABEL_CHARS: Final = 400  # of the mount point in the name of its session, which has a limit
 START_MS: Final = 30_000  # how long a mount waits for a metadata service that does not respond
-_TELL_AFTER_S: Final = 0.5  # an election takes about as long, and is not reported
-_TOLD_MAX: Final = 8  # different reasons that are reported
+_REPORT_AFTER_S: Final = 0.5  # an election takes about as long, and is not reported
+_REPORTED_MAX: Final = 8  # different reasons that are reported
 _WORKERS_MAX = 1024  # requests in progress; hundreds may wait for an object store, and others must pass them
 _FLUSH_AT_END_S = 60.0
 _REPORT_AT_END_S = 2.0  # closing the session releases all files anyway
@@ -105,7 +105,7 @@ class MountOptions:
         return budget.under(self.memory_bytes, outside_bytes=outside_bytes) if self.memory_bytes else budget
 
     @property
-    def untold(self) -> bool:
+    def no_open(self) -> bool:
         """Whether the kernel reports no opens. Nothing is written or locked then, so nothing depends on them. The
         mount then keeps a record of each file that the kernel knows, which has no bound and dies with the process."""
         return self.read_only and self.no_lock and loader.shim is not None and not (self.is_held or self.memory_bytes)
@@ -138,12 +138,12 @@ def fuse_options(options: MountOptions) -> set[str]:
 async def run(
     options: MountOptions,
     carriers: Carriers,
-    tell: Callable[[str], None] = log.warning,
+    report: Callable[[str], None] = log.warning,
     inheritance: Inheritance | None = None,
     *,
     task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Mount, serve until unmounted or cancelled, unmount. Reports when the filesystem can be used; ``tell`` gets what
+    """Mount, serve until unmounted or cancelled, unmount. Reports when the filesystem can be used; ``report`` gets what
     the start waits for. ``inheritance``: from the holder, if ``options.is_held``. Raises UserError if it cannot mount
     there, ShoalError if no metadata node responds in time.
 
@@ -152,11 +152,11 @@ async def run(
     name = f"{socket.gethostname()}:{os.getpid()}"
     if inheritance is None:
         held = None
-        handles = OpenHandles() if loader.shim is None or options.untold else OpenHandles(native=loader.shim)
+        handles = OpenHandles() if loader.shim is None or options.no_open else OpenHandles(native=loader.shim)
     else:
         held = takeover.succeed(inheritance)
         handles = held.handles
-    kernel = KernelCache(handles.forgetting, reports_opens=not options.untold)
+    kernel = KernelCache(handles.forgetting, reports_opens=not options.no_open)
     has_place = options.session_file_path and inheritance is None  # otherwise the holder has the file
     place = session_file(options.session_file_path) if has_place else nullcontext()
 
@@ -172,7 +172,7 @@ async def run(
                 handles,
                 partial(_make_files, options, handles, held),
                 start_ms=options.start_ms,
-                on_start_failure=_teller(tell, options.start_ms),
+                on_start_failure=_start_reporter(report, options.start_ms),
                 previous=previous if inheritance is None else inheritance.previous,
                 ledger=None if held is None else held.requests,
             ) as connection:
@@ -192,20 +192,20 @@ def _make_files(
         gets=budget.gets,
         share=budget.share,
         replication=options.replication,
-        is_open=(lambda ino: False) if options.untold else handles.is_held,
+        is_open=(lambda ino: False) if options.no_open else handles.is_held,
         make=FileData if held is None else held.files.make,
     )
 
 
-def _teller(tell: Callable[[str], None], start_ms: int) -> Callable[[ShoalError], None]:
+def _start_reporter(report: Callable[[str], None], start_ms: int) -> Callable[[ShoalError], None]:
     """Report each reason once, early, so that a user who mistyped an address need not wait for the time limit."""
-    began, told = trio.current_time(), set[str]()
+    began, reported = trio.current_time(), set[str]()
 
     def met(error: ShoalError) -> None:
         why = str(error)
-        if trio.current_time() - began >= _TELL_AFTER_S and why not in told and len(told) < _TOLD_MAX:
-            told.add(why)
-            tell(f"{why}: trying for {start_ms / 1000:g} s")
+        if trio.current_time() - began >= _REPORT_AFTER_S and why not in reported and len(reported) < _REPORTED_MAX:
+            reported.add(why)
+            report(f"{why}: trying for {start_ms / 1000:g} s")
 
     return met
 
@@ -263,7 +263,7 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
     """Create the parts and run them; at the end, stop them in the order that the module describes."""
     options, handles, kernel, held = mount.options, mount.handles, mount.kernel, mount.held
     budget = options.budget
-    pages = PageVersions(kernel.forget_pages) if options.untold else PageVersions(share=budget.share)
+    pages = PageVersions(kernel.forget_pages) if options.no_open else PageVersions(share=budget.share)
     parts = Parts(
         connection.metadata,
         connection.files,
@@ -273,13 +273,13 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
         durable_close=options.durable_close or options.sync,
         ordered_names=options.ordered_names,
         creates_locally=held is None,
-        native=None if options.untold else loader.shim,
+        native=None if options.no_open else loader.shim,
         chunk_bytes_max=min(SCAN_CHUNK_BYTES_MAX, budget.cache_bytes // 2),
         share=budget.share,
         notes_reads=not (options.no_atime or options.read_only),
     )
     vfs, known = parts.vfs, None
-    if options.untold:
+    if options.no_open:
         known = KnownFiles(vfs.files, handles, pages, kernel)
     written = WrittenPages(options.mountpoint, connection, handles, vfs.attributes)
     async with trio.open_nursery() as nursery:
@@ -331,7 +331,7 @@ def _reading_natively(mount: _Mount, connection: Connection, pages: PageVersions
     options = mount.options
     if loader.shim is None:
         return nullcontext()
-    reads = NativeReads(loader.shim, connection, mount.handles, mount.kernel, pages if options.untold else None)
+    reads = NativeReads(loader.shim, connection, mount.handles, mount.kernel, pages if options.no_open else None)
     # The page cache that it fills would count against the ceiling.
     mapped = None if options.memory_bytes else MappedFiles(options.mountpoint, connection, mount.handles)
     return reads.running(options.budget, mapped)
@@ -446,7 +446,7 @@ async def _serve_kernel(
 async def _complete_mount(options: MountOptions) -> None:
     """What follows the kernel's INIT. Raises UserError."""
     _set_read_ahead(options.mountpoint)
-    _tell_what_is_missing(options.mountpoint)
+    _warn_of_missing_features(options.mountpoint)
     if options.no_symfollow:
         await _forbid_symlinks(options)
     if options.session_file_path:
@@ -514,7 +514,7 @@ def _fuse_descriptor() -> int:
     raise AssertionError("a mounted session has /dev/fuse open")
 
 
-def _tell_what_is_missing(mountpoint: str) -> None:
+def _warn_of_missing_features(mountpoint: str) -> None:
     """Log which functions are missing. Called after INIT, when the native extension has seen the session begin."""
     if loader.shim is None:
         log.warning("%s: no native extension: %s: %s", mountpoint, loader.what_is_lost(), loader.how_to_get_it())

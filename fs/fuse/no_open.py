@@ -72,7 +72,7 @@ class KnownFiles:
         if inode.ino in self._known and not self._files.attributes.attributes_left_s(inode.ino):
             await self._files.register(inode.ino)
 
-    def told(self, inode: Inode) -> None:
+    def add_reference(self, inode: Inode) -> None:
         """The kernel gets a reference to the inode, from the reply to a LOOKUP or in a listing. Other replies do not
         count."""
         if not inode.is_file:

@@ -33,7 +33,7 @@ from shoalfs.fs.vfs.file_ranges import FileRanges
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.messages import Credentials, Lock, LockKind
 
-log = logging.getLogger("shoal.fs.native_ops")
+log = logging.getLogger("shoal.fs.raw_handlers")
 
 _FLAGS: Final = (
     InitFlags.HANDLE_KILLPRIV_V2
@@ -198,7 +198,7 @@ class NativeOps:
         asked = wire.readdirplus(request.body)
         part = await self._pages.after(asked.handle, asked.cookie, asked.size_bytes, request.pid)
         for entry in part.entries:
-            self._pages.told(entry)
+            self._pages.add_reference(entry)
         return self._shim.pack_entries(*part)
 
     # --- ranges ------------------------------------------------------------------------------------------------------

@@ -52,7 +52,7 @@ class DirectoryPages:
         the kernel may cache is decided last, in the step in which this returns, and in which the reply has to be sent.
         ``thread``: the one that requested them, if known. Raises ShoalError."""
         directory = self._vfs.dir_inode(handle)
-        self._vfs.unparsed.taken_in(handle)
+        self._vfs.listings_in_flight.taken_in(handle)
         dots: list[Shown] = []
         if cookie < _DOT:
             dots.append(_dot(b".", self._vfs.attributes.view(await self._vfs.attributes.getattr(directory)), _DOT))
@@ -77,13 +77,13 @@ class DirectoryPages:
             self._vfs.repeats.listed(directory, shown)
             return Part(dots + shown, 0.0, attr_s)
         if any(keeps_name for _, _, _, keeps_name, _ in shown):
-            self._vfs.unparsed.sent(handle, directory, thread)
+            self._vfs.listings_in_flight.sent(handle, directory, thread)
         return Part(dots + shown, min(self._timeouts.entry_s, left_s), attr_s)
 
-    def told(self, shown: Shown) -> None:
+    def add_reference(self, shown: Shown) -> None:
         """The kernel gets a reference to the inode with this entry."""
         if self._known is not None and shown[2] > _DOTDOT:
-            self._known.told(shown[1])
+            self._known.add_reference(shown[1])
 
     async def _fitting(self, handle: int, cookie: int, room_bytes: int) -> list[DirEntry]:
         fitting: list[DirEntry] = []

@@ -218,7 +218,7 @@ class LocalCreates:
 
     async def _commit_below(self, first: int) -> None:
         if self.steps.needs_number_below(first):
-            await self.tell_steps()
+            await self.commit_steps()
         if old := [ino for ino in self.new_files if ino < first]:
             await self._closes.settle(old)
             await self.commit_these(old)
@@ -307,7 +307,7 @@ class LocalCreates:
             self._hurry_closes()
             await self.steps.wait_committed_for(ino)
         if self.steps.steps and any(ino in self.steps for ino in self._read_by(request)):
-            await self.tell_steps()
+            await self.commit_steps()
         if self.new_files:
             if isinstance(request, m.ReadDir):
                 await self._closes.settle(self.made_in(request.ino))  # together, in order, with their bytes
@@ -337,7 +337,7 @@ class LocalCreates:
             return (directory for directory, _ in request.items)
         return (*(getattr(request, field, None) for field in _INODE_FIELDS), *getattr(request, "inos", ()))
 
-    async def tell_steps(self) -> None:
+    async def commit_steps(self) -> None:
         """As :meth:`StepList.wait_committed`, with the files that were closed in the native extension."""
         if self.is_ordered:
             self._native.take_closed()
@@ -348,7 +348,7 @@ class LocalCreates:
         """Commit all steps and closed files, wherever they are. Raises ShoalError."""
         self._native.take_closed()
         await self._closes.settle(tuple(self.new_files))
-        await self.tell_steps()
+        await self.commit_steps()
 
     def _hurry_closes(self) -> None:
         if self.steps.places:
@@ -368,7 +368,7 @@ class LocalCreates:
         whether that succeeded."""
         try:
             if ino in self.steps:
-                await self.tell_steps()
+                await self.commit_steps()
             await self._closes.settle(self.made_in(ino))
             await self.commit_these(self.made_in(ino))
         except ShoalError as error:

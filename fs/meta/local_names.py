@@ -321,12 +321,12 @@ class LocalNames:
                 await self._creates.settle(request)  # the caller may have the lock that its close would wait for
         elif type(request) not in CHANGES_NAMES:
             return
-        await self._creates.tell_steps()
+        await self._creates.commit_steps()
         self.losses.check_since(losses)
 
     async def sync(self, handle: Handle, ino: InodeId) -> None:
         """The part of fsync(2) that concerns names: all earlier steps and closed files are on disk, or it fails."""
-        await self._creates.tell_steps()
+        await self._creates.commit_steps()
         self.losses.report(handle, ino)
 
     # --- for the list ------------------------------------------------------------------------------------------------

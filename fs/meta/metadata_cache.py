@@ -64,7 +64,7 @@ class MetadataCache:
         self.hits = 0  # requests answered from the cache
         # The outcome of an operation that the process before this one had applied for the current request.
         self.applied_before: Callable[[int], bytes | None] = lambda op: None
-        self.unparsed = ListingsInFlight(handles.native)
+        self.listings_in_flight = ListingsInFlight(handles.native)
         self._kernel = kernel
         self._handles = handles
         self._clock = clock
@@ -458,7 +458,7 @@ class MetadataCache:
         """Names were invalidated here and in the kernel. Do the same for names that the kernel has processed since,
         from listings that were sent before."""
         within_s = min(TAKEN_IN_S, self._session.ttl_ms * WRITE_BACK_TTLS / 1000)  # or the leader fences this mount
-        if await self.unparsed.settle(directories, within_s):
+        if await self.listings_in_flight.settle(directories, within_s):
             self._kernel.forget_names()
 
     def drop_everything(self) -> None:

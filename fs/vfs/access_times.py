@@ -49,7 +49,7 @@ class AccessTimes:
     def __init__(
         self,
         metadata: MetadataCache,
-        data_path: FileTable,
+        file_table: FileTable,
         handles: OpenHandles,
         kernel: Kernel,
         *,
@@ -57,7 +57,7 @@ class AccessTimes:
         now_ns: Callable[[], int] = time.time_ns,
     ) -> None:
         self._metadata = metadata
-        self._data_path = data_path
+        self._file_table = file_table
         self._handles = handles
         self._kernel = kernel
         self._notes = notes
@@ -170,7 +170,7 @@ class AccessTimes:
                 known = self._metadata.cache.inode(read.ino)
                 if known is not None:
                     self._metadata.cache.learn_inode(asking, self.shown(known))
-                file = self._data_path.find(read.ino)
+                file = self._file_table.find(read.ino)
                 if file is not None:
                     file.refresh(self.shown(file.committed_inode))
                 if self._unsent.get(read.ino) is read:
@@ -185,7 +185,7 @@ class AccessTimes:
     def read_on(self) -> None:
         """Count open files as read, however long ago they were opened."""
         for ino in self._handles.open_inodes():
-            file = self._data_path.find(ino)
+            file = self._file_table.find(ino)
             if file is not None:
                 self.read(file.committed_inode)
 

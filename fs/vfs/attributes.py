@@ -17,21 +17,21 @@ class Attributes:
     def __init__(
         self,
         metadata: MetadataCache,
-        data_path: FileTable,
+        file_table: FileTable,
         handles: OpenHandles,
         closing: DeferredCloses,
         kernel: Kernel,
         access_times: AccessTimes | None,
     ) -> None:
         self._metadata = metadata
-        self._data_path = data_path
+        self._file_table = file_table
         self._handles = handles
         self._closing = closing
         self._kernel = kernel
         self.access_times = access_times
 
     async def getattr(self, ino: InodeId) -> m.Inode:
-        file = self._data_path.find(ino)
+        file = self._file_table.find(ino)
         if file is not None and file.is_young and ino not in self._metadata.new_files:
             await file.commit_young()
         if file is not None and ino in self._closing:
@@ -48,7 +48,7 @@ class Attributes:
         if self._kernel.is_forgetting(ino) and not self._handles.has_waiting_write(ino):
             await self._kernel.drop_pages((ino,))
         found = await self.getattr(ino)
-        if (file := self._data_path.find(ino)) is not None and file.take_hidden_change():
+        if (file := self._file_table.find(ino)) is not None and file.take_hidden_change():
             if self._handles.has_waiting_write(ino):
                 self._kernel.forget_pages(ino)
             else:
@@ -66,7 +66,7 @@ class Attributes:
         changed = await self._metadata.names.set_attributes(request)
         if changed is not None:
             return self.seen(changed)
-        file = self._data_path.find(request.ino)
+        file = self._file_table.find(request.ino)
         if request.size_bytes is not None:
             self._handles.withdraw(request.ino)  # from now on reads must return the new content
         if file is None:
@@ -75,7 +75,7 @@ class Attributes:
 
     def set_here(self, request: m.SetAttr) -> m.Inode | None:
         """Set attributes of a pending file, which are committed with it. None: the request has to go to the leader."""
-        file = self._data_path.find(request.ino)
+        file = self._file_table.find(request.ino)
         if file is None or request.ino not in self._metadata.new_files:
             return None
         changed = self._metadata.creates.set_attributes(request, file.committed_inode)
@@ -92,7 +92,7 @@ class Attributes:
         while this mount has uncommitted bytes, whose times are unknown, or while the kernel may have old pages."""
         if self._metadata.cache.inode(ino) is None or self._kernel.is_forgetting(ino):
             return 0.0
-        file = self._data_path.find(ino)
+        file = self._file_table.find(ino)
         return 0.0 if file is not None and (file.is_dirty or file.is_change_hidden) else self._metadata.left_s()
 
     def name_left_s(self, parent: InodeId, name: bytes, ino: InodeId | None) -> float:
@@ -108,19 +108,19 @@ class Attributes:
 
     def view(self, inode: m.Inode) -> m.Inode:
         """The inode with uncommitted writes of this mount applied."""
-        file = self._data_path.find(inode.ino)
+        file = self._file_table.find(inode.ino)
         seen = inode if file is None else file.shown()
         return seen if self.access_times is None else self.access_times.shown(seen)
 
     def opened(self, ino: InodeId, flags: int, *, keeps_pages: bool) -> None:
         """A program has opened the file with these flags. ``keeps_pages``: the kernel may have its bytes cached."""
-        file = self._data_path.find(ino)
+        file = self._file_table.find(ino)
         if file is not None and self.access_times is not None:
             self.access_times.opened(file.committed_inode, flags, keeps_pages=keeps_pages)
 
     def seen(self, inode: m.Inode) -> m.Inode:
         """Take over an inode from a reply of the metadata service, if the file has data here."""
-        file = self._data_path.find(inode.ino)
+        file = self._file_table.find(inode.ino)
         if file is None:
             return inode
         # The kernel needs no invalidation: a recall has caused one, or it may not cache the attributes, and drops

@@ -20,9 +20,9 @@ class DerivedAttributes:
     """The kernel checks no permission for attributes in ``system.``, so the leader does that for quotas. The others
     need none on the file itself, like stat(2). None names a chunk."""
 
-    def __init__(self, metadata: MetadataCache, data_path: FileTable, files: OpenFiles) -> None:
+    def __init__(self, metadata: MetadataCache, file_table: FileTable, files: OpenFiles) -> None:
         self._metadata = metadata
-        self._data_path = data_path
+        self._file_table = file_table
         self._files = files
 
     async def get(self, who: m.Credentials, ino: InodeId, name: bytes) -> bytes | None:
@@ -45,7 +45,7 @@ class DerivedAttributes:
         return (await self._metadata.read(m.GET_USAGE, m.GetUsage(replace(who, is_checked=False), account))).body
 
     async def _places(self, ino: InodeId) -> dict[str, int]:
-        by_pool = await self._data_path.mover().places(await self._committed(ino))
+        by_pool = await self._file_table.mover().places(await self._committed(ino))
         names = {pool.id: pool.name for pool in self._metadata.map.pools}
         return {names.get(pool, "metadata"): size_bytes for pool, size_bytes in by_pool.items()}
 

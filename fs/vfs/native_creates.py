@@ -55,7 +55,7 @@ class NativeCreates:
         native: Creates,
         metadata: MetadataCache,
         files: OpenFiles,
-        data_path: FileTable,
+        file_table: FileTable,
         pages: PageVersions,
         handles: OpenHandles,
     ) -> None:
@@ -63,7 +63,7 @@ class NativeCreates:
         self._creates = metadata.creates
         self._names = metadata.names
         self._files = files
-        self._data_path = data_path
+        self._file_table = file_table
         self._pages = pages
         self._session = metadata.creates.session
         self._handles = handles
@@ -210,5 +210,5 @@ class NativeCreates:
         if inode is None:
             self._files.adopt_made(made, self._creates.adopt(directory, made))
         else:
-            self._data_path.file(inode).refresh(inode, made.data)  # programs often read what they have just written
+            self._file_table.file(inode).refresh(inode, made.data)  # programs often read what they have just written
             self._pages.valid_at(inode.ino, inode.data_version)

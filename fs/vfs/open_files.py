@@ -56,7 +56,7 @@ class OpenFiles:
     def __init__(
         self,
         metadata: MetadataCache,
-        data_path: FileTable,
+        file_table: FileTable,
         handles: OpenHandles,
         releases: ReleaseQueue,
         scans: ScanPrefetch,
@@ -67,9 +67,9 @@ class OpenFiles:
         access_times: AccessTimes | None = None,
     ) -> None:
         self.closing = DeferredCloses(metadata.creates, self._commit_closed, lambda file: self._unhold(file.ino, file))
-        self.attributes = Attributes(metadata, data_path, handles, self.closing, kernel, access_times)
+        self.attributes = Attributes(metadata, file_table, handles, self.closing, kernel, access_times)
         self._metadata = metadata
-        self._data_path = data_path
+        self._file_table = file_table
         self._handles = handles
         self._kernel = kernel
         self._releases = releases
@@ -86,7 +86,7 @@ class OpenFiles:
     def made(self, inode: m.Inode, flags: int) -> tuple[m.Inode, int, Caching]:
         """Open a new file, which the leader counts as open here, or will when the file is committed."""
         self.attributes.seen(inode)
-        file = self._data_path.file(inode)
+        file = self._file_table.file(inode)
         file.refresh(inode, b"")
         self._handles.hold(file.ino)
         return inode, self._add(file, flags), _caching(flags, keep=False)
@@ -94,7 +94,7 @@ class OpenFiles:
     def adopt_made(self, made: Made, inode: m.Inode) -> None:
         """Take over a file that the native extension has created, as if it had been created, written and perhaps closed
         here."""
-        file = self._data_path.file(inode)
+        file = self._file_table.file(inode)
         file.refresh(inode, b"")
         self._handles.hold(file.ino)
         if made.data:
@@ -122,7 +122,7 @@ class OpenFiles:
             if inode is None:
                 self._scans.missed(ino)
                 inode, inline = await self._ask_open(who, ino, flags & os.O_ACCMODE)
-            file = self._data_path.file(inode)
+            file = self._file_table.file(inode)
             coherent = not file.changed_elsewhere(inode) and not file.is_mixed
             is_open = self._handles.holders(ino) > self._opening[ino]
             keep = coherent and (is_open or self._pages.still_good(inode))
@@ -162,13 +162,13 @@ class OpenFiles:
 
     def _has_bytes(self, inode: m.Inode) -> bool:
         """Whether everything else is known that an open would fetch."""
-        file = self._data_path.find(inode.ino)
+        file = self._file_table.find(inode.ino)
         if file is not None and file.is_complete(inode):
             return True
         fetched = self._scans.take(inode)
         if fetched is None or not inode.is_file:
             return False
-        self._data_path.file(inode).fetched(inode, fetched.data, fetched.extents)
+        self._file_table.file(inode).fetched(inode, fetched.data, fetched.extents)
         return True
 
     async def _ask_open(self, who: m.Credentials, ino: InodeId, access: int) -> tuple[m.Inode, Buffer]:
@@ -231,7 +231,7 @@ class OpenFiles:
         """Take over a handle that the native extension has opened, because something is to be done with it. Returns the
         current data of the file."""
         self._handles.withdraw(ino)
-        file = self._data_path.file(await self.attributes.getattr(ino))
+        file = self._file_table.file(await self.attributes.getattr(ino))
         if not self._handles.has(number) or self._handles.file(number).file is not file:
             self._handles.adopt(number, self._handle(file, os.O_RDONLY))
         return file
@@ -253,7 +253,7 @@ class OpenFiles:
         """Let the native extension open and close a file that is closed now, if an open needs no request to the leader.
         The conditions are those of :meth:`open`."""
         inode = self._metadata.known(ino)
-        file = self._data_path.find(ino)
+        file = self._file_table.find(ino)
         if inode is None or file is None or not inode.is_file or not inode.nlink:
             return
         if ino in self._unlinking or self._handles.holders(ino):
@@ -274,7 +274,7 @@ class OpenFiles:
         ino = inode.ino
         self._handles.withdraw(ino)  # ends an earlier offer, if there was one
         known = self._metadata.known(ino)
-        if known is None or known.data_version != inode.data_version or self._data_path.find(ino) is not None:
+        if known is None or known.data_version != inode.data_version or self._file_table.find(ino) is not None:
             return False
         if ino in self._unlinking or self._handles.is_held(ino) or ino in self._releases:
             return False
@@ -298,11 +298,11 @@ class OpenFiles:
         """The kernel has all bytes of this file, as they were fetched."""
         if fetched.inode is not None:
             self._pages.valid_at(fetched.inode.ino, fetched.inode.data_version)
-            self._data_path.was_read(fetched.extents)
+            self._file_table.was_read(fetched.extents)
 
     def has_all(self, ino: InodeId) -> bool:
         """Whether the file can be read without a request: its bytes are known here, or the kernel has them."""
-        if self._data_path.is_complete(ino):
+        if self._file_table.is_complete(ino):
             return True
         known = self._metadata.known(ino)
         return known is not None and self._pages.still_good(known)
@@ -403,7 +403,7 @@ class OpenFiles:
                 return
             await self._commit_file(file, durable=self._durable_close)
         except PosixError:
-            file.refusal_told()
+            file.mark_refusal_reported()
             raise
         self.closing.committed()
 
@@ -434,7 +434,7 @@ class OpenFiles:
         the inode of the handle; needed if the native extension has opened it."""
         if number >= OPENED_NATIVELY and not self._handles.has(number):
             assert ino is not None
-            self._unhold(ino, self._data_path.find(ino))  # nothing was done with the handle
+            self._unhold(ino, self._file_table.find(ino))  # nothing was done with the handle
             return
         file = self._handles.pop_file(number).file
         if self.closing.take_over(file.ino):
@@ -470,7 +470,7 @@ class OpenFiles:
             else:
                 # The kernel wrote what this mount committed, so it knows that size.
                 self._pages.valid_at(ino, file.committed_inode.data_version)
-        elif (kept := self._data_path.find(ino)) is not None:
+        elif (kept := self._file_table.find(ino)) is not None:
             kept.closed()
         if ino in self._handles.registered:
             self._handles.registered.remove(ino)
@@ -487,7 +487,7 @@ class OpenFiles:
 
     def _forget_removed(self, ino: InodeId) -> None:
         """The file cannot be opened again, and is not open."""
-        self._data_path.removed(ino)
+        self._file_table.removed(ino)
         self._scans.removed(ino)
         self._pages.spoiled(ino)
 
@@ -500,13 +500,13 @@ class OpenFiles:
 
     async def commit(self, ino: InodeId) -> None:
         """Commit what this mount has written to the file."""
-        file = self._data_path.find(ino)
+        file = self._file_table.find(ino)
         if file is not None:
             await self._commit_file(file, durable=False)
 
     async def revalidate(self, ino: InodeId) -> None:
         """Get the current attributes. If other clients have changed the file, the kernel's pages are invalidated."""
-        file = self._data_path.find(ino)
+        file = self._file_table.find(ino)
         before = file and file.committed_inode.data_version
         await self.attributes.getattr(ino)
         if file is None or file.committed_inode.data_version != before or file.is_mixed:

@@ -37,7 +37,7 @@ class Parts:
     def __init__(
         self,
         metadata: MetadataCache,
-        data_path: FileTable,
+        file_table: FileTable,
         handles: OpenHandles,
         kernel: Kernel,
         *,
@@ -53,18 +53,18 @@ class Parts:
         metadata.cache.share = share
         self._metadata = metadata
         self.cache = metadata.cache
-        self._data_path = data_path
+        self._file_table = file_table
         self.releases = ReleaseQueue(metadata)
         self._scans = ScanPrefetch(
-            metadata, data_path.fetch_many, data_path.counters, chunk_bytes_max=chunk_bytes_max, share=share
+            metadata, file_table.fetch_many, file_table.counters, chunk_bytes_max=chunk_bytes_max, share=share
         )
         pages = PageVersions() if pages is None else pages
         access_times = None
         if notes_reads is not None:
-            access_times = AccessTimes(metadata, data_path, handles, kernel, notes=notes_reads)
+            access_times = AccessTimes(metadata, file_table, handles, kernel, notes=notes_reads)
         files = OpenFiles(
             metadata,
-            data_path,
+            file_table,
             handles,
             self.releases,
             self._scans,
@@ -73,18 +73,18 @@ class Parts:
             durable_close=durable_close,
             access_times=access_times,
         )
-        self.vfs = Vfs(metadata, data_path, files, handles, self._scans, kernel)
+        self.vfs = Vfs(metadata, file_table, files, handles, self._scans, kernel)
         self._scans.serve(files)
         self._native_creates: NativeCreates | None = None
         if native is None or durable_close or not creates_locally:
             self._directories = DirectoryLeases(metadata, self.releases)
         else:
-            self._native_creates = NativeCreates(native, metadata, files, data_path, pages, handles)
+            self._native_creates = NativeCreates(native, metadata, files, file_table, pages, handles)
             self._directories = DirectoryLeases(metadata, self.releases, self._native_creates.grant)
         self._entries = EntryLeases(metadata, handles, self.releases, self._directories)
         metadata.attach(
             Partners(
-                files=data_path,
+                files=file_table,
                 closes=files.closing,
                 releases=self.releases,
                 directories=self._directories if creates_locally else ABSENT,
@@ -99,7 +99,7 @@ class Parts:
         """Run until cancelled, which ends all background commits. Call :meth:`end` afterwards."""
         parts = (
             self._metadata,
-            self._data_path,
+            self._file_table,
             self.releases,
             self._scans,
             self._directories,
@@ -127,13 +127,13 @@ class Parts:
 
     async def commit_all(self) -> list[str]:
         """Commit everything durably, with pending files and steps. Returns what was lost, which is logged too."""
-        lost = [f"uncommitted writes are lost: {error}" for error in await self._data_path.flush_all(durable=True)]
+        lost = [f"uncommitted writes are lost: {error}" for error in await self._file_table.flush_all(durable=True)]
         try:
             await self._metadata.creates.commit_these(self._metadata.new_files)
         except ShoalError as error:
             lost.append(f"pending creates are lost: {error}")
         try:
-            await self._metadata.creates.tell_steps()
+            await self._metadata.creates.commit_steps()
         except ShoalError as error:
             lost.append(f"changes of names are lost: {error}")
         for line in lost:

@@ -35,7 +35,7 @@ class Vfs:
     def __init__(
         self,
         metadata: MetadataCache,
-        data_path: FileTable,
+        file_table: FileTable,
         files: OpenFiles,
         handles: OpenHandles,
         scans: ScanPrefetch,
@@ -43,14 +43,14 @@ class Vfs:
     ) -> None:
         self.files = files
         self.attributes = files.attributes
-        derived = DerivedAttributes(metadata, data_path, files)
+        derived = DerivedAttributes(metadata, file_table, files)
         self.xattrs = Xattrs(metadata, derived, self.attributes.seen, self.attributes.set_here)
         self.listings = DirectoryStreams(metadata, lambda ino: handles.node_of(ino) == ROOT_INODE)
         self.repeats = RepeatedAnswers(handles, self.attributes)
         self.fetch_named = scans.fetch_named
         scans.on_page = self.offer_listed
         self._metadata = metadata
-        self._data_path = data_path
+        self._file_table = file_table
         self._handles = handles
         self._scans = scans
         self._kernel = kernel
@@ -144,7 +144,7 @@ class Vfs:
         """Make durable what this mount wrote to the file with that name, open or closed."""
         # Not lookup(), because the kernel does not get this reply.
         found = await self._metadata.lookup(who, parent, name)
-        file = None if found is None else self._data_path.find(found.ino)
+        file = None if found is None else self._file_table.find(found.ino)
         if file is not None and file.needs_fsync:
             await file.flush(durable=True)
 
@@ -184,7 +184,7 @@ class Vfs:
         """What the kernel gets for these entries of a listing now: for each the results of ``newest``, ``view``,
         ``attributes_left_s`` and ``name_left_s`` of :class:`~shoalfs.fs.vfs.attributes.Attributes`."""
         believed = self.left_s() > 0
-        cache, find, view = self._metadata.cache, self._data_path.find, self._metadata.creates.view
+        cache, find, view = self._metadata.cache, self._file_table.find, self._metadata.creates.view
         names = cache.names(directory) if believed else {}
         is_forgetting = self._kernel.is_forgetting
         shown: list[Shown] = []
@@ -206,7 +206,7 @@ class Vfs:
 
     def offer_listed(self, directory: InodeId, entries: Iterable[m.DirEntry]) -> None:
         """Let the native extension answer the lookups of those files of which this mount knows nothing else."""
-        find = self._data_path.find
+        find = self._file_table.find
         shown = self.shown(directory, [one for one in entries if one.inode.is_file and find(one.inode.ino) is None])
         access_times = self.attributes.access_times
         self.repeats.listed(directory, shown if access_times is None else access_times.listed(shown))
@@ -217,12 +217,12 @@ class Vfs:
 
     def releasedir(self, number: int) -> None:
         self.listings.close(number)
-        self.unparsed.taken_in(number)
+        self.listings_in_flight.taken_in(number)
 
     @property
-    def unparsed(self) -> ListingsInFlight:
+    def listings_in_flight(self) -> ListingsInFlight:
         """Listings that were sent to the kernel and that it may not have processed."""
-        return self._metadata.unparsed
+        return self._metadata.listings_in_flight
 
     async def parent_of(self, ino: InodeId) -> m.Inode:
         """The inode behind `..` of an open directory."""

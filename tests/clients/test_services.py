@@ -118,7 +118,7 @@ def test_units_start_reload_and_stop():
             assert unit.reload()
             assert int(unit.told("RELOADING")["MONOTONIC_USEC"])
             assert unit.told("READY")["STATUS"] == "serving"
-            assert "\n<6>shoal.transport.settings: reloaded: log.format = text" in unit.log.read_text()
+            assert "\n<6>shoal.process.settings: reloaded: log.format = text" in unit.log.read_text()
         assert value(metrics, "shoal_config_reload_failed") == 0
         wait_until(lambda: value(metrics, scrubbed) > first, "the chunkserver scrubs with the new period")
         for unit in reversed(units):

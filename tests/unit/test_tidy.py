@@ -27,7 +27,7 @@ RETIRED_WORDS = {
 }
 NOT_RETIRED = re.compile(r'"recalls_told"|NOBODY|_or_nobody')  # a key of `shoal status -o json`; the user 65534
 PLAIN_FOLDERS = ("base", "chunkserver", "host", "mds", "process", "transport")
-PLAIN_FOLDERS += tuple(f"fs/{part}" for part in ("base", "chunks", "handover", "holder", "meta"))
+PLAIN_FOLDERS += tuple(f"fs/{part}" for part in ("base", "chunks", "data", "handover", "holder", "meta", "vfs"))
 
 
 def name(path: Path) -> str:

@@ -72,7 +72,7 @@ async def test_a_file_is_as_long_as_there_was_room(autojump_clock) -> None:
     assert file.size_bytes == len(data), "open, it has the rest as well"
     file.give_up()
     assert file.size_bytes == len(data), "nobody was told yet"
-    file.refusal_told()
+    file.mark_refusal_reported()
     file.give_up()
     assert file.size_bytes == len(stored)
     assert bytes(await file.read(0, len(data))) == stored

@@ -31,7 +31,7 @@ async def look_up(client: Client, known: KnownFiles, name: bytes) -> InodeId:
     """As the kernel does before it opens: it looks at the attributes again if it may not keep them."""
     inode = await client.vfs.lookup(ROOT, ROOT_INODE, name)
     await known.before_attributes(inode)
-    known.told(inode)
+    known.add_reference(inode)
     if not client.vfs.attributes.attributes_left_s(inode.ino):
         inode = await client.vfs.attributes.getattr(inode.ino)
         await known.before_open(inode)
@@ -87,7 +87,7 @@ async def test_what_is_known_again_at_once_is_not_reported_as_closed(cluster):
         assert ino in two.handles.registered
         inode = await two.vfs.attributes.getattr(ino)
         known.forgotten(ino, 1)
-        known.told(inode)
+        known.add_reference(inode)
         await one.vfs.attributes.setattr(SetAttr(ROOT, ino, mode=0o640))
         await trio.sleep(3 * _DELAY_S)
         assert (await live_sessions(cluster))[two.session.session].opens == 1
@@ -159,7 +159,7 @@ async def test_nobody_is_told_while_pages_are_being_dropped(cluster):
         known = known_files(one)
         await one.write_file(b"f", b"bytes")
         inode = await one.vfs.lookup(ROOT, ROOT_INODE, b"f")
-        known.told(inode)
+        known.add_reference(inode)
         one.vfs.files._pages.valid_at(inode.ino, inode.data_version - 1)
         dropped = trio.Event()
 

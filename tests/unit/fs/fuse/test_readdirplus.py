@@ -163,7 +163,7 @@ class Known:
         self.calls.append(inode.ino)
         await self._meanwhile(inode)
 
-    def told(self, inode):
+    def add_reference(self, inode):
         self.references.append(inode.ino)
 
 
@@ -185,7 +185,7 @@ async def test_entry_changed_before_the_reply_is_read_again(cluster):
         assert told[first][0].mode & 0o777 == 0o600
         assert [told[name][2] for name in (first, second)] == [False, True]
         for entry in part.entries:
-            pages.told(entry)
+            pages.add_reference(entry)
         assert pages._known.references == pages._known.calls == [told[first][0].ino, told[second][0].ino]
 
 

@@ -28,60 +28,60 @@ class Threads:
         return since < self._asks_s.get(f"t{thread}", since) <= trio.current_time()
 
 
-async def settled(unparsed, *directories):
+async def settled(listings_in_flight, *directories):
     """What settle says, and how long it took."""
     began_s = trio.current_time()
-    return await unparsed.settle(directories or None), trio.current_time() - began_s
+    return await listings_in_flight.settle(directories or None), trio.current_time() - began_s
 
 
 async def test_nothing_is_waited_for_where_nothing_is_on_its_way(autojump_clock):
-    unparsed = ListingsInFlight(Threads())
-    assert await settled(unparsed) == (False, 0)
-    unparsed.taken_in(1)
-    unparsed.sent(1, A, 0)
-    assert await settled(unparsed, B) == (False, 0)
-    unparsed.taken_in(1)
-    assert await settled(unparsed, A) == (False, 0)
+    listings_in_flight = ListingsInFlight(Threads())
+    assert await settled(listings_in_flight) == (False, 0)
+    listings_in_flight.taken_in(1)
+    listings_in_flight.sent(1, A, 0)
+    assert await settled(listings_in_flight, B) == (False, 0)
+    listings_in_flight.taken_in(1)
+    assert await settled(listings_in_flight, A) == (False, 0)
 
 
 async def test_the_next_request_on_the_handle_ends_the_wait(autojump_clock):
-    unparsed = ListingsInFlight(Threads())
-    unparsed.sent(1, A, 0)
-    unparsed.sent(2, A, 0)
+    listings_in_flight = ListingsInFlight(Threads())
+    listings_in_flight.sent(1, A, 0)
+    listings_in_flight.sent(2, A, 0)
     async with trio.open_nursery() as nursery:
 
         async def ask():
             await trio.sleep(0.25)
-            unparsed.taken_in(1)
-            unparsed.sent(1, A, 0)  # this one is not waited for: it was made with what was known then
+            listings_in_flight.taken_in(1)
+            listings_in_flight.sent(1, A, 0)  # this one is not waited for: it was made with what was known then
             await trio.sleep(0.25)
-            unparsed.taken_in(2)
+            listings_in_flight.taken_in(2)
 
         nursery.start_soon(ask)
-        assert await settled(unparsed, A) == (True, pytest.approx(0.5))
+        assert await settled(listings_in_flight, A) == (True, pytest.approx(0.5))
 
 
 async def test_reader_that_stops_within_a_listing_delays_for_a_second(autojump_clock):
-    unparsed = ListingsInFlight(Threads())
-    unparsed.sent(1, A, 0)
+    listings_in_flight = ListingsInFlight(Threads())
+    listings_in_flight.sent(1, A, 0)
     await trio.sleep(0.75)
-    unparsed.sent(2, B, 0)
-    assert await settled(unparsed, A) == (True, pytest.approx(0.25))
-    assert await settled(unparsed) == (True, pytest.approx(0.75))
-    assert await settled(unparsed) == (False, 0)
-    unparsed.sent(1, A, 0)
+    listings_in_flight.sent(2, B, 0)
+    assert await settled(listings_in_flight, A) == (True, pytest.approx(0.25))
+    assert await settled(listings_in_flight) == (True, pytest.approx(0.75))
+    assert await settled(listings_in_flight) == (False, 0)
+    listings_in_flight.sent(1, A, 0)
     began_s = trio.current_time()
-    assert await unparsed.settle([A], 0.25) is True
+    assert await listings_in_flight.settle([A], 0.25) is True
     assert trio.current_time() - began_s == pytest.approx(0.25)
 
 
 async def test_another_request_of_the_thread_ends_the_wait(autojump_clock):
     now_s = trio.current_time()
-    unparsed = ListingsInFlight(Threads(t5=now_s + 0.25, t6=now_s + 9))
-    unparsed.sent(1, A, 5)
-    unparsed.sent(2, B, 6)
-    assert await settled(unparsed, A) == (True, pytest.approx(0.25, abs=0.01))
-    assert await settled(unparsed, B) == (True, pytest.approx(0.75, abs=0.01))
+    listings_in_flight = ListingsInFlight(Threads(t5=now_s + 0.25, t6=now_s + 9))
+    listings_in_flight.sent(1, A, 5)
+    listings_in_flight.sent(2, B, 6)
+    assert await settled(listings_in_flight, A) == (True, pytest.approx(0.25, abs=0.01))
+    assert await settled(listings_in_flight, B) == (True, pytest.approx(0.75, abs=0.01))
 
 
 @pytest.fixture
@@ -138,6 +138,6 @@ async def test_listing_with_names_that_are_not_cached_delays_no_recall(cluster):
         await one.write_file(b"f", b"")
         await part_sent(two)
         handle = two.vfs.opendir(ROOT, ROOT_INODE)
-        two.metadata.unparsed = ListingsInFlight(Threads())
+        two.metadata.listings_in_flight = ListingsInFlight(Threads())
         await DirectoryPages(two.vfs, lambda: False, Timeouts(60.0, 60.0)).after(handle, 0, 1 << 20)
-        assert await two.metadata.unparsed.settle() is False
+        assert await two.metadata.listings_in_flight.settle() is False

@@ -257,7 +257,7 @@ async def test_a_file_whose_chunks_hang_holds_up_steps_only_for_a_while(cluster,
         await one.vfs.mkdir(ROOT, top, b"after", 0o755)
         await one.write_file(b"small", b"data", top)
         with trio.fail_after(10):
-            await one.metadata.creates.tell_steps()
+            await one.metadata.creates.commit_steps()
         stored.set()
         await one.vfs.files.closing.settle()
         async with cluster.client() as two:
