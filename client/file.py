@@ -233,7 +233,7 @@ class AsyncFile:
         await files.flush(self._number)
         if (error := await files.closing.settle((self.ino,))) is not None:
             if (file := self._shared.files.find(self.ino)) is not None:
-                file.refusal_told()
+                file.mark_refusal_reported()
                 file.give_up()
             raise error
         if self._commit_at_close and self._shared.metadata.session != self._first_session:
