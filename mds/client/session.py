@@ -252,9 +252,9 @@ class MdsClient:
         return answers, tuple(directories.values())
 
     async def settle_inherited(self) -> None:
-        """Tell the ledger what became of the last commands of the process that had the session before. In the place of
-        each goes one that is refused: it returns the outcome if that was applied, and otherwise keeps it from being
-        applied later. Raises ShoalError."""
+        """Record in the ledger the outcomes of the last commands of the process that had the session before. For each,
+        send a command with the same slot and sequence number that the leader refuses: it returns the recorded outcome
+        if the original was applied, and otherwise prevents it from being applied later. Raises ShoalError."""
         session, refused = self.session, msgspec.Raw(_encode(ReserveChunks(0)))
         commands = [Command(slot, seq, Op.RESERVE_CHUNKS, refused) for slot, seq in self._slots.inherited.items()]
         for command, result in zip(commands, await self._mutations.carry_out(session, commands), strict=True):
