@@ -34,7 +34,6 @@ class PrivateDirectory:
     def __init__(self, files: AsyncClient) -> None:
         """``files`` has the served directory as its root."""
         self._served = files.as_user(0, 0)
-        self._served.umask = 0  # the modes here are exact
         self._held: AsyncClient | None = None
 
     async def prepare(self) -> None:

@@ -20,7 +20,6 @@ from shoalfs.s3.served import Served
 log: Final = logging.getLogger("shoal.s3")
 
 _BACKLOG: Final = 1024
-_UMASK: Final = 0o022  # of new objects, whatever that of the process is
 _LISTEN: Final = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|([^:\[\]]*)):([0-9]{1,5})")
 
 
@@ -56,7 +55,6 @@ async def _serve(
     certificate: ServerCertificate | None,
     task_status: trio.TaskStatus[None],
 ) -> None:
-    files.umask = _UMASK
     operations = Operations(files)
     gateway = Gateway(files, master, operations.table, domains)
     await gateway.prepare()

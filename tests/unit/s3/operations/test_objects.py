@@ -35,6 +35,11 @@ async def test_an_object_is_a_file_for_other_clients_at_once(cluster, s3):
             assert (looked.body, looked.length, looked.headers) == (b"", len(data), read.headers)
 
 
+async def test_upload_in_pieces_is_committed_once(s3):
+    await s3("PUT", "bbb/f", [b"piece"] * 5)
+    assert (await s3.files.stat("/bbb/f")).data_version == 2, "1 when it is created, and one more for each commit"
+
+
 async def test_file_changed_by_others_has_a_new_etag_that_is_no_md5(cluster, s3):
     stored = await s3("PUT", "bbb/f", b"one", content_type="text/plain", x_amz_meta_a="1")
     async with connected(cluster) as other:
