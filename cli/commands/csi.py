@@ -27,11 +27,15 @@ _EXTRA: Final = {"grpc": "grpcio", "google": "protobuf", "google.protobuf": "pro
 _NODE_ID_BYTES_MAX: Final = 256
 _LABEL: Final = r"[a-z0-9]([a-z0-9-]*[a-z0-9])?"
 
-app = typer.Typer(help="Volumes for Kubernetes: the CSI driver.", rich_markup_mode=None)
+app = typer.Typer(help="Run and install the CSI driver, which provides volumes to Kubernetes.", rich_markup_mode=None)
 
-NameOption = Annotated[str, typer.Option(metavar="NAME", help="Of the driver; one for each cluster of shoalfs.")]
+NameOption = Annotated[
+    str, typer.Option(metavar="NAME", help="Name of the driver. Each shoalfs cluster needs its own.")
+]
 ClassOption = Annotated[str, typer.Option(metavar="NAME", help="The name of the StorageClass.")]
-RootOption = Annotated[str, typer.Option(metavar="PATH", help="The directory of the cluster where volumes are made.")]
+RootOption = Annotated[
+    str, typer.Option(metavar="PATH", help="Directory of the filesystem in which volumes are created.")
+]
 
 
 class Role(enum.StrEnum):
@@ -42,20 +46,25 @@ class Role(enum.StrEnum):
 
 @app.callback()
 def group() -> None:
-    """Volumes for Kubernetes: the CSI driver."""
+    """Run and install the CSI driver, which provides volumes to Kubernetes."""
 
 
 @app.command()
 def serve(
     context: typer.Context,
-    endpoint: Annotated[str, typer.Option(envvar="CSI_ENDPOINT", metavar="unix:///PATH", help="Its socket.")],
-    role: Annotated[Role, typer.Option(metavar="all|controller|node", help="Which services it has.")] = Role.ALL,
+    endpoint: Annotated[
+        str, typer.Option(envvar="CSI_ENDPOINT", metavar="unix:///PATH", help="Socket on which the driver listens.")
+    ],
+    role: Annotated[Role, typer.Option(metavar="all|controller|node", help="CSI services to provide.")] = Role.ALL,
     node_id: Annotated[
-        str | None, typer.Option(metavar="NAME", help="With which this node has joined; default: the host's name.")
+        str | None,
+        typer.Option(metavar="NAME", help="Name under which this node joined the cluster; default: the host name."),
     ] = None,
     mounter: Annotated[
         str | None,
-        typer.Option(metavar="unix:///PATH", help="Socket of `shoal csi mounter`; default: it starts mounts itself."),
+        typer.Option(
+            metavar="unix:///PATH", help="Socket of `shoal csi mounter`; default: the driver starts mounts itself."
+        ),
     ] = None,
     root: RootOption = ROOT,
     name: NameOption = NAME,
@@ -87,7 +96,7 @@ def serve(
 @app.command("mounter")
 def run_mounter(
     context: typer.Context,
-    endpoint: Annotated[str, typer.Argument(metavar="unix:///PATH", help="Its socket.")],
+    endpoint: Annotated[str, typer.Argument(metavar="unix:///PATH", help="Socket on which the mounter listens.")],
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
@@ -107,10 +116,17 @@ def manifest(
     image: Annotated[
         str, typer.Option(metavar="IMAGE", help="The container image of shoalfs.")
     ] = f"localhost/shoalfs:{__version__}",
-    namespace: Annotated[str, typer.Option(metavar="NAME", help="For the driver alone; it is made.")] = "shoalfs",
+    namespace: Annotated[
+        str, typer.Option(metavar="NAME", help="Namespace for the driver alone. The manifest creates it.")
+    ] = "shoalfs",
     storage_class: ClassOption = "shoalfs",
     keys: Annotated[
-        str, typer.Option("--secret", metavar="NAME", help="The Secret with the controller's keys; it is not made.")
+        str,
+        typer.Option(
+            "--secret",
+            metavar="NAME",
+            help="Name of the Secret with the controller's keys. The manifest does not create it.",
+        ),
     ] = "shoalfs-controller",
     kubelet_dir: Annotated[str, typer.Option(metavar="DIR", help="The kubelet's directory.")] = "/var/lib/kubelet",
     root: RootOption = ROOT,

@@ -31,9 +31,9 @@ _COLUMNS: Final = {
 }
 T = TypeVar("T")
 
-app = typer.Typer(help="The S3 gateway and its access keys.", rich_markup_mode=None)
-key_app = typer.Typer(help="Access keys of the S3 gateway.", rich_markup_mode=None)
-bucket_app = typer.Typer(help="Buckets of the S3 gateway.", rich_markup_mode=None)
+app = typer.Typer(help="Run the S3 gateway, and manage its access keys and buckets.", rich_markup_mode=None)
+key_app = typer.Typer(help="Manage the access keys of the S3 gateway.", rich_markup_mode=None)
+bucket_app = typer.Typer(help="Manage the buckets of the S3 gateway.", rich_markup_mode=None)
 app.add_typer(key_app, name="key")
 app.add_typer(bucket_app, name="bucket")
 
@@ -47,8 +47,8 @@ SecretOption = Annotated[
     typer.Option(
         "--secret-file",
         metavar="FILE",
-        help="The master key that secrets are worked out from: the same file for all gateways. Made if it is missing; "
-        "default: in the state directory.",
+        help="File with the master key from which the secrets of access keys are derived. All gateways need the "
+        "same file. It is created if it does not exist; default: in the state directory.",
     ),
 ]
 
@@ -60,32 +60,34 @@ class Switch(enum.StrEnum):
 
 @app.callback()
 def group() -> None:
-    """The S3 gateway and its access keys."""
+    """Run the S3 gateway, and manage its access keys and buckets."""
 
 
 @key_app.callback()
 def key_group() -> None:
-    """Access keys of the S3 gateway."""
+    """Manage the access keys of the S3 gateway."""
 
 
 @bucket_app.callback()
 def bucket_group() -> None:
-    """Buckets of the S3 gateway."""
+    """Manage the buckets of the S3 gateway."""
 
 
 @app.command()
 def serve(
     context: typer.Context,
     directory: DirectoryArgument = "/",
-    listen: Annotated[str, typer.Option(metavar="HOST:PORT", help="Where clients connect.")] = LISTEN,
+    listen: Annotated[str, typer.Option(metavar="HOST:PORT", help="Address to listen on.")] = LISTEN,
     domain: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME", help="Clients may also say BUCKET.NAME for the host; may be repeated."),
+        typer.Option(
+            metavar="NAME", help="Also accept BUCKET.NAME as the host name (virtual-hosted style); may be repeated."
+        ),
     ] = None,
     tls_cert: Annotated[
         str | None, typer.Option(metavar="FILE", help="Certificate with its chain (PEM): serve HTTPS.")
     ] = None,
-    tls_key: Annotated[str | None, typer.Option(metavar="FILE", help="Key of the certificate (PEM).")] = None,
+    tls_key: Annotated[str | None, typer.Option(metavar="FILE", help="Private key of the certificate (PEM).")] = None,
     secret_file: SecretOption = None,
     mds: MdsOption = None,
     config: ConfigOption = None,
@@ -114,8 +116,8 @@ def serve(
 @key_app.command()
 def create(
     user: Annotated[str, typer.Option(metavar="NAME", help="The key has the rights of this user: a name or a number.")],
-    bucket: Annotated[str, typer.Option(metavar="NAME", help="The only bucket that it may use.")] = "",
-    read_only: Annotated[bool, typer.Option("--read-only", help="It may change nothing.")] = False,
+    bucket: Annotated[str, typer.Option(metavar="NAME", help="Restrict the key to this bucket.")] = "",
+    read_only: Annotated[bool, typer.Option("--read-only", help="Restrict the key to reading.")] = False,
     directory: DirectoryOption = "/",
     secret_file: SecretOption = None,
     output: OutputOption = Format.TABLE,
@@ -123,7 +125,7 @@ def create(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Make an access key and print its secret. It works at once."""
+    """Create an access key and print its secret. The key is valid at once."""
     from shoalfs.s3 import accounts, addressing, keys
 
     if bucket and not addressing.is_bucket_name(bucket):
@@ -166,13 +168,13 @@ def list_(
 
 @key_app.command()
 def revoke(
-    key_id: Annotated[str, typer.Argument(metavar="KEY", help="As `shoal s3 key list` shows it.")],
+    key_id: Annotated[str, typer.Argument(metavar="KEY", help="Access key id, from `shoal s3 key list`.")],
     directory: DirectoryOption = "/",
     mds: MdsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """End an access key, at once and on all gateways."""
+    """Revoke an access key, at once and on all gateways."""
     from shoalfs.s3 import keys
 
     async def end(files: "AsyncClient") -> None:
@@ -185,7 +187,7 @@ def revoke(
 @bucket_app.command("allow-anonymous-read")
 def allow_anonymous_read(
     bucket: Annotated[str, typer.Argument(metavar="BUCKET", help="Name of the bucket.")],
-    switch: Annotated[Switch, typer.Argument(metavar="on|off", help="Whether it is allowed.")],
+    switch: Annotated[Switch, typer.Argument(metavar="on|off", help="Allow or forbid anonymous reading.")],
     directory: DirectoryOption = "/",
     mds: MdsOption = None,
     config: ConfigOption = None,
