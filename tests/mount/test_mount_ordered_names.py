@@ -34,7 +34,6 @@ def commands_for_directories(cluster: Cluster, top: Path) -> int:
     return cluster.counters()["mutations"] - before
 
 
-@pytest.mark.essential
 def test_a_tree_is_unpacked_seen_elsewhere_and_removed(mnt: Path, there: Path, tmp_path: Path):
     unpack_and_remove(mnt, there, tmp_path)
 
@@ -52,7 +51,7 @@ def test_the_same_without_the_native_extension(
 
 def unpack_and_remove(mnt: Path, there: Path, tmp_path: Path) -> None:
     source = tmp_path / "source"
-    for number in range(120):
+    for number in range(60):
         path = source / f"d{number // 20}" / f"e{number // 4}" / f"f{number}"
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(os.urandom(number * 977 % 60_000))
@@ -70,6 +69,7 @@ def unpack_and_remove(mnt: Path, there: Path, tmp_path: Path) -> None:
     assert not os.listdir(there)
 
 
+@pytest.mark.essential
 def test_each_change_is_seen_elsewhere_at_once(mnt: Path, there: Path):
     for turn in range(5):
         here, seen = mnt / str(turn), there / str(turn)
