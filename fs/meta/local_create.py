@@ -188,6 +188,8 @@ class LocalCreates:
 
     def forget_all(self) -> None:
         """The session has ended."""
+        if self.new_files:
+            log.error("%d pending creates are lost: the session has ended", len(self.new_files))
         self.steps.lose_all(SessionGone())
         self._kept_times_ns.clear()
 

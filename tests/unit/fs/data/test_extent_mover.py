@@ -90,7 +90,7 @@ async def test_what_is_written_during_a_move_stays(cluster):
         await client.write("/f", contents)
         ino = (await client.stat("/f")).ino
         moved = 0
-        async with await writer.open("/f", 2) as file, trio.open_nursery() as nursery:
+        async with await writer.open("/f", 2, commit_at_close=True) as file, trio.open_nursery() as nursery:
 
             async def write():
                 for _ in range(150):
