@@ -127,6 +127,18 @@ def test_unmounting_returns_when_closed_files_are_committed(machines, command):
     verify(train1, folder)
 
 
+def test_umount_of_a_mount_that_is_in_use_or_also_elsewhere(machines):
+    _, train1 = machines
+    train1.run("systemctl start mnt-shoal.mount")
+    busy = train1.attempt("cd /mnt/shoal && umount /mnt/shoal")
+    assert (busy.returncode, "busy: " in busy.stderr) == (32, True), busy
+    train1.run("mkdir /mnt/bound && mount --bind /mnt/shoal /mnt/bound")
+    done = train1.attempt("umount /mnt/shoal")
+    assert (done.returncode, "still mounted elsewhere" in done.stderr) == (0, True), done
+    train1.run("cd /mnt/bound && umount -l /mnt/bound && ls")
+    eventually(train1.is_idle, "the mount's process has ended")
+
+
 def test_root_keeps_no_files_where_the_servers_user_can_put_links(machines):
     a, _ = machines
     as_server = "setpriv --reuid shoalfs --regid shoalfs --clear-groups"
