@@ -19,6 +19,8 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
+import msgspec
+
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import UserError
 from shoalfs.base.limits import KIB, MIB
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
 READ_S: Final = 20.0  # a read that fails is repeated for this long
 WRITE_S: Final = 60.0
 _BEAT_S: Final = 8.0  # for small objects that are written again and again: the next one is as good
+_KEY_FILE_BYTES_MAX: Final = 1 << 20
 _JOINED_BYTES: Final = 256 * KIB  # ranges closer than this are one request: the gap costs less than a round trip
 _TRIED_BYTES_MAX: Final = 64 * KIB  # small objects, such as that of each term, show what the ETags of a store are
 _PIECE_BYTES: Final = 512 * KIB  # of a stream, at least: obstore clears and fills each, best in the processor's cache
@@ -254,7 +257,7 @@ class ObstoreBucket:
                     self._stores[kind] = self._open(self._limits_s[kind])
                 except OSError as error:
                     raise StoreAway(f"{self.url}: {error.strerror}") from None
-                except (self._api.exceptions.BaseError, ValueError):  # its text may quote the credentials
+                except (self._api.exceptions.BaseError, ValueError, msgspec.DecodeError):  # may quote credentials
                     raise StoreAway(f"{self.url}: credentials or endpoint are malformed: correct them") from None
             return self._stores[kind]
 
@@ -276,19 +279,31 @@ class ObstoreBucket:
             "retry_config": {"max_retries": 10, "retry_timeout": timedelta(seconds=limit_s)},
         }
         if place.scheme == "s3":
-            config = {"endpoint": place.endpoint, "region": place.region}
+            # obstore also reads the environment, where AWS_ENDPOINT_URL_S3 would win over ``endpoint``.
+            config = {"endpoint": place.endpoint, "aws_endpoint_url_s3": place.endpoint, "region": place.region}
             options["config"] = {key: value for key, value in config.items() if value} | {"disable_bulk_delete": True}
             return store.S3Store(place.bucket, credential_provider=self._aws, **options)
         if place.scheme == "gs":
             file = place.credentials_file or self._environment.get("GOOGLE_APPLICATION_CREDENTIALS", "")
             if not os.path.isfile(file):
                 raise StoreAway(f"{self.url}: no credentials: set credentials_file or GOOGLE_APPLICATION_CREDENTIALS")
+            self._check_google_key(file)
             options["config"] = {
                 "application_credentials": file,
                 **({"base_url": place.endpoint} if place.endpoint else {}),
             }
             return store.GCSStore(place.bucket, **options)
         return store.AzureStore(place.bucket, config=self._azure(), **options)
+
+    def _check_google_key(self, file: str) -> None:
+        """obstore calls a valid file of any other type malformed. Raises StoreAway, OSError, ValueError."""
+        with open(file, "rb") as opened:
+            kind = msgspec.json.decode(opened.read(_KEY_FILE_BYTES_MAX), type=_GoogleKey).type
+        if kind not in ("service_account", "authorized_user"):
+            raise StoreAway(
+                f"{self.url}: {file} has credentials of type {kind[:40]!r}, which are not supported: use the key of a "
+                "service account"
+            )
 
     def _aws(self) -> Any:
         """The credentials as obstore takes them; it calls this when it has none, or they expire."""
@@ -314,7 +329,12 @@ class ObstoreBucket:
                 f"{self.url}: no credentials: set AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY, or write "
                 "account_name and account_key into credentials_file"
             )
-        return {name: value for name, value in {**config, "endpoint": self._location.endpoint}.items() if value}
+        given = {name: value for name, value in {**config, "endpoint": self._location.endpoint}.items() if value}
+        return {**given, "use_emulator": False} if self._location.endpoint else given  # or the environment could win
+
+
+class _GoogleKey(msgspec.Struct):
+    type: str
 
 
 class _EndsBefore(StoreAway):

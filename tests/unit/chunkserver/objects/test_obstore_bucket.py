@@ -187,6 +187,29 @@ def test_azure_says_with_409_that_an_object_exists(server):
         ObstoreBucket(ObjectLocation("az://bucket", server.endpoint), keys).create("a", b"1")
 
 
+@pytest.mark.parametrize("url", ["s3://bucket", "az://bucket"])
+def test_configured_endpoint_wins_over_the_environment(server, monkeypatch, url):
+    keys = KEYS | {"AZURE_STORAGE_ACCOUNT_NAME": "account", "AZURE_STORAGE_ACCOUNT_KEY": "a2V5"}
+    with ScriptedS3() as other:
+        for name in ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AZURE_STORAGE_ENDPOINT", "AZURITE_BLOB_STORAGE_URL"):
+            monkeypatch.setenv(name, other.endpoint)
+        monkeypatch.setenv("AZURE_STORAGE_USE_EMULATOR", "true")
+        with pytest.raises(NoSuchObject):
+            ObstoreBucket(ObjectLocation(url, server.endpoint), keys).read("a")
+        assert (len(server.seen), len(other.seen)) == (1, 0)
+
+
+@pytest.mark.parametrize(
+    ("content", "said"),
+    [('{"type": "external_account"}', "type 'external_account', which are not supported"), ("{", "are malformed")],
+)
+def test_google_key_of_an_unsupported_type_is_named(server, tmp_path, content, said):
+    (tmp_path / "key").write_text(content)
+    with pytest.raises(StoreAway, match=said):
+        ObstoreBucket(ObjectLocation("gs://bucket", server.endpoint, "", str(tmp_path / "key")), {}).read("a")
+    assert not server.seen
+
+
 def test_a_malformed_key_is_told_without_it(server):
     keys = {"AZURE_STORAGE_ACCOUNT_NAME": "account", "AZURE_STORAGE_ACCOUNT_KEY": f"{SECRET}!"}
     with pytest.raises(StoreAway, match=r"^az://bucket: credentials or endpoint are malformed: correct them$"):
