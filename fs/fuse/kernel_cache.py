@@ -53,7 +53,8 @@ _QUIET_LOOKS_MAX: Final = 20  # a program may read a mapped file for ever
 _THREADS: Final = 16  # that drop pages; each may wait for one file that is being read
 _PRUNED_AT_ONCE: Final = 64  # inodes
 _REQUEST: Final = struct.Struct("=IIQ")  # the beginning of struct fuse_in_header: length, opcode, number
-_REQUEST_BYTES_MAX: Final = FUSE_IO_BYTES_MAX + 64 * KIB  # with its headers
+_HEADERS_BYTES_MAX: Final = 64 * KIB  # of a request
+_WRITE_BYTES_MAX: Final = 1 << 32  # max_write has 32 bits
 _UNANSWERED: Final = frozenset([2, 36, 42])  # FORGET, INTERRUPT, BATCH_FORGET
 _REFUSING_S: Final = 10.0
 
@@ -299,13 +300,26 @@ def resend_requests(fd: int) -> None:
         log.debug("the kernel cannot resend requests: %s", error)  # it was unmounted
 
 
+def _receive(fd: int) -> bytes:
+    """One request. The kernel refuses a buffer that is too small for max_write, which without the native extension is
+    what libfuse has chosen: 16 MiB where a page has 64 KiB."""
+    size_bytes = FUSE_IO_BYTES_MAX
+    while True:
+        try:
+            return os.read(fd, size_bytes + _HEADERS_BYTES_MAX)
+        except OSError as error:
+            size_bytes *= 4
+            if error.errno != errno.EINVAL or size_bytes >= _WRITE_BYTES_MAX:
+                raise
+
+
 def refuse_requests(fd: int) -> None:
     """Answer every request that waits to be received with an error."""
     waiting = select.poll()
     waiting.register(fd, select.POLLIN)
     try:
         while any(events & select.POLLIN for _, events in waiting.poll(0)):
-            _, opcode, number = _REQUEST.unpack_from(os.read(fd, _REQUEST_BYTES_MAX))
+            _, opcode, number = _REQUEST.unpack_from(_receive(fd))
             if opcode not in _UNANSWERED:
                 os.write(fd, _NOTIFY.pack(_NOTIFY.size, -errno.EIO, number))
     except OSError as error:
