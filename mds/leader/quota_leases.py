@@ -7,6 +7,8 @@ again before it has to refuse one. An account is **tight** if it has less room t
 * A lease does not say for which users it will be used. So a session that creates something for a tight user or group
   gets no such lease at all: for BARRED_MS, and beyond that while the account is full.
 * Leases that were granted before are recalled when a quota is set, and with the first thing that is made under them.
+* A file in an account with less than FULL_BYTES of room is not leased for writing either. So each write is committed,
+  and one that does not fit fails itself.
 
 What arrives until then is accepted (`mds/model/quota.py`). A new leader finds all of this out again in the same way.
 """
@@ -22,6 +24,7 @@ import trio
 
 from shoalfs.base.errors import DamagedRecord
 from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.limits import MIB
 from shoalfs.base.method import Message
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.state import LeaderState
@@ -35,6 +38,8 @@ from shoalfs.mds.store.txn import ReadTxn
 TIGHT_BYTES: Final = quota.OVERDRAFT_BYTES // 2
 TIGHT_FILES: Final = quota.OVERDRAFT_FILES // 2
 BARRED_MS: Final = 60_000
+FULL_BYTES: Final = 4 * MIB  # a writer that was refused leaves less room than one chunk
+FULL_THROUGH_MS: Final = 1_000  # then the mount asks again for the lease of a file in a full account
 
 _RECALLS_S: Final = 2.0  # how long SET_QUOTA waits for them: a dead mount must not make it fail
 _MAKING: Final = frozenset({m.Op.CREATE, m.Op.MKDIR, m.Op.SYMLINK, m.Op.MKNOD})
@@ -60,12 +65,13 @@ class _Room:
         self._now_ns = time.time_ns()
         self._tight: dict[bytes, bool] = {}
 
-    def has_less(self, key: bytes, size_bytes: int, files: int) -> bool:
+    def has_less(self, key: bytes, size_bytes: int, files: int | None) -> bool:
         limited = usage.quota_of(self._txn, key)
         if limited is None:
             return False
         room_bytes, room_files = quota.room(self._txn, key, limited, self._now_ns)
-        return (room_bytes is not None and room_bytes < size_bytes) or (room_files is not None and room_files < files)
+        has_few_files = room_files is not None and files is not None and room_files < files
+        return has_few_files or (room_bytes is not None and room_bytes < size_bytes)
 
     def is_tight(self, key: bytes) -> bool:
         if key not in self._tight:
@@ -102,6 +108,30 @@ class QuotaLeases:
         directories = _directories(txn, inos)
         room = _Room(txn)
         return directories if self._is_barred(room, session) else set(filter(room.is_tight_in, directories))
+
+    def is_full(self, txn: ReadTxn, file: m.Inode) -> bool:
+        """Whether the file counts in an account that has room for less than FULL_BYTES."""
+        if not usage.has_quotas(txn):
+            return False
+        grown = msgspec.structs.replace(file, used_bytes=file.used_bytes + 1)
+        room = _Room(txn)
+        with suppress(DamagedRecord):  # the commit reports it
+            return any(room.has_less(key, FULL_BYTES, None) for key in usage.limited_shifts(txn, file, grown))
+        return False
+
+    def without_full(
+        self, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome], leased: tuple[bool, ...]
+    ) -> tuple[bool, ...]:
+        """``leased`` of a reply, but False for files that were created in a full account. The mount then asks for the
+        write lease before it writes."""
+        created = [at for at, is_leased in enumerate(leased) if is_leased and commands[at].op == m.Op.CREATE]
+        if not created:
+            return leased
+        full = set()
+        with self._view() as txn, suppress(DamagedRecord):  # the next operation that needs the record reports it
+            if usage.has_quotas(txn):
+                full = {at for at in created if self.is_full(txn, _entry(outcomes[at].body).inode)}
+        return tuple(is_leased and at not in full for at, is_leased in enumerate(leased))
 
     def lease_free(self, txn: ReadTxn, request: m.LeaseFree) -> m.FreeLeased:
         """As :meth:`Coherence.lease_free`, without what is :meth:`refused`."""

@@ -25,7 +25,7 @@ from shoalfs.mds.cluster import map_store, pool_usage
 from shoalfs.mds.leader import peer_pace
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.heartbeats import Beside, Heartbeats
-from shoalfs.mds.leader.quota_leases import QuotaLeases
+from shoalfs.mds.leader.quota_leases import FULL_THROUGH_MS, QuotaLeases
 from shoalfs.mds.leader.senders import authorised
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leader.tier_service import TierService
@@ -283,7 +283,8 @@ class MdsService:
         if not self._state.sessions.hold(request.session, ino):
             raise PosixError(errno.ENFILE, "the session has too many files open")
         leased = self._coherence.lease(request.session, opened.inode)
-        write_leased = leased and request.write and self._coherence.may_write_at_once(request.session, ino)
+        wants_write = leased and request.write and not self._quotas.is_full(txn, opened.inode)
+        write_leased = wants_write and self._coherence.may_write_at_once(request.session, ino)
         return m.Opened(opened.inode, leased, write_leased), inline
 
     def _renew(self, txn: ReadTxn, request: m.Renew) -> m.Renewed:
@@ -327,7 +328,10 @@ class MdsService:
             raise PosixError(errno.ENFILE, "the session has too many files open")
         coherence = self._coherence
         with self._store.read() as txn:
-            directory = inodes.load(txn, request.ino).is_dir
+            inode = inodes.load(txn, request.ino)
+            directory = inode.is_dir
+            if inode.is_file and self._quotas.is_full(txn, inode):
+                return m.WriteLeased(granted=False, through_ms=FULL_THROUGH_MS, has_quotas=True)
             if directory and self._quotas.refused(txn, request.session, (request.ino,)):
                 return m.WriteLeased(granted=False, has_quotas=True)
         answer = await coherence.lease_write(request.session, request.ino, directory=directory)
@@ -428,6 +432,7 @@ class MdsService:
             if not outcome.code:
                 self._remember(request.session, command, outcome)
         self._quotas.applied(request.session, request.commands, outcomes)
+        leased = self._quotas.without_full(request.commands, outcomes, leased)
         stored: tuple[msgspec.Raw, ...] = ()
         if directories:
             with self._store.read() as txn:

@@ -30,12 +30,17 @@ class Sent:
     def size_bytes(self) -> int:
         return sum(len(piece) for piece in self._pieces if not isinstance(piece, Exception))
 
-    async def __aiter__(self) -> AsyncIterator[Piece]:
-        for piece in self._pieces:
-            if isinstance(piece, Exception):
-                raise piece
-            self._read += piece
-            yield piece
+    def __aiter__(self) -> AsyncIterator[Piece]:
+        """No generator, which would have to be closed if a write fails before its end."""
+        self._left = iter(self._pieces)
+        return self
+
+    async def __anext__(self) -> Piece:
+        piece = next(self._left, StopAsyncIteration())
+        if isinstance(piece, Exception):
+            raise piece
+        self._read += piece
+        return piece
 
     async def read_all(self, limit_bytes: int) -> bytes:
         data = b"".join([bytes(piece) async for piece in self])

@@ -224,3 +224,26 @@ async def test_directories_that_are_born_one_in_another_do_not_outrun_the_recall
                 return
             await trio.sleep(0.002)
         raise AssertionError("the leader was never asked")
+
+
+@pytest.mark.parametrize("flags", [0, os.O_APPEND], ids=["in place", "appended"])
+@pytest.mark.parametrize("account", [b"/d", OF_ALICE], ids=["directory", "user"])
+async def test_write_that_does_not_fit_a_full_quota_fails_itself(cluster, account, flags):
+    async with cluster.client() as one:
+        await leased(one)
+        parent = await directory(one, b"d")
+        await cluster.quotas.set(account, m.Limits(size_bytes=10))
+        made, handle, _ = await one.vfs.create(ALICE, parent, b"f", 0o644, os.O_WRONLY | os.O_CREAT | flags)
+        await one.vfs.files.write(handle, 0, b"0123456789")
+        with pytest.raises(PosixError) as refusal:
+            await one.vfs.files.write(handle, 10, b"x")
+        assert refusal.value.errno == errno.EDQUOT
+        second, _ = await one.vfs.files.open(ALICE, made.ino, os.O_WRONLY)
+        assert not one.metadata.write_leases.keeps(made.ino)
+        await cluster.quotas.set(account, m.Limits(size_bytes=1 << 30, files=1))
+        await one.close(second)
+        await one.close(handle)
+        handle, _ = await one.vfs.files.open(ALICE, made.ino, os.O_WRONLY)
+        await one.vfs.files.write(handle, 10, b"x")
+        assert one.metadata.write_leases.keeps(made.ino), "a limit on files does not slow writes down"
+        await one.close(handle)
