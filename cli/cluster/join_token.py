@@ -13,6 +13,7 @@ import msgspec
 from shoalfs.base.certificate import RIGHTS
 from shoalfs.base.errors import UserError
 from shoalfs.base.method import Message
+from shoalfs.mds.messages.roster import digest_of, token_id
 from shoalfs.process.config import Address
 
 TEXT_CHARS_MAX: Final = 8192
@@ -22,13 +23,18 @@ _CHECKSUM_BYTES: Final = 4
 
 
 class JoinToken(Message, frozen=True):
-    """``role`` and ``expires_s`` are for checks before the cluster is asked; it decides by its own record."""
+    """``role``, ``expires_s`` and ``name`` are for checks before the cluster is asked; it decides by its own record."""
 
     nodes: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]
     fingerprint: bytes  # of the authority's certificate
     secret: bytes
     role: str
     expires_s: int
+    name: str = ""  # the only one under which a machine can join with it; empty: any
+
+    @property
+    def id(self) -> str:
+        return token_id(digest_of(self.secret, self.name))
 
     def __str__(self) -> str:
         body = msgspec.msgpack.encode(self)

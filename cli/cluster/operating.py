@@ -17,6 +17,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.client import renewal
 from shoalfs.mds.client.enrolment import host_of
 from shoalfs.mds.client.roster import RosterClient, open_roster, single_error
+from shoalfs.mds.messages.grants import LIST_GRANTS, ListGrants
 from shoalfs.mds.messages.membership import LEAVE, Leave
 from shoalfs.mds.messages.roster import GET_ROSTER, SECRET_BYTES, Machine, Roster, Token, digest_of, token_id
 from shoalfs.process.progress import say
@@ -48,7 +49,7 @@ async def look(place: Installation) -> tuple[Roster, m.MdsStatus]:
 # --- tokens -----------------------------------------------------------------------------------------------------------
 
 
-async def create_tokens(place: Installation, role: str, life_s: int, count: int = 1) -> list[JoinToken]:
+async def create_tokens(place: Installation, role: str, life_s: int, count: int = 1, name: str = "") -> list[JoinToken]:
     """Raises ShoalError."""
     _, status = await look(place)
     nodes = tuple(dict.fromkeys((status.raft.leader_address, *(address for _, address in status.raft.members))))
@@ -56,17 +57,22 @@ async def create_tokens(place: Installation, role: str, life_s: int, count: int 
     async with _roster(place) as client:
         expires_s = (await client.tidy()).now_s + life_s
         for secret in (secrets.token_bytes(SECRET_BYTES) for _ in range(count)):
-            await client.put(token_id(digest_of(secret)), Token(digest_of(secret), role, expires_s))
-            made.append(JoinToken(nodes, fingerprint, secret, role, expires_s))
+            await client.put(token_id(digest_of(secret, name)), Token(digest_of(secret, name), role, expires_s))
+            made.append(JoinToken(nodes, fingerprint, secret, role, expires_s, name))
     return made
+
+
+async def awaited_names(place: Installation) -> list[str]:
+    """Names that have grants and have not joined, if a client without grants reaches all files. Raises ShoalError."""
+    async with _operator(place) as operator:
+        joined = {machine.name for machine in (await operator.leader.call(GET_ROSTER, Nothing())).body.members.values()}
+        listing = (await operator.leader.call(LIST_GRANTS, ListGrants())).body
+    return [] if listing.is_enforced else sorted(listing.names.keys() - joined)
 
 
 def new_token_rows(tokens: Sequence[JoinToken]) -> list[dict[str, Any]]:
     """As :func:`token_rows`, with the secret ``token``. Keys are only ever added."""
-    return [
-        {"id": token_id(digest_of(one.secret)), "role": one.role, "expires_ns": one.expires_s * _NS, "token": str(one)}
-        for one in tokens
-    ]
+    return [{"id": one.id, "role": one.role, "expires_ns": one.expires_s * _NS, "token": str(one)} for one in tokens]
 
 
 def token_rows(roster: Roster) -> list[dict[str, Any]]:

@@ -146,7 +146,9 @@ def join(
     from shoalfs.cli.cluster import join_token, joining
 
     parsed = join_token.parse(sys.stdin.readline(join_token.TEXT_CHARS_MAX + 1) if token == "-" else token)  # noqa: S105
-    place = joining.join(parsed, _wishes(name, address, disk, port, data_dir, rack), StateDir(state))
+    if parsed.name and name not in (None, parsed.name):
+        raise UserError(f"token: it is for the name {parsed.name}: leave out --name")
+    place = joining.join(parsed, _wishes(name or parsed.name, address, disk, port, data_dir, rack), StateDir(state))
     say(f"joined {place.name} as {parsed.role}: mount it with `shoal mount -d {place.name}: MNT`")
     nodes = len(place.load().mount.mds)
     if parsed.role == Role.METADATA and nodes % 2 == 0:
@@ -292,13 +294,33 @@ def create_token(
         ),
     ],
     life: Annotated[str, typer.Option(metavar="TIME", help="How long the token is valid.")] = _TOKEN_LIFE,
+    name: Annotated[
+        str | None,
+        typer.Option(
+            "--name",
+            metavar="NAME",
+            help="The only name under which a machine can join with it. A name with grants needs this.",
+        ),
+    ] = None,
     output: OutputOption = Format.TABLE,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
     """Create a token, and print the command with which one machine joins. The token is a secret, and is shown only
     once."""
-    _print_joins(_existing(config, state), role, life, 1, output)
+    import trio
+
+    from shoalfs.cli.cluster import operating
+    from shoalfs.mds.messages.roster import check_name
+
+    try:
+        bound = "" if name is None else check_name(name)
+    except ValueError as error:
+        raise UserError(f"--name: {error}") from error
+    place = _existing(config, state)
+    _print_joins(place, role, life, 1, output, bound)
+    if role is Role.CLIENT and not bound and (awaited := trio.run(operating.awaited_names, place)):
+        say(f"this token gives access to all files: for a machine with grants, use one with --name {awaited[0]}")
 
 
 @token_app.command("list")
@@ -324,9 +346,8 @@ def revoke_token(
     import trio
 
     from shoalfs.cli.cluster import join_token, operating
-    from shoalfs.mds.messages.roster import digest_of, token_id
 
-    ident = token_id(digest_of(join_token.parse(token).secret)) if "-" in token else token
+    ident = join_token.parse(token).id if "-" in token else token
     trio.run(operating.revoke_token, _existing(config, state), ident)
     say(f"token {ident} was revoked")
 
@@ -423,12 +444,14 @@ def _seconds(option: str, text: str, least_s: int) -> int:
     return found_s
 
 
-def _print_joins(place: "Installation", role: Role, life: str, count: int, output: Format = Format.TABLE) -> None:
+def _print_joins(
+    place: "Installation", role: Role, life: str, count: int, output: Format = Format.TABLE, name: str = ""
+) -> None:
     import trio
 
     from shoalfs.cli.cluster import operating
 
-    tokens = trio.run(operating.create_tokens, place, role.value, _seconds("--life", life, 1), count)
+    tokens = trio.run(operating.create_tokens, place, role.value, _seconds("--life", life, 1), count, name)
     if output is Format.JSON:
         print_json(operating.new_token_rows(tokens))
         return

@@ -20,7 +20,8 @@ def admit(roster: Roster, secret: bytes, name: str, address: str, key_id: str) -
     """The id and the record of a machine that joins; the record may exist. A member may join again, to get more
     rights."""
     _check_not_revoked(roster, key_id)
-    digest = digest_of(secret)
+    is_named = is_for_name(roster, secret, name)
+    digest = digest_of(secret, name if is_named else "")
     ident = token_id(digest)
     if (joined := roster.machines.get(ident)) is not None:
         if joined.key_id != key_id:
@@ -28,13 +29,17 @@ def admit(roster: Roster, secret: bytes, name: str, address: str, key_id: str) -
         return record_of(roster, key_id) or (ident, joined)
     token = roster.tokens.get(ident)
     if token is None or not hmac.compare_digest(token.digest, digest):
-        raise NotAllowed(f"token {ident} has expired, or was revoked: {_MAKE_ANOTHER}")
+        raise NotAllowed(f"token {ident} has expired, or was revoked, or is for another name: {_MAKE_ANOTHER}")
     if token.expires_s <= roster.now_s:
         raise NotAllowed(f"token {ident} has expired: {_MAKE_ANOTHER}")
     if (known := record_of(roster, key_id)) is not None:
         before = known[1]
         if not RIGHTS[before.role] < RIGHTS[token.role]:
             raise NotAllowed(f"this machine has joined as {before.role} already: to change that, {_JOIN_AGAIN}")
+        if is_named and name != before.name:
+            raise NotAllowed(
+                f"token {ident} is for {name}, but this machine has joined as {before.name}: {_JOIN_AGAIN}"
+            )
         name, address = before.name, before.address or address
     serves = bool(RIGHTS[token.role] & SERVER_ROLES)
     try:
@@ -43,6 +48,21 @@ def admit(roster: Roster, secret: bytes, name: str, address: str, key_id: str) -
         raise NotAllowed(str(error)) from error
     check_unique(roster, machine)
     return ident, machine
+
+
+def is_for_name(roster: Roster, secret: bytes, name: str) -> bool:
+    """Whether the secret is that of a token, used or not, that an operator has made for this name."""
+    ident = token_id(digest_of(secret, name))
+    return bool(name) and (ident in roster.tokens or ident in roster.machines)
+
+
+def check_granted_name(roster: Roster, secret: bytes, machine: Machine) -> None:
+    """For a machine whose name has grants: these are not for whoever chooses that name."""
+    if record_of(roster, machine.key_id) is None and not is_for_name(roster, secret, machine.name):
+        raise NotAllowed(
+            f"the name {machine.name} has grants, so it needs a token of its own: "
+            f"`shoal cluster token create client --name {machine.name}`"
+        )
 
 
 def check_unique(roster: Roster, machine: Machine) -> None:

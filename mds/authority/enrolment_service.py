@@ -21,6 +21,7 @@ from shoalfs.base.metrics.families import Family
 from shoalfs.mds.authority import admission
 from shoalfs.mds.client.enrolment import ANSWER_MS, enrolment_address, host_of
 from shoalfs.mds.client.roster import RosterClient, open_roster, read_roster
+from shoalfs.mds.messages.grants import LIST_GRANTS, ListGrants
 from shoalfs.mds.messages.roster import (
     ABOUT,
     DEPART,
@@ -104,6 +105,8 @@ class EnrolmentService:
         async with self._roster(admit) as client:
             roster = await client.read()
             ident, machine = admit(roster)
+            if machine.name in (await client.session.read(LIST_GRANTS, ListGrants(machine.name, 1))).body.names:
+                admission.check_granted_name(roster, request.secret, machine)
             now_s = int(time.time())
             machine = admission.until(machine, now_s + self._life_s)
             if ident in roster.machines:

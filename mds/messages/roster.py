@@ -31,7 +31,7 @@ _HOST: Final = re.compile(rf"(?=.{{1,253}}$)(?:{_LABEL}\.)*(?![0-9]+$){_LABEL}")
 class Token(Message, frozen=True):
     """Lets one machine join. Its id is the beginning of ``digest``."""
 
-    digest: bytes  # SHA-256 of the secret
+    digest: bytes  # see :func:`digest_of`
     role: str
     expires_s: int
 
@@ -77,7 +77,11 @@ def check_address(host: str) -> str:
     raise ValueError(f"address {host[:70]!r}: expected the IP address or DNS name at which others reach this machine")
 
 
-def digest_of(secret: bytes) -> bytes:
+def digest_of(secret: bytes, name: str = "") -> bytes:
+    """What the roster keeps of a token. That of one for a ``name`` is found only with this name; it comes from another
+    hash function, so that no secret gives it without a name. A release that knows no names refuses such a token."""
+    if name:
+        return hashlib.blake2s(hashlib.sha256(secret).digest() + name.encode()).digest()
     return hashlib.sha256(secret).digest()
 
 

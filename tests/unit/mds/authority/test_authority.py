@@ -83,9 +83,9 @@ class Founded:
                     yield self
                 nursery.cancel_scope.cancel()
 
-    async def token(self, role, life_s=600):
+    async def token(self, role, life_s=600, name=""):
         secret = os.urandom(r.SECRET_BYTES)
-        digest = r.digest_of(secret)
+        digest = r.digest_of(secret, name)
         await self.roster.put(r.token_id(digest), r.Token(digest, role, int(time.time()) + life_s))
         return secret
 
@@ -428,3 +428,20 @@ async def test_only_a_machine_that_has_joined_as_client_gets_grants(tmp_path):
         async with cluster.network(client) as network, open_session(network, [cluster.node], "test") as session:
             with pytest.raises(PosixError, match="read-only"):
                 await session.mutate(m.Op.MKDIR, m.Mkdir(ROOT, ROOT_INODE, b"new", 0o755), m.Entry)
+
+
+async def test_token_for_a_name_gives_no_other_and_a_name_with_grants_needs_one(tmp_path):
+    async with Founded(tmp_path).running() as cluster:
+        async with cluster.network(cluster.founder, m.ADMIN) as network:
+            await grants.allow(LeaderFinder(network, [cluster.node], 30_000), "guest", b"/", read_only=True)
+        named, unnamed = await cluster.token("client", name="guest"), await cluster.token("client")
+        guest, other = cluster.machine("guest"), cluster.machine("other")
+        for secret in (named, named + b"guest", r.digest_of(named) + b"guest"):
+            with pytest.raises(NotAllowed, match="is for another name"):
+                await cluster.enrol(other, secret)
+        with pytest.raises(NotAllowed, match="token create client --name guest"):
+            await cluster.enrol(guest, unnamed)
+        await cluster.enrol(guest, named)
+        await cluster.enrol(guest, named)  # a join can be repeated
+        await cluster.enrol(other, unnamed)
+        assert sorted(one.name for one in (await cluster.roster.read()).members.values()) == ["guest", "other"]
