@@ -16,6 +16,7 @@ from shoalfs.host.local_cluster import peers
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process.config import Address, Config, TlsTable, load
 from shoalfs.process.machine_files import MachineFiles
+from shoalfs.transport.rdma.port_table import ANY_FABRIC, Fabric
 
 if TYPE_CHECKING:
     from shoalfs.mds.client.leader_finder import LeaderFinder
@@ -37,12 +38,13 @@ class Reach:
     tls: TlsTable = field(default_factory=TlsTable)
     transport: str = "tcp"
     machine: MachineFiles | None = None  # if this machine has joined it
+    fabric: Fabric = ANY_FABRIC
 
     def carriers(self) -> "Carriers":
         """The carriers that may be used. Raises UserError if a TLS file is missing or invalid."""
         from shoalfs.transport.carriers.addresses import Carriers
 
-        return Carriers.standard(self.tls.paths, self.transport)
+        return Carriers.standard(self.tls.paths, self.transport, self.fabric)
 
 
 @dataclass(frozen=True)
@@ -68,7 +70,7 @@ def locate(mds: list[str] | None, config: str | None, state: str | None, mount: 
         nodes = tuple(map(str, known or (file.mds.listen,)))
     else:
         return _of_state(StateDir(state))
-    return Reach(nodes, file.cluster.id_bytes, file.tls, file.net.transport, file.cluster.files)
+    return Reach(nodes, file.cluster.id_bytes, file.tls, file.net.transport, file.cluster.files, file.net.fabric)
 
 
 def call(reach: Reach, work: "Callable[[Operator], Awaitable[T]]") -> T:

@@ -48,6 +48,7 @@ from shoalfs.process.config_values import Address as Address
 from shoalfs.process.config_values import ByteSize as ByteSize
 from shoalfs.process.config_values import HostPort as HostPort
 from shoalfs.process.machine_files import MachineFiles
+from shoalfs.transport.rdma.port_table import Fabric
 
 if TYPE_CHECKING:
     from shoalfs.transport.carriers.tls import TlsPaths
@@ -304,6 +305,17 @@ class NetTable(_Table, frozen=True, kw_only=True):
     transport: Literal["auto", "rdma", "tcp"] = "tcp"
     """`auto`: use RDMA with each peer that supports it, and TCP with the others. `rdma`: use RDMA only. File data is
     not encrypted over RDMA (docs/operations/rdma.md)."""
+    rdma_device: str = ""
+    """The RDMA device to use, such as `mlx5_1`, or one port of it, such as `mlx5_1/2`. Empty: the one with the
+    service's address, else the first active InfiniBand port."""
+    rdma_traffic_class: Annotated[int, Meta(ge=0, le=255)] = 0
+    """The traffic class of RDMA packets. On RoCE it is four times the DSCP, plus the ECN bits."""
+    rdma_service_level: Annotated[int, Meta(ge=0, le=15)] = 0
+    """The InfiniBand service level of RDMA packets. On RoCE in a VLAN it is the priority, from 0 to 7."""
+
+    @property
+    def fabric(self) -> Fabric:
+        return Fabric(self.rdma_device, self.rdma_traffic_class, self.rdma_service_level)
 
 
 class LogTable(_Table, frozen=True, kw_only=True):

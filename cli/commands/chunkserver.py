@@ -63,7 +63,7 @@ def run(
     chosen = settings.config
     reuse_large_buffers()
     options = server_options(chosen, config)
-    serve = partial(server.run, options, Carriers.standard(chosen.tls.paths, chosen.net.transport))
+    serve = partial(server.run, options, Carriers.standard(chosen.tls.paths, chosen.net.transport, chosen.net.fabric))
     daemon.run(with_upkeep(serve, options.machine), context.obj, settings)
 
 

@@ -69,7 +69,7 @@ def run(
     from shoalfs.transport.carriers.addresses import Carriers
 
     chosen = settings.config
-    carriers = Carriers.standard(chosen.tls.paths, chosen.net.transport)
+    carriers = Carriers.standard(chosen.tls.paths, chosen.net.transport, chosen.net.fabric)
     options = server_options(chosen, settings)
     serve = partial(server.run, options, carriers)
     others = [str(address) for address in chosen.mount.mds if address != options.listen]
@@ -108,7 +108,7 @@ def join(
     from shoalfs.mds.client.machine_upkeep import with_upkeep
     from shoalfs.transport.carriers.addresses import Carriers
 
-    carriers = Carriers.standard(chosen.tls.paths, chosen.net.transport)
+    carriers = Carriers.standard(chosen.tls.paths, chosen.net.transport, chosen.net.fabric)
     serve = partial(_join_and_run, asked, address, options, carriers)
     daemon.run(with_upkeep(serve, options.machine), context.obj, settings, has_short_timers=True)
 

@@ -180,7 +180,7 @@ def _serve(
         inheritance = outcome
         if inheritance.takeovers:
             options = dataclasses.replace(options, start_ms=mounting.START_MS)
-    carriers = Carriers.standard(config.tls.paths, config.net.transport)
+    carriers = Carriers.standard(config.tls.paths, config.net.transport, config.net.fabric)
     serve = partial(mounting.run, options, carriers, readiness.waiting, inheritance)
     daemon.run(with_upkeep(serve, config.cluster.files), readiness, settings)
 

@@ -17,7 +17,7 @@ from shoalfs.cli.reports.certificates import ends_soon, how_to_renew
 from shoalfs.fs.native.packages import AGAIN, ERASURE, FUSE, Packages, compiler
 from shoalfs.process.config import Config
 from shoalfs.transport.rdma.memory import BLOCK_BYTES, SLAB_BLOCKS
-from shoalfs.transport.rdma.port_table import DevicePort, NoVerbs, choose_port
+from shoalfs.transport.rdma.port_table import DevicePort, Fabric, NoVerbs, choose_port
 from shoalfs.transport.wire.link import LinkInfo
 from shoalfs.version import __version__
 
@@ -113,7 +113,7 @@ class Machine(Protocol):
         if the name is unknown or there is no route."""
         ...
 
-    def queue_pair(self, local_ip: str) -> None:
+    def queue_pair(self, local_ip: str, fabric: Fabric) -> None:
         """Create a queue pair, with all the memory that it needs, and release it. Raises NoVerbs."""
         ...
 
@@ -328,12 +328,12 @@ def _addresses(machine: Machine, config: Config, table: Sequence[DevicePort]) ->
         )
     for ip in ips:
         try:
-            port = choose_port(table, ip)
+            port = choose_port(table, ip, config.net.rdma_device)
         except NoVerbs as error:
             yield Line(Mark.WRONG, "address", f"{ip}: {error}", "ip address show; rdma link show")
             continue
         try:
-            machine.queue_pair(ip)
+            machine.queue_pair(ip, config.net.fabric)
         except NoVerbs as error:
             yield Line(Mark.WRONG, "address", f"{ip}: {port.device}/{port.number}: {error}", "ulimit -l; dmesg | tail")
         else:

@@ -15,7 +15,7 @@ from shoalfs.cli.reports.host_checks import cannot_mount
 from shoalfs.fs.native.packages import Packages, install_command, this_system
 from shoalfs.host import mount_helper_link
 from shoalfs.process.config import Config
-from shoalfs.transport.rdma.port_table import DevicePort
+from shoalfs.transport.rdma.port_table import DevicePort, Fabric
 from shoalfs.transport.wire.link import LinkInfo
 
 if TYPE_CHECKING:
@@ -129,14 +129,14 @@ class ThisMachine:
             return []
         return [ip for ip in (_way_out(family, place) for family, _, _, _, place in found[:1]) if ip]
 
-    def queue_pair(self, local_ip: str) -> None:
+    def queue_pair(self, local_ip: str, fabric: Fabric) -> None:
         import trio
 
         from shoalfs.transport.rdma.queue_pair import process_verbs
 
         async def make() -> None:
             with socket.socket() as beside:
-                process_verbs().pair(local_ip, beside.fileno(), "doctor", pulls=False).close()
+                process_verbs().pair(local_ip, beside.fileno(), "doctor", pulls=False, fabric=fabric).close()
             await trio.lowlevel.checkpoint()
 
         trio.run(make)
@@ -176,7 +176,7 @@ class ThisMachine:
         from shoalfs.transport.carriers.addresses import Carriers
 
         async def ask() -> LinkInfo:
-            carriers = Carriers.standard(config.tls.paths, config.net.transport)
+            carriers = Carriers.standard(config.tls.paths, config.net.transport, config.net.fabric)
             try:
                 with trio.fail_after(DIAL_TIMEOUT_MS / 1000), closing(await carriers.dial(address)) as link:
                     await link.handshake()

@@ -8,6 +8,7 @@ from shoalfs.transport.carriers.tcp import TcpCarrier
 from shoalfs.transport.carriers.tls import TlsPaths
 from shoalfs.transport.carriers.unix import UnixCarrier
 from shoalfs.transport.rdma.negotiation import Choice, Transport
+from shoalfs.transport.rdma.port_table import ANY_FABRIC, Fabric
 from shoalfs.transport.wire.link import Carrier, Link, Listener
 
 
@@ -18,10 +19,10 @@ class Carriers:
         self._by_scheme = {carrier.scheme: carrier for carrier in carriers}
 
     @classmethod
-    def standard(cls, tls: TlsPaths | None = None, transport: str = "tcp") -> "Carriers":
+    def standard(cls, tls: TlsPaths | None = None, transport: str = "tcp", fabric: Fabric = ANY_FABRIC) -> "Carriers":
         """The carriers of a real process. ``transport`` is "auto", "rdma" or "tcp". Raises UserError if a TLS file is
         missing or wrong."""
-        return cls(UnixCarrier(), TcpCarrier(tls, Choice(Transport(transport))))
+        return cls(UnixCarrier(), TcpCarrier(tls, Choice(Transport(transport), fabric=fabric)))
 
     async def dial(self, address: str) -> Link:
         """Raises PeerUnreachable, NotAllowed, or UserError if the address can never work."""

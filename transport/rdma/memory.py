@@ -32,6 +32,8 @@ BULK_BYTES: Final = RDMA_BULK_SLOTS * RDMA_BULK_SLOT_BYTES
 BLOCK_BYTES: Final = -(-(OUT_AT + BULK_BYTES) // (64 * KIB)) * 64 * KIB
 SLAB_BLOCKS: Final = 128
 _HUGE_PAGE_BYTES: Final = 2 * MIB
+_MAP_HUGETLB: Final = 0x40000
+_MAP_HUGE_2MB: Final = 21 << 26  # otherwise the default size, which may be larger than a slab
 _MEMORY_SHARE: Final = 4  # one process takes at most one of this many bytes
 
 
@@ -106,7 +108,7 @@ def _map(size_bytes: int) -> tuple[bool, mmap.mmap]:
     flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
     huge = True
     try:
-        mapping = mmap.mmap(-1, size_bytes, flags=flags | 0x40000)  # MAP_HUGETLB of mmap(2)
+        mapping = mmap.mmap(-1, size_bytes, flags=flags | _MAP_HUGETLB | _MAP_HUGE_2MB)
     except OSError as error:
         log.debug("no huge pages for RDMA: %s", error)
         huge = False

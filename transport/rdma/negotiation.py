@@ -36,7 +36,7 @@ from shoalfs.transport.rdma.messages import (
     encode_setup,
     setup_length,
 )
-from shoalfs.transport.rdma.port_table import NoVerbs
+from shoalfs.transport.rdma.port_table import ANY_FABRIC, Fabric, NoVerbs
 from shoalfs.transport.wire.link import Link, LinkInfo
 
 RDMA_PROBE_MS: Final = 2_000  # a verbs path on which the probe does not arrive in this time is not used
@@ -77,7 +77,7 @@ class Pair(QueuePair, Protocol):
 class Devices(Protocol):
     """The RDMA devices of a machine."""
 
-    def pair(self, local_ip: str, fd: int, name: str, *, pulls: bool) -> Pair:
+    def pair(self, local_ip: str, fd: int, name: str, *, pulls: bool, fabric: Fabric) -> Pair:
         """A queue pair on the port that ``local_ip`` belongs to. ``fd`` is that of the TCP socket. Raises NoVerbs."""
         ...
 
@@ -87,20 +87,28 @@ class Choice:
     loaded here, so that no dial waits for it."""
 
     def __init__(
-        self, transport: Transport, devices: Devices | None = None, clock: Callable[[], float] = trio.current_time
+        self,
+        transport: Transport,
+        devices: Devices | None = None,
+        clock: Callable[[], float] = trio.current_time,
+        *,
+        fabric: Fabric = ANY_FABRIC,
     ) -> None:
         self.transport = transport
         self.clock = clock
+        self.fabric = fabric
         self.rests = Rests()
         self._verbs = None if transport is Transport.TCP else devices
         self._unavailable = f'transport is "{transport.value}"'
         if transport is not Transport.TCP and devices is None:
             try:
                 from shoalfs.transport.rdma import queue_pair
+
+                self._verbs = queue_pair.process_verbs()
             except ImportError as error:
                 self._unavailable = f"pyverbs cannot be loaded: {error}"
-            else:
-                self._verbs = queue_pair.process_verbs()
+            except OSError as error:
+                self._unavailable = f"no memory for RDMA: {error.strerror}"
         if transport is Transport.RDMA and self._verbs is not None:
             log.info(
                 'transport is "rdma": this process has memory for about %d connections between machines, and more '
@@ -121,7 +129,7 @@ class Choice:
         if not pulls and self.transport is Transport.AUTO and _is_loopback(local_ip):
             raise PeerUnreachable("a loopback address")
         try:
-            return self._verbs.pair(local_ip, sock.fileno(), name, pulls=pulls)
+            return self._verbs.pair(local_ip, sock.fileno(), name, pulls=pulls, fabric=self.fabric)
         except NoVerbs as error:
             raise PeerUnreachable(str(error)) from error
 

@@ -70,6 +70,18 @@ class Port:
     infiniband: bool
 
 
+@dataclass(frozen=True, slots=True)
+class Fabric:
+    """What the configuration says of the network. ``device``: "mlx5_1" or, with a port, "mlx5_1/2"; empty: any."""
+
+    device: str = ""
+    traffic_class: int = 0
+    service_level: int = 0
+
+
+ANY_FABRIC: Final = Fabric()
+
+
 def ports(table: Sequence[DevicePort]) -> Iterator[Port]:
     """The active ports, one entry for each usable address."""
     for port in table:
@@ -79,11 +91,16 @@ def ports(table: Sequence[DevicePort]) -> Iterator[Port]:
                     yield Port(port.device, port.number, gid.gid, gid.index, port.mtu, port.lid, port.infiniband)
 
 
-def choose_port(table: Sequence[DevicePort], local_ip: str) -> Port:
+def choose_port(table: Sequence[DevicePort], local_ip: str, device: str = "") -> Port:
     """The port with the address ``local_ip``. Else an InfiniBand port, whose addresses are not derived from it; for a
-    loopback address also any port with an IPv4 address. Raises NoVerbs."""
+    loopback address also any port with an IPv4 address. ``device``: as in :class:`Fabric`. Raises NoVerbs."""
     if not table:
         raise NoVerbs("no RDMA device here")
+    if device:
+        names = ", ".join(port.name for port in table)
+        table = [port for port in table if device in (port.device, port.name)]
+        if not table:
+            raise NoVerbs(f"net.rdma_device is {device}, but the ports here are {names}")
     if not any(port.active for port in table):
         raise NoVerbs(f"no port of an RDMA device is active here: {', '.join(f'{p.name} {p.state}' for p in table)}")
     found = list(ports(table))
@@ -102,3 +119,8 @@ def gid_of(ip: str) -> bytes:
     """The GID that RoCE derives from an IP address."""
     address = ipaddress.ip_address(ip.partition("%")[0])
     return _MAPPED + address.packed if address.version == 4 else address.packed
+
+
+def gid_text(gid: bytes) -> str:
+    """Eight groups of four digits, the only form that pyverbs takes. That of the module ipaddress may end in dots."""
+    return gid.hex(":", 2)

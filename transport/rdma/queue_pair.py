@@ -19,12 +19,12 @@ The code relies on these facts about pyverbs, seen in release 44 and good up to 
 import atexit
 import ctypes
 import errno
-import ipaddress
 import logging
 import os
 import secrets
 import select
 import time
+import weakref
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
@@ -51,7 +51,7 @@ from shoalfs.transport.rdma.device import Device
 from shoalfs.transport.rdma.link import Event, What
 from shoalfs.transport.rdma.memory import BULK_BYTES, IN_AT, OUT_AT, RECEIVE_AT, SEND_AT, SEND_SLOTS, Pool
 from shoalfs.transport.rdma.messages import RDMA_VERSION, Endpoint, Offer
-from shoalfs.transport.rdma.port_table import NoVerbs, Port, choose_port
+from shoalfs.transport.rdma.port_table import ANY_FABRIC, Fabric, NoVerbs, Port, choose_port, gid_text
 from shoalfs.transport.rdma.ports import as_no_verbs, device_table, verbs
 from shoalfs.transport.wire.link import Link
 
@@ -106,7 +106,8 @@ class Verbs:
 
     def __init__(self) -> None:
         self._devices: dict[str, Device] = {}
-        self._ports: dict[str, tuple[float, Port]] = {}  # by local address: when its port was found, and the port
+        self._ports: dict[tuple[str, str], tuple[float, Port]] = {}  # by address and device: when it was found, and it
+        self.pairs: weakref.WeakSet[VerbsPair] = weakref.WeakSet()
         self.pool = Pool()
         self.requests = _Requests()
 
@@ -116,23 +117,23 @@ class Verbs:
             device.close()
         self._devices.clear()
 
-    def pair(self, local_ip: str, fd: int, name: str, *, pulls: bool) -> "VerbsPair":
+    def pair(self, local_ip: str, fd: int, name: str, *, pulls: bool, fabric: Fabric = ANY_FABRIC) -> "VerbsPair":
         """A queue pair, not connected yet, on the port that ``local_ip`` belongs to. ``fd`` is that of the TCP
         socket."""
-        port = self._port(local_ip)
+        port = self._port(local_ip, fabric.device)
         with as_no_verbs(port.device):
             device = self._devices.get(port.device)
             if device is None:
                 device = self._devices[port.device] = Device(port.device)
-            return VerbsPair(self, device, port, fd, f"{name} verbs {port.device}", pulls=pulls)
+            return VerbsPair(self, device, port, fd, f"{name} verbs {port.device}", pulls=pulls, fabric=fabric)
 
-    def _port(self, local_ip: str) -> Port:
+    def _port(self, local_ip: str, device: str) -> Port:
         """The port for ``local_ip``, kept for _PORT_KEPT_S: finding it takes milliseconds, but addresses move."""
         now = time.monotonic()
-        found_at, port = self._ports.get(local_ip, (0.0, None))
+        found_at, port = self._ports.get((local_ip, device), (0.0, None))
         if port is None or now - found_at > _PORT_KEPT_S:
-            port = choose_port(device_table(), local_ip)
-            self._ports[local_ip] = now, port
+            port = choose_port(device_table(), local_ip, device)
+            self._ports[local_ip, device] = now, port
         return port
 
 
@@ -144,14 +145,39 @@ def process_verbs() -> Verbs:
     return made
 
 
+def _forget_in_child() -> None:
+    """A forked process makes verbs of its own. It must never free those of its parent, not even at its exit: that would
+    destroy the parent's queues, and unmap whatever is now at the addresses of the pool, which it has not inherited."""
+    if process_verbs.cache_info().currsize:
+        inherited = process_verbs()
+        process_verbs.cache_clear()
+        atexit.unregister(inherited.close)
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object((inherited, *inherited.pairs)))
+
+
+os.register_at_fork(after_in_child=_forget_in_child)
+
+
+def address_of(peer: Endpoint, port: Port, fabric: Fabric) -> Any:
+    """How packets from ``port`` reach the peer. Raises PyverbsError."""
+    route = GlobalRoute(
+        dgid=GID(gid_text(peer.gid)), sgid_index=port.gid_index, hop_limit=64, traffic_class=fabric.traffic_class
+    )
+    return AHAttr(gr=route, is_global=1, port_num=port.number, dlid=peer.lid, sl=fabric.service_level)
+
+
 class VerbsPair:
     """A :class:`~shoalfs.transport.rdma.link.QueuePair` of a real device. Making one raises NoVerbs or PyverbsError."""
 
-    def __init__(self, verbs_of_process: Verbs, device: Device, port: Port, fd: int, name: str, *, pulls: bool) -> None:
+    def __init__(
+        self, verbs_of_process: Verbs, device: Device, port: Port, fd: int, name: str, *, pulls: bool, fabric: Fabric
+    ) -> None:
+        verbs_of_process.pairs.add(self)
         self.name = name
         self.pulls = pulls
         self.peer_gone = False
         self.port = port
+        self._fabric = fabric
         self._pool = verbs_of_process.pool
         self._requests = verbs_of_process.requests
         self._beside: Link | None = None
@@ -260,9 +286,6 @@ class VerbsPair:
             self._peer_landing = (offer.landing_address, offer.landing_key)
             self._peer_outgoing = (offer.outgoing_address, offer.outgoing_key)
         with as_no_verbs(self.port.device):
-            route = GlobalRoute(
-                dgid=GID(ipaddress.IPv6Address(peer.gid).exploded), sgid_index=self.port.gid_index, hop_limit=64
-            )
             attributes = QPAttr(port_num=self.port.number)
             attributes.path_mtu = min(peer.mtu, self.port.mtu)
             attributes.dest_qp_num = peer.queue_pair
@@ -273,7 +296,7 @@ class VerbsPair:
             attributes.timeout = _TIMEOUT
             attributes.retry_cnt = _RETRIES
             attributes.rnr_retry = _RNR_RETRIES
-            attributes.ah_attr = AHAttr(gr=route, is_global=1, port_num=self.port.number, dlid=peer.lid)
+            attributes.ah_attr = address_of(peer, self.port, self._fabric)
             self._pair.to_rts(attributes)
 
     @property

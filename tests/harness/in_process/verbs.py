@@ -15,7 +15,7 @@ from shoalfs.transport.rdma import negotiation
 from shoalfs.transport.rdma.link import Event, What
 from shoalfs.transport.rdma.memory import SEND_SLOTS, Block, Pool
 from shoalfs.transport.rdma.messages import RDMA_VERSION, Endpoint, Offer
-from shoalfs.transport.rdma.port_table import DevicePort, NoVerbs, choose_port
+from shoalfs.transport.rdma.port_table import ANY_FABRIC, DevicePort, NoVerbs, choose_port
 from shoalfs.transport.rpc import client_pool, server
 from shoalfs.transport.wire.link import Link
 
@@ -193,8 +193,8 @@ class SimulatedDevices:
     def pause_s() -> float:
         return 0
 
-    def pair(self, local_ip: str, fd: int, name: str, *, pulls: bool) -> _SetUpPair:
-        port = choose_port(self.table, local_ip)
+    def pair(self, local_ip: str, fd: int, name: str, *, pulls: bool, fabric=ANY_FABRIC) -> _SetUpPair:
+        port = choose_port(self.table, local_ip, fabric.device)
         if len(self.made) == 8:
             raise NoVerbs("all registered memory is in use")
         number = len(self.made) + 1

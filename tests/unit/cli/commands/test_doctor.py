@@ -104,7 +104,7 @@ class Fake:
     def local_ips(self, address):
         return list(self.ips) if address == "tcp:m1:7400" else []
 
-    def queue_pair(self, local_ip):
+    def queue_pair(self, local_ip, fabric):
         if self.pair is not None:
             raise self.pair
 

@@ -2,6 +2,7 @@
 
 import ctypes
 import errno
+import mmap
 import os
 from itertools import pairwise
 
@@ -35,3 +36,16 @@ def test_slab_that_cannot_be_mapped_refuses_one_connection(monkeypatch):
         short.setattr(memory, "_map", no_memory)
         assert pool.take() is None
     assert pool.take() is not None
+
+
+def test_huge_pages_are_of_2_mib_whatever_the_default_size_is(monkeypatch):
+    asked = []
+
+    def record(descriptor, size_bytes, flags):
+        asked.append(flags)
+        return real(descriptor, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+
+    real = mmap.mmap
+    monkeypatch.setattr(mmap, "mmap", record)
+    assert Pool().huge
+    assert [1 << (flags >> 26 & 0x3F) for flags in asked] == [2 * MIB]  # MAP_HUGE_SHIFT and MAP_HUGE_MASK of mmap(2)
