@@ -66,7 +66,7 @@ def within_quotas(txn: ReadTxn, ino: InodeId, whole: m.FsStat, now_ns: int) -> m
     inode = records.INODE.load(txn, keys.inode(ino)) if 0 < ino <= keys.U64_MAX and usage.has_quotas(txn) else None
     if inode is None:
         return whole
-    found = whole
+    found, limits_files = whole, False
     for key in reversed(usage.upwards(txn, ino if inode.is_dir else inode.parent)):
         if (limited := usage.quota_of(txn, key)) is None:
             continue
@@ -84,7 +84,8 @@ def within_quotas(txn: ReadTxn, ino: InodeId, whole: m.FsStat, now_ns: int) -> m
             taken = min(max(0, used.inodes), files)
             free = _least(files - taken, found.inodes_free, room_files)
             found = msgspec.structs.replace(found, inodes=taken, inodes_free=free)
-        elif size_bytes is not None:
+            limits_files = True
+        elif size_bytes is not None and not limits_files:
             found = msgspec.structs.replace(found, inodes=max(0, used.inodes))
     return found
 
