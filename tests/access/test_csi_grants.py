@@ -27,10 +27,10 @@ class Machines:
         options = f"--address {own_host()} --port 17300 --disk {self.root}/disk --replicas 1"
         self.run("server", f"cluster init --name server {options}")
         for name, role in (("one", "client"), ("two", "client"), ("admin", "operator")):
-            if role == "client":
-                self.run("server", f"client revoke {name}")
             token = self.run("server", f"cluster token create {role}").split()[-1]
             self.run(name, f"cluster join {token} --name {name}")
+            if role == "client":
+                self.run("server", f"client revoke {name}")
         self.server = stack.enter_context(self.driver("server"))
         self.one = stack.enter_context(self.driver("one", "--role", "node"))
 
