@@ -15,15 +15,16 @@ from harness.daemons.scraping import own_host, value
 from shoalfs.cli.cluster import shipped
 from shoalfs.process.config import render
 
-UNITS = ("shoal-mds.service", "shoal-chunkserver.service", "shoal-mount@.service", "shoal-tier.service")
+UNITS = ("shoal-mds.service", "shoal-chunkserver.service", "shoal-mount@.service")
 
 
 def test_systemd_accepts_the_units(tmp_path):
     python = tmp_path / "100% a python"
     python.symlink_to(sys.executable)
-    for name in UNITS:
+    names = (*UNITS, "shoal-tier.service")
+    for name in names:
         (tmp_path / name).write_text(shipped.text(name, str(python)))
-    files = [tmp_path / name.replace("@", "@mnt-shoal") for name in UNITS]
+    files = [tmp_path / name.replace("@", "@mnt-shoal") for name in names]
     done = subprocess.run(["systemd-analyze", "verify", *files], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert "shoal" not in done.stderr
