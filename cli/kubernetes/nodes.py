@@ -94,7 +94,7 @@ def _add(place: Installation, pod: kubectl.Object, name: str, *, is_member: bool
             await grants.revoke(operator.leader, name)
 
     call(locate(None, place.config, None), restrict)
-    (token,) = trio.run(operating.create_tokens, place, CLIENT, _TOKEN_LIFE_S)
+    (token,) = trio.run(operating.create_tokens, place, CLIENT, _TOKEN_LIFE_S, 1, name)
     kubectl.run(*inside, "shoal", "cluster", "join", "-", "--name", name, stdin=f"{token}\n")
     say(f"{name} has joined")
     return True
