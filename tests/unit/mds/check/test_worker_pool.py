@@ -127,7 +127,7 @@ async def test_undo_log_that_cannot_be_written_ends_the_check_and_not_the_servic
         os.dup2(full, undo_log._file.fileno())
         os.close(full)
         desk.metadata.create(b"f")
-        with pytest.raises(PosixError, match="No space left on device: make room"):
+        with pytest.raises(PosixError, match="No space left on device: free some disk space"):
             await desk.pages(number)
         assert sum(page.inodes for page in await desk.pages(await desk.open())) == 2
 
