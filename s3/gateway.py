@@ -20,7 +20,7 @@ from shoalfs.s3.messages import XML, Caller, Request, Response
 from shoalfs.s3.operations import options
 from shoalfs.s3.operations.bucket_cors import rules_of
 from shoalfs.s3.request_body import RequestBody
-from shoalfs.s3.routing import FORM_UPLOAD, Operation, Routes, about
+from shoalfs.s3.routing import FORM_UPLOAD, Operation, Routes, about, markers
 from shoalfs.s3.signatures import ChunkSignatures, Signable
 
 log: Final = logging.getLogger("shoal.s3")
@@ -76,6 +76,8 @@ class Gateway:
         parameters = dict(query)
         operation = self._routes.choose(request.method, about(bucket, key), parameters)
         if operation.name == FORM_UPLOAD:
+            if markers(parameters):
+                raise S3Error(Code.NotImplemented)
             return await self._upload_form(operation, request, bucket, body, request_id)
         headers, caller, payload, chain = await self._identify(request, bucket, query, parameters)
         _check(caller, operation, bucket, headers)

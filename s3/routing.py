@@ -42,6 +42,11 @@ def about(bucket: str, key: str) -> About:
     return About.BUCKET if bucket else About.SERVICE
 
 
+def markers(query: Mapping[str, str]) -> list[str]:
+    """The parameters in the form in which S3 selects an operation: a word without a value, as in ``?acl``."""
+    return [name for name, value in query.items() if not value and name[:1].isalpha()]
+
+
 class Routes:
     """A table of operations, prepared for quick choices."""
 
@@ -55,4 +60,6 @@ class Routes:
         for row in self._rows.get((method, subject), ()):
             if not row.marker or row.marker in query:
                 return row
+        if markers(query):
+            raise S3Error(Code.NotImplemented)
         raise S3Error(Code.MethodNotAllowed, details={"Method": method, "ResourceType": subject.name})

@@ -1,8 +1,8 @@
 """The headers and query parameters that each operation accepts. Pure.
 
 A client relies on the conditions and options that it sends, so one that is not listed here is refused. That includes
-those that S3 will add. Headers outside of S3's vocabulary pass, as do unknown parameters of requests that only read:
-proxies and browsers add both.
+those that S3 will add, and the parameters that select its future operations. Headers outside of S3's vocabulary pass,
+as do unknown parameters with a value in requests that only read: proxies and browsers add both.
 """
 
 from collections.abc import Mapping
@@ -11,6 +11,7 @@ from typing import Final
 from shoalfs.s3 import checksums
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.messages import Request
+from shoalfs.s3.routing import markers
 
 _ETAG_CONDITIONS: Final = ("if-match", "if-none-match")
 _READ_CONDITIONS: Final = (*_ETAG_CONDITIONS, "if-modified-since", "if-unmodified-since")
@@ -37,6 +38,26 @@ _HEADERS: Final[Mapping[str, tuple[str, ...]]] = {
     "AbortMultipartUpload": ("x-amz-if-match-initiated-time",),
     "DeleteObject": ("if-match", "x-amz-if-match-size", "x-amz-if-match-last-modified-time"),
 }
+_READ_PARAMETERS: Final = (  # clients send them also with empty values, and then they select no operation
+    "bucket-region",
+    "continuation-token",
+    "delimiter",
+    "encoding-type",
+    "fetch-owner",
+    "key-marker",
+    "marker",
+    "max-buckets",
+    "max-keys",
+    "max-parts",
+    "max-uploads",
+    "part-number-marker",
+    "partNumber",
+    "prefix",
+    "start-after",
+    "upload-id-marker",
+    "version-id-marker",
+    "versionId",
+)
 _PARAMETERS: Final[Mapping[str, tuple[str, ...]]] = {  # of the operations that write, beside their markers
     "DeleteObject": ("versionId",),
     "PutObjectTagging": ("versionId",),
@@ -96,7 +117,7 @@ _VALUES: Final[Mapping[str, tuple[tuple[str, ...], Code]]] = {  # accepted with 
 _CHECKED_OF_READS: Final = ("x-amz-", "if-match", "if-unmodified-since")  # the other conditions only save a transfer
 _CHECKED_OF_WRITES: Final = ("x-amz-", "if-", "content-range")
 _OF_SIGNATURE: Final = ("AWSAccessKeyId", "Expires", "Signature")
-_NO_PARAMETERS: Final = ("x-", "content-md5", "content-type")  # headers in a URL, and labels for logs such as x-id
+_HEADERS_IN_URL: Final = ("x-", "content-md5", "content-type", "response-")  # and labels for logs, such as x-id
 
 
 def check(request: Request, operation: str, marker: str, *, writes: bool) -> None:
@@ -108,12 +129,11 @@ def check(request: Request, operation: str, marker: str, *, writes: bool) -> Non
     for name, value in request.headers.items():
         if name.startswith(checked) and name not in _EVERYWHERE and not name.startswith(_METADATA):
             _check_header(operation, name, value)
-    if not writes:
-        return
-    for name in request.query:
-        is_known = name in (marker, *_PARAMETERS.get(operation, ()), *_OF_SIGNATURE)
-        if not is_known and not name.lower().startswith(_NO_PARAMETERS):
-            raise S3Error(Code.NotImplemented, f"{operation} does not support the parameter {name}.")
+    known = _PARAMETERS.get(operation, ()) if writes else _READ_PARAMETERS
+    for name in request.query if writes else markers(request.query):
+        is_known = name == marker or name in known or name in _OF_SIGNATURE
+        if not is_known and not name.lower().startswith(_HEADERS_IN_URL):
+            raise S3Error(Code.NotImplemented, f"The parameter {name} is not supported in this request.")
 
 
 def check_form(headers: Mapping[str, str]) -> None:

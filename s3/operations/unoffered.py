@@ -42,23 +42,6 @@ _REMOVABLE: Final = (
     "tagging",
     "website",
 )
-_OTHERS: Final = {
-    About.BUCKET: (
-        "abac",
-        "analytics",
-        "intelligent-tiering",
-        "inventory",
-        "metadataAnnotationTable",
-        "metadataConfiguration",
-        "metadataInventoryTable",
-        "metadataJournalTable",
-        "metadataTable",
-        "metrics",
-        "session",
-    ),
-    About.KEY: ("annotation", "encryption", "legal-hold", "renameObject", "restore", "retention", "select", "torrent"),
-}
-_METHODS: Final = ("GET", "PUT", "POST", "DELETE")
 
 
 class Unoffered:
@@ -66,8 +49,7 @@ class Unoffered:
         self._objects = objects
 
     def table(self) -> Iterator[Operation]:
-        """A row for each subresource and method that has no operation: otherwise a request for one would be taken for
-        one about the bucket or the object itself. These rows come last of those with a marker."""
+        """The subresources with a fixed answer. `options.check` refuses all others."""
         for marker, code in _NONE_OF_BUCKET.items():
             yield Operation(f"GetBucket {marker}", "GET", About.BUCKET, self._none(code), marker)
         for marker, (root, content) in _EMPTY_OF_BUCKET.items():
@@ -77,23 +59,6 @@ class Unoffered:
         for about, subject in ((About.BUCKET, "Bucket"), (About.KEY, "Object")):
             yield Operation(f"Get{subject}Acl", "GET", about, self._access, "acl")
             yield Operation(f"Put{subject}Acl", "PUT", about, self._set_access, "acl", writes=True)
-        markers = {
-            About.BUCKET: (
-                "acl",
-                "cors",
-                "uploads",
-                "versions",
-                "location",
-                "delete",
-                *_NONE_OF_BUCKET,
-                *_EMPTY_OF_BUCKET,
-            ),
-            About.KEY: ("acl", "attributes", "tagging", "uploads", "uploadId"),
-        }
-        for about, others in _OTHERS.items():
-            for marker in (*markers[about], *others):
-                for method in _METHODS:
-                    yield Operation(f"{method} {marker}", method, about, _refuse, marker, writes=method != "GET")
 
     def _none(self, code: Code) -> Run:
         async def answer(request: Request, files: AsyncClient) -> Response:
@@ -140,7 +105,3 @@ _ACCESS: Final = (
     b"</Grant></AccessControlList></AccessControlPolicy>"
 )
 """Its grantee has an attribute, which `xml.document` does not write. Both values are digits."""
-
-
-async def _refuse(request: Request, files: AsyncClient) -> Response:
-    raise S3Error(Code.NotImplemented)

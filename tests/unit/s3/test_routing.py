@@ -32,5 +32,5 @@ def test_method_subject_and_marker_name_an_operation(method, bucket, key, query,
 
 def test_a_method_without_an_operation_is_refused():
     with pytest.raises(S3Error) as told:
-        Routes(TABLE).choose("PUT", About.BUCKET, {"uploadId": ""})
+        Routes(TABLE).choose("PUT", About.BUCKET, {"uploadId": "1"})
     assert told.value.code is Code.MethodNotAllowed

@@ -9,6 +9,7 @@ from urllib.parse import quote
 
 import botocore.session
 
+from shoalfs.s3.addressing import parameters
 from shoalfs.s3.routing import Routes, about
 
 HARMLESS = {
@@ -90,6 +91,16 @@ def options(name):
             yield place, called + "a" * (place == "headers")
         elif shape.type_name == "structure":
             yield from (("body", path) for path in members(shape, called))
+
+
+def request_line(name):
+    """The method and the target of an operation, with the parameters that it requires."""
+    operation = model().operation_model(name)
+    path, _, marker = operation.http["requestUri"][1:].partition("?")
+    required = (operation.input_shape.members[one].serialization for one in operation.input_shape.required_members)
+    query = [marker, *(f"{one['name']}=1" for one in required if one.get("location") == "querystring")]
+    path = path.replace("{Bucket}", "data").replace("{Key+}", "f")
+    return operation.http["method"], f"{path}?{'&'.join(filter(None, query))}".removesuffix("?")
 
 
 def as_xml(texts):
@@ -185,13 +196,24 @@ async def test_no_option_of_an_offered_operation_is_ignored(server):
 
 
 async def test_no_other_operation_is_taken_for_an_offered_one(server):
-    """DeleteObjectAnnotation, say, must not delete the object."""
+    """DeleteObjectAnnotation, say, must not delete the object, and GetObjectTorrent must not answer with it."""
+    probe = Probe(server, await server.keys.create("0"))
+    await probe.fill()
     routes = Routes(server.operations.table)
-    for name in set(model().operation_names) - {*OFFERED, "ListDirectoryBuckets", "WriteGetObjectResponse"}:
-        http = model().operation_model(name).http
-        path, _, query = http["requestUri"].partition("?")
-        chosen = routes.choose(http["method"], about("data", "f" * ("Key" in path)), {query.split("&")[0]: ""})
-        assert chosen.name not in OFFERED, name
+    offered = {request_line(name) for name in OFFERED}  # ListDirectoryBuckets differs from ListBuckets by its host only
+    others = {request_line(name) for name in model().operation_names} - offered
+    for method in ("GET", "HEAD", "PUT", "POST", "DELETE"):
+        for target in ("?", "data?", "data?list-type=2&", "data/f?", "data/f?uploadId=1&"):
+            others |= {(method, f"{target}future"), (method, f"{target}future=")}
+    for method, target in sorted(others):
+        path, _, query = target.partition("?")
+        bucket, _, key = path.partition("/")
+        answer = await probe.send(method, target)
+        if answer.status != 501:  # one of the fixed answers for a feature that is not in use, or not a form
+            chosen = routes.choose(method, about(bucket, key), dict(parameters(query)))
+            assert chosen.name not in OFFERED, (method, target, answer.status)
+            assert chosen.marker or answer.status >= 400, (method, target)
+    assert (await probe.send("GET", "data/f?1700000000&v=2&response-content-type=")).body == b"x"
 
 
 async def test_write_with_an_option_outside_the_model_is_refused(server):
