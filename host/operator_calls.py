@@ -19,13 +19,9 @@ async def ask_status(operator: Operator) -> "MdsStatus":
 
 async def mutate(operator: Operator, op: int, request: "Message") -> None:
     """Apply one change as an administrator. Raises UserError with the reason if it is rejected."""
-    import msgspec
+    from shoalfs.mds.messages import MUTATE, without_session
 
-    from shoalfs.base.ids import SessionId
-    from shoalfs.mds.messages import MUTATE, Command, Mutate
-
-    command = Command(0, 0, op, msgspec.Raw(msgspec.msgpack.encode(request)))
-    (outcome,) = (await operator.leader.call(MUTATE, Mutate(SessionId(0), (command,)))).body.outcomes
+    (outcome,) = (await operator.leader.call(MUTATE, without_session(op, request))).body.outcomes
     if outcome.code:
         raise UserError(outcome.text or f"refused with code {outcome.code}")
 

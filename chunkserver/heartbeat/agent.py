@@ -30,7 +30,7 @@ from shoalfs.base.errors import (
     WrongCluster,
     from_wire,
 )
-from shoalfs.base.ids import ChunkId, SessionId
+from shoalfs.base.ids import ChunkId
 from shoalfs.base.limits import COPIES_AT_ONCE_MAX, HEARTBEAT_MS
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.heartbeat import replicator
@@ -46,14 +46,13 @@ from shoalfs.mds.messages import (
     GET_MAP,
     HEARTBEAT,
     MUTATE,
-    Command,
     CopyOrder,
     GetMap,
     Heartbeat,
-    Mutate,
     Op,
     RegisterTarget,
     TargetRegistered,
+    without_session,
 )
 
 BEAT_MS_MIN: Final = 50  # pause between heartbeats when ordered copies are done early
@@ -232,8 +231,7 @@ class HeartbeatLoop:
         with trio.move_on_after(0 if media else _MEDIA_S):
             media = await trio.to_thread.run_sync(media_of, target.path, abandon_on_cancel=True)
         request = RegisterTarget(target.uuid, self._node, self._address, capacity_bytes, self._rack, media=media)
-        command = Command(0, 0, Op.REGISTER_TARGET, msgspec.Raw(msgspec.msgpack.encode(request)))
-        reply = await self._leader.call(MUTATE, Mutate(SessionId(0), (command,)))
+        reply = await self._leader.call(MUTATE, without_session(Op.REGISTER_TARGET, request))
         if len(reply.body.outcomes) != 1:
             raise ProtocolViolation(f"{len(reply.body.outcomes)} outcomes of one registration")
         outcome = reply.body.outcomes[0]

@@ -22,16 +22,11 @@ import trio
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import SessionId
 from shoalfs.fs.handover.records import Records, Table
-from shoalfs.mds.messages import Command, Op, Outcome
+from shoalfs.mds.messages import FOOTPRINTS, Command, Outcome
 
 RESENT: Final = 1 << 63  # FUSE_UNIQUE_RESEND of linux/fuse.h, in the number of a request
 APPEND: Final = 0  # in the place of an operation: the commit of an append, whichever operation that is
-_ONCE: Final = frozenset(
-    {
-        *(Op.CREATE, Op.TMPFILE, Op.MKNOD, Op.MKDIR, Op.SYMLINK, Op.LINK),
-        *(Op.UNLINK, Op.RMDIR, Op.RENAME, Op.SETATTR, Op.SETXATTR, Op.REMOVEXATTR),
-    }
-)
+_ONCE: Final = frozenset(op for op, footprint in FOOTPRINTS.items() if not footprint.is_repeatable)
 
 
 class _Sent(NamedTuple):

@@ -1,6 +1,6 @@
 """The effects of this mount's own mutations on cached names and inodes. Pure."""
 
-from collections.abc import Iterator
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -9,11 +9,8 @@ from shoalfs.base.method import Message
 from shoalfs.fs.meta.lease_table import UNKNOWN, Name, Unknown
 from shoalfs.mds import messages as m
 
-_ONE_NAME: Final = frozenset({m.Lookup, m.Create, m.Mknod, m.Mkdir, m.Symlink, m.Unlink, m.Rmdir})
-"""Looked up by type, because isinstance() with a union of classes takes longer than all other checks of a request
-here."""
-CHANGES_NAMES: Final = frozenset({m.Create, m.Mknod, m.Mkdir, m.Symlink, m.Link, m.Unlink, m.Rmdir, m.Rename})
-CHANGES_ATTRIBUTES: Final = (m.SetAttr, m.SetXattr, m.RemoveXattr)
+CHANGES_NAMES: Final = frozenset(m.requests_with(m.Effect.ADDS_NAMES, m.Effect.REMOVES_NAMES))
+CHANGES_ATTRIBUTES: Final = m.requests_with(m.Effect.ATTRIBUTES)
 
 
 @dataclass(slots=True)
@@ -64,14 +61,8 @@ def _renamed(request: m.Rename, reply: m.Renamed) -> Effects:
     return Effects({old: left, new: reply.moved.ino}, {old[0], new[0]}, updated)
 
 
-def names_of(request: Message) -> Iterator[Name]:
-    """The names that a request concerns."""
-    if type(request) in _ONE_NAME:
-        yield request.parent, request.name  # type: ignore[attr-defined]
-    elif isinstance(request, m.LookupMany):
-        yield from request.items
-    elif isinstance(request, m.Link):
-        yield request.new_parent, request.new_name
-    elif isinstance(request, m.Rename):
-        yield request.parent, request.name
-        yield request.new_parent, request.new_name
+def names_of(request: Message) -> Sequence[Name]:
+    """The names that a request looks up or changes."""
+    if isinstance(request, m.Lookup):
+        return ((request.parent, request.name),)
+    return request.items if isinstance(request, m.LookupMany) else m.names_of(request)

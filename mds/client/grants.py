@@ -5,10 +5,8 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import Final
 
-import msgspec
-
 from shoalfs.base.errors import PosixError, from_wire
-from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import READDIR_ENTRIES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
@@ -180,8 +178,7 @@ class _Walk:
         return has_found
 
     async def send(self, names: Sequence[_Name], *, is_last: bool = False) -> None:
-        body = msgspec.Raw(msgspec.msgpack.encode(MarkRealm(self._root, tuple(names), is_last)))
-        request = m.Mutate(SessionId(0), (m.Command(0, 0, m.Op.MARK_REALM, body),))
+        request = m.without_session(m.Op.MARK_REALM, MarkRealm(self._root, tuple(names), is_last))
         (outcome,) = (await self._leader.call(m.MUTATE, request)).body.outcomes
         if outcome.code:
             raise from_wire(outcome.code, outcome.text)

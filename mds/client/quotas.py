@@ -3,10 +3,7 @@
 import errno
 from collections.abc import AsyncIterator
 
-import msgspec
-
 from shoalfs.base.errors import PosixError, from_wire
-from shoalfs.base.ids import SessionId
 from shoalfs.base.method import Message
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
@@ -51,7 +48,6 @@ class QuotaClient:
                 return
 
     async def _mutate(self, op: m.Op, request: Message) -> None:
-        command = m.Command(0, 0, op, msgspec.Raw(msgspec.msgpack.encode(request)))
-        (outcome,) = (await self._leader.call(m.MUTATE, m.Mutate(SessionId(0), (command,)))).body.outcomes
+        (outcome,) = (await self._leader.call(m.MUTATE, m.without_session(op, request))).body.outcomes
         if outcome.code:
             raise from_wire(outcome.code, outcome.text)

@@ -46,7 +46,6 @@ from shoalfs.mds.messages import (
     RENEW,
     WRITE_BACK,
     ClusterMap,
-    Command,
     EndSession,
     GetMap,
     Inode,
@@ -66,6 +65,8 @@ from shoalfs.mds.messages import (
     Steps,
     WriteBack,
     WrittenBack,
+    command_of,
+    without_session,
 )
 from shoalfs.mds.messages.grants import PermittedChunks
 from shoalfs.mds.raft.incarnations import SESSIONS_SKIPPED
@@ -104,7 +105,6 @@ class NoPreviousSession:
 
 
 _RANGE = 1024  # chunk numbers reserved at a time
-_encode = msgspec.msgpack.Encoder().encode
 
 
 def boot_time() -> float:
@@ -230,7 +230,7 @@ class MdsClient:
             for request in requests:
                 # While this waits for a slot, it waits only for calls that release theirs without it.
                 taken.append(await slots.take())
-                commands.append(Command(*taken[-1], op, msgspec.Raw(_encode(request))))
+                commands.append(command_of(op, request, *taken[-1]))
             self._ledger.sending(session, commands)
             results = await self._mutations.carry_out(session, commands, settled)
             for command, result in zip(commands, results, strict=True):
@@ -255,8 +255,8 @@ class MdsClient:
         """Record in the ledger the outcomes of the last commands of the process that had the session before. For each,
         send a command with the same slot and sequence number that the leader refuses: it returns the recorded outcome
         if the original was applied, and otherwise prevents it from being applied later. Raises ShoalError."""
-        session, refused = self.session, msgspec.Raw(_encode(ReserveChunks(0)))
-        commands = [Command(slot, seq, Op.RESERVE_CHUNKS, refused) for slot, seq in self._slots.inherited.items()]
+        session, refused = self.session, ReserveChunks(0)
+        commands = [command_of(Op.RESERVE_CHUNKS, refused, slot, seq) for slot, seq in self._slots.inherited.items()]
         for command, result in zip(commands, await self._mutations.carry_out(session, commands), strict=True):
             if isinstance(result, ShoalError) and not isinstance(result, SessionGone):
                 raise result
@@ -275,7 +275,7 @@ class MdsClient:
         unknown: a call with the same number and the same steps finds it out, and applies nothing twice.
         """
         session = self.session
-        command = Command(_STEPS_SLOT, number, Op.STEPS, msgspec.Raw(_encode(Steps(tuple(steps)))))
+        command = command_of(Op.STEPS, Steps(tuple(steps)), _STEPS_SLOT, number)
         (result,) = await self._mutations.carry_out(session, (command,))
         answer = result if isinstance(result, ShoalError) else _answer(result.outcome, Stepped)
         if isinstance(answer, SessionGone):
@@ -419,7 +419,7 @@ async def _end_left(leader: LeaderFinder, client: str, nonce: bytes) -> None:
     """End the session of this nonce, whose client does not run any more. If it has ended already, another is opened and
     ended."""
     left = (await _open(leader, client, nonce)).session
-    command = Command(*_LAST, Op.END_SESSION, msgspec.Raw(_encode(EndSession(left))))
+    command = command_of(Op.END_SESSION, EndSession(left), *_LAST)
     try:
         answer = _answer((await leader.call(MUTATE, Mutate(left, (command,)))).body.outcomes[0], Nothing)
     except SessionGone:
@@ -432,8 +432,7 @@ async def _end_left(leader: LeaderFinder, client: str, nonce: bytes) -> None:
 
 async def _open(leader: LeaderFinder, client: str, nonce: bytes) -> SessionOpened:
     request = OpenSession(nonce=nonce, client=client, wants_map=False)
-    command = Command(0, 0, Op.OPEN_SESSION, msgspec.Raw(_encode(request)))
-    answer = await leader.call(MUTATE, Mutate(SessionId(0), (command,)))
+    answer = await leader.call(MUTATE, without_session(Op.OPEN_SESSION, request))
     opened = _answer(answer.body.outcomes[0], SessionOpened)
     if isinstance(opened, ShoalError):
         raise opened

@@ -21,23 +21,9 @@ from shoalfs.mds.messages.grants import Grant
 from shoalfs.mds.model.chunk_ranges import reserved_by
 from shoalfs.mds.model.permission import READ, WRITE
 from shoalfs.mds.model.step import request_of
-from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.store import keys, records
 
-CHANGED: Final[dict[type, tuple[str, ...]]] = {
-    **dict.fromkeys((m.OpenSession, m.EndSession, m.ReserveChunks, m.DiscardChunks, m.ReserveInodes, m.Steps), ()),
-    **dict.fromkeys((m.Create, m.Tmpfile, m.Mknod, m.Mkdir, m.Symlink, m.Unlink, m.Rmdir), ("parent",)),
-    **dict.fromkeys((m.SetAttr, m.SetXattr, m.RemoveXattr), ("ino",)),
-    **dict.fromkeys((m.CommitInline, m.CommitExtents, m.Allocate, m.MergeExtents, m.CloneRange), ("ino",)),
-    m.Link: ("ino", "new_parent"),
-    m.Rename: ("parent", "new_parent"),
-}
-"""The requests that a restricted client may send, with the fields that name what they change. Two are in one realm, or
-the operation refuses."""
-
-_DECODERS: Final = {
-    int(op): msgspec.msgpack.Decoder(row.request) for op, row in OPERATIONS.items() if row.request in CHANGED
-}
+_DECODERS: Final = {int(op): msgspec.msgpack.Decoder(footprint.request) for op, footprint in m.FOOTPRINTS.items()}
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
@@ -73,7 +59,7 @@ def _admitted(reach: Reach, session: SessionId, request: Any) -> Any:
         _check_steps(reach, session, request)
     is_by_handle = not hasattr(request, "who") or (isinstance(request, m.SetAttr) and request.by_handle)
     grant = None
-    for field in CHANGED[type(request)]:
+    for field in m.FOOTPRINT_OF[type(request)].changed:  # two are in one realm, or the operation refuses
         grant = _covering(reach, session, getattr(request, field), needs=WRITE if is_by_handle else 0)
     if isinstance(request, m.Create) and reach.find(request.ino) is not None:
         reach.require(request.ino, writes=True, needs=WRITE)  # a retry sets contents and attributes of that file

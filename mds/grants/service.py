@@ -133,8 +133,8 @@ class GrantService:
             self._follow_policy()
             answered.set()
 
-        body = msgspec.msgpack.encode(msgspec.structs.replace(request, key=secrets.token_bytes(PERMIT_KEY_BYTES)))
-        self._batcher.begin(SessionId(0), [m.Command(0, 0, m.Op.CHANGE_GRANTS, msgspec.Raw(body))], applied, failed)
+        keyed = msgspec.structs.replace(request, key=secrets.token_bytes(PERMIT_KEY_BYTES))
+        self._batcher.begin(SessionId(0), [m.command_of(m.Op.CHANGE_GRANTS, keyed)], applied, failed)
         await answered.wait()
         if errors:
             raise errors[0]

@@ -9,7 +9,6 @@ import logging
 from collections.abc import Sequence
 from contextlib import closing
 
-import msgspec
 import trio
 
 from shoalfs.base.errors import ShoalError
@@ -25,7 +24,6 @@ log = logging.getLogger("shoal.mds.background_jobs")
 
 ROUND_MS = 200  # how long it may take until an orphan or an expired session is noticed
 _NO_SESSION = SessionId(0)
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class BackgroundJobs:
@@ -70,7 +68,7 @@ class BackgroundJobs:
                     return
 
     async def _propose(self, op: m.Op, requests: Sequence[Message]) -> list[m.Outcome]:
-        commands = [m.Command(0, 0, op, msgspec.Raw(_encode(request))) for request in requests]
+        commands = [m.command_of(op, request) for request in requests]
         _, outcomes = await self._batcher.submit(_NO_SESSION, commands)
         for request, outcome in zip(requests, outcomes, strict=True):
             if outcome.code:

@@ -45,7 +45,6 @@ from shoalfs.transport.rpc.service import Call, Done, Prompt, Service
 
 Q = TypeVar("Q", bound=msgspec.Struct)
 A = TypeVar("A", bound=msgspec.Struct)
-_encode = msgspec.msgpack.Encoder().encode
 
 LATE_READS_PER_TURN: Final = 8
 
@@ -349,8 +348,8 @@ class MdsService:
         with self._store.read() as txn:
             news = tuple(read for read in request.reads[:READS_NOTED_MAX] if is_news(txn, read))
         if news:
-            body = msgspec.Raw(_encode(m.NoteReads(request.session, news)))
-            await self._batcher.submit(SessionId(0), [m.Command(0, 0, m.Op.NOTE_READS, body)])
+            command = m.command_of(m.Op.NOTE_READS, m.NoteReads(request.session, news))
+            await self._batcher.submit(SessionId(0), [command])
         return Nothing()
 
     # --- mutations ---------------------------------------------------------------------------------------------------
@@ -467,7 +466,7 @@ class MdsService:
         self._coherence.evict(session, dropped.set)
         await dropped.wait()
         if self._state.sessions.knows(session):
-            command = m.Command(0, 0, m.Op.END_SESSION, msgspec.Raw(_encode(m.EndSession(session, expired=True))))
+            command = m.command_of(m.Op.END_SESSION, m.EndSession(session, expired=True))
             await self._batcher.submit(SessionId(0), [command])
             self._state.session_ended(session)
         return Nothing()

@@ -1,12 +1,16 @@
-"""Mutations on the wire: the numbers of the operations, commands, and their outcomes."""
+"""Mutations on the wire: the numbers of the operations, what each changes, commands, and their outcomes."""
 
 import enum
-from typing import Final
+from collections.abc import Sequence
+from operator import attrgetter
+from typing import Final, NamedTuple
 
 import msgspec
 
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import Message
+from shoalfs.mds.messages import namespace
+from shoalfs.mds.messages.cluster import DiscardChunks
 from shoalfs.mds.messages.records import Inode
 
 
@@ -61,6 +65,99 @@ class Op(enum.IntEnum):
     MARK_REALM = 81
 
 
+STEPS_TOGETHER_MAX: Final = 256
+
+
+class Step(Message, frozen=True):
+    """One change that a mount has made under write leases (docs/internals/leases.md)."""
+
+    op: int  # one whose :class:`Footprint` allows it
+    body: msgspec.Raw  # the operation's request struct
+    ino: InodeId  # what it makes, with a number reserved for the session, or links, removes, moves or changes
+    replaced: InodeId = InodeId(0)  # what the new name of a rename leads to; 0: nothing
+    at_ns: int | None = None  # the time that programs have seen; the leader uses its own if that is earlier, or if None
+
+
+class Steps(Message, frozen=True):
+    steps: tuple[Step, ...]  # at most STEPS_TOGETHER_MAX
+
+
+class Effect(enum.Enum):
+    """What an operation changes of the things that clients cache."""
+
+    NONE = enum.auto()
+    ADDS_NAMES = enum.auto()
+    REMOVES_NAMES = enum.auto()  # or replaces them: the inodes to which they lead change, too
+    ATTRIBUTES = enum.auto()
+    CONTENTS = enum.auto()
+
+
+class Footprint(NamedTuple):
+    """The names and inodes that an operation of clients changes, by the fields of its request.
+
+    Derived from it: the leases that the leader recalls, what it checks for a restricted client, what a mount
+    invalidates or commits first, and what a mount's successor may send again.
+    """
+
+    request: type[Message]
+    effect: Effect = Effect.NONE
+    names: tuple[tuple[str, str], ...] = ()  # for each name, the fields of its directory and of the name itself
+    inodes: tuple[str, ...] = ()  # besides those directories
+    is_repeatable: bool = False  # applying it again under a new sequence number does no harm, unless it appends
+    is_step: bool = False  # a mount may apply it locally, and commit it as a :class:`Step`
+
+    @property
+    def changed(self) -> tuple[str, ...]:
+        """The fields of all its inodes, including the directories."""
+        return (*self.inodes, *(directory for directory, _ in self.names))
+
+
+_NAME: Final = ("parent", "name")
+_NEW_NAME: Final = ("new_parent", "new_name")
+
+FOOTPRINTS: Final[dict[Op, Footprint]] = {
+    Op.OPEN_SESSION: Footprint(namespace.OpenSession, is_repeatable=True),
+    Op.END_SESSION: Footprint(namespace.EndSession, is_repeatable=True),
+    Op.RESERVE_CHUNKS: Footprint(namespace.ReserveChunks, is_repeatable=True),
+    Op.RESERVE_INODES: Footprint(namespace.ReserveInodes, is_repeatable=True),
+    Op.DISCARD_CHUNKS: Footprint(DiscardChunks, is_repeatable=True),
+    Op.STEPS: Footprint(Steps, is_repeatable=True),  # each step has its own footprint, and names its inodes
+    Op.CREATE: Footprint(namespace.Create, Effect.ADDS_NAMES, (_NAME,), is_step=True),
+    Op.MKNOD: Footprint(namespace.Mknod, Effect.ADDS_NAMES, (_NAME,)),
+    Op.MKDIR: Footprint(namespace.Mkdir, Effect.ADDS_NAMES, (_NAME,), is_step=True),
+    Op.SYMLINK: Footprint(namespace.Symlink, Effect.ADDS_NAMES, (_NAME,), is_step=True),
+    Op.LINK: Footprint(namespace.Link, Effect.ADDS_NAMES, (_NEW_NAME,), ("ino",), is_step=True),
+    Op.UNLINK: Footprint(namespace.Unlink, Effect.REMOVES_NAMES, (_NAME,), is_step=True),
+    Op.RMDIR: Footprint(namespace.Rmdir, Effect.REMOVES_NAMES, (_NAME,), is_step=True),
+    Op.RENAME: Footprint(namespace.Rename, Effect.REMOVES_NAMES, (_NAME, _NEW_NAME), is_step=True),
+    Op.SETATTR: Footprint(namespace.SetAttr, Effect.ATTRIBUTES, inodes=("ino",), is_step=True),
+    Op.SETXATTR: Footprint(namespace.SetXattr, Effect.ATTRIBUTES, inodes=("ino",)),
+    Op.REMOVEXATTR: Footprint(namespace.RemoveXattr, Effect.ATTRIBUTES, inodes=("ino",)),
+    Op.TMPFILE: Footprint(namespace.Tmpfile, inodes=("parent",)),  # no effect: the file is in no directory
+    Op.COMMIT_INLINE: Footprint(namespace.CommitInline, Effect.CONTENTS, inodes=("ino",), is_repeatable=True),
+    Op.COMMIT_EXTENTS: Footprint(namespace.CommitExtents, Effect.CONTENTS, inodes=("ino",), is_repeatable=True),
+    Op.ALLOCATE: Footprint(namespace.Allocate, Effect.CONTENTS, inodes=("ino",), is_repeatable=True),
+    Op.CLONE_RANGE: Footprint(namespace.CloneRange, Effect.CONTENTS, inodes=("ino",), is_repeatable=True),
+    # No effect: the bytes stay the same, and the old chunks stay for the grace period.
+    Op.MERGE_EXTENTS: Footprint(namespace.MergeExtents, inodes=("ino",), is_repeatable=True),
+}
+"""One for each operation that clients may send."""
+
+FOOTPRINT_OF: Final = {footprint.request: footprint for footprint in FOOTPRINTS.values()}
+_NAME_GETTERS: Final = {
+    request: [attrgetter(*fields) for fields in footprint.names] for request, footprint in FOOTPRINT_OF.items()
+}
+
+
+def requests_with(*effects: Effect) -> tuple[type[Message], ...]:
+    return tuple(footprint.request for footprint in FOOTPRINTS.values() if footprint.effect in effects)
+
+
+def names_of(request: Message) -> Sequence[tuple[InodeId, bytes]]:
+    """The names that a mutation changes, each with its directory."""
+    return [get(request) for get in _NAME_GETTERS.get(type(request), ())]
+
+
 class Command(Message, frozen=True):
     """One mutation of one session.
 
@@ -80,23 +177,6 @@ class Outcome(Message, frozen=True):
     code: int
     text: str = ""
     body: msgspec.Raw = msgspec.Raw(b"\xc0")
-
-
-STEPS_TOGETHER_MAX: Final = 256
-
-
-class Step(Message, frozen=True):
-    """One change that a mount has made under write leases (docs/internals/leases.md)."""
-
-    op: int  # CREATE, MKDIR, SYMLINK, LINK, UNLINK, RMDIR, RENAME or SETATTR
-    body: msgspec.Raw  # the operation's request struct
-    ino: InodeId  # what it makes, with a number reserved for the session, or links, removes, moves or changes
-    replaced: InodeId = InodeId(0)  # what the new name of a rename leads to; 0: nothing
-    at_ns: int | None = None  # the time that programs have seen; the leader uses its own if that is earlier, or if None
-
-
-class Steps(Message, frozen=True):
-    steps: tuple[Step, ...]  # at most STEPS_TOGETHER_MAX
 
 
 class Stepped(Message, frozen=True):
@@ -128,3 +208,13 @@ class Mutated(Message, frozen=True):
     outcomes: tuple[Outcome, ...]
     leased: tuple[bool, ...] = ()
     directories: tuple[Inode, ...] = ()
+
+
+def command_of(op: int, request: Message, slot: int = 0, seq: int = 0) -> Command:
+    """Outside of a session a command needs no slot and no sequence number."""
+    return Command(slot, seq, op, msgspec.Raw(msgspec.msgpack.encode(request)))
+
+
+def without_session(op: int, request: Message) -> Mutate:
+    """A request for one mutation outside of any session. No outcome is recorded, so a retry applies it again."""
+    return Mutate(SessionId(0), (command_of(op, request),))

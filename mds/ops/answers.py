@@ -11,7 +11,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages import Renamed, Stepped
 from shoalfs.mds.ops.table import OPERATIONS
-from shoalfs.mds.ops.write_set import nothing
+from shoalfs.mds.ops.write_set import COLLECTORS
 
 
 class InodePrefix(Message, frozen=True):
@@ -52,7 +52,7 @@ def _two(reply: msgspec.Raw) -> tuple[InodePrefix, ...]:
 _DECODERS: Final = {
     int(op): _two if row.reply is Renamed else _one
     for op, row in OPERATIONS.items()
-    if row.touches is not nothing and row.reply is not Stepped
+    if row.request in COLLECTORS and row.reply is not Stepped
 }
 
 

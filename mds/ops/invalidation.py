@@ -7,13 +7,13 @@ import msgspec
 
 from shoalfs.mds.messages import Command
 from shoalfs.mds.ops.table import OPERATIONS
-from shoalfs.mds.ops.write_set import WriteSet, nothing
+from shoalfs.mds.ops.write_set import COLLECTORS, WriteSet
 from shoalfs.mds.store.txn import ReadTxn
 
 _TOUCH: Final = {
-    int(op): (msgspec.msgpack.Decoder(row.request), row.touches)
+    int(op): (msgspec.msgpack.Decoder(row.request), COLLECTORS[row.request])
     for op, row in OPERATIONS.items()
-    if row.touches is not nothing
+    if row.request in COLLECTORS
 }
 
 

@@ -1,7 +1,7 @@
 """All operations on the metadata, one row each.
 
-A row has request and reply, who may send it, the function that applies it, and what it changes in clients' caches. The
-state machine, the leader's service, the leases and the documentation use it.
+A row has request and reply, who may send it, and the function that applies it. What an operation of clients changes is
+declared beside its number, in `mds/messages/operations.py`, because mounts need that, too.
 """
 
 import enum
@@ -11,72 +11,8 @@ from typing import Any, Final
 
 from shoalfs.base.method import Message, Nothing
 from shoalfs.base.versions import Feature
-from shoalfs.mds.messages import (
-    CHUNKSERVER,
-    CLIENTS,
-    OPERATORS,
-    Allocate,
-    ApplyRepair,
-    ChangeGroup,
-    ChunkList,
-    ChunksReserved,
-    Cloned,
-    CloneRange,
-    CommitExtents,
-    CommitInline,
-    Committed,
-    CountOpen,
-    Create,
-    Created,
-    CreatePool,
-    DiscardChunks,
-    EndSession,
-    Entry,
-    InodesReserved,
-    Link,
-    MapChanged,
-    MergeExtents,
-    Mkdir,
-    Mknod,
-    NoteReads,
-    Op,
-    OpenSession,
-    PoolChanged,
-    PurgeTrash,
-    Reap,
-    Reaped,
-    RegisterTarget,
-    RemovePool,
-    RemoveQuota,
-    RemoveTarget,
-    RemoveXattr,
-    Rename,
-    Renamed,
-    ReserveChunks,
-    ReserveInodes,
-    RestoreTrash,
-    Rmdir,
-    SessionOpened,
-    SetAttr,
-    SetPool,
-    SetQuota,
-    SetTarget,
-    SetTargetState,
-    SettleGroup,
-    SetXattr,
-    Stepped,
-    Steps,
-    Symlink,
-    TargetRegistered,
-    Tmpfile,
-    Trim,
-    Trimmed,
-    Unlink,
-    Unlinked,
-    Upkeep,
-)
+from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import ChangeGrants, MarkRealm
-from shoalfs.mds.ops import write_set
 from shoalfs.mds.ops.access.change_grants import change_grants
 from shoalfs.mds.ops.access.mark_realm import mark_realm
 from shoalfs.mds.ops.cluster.change_group import change_group, settle_group
@@ -121,11 +57,10 @@ from shoalfs.mds.ops.session.end_session import end_session
 from shoalfs.mds.ops.session.open_session import open_session
 from shoalfs.mds.ops.session.reserve_chunks import reserve_chunks
 from shoalfs.mds.ops.session.reserve_inodes import reserve_inodes
-from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.mds.store.context import Context
-from shoalfs.mds.store.txn import ReadTxn, Txn
+from shoalfs.mds.store.txn import Txn
 
-CHUNKSERVERS: Final = frozenset({CHUNKSERVER})
+CHUNKSERVERS: Final = frozenset({m.CHUNKSERVER})
 LEADER_ONLY: Final = frozenset[str]()  # the leader proposes them itself
 
 
@@ -143,63 +78,62 @@ ALWAYS, NEVER, EITHER = Session
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One operation. ``senders``: the roles of peers that may send it. ``touches`` adds what it will change to a write
-    set. ``feature``: until it is switched on, the operation is as unknown as it is to older nodes."""
+    """One operation. ``senders``: the roles of peers that may send it. ``feature``: until it is switched on, the
+    operation is as unknown as it is to older nodes."""
 
     request: type[Message]
     reply: type[Message]
     function: Callable[[Txn, Context, Any], Any]
     senders: frozenset[str]
     session: Session
-    touches: Callable[[ReadTxn, Any, WriteSet], None]
     feature: Feature | None = None
 
 
-OPERATIONS: Final[dict[Op, Row]] = {
-    Op.OPEN_SESSION: Row(OpenSession, SessionOpened, open_session, CLIENTS, NEVER, write_set.nothing),
-    Op.END_SESSION: Row(EndSession, Nothing, end_session, CLIENTS, EITHER, write_set.nothing),
-    Op.RESERVE_CHUNKS: Row(ReserveChunks, ChunksReserved, reserve_chunks, CLIENTS, ALWAYS, write_set.nothing),
-    Op.RESERVE_INODES: Row(ReserveInodes, InodesReserved, reserve_inodes, CLIENTS, ALWAYS, write_set.nothing),
-    Op.CREATE: Row(Create, Created, create, CLIENTS, ALWAYS, write_set.create),
-    Op.MKNOD: Row(Mknod, Entry, mknod, CLIENTS, ALWAYS, write_set.make),
-    Op.MKDIR: Row(Mkdir, Entry, mkdir, CLIENTS, ALWAYS, write_set.make),
-    Op.SYMLINK: Row(Symlink, Entry, symlink, CLIENTS, ALWAYS, write_set.make),
-    Op.LINK: Row(Link, Entry, link, CLIENTS, ALWAYS, write_set.link),
-    Op.UNLINK: Row(Unlink, Unlinked, unlink, CLIENTS, ALWAYS, write_set.remove),
-    Op.RMDIR: Row(Rmdir, Unlinked, rmdir, CLIENTS, ALWAYS, write_set.remove),
-    Op.RENAME: Row(Rename, Renamed, rename, CLIENTS, ALWAYS, write_set.rename),
-    Op.SETATTR: Row(SetAttr, Entry, setattr_, CLIENTS, ALWAYS, write_set.inode),
-    Op.SETXATTR: Row(SetXattr, Entry, setxattr, CLIENTS, ALWAYS, write_set.inode),
-    Op.REMOVEXATTR: Row(RemoveXattr, Entry, removexattr, CLIENTS, ALWAYS, write_set.inode),
-    Op.TMPFILE: Row(Tmpfile, Entry, tmpfile, CLIENTS, ALWAYS, write_set.nothing),
-    Op.STEPS: Row(Steps, Stepped, steps, CLIENTS, ALWAYS, write_set.steps),
-    Op.NOTE_READS: Row(NoteReads, Nothing, note_reads, LEADER_ONLY, NEVER, write_set.nothing),
-    Op.COMMIT_INLINE: Row(CommitInline, Committed, commit_inline, CLIENTS, ALWAYS, write_set.inode),
-    Op.COMMIT_EXTENTS: Row(CommitExtents, Committed, commit_extents, CLIENTS, ALWAYS, write_set.inode),
-    Op.ALLOCATE: Row(Allocate, Committed, allocate, CLIENTS, ALWAYS, write_set.inode),
-    Op.CLONE_RANGE: Row(CloneRange, Cloned, clone_range, CLIENTS, ALWAYS, write_set.inode),
-    Op.MERGE_EXTENTS: Row(MergeExtents, Committed, merge_extents, CLIENTS, ALWAYS, write_set.nothing),
-    Op.DISCARD_CHUNKS: Row(DiscardChunks, Nothing, discard_chunks, CLIENTS, ALWAYS, write_set.nothing),
-    Op.REAP: Row(Reap, Reaped, reap, LEADER_ONLY, NEVER, write_set.nothing),
-    Op.TRIM: Row(Trim, Trimmed, trim, LEADER_ONLY, NEVER, write_set.nothing),
-    Op.REGISTER_TARGET: Row(RegisterTarget, TargetRegistered, register_target, CHUNKSERVERS, NEVER, write_set.nothing),
-    Op.SET_TARGET_STATE: Row(SetTargetState, MapChanged, set_target_state, OPERATORS, NEVER, write_set.nothing),
-    Op.SET_TARGET: Row(SetTarget, MapChanged, set_target, OPERATORS, NEVER, write_set.nothing),
-    Op.ADD_GARBAGE: Row(ChunkList, Nothing, add_garbage, LEADER_ONLY, NEVER, write_set.nothing),
-    Op.DROP_GARBAGE: Row(ChunkList, Nothing, drop_garbage, LEADER_ONLY, NEVER, write_set.nothing),
-    Op.CHANGE_GROUP: Row(ChangeGroup, MapChanged, change_group, LEADER_ONLY, NEVER, write_set.nothing),
-    Op.SETTLE_GROUP: Row(SettleGroup, MapChanged, settle_group, LEADER_ONLY, NEVER, write_set.nothing),
-    Op.REMOVE_TARGET: Row(RemoveTarget, MapChanged, remove_target, OPERATORS, NEVER, write_set.nothing),
-    Op.SET_UPKEEP: Row(Upkeep, Upkeep, set_upkeep, OPERATORS, NEVER, write_set.nothing),
-    Op.CREATE_POOL: Row(CreatePool, PoolChanged, create_pool, OPERATORS, NEVER, write_set.nothing),
-    Op.SET_POOL: Row(SetPool, PoolChanged, set_pool, OPERATORS, NEVER, write_set.nothing),
-    Op.CHANGE_GRANTS: Row(ChangeGrants, Nothing, change_grants, LEADER_ONLY, NEVER, write_set.nothing),
-    Op.MARK_REALM: Row(MarkRealm, Nothing, mark_realm, OPERATORS, NEVER, write_set.mark_realm),
-    Op.MEND: Row(ApplyRepair, Nothing, apply_repair, OPERATORS, NEVER, write_set.apply_repair),
-    Op.PURGE_TRASH: Row(PurgeTrash, Nothing, purge_trash, OPERATORS, NEVER, write_set.nothing),
-    Op.RESTORE_TRASH: Row(RestoreTrash, Entry, restore_trash, OPERATORS, NEVER, write_set.restore),
-    Op.REMOVE_POOL: Row(RemovePool, MapChanged, remove_pool, OPERATORS, NEVER, write_set.nothing),
-    Op.SET_QUOTA: Row(SetQuota, Nothing, set_quota, OPERATORS, NEVER, write_set.nothing),
-    Op.REMOVE_QUOTA: Row(RemoveQuota, Nothing, remove_quota, OPERATORS, NEVER, write_set.nothing),
-    Op.COUNT_OPEN: Row(CountOpen, Nothing, count_open, LEADER_ONLY, NEVER, write_set.nothing),
+OPERATIONS: Final[dict[m.Op, Row]] = {
+    m.Op.OPEN_SESSION: Row(m.OpenSession, m.SessionOpened, open_session, m.CLIENTS, NEVER),
+    m.Op.END_SESSION: Row(m.EndSession, Nothing, end_session, m.CLIENTS, EITHER),
+    m.Op.RESERVE_CHUNKS: Row(m.ReserveChunks, m.ChunksReserved, reserve_chunks, m.CLIENTS, ALWAYS),
+    m.Op.RESERVE_INODES: Row(m.ReserveInodes, m.InodesReserved, reserve_inodes, m.CLIENTS, ALWAYS),
+    m.Op.CREATE: Row(m.Create, m.Created, create, m.CLIENTS, ALWAYS),
+    m.Op.MKNOD: Row(m.Mknod, m.Entry, mknod, m.CLIENTS, ALWAYS),
+    m.Op.MKDIR: Row(m.Mkdir, m.Entry, mkdir, m.CLIENTS, ALWAYS),
+    m.Op.SYMLINK: Row(m.Symlink, m.Entry, symlink, m.CLIENTS, ALWAYS),
+    m.Op.LINK: Row(m.Link, m.Entry, link, m.CLIENTS, ALWAYS),
+    m.Op.UNLINK: Row(m.Unlink, m.Unlinked, unlink, m.CLIENTS, ALWAYS),
+    m.Op.RMDIR: Row(m.Rmdir, m.Unlinked, rmdir, m.CLIENTS, ALWAYS),
+    m.Op.RENAME: Row(m.Rename, m.Renamed, rename, m.CLIENTS, ALWAYS),
+    m.Op.SETATTR: Row(m.SetAttr, m.Entry, setattr_, m.CLIENTS, ALWAYS),
+    m.Op.SETXATTR: Row(m.SetXattr, m.Entry, setxattr, m.CLIENTS, ALWAYS),
+    m.Op.REMOVEXATTR: Row(m.RemoveXattr, m.Entry, removexattr, m.CLIENTS, ALWAYS),
+    m.Op.TMPFILE: Row(m.Tmpfile, m.Entry, tmpfile, m.CLIENTS, ALWAYS),
+    m.Op.STEPS: Row(m.Steps, m.Stepped, steps, m.CLIENTS, ALWAYS),
+    m.Op.NOTE_READS: Row(m.NoteReads, Nothing, note_reads, LEADER_ONLY, NEVER),
+    m.Op.COMMIT_INLINE: Row(m.CommitInline, m.Committed, commit_inline, m.CLIENTS, ALWAYS),
+    m.Op.COMMIT_EXTENTS: Row(m.CommitExtents, m.Committed, commit_extents, m.CLIENTS, ALWAYS),
+    m.Op.ALLOCATE: Row(m.Allocate, m.Committed, allocate, m.CLIENTS, ALWAYS),
+    m.Op.CLONE_RANGE: Row(m.CloneRange, m.Cloned, clone_range, m.CLIENTS, ALWAYS),
+    m.Op.MERGE_EXTENTS: Row(m.MergeExtents, m.Committed, merge_extents, m.CLIENTS, ALWAYS),
+    m.Op.DISCARD_CHUNKS: Row(m.DiscardChunks, Nothing, discard_chunks, m.CLIENTS, ALWAYS),
+    m.Op.REAP: Row(m.Reap, m.Reaped, reap, LEADER_ONLY, NEVER),
+    m.Op.TRIM: Row(m.Trim, m.Trimmed, trim, LEADER_ONLY, NEVER),
+    m.Op.REGISTER_TARGET: Row(m.RegisterTarget, m.TargetRegistered, register_target, CHUNKSERVERS, NEVER),
+    m.Op.SET_TARGET_STATE: Row(m.SetTargetState, m.MapChanged, set_target_state, m.OPERATORS, NEVER),
+    m.Op.SET_TARGET: Row(m.SetTarget, m.MapChanged, set_target, m.OPERATORS, NEVER),
+    m.Op.ADD_GARBAGE: Row(m.ChunkList, Nothing, add_garbage, LEADER_ONLY, NEVER),
+    m.Op.DROP_GARBAGE: Row(m.ChunkList, Nothing, drop_garbage, LEADER_ONLY, NEVER),
+    m.Op.CHANGE_GROUP: Row(m.ChangeGroup, m.MapChanged, change_group, LEADER_ONLY, NEVER),
+    m.Op.SETTLE_GROUP: Row(m.SettleGroup, m.MapChanged, settle_group, LEADER_ONLY, NEVER),
+    m.Op.REMOVE_TARGET: Row(m.RemoveTarget, m.MapChanged, remove_target, m.OPERATORS, NEVER),
+    m.Op.SET_UPKEEP: Row(m.Upkeep, m.Upkeep, set_upkeep, m.OPERATORS, NEVER),
+    m.Op.CREATE_POOL: Row(m.CreatePool, m.PoolChanged, create_pool, m.OPERATORS, NEVER),
+    m.Op.SET_POOL: Row(m.SetPool, m.PoolChanged, set_pool, m.OPERATORS, NEVER),
+    m.Op.CHANGE_GRANTS: Row(ChangeGrants, Nothing, change_grants, LEADER_ONLY, NEVER),
+    m.Op.MARK_REALM: Row(MarkRealm, Nothing, mark_realm, m.OPERATORS, NEVER),
+    m.Op.MEND: Row(m.ApplyRepair, Nothing, apply_repair, m.OPERATORS, NEVER),
+    m.Op.PURGE_TRASH: Row(m.PurgeTrash, Nothing, purge_trash, m.OPERATORS, NEVER),
+    m.Op.RESTORE_TRASH: Row(m.RestoreTrash, m.Entry, restore_trash, m.OPERATORS, NEVER),
+    m.Op.REMOVE_POOL: Row(m.RemovePool, m.MapChanged, remove_pool, m.OPERATORS, NEVER),
+    m.Op.SET_QUOTA: Row(m.SetQuota, Nothing, set_quota, m.OPERATORS, NEVER),
+    m.Op.REMOVE_QUOTA: Row(m.RemoveQuota, Nothing, remove_quota, m.OPERATORS, NEVER),
+    m.Op.COUNT_OPEN: Row(m.CountOpen, Nothing, count_open, LEADER_ONLY, NEVER),
 }

@@ -8,16 +8,18 @@ A change too many costs a message; a missing one would leave a stale cache. So a
 as if it were applied.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 from shoalfs.base.errors import BadMessage
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import LOST_FOUND, NAME_BYTES_MAX
+from shoalfs.base.method import Message
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import MarkRealm
 from shoalfs.mds.model import trash
-from shoalfs.mds.model.step import names_of, request_of
+from shoalfs.mds.model.step import request_of
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 
@@ -61,34 +63,20 @@ def create(txn: ReadTxn, request: m.Create, found: WriteSet) -> None:
         found.inodes.add(child)  # this may be the first request with the file's contents
 
 
-def make(_: ReadTxn, request: m.Mknod | m.Mkdir | m.Symlink, found: WriteSet) -> None:
-    found.names.add((request.parent, request.name))
-    found.inodes.add(request.parent)
-
-
-def link(_: ReadTxn, request: m.Link, found: WriteSet) -> None:
-    found.names.add((request.new_parent, request.new_name))
-    found.inodes |= {request.new_parent, request.ino}
-
-
-def remove(txn: ReadTxn, request: m.Unlink | m.Rmdir, found: WriteSet) -> None:
-    found.names.add((request.parent, request.name))
-    found.inodes.add(request.parent)
-    _add(found, _child(txn, request.parent, request.name))
-
-
-def rename(txn: ReadTxn, request: m.Rename, found: WriteSet) -> None:
-    found.names |= {(request.parent, request.name), (request.new_parent, request.new_name)}
-    found.inodes |= {request.parent, request.new_parent}
-    _add(found, _child(txn, request.parent, request.name))
-    _add(found, _child(txn, request.new_parent, request.new_name))
+def by_footprint(txn: ReadTxn, request: Message, found: WriteSet) -> None:
+    footprint = m.FOOTPRINT_OF[type(request)]
+    found.inodes.update(getattr(request, field) for field in footprint.changed)
+    for name in m.names_of(request):
+        found.names.add(name)
+        if footprint.effect is m.Effect.REMOVES_NAMES:
+            _add(found, _child(txn, *name))
 
 
 def steps(_: ReadTxn, request: m.Steps, found: WriteSet) -> None:
     """They name their inodes themselves: one that finds another is refused."""
     for step in request.steps[: m.STEPS_TOGETHER_MAX]:
         try:
-            names = names_of(request_of(step))
+            names = m.names_of(request_of(step))
         except BadMessage:
             continue  # it will be refused
         found.names.update(names)
@@ -100,10 +88,6 @@ def steps(_: ReadTxn, request: m.Steps, found: WriteSet) -> None:
 def _add(found: WriteSet, ino: InodeId | None) -> None:
     if ino is not None:
         found.inodes.add(ino)
-
-
-def inode(_: ReadTxn, request: Any, found: WriteSet) -> None:
-    found.inodes.add(request.ino)
 
 
 def restore(txn: ReadTxn, request: m.RestoreTrash, found: WriteSet) -> None:
@@ -136,12 +120,18 @@ def mark_realm(txn: ReadTxn, request: MarkRealm, found: WriteSet) -> None:
         _add(found, _child(txn, parent, name))
 
 
-def nothing(_: ReadTxn, request: Any, found: WriteSet) -> None:
-    """For operations that change nothing that a client may cache under a lease.
+COLLECTORS: Final[dict[type[Message], Callable[[ReadTxn, Any, WriteSet], None]]] = {
+    **{footprint.request: by_footprint for footprint in m.FOOTPRINTS.values() if footprint.effect is not m.Effect.NONE},
+    m.Create: create,
+    m.Steps: steps,
+    m.RestoreTrash: restore,
+    m.ApplyRepair: apply_repair,
+    MarkRealm: mark_realm,
+}
+"""For each type of request, the function that adds its changes to a write set. All others change nothing that a client
+may cache under a lease. Of those that change inodes:
 
-    * TMPFILE: the file is in no directory.
-    * REAP: the inode has no name, and no client has it open.
-    * MERGE_EXTENTS: the bytes stay the same, and the old chunks stay for the grace period.
-    * TRIM: no client can read these bytes. The leader invalidates the inode afterwards, because it takes less space
-      (mds/leader/background_plan.py).
-    """
+* REAP: the inode has no name, and no client has it open.
+* TRIM: no client can read these bytes. The leader invalidates the inode afterwards, because it takes less space
+  (mds/leader/background_plan.py).
+"""

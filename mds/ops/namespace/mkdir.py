@@ -1,4 +1,7 @@
-"""MKDIR: create a directory, as mkdir(2)."""
+"""MKDIR: create a directory, as mkdir(2).
+
+A mount that holds the write leases applies it locally first: `fs/pending/step_effects.py` must give the same result.
+"""
 
 import stat
 

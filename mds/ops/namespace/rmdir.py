@@ -1,6 +1,8 @@
 """RMDIR: remove an empty directory, as rmdir(2).
 
 It becomes an orphan, because it may be the working directory of a process.
+
+A mount that holds the write leases applies it locally first: `fs/pending/step_effects.py` must give the same result.
 """
 
 import errno

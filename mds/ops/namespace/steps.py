@@ -21,7 +21,7 @@ from shoalfs.base.limits import OUTCOME_BYTES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model.inode import load
-from shoalfs.mds.model.step import names_of, request_of
+from shoalfs.mds.model.step import request_of
 from shoalfs.mds.ops.namespace.create import create
 from shoalfs.mds.ops.namespace.link import link
 from shoalfs.mds.ops.namespace.make_entry import is_reserved
@@ -89,7 +89,7 @@ def _try(txn: Txn, context: Context, step: m.Step, has_name: dict[InodeId, bool]
     except ShoalError as error:
         assert batch.writes == writes, f"a step of operation {step.op} wrote before it was refused"
         return m.Outcome(wire_code(error), str(error)[:_TEXT_MAX])
-    for directory, _ in names_of(request):
+    for directory, _ in m.names_of(request):
         has_name[directory] = True
     for inode in inodes:
         has_name[inode.ino] = bool(inode.nlink)

@@ -1,6 +1,8 @@
 """SYMLINK: create a symbolic link, as symlink(2).
 
 Its target is stored like the bytes of a small file.
+
+A mount that holds the write leases applies it locally first: `fs/pending/step_effects.py` must give the same result.
 """
 
 import errno

@@ -28,10 +28,11 @@ def test_every_method_of_clients_has_a_rule_or_is_refused_on_purpose():
 
 def test_every_inode_in_an_operation_of_clients_is_checked():
     apart = {(m.Create, "ino"), (m.CloneRange, "source")}
-    for row in OPERATIONS.values():
-        if m.CLIENT in row.senders:
-            named = {name for name, kind in typing.get_type_hints(row.request).items() if kind is InodeId}
-            assert {name for name in named if (row.request, name) not in apart} == set(commands.CHANGED[row.request])
+    of_clients = {op: row.request for op, row in OPERATIONS.items() if m.CLIENT in row.senders}
+    assert of_clients == {op: footprint.request for op, footprint in m.FOOTPRINTS.items()}
+    for op, request in of_clients.items():
+        named = {name for name, kind in typing.get_type_hints(request).items() if kind is InodeId}
+        assert {name for name in named if (request, name) not in apart} == set(m.FOOTPRINTS[op].changed)
 
 
 @pytest.fixture
