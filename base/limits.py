@@ -100,7 +100,7 @@ SESSION_TTL_MS: Final = 20_000
 SESSION_RENEWALS_PER_TTL: Final = 5  # four renewals in a row may be lost
 LEASE_TTLS: Final = 0.8  # of the TTL: a client relies on its leases for this long after it sent its last renewal
 LEASES_PER_SESSION_MAX: Final = 131_072  # on inodes, and as many on directories: about 20 MB of the leader's memory
-RECALL_PATIENCE_TTLS: Final = 0.4  # of the TTL: a session that does not acknowledge for this long is fenced
+RECALL_TIMEOUT_TTLS: Final = 0.4  # of the TTL: a session that does not acknowledge for this long is fenced
 WRITE_BACK_TTLS: Final = 0.2  # of the TTL: a client tries to commit recalled data for this long, then it has failed
 WRITE_BACK_ATTEMPT_TTLS: Final = 0.3  # of the TTL: an unanswered request to write back is repeated after this
 LOCK_PARK_MS: Final = 8_000  # a lock request waits at the leader for this long: less than the client's timeout of 10 s
@@ -196,7 +196,7 @@ assert LOG_BEHIND_BYTES_MAX < SNAPSHOT_HELD_BYTES_MAX < LOG_BYTES_MAX
 assert XATTR_VALUE_BYTES_MAX < COMMAND_BYTES_MAX
 assert TRASH_YIELDED_PERCENT < TRASH_YIELDS_PERCENT < TARGET_FULL_PERCENT  # purging frees space only after a grace
 assert OUTCOME_BYTES_MAX < CONTROL_BYTES_MAX
-assert WRITE_BACK_TTLS < WRITE_BACK_ATTEMPT_TTLS < RECALL_PATIENCE_TTLS < LEASE_TTLS < 1
+assert WRITE_BACK_TTLS < WRITE_BACK_ATTEMPT_TTLS < RECALL_TIMEOUT_TTLS < LEASE_TTLS < 1
 assert GARBAGE_GRACE_MS_DEFAULT > 2 * SESSION_TTL_MS
 assert 2 * UNITS_EXTENTS_MAX <= EXTENTS_PER_COMMIT_MAX
 assert BLOCK_BYTES <= READAHEAD_BYTES_MIN <= READAHEAD_BYTES_MAX < READ_CACHE_BYTES_DEFAULT

@@ -14,14 +14,14 @@ import trio
 
 from shoalfs.base.errors import SessionGone
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.base.limits import LEASE_TTLS, RECALL_PATIENCE_TTLS
-from shoalfs.mds.client.leader_finder import PATIENCE_MS
+from shoalfs.base.limits import LEASE_TTLS, RECALL_TIMEOUT_TTLS
+from shoalfs.mds.client.leader_finder import RETRY_MS
 from shoalfs.mds.client.session import MdsClient, boot_time
 from shoalfs.mds.messages import GETATTR, GetAttr
 
 log = logging.getLogger("shoal.client")
 
-_TRUSTED_TTLS: Final = 0.75 * RECALL_PATIENCE_TTLS  # the leader fences no session that was silent for less
+_TRUSTED_TTLS: Final = 0.75 * RECALL_TIMEOUT_TTLS  # the leader fences no session that was silent for less
 _LOOK_S: Final = 1.0
 _LOOKS_BEFORE_WARNING: Final = 3  # counted, not timed: a pause of this process is no silence of the leader
 
@@ -61,5 +61,5 @@ class SessionWatch:
                 log.warning(
                     "the metadata service at %s does not answer: each call waits for it for up to %d s",
                     ", ".join(self._nodes),
-                    PATIENCE_MS // 1000,
+                    RETRY_MS // 1000,
                 )

@@ -28,6 +28,7 @@ from shoalfs.fs.vfs.file_ranges import FileRanges
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.host import mountinfo
+from shoalfs.mds.client.session import NoPreviousSession, SessionStart
 from shoalfs.mds.messages import ROOT_CREDENTIALS
 
 START_MS: Final = 10_000  # how long a client waits for a metadata service that does not respond
@@ -100,8 +101,7 @@ async def share(
                 kernel,
                 handles,
                 make_files,
-                start_ms=start_ms,
-                previous=place,
+                SessionStart(start_ms, previous=place or NoPreviousSession()),
                 has_page_cache=False,
             ) as connection,
             trio.open_nursery() as nursery,

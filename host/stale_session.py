@@ -30,7 +30,7 @@ def end_session(mounted: mountinfo.Mount, state: str | None, config: str | None 
             return
         import trio
 
-        from shoalfs.mds.client.session import caches_nothing, open_session
+        from shoalfs.mds.client.session import SessionStart, caches_nothing, open_session
         from shoalfs.mds.messages import CLIENT
         from shoalfs.transport.rpc.client_pool import open_network
         from shoalfs.transport.wire.session import Hello
@@ -41,7 +41,7 @@ def end_session(mounted: mountinfo.Mount, state: str | None, config: str | None 
             reach = locate(None, config, state, mounted)
             async with (
                 open_network(reach.carriers(), hello, caches_nothing()) as network,
-                open_session(network, reach.mds, own_name(), start_ms=_PATIENCE_MS, previous=previous),
+                open_session(network, reach.mds, own_name(), start=SessionStart(_PATIENCE_MS, previous=previous)),
             ):
                 pass
 

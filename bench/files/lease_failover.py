@@ -61,13 +61,13 @@ async def main(files: int) -> None:
             sent = counted(client)
             await scan(client, directory, files, sent, "cold")
             await scan(client, directory, files, sent, "warm")
-            met, meet = trio.Event(), client.session._on_new_leader
+            met, meet = trio.Event(), client.session._owner.on_new_leader
 
             async def noted() -> None:
                 await meet()
                 met.set()
 
-            client.session._on_new_leader = noted
+            client.session._owner.on_new_leader = noted
             await cluster.stop_mds()
             await cluster.start_mds()
             began = time.perf_counter()

@@ -55,6 +55,8 @@ from shoalfs.fs.vfs.page_versions import PageVersions
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.host import mountinfo, shutdown_order, unmounting
 from shoalfs.host.previous_session import session_file
+from shoalfs.mds.client.ledger import NoLedger
+from shoalfs.mds.client.session import NoPreviousSession, SessionStart
 from shoalfs.transport.carriers.addresses import Carriers
 
 log = logging.getLogger("shoal.fs.mount")
@@ -171,10 +173,12 @@ async def run(
                 kernel,
                 handles,
                 partial(_make_files, options, handles, held),
-                start_ms=options.start_ms,
-                on_start_failure=_start_reporter(report, options.start_ms),
-                previous=previous if inheritance is None else inheritance.previous,
-                ledger=None if held is None else held.requests,
+                SessionStart(
+                    options.start_ms,
+                    _start_reporter(report, options.start_ms),
+                    (previous or NoPreviousSession()) if inheritance is None else inheritance.previous,
+                    NoLedger() if held is None else held.requests,
+                ),
             ) as connection:
                 with REGISTRY.reading(partial(metrics.of_mount, connection, options.budget.dirty_bytes)):
                     await _serve(_Mount(options, handles, kernel, held, end, task_status), connection)

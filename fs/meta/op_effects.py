@@ -10,7 +10,7 @@ from shoalfs.fs.meta.lease_table import UNKNOWN, Name, Unknown
 from shoalfs.mds import messages as m
 
 CHANGES_NAMES: Final = frozenset(m.requests_with(m.Effect.ADDS_NAMES, m.Effect.REMOVES_NAMES))
-CHANGES_ATTRIBUTES: Final = m.requests_with(m.Effect.ATTRIBUTES)
+CHANGES_ATTRIBUTES: Final[Any] = m.requests_with(m.Effect.ATTRIBUTES)  # each has an `ino`
 
 
 @dataclass(slots=True)

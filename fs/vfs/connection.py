@@ -12,7 +12,7 @@ from typing import TypeVar
 
 import trio
 
-from shoalfs.base.errors import PeerUnreachable, SessionGone, ShoalError
+from shoalfs.base.errors import PeerUnreachable, SessionGone
 from shoalfs.base.limits import DIAL_TIMEOUT_MS
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.local_reads import LocalReads
@@ -21,7 +21,7 @@ from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.mds.client.ledger import Ledger
-from shoalfs.mds.client.session import MdsClient, PreviousSession, open_session
+from shoalfs.mds.client.session import MdsClient, SessionOwner, SessionStart, open_session
 from shoalfs.mds.messages import CLIENT, INVALIDATE, LIST_WRITTEN, WRITE_BACK, InodeList
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc import connection as rpc
@@ -65,21 +65,17 @@ async def connect(
     kernel: Kernel,
     handles: OpenHandles,
     make_files: Callable[[MetadataCache, Chunks], FileTable],
+    start: SessionStart,
     *,
-    start_ms: int,
-    on_start_failure: Callable[[ShoalError], None] = lambda error: None,
-    previous: PreviousSession | None = None,
-    ledger: Ledger | None = None,
     has_page_cache: bool = True,
 ) -> AsyncIterator[Connection]:
     """``name`` names the connections, ``label`` the session, both for operators. Raises ShoalError if no metadata node
-    responds within ``start_ms``; ``on_start_failure`` is called for each failed attempt. ``previous``, ``ledger``:
-    see :func:`open_session`. ``has_page_cache``: the kernel caches what this client reads."""
+    responds within the timeout of ``start``. ``has_page_cache``: the kernel caches what this client reads."""
     metadata = MetadataCache(kernel, handles)
     hello, service = Hello(PROTOCOL_VERSION, cluster.id, CLIENT, name), Service()
-    service.add(INVALIDATE, _once_restored(ledger, metadata.handle_invalidate))
-    service.add(WRITE_BACK, _once_restored(ledger, metadata.write_leases.handle_write_back))
-    service.add(LIST_WRITTEN, _once_restored(ledger, partial(_list_written, handles)))
+    service.add(INVALIDATE, _once_restored(start.ledger, metadata.handle_invalidate))
+    service.add(WRITE_BACK, _once_restored(start.ledger, metadata.write_leases.handle_write_back))
+    service.add(LIST_WRITTEN, _once_restored(start.ledger, partial(_list_written, handles)))
     tables: list[FileTable] = []  # that of this client, once its session is open
 
     def session_lost() -> None:
@@ -89,23 +85,17 @@ async def connect(
         for table in tables:
             table.lose_all(SessionGone())
 
+    owner = SessionOwner(
+        opens=handles.reported,
+        writes=metadata.write_leases.kept,
+        take_used=metadata.take_used,
+        on_new_leader=metadata.meet_new_leader,
+        on_lost=session_lost,
+        on_locks_lost=handles.lose,
+    )
     async with (
         open_network(cluster.carriers, hello, service) as network,
-        open_session(
-            network,
-            cluster.nodes,
-            label,
-            opens=handles.reported,
-            writes=metadata.write_leases.kept,
-            on_lost=session_lost,
-            on_new_leader=metadata.meet_new_leader,
-            take_used=metadata.take_used,
-            on_locks_lost=handles.lose,
-            start_ms=start_ms,
-            on_start_failure=on_start_failure,
-            previous=previous,
-            ledger=ledger,
-        ) as session,
+        open_session(network, cluster.nodes, label, owner=owner, start=start) as session,
     ):
         metadata.begin(session)
         chunks = ChunkClient(network, session.permits)
@@ -127,11 +117,9 @@ async def _greeted(carriers: Carriers, hello: Hello, service: Service, address: 
 
 
 def _once_restored(
-    ledger: Ledger | None, handler: Callable[[Call, Q, memoryview], Awaitable[A]]
+    ledger: Ledger, handler: Callable[[Call, Q, memoryview], Awaitable[A]]
 ) -> Callable[[Call, Q, memoryview], Awaitable[A]]:
     """A process that continues a session answers the leader only when it knows what the session has."""
-    if ledger is None:
-        return handler
 
     async def handle(call: Call, request: Q, payload: memoryview) -> A:
         await ledger.wait_restored()

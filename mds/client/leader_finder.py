@@ -29,16 +29,16 @@ from shoalfs.transport.rpc.server import Reply
 Q = TypeVar("Q", bound=msgspec.Struct)
 A = TypeVar("A", bound=msgspec.Struct)
 
-PATIENCE_MS = 120_000  # how long a call is repeated through failovers before it fails
+RETRY_MS = 120_000  # how long a call is repeated through failovers before it fails
 _ATTEMPT_MS = 10_000
 _PAUSE_MIN_S, _PAUSE_MAX_S = 0.02, 1.0
 _PAUSE_SHARE = 1 / 8
-_LOOK_MS = 1_000  # an election takes about as long: before that no member could name another leader
-_LOOKS_PER_LEARNING = 5
+_POLL_MS = 1_000  # an election takes about as long: before that no member could name another leader
+_POLLS_PER_REFRESH = 5
 
 
 class Members(Protocol):
-    """What this module needs of transport.network.Network."""
+    """What this module needs of :class:`~shoalfs.transport.rpc.client_pool.Network`."""
 
     async def call(self, address: str, method: Method[Any, Any], request: Any, *, timeout_ms: int) -> Reply[Any]: ...
 
@@ -62,7 +62,7 @@ class LeaderFinder:
         self,
         network: Members,
         addresses: Sequence[str],
-        patience_ms: int = PATIENCE_MS,
+        retry_ms: int = RETRY_MS,
         on_failure: Callable[[ShoalError], None] = lambda error: None,
     ) -> None:
         """``on_failure`` is called for each attempt that failed and is repeated."""
@@ -72,7 +72,7 @@ class LeaderFinder:
         self._addresses = list(addresses)
         self._at = 0
         self._moved = trio.Event()  # set when requests go to another member; then there is a new one
-        self._patience_ms = patience_ms
+        self._retry_ms = retry_ms
 
     @property
     def address(self) -> str:
@@ -93,12 +93,12 @@ class LeaderFinder:
 
     async def call(self, method: Method[Q, A], request: Q, attempt_ms: int | None = None) -> Reply[A]:
         """Send a request to the leader. Repeat it while there is none, and after ``attempt_ms`` without a reply, until
-        ``patience_ms`` is over. That limits the search for a leader, not the time that the leader may take.
+        ``retry_ms`` is over. That limits the search for a leader, not the time that the leader may take.
 
         Raises what the service answers, or the last transport error. Cancelled: a mutation may still be applied.
         """
         began = trio.current_time()
-        give_up = began + self._patience_ms / 1000
+        give_up = began + self._retry_ms / 1000
         hints = 0
         while True:
             asked, asked_at = self.address, trio.current_time()
@@ -134,7 +134,7 @@ class LeaderFinder:
     async def learn(self) -> None:
         """Until cancelled, learn of members that have joined. For a client that does not :meth:`watch`."""
         for turn in itertools.count():
-            await trio.sleep(_LOOKS_PER_LEARNING * _LOOK_MS / 1000)
+            await trio.sleep(_POLLS_PER_REFRESH * _POLL_MS / 1000)
             await self._learn(turn)
 
     async def _learn(self, turn: int) -> None:
@@ -147,18 +147,18 @@ class LeaderFinder:
 
     async def watch(self) -> None:
         """As :meth:`learn`. Also leave a leader that hangs, and one that was deposed while no request went to it."""
-        busy_looks = 0  # an idle client learns from the question below
-        idle_looks = 0
+        busy_polls = 0  # an idle client learns from the question below
+        idle_polls = 0
         while True:
-            await trio.sleep(_LOOK_MS / 1000)
+            await trio.sleep(_POLL_MS / 1000)
             address = self.address
-            if trio.current_time() - self._network.heard_at(address) < _LOOK_MS / 1000:
-                busy_looks += 1
-                if busy_looks % _LOOKS_PER_LEARNING == 0:
-                    await self._learn(busy_looks // _LOOKS_PER_LEARNING)
+            if trio.current_time() - self._network.heard_at(address) < _POLL_MS / 1000:
+                busy_polls += 1
+                if busy_polls % _POLLS_PER_REFRESH == 0:
+                    await self._learn(busy_polls // _POLLS_PER_REFRESH)
                 continue
-            idle_looks += 1
-            if await self._is_confirmed(address, idle_looks):
+            idle_polls += 1
+            if await self._is_confirmed(address, idle_polls):
                 continue
             reply = await self._who_leads(address)
             if reply is not None:
@@ -166,12 +166,12 @@ class LeaderFinder:
             else:
                 await self._leave_silent(address)
 
-    async def _is_confirmed(self, leader: str, look: int) -> bool:
+    async def _is_confirmed(self, leader: str, poll: int) -> bool:
         """Whether the leader need not be asked. Without other members it is asked only to learn of them."""
         others = [address for address in self._addresses if address != leader]
         if not others:
-            return look % _LOOKS_PER_LEARNING != 1
-        reply = await self._who_leads(others[look % len(others)])
+            return poll % _POLLS_PER_REFRESH != 1
+        reply = await self._who_leads(others[poll % len(others)])
         return reply is not None and reply.address == leader
 
     async def _leave_silent(self, silent: str) -> None:
@@ -194,7 +194,7 @@ class LeaderFinder:
 
     async def _who_leads(self, address: str) -> LeaderIs | None:
         try:
-            reply: Reply[LeaderIs] = await self._network.call(address, WHO_LEADS, WhoLeads(), timeout_ms=_LOOK_MS)
+            reply: Reply[LeaderIs] = await self._network.call(address, WHO_LEADS, WhoLeads(), timeout_ms=_POLL_MS)
         except ShoalError:
             return None
         members = reply.body.members

@@ -12,13 +12,13 @@ from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.method import Nothing
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
-from shoalfs.mds.client.session import MdsClient, caches_nothing, open_session
+from shoalfs.mds.client.session import MdsClient, SessionStart, caches_nothing, open_session
 from shoalfs.mds.messages.roster import GET_ROSTER, KINDS, ROSTER_PREFIX, Machine, Record, Revocation, Roster
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
 
-PATIENCE_MS: Final = 10_000
+RETRY_MS: Final = 10_000
 
 
 class RosterClient:
@@ -79,7 +79,7 @@ async def open_roster(
     with single_error():
         async with (
             open_network(carriers, hello, caches_nothing()) as network,
-            open_session(network, nodes, name, start_ms=PATIENCE_MS, patience_ms=PATIENCE_MS) as session,
+            open_session(network, nodes, name, start=SessionStart(RETRY_MS), retry_ms=RETRY_MS) as session,
         ):
             yield RosterClient(session)
 
@@ -88,7 +88,7 @@ async def read_roster(carriers: Carriers, nodes: Sequence[str], cluster_id: byte
     """Without a session, so nothing is written to the log. Raises ShoalError."""
     with single_error():
         async with open_network(carriers, Hello(cluster_id=cluster_id, role=m.ADMIN, name=name)) as network:
-            return (await LeaderFinder(network, nodes, PATIENCE_MS).call(GET_ROSTER, Nothing())).body
+            return (await LeaderFinder(network, nodes, RETRY_MS).call(GET_ROSTER, Nothing())).body
 
 
 @contextmanager

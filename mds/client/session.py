@@ -1,7 +1,7 @@
 """A client's session with the metadata service: retries that apply once, renewals, and a lease clock.
 
 To its users the service is sometimes slow but never ambiguous. A call is repeated, with the same (slot, sequence), at
-the present leader, until it is answered or ``patience_ms`` is over. The state machine applies it once.
+the present leader, until it is answered or ``retry_ms`` is over. The state machine applies it once.
 
 The session is renewed in the background. If the service has ended it (this client was cut off or paused for longer than
 the TTL), uncommitted changes are lost by contract: ``on_lost`` is called, so that its owner lets dirty files fail, and
@@ -17,6 +17,7 @@ import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
 from typing import Final, Protocol, TypeVar
 
 import msgspec
@@ -34,7 +35,7 @@ from shoalfs.base.limits import (
 )
 from shoalfs.base.method import Message, Method, Nothing
 from shoalfs.mds.client import map_updates
-from shoalfs.mds.client.leader_finder import PATIENCE_MS, LeaderFinder
+from shoalfs.mds.client.leader_finder import RETRY_MS, LeaderFinder
 from shoalfs.mds.client.ledger import Ledger, NoLedger
 from shoalfs.mds.client.permits import Permits
 from shoalfs.mds.client.request_batcher import RequestBatcher
@@ -104,6 +105,29 @@ class NoPreviousSession:
         pass
 
 
+@dataclass(slots=True)
+class SessionOwner:
+    """What a session needs from its user. The defaults suit one that opens no files and caches nothing."""
+
+    opens: Callable[[], Iterable[InodeId]] = tuple  # for a new leader: the open inodes
+    writes: Callable[[], Iterable[InodeId]] = tuple  # those of them with written bytes kept under a write lease
+    take_used: Callable[[], tuple[InodeId, ...]] = tuple  # the leased inodes that were used since the last call
+    on_new_leader: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint  # invalidates what is cached under leases
+    on_lost: Callable[[], None] = lambda: None  # the service has ended the session
+    on_locks_lost: Callable[[Iterable[InodeId]], None] = lambda inos: None
+
+
+@dataclass(frozen=True, slots=True)
+class SessionStart:
+    """How a session begins: it continues the one that ``ledger`` has, or first ends the one that ``previous``
+    remembers."""
+
+    timeout_ms: int = RETRY_MS  # for a leader to answer
+    on_failure: Callable[[ShoalError], None] = lambda error: None  # called for each failed attempt
+    previous: PreviousSession = field(default_factory=NoPreviousSession)
+    ledger: Ledger = field(default_factory=NoLedger)
+
+
 _RANGE = 1024  # chunk numbers reserved at a time
 
 
@@ -139,33 +163,17 @@ class MdsClient:
     """One session with the metadata service. Created by :func:`open_session`."""
 
     def __init__(
-        self,
-        leader: LeaderFinder,
-        client: str,
-        opened: SessionOpened,
-        opens: Callable[[], Iterable[InodeId]],
-        writes: Callable[[], Iterable[InodeId]],
-        on_lost: Callable[[], None],
-        on_new_leader: Callable[[], Awaitable[None]],
-        take_used: Callable[[], tuple[InodeId, ...]],
-        on_locks_lost: Callable[[Iterable[InodeId]], None],
-        previous: PreviousSession,
-        ledger: Ledger,
+        self, leader: LeaderFinder, client: str, opened: SessionOpened, owner: SessionOwner, start: SessionStart
     ) -> None:
-        self._ledger = ledger
         self._leader = leader
         self._mutations = RequestBatcher(leader)
         self._client = client
-        self._opens = opens
-        self._writes = writes
-        self._on_lost = on_lost
-        self._on_new_leader = on_new_leader
-        self._take_used = take_used
-        self._previous = previous
+        self._owner = owner
+        self._previous, self._ledger = start.previous, start.ledger
         self._reopening = trio.Lock()
         self._reserving = trio.Lock()
         self.permits = Permits()
-        self.locks = LockClient(self, on_locks_lost)
+        self.locks = LockClient(self, owner.on_locks_lost)
         self._adopt(opened)
 
     def _adopt(self, opened: SessionOpened) -> None:
@@ -194,7 +202,7 @@ class MdsClient:
 
     async def read(self, method: Method[Q, A], request: Q) -> Reply[A]:
         """Send a read request to the leader. Raises ShoalError: what the service answers, or a transport error after
-        ``patience_ms``; SessionGone if the session in the request has ended (a new one is open when this raises)."""
+        ``retry_ms``; SessionGone if the session in the request has ended (a new one is open when this raises)."""
         session = self.session
         try:
             reply = await self._leader.call(method, request)
@@ -337,7 +345,7 @@ class MdsClient:
         while True:
             session, sent = self.session, boot_time()
             try:
-                renew = Renew(session, opens, writes, term, self._take_used(), self._map.epoch)
+                renew = Renew(session, opens, writes, term, self._owner.take_used(), self._map.epoch)
                 reply = await self._leader.call(RENEW, renew, self.ttl_ms // SESSION_RENEWALS_PER_TTL)
                 term = reply.body.term
                 await self.locks.leader_is(reply.body.term)
@@ -352,8 +360,8 @@ class MdsClient:
             if session != self.session:
                 continue
             if reply.body.want_opens:
-                await self._on_new_leader()
-                opens, writes = tuple(self._opens()), tuple(self._writes())
+                await self._owner.on_new_leader()
+                opens, writes = tuple(self._owner.opens()), tuple(self._owner.writes())
                 continue
             opens, writes = None, ()
             self.ttl_ms, self.takes_steps, self.voters = reply.body.ttl_ms, reply.body.takes_steps, reply.body.voters
@@ -381,7 +389,7 @@ class MdsClient:
             if self.session != lost:
                 return  # another task was first
             log.warning("session %d has ended; opening a new session", lost)  # each loss is logged where it occurs
-            self._on_lost()
+            self._owner.on_lost()
             self.locks.session_lost()
             self._adopt(await _open_new(self._leader, self._client, self._previous))
             if self.session - lost >= SESSIONS_SKIPPED // 2:  # half, because sessions were opened after the dump
@@ -396,9 +404,7 @@ def _answer(outcome: Outcome, reply: type[M]) -> M | ShoalError:
 
 async def _open_new(leader: LeaderFinder, client: str, previous: PreviousSession) -> SessionOpened:
     nonce = os.urandom(16)
-    previous.remember(
-        nonce
-    )  # first: if this client is killed before the session exists, the next one opens and ends it
+    previous.remember(nonce)  # first: if this client is killed before the session exists, the next one ends it
     opened = await _open(leader, client, nonce)
     return msgspec.structs.replace(opened, map=await _whole_map(leader))
 
@@ -407,12 +413,12 @@ async def _whole_map(leader: LeaderFinder) -> ClusterMap:
     return map_updates.whole((await leader.call(GET_MAP, GetMap())).body)
 
 
-async def _begin(leader: LeaderFinder, client: str, previous: PreviousSession, continued: SessionId) -> SessionOpened:
-    if continued:  # not by its nonce: a new leader would take it for one that has no locks to reclaim
-        return SessionOpened(continued, SESSION_TTL_MS, await _whole_map(leader))
-    if previous.nonce:
-        await _end_left(leader, client, previous.nonce)
-    return await _open_new(leader, client, previous)
+async def _begin(leader: LeaderFinder, client: str, start: SessionStart) -> SessionOpened:
+    if start.ledger.continued:  # not by its nonce: a new leader would take it for one that has no locks to reclaim
+        return SessionOpened(start.ledger.continued, SESSION_TTL_MS, await _whole_map(leader))
+    if start.previous.nonce:
+        await _end_left(leader, client, start.previous.nonce)
+    return await _open_new(leader, client, start.previous)
 
 
 async def _end_left(leader: LeaderFinder, client: str, nonce: bytes) -> None:
@@ -461,36 +467,17 @@ async def open_session(
     addresses: Sequence[str],
     client: str,
     *,
-    opens: Callable[[], Iterable[InodeId]] = tuple,
-    writes: Callable[[], Iterable[InodeId]] = tuple,
-    on_lost: Callable[[], None] = lambda: None,
-    on_new_leader: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
-    take_used: Callable[[], tuple[InodeId, ...]] = tuple,
-    on_locks_lost: Callable[[Iterable[InodeId]], None] = lambda inos: None,
-    start_ms: int = PATIENCE_MS,
-    on_start_failure: Callable[[ShoalError], None] = lambda error: None,
-    patience_ms: int = PATIENCE_MS,
-    previous: PreviousSession | None = None,
-    ledger: Ledger | None = None,
+    owner: SessionOwner | None = None,
+    start: SessionStart | None = None,
+    retry_ms: int = RETRY_MS,
 ) -> AsyncIterator[MdsClient]:
-    """Open a session, renew it while the block runs, and end it afterwards. First end the one that ``previous``
-    remembers; or continue the one that ``ledger`` has.
+    """Open a session, renew it while the block runs, and end it afterwards. ``client`` names this client to operators.
 
-    ``client`` names this client to operators. For a new leader, ``opens`` returns the open inodes, and ``writes`` those
-    of them with written bytes kept under a write lease. ``on_lost`` is called when the session was lost;
-    ``on_new_leader`` invalidates what is cached under leases. ``take_used`` returns the leased inodes that were used
-    since its last call, and ``on_locks_lost`` gets the files on which locks were lost.
-
-    Raises ShoalError if no leader answers within ``start_ms``; ``on_start_failure`` is called for each failed attempt.
-    Later calls have ``patience_ms``.
+    Raises ShoalError if no leader answers within the timeout of ``start``. Later calls are repeated for ``retry_ms``.
     """
-    starting, previous = LeaderFinder(network, addresses, start_ms, on_start_failure), previous or NoPreviousSession()
-    ledger = ledger or NoLedger()
-    opened = await _begin(starting, client, previous, ledger.continued)
-    leader = LeaderFinder(network, addresses, patience_ms)
-    stub = MdsClient(
-        leader, client, opened, opens, writes, on_lost, on_new_leader, take_used, on_locks_lost, previous, ledger
-    )
+    start = start or SessionStart()
+    opened = await _begin(LeaderFinder(network, addresses, start.timeout_ms, start.on_failure), client, start)
+    stub = MdsClient(LeaderFinder(network, addresses, retry_ms), client, opened, owner or SessionOwner(), start)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(stub.run)
         await stub.settle_inherited()

@@ -3,7 +3,7 @@
 One message to a session is in flight at a time; recalls that come meanwhile travel together in the next one. So many
 concurrent mutations cost one round trip to each session concerned.
 
-A session that gives no acknowledgement for RECALL_PATIENCE_TTLS is fenced
+A session that gives no acknowledgement for RECALL_TIMEOUT_TTLS is fenced
 (:meth:`~shoalfs.mds.leases.session_table.SessionTable.fence`), and ends when its TTL is over: a client that is cut
 off relies on its leases until then. So no caller waits forever.
 
@@ -20,7 +20,7 @@ import trio
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId, SessionId
-from shoalfs.base.limits import RECALL_PATIENCE_TTLS, WRITE_BACK_ATTEMPT_TTLS
+from shoalfs.base.limits import RECALL_TIMEOUT_TTLS, WRITE_BACK_ATTEMPT_TTLS
 from shoalfs.base.method import A, Method, Q
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.messages import INVALIDATE, WRITE_BACK, Invalidate, WriteBack
@@ -127,7 +127,7 @@ class Recalls:
 
     async def _call(self, session: SessionId, method: Method[Q, A], request: Q, attempt_ms: int) -> A | None:
         """Send the request until the session answers; None if the session or the leadership has ended."""
-        give_up = trio.current_time() + self._sessions.ttl_ms * RECALL_PATIENCE_TTLS / 1000
+        give_up = trio.current_time() + self._sessions.ttl_ms * RECALL_TIMEOUT_TTLS / 1000
         while self._is_current() and self._sessions.knows(session):
             if trio.current_time() >= give_up and self._sessions.accepts(session):
                 log.warning(

@@ -287,7 +287,7 @@ def as_rogue(cluster: Cluster, work: Callable[[Rogue], Awaitable[None]]) -> None
         with trio.fail_after(200):
             async with (
                 open_network(Carriers.standard(), hello, caches_nothing()) as network,
-                open_session(network, [address], "rogue", patience_ms=5_000) as session,
+                open_session(network, [address], "rogue", retry_ms=5_000) as session,
             ):
                 await work(Rogue(cluster, network, session, address))
 

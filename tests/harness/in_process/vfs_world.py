@@ -21,8 +21,7 @@ from shoalfs.fs.meta.release_queue import ReleaseQueue
 from shoalfs.fs.vfs.connection import Cluster, connect
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.fs.vfs.vfs import Vfs
-from shoalfs.mds.client.leader_finder import PATIENCE_MS
-from shoalfs.mds.client.session import MdsClient
+from shoalfs.mds.client.session import MdsClient, SessionStart
 from shoalfs.mds.messages import ROOT_CREDENTIALS
 from shoalfs.mds.server import MdsOptions
 from shoalfs.mds.server import run as run_mds
@@ -162,7 +161,7 @@ class World:
                 kernel,
                 handles,
                 lambda metadata, chunks: FileTable(metadata, chunks, is_open=handles.is_held),
-                start_ms=PATIENCE_MS,
+                SessionStart(),
             ) as connection,
             trio.open_nursery() as nursery,
         ):

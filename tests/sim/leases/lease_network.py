@@ -11,7 +11,7 @@ import trio
 
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.mds import messages as m
-from shoalfs.mds.client.session import MdsClient, open_session
+from shoalfs.mds.client.session import MdsClient, SessionOwner, open_session
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric, MemoryLink
 from shoalfs.transport.rpc.client_pool import open_network
@@ -127,17 +127,12 @@ async def session_of(
     service.add(m.WRITE_BACK, metadata.write_leases.handle_write_back)
     carriers = Carriers(MountFabric(fabric, line))
     hello = Hello(PROTOCOL_VERSION, b"", m.CLIENT, name)
+    owner = SessionOwner(
+        writes=metadata.write_leases.kept, on_new_leader=metadata.meet_new_leader, take_used=metadata.take_used, **how
+    )
     async with (
         open_network(carriers, hello, service, chance=line.chance.random) as network,
-        open_session(
-            network,
-            addresses,
-            name,
-            writes=metadata.write_leases.kept,
-            on_new_leader=metadata.meet_new_leader,
-            take_used=metadata.take_used,
-            **how,
-        ) as session,
+        open_session(network, addresses, name, owner=owner) as session,
     ):
         metadata.begin(session)
         yield session

@@ -12,7 +12,7 @@ from shoalfs.base.ids import ROOT_INODE, SessionId
 from shoalfs.base.method import Nothing
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
-from shoalfs.mds.client.session import MdsClient, caches_nothing, open_session
+from shoalfs.mds.client.session import MdsClient, SessionOwner, SessionStart, caches_nothing, open_session
 from shoalfs.mds.server import MdsOptions, run
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
@@ -38,11 +38,17 @@ async def node(path, **options):
 
 
 @asynccontextmanager
-async def client(carriers, **callbacks):
+async def client(carriers, previous=None, **callbacks):
     """A session that keeps nothing under leases, and says so when they are called back."""
     async with (
         open_network(carriers, hello(), caches_nothing()) as network,
-        open_session(network, [ADDRESS], "test", **callbacks) as session,
+        open_session(
+            network,
+            [ADDRESS],
+            "test",
+            owner=SessionOwner(**callbacks),
+            start=previous and SessionStart(previous=previous),
+        ) as session,
     ):
         yield session
 

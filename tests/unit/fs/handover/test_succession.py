@@ -17,7 +17,7 @@ from shoalfs.fs.fuse.takeover import can_resend
 from shoalfs.fs.handover.succession import Inheritance, Memory, Succession
 from shoalfs.fs.vfs.connection import Cluster, connect
 from shoalfs.fs.vfs.parts import Parts
-from shoalfs.mds.client.session import MdsClient, NoPreviousSession
+from shoalfs.mds.client.session import MdsClient, NoPreviousSession, SessionStart
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 
 
@@ -38,7 +38,7 @@ async def process(tmp_path, monkeypatch):
         kernel, where = Kernel(), Cluster((MDS,), b"", cluster.carriers)
         async with (
             connect(
-                where, "test", "test", kernel, held.handles, make_files, start_ms=60_000, ledger=held.requests
+                where, "test", "test", kernel, held.handles, make_files, SessionStart(60_000, ledger=held.requests)
             ) as to,
             trio.open_nursery() as nursery,
         ):

@@ -233,7 +233,7 @@ async def test_new_leader_changes_nothing_until_holders_have_reported(cluster):
             await reports.wait()
             await meet()
 
-        two.session._on_new_leader = late
+        two.session._owner.on_new_leader = late
         await cluster.stop_mds()
         await cluster.start_mds()
         with trio.move_on_after(0.5) as waiting:

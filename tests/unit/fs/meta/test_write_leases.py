@@ -179,7 +179,7 @@ async def test_a_new_leader_knows_who_keeps_what_before_it_answers(cluster):
             await reports.wait()
             await meet()
 
-        one.session._on_new_leader = late
+        one.session._owner.on_new_leader = late
         await cluster.stop_mds()
         await cluster.start_mds()
         sizes = []
@@ -266,7 +266,7 @@ async def test_new_leader_knows_of_write_backs_to_the_old_one(cluster):
         inode, number, _ = await one.vfs.create(ROOT, ROOT_INODE, b"f", 0o644, os.O_RDWR)
         await one.vfs.files.write(number, 0, b"kept")
         go_on, reported = trio.Event(), trio.Event()
-        call, meet = one.session._leader.call, one.session._on_new_leader
+        call, meet = one.session._leader.call, one.session._owner.on_new_leader
         sizes, commits = [], []
 
         async def held(method, request, *rest):
@@ -282,7 +282,7 @@ async def test_new_leader_knows_of_write_backs_to_the_old_one(cluster):
         async def ask():
             sizes.append((await two.vfs.attributes.getattr(inode.ino)).size_bytes)
 
-        one.session._leader.call, one.session._on_new_leader = held, noted
+        one.session._leader.call, one.session._owner.on_new_leader = held, noted
         with trio.fail_after(4 * TTL_MS / 1000):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(ask)

@@ -51,7 +51,7 @@ async def test_who_is_gone_is_passed_over(autojump_clock):
 async def test_members_that_name_each_other_are_asked_with_pauses(autojump_clock):
     members = Members({"a": NotLeader("b"), "b": NotLeader("a")})
     with pytest.raises(PeerUnreachable, match="no leader"):
-        await LeaderFinder(members, ["a", "b"], patience_ms=5_000).call(GET_MAP, GetMap())
+        await LeaderFinder(members, ["a", "b"], retry_ms=5_000).call(GET_MAP, GetMap())
     assert len(members.asked) < 200
 
 
@@ -142,7 +142,7 @@ async def test_call_to_a_hanging_leader_is_answered_by_the_next_one(nursery, aut
 async def test_answer_may_take_longer_than_the_search_for_a_leader(autojump_clock):
     """As a page of fsck's, on a busy machine; but without a leader an operator hears so soon."""
     hosts = Hosts(leads="a", slow_s=20)
-    leader = LeaderFinder(hosts, ["a"], patience_ms=5_000)
+    leader = LeaderFinder(hosts, ["a"], retry_ms=5_000)
     assert await leader.call(GET_MAP, GetMap(), 60_000) == "the answer"
     with pytest.raises(DeadlineExceeded):
         await leader.call(GET_MAP, GetMap())
