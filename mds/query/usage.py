@@ -19,7 +19,7 @@ def get_usage(txn: ReadTxn, request: m.GetUsage) -> m.AccountStatus:
     who, account = request.who, request.account
     key = quota.key_of(txn, account)
     if account.kind is m.AccountKind.DIRECTORY:
-        permission.check(who, inodes.load(txn, InodeId(account.id)), permission.READ)
+        _check_readable(who, inodes.load(txn, InodeId(account.id)))
     else:
         is_own = who.uid == account.id if account.kind is m.AccountKind.USER else permission.in_group(who, account.id)
         if not is_own and who.uid != 0:
@@ -31,9 +31,14 @@ def as_xattr(txn: ReadTxn, who: m.Credentials, inode: m.Inode) -> bytes:
     """The value of USAGE_XATTR. Raises EACCES."""
     used = m.Usage(*usage.weight(inode))
     if inode.is_dir:
-        permission.check(who, inode, permission.READ)
+        _check_readable(who, inode)
         used = usage.load(txn, usage.of_directory(inode.ino))
     return b"size_bytes=%d files=%d directories=%d" % (used.size_bytes, used.files, used.directories)
+
+
+def _check_readable(who: m.Credentials, directory: m.Inode) -> None:
+    """Also for a call that a mount's kernel has allowed: Linux checks no permission for attributes in ``system.``."""
+    permission.check(msgspec.structs.replace(who, is_checked=False), directory, permission.READ)
 
 
 def list_quotas(txn: ReadTxn, request: m.ListQuotas) -> m.QuotaListing:

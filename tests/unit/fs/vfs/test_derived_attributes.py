@@ -38,3 +38,13 @@ async def test_usage_is_shown_only_to_those_whom_it_concerns(mount):  # noqa: F8
     endings = (b".user.1000", b".group.7", b".user.0", b".group.8", b".user.9999999999", b".user.-1")
     found = [await asked(attributes.QUOTA + ending) for ending in endings]
     assert found == [1000, 7, "EACCES", "EACCES", "EINVAL", "ENOTSUP"]
+
+
+@pytest.mark.parametrize("name", [m.USAGE_XATTR, attributes.QUOTA])
+async def test_usage_of_a_directory_needs_read_permission(mount, name):  # noqa: F811
+    one, top = mount
+    private = (await one.vfs.mkdir(ROOT, top, b"private", 0o711)).ino
+    with pytest.raises(PosixError, match="Permission denied"):
+        await one.vfs.xattrs.get(USER, private, name)
+    await one.vfs.attributes.setattr(m.SetAttr(ROOT, private, mode=0o750, gid=7))
+    assert await one.vfs.xattrs.get(USER, private, name)

@@ -220,13 +220,15 @@ def test_quotas_are_listed_in_pages(md, monkeypatch):
     assert ([item.account for item in (*first.items, *second.items)], second.after) == (accounts, None)
 
 
-def test_usage_of_others_is_not_told(md):
+@pytest.mark.parametrize("is_checked", [False, True], ids=["without a kernel", "from a mount"])
+def test_usage_of_others_is_refused(md, is_checked):
+    alice = msgspec.structs.replace(ALICE, is_checked=is_checked)
     closed = md.mkdir(b"closed", mode=0o711).ino
     for which in (account(closed), m.Account(m.AccountKind.USER, 0), m.Account(m.AccountKind.GROUP, 0)):
         with pytest.raises(PosixError, match="Permission denied"):
-            md.read(reads.get_usage, m.GetUsage(ALICE, which))
+            md.read(reads.get_usage, m.GetUsage(alice, which))
     for which in (account(md.d), OF_ALICE, m.Account(m.AccountKind.GROUP, 2000)):
-        md.read(reads.get_usage, m.GetUsage(ALICE, which))
+        md.read(reads.get_usage, m.GetUsage(alice, which))
 
 
 @pytest.mark.parametrize(
