@@ -1,4 +1,4 @@
-"""How a member becomes leader, and how it votes for others. Part of `GuardedRaft`, without a clock of its own.
+"""How a member becomes leader, and how it votes for others. Part of `RaftMember`, without a clock of its own.
 
 This adds to pysyncobj what it lacks. A candidate first requests a pre-vote, so that a member that was cut off does not
 raise the others' term. Only voters of the latest members count, each once in a term. All members answer, learners too,

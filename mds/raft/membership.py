@@ -9,7 +9,7 @@ log's files binds a member to its log: a node that comes back with another log h
 refused.
 
 Before the first entry, the members are those in this node's configuration, and other nodes may have others. Then the
-incarnation is a seed, which stands for the filesystem that this node would found. See `mds/raft/history.py`.
+incarnation is a seed, which stands for the filesystem that this node would found. See `mds/raft/member.py`.
 """
 
 from collections.abc import Iterable, Sequence

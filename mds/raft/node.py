@@ -37,10 +37,9 @@ from shoalfs.mds.messages import RaftStatus
 from shoalfs.mds.messages.membership import FollowerStatus, GroupStatus, Members
 from shoalfs.mds.raft.backlog_files import BacklogFiles
 from shoalfs.mds.raft.group_clock import GroupClock
-from shoalfs.mds.raft.history import RaftMember
 from shoalfs.mds.raft.interfaces import StateMachine
 from shoalfs.mds.raft.journal import Journal
-from shoalfs.mds.raft.member import Outgoing
+from shoalfs.mds.raft.member import Outgoing, RaftMember
 from shoalfs.mds.raft.messages import PEER, PeerMessage, peer_name
 from shoalfs.mds.raft.progress import Follower
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
@@ -62,7 +61,7 @@ _FAREWELL_SECONDS: Final = 1.0  # a removed node still answers the request, and 
 
 
 class PeerNetwork(Protocol):
-    """What this module needs of transport.network.Network."""
+    """What this module needs of :class:`~shoalfs.transport.rpc.client_pool.Network`."""
 
     async def notify(
         self, address: str, method: Method[Any, Any], request: Any, payload: Sequence[bytes] = ()
@@ -93,8 +92,7 @@ class RaftNode:
     """One member of the metadata group. ReplicatedLog says what its calls promise.
 
     ``service.add(PEER, node.handle_peer)`` and ``await nursery.start(node.run)`` start it. The caller closes the
-    journal, after ``run`` has ended. ``clock`` is monotonic, ``wall_ns`` the time of day; ``chance`` returns numbers in
-    [0, 1).
+    journal, after ``run`` has ended.
     """
 
     def __init__(
@@ -108,9 +106,6 @@ class RaftNode:
         held_index: Callable[[], int | None] = lambda: None,
         backlog: BacklogFiles | None = None,
         times: RaftTimes = RaftTimes(),  # noqa: B008 - frozen
-        clock: Callable[[], float] = boot_clock,
-        wall_ns: Callable[[], int] = time.time_ns,
-        chance: Callable[[], float] = random.random,
     ) -> None:
         """``members`` are used if the store has none. The log keeps the entries after ``held_index``, for a member that
         reads a snapshot, and older ones in ``backlog``. Raises JournalRefused if store and log do not belong
@@ -121,11 +116,11 @@ class RaftNode:
         self._held_index = held_index
         self._backlog = backlog
         self._unloaded = trio.Event()
-        self._clock = clock
-        self._wall_ns = wall_ns
+        self._clock = boot_clock
+        self._wall_ns = time.time_ns
         self._group_clock = GroupClock()
         self._leads_since = -math.inf
-        self._guard = RaftMember(node, members, journal, machine, times, clock(), chance)
+        self._guard = RaftMember(node, members, journal, machine, times, self._clock(), random.random)
         self._outboxes: dict[NodeId, _Outbox] = {}  # at most NODE_MAX
         self._older: set[str] = set()  # names of members that run an older release
         self._strangers: dict[NodeId, str] = {}  # addresses of nodes that only other members know as members yet
@@ -141,7 +136,7 @@ class RaftNode:
         self._sync_s = 0.0  # of ticks since that write began
         self._unsynced = trio.Event()
         self._unsent = trio.Event()
-        self._reports = Reports(self._guard, journal, self._group_clock, clock())
+        self._reports = Reports(self._guard, journal, self._group_clock, self._clock())
         self.counters: Counter[str] = Counter()
         self.syncs = Timing()  # of the log
 

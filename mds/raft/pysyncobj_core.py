@@ -268,7 +268,7 @@ class Core(library.SyncObj):  # type: ignore[misc]
         """Does nothing: the state machine has its own disk, and the journal drops whole segments."""
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802
-        """Does nothing: pysyncobj's queue is not used; see GuardedRaft.propose."""
+        """Does nothing: pysyncobj's queue is not used; see RaftMember.propose."""
 
     def _SyncObj__doApplyCommand(self, _command: bytes) -> None:  # noqa: N802
         raise AssertionError("unreachable: unpickles")

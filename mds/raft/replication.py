@@ -1,6 +1,6 @@
 """What a leader does for its followers: sends them entries, and keeps track of what each has on disk.
 
-Part of `GuardedRaft`, without a clock or a disk of its own. Only the voters of the latest members count for the commit
+Part of `RaftMember`, without a clock or a disk of its own. Only the voters of the latest members count for the commit
 index and for the lease. A learner gets all entries and does not count; nor does a leader that was removed.
 """
 

@@ -5,8 +5,8 @@ from typing import Final
 
 from shoalfs.base.ids import NodeId
 from shoalfs.mds.raft.group_clock import GroupClock
-from shoalfs.mds.raft.history import RaftMember
 from shoalfs.mds.raft.journal import Journal
+from shoalfs.mds.raft.member import RaftMember
 
 log: Final = logging.getLogger("shoal.mds.raft")
 

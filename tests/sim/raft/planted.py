@@ -17,9 +17,8 @@ from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.raft import journal_format, member, replication
 from shoalfs.mds.raft.elections import NOW_OR_NEVER, Elections
-from shoalfs.mds.raft.history import RaftMember
 from shoalfs.mds.raft.journal import Journal
-from shoalfs.mds.raft.member import GuardedRaft
+from shoalfs.mds.raft.member import RaftMember
 from shoalfs.mds.raft.messages import Appended
 from shoalfs.mds.raft.progress import Fit, Follower
 from shoalfs.mds.raft.pysyncobj_core import Core
@@ -74,7 +73,7 @@ def acknowledged_before_the_sync(stack: ExitStack) -> None:
 
         return _emit
 
-    replaced(stack, GuardedRaft, "_emit", make)
+    replaced(stack, RaftMember, "_emit", make)
 
 
 @bug("raft-power", "state-power", hazard="1")
@@ -98,7 +97,7 @@ def applied_before_it_is_on_this_disk(stack: ExitStack) -> None:
             first += len(entries)
         return first - 1
 
-    stack.enter_context(patch.object(GuardedRaft, "apply_committed", apply_committed))
+    stack.enter_context(patch.object(RaftMember, "apply_committed", apply_committed))
 
 
 @bug("raft-power", hazard="2", seeds=120)
@@ -142,7 +141,7 @@ def torn_tail_is_taken_for_entries(stack: ExitStack) -> None:
 
 @bug("raft-snapshot", "state-snapshot", hazard="9")
 def compaction_drops_what_no_checkpoint_has(stack: ExitStack) -> None:
-    stack.enter_context(patch.object(GuardedRaft, "droppable_index", lambda self, held=None: self.applied_index))
+    stack.enter_context(patch.object(RaftMember, "droppable_index", lambda self, held=None: self.applied_index))
 
 
 @bug("raft-power", "raft-kill", hazard="14")
@@ -208,7 +207,7 @@ def acknowledgements_of_older_terms_count(stack: ExitStack) -> None:
 
         return _on_appended
 
-    replaced(stack, GuardedRaft, "_on_appended", make)
+    replaced(stack, RaftMember, "_on_appended", make)
 
 
 @bug("raft-network", "raft-power", hazard="8", seeds=120)
@@ -230,7 +229,7 @@ def commit_index_is_taken_without_looking(stack: ExitStack) -> None:
 
         return _deliver
 
-    replaced(stack, GuardedRaft, "_on_append", make_on_append)
+    replaced(stack, RaftMember, "_on_append", make_on_append)
     replaced(stack, Core, "deliver", make_deliver)
 
 
@@ -265,17 +264,17 @@ def lease_from_the_answer(stack: ExitStack) -> None:
 
 @bug("raft-power", "raft-kill", "raft-network", hazard="13", seeds=120)
 def lease_before_the_first_entry_of_the_term(stack: ExitStack) -> None:
-    stack.enter_context(patch.object(GuardedRaft, "_has_begun_to_lead", lambda self: self.is_leader))
+    stack.enter_context(patch.object(RaftMember, "_has_begun_to_lead", lambda self: self.is_leader))
 
 
 @bug("raft-network", "state-network", hazard="13")
 def leaders_read_without_a_lease(stack: ExitStack) -> None:
-    stack.enter_context(patch.object(GuardedRaft, "lease_until", lambda self, now: now + 1))
+    stack.enter_context(patch.object(RaftMember, "lease_until", lambda self, now: now + 1))
 
 
 @bug("lease", "raft-network", hazard="12", seeds=80)
 def votes_though_a_leader_was_just_heard(stack: ExitStack) -> None:
-    stack.enter_context(patch.object(GuardedRaft, "_refuses_votes", lambda self: False))
+    stack.enter_context(patch.object(RaftMember, "_refuses_votes", lambda self: False))
 
 
 @bug("lease, voter restarts", hazard="12", seeds=60)
@@ -287,7 +286,7 @@ def votes_right_after_a_start(stack: ExitStack) -> None:
 
         return begin
 
-    replaced(stack, GuardedRaft, "__init__", make)
+    replaced(stack, RaftMember, "__init__", make)
 
 
 @bug("cut off for long", hazard="12")
@@ -381,7 +380,7 @@ def an_empty_filesystem_stays_beside_the_old_one(stack: ExitStack) -> None:
 # --- members ------------------------------------------------------------------------------------------------
 @bug("two changes", hazard="20")
 def two_changes_of_members_at_once(stack: ExitStack) -> None:
-    stack.enter_context(patch.object(GuardedRaft, "may_change_members", lambda self: self.is_leader))
+    stack.enter_context(patch.object(RaftMember, "may_change_members", lambda self: self.is_leader))
 
 
 @bug("learners", hazard="20")
@@ -399,7 +398,7 @@ def learners_count_for_commits(stack: ExitStack) -> None:
 @bug("wiped", hazard="21")
 def a_wiped_disk_is_taken_back(stack: ExitStack) -> None:
     stack.enter_context(patch.object(Members, "objection", lambda self, node, log_id: ""))
-    stack.enter_context(patch.object(GuardedRaft, "_is_heard", lambda self, message: True))
+    stack.enter_context(patch.object(RaftMember, "_is_heard", lambda self, message: True))
     stack.enter_context(patch.object(RaftMember, "_is_of_this_group", lambda self, message: True))
 
 

@@ -16,9 +16,8 @@ from shoalfs.base.errors import BadMessage
 from shoalfs.base.ids import NodeId
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.raft.backlog_files import BacklogFiles
-from shoalfs.mds.raft.history import RaftMember
 from shoalfs.mds.raft.journal import Batch, Journal, JournalRefused, create_journal
-from shoalfs.mds.raft.member import Applied
+from shoalfs.mds.raft.member import Applied, RaftMember
 from shoalfs.mds.raft.messages import PeerMessage
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
 from shoalfs.mds.snapshot import install

@@ -3,8 +3,8 @@
 import pytest
 
 from shoalfs.mds.messages.membership import Member
-from shoalfs.mds.raft.history import may_hear
 from shoalfs.mds.raft.incarnations import described, is_newer, made_of
+from shoalfs.mds.raft.member import may_hear
 from shoalfs.mds.raft.membership import MemberHistory, founders, promoted, with_learner
 from shoalfs.mds.raft.messages import AskVote, PeerMessage
 

@@ -13,7 +13,7 @@ from shoalfs.mds.messages.membership import Member
 from shoalfs.mds.raft import member as guard_module
 from shoalfs.mds.raft import pysyncobj_core as raft_module
 from shoalfs.mds.raft.journal import Journal, create_journal
-from shoalfs.mds.raft.member import GuardedRaft, Outgoing
+from shoalfs.mds.raft.member import Outgoing, RaftMember
 from shoalfs.mds.raft.membership import founders
 from shoalfs.mds.raft.messages import Append, Appended, AskVote, PeerMessage, TermPassed, Vote
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
@@ -54,7 +54,7 @@ class Node:
         self.journal = Journal(self.directory, CLUSTER, NodeId(node))
         self.machine = Machine()
         chance = lambda: node / (size + 1)  # noqa: E731
-        self.guard = GuardedRaft(NodeId(node), group_of(size), self.journal, self.machine, TIMES, now, chance)
+        self.guard = RaftMember(NodeId(node), group_of(size), self.journal, self.machine, TIMES, now, chance)
 
     def sync(self, now: float) -> None:
         self.journal.sync()
@@ -108,7 +108,7 @@ class Group:
         for name in among or self.nodes:
             self.nodes[name].guard.tick(self.now)
 
-    def elect(self) -> GuardedRaft:
+    def elect(self) -> RaftMember:
         for _ in range(50):
             self.tick(0.05)
             self.pump()
@@ -117,7 +117,7 @@ class Group:
         assert self.leader().node == 1
         return self.leader()
 
-    def leader(self) -> GuardedRaft:
+    def leader(self) -> RaftMember:
         (leader,) = [node.guard for node in self.nodes.values() if node.guard.is_leader]
         return leader
 
