@@ -9,9 +9,8 @@ import logging
 import os
 import secrets
 import time
-from collections.abc import Mapping
 from contextlib import AsyncExitStack, ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -21,23 +20,11 @@ import trio
 
 from shoalfs.base.errors import DamagedRecord, StorageFailed, UserError
 from shoalfs.base.ids import NodeId, PoolId
-from shoalfs.base.limits import (
-    BACKGROUND_PERCENT_DEFAULT,
-    CHUNK_BYTES_DEFAULT,
-    GARBAGE_GRACE_MS_DEFAULT,
-    INLINE_BYTES_DEFAULT,
-    REPAIR_BYTES_PER_S_DEFAULT,
-    SCRUB_BYTES_PER_S_DEFAULT,
-    SCRUB_PERIOD_MS_DEFAULT,
-    SESSION_TTL_MS,
-    STORE_BYTES_MAX_DEFAULT,
-    TARGET_OUT_MS_DEFAULT,
-)
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.base.versions import FEATURES
 from shoalfs.mds import checkpoints, full_disk, metrics
 from shoalfs.mds.backup.dump_server import DumpServer
-from shoalfs.mds.backup.periodic import BackupOptions, Backups
+from shoalfs.mds.backup.periodic import Backups
 from shoalfs.mds.check.worker_pool import CheckWorkers
 from shoalfs.mds.cluster import new_groups
 from shoalfs.mds.cluster.map_cache import MapCache
@@ -73,7 +60,7 @@ from shoalfs.mds.snapshot.join import joined_number
 from shoalfs.mds.snapshot.source import SnapshotSource
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.process.config import Config
+from shoalfs.process.config import Config, MdsTable
 from shoalfs.process.machine_files import MachineFiles
 from shoalfs.process.settings import Settings
 from shoalfs.transport.carriers.addresses import Carriers
@@ -95,39 +82,34 @@ CHECKING: Final = "checking"  # scratch files of checks
 
 @dataclass(frozen=True, slots=True)
 class MdsOptions:
-    """``node`` and ``members`` (the address of each by number, including this one; empty: the node is alone) are for
-    creating a group. Afterwards the members are in the store, and a node that joined has the number that it was given.
-
-    ``cluster_id``: 16 bytes; empty: the store's own, or a new one if this node is alone and starts for the first time.
-    ``replicas``, ``min_ack``, ``chunk_bytes`` and ``inline_bytes`` are used only when the filesystem is created.
-    ``target_out_ms``: how long a target may be down before it is replaced. ``repair_bytes_per_s``: read from or written
-    to one target for copies. ``scrub_bytes_per_s``: read of one target, to verify all of it once in
-    ``scrub_period_ms``. ``read_lease``: the clocks of the group can be trusted (see RaftTimes). ``store_bytes_max``:
-    see `mds/store/capacity.py`. ``settings``: their values replace those here that a reload can change.
-    ``machine``: the files of a machine that has joined; with them the node is an authority, too.
+    """``table``: the settings, with their meanings and defaults in `process/config.py`. ``cluster_id``: 16 bytes;
+    empty: the store's own, or a new one if this node is alone and starts for the first time. ``settings``: their values
+    replace those of the table that a reload can change. ``machine``: the files of a machine that has joined; with them
+    the node is an authority, too.
     """
 
-    data_dir: str
-    listen: str
-    node: int = 1
-    members: Mapping[int, str] | None = None
+    table: MdsTable
     cluster_id: bytes = b""
-    replicas: int = 1
-    min_ack: int = 1
-    chunk_bytes: int = CHUNK_BYTES_DEFAULT
-    inline_bytes: int = INLINE_BYTES_DEFAULT
-    garbage_grace_ms: int = GARBAGE_GRACE_MS_DEFAULT
-    read_lease: bool = True
-    session_ttl_ms: int = SESSION_TTL_MS
-    target_out_ms: int = TARGET_OUT_MS_DEFAULT
-    repair_bytes_per_s: int = REPAIR_BYTES_PER_S_DEFAULT
-    scrub_period_ms: int = SCRUB_PERIOD_MS_DEFAULT
-    scrub_bytes_per_s: int = SCRUB_BYTES_PER_S_DEFAULT
-    background_percent: int = BACKGROUND_PERCENT_DEFAULT
-    store_bytes_max: int = STORE_BYTES_MAX_DEFAULT
-    backup: BackupOptions | None = None
     settings: Settings | None = None
     machine: MachineFiles | None = None
+
+    @property
+    def data_dir(self) -> str:
+        return self.table.data_dir
+
+    @property
+    def listen(self) -> str:
+        return str(self.table.listen)
+
+    @property
+    def pool(self) -> Pool:
+        """The first pool of a new filesystem."""
+        return Pool(PoolId(1), "default", self.table.replicas, self.table.acknowledgements)
+
+    @property
+    def layout(self) -> Layout:
+        """That of a new filesystem's root."""
+        return Layout(int(self.table.chunk_bytes), int(self.table.inline_bytes))
 
 
 async def run(
@@ -142,7 +124,7 @@ async def run(
     status = _StartedOnce(task_status)
     while True:
         try:
-            await _one_life(directory, options, carriers, status)
+            await _open_and_serve(directory, options, carriers, status)
         except (StorageFailed, OSError, BaseExceptionGroup) as error:
             if not await full_disk.is_cause(error, directory):
                 raise
@@ -151,16 +133,16 @@ async def run(
             log.info("restarting with the received snapshot")
 
 
-async def _one_life(directory: Path, options: MdsOptions, carriers: Carriers, status: "_StartedOnce") -> None:
+async def _open_and_serve(directory: Path, options: MdsOptions, carriers: Carriers, status: "_StartedOnce") -> None:
     with ExitStack() as files:
         finish(directory)
-        store = LmdbStore.open(str(directory / STORE), bytes_max=options.store_bytes_max)
+        store = LmdbStore.open(str(directory / STORE), bytes_max=int(options.table.store_bytes_max))
         files.push(partial(_close, store))
         cluster_id = _prepare(store, options)
         journal = Journal(directory / LOG, cluster_id, _node(directory, options))
         files.callback(journal.close)
-        _look_at_founders(store, journal, cluster_id, options)
-        await _live(store, journal, cluster_id, options, carriers, status)
+        _check_founders(store, journal, cluster_id, options)
+        await _serve(store, journal, cluster_id, options, carriers, status)
 
 
 def _close(store: LmdbStore, kind: object, error: BaseException | None, trace: object) -> None:
@@ -178,9 +160,9 @@ def _prepare(store: LmdbStore, options: MdsOptions) -> bytes:
     upgrade(store, lambda: store.checkpoint().write())
     cluster_id = _cluster_id(store, options)
     # Every node of a group formats its own store and must reach the same bytes, so the root has no date in a group.
-    created_ns = 0 if options.members and len(options.members) > 1 else time.time_ns()
+    created_ns = 0 if len(options.table.peers) > 1 else time.time_ns()
     members = _founding(options, cluster_id)
-    format_store(store, cluster_id, [_pool(options)], _layout(options), created_ns=created_ns, members=members)
+    format_store(store, cluster_id, [options.pool], options.layout, created_ns=created_ns, members=members)
     with store.read() as txn:
         check_format(txn)
         applied = load_applied(txn).index
@@ -192,37 +174,31 @@ def _prepare(store: LmdbStore, options: MdsOptions) -> bytes:
                 "both from the same moment, or start a new node under another number"
             )
         store.checkpoint().write()
-        create_journal(directory, cluster_id, NodeId(options.node))
+        create_journal(directory, cluster_id, NodeId(options.table.node))
     return cluster_id
 
 
 def _node(directory: Path, options: MdsOptions) -> NodeId:
     """The number that a node got when it joined, or the configured one."""
-    return joined_number(directory) or NodeId(options.node)
+    return joined_number(directory) or NodeId(options.table.node)
 
 
-def founders_of(options: MdsOptions) -> Members:
-    addresses = options.members or {options.node: options.listen}
-    return founders(Member(NodeId(node), address, address) for node, address in addresses.items())
-
-
-def _pool(options: MdsOptions) -> Pool:
-    return Pool(PoolId(1), "default", options.replicas, options.min_ack)
-
-
-def _layout(options: MdsOptions) -> Layout:
-    return Layout(options.chunk_bytes, options.inline_bytes)
+def founders_of(options: MdsOptions, *, alone: bool = False) -> Members:
+    """The configured members of a new group. Once it exists, the members are in the store."""
+    table = options.table
+    addresses = {table.node: table.listen} if alone or not table.peers else table.peers
+    return founders(Member(NodeId(node), str(address), str(address)) for node, address in addresses.items())
 
 
 def _founding(options: MdsOptions, cluster_id: bytes) -> Members:
     """The founders of a new filesystem, with the incarnation that follows from its settings. Founders with other
     features would begin at another version of the cluster, so they do not form a group."""
-    content = [cluster_id, *(msgspec.msgpack.encode(part) for part in (_pool(options), _layout(options)))]
+    content = [cluster_id, *(msgspec.msgpack.encode(part) for part in (options.pool, options.layout))]
     content += [feature.name.encode() for feature in FEATURES]
     return founding(founders_of(options), content, secrets.token_bytes(16))
 
 
-def _look_at_founders(store: LmdbStore, journal: Journal, cluster_id: bytes, options: MdsOptions) -> None:
+def _check_founders(store: LmdbStore, journal: Journal, cluster_id: bytes, options: MdsOptions) -> None:
     """Before the first entry the configuration names the founders. Afterwards this logs configured peers that are not
     members. Raises UserError."""
     with store.read() as txn:
@@ -231,7 +207,7 @@ def _look_at_founders(store: LmdbStore, journal: Journal, cluster_id: bytes, opt
         with store.write() as txn:
             records.MEMBERS.store(txn, keys.MEMBERS, _as_configured(members, cluster_id, options))
         return
-    others = sorted(set((options.members or {}).values()) - {member.peer_address for member in members.members})
+    others = sorted(set(options.table.peers.values()) - {member.peer_address for member in members.members})
     if others:
         log.warning(
             "mds.peers names %s, which %s not in this group: peers count at the first start only, the members are %s. "
@@ -244,7 +220,7 @@ def _as_configured(members: Members, cluster_id: bytes, options: MdsOptions) -> 
     """Founders that have not formed the group yet, with the addresses in the present configuration. Older releases gave
     them no seed. Raises UserError if the configuration would found another filesystem."""
     if len(members.members) == 1:  # restored, without knowing at which address it would run
-        alone = founders_of(replace(options, members=None))
+        alone = founders_of(options, alone=True)
         return msgspec.structs.replace(alone, incarnation=members.incarnation)
     configured = _founding(options, cluster_id)
     if restored_ns(members.incarnation) and configured.nodes == members.nodes:
@@ -263,7 +239,7 @@ def _cluster_id(store: LmdbStore, options: MdsOptions) -> bytes:
     with store.read() as txn:
         made = records.FORMAT.load(txn, keys.FORMAT)
     if made is None:
-        if not options.cluster_id and options.members and len(options.members) > 1:
+        if not options.cluster_id and len(options.table.peers) > 1:
             raise UserError("mds: cluster.id: several nodes need the same one: set it to 32 hex digits on all of them")
         return options.cluster_id or secrets.token_bytes(CLUSTER_ID_BYTES)
     if options.cluster_id not in (b"", made.cluster_id):
@@ -286,7 +262,7 @@ class _StartedOnce:
             self._task_status = None
 
 
-async def _live(
+async def _serve(
     store: LmdbStore,
     journal: Journal,
     cluster_id: bytes,
@@ -310,7 +286,7 @@ async def _live(
         batcher = GroupCommit(
             raft, raft.time_ns, lambda: store.room().is_full, lambda: machine.cluster_version, is_quick
         )
-        state = _leader_state(options)
+        state = _leader_state(options.table)
         comparers = Comparers(store, Path(options.data_dir, STORE))
         metadata = MdsService(store, raft, batcher, state, _now_ms, comparers, raft.is_overdue)
         metadata.install(service)
@@ -318,24 +294,24 @@ async def _live(
         GroupService(raft, cluster_id).install(service)
         dumps = DumpServer(store, Path(options.data_dir, DUMPING))
         dumps.install(service, metadata.leading)
-        backups = Backups(store, options.backup)
+        backups = Backups(store, options.table)
         backups.install(service)
-        inspections = CheckWorkers(store, Path(options.data_dir, STORE), Path(options.data_dir, CHECKING))
-        inspections.install(service, metadata.leading)
+        checkers = CheckWorkers(store, Path(options.data_dir, STORE), Path(options.data_dir, CHECKING))
+        checkers.install(service, metadata.leading)
         service.add(DISK_TIME, partial(disk_time, lambda: [raft.syncs]))
         service.add(PEER, raft.handle_peer)
         service.add(PEER_BEFORE, raft.handle_older)
         service.add(OPEN_SNAPSHOT, snapshots.handle_open)
         service.add(READ_SNAPSHOT, snapshots.handle_read)
         grants = GrantService(store, batcher, state, metadata, service)
-        plan = _rounds(store, state, raft, options)
-        duties = BackgroundJobs(plan, raft, batcher, state)
+        plan = _background_plan(store, state, raft, options.table)
+        jobs = BackgroundJobs(plan, raft, batcher, state)
         stack.enter_context(REGISTRY.reading(partial(metrics.of_node, raft, store, batcher, metadata, backups)))
         if options.settings is not None:
             stack.enter_context(options.settings.followed_by(partial(_take_reloaded, state, plan)))
         async with trio.open_nursery() as nursery:
             await nursery.start(raft.run)
-            for part in (metadata, grants, batcher, duties, comparers, snapshots, dumps, backups, inspections):
+            for part in (metadata, grants, batcher, jobs, comparers, snapshots, dumps, backups, checkers):
                 nursery.start_soon(part.run)
             nursery.start_soon(checkpoints.run, store, journal)
             await nursery.start(Upgrades(store, machine, raft, state, network, service, metadata.leading).run)
@@ -360,7 +336,7 @@ def _raft_node(
         network,
         held_index=source.held_index,
         backlog=BacklogFiles(directory / BACKLOG, store.backlog_bytes_max),
-        times=RaftTimes() if options.read_lease else RaftTimes(lease_share=0.0),
+        times=RaftTimes() if options.table.read_lease else RaftTimes(lease_share=0.0),
     )
 
 
@@ -381,14 +357,14 @@ def _take_reloaded(state: LeaderState, plan: BackgroundPlan, config: Config) -> 
     plan.out_ms = config.mds.target_out_ms
 
 
-def _leader_state(options: MdsOptions) -> LeaderState:
+def _leader_state(table: MdsTable) -> LeaderState:
     return LeaderState(
-        SessionTable(options.session_ttl_ms),
-        repairs=ReReplication(options.repair_bytes_per_s),
-        evictions=MisplacedReplicas(options.garbage_grace_ms),
-        scrub_period_ms=options.scrub_period_ms,
-        scrub_bytes_per_s=options.scrub_bytes_per_s,
-        background_percent=options.background_percent,
+        SessionTable(table.session_ttl_ms),
+        repairs=ReReplication(int(table.repair_bytes_per_s)),
+        evictions=MisplacedReplicas(table.garbage_grace_ms),
+        scrub_period_ms=table.scrub_period_ms,
+        scrub_bytes_per_s=int(table.scrub_bytes_per_s),
+        background_percent=table.background_percent,
     )
 
 
@@ -410,15 +386,9 @@ async def _be_authority(
     await duties.run(options.machine, node, task_status=task_status)
 
 
-def _rounds(store: LmdbStore, state: LeaderState, raft: RaftNode, options: MdsOptions) -> BackgroundPlan:
-    return BackgroundPlan(
-        store,
-        state,
-        Clock(_now_ms, raft.time_ns),
-        grace_ms=options.garbage_grace_ms,
-        out_ms=options.target_out_ms,
-        is_full=store.is_filled,
-    )
+def _background_plan(store: LmdbStore, state: LeaderState, raft: RaftNode, table: MdsTable) -> BackgroundPlan:
+    clock, grace_ms = Clock(_now_ms, raft.time_ns), table.garbage_grace_ms
+    return BackgroundPlan(store, state, clock, grace_ms=grace_ms, out_ms=table.target_out_ms, is_full=store.is_filled)
 
 
 def _now_ms() -> int:

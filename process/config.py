@@ -5,7 +5,7 @@ copied to all machines. A flag on the command line wins over the file, and the f
 
 A mistake is a ``UserError`` of one line: its path in the file, and what to write instead.
 
-Knows nothing of the servers: each service turns its table into its own options.
+Knows nothing of the servers: each service takes its table.
 """
 
 import difflib
@@ -106,7 +106,8 @@ class MdsTable(_Table, frozen=True, kw_only=True):
     """Maximum size of the metadata store. Once it is 90 % full, nothing new can be created. Must be the same on all
     nodes."""
     replicas: Annotated[int, Meta(ge=1, le=8)] = 1
-    """Copies of each chunk in the pool `default`."""
+    """Copies of each chunk in the pool `default`. The default is for a file written by hand: `shoal up` and `shoal
+    cluster init` write 2 unless they get `--replicas`, and `shoal up` writes 1 if it starts a single chunkserver."""
     min_ack: Annotated[int, Meta(ge=0, le=8)] = 0
     """Copies that must be stored before a write is committed. 0: half of `replicas`, rounded up."""
     chunk_bytes: ByteSize = ByteSize(CHUNK_BYTES_DEFAULT)
@@ -246,7 +247,8 @@ class MountTable(_Table, frozen=True, kw_only=True):
     names: Literal["durable", "ordered"] = "durable"
     """`durable`: mkdir, unlink, rename and similar calls return when the change is on disk. `ordered`: in directories
     that no other client uses they return at once, and the changes reach the disk in order, at the next fsync or some
-    ten milliseconds later (docs/reference/posix.md). `close = "durable"` implies `durable`."""
+    ten milliseconds later (docs/reference/posix.md). `close = "durable"` implies `durable`. The default is for a file
+    written by hand: `shoal up` and `shoal cluster` write `ordered` for a new cluster."""
     allow_other: bool | None = None
     """Allow other users of the machine to access the mount. Not set: allowed if root mounts it."""
     read_only: bool = False

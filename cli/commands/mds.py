@@ -3,7 +3,6 @@
 import os
 import pwd
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
@@ -127,10 +126,7 @@ def rebuild(
     chosen = load(config, {"mds.data_dir": data_dir, "mds.replicas": replicas})
     from pathlib import Path
 
-    from shoalfs.base.ids import PoolId
     from shoalfs.mds.backup import salvage as making
-    from shoalfs.mds.messages import Pool
-    from shoalfs.mds.model.store_format import Layout
     from shoalfs.mds.server import founders_of
 
     options = server_options(chosen)
@@ -141,11 +137,9 @@ def rebuild(
                 making.read(found, counted, name)
         except OSError as error:
             raise UserError(f"rebuild: {name}: {error.strerror}") from error
-    pool = Pool(PoolId(1), "default", options.replicas, options.min_ack)
-    layout = Layout(options.chunk_bytes, options.inline_bytes)
-    alone = founders_of(replace(options, members=None))
+    alone = founders_of(options, alone=True)
     with _as_node(chosen):
-        made = making.rebuild(found, Path(options.data_dir), pool, layout, alone)
+        made = making.rebuild(found, Path(options.data_dir), options.pool, options.layout, alone)
     print_line(f"{options.data_dir}: {made.files} files of {made.chunks} chunks are in /lost+found")
     if made.left_out:
         print_line(f"{made.left_out} chunks are left out: their copies differ, or too few of their fragments remain")
@@ -241,33 +235,9 @@ def _address(flag: str, text: str) -> Address:
 
 def server_options(config: Config, settings: Settings | None = None) -> "MdsOptions":
     """The node's options as its server takes them."""
-    from shoalfs.mds.backup.periodic import BackupOptions
     from shoalfs.mds.server import MdsOptions
 
-    table = config.mds
-    return MdsOptions(
-        node=table.node,
-        listen=str(table.listen),
-        members={number: str(address) for number, address in table.peers.items()} or None,
-        data_dir=table.data_dir,
-        cluster_id=config.cluster.id_bytes,
-        replicas=table.replicas,
-        min_ack=table.acknowledgements,
-        chunk_bytes=int(table.chunk_bytes),
-        inline_bytes=int(table.inline_bytes),
-        garbage_grace_ms=table.garbage_grace_ms,
-        read_lease=table.read_lease,
-        session_ttl_ms=table.session_ttl_ms,
-        target_out_ms=table.target_out_ms,
-        repair_bytes_per_s=int(table.repair_bytes_per_s),
-        scrub_period_ms=table.scrub_period_ms,
-        scrub_bytes_per_s=int(table.scrub_bytes_per_s),
-        background_percent=table.background_percent,
-        store_bytes_max=int(table.store_bytes_max),
-        backup=BackupOptions(table.backup_dir, table.backup_interval_ms, table.backup_keep),
-        settings=settings,
-        machine=config.cluster.files,
-    )
+    return MdsOptions(config.mds, config.cluster.id_bytes, settings, config.cluster.files)
 
 
 app.command("leave")(raft.leave)

@@ -14,7 +14,6 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
@@ -22,12 +21,12 @@ from typing import Final, TypeVar
 import trio
 
 from shoalfs.base.errors import DamagedRecord, StorageFailed
-from shoalfs.base.limits import BACKUP_INTERVAL_MS_DEFAULT, BACKUPS_KEPT_DEFAULT
 from shoalfs.base.method import Nothing
 from shoalfs.mds.backup import dump_file
 from shoalfs.mds.messages.backups import GET_BACKUP, BackupStatus
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.process.config import MdsTable
 from shoalfs.process.new_file import new_file
 from shoalfs.transport.rpc.service import Call, Service
 
@@ -38,21 +37,12 @@ _LATE_S: Final = 3_600.0
 T = TypeVar("T")
 
 
-@dataclass(frozen=True, slots=True)
-class BackupOptions:
-    """``directory`` empty: no backups. ``keep``: how many complete ones to keep, at least 1."""
-
-    directory: str = ""
-    interval_ms: int = BACKUP_INTERVAL_MS_DEFAULT
-    keep: int = BACKUPS_KEPT_DEFAULT
-
-
 class Backups:
-    """The regular dumps of one node. ``options`` None: there are none."""
+    """The regular dumps of one node. Without a ``backup_dir`` there are none."""
 
-    def __init__(self, store: LmdbStore, options: BackupOptions | None) -> None:
+    def __init__(self, store: LmdbStore, table: MdsTable) -> None:
         self._store = store
-        self._options = options or BackupOptions()
+        self._table = table
         self._newest_ns = 0
         self._failure = ""
         self._late_at = math.inf  # when the attempt in progress counts as failed
@@ -60,7 +50,7 @@ class Backups:
     def status(self) -> BackupStatus:
         is_late = time.monotonic() > self._late_at
         failure = "the dump in progress does not end" if is_late else self._failure
-        return BackupStatus(self._options.directory, self._newest_ns, failure)
+        return BackupStatus(self._table.backup_dir, self._newest_ns, failure)
 
     def install(self, service: Service) -> None:
         service.add(GET_BACKUP, self._get)
@@ -70,21 +60,21 @@ class Backups:
 
     async def run(self) -> None:
         """Write backups until cancelled. The first is due when the newest existing one is older than the interval."""
-        if not self._options.directory:
+        if not self._table.backup_dir:
             return
         stopping = threading.Event()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_set_on_cancel, stopping)
-            await self._make_forever(Path(self._options.directory), lambda: not stopping.is_set())
+            await self._make_forever(Path(self._table.backup_dir), lambda: not stopping.is_set())
 
     async def _make_forever(self, directory: Path, is_wanted: Callable[[], bool]) -> None:
-        interval_s, retry_s = self._options.interval_ms / 1000, _RETRY_S
+        interval_s, retry_s = self._table.backup_interval_ms / 1000, _RETRY_S
         while True:
             try:
                 self._newest_ns = await self._attempt(partial(_newest_ns, self._store, directory))
                 age_s = max(0.0, time.time() - self._newest_ns / 1e9)
                 await trio.sleep(0 if self._failure else max(0.0, interval_s - age_s))
-                path = await self._attempt(partial(make, self._store, directory, self._options.keep, is_wanted))
+                path = await self._attempt(partial(make, self._store, directory, self._table.backup_keep, is_wanted))
             except (OSError, StorageFailed, DamagedRecord) as error:
                 self._failure = str(getattr(error, "strerror", None) or error)
                 retry_s = min(retry_s, interval_s)
@@ -97,7 +87,7 @@ class Backups:
 
     async def _attempt(self, work: Callable[[], T]) -> T:
         """In a thread. A directory on another machine may hang."""
-        self._late_at = time.monotonic() + max(_LATE_S, 2 * self._options.interval_ms / 1000)
+        self._late_at = time.monotonic() + max(_LATE_S, 2 * self._table.backup_interval_ms / 1000)
         try:
             return await trio.to_thread.run_sync(work)
         finally:

@@ -18,6 +18,7 @@ import trio
 from harness.faults.damaged_chunks import Disk
 from harness.faults.damaged_metadata import FAULTS, World
 from harness.in_process.mending import Desk
+from harness.in_process.node_options import node_options
 from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.checksum import block_hashes, chunk_hash
 from shoalfs.base.errors import PosixError
@@ -30,7 +31,6 @@ from shoalfs.host.connection import Operator
 from shoalfs.host.operator_calls import mutate
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
-from shoalfs.mds.server import MdsOptions
 from shoalfs.mds.server import run as run_mds
 from shoalfs.mds.store import keys, records
 from shoalfs.transport.carriers.addresses import Carriers
@@ -248,7 +248,7 @@ async def without_targets(path):
     """The metadata service alone."""
     carriers = Carriers(MemoryFabric())
     async with trio.open_nursery() as nursery:
-        await nursery.start(run_mds, MdsOptions(str(path / "mds"), MDS), carriers)
+        await nursery.start(run_mds, node_options(str(path / "mds"), MDS), carriers)
         yield SimpleNamespace(carriers=carriers)
         nursery.cancel_scope.cancel()
 

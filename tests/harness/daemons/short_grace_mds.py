@@ -5,8 +5,9 @@ maps; a test that waits for space to come back has none.
 """
 
 import sys
-from dataclasses import replace
 from functools import partial
+
+from msgspec.structs import replace
 
 from shoalfs.cli.commands.mds import server_options
 from shoalfs.mds import server
@@ -16,5 +17,6 @@ from shoalfs.transport.carriers.addresses import Carriers
 
 if __name__ == "__main__":
     daemon.set_up_logging("info")
-    chosen = replace(server_options(load(sys.argv[1])), garbage_grace_ms=int(sys.argv[2]))
+    config = load(sys.argv[1])
+    chosen = server_options(replace(config, mds=replace(config.mds, garbage_grace_ms=int(sys.argv[2]))))
     daemon.run(partial(server.run, chosen, Carriers.standard()), daemon.Readiness.from_environment())

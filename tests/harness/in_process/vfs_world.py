@@ -8,6 +8,7 @@ from pathlib import Path
 
 import trio
 
+from harness.in_process.node_options import node_options
 from harness.native.compiled_part import CompiledPart
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import SESSION_TTL_MS
@@ -196,7 +197,7 @@ async def world(
     """One metadata node and chunkservers with one target each, below ``path``."""
     carriers = Carriers(MemoryFabric())
     async with trio.open_nursery() as nursery:
-        options = MdsOptions(str(path / "mds"), MDS, replicas=replicas, session_ttl_ms=session_ttl_ms)
+        options = node_options(str(path / "mds"), MDS, replicas=replicas, session_ttl_ms=session_ttl_ms)
         ready = World(carriers, options, nursery)
         await ready.start_mds()
         for number in range(chunkservers):

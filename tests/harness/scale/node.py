@@ -1,4 +1,4 @@
-"""A metadata node that measures its own thread: `python node.py OPTIONS`, with MdsOptions as JSON.
+"""A metadata node that measures its own thread: `python node.py OPTIONS`, with the arguments of `node_options` as JSON.
 
 For each line on its standard input it prints a line of JSON about the time since the last one, in processor time: all
 of it, its parts by kind of work, and the longest turn of the loop, for which sockets and timers have to wait. And its
@@ -19,6 +19,7 @@ from pathlib import Path
 
 import trio
 
+from harness.in_process.node_options import node_options
 from shoalfs.mds import messages as m
 from shoalfs.mds import server
 from shoalfs.mds.leader.background_plan import BackgroundPlan
@@ -173,7 +174,7 @@ def main():
         setattr(MdsService, name, timed_later(meter, getattr(MdsService, name)))
     daemon._collect_seldom(in_short_pauses=True)
     gc.callbacks.append(meter.collecting)
-    trio.run(serve, server.MdsOptions(**told), meter, instruments=[meter])
+    trio.run(serve, node_options(**told), meter, instruments=[meter])
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ from shoalfs.cli.commands.up import settle
 from shoalfs.host import local_cluster
 from shoalfs.host.mount_options import parse_options
 from shoalfs.host.state_dir import ClusterRecord, StateDir
+from shoalfs.mds.server import founders_of
 from shoalfs.process.config import Config, load, parse, render
 
 ID = "0123456789abcdef" * 2
@@ -33,12 +34,12 @@ def test_three_metadata_nodes_know_each_other(tmp_path):
         "chunkserver-2",
     ]
     options = [mds_options(written(tmp_path, daemon.tables)) for daemon in daemons[:3]]
-    assert [option.node for option in options] == [1, 2, 3]
-    assert {tuple(option.members.items()) for option in options} == {
+    assert [option.table.node for option in options] == [1, 2, 3]
+    assert {tuple(option.table.peers.items()) for option in options} == {
         tuple((node, f"unix:/s/sock/mds-{node}.sock") for node in (1, 2, 3))
     }
     assert all(option.cluster_id == bytes.fromhex(ID) for option in options)
-    assert {(option.replicas, option.min_ack) for option in options} == {(2, 1)}
+    assert {(option.pool.replicas, option.pool.min_ack) for option in options} == {(2, 1)}
     assert len({option.data_dir for option in options}) == 3
 
 
@@ -73,7 +74,9 @@ def test_options_hold_plain_values_only(tmp_path):
         },
         "F",
     )
-    for options in (mds_options(config), chunkserver_options(config), mount_options(config, "/m")):
+    node = mds_options(config)
+    msgspec.json.encode((node.listen, node.pool, node.layout, founders_of(node)))
+    for options in (chunkserver_options(config), mount_options(config, "/m")):
         msgspec.json.encode(options)
     for daemon in local_cluster.servers(StateDir("/s"), ClusterRecord(ID, 3, 2, 2, 1 << 30)):
         msgspec.json.encode(daemon)

@@ -7,11 +7,12 @@ import trio
 import trio.testing
 
 from harness.in_process.metadata import CLUSTER
+from harness.in_process.node_options import node_options
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import checkpoints
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import open_session
-from shoalfs.mds.server import MdsOptions, run
+from shoalfs.mds.server import run
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.transport.carriers.addresses import Carriers
@@ -94,7 +95,7 @@ async def test_ingest_goes_on_past_the_bound_of_the_log(tmp_path, monkeypatch):
         monkeypatch.setattr(f"shoalfs.mds.{place}", value)
     carriers = Carriers(MemoryFabric())
     async with trio.open_nursery() as nursery:
-        await nursery.start(run, MdsOptions(str(tmp_path), "memory:1", cluster_id=CLUSTER), carriers)
+        await nursery.start(run, node_options(str(tmp_path), "memory:1", cluster_id=CLUSTER), carriers)
         async with (
             open_network(carriers, Hello(cluster_id=CLUSTER, role=m.ADMIN, name="test")) as network,
             open_session(network, ["memory:1"], "test") as session,

@@ -6,6 +6,7 @@ import logging
 import pytest
 import trio
 
+from harness.in_process.node_options import node_options
 from shoalfs.base.errors import UserError
 from shoalfs.mds import messages as m
 from shoalfs.mds.backup import dump_format
@@ -13,7 +14,7 @@ from shoalfs.mds.backup.restore import load
 from shoalfs.mds.client.session import caches_nothing, open_session
 from shoalfs.mds.messages.membership import Member
 from shoalfs.mds.raft.membership import founders
-from shoalfs.mds.server import MdsOptions, run
+from shoalfs.mds.server import run
 from shoalfs.mds.snapshot import join
 from shoalfs.mds.snapshot.install import STORE
 from shoalfs.mds.store.lmdb_store import LmdbStore
@@ -28,7 +29,7 @@ CLUSTER = b"founders' group!"
 
 def founder(path, **changed):
     members = {1: FIRST, 2: "memory:second"}
-    return MdsOptions(str(path), FIRST, **({"members": members, "cluster_id": CLUSTER} | changed))
+    return node_options(str(path), FIRST, **({"members": members, "cluster_id": CLUSTER} | changed))
 
 
 async def start_and_end(options):
@@ -49,14 +50,14 @@ def restore(old, new):
 
 
 async def test_a_restored_node_is_where_it_serves_and_others_join_it(tmp_path):
-    await start_and_end(MdsOptions(str(tmp_path / "old"), FIRST))
+    await start_and_end(node_options(str(tmp_path / "old"), FIRST))
     restore(tmp_path / "old", tmp_path / "first")
     async with one_node(tmp_path) as (carriers, nursery):
         members = await members_when(carriers, lambda status: status.applied_index)
         assert [member.peer_address for member in members.members] == [FIRST]
         assert members.incarnation
         await join.join(tmp_path / "new", [FIRST], NEW, b"", carriers)
-        await nursery.start(run, MdsOptions(str(tmp_path / "new"), NEW), carriers)
+        await nursery.start(run, node_options(str(tmp_path / "new"), NEW), carriers)
         joined = await members_when(carriers, lambda status: status.members.voters == {1, 2})
         assert joined.incarnation == members.incarnation
 
@@ -70,7 +71,7 @@ async def test_earlier_client_is_told_that_the_metadata_were_restored(tmp_path, 
 
             async def run_old(*, task_status):
                 with old:
-                    await run(MdsOptions(str(tmp_path / "old"), FIRST), carriers, task_status=task_status)
+                    await run(node_options(str(tmp_path / "old"), FIRST), carriers, task_status=task_status)
                 ended.set()
 
             await nursery.start(run_old)
@@ -82,7 +83,7 @@ async def test_earlier_client_is_told_that_the_metadata_were_restored(tmp_path, 
                 old.cancel()
                 await ended.wait()
                 restore(tmp_path / "old", tmp_path / "new")
-                await nursery.start(run, MdsOptions(str(tmp_path / "new"), FIRST), carriers)
+                await nursery.start(run, node_options(str(tmp_path / "new"), FIRST), carriers)
                 while session.session == before:
                     await trio.sleep(0.02)
             nursery.cancel_scope.cancel()
@@ -90,10 +91,10 @@ async def test_earlier_client_is_told_that_the_metadata_were_restored(tmp_path, 
 
 
 async def test_peers_that_are_added_later_are_told_of(tmp_path, caplog):
-    await start_and_end(MdsOptions(str(tmp_path), FIRST))
+    await start_and_end(node_options(str(tmp_path), FIRST))
     assert "mds.peers" not in caplog.text
     with caplog.at_level(logging.WARNING):
-        await start_and_end(MdsOptions(str(tmp_path), FIRST, members={1: FIRST, 2: "memory:second"}))
+        await start_and_end(node_options(str(tmp_path), FIRST, members={1: FIRST, 2: "memory:second"}))
     assert "mds.peers names memory:second, which is not in this group" in caplog.text
     assert f"shoal mds join --mds {FIRST}" in caplog.text
 
@@ -111,7 +112,7 @@ async def test_node_that_lost_its_disk_serves_no_empty_filesystem(tmp_path):
     """The founder named no peers; the others had joined it."""
     carriers = Carriers(MemoryFabric())
     options = {
-        name: MdsOptions(str(tmp_path / name), address, cluster_id=CLUSTER)
+        name: node_options(str(tmp_path / name), address, cluster_id=CLUSTER)
         for name, address in {"first": FIRST, "b": "memory:b", "c": "memory:c", "anew": FIRST}.items()
     }
     with trio.fail_after(60):

@@ -11,6 +11,7 @@ from trio.lowlevel import current_task
 
 from harness.in_process.invented import CAPACITY, InventedCluster, groups, targets
 from harness.in_process.metadata import CLUSTER
+from harness.in_process.node_options import node_options
 from harness.scale.peers import mutate
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import CONTROL_BYTES_MAX
@@ -27,7 +28,7 @@ from shoalfs.mds.leases import fair_share
 from shoalfs.mds.query import reads
 from shoalfs.mds.raft.node import RaftNode
 from shoalfs.mds.redundancy import target_table
-from shoalfs.mds.server import MdsOptions, run
+from shoalfs.mds.server import run
 from shoalfs.mds.snapshot.install import STORE
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.transport.carriers.addresses import Carriers
@@ -46,7 +47,7 @@ async def node(path, carriers=None):
     """Yields a function that opens a session."""
     carriers = carriers or Carriers(MemoryFabric())
     async with trio.open_nursery() as nursery:
-        await nursery.start(run, MdsOptions(str(path), ADDRESS, cluster_id=CLUSTER), carriers)
+        await nursery.start(run, node_options(str(path), ADDRESS, cluster_id=CLUSTER), carriers)
         async with AsyncExitStack() as stack:
 
             async def connect(role=m.ADMIN):

@@ -8,12 +8,13 @@ import pytest
 import trio
 import trustme
 
+from harness.in_process.node_options import node_options
 from shoalfs.base.errors import NotAllowed
 from shoalfs.base.ids import ROOT_INODE, SessionId
 from shoalfs.base.method import Method
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import caches_nothing, open_session
-from shoalfs.mds.server import MdsOptions, run
+from shoalfs.mds.server import run
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tls import TlsPaths
 from shoalfs.transport.rpc.client_pool import open_network
@@ -65,7 +66,7 @@ def machines(tmp_path_factory):
 @asynccontextmanager
 async def node(path, machines):
     async with trio.open_nursery() as nursery:
-        address = await nursery.start(run, MdsOptions(str(path), "tcp:127.0.0.1:0"), machines["server"])
+        address = await nursery.start(run, node_options(str(path), "tcp:127.0.0.1:0"), machines["server"])
         yield address
         nursery.cancel_scope.cancel()
 

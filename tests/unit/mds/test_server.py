@@ -7,13 +7,14 @@ import msgspec
 import pytest
 import trio
 
+from harness.in_process.node_options import node_options
 from shoalfs.base.errors import NotAllowed, PosixError, SessionGone, UserError, WrongCluster
 from shoalfs.base.ids import ROOT_INODE, SessionId
 from shoalfs.base.method import Nothing
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.session import MdsClient, SessionOwner, SessionStart, caches_nothing, open_session
-from shoalfs.mds.server import MdsOptions, run
+from shoalfs.mds.server import run
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network
@@ -32,7 +33,7 @@ async def node(path, **options):
     """One node on ``path``; yields the carriers to reach it by."""
     carriers = Carriers(MemoryFabric())
     async with trio.open_nursery() as nursery:
-        await nursery.start(run, MdsOptions(str(path), ADDRESS, **options), carriers)
+        await nursery.start(run, node_options(str(path), ADDRESS, **options), carriers)
         yield carriers
         nursery.cancel_scope.cancel()
 

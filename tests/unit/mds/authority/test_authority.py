@@ -13,6 +13,7 @@ import pytest
 import trio
 
 from harness.daemons.scraping import own_host
+from harness.in_process.node_options import node_options
 from shoalfs.base.certificate import machine_peer
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, PosixError
 from shoalfs.base.ids import ROOT_INODE
@@ -73,7 +74,7 @@ class Founded:
 
     @asynccontextmanager
     async def running(self):
-        options = server.MdsOptions(str(self.root / "mds"), self.node, cluster_id=CLUSTER, machine=self.founder)
+        options = node_options(str(self.root / "mds"), self.node, cluster_id=CLUSTER, machine=self.founder)
         run = partial(server.run, options, Carriers.standard(paths(self.founder)))
         with single_error():
             async with trio.open_nursery() as nursery:

@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from harness.in_process.metadata import ROOT, Metadata, bounded, contents
+from harness.in_process.node_options import node_options
 from shoalfs.base.errors import DamagedRecord, NotAllowed, PosixError, UserError
 from shoalfs.base.ids import ROOT_INODE, NodeId
 from shoalfs.cli.commands.dump import fetch
@@ -23,7 +24,7 @@ from shoalfs.mds.messages.grants import Allow, ChangeGrants, Grant
 from shoalfs.mds.messages.membership import Member
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.raft.membership import founders
-from shoalfs.mds.server import MdsOptions, run
+from shoalfs.mds.server import run
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.transport.carriers.addresses import Carriers
@@ -200,8 +201,12 @@ async def test_dump_of_a_running_node_starts_a_new_one(tmp_path):
         return outcome
 
     async with trio.open_nursery() as nursery, open_network(carriers, hello) as network:
-        options = MdsOptions(
-            str(tmp_path / "first"), "memory:mds", backup=periodic.BackupOptions(str(tmp_path / "kept"), 1_000, 2)
+        options = node_options(
+            str(tmp_path / "first"),
+            "memory:mds",
+            backup_dir=str(tmp_path / "kept"),
+            backup_interval_ms=1_000,
+            backup_keep=2,
         )
         await nursery.start(run, options, carriers)
         leader = LeaderFinder(network, ["memory:mds"])
@@ -223,7 +228,7 @@ async def test_dump_of_a_running_node_starts_a_new_one(tmp_path):
     into.seek(0)
     restore.load(into, tmp_path / "second", b"", MEMBERS)
     async with trio.open_nursery() as nursery, open_network(carriers, hello) as network:
-        await nursery.start(run, MdsOptions(str(tmp_path / "second"), "memory:mds"), carriers)
+        await nursery.start(run, node_options(str(tmp_path / "second"), "memory:mds"), carriers)
         leader = LeaderFinder(network, ["memory:mds"])
         status = (await leader.call(m.STATUS, m.GetStatus())).body
         assert status.inodes == 51
@@ -244,7 +249,7 @@ async def test_a_node_with_a_damaged_row_says_so_and_lives(tmp_path, monkeypatch
 
     monkeypatch.setattr(dump_format, "lines", fails)
     async with trio.open_nursery() as nursery:
-        await nursery.start(run, MdsOptions(str(tmp_path), "memory:mds"), carriers)
+        await nursery.start(run, node_options(str(tmp_path), "memory:mds"), carriers)
         async with open_network(carriers, Hello(PROTOCOL_VERSION, b"", m.ADMIN, "test")) as network:
             operator = Operator(network, LeaderFinder(network, ["memory:mds"]))
             for _ in range(2):
@@ -256,7 +261,7 @@ async def test_a_node_with_a_damaged_row_says_so_and_lives(tmp_path, monkeypatch
 async def test_a_client_may_not_dump(tmp_path):
     carriers = Carriers(MemoryFabric())
     async with trio.open_nursery() as nursery:
-        await nursery.start(run, MdsOptions(str(tmp_path), "memory:mds"), carriers)
+        await nursery.start(run, node_options(str(tmp_path), "memory:mds"), carriers)
         async with open_network(carriers, Hello(PROTOCOL_VERSION, b"", m.CLIENT, "test")) as network:
             with pytest.raises(NotAllowed):
                 await LeaderFinder(network, ["memory:mds"]).call(messages.OPEN_DUMP, m.OpenDump())

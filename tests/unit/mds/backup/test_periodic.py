@@ -10,6 +10,7 @@ from shoalfs.cli.reports import backups
 from shoalfs.mds.backup import dump_file, periodic
 from shoalfs.mds.messages.backups import BackupStatus
 from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.process.config import MdsTable
 
 CLUSTER, OTHER = b"\x01" * 16, b"\x02" * 16
 
@@ -28,7 +29,7 @@ async def test_failure_is_reported_until_a_dump_succeeds(tmp_path):
     store, place = LmdbStore.open(str(tmp_path / "store")), tmp_path / "dumps"
     Metadata(store)
     place.touch()
-    dumps = periodic.Backups(store, periodic.BackupOptions(str(place), 50, 2))
+    dumps = periodic.Backups(store, MdsTable(backup_dir=str(place), backup_interval_ms=50, backup_keep=2))
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(dumps.run)

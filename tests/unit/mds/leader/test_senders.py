@@ -4,12 +4,13 @@ import msgspec
 import pytest
 import trio
 
+from harness.in_process.node_options import node_options
 from shoalfs.base.errors import BadMessage
 from shoalfs.base.ids import ROOT_INODE, SessionId
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import caches_nothing, open_session
 from shoalfs.mds.leader.senders import authorised
-from shoalfs.mds.server import MdsOptions, run
+from shoalfs.mds.server import run
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network
@@ -25,7 +26,7 @@ def making(name, nesting):
 async def test_command_at_the_decodable_nesting_limit_ends_no_node(tmp_path):
     carriers, made, refused = Carriers(MemoryFabric()), 0, 0
     async with trio.open_nursery() as nursery:
-        await nursery.start(run, MdsOptions(str(tmp_path), "memory:mds"), carriers)
+        await nursery.start(run, node_options(str(tmp_path), "memory:mds"), carriers)
         async with (
             open_network(carriers, Hello(role=m.CLIENT, name="test"), caches_nothing()) as network,
             open_session(network, ["memory:mds"], "test") as session,
@@ -43,7 +44,7 @@ async def test_command_at_the_decodable_nesting_limit_ends_no_node(tmp_path):
     assert made > 2
     assert refused > 2
     async with trio.open_nursery() as nursery:  # the log is applied again
-        await nursery.start(run, MdsOptions(str(tmp_path), "memory:mds"), Carriers(MemoryFabric()))
+        await nursery.start(run, node_options(str(tmp_path), "memory:mds"), Carriers(MemoryFabric()))
         nursery.cancel_scope.cancel()
 
 

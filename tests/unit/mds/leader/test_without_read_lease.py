@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import msgspec
 import trio
 
 from harness.in_process.vfs_world import world
@@ -11,7 +12,8 @@ from unit.fs.meta.test_metadata_cache import for_ever, live_sessions
 async def test_a_silent_session_ends(tmp_path):
     async with world(tmp_path, chunkservers=1, replicas=1, session_ttl_ms=1_000) as cluster:
         await cluster.stop_mds()
-        cluster.mds_options = replace(cluster.mds_options, read_lease=False)
+        table = msgspec.structs.replace(cluster.mds_options.table, read_lease=False)
+        cluster.mds_options = replace(cluster.mds_options, table=table)
         await cluster.start_mds()
         async with cluster.client() as one:
             session, call = one.session.session, one.session._leader.call

@@ -6,13 +6,14 @@ import pytest
 import trio
 
 from harness.in_process.metadata import contents
+from harness.in_process.node_options import node_options
 from shoalfs.base.errors import BadMessage, NotAllowed, ShoalError, UserError, WrongCluster
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import open_session
 from shoalfs.mds.messages.membership import GET_GROUP, JOIN, LEAVE, GetGroup, Join, Leave
 from shoalfs.mds.raft.journal import read_owner
-from shoalfs.mds.server import MdsOptions, run
+from shoalfs.mds.server import run
 from shoalfs.mds.snapshot import install
 from shoalfs.mds.snapshot import join as joining
 from shoalfs.mds.store.lmdb_store import LmdbStore
@@ -34,7 +35,7 @@ async def one_node(path):
     carriers = Carriers(MemoryFabric())
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
-            await nursery.start(run, MdsOptions(str(path / "first"), FIRST), carriers)
+            await nursery.start(run, node_options(str(path / "first"), FIRST), carriers)
             yield carriers, nursery
             nursery.cancel_scope.cancel()
 
@@ -70,7 +71,7 @@ async def test_a_node_joins_votes_and_has_everything(tmp_path):
         await joining.join(tmp_path / "new", [FIRST], NEW, b"", carriers)
         members = await members_when(carriers, lambda status: len(status.members.members) == 2)
         assert members.voters == {1}, "nobody votes who has not caught up"
-        await nursery.start(run, MdsOptions(str(tmp_path / "new"), NEW), carriers)
+        await nursery.start(run, node_options(str(tmp_path / "new"), NEW), carriers)
         members = await members_when(carriers, lambda status: status.members.voters == {1, 2})
         assert [member.peer_address for member in members.members] == [FIRST, NEW]
         await write(carriers, 20, b"after")
@@ -158,7 +159,7 @@ async def test_nobody_leaves_if_the_rest_could_not_agree(tmp_path, monkeypatch):
 
         async def live(*, task_status):
             with second:
-                await run(MdsOptions(str(tmp_path / "new"), NEW), carriers, task_status=task_status)
+                await run(node_options(str(tmp_path / "new"), NEW), carriers, task_status=task_status)
 
         await nursery.start(live)
         await members_when(carriers, lambda status: status.members.voters == {1, 2})

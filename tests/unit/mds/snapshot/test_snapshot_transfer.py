@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from harness.in_process.metadata import CLUSTER, Metadata, contents
+from harness.in_process.node_options import node_options
 from shoalfs.base import limits
 from shoalfs.base.errors import BadMessage, NotAllowed, Overloaded, PeerUnreachable, StorageFailed
 from shoalfs.base.ids import ROOT_INODE, NodeId
@@ -14,7 +15,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import open_session
 from shoalfs.mds.messages.snapshot import OPEN_SNAPSHOT, READ_SNAPSHOT, OpenSnapshot, ReadSnapshot
 from shoalfs.mds.raft.messages import peer_name
-from shoalfs.mds.server import MdsOptions, run
+from shoalfs.mds.server import run
 from shoalfs.mds.snapshot import fetch, install
 from shoalfs.mds.snapshot.source import SNAPSHOTS_KEPT_MAX, SnapshotSource
 from shoalfs.mds.store import keys, store_files
@@ -236,7 +237,7 @@ class Group:
 
     async def _live(self, node, *, task_status):
         path = str(self.directory / str(node))
-        options = MdsOptions(path, self.members[node], node, self.members, CLUSTER)
+        options = node_options(path, self.members[node], node, self.members, CLUSTER)
         with trio.CancelScope() as self.scopes[node]:
             await run(options, self.carriers, task_status=task_status)
 
