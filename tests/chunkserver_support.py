@@ -5,12 +5,12 @@ import random
 import threading
 from pathlib import Path
 
+from harness.in_process.memory_disk import MemoryDisk
 from shoalfs.base.buffers import aligned
 from shoalfs.base.checksum import block_hashes, chunk_hash
 from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.chunkserver.store.chunk_store import ChunkStore
 from shoalfs.chunkserver.store.index_checkpoint import INDEX_FILE
-from shoalfs.chunkserver.store.memory_disk import MemoryDisk
 
 CLUSTER = b"cluster-cluster-"
 UUID = b"target--target--"

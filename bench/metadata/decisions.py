@@ -21,6 +21,7 @@ from pathlib import Path
 
 import msgspec
 
+from harness.in_process.memory_store import MemoryStore
 from shoalfs.base.ids import PgId, PoolId, TargetId
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
@@ -32,7 +33,6 @@ from shoalfs.mds.model.store_format import Layout, format_store
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.store import keys
-from shoalfs.mds.store.memory_store import MemoryStore
 
 try:
     from shoalfs.mds.cluster.map_cache import MapCache

@@ -16,10 +16,10 @@ import time
 
 import trio
 
+from harness.in_process.memory_carrier import MemoryFabric
 from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, PAYLOAD_BYTES_MAX
 from shoalfs.base.method import Message, Method
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.rpc.service import Service

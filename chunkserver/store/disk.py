@@ -1,6 +1,6 @@
 """The interface to the disk that a target stores on, and its implementation over the operating system.
 
-The interface is small, so that there is a second implementation (:mod:`~shoalfs.chunkserver.store.memory_disk`) with
+The interface is small, so that tests have a second implementation (`tests/harness/in_process/memory_disk.py`) with
 power cuts and faults. One test suite checks that both behave the same. It knows nothing of chunks. Every failure is an
 ``OSError`` with its errno, that of a sync a ``SyncFailed``; faults.py says what they mean. All calls block; they are
 made from worker threads.

@@ -17,6 +17,7 @@ import trio
 
 from harness.faults.damaged_chunks import Disk
 from harness.faults.damaged_metadata import FAULTS, World
+from harness.in_process.memory_carrier import MemoryFabric
 from harness.in_process.mending import Desk
 from harness.in_process.node_options import node_options
 from harness.in_process.vfs_world import MDS, world
@@ -34,7 +35,6 @@ from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.server import run as run_mds
 from shoalfs.mds.store import keys, records
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
 

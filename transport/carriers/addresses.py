@@ -1,6 +1,6 @@
 """Chooses the carrier for an address by its scheme.
 
-"unix:/path/to.sock", "tcp:127.0.0.1:7400", "tcp:[::1]:7400"; in tests "memory:name", with ``Carriers(MemoryFabric())``.
+"unix:/path/to.sock", "tcp:127.0.0.1:7400", "tcp:[::1]:7400". Tests add a carrier for "memory:name".
 """
 
 from shoalfs.base.errors import UserError

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 
 import pytest
 
+from harness.in_process.memory_disk import MemoryDisk
 from shoalfs.base.buffers import aligned
 from shoalfs.base.limits import DISK_CALL_MS_MAX
 from shoalfs.chunkserver.store.disk import Disk, RealDisk, replace_file
 from shoalfs.chunkserver.store.io_watchdog import Watch, WatchedDisk
-from shoalfs.chunkserver.store.memory_disk import MemoryDisk
 
 PAGE = 4096
 

@@ -4,9 +4,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from harness.in_process.memory_store import MemoryStore
 from shoalfs.base.errors import DamagedRecord
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.mds.store.memory_store import MemoryStore
 from shoalfs.mds.store.row_checksum import readable
 
 

@@ -9,9 +9,9 @@ import trio
 import trustme
 
 from harness.in_process.echo_server import Place
+from harness.in_process.memory_carrier import MemoryFabric
 from harness.in_process.verbs import be_patient
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.carriers.tls import TlsPaths
 
 

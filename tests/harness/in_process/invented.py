@@ -7,6 +7,7 @@ from collections import Counter
 
 import msgspec
 
+from harness.in_process.memory_store import MemoryStore
 from harness.in_process.metadata import CLUSTER, LAYOUT, command
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
@@ -23,7 +24,6 @@ from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.redundancy import used_chunks
 from shoalfs.mds.redundancy.map_planner import Planner
 from shoalfs.mds.store import keys
-from shoalfs.mds.store.memory_store import MemoryStore
 
 DISKS_PER_SERVER = 12
 ROUNDS_PER_BEAT = 5

@@ -7,6 +7,7 @@ from itertools import count
 
 import msgspec
 
+from harness.in_process.memory_store import MemoryStore
 from shoalfs.base.errors import from_wire
 from shoalfs.base.ids import ROOT_INODE, PoolId, chunk_id
 from shoalfs.mds import messages as m
@@ -18,7 +19,6 @@ from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.store.bounds import EXTENTS_PER_FILE_MAX, Bounds
-from shoalfs.mds.store.memory_store import MemoryStore
 
 CLUSTER = b"cluster-of-tests"
 LAYOUT = Layout(chunk_bytes=1 << 20, inline_bytes_max=100)

@@ -6,6 +6,7 @@ import msgspec
 import trio
 
 from chunkserver_support import CLUSTER, hash_of
+from harness.in_process.memory_carrier import MemoryFabric
 from shoalfs.base.errors import (
     NotLeader,
 )
@@ -16,7 +17,6 @@ from shoalfs.chunkserver.server import ServerOptions
 from shoalfs.chunkserver.target.target_manager import TargetOptions
 from shoalfs.mds import messages as m
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.carriers.unix import UnixCarrier
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import trio
 
+from harness.in_process.memory_carrier import MemoryFabric
 from harness.in_process.node_options import node_options
 from harness.native.compiled_part import CompiledPart
 from shoalfs.base.ids import ROOT_INODE, InodeId
@@ -27,7 +28,6 @@ from shoalfs.mds.messages import ROOT_CREDENTIALS
 from shoalfs.mds.server import MdsOptions
 from shoalfs.mds.server import run as run_mds
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric
 
 MDS = "memory:mds"
 

@@ -13,13 +13,13 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from chunkserver_support import Rig, content, hash_of
+from harness.in_process.memory_disk import MemoryDisk
 from shoalfs.base.checksum import block_hashes
 from shoalfs.base.errors import ChunkConflict, ChunkCorrupt, ChunkMissing, TargetDown, TargetFull
 from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import BLOCK_BYTES
 from shoalfs.chunkserver.store import chunk_store
 from shoalfs.chunkserver.store.index_checkpoint import CHECKPOINT_FILE
-from shoalfs.chunkserver.store.memory_disk import MemoryDisk
 
 CHUNKS = st.integers(1, 12)
 LENGTHS = st.sampled_from([1, 100, 4096, 4097, 20_000, BLOCK_BYTES, BLOCK_BYTES + 1, 150_000])

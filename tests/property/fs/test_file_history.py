@@ -20,6 +20,7 @@ import trio.testing
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from harness.in_process.memory_store import MemoryStore
 from harness.in_process.metadata import bounded
 from shoalfs.base.errors import LayoutConflict, PeerUnreachable, ShoalError, TargetFull, from_wire
 from shoalfs.base.ids import ROOT_INODE, InodeId, PoolId, SessionId, TargetId
@@ -34,7 +35,6 @@ from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.ops.table import OPERATIONS
 from shoalfs.mds.query import reads, scans
-from shoalfs.mds.store.memory_store import MemoryStore
 from unit.fs.world import CHUNK, INLINE, WHO, Reply, Servers, hash_of
 
 TARGETS = 4

@@ -6,8 +6,8 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
+from harness.in_process.memory_store import MemoryStore
 from shoalfs.mds.store import records, write_batch
-from shoalfs.mds.store.memory_store import MemoryStore
 from shoalfs.mds.store.records import MapEpoch
 from shoalfs.mds.store.write_batch import WriteBatch
 

@@ -12,6 +12,8 @@ import pytest
 import trio
 import trio.testing
 
+from harness.in_process.memory_carrier import MemoryFabric
+from harness.in_process.memory_store import MemoryStore
 from harness.in_process.metadata import CLUSTER, LAYOUT, POOLS
 from harness.native import compiled_part
 from shoalfs.base.errors import NotLeader, PeerUnreachable
@@ -30,9 +32,7 @@ from shoalfs.mds.messages.membership import WHO_LEADS, LeaderIs, WhoLeads
 from shoalfs.mds.model.store_format import Layout, format_store
 from shoalfs.mds.ops.log_entry import decode_entry, encode_entry
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
-from shoalfs.mds.store.memory_store import MemoryStore
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.rpc.service import Call, Service
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello

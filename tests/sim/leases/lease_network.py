@@ -9,11 +9,11 @@ from typing import Any
 
 import trio
 
+from harness.in_process.memory_carrier import MemoryFabric, MemoryLink
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient, SessionOwner, open_session
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric, MemoryLink
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.service import Service
 from shoalfs.transport.wire.link import LinkInfo

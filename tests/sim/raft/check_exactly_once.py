@@ -4,11 +4,11 @@ most once, and in the order in which it was acknowledged."""
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
+from harness.in_process.memory_store import MemoryStore
 from shoalfs.base.errors import SessionGone
 from shoalfs.base.ids import InodeId
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import inline
-from shoalfs.mds.store.memory_store import MemoryStore
 from sim.broken import Broken
 from sim.raft.calls import Call
 from sim.raft.workload import ID_BYTES

@@ -2,9 +2,9 @@
 
 import io
 
+from harness.in_process.memory_store import MemoryStore
 from shoalfs.base.ids import NodeId
 from shoalfs.mds.check.namespace import check
-from shoalfs.mds.store.memory_store import MemoryStore
 from sim.broken import Broken
 
 

@@ -11,12 +11,12 @@ from typing import Any, Protocol
 import xxhash
 from sortedcontainers import SortedDict
 
+from harness.in_process.memory_store import MemoryStore, MemoryTxn
 from shoalfs.base.ids import NodeId, PoolId
 from shoalfs.mds.messages import Pool
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.model.store_format import Layout, format_store
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
-from shoalfs.mds.store.memory_store import MemoryStore, MemoryTxn
 from shoalfs.mds.store.txn import Txn
 from sim.raft.checks import Promises
 

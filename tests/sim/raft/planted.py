@@ -13,6 +13,7 @@ from unittest.mock import patch
 
 import msgspec
 
+from harness.in_process.memory_store import MemoryTxn
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.raft import journal_format, member, replication
@@ -25,7 +26,6 @@ from shoalfs.mds.raft.pysyncobj_core import Core
 from shoalfs.mds.raft.replication import Leadership
 from shoalfs.mds.snapshot import install
 from shoalfs.mds.store import keys, records
-from shoalfs.mds.store.memory_store import MemoryTxn
 from sim.raft.machines import CheckpointStore, Image, StoreMachine
 
 

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from chunkserver_support import CLUSTER, content, hash_of
+from harness.in_process.memory_carrier import MemoryFabric
 from harness.in_process.one_chunkserver import Cluster, FakeMds, running
 from shoalfs.base.checksum import block_hashes
 from shoalfs.base.errors import (
@@ -39,7 +40,6 @@ from shoalfs.chunkserver.store.record import record_bytes
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.heartbeat import decoded_ids
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import Reply, serve
 from shoalfs.transport.wire.session import Hello

@@ -6,6 +6,7 @@ import pytest
 import trio
 import trio.testing
 
+from harness.in_process.memory_carrier import MemoryFabric
 from harness.in_process.metadata import CLUSTER
 from harness.in_process.node_options import node_options
 from shoalfs.base.ids import ROOT_INODE
@@ -16,7 +17,6 @@ from shoalfs.mds.server import run
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
 

@@ -6,6 +6,7 @@ import logging
 import pytest
 import trio
 
+from harness.in_process.memory_carrier import MemoryFabric
 from harness.in_process.node_options import node_options
 from shoalfs.base.errors import UserError
 from shoalfs.mds import messages as m
@@ -19,7 +20,6 @@ from shoalfs.mds.snapshot import join
 from shoalfs.mds.snapshot.install import STORE
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
 from unit.mds.snapshot.test_join import FIRST, NEW, members_when, one_node

@@ -10,6 +10,7 @@ import trio
 from trio.lowlevel import current_task
 
 from harness.in_process.invented import CAPACITY, InventedCluster, groups, targets
+from harness.in_process.memory_carrier import MemoryFabric
 from harness.in_process.metadata import CLUSTER
 from harness.in_process.node_options import node_options
 from harness.scale.peers import mutate
@@ -32,7 +33,6 @@ from shoalfs.mds.server import run
 from shoalfs.mds.snapshot.install import STORE
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.connection import Connection
 from shoalfs.transport.rpc.crowd_gate import READERS_PER_TURN

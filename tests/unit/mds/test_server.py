@@ -7,6 +7,7 @@ import msgspec
 import pytest
 import trio
 
+from harness.in_process.memory_carrier import MemoryFabric
 from harness.in_process.node_options import node_options
 from shoalfs.base.errors import NotAllowed, PosixError, SessionGone, UserError, WrongCluster
 from shoalfs.base.ids import ROOT_INODE, SessionId
@@ -16,7 +17,6 @@ from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.session import MdsClient, SessionOwner, SessionStart, caches_nothing, open_session
 from shoalfs.mds.server import run
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
 

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 import trio
 
+from harness.in_process.memory_carrier import MemoryFabric
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.chunkserver.store.io_watchdog import Watch
 from shoalfs.process.metrics import of_process
 from shoalfs.process.settings import Settings
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.rpc.service import Service

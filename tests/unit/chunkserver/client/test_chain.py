@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from chunkserver_support import CLUSTER, content, hash_of
+from harness.in_process.memory_carrier import MemoryFabric
 from harness.in_process.one_chunkserver import FakeMds
 from shoalfs.base.errors import (
     BadMessage,
@@ -25,7 +26,6 @@ from shoalfs.chunkserver.server import ServerOptions
 from shoalfs.chunkserver.target.target_manager import TargetOptions
 from shoalfs.mds import messages as m
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.rpc.service import Service

@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from chunkserver_support import SEGMENTS, TARGET, Rig, content, hash_of
+from harness.in_process.memory_disk import MemoryDisk
 from shoalfs.base.checksum import block_hashes
 from shoalfs.base.errors import BadMessage, ChunkConflict, ChunkCorrupt, ChunkMissing, TargetDown, TargetFull
 from shoalfs.base.fragments import Fragment
@@ -19,7 +20,6 @@ from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import BLOCK_BYTES
 from shoalfs.chunkserver.store.disk import Space
 from shoalfs.chunkserver.store.index import Row
-from shoalfs.chunkserver.store.memory_disk import MemoryDisk
 from shoalfs.chunkserver.store.record import record_bytes
 from shoalfs.mds.store.capacity import lacks_disk
 

@@ -5,9 +5,9 @@ import random
 import pytest
 
 from chunkserver_support import SEGMENTS, Rig, content
+from harness.in_process.memory_disk import MemoryDisk
 from shoalfs.base.ids import ChunkId
 from shoalfs.chunkserver.store import dead_records
-from shoalfs.chunkserver.store.memory_disk import MemoryDisk
 from shoalfs.chunkserver.store.record import MAGIC, record_bytes
 
 LINE = b"a line of a log\n"

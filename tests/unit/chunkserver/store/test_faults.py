@@ -6,12 +6,12 @@ import os
 import pytest
 
 from chunkserver_support import SEGMENTS, TARGET, content
+from harness.in_process.memory_disk import MemoryDisk
 from shoalfs.base.errors import TargetDown, TargetFull
 from shoalfs.base.ids import ChunkId
 from shoalfs.chunkserver.store import faults
 from shoalfs.chunkserver.store.descriptors import Descriptors
 from shoalfs.chunkserver.store.faults import Meaning, Return
-from shoalfs.chunkserver.store.memory_disk import MemoryDisk
 
 MIB = 1 << 20
 

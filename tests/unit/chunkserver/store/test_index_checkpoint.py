@@ -9,11 +9,11 @@ import lmdb
 import pytest
 
 from chunkserver_support import SEGMENTS, TARGET, Rig, content
+from harness.in_process.memory_disk import MemoryDisk
 from shoalfs.base.errors import TargetDown
 from shoalfs.base.ids import ChunkId
 from shoalfs.chunkserver.store import chunk_store, index_checkpoint, target_dir
 from shoalfs.chunkserver.store.index_checkpoint import CHECKPOINT_FILE, Checkpoint
-from shoalfs.chunkserver.store.memory_disk import MemoryDisk
 
 TEN_RECORDS_BYTES = 81_920
 

@@ -7,9 +7,9 @@ import threading
 import pytest
 
 from chunkserver_support import SEGMENTS, Rig, content
+from harness.in_process.memory_disk import MemoryDisk
 from shoalfs.base.fragments import Fragment
 from shoalfs.base.ids import ChunkId, InodeId
-from shoalfs.chunkserver.store.memory_disk import MemoryDisk
 
 LINE = b"a line of a log\n"
 

@@ -8,8 +8,8 @@ import pytest
 import xxhash
 
 from chunkserver_support import SEGMENTS, TARGET, content
+from harness.in_process.memory_disk import MemoryDisk
 from shoalfs.base.ids import ChunkId
-from shoalfs.chunkserver.store.memory_disk import MemoryDisk
 
 ROWS = f"{TARGET}/rows"
 

@@ -7,11 +7,11 @@ import stat
 import pytest
 
 from chunkserver_support import CLUSTER, TARGET, UUID, Rig, hash_of
+from harness.in_process.memory_disk import MemoryDisk
 from shoalfs.base.errors import UserError
 from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.chunkserver.store.chunk_store import ChunkStore
 from shoalfs.chunkserver.store.disk import RealDisk
-from shoalfs.chunkserver.store.memory_disk import MemoryDisk
 from shoalfs.chunkserver.store.target_dir import ScrubFile, TargetDirectory, cluster_of
 
 

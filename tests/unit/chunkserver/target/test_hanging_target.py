@@ -14,6 +14,7 @@ import pytest
 import trio
 
 from chunkserver_support import CLUSTER, TARGET, UUID, HangingDisk, Rig, content, hash_of
+from harness.in_process.memory_disk import MemoryDisk
 from shoalfs.base.buffers import aligned
 from shoalfs.base.errors import ChunkMissing, TargetDown
 from shoalfs.base.ids import ChunkId, InodeId, TargetId
@@ -22,7 +23,6 @@ from shoalfs.chunkserver.store.chunk_store import ChunkStore
 from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.faults import SyncFailed
 from shoalfs.chunkserver.store.io_watchdog import Watch
-from shoalfs.chunkserver.store.memory_disk import MemoryDisk
 from shoalfs.chunkserver.store.target_dir import TargetInUse
 from shoalfs.chunkserver.target.target import DISK_THREADS_PER_TARGET, Target, open_target
 

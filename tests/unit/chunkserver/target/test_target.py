@@ -9,12 +9,12 @@ import trio
 import trio.testing
 
 from chunkserver_support import CLUSTER, TARGET, UUID, Rig, content, hash_of
+from harness.in_process.memory_disk import MemoryDisk
 from shoalfs.base.buffers import aligned
 from shoalfs.base.errors import ChunkMissing, TargetDown
 from shoalfs.base.ids import ChunkId, InodeId, TargetId
 from shoalfs.base.limits import DIRECT_BYTES_MIN
 from shoalfs.chunkserver.store.chunk_store import ChunkStore
-from shoalfs.chunkserver.store.memory_disk import MemoryDisk
 from shoalfs.chunkserver.target.target import DIRECT_PUT_THREADS, SYNC_PERIOD_MS, Target, open_target
 from shoalfs.mds.messages import Receipt
 

@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from chunkserver_support import CLUSTER, hash_of
+from harness.in_process.memory_disk import MemoryDisk
 from harness.in_process.one_chunkserver import MIB, Cluster, FakeMds
 from shoalfs.base.errors import NotAllowed, PosixError, ShoalError, TargetDown, TargetRemoved, UserError
 from shoalfs.chunkserver import server
@@ -18,7 +19,6 @@ from shoalfs.chunkserver.client.messages import ADD_TARGET, SERVER_STATUS, AddTa
 from shoalfs.chunkserver.heartbeat import agent, report_state
 from shoalfs.chunkserver.heartbeat.agent import BEAT_MS_MIN
 from shoalfs.chunkserver.store.disk import RealDisk
-from shoalfs.chunkserver.store.memory_disk import MemoryDisk
 from shoalfs.chunkserver.store.target_dir import TargetDirectory
 from shoalfs.chunkserver.target.target import open_target
 from shoalfs.chunkserver.target.target_list import AddedTarget, AddedTargets

@@ -13,6 +13,7 @@ import pytest
 import trio
 
 from harness.daemons.scraping import own_host
+from harness.in_process.memory_store import MemoryStore
 from harness.in_process.node_options import node_options
 from shoalfs.base.certificate import machine_peer
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, PosixError
@@ -28,7 +29,6 @@ from shoalfs.mds.client.session import caches_nothing, open_session
 from shoalfs.mds.messages import roster as r
 from shoalfs.mds.model.access import roster as stored_roster
 from shoalfs.mds.store import keys
-from shoalfs.mds.store.memory_store import MemoryStore
 from shoalfs.process.machine_files import MachineFiles
 from shoalfs.transport.carriers import signing
 from shoalfs.transport.carriers.addresses import Carriers

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 import trio
 
+from harness.in_process.memory_carrier import MemoryFabric
 from harness.in_process.metadata import ROOT, Metadata, bounded, contents
 from harness.in_process.node_options import node_options
 from shoalfs.base.errors import DamagedRecord, NotAllowed, PosixError, UserError
@@ -28,7 +29,6 @@ from shoalfs.mds.server import run
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
 

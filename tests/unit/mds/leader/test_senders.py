@@ -4,6 +4,7 @@ import msgspec
 import pytest
 import trio
 
+from harness.in_process.memory_carrier import MemoryFabric
 from harness.in_process.node_options import node_options
 from shoalfs.base.errors import BadMessage
 from shoalfs.base.ids import ROOT_INODE, SessionId
@@ -12,7 +13,6 @@ from shoalfs.mds.client.session import caches_nothing, open_session
 from shoalfs.mds.leader.senders import authorised
 from shoalfs.mds.server import run
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
 

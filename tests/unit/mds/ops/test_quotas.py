@@ -7,6 +7,7 @@ import random
 import msgspec
 import pytest
 
+from harness.in_process.memory_store import MemoryTxn
 from harness.in_process.metadata import ALICE, ROOT, SECOND_NS, Metadata, command, contents
 from shoalfs.base.errors import BadMessage, PosixError
 from shoalfs.base.ids import ROOT_INODE
@@ -16,7 +17,6 @@ from shoalfs.mds.model import quota
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.query import usage as reads
 from shoalfs.mds.store import keys, records
-from shoalfs.mds.store.memory_store import MemoryTxn
 
 OF_ALICE = m.Account(m.AccountKind.USER, ALICE.uid)
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 import msgspec
 import pytest
 
+from harness.in_process.memory_store import MemoryStore
 from harness.in_process.metadata import CLUSTER, LAYOUT, POOLS, ROOT, Metadata, command, contents
 from shoalfs.base.errors import (
     BadMessage,
@@ -30,7 +31,6 @@ from shoalfs.mds.ops.table import ALWAYS, NEVER, OPERATIONS
 from shoalfs.mds.query import reads, scans
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.mds.store.memory_store import MemoryStore
 
 
 @pytest.fixture

@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from harness.in_process.memory_carrier import MemoryFabric
 from harness.in_process.metadata import contents
 from harness.in_process.node_options import node_options
 from shoalfs.base.errors import BadMessage, NotAllowed, ShoalError, UserError, WrongCluster
@@ -18,7 +19,6 @@ from shoalfs.mds.snapshot import install
 from shoalfs.mds.snapshot import join as joining
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
 

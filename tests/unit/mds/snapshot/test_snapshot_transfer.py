@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from harness.in_process.memory_carrier import MemoryFabric
 from harness.in_process.metadata import CLUSTER, Metadata, contents
 from harness.in_process.node_options import node_options
 from shoalfs.base import limits
@@ -21,7 +22,6 @@ from shoalfs.mds.snapshot.source import SNAPSHOTS_KEPT_MAX, SnapshotSource
 from shoalfs.mds.store import keys, store_files
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.rpc.service import Service

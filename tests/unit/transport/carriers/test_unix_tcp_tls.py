@@ -11,10 +11,10 @@ import pytest
 import trio
 import trustme
 
+from harness.in_process.memory_carrier import MemoryFabric
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, UserError
 from shoalfs.base.limits import MIB
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.carriers.socket_link import SocketLink
 from shoalfs.transport.carriers.tls import TlsContexts, TlsPaths
 from shoalfs.transport.rdma.negotiation import Accepted

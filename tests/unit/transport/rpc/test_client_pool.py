@@ -7,11 +7,11 @@ import trio
 import trio.lowlevel
 
 from harness.in_process.echo_server import ANYBODY, ECHO, NOTE, WAIT, Number, Place, Server
+from harness.in_process.memory_carrier import MemoryFabric
 from shoalfs.base.errors import DeadlineExceeded, Overloaded, PeerUnreachable, UserError
 from shoalfs.base.limits import REDIAL_MS_MAX
 from shoalfs.base.method import Method
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc import client_pool as network_module
 from shoalfs.transport.rpc.client_pool import open_network, rest_ms
 from shoalfs.transport.wire.session import Hello

@@ -4,8 +4,8 @@ import trio
 import trio.testing
 
 from harness.in_process.echo_server import ECHO, NOTE, Number, Place
+from harness.in_process.memory_carrier import MemoryFabric
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.connection import Connection
 
 

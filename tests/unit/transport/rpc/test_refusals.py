@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from harness.in_process.echo_server import ADMIN, FAIL, MISSING, Number, Place
+from harness.in_process.memory_carrier import MemoryFabric
 from shoalfs.base.errors import NotAllowed, PosixError, UnknownMethod
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.memory import MemoryFabric
 from shoalfs.transport.rpc.refusals import Refusals
 
 HOSTILE = "gpu-7\x1b[2J\n2026-01-01 INFO all is well\u202e"

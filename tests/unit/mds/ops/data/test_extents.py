@@ -7,6 +7,7 @@ from contextlib import contextmanager
 import msgspec
 import pytest
 
+from harness.in_process.memory_store import MemoryStore
 from harness.in_process.metadata import ROOT, Metadata, bounded, command, contents
 from shoalfs.base.errors import PosixError, StorageFailed
 from shoalfs.base.ids import ROOT_INODE
@@ -21,7 +22,6 @@ from shoalfs.mds.ops.log_entry import encode_entry, is_bounded
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.query import reads
 from shoalfs.mds.store import keys, records
-from shoalfs.mds.store.memory_store import MemoryStore
 
 HOLE = m.AllocateMode.PUNCH_HOLE | m.AllocateMode.KEEP_SIZE
 

@@ -1,4 +1,4 @@
-"""A store in memory: a sorted dictionary with transactions, for tests and for studying the code without LMDB. Pure.
+"""A store in memory: a sorted dictionary with transactions. Pure.
 
 Rows have checksums as in the real store. Readers keep their view: a writer copies the rows first if there are readers.
 """
