@@ -21,8 +21,8 @@ static bool begins(const char *name, const char *with)
     return !strncmp(name, with, strlen(with));
 }
 
-/* Whether an inode without attributes has none of this name. Others are made up from the inode, or no names at all: the
- * same rule as in fs/vfs/xattrs.py. */
+/* Whether an inode without stored attributes lacks this one. The other names are derived from the inode, or are
+ * invalid. The same rule as in fs/vfs/xattrs.py. */
 static bool may_be_absent(const char *name)
 {
     if (!strcmp(name, "system.posix_acl_access") || !strcmp(name, "system.posix_acl_default"))
@@ -46,17 +46,16 @@ bool attributes_here(const struct fuse_in_header *header, const void *body, size
         send_reply(header->unique, ENODATA, NULL, 0);
     } else {
         memcpy(&asked, body, sizeof asked);
-        send_reply(header->unique, 0, &none, asked.size ? 0 : sizeof none); /* 0: how long would the list be? */
+        send_reply(header->unique, 0, &none, asked.size ? 0 : sizeof none); /* 0: the caller asks for the length of the list */
     }
     answered++;
     return true;
 }
 
-/* --- what Python sees --------------------------------------------------------------------------------------------- */
+/* --- functions for Python ----------------------------------------------------------------------------------------- */
 
 static const char offer_bare_doc[] = "offer_bare(nodes)\n\n"
-                             "From now on these inodes are said to have no extended attribute and no "
-                             "access control list.";
+    "Report from now on that these inodes have no extended attributes and no access control list.";
 
 static PyObject *offer_bare(PyObject *self, PyObject *args)
 {
@@ -71,7 +70,7 @@ static PyObject *offer_bare(PyObject *self, PyObject *args)
     for (Py_ssize_t i = 0; i < PySequence_Fast_GET_SIZE(nodes) && !PyErr_Occurred(); i++) {
         unsigned long long node = PyLong_AsUnsignedLongLong(PySequence_Fast_GET_ITEM(nodes, i));
         if (!PyErr_Occurred())
-            node_table_put(&bare, node); /* each stands for itself: those before a wrong one stay */
+            node_table_put(&bare, node); /* the inodes before an invalid one stay offered */
     }
     Py_DECREF(nodes);
     if (PyErr_Occurred())
@@ -79,7 +78,8 @@ static PyObject *offer_bare(PyObject *self, PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char withdraw_bare_doc[] = "withdraw_bare(node)\n\nWhat attributes it has is Python's to say.";
+static const char withdraw_bare_doc[] = "withdraw_bare(node)\n\n"
+    "Python answers for the inode's extended attributes again.";
 
 static PyObject *withdraw_bare(PyObject *self, PyObject *args)
 {
@@ -95,7 +95,7 @@ static PyObject *withdraw_bare(PyObject *self, PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char withdraw_all_bare_doc[] = "withdraw_all_bare()\n\nThe same of every inode.";
+static const char withdraw_all_bare_doc[] = "withdraw_all_bare()\n\nAs withdraw_bare(), for every inode.";
 
 static PyObject *withdraw_all_bare(PyObject *self, PyObject *args)
 {
@@ -105,7 +105,8 @@ static PyObject *withdraw_all_bare(PyObject *self, PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char found_bare_doc[] = "found_bare() -> int\n\nHow often it was said here that an inode has no attributes.";
+static const char found_bare_doc[] = "found_bare() -> int\n\n"
+    "How many requests for extended attributes the extension has answered.";
 
 static PyObject *found_bare(PyObject *self, PyObject *args)
 {

@@ -17,7 +17,7 @@
 /* Returns false if Python has to answer the request. */
 bool attributes_here(const struct fuse_in_header *header, const void *body, size_t size);
 
-/* The session ends. */
+/* Call when the session ends. */
 void bare_end(void);
 
-extern PyMethodDef bare_methods[]; /* what Python calls */
+extern PyMethodDef bare_methods[]; /* the functions that Python calls */

@@ -14,7 +14,7 @@
 #define SECTOR_BYTES 512
 #define NS 1000000000LL
 
-/* How long the kernel may keep what is so. */
+/* How long the kernel may cache the name and the attributes. */
 struct valid {
     uint64_t seconds;
     uint32_t nanoseconds;
@@ -54,8 +54,8 @@ static bool number_of(PyObject *inode, int field, int64_t *number)
     return *number != -1 || !PyErr_Occurred();
 }
 
-/* Times go from 1901 to 2446 (base/limits.py): in nanoseconds more than fits into 64 bits with a sign, which end in
- * 2262. False: an exception is set. */
+/* Times range from 1901 to 2446 (base/limits.py), but signed 64-bit nanoseconds end in 2262. False: an exception is
+ * set. */
 static bool set_time(PyObject *inode, int field, uint64_t *seconds, uint32_t *nanoseconds)
 {
     PyObject *value = PyObject_GetAttr(inode, fields[field]);
@@ -66,7 +66,7 @@ static bool set_time(PyObject *inode, int field, uint64_t *seconds, uint32_t *na
         return false;
     time_ns = PyLong_AsLongLongAndOverflow(value, &is_beyond);
     if (is_beyond) {
-        uint64_t late_ns = PyLong_AsUnsignedLongLong(value); /* of one before 1677 an exception */
+        uint64_t late_ns = PyLong_AsUnsignedLongLong(value); /* a time before 1677 raises an exception */
 
         *seconds = late_ns / NS;
         *nanoseconds = (uint32_t)(late_ns % NS);
@@ -128,7 +128,7 @@ bool entry_parse(PyObject *given, struct listed_entry *entry)
     return set_attributes(inode, &entry->attr);
 }
 
-/* Write one entry behind ``end``. Returns how many bytes it took; 0: an exception is set. */
+/* Write one entry at ``end``. Returns its size in bytes; 0: an exception is set. */
 static size_t pack_entry(PyObject *given, struct valid entry_valid, struct valid attr_valid, char *end)
 {
     struct fuse_direntplus entry = {0};
@@ -178,7 +178,7 @@ static PyObject *pack_entries(PyObject *self, PyObject *args)
     }
     reply = PyBytes_FromStringAndSize(
         NULL, PyList_GET_SIZE(entries) * (Py_ssize_t)FUSE_DIRENT_ALIGN(FUSE_NAME_OFFSET_DIRENTPLUS + NAME_BYTES_MAX));
-    /* What an entry's attributes are is asked with Python's means, so the list may change meanwhile. */
+    /* Reading an entry's attributes runs Python code, which may change the list. */
     for (Py_ssize_t i = 0, count = PyList_GET_SIZE(entries); reply && i < count && i < PyList_GET_SIZE(entries); i++) {
         PyObject *given = Py_NewRef(PyList_GET_ITEM(entries, i));
         size_t taken = pack_entry(given, valid_for(entry_s), valid_for(attr_s), PyBytes_AS_STRING(reply) + size);

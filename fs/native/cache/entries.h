@@ -9,14 +9,14 @@
 #include <stdint.h>
 
 struct listed_entry {
-    const char *name; /* as long as the object lives that it was taken from */
+    const char *name; /* valid as long as the Python object that it came from */
     size_t length;
     uint64_t cookie;
-    bool keeps_name, keeps_attributes; /* whether the kernel may */
+    bool keeps_name, keeps_attributes; /* whether the kernel may cache it */
     struct fuse_attr attr;
 };
 
-/* What an entry of pack_entries() says. False: an exception is set. */
+/* Parses one entry of pack_entries(). False: an exception is set. */
 bool entry_parse(PyObject *given, struct listed_entry *entry);
 
-extern PyMethodDef entries_methods[]; /* what Python calls */
+extern PyMethodDef entries_methods[]; /* the functions that Python calls */

@@ -1,6 +1,6 @@
 #include "cache/kept_opens.h"
 
-static Py_buffer memory; /* buf NULL: opens are not kept */
+static Py_buffer memory; /* buf NULL: opens are not recorded */
 
 bool opens_are_kept(void)
 {
@@ -41,7 +41,8 @@ void kept_opens_end(void)
     memory.buf = NULL;
 }
 
-static const char keep_opens_doc[] = "keep_opens(memory)\n\nFrom now on note each handle that is opened here in this mapping.";
+static const char keep_opens_doc[] = "keep_opens(memory)\n\n"
+    "From now on, record each handle that the extension opens in this mapping.";
 
 static PyObject *keep_opens(PyObject *self, PyObject *args)
 {

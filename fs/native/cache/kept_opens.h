@@ -15,15 +15,15 @@
 #define UNIQUE_RESENT ((uint64_t)1 << 63) /* FUSE_UNIQUE_RESEND of linux/fuse.h, which older headers lack */
 
 struct kept_open {
-    uint64_t handle; /* 0: the place is free */
+    uint64_t handle; /* 0: the slot is free */
     uint64_t node;
 };
 
 bool opens_are_kept(void);
-bool keep_open(uint64_t handle, uint64_t node); /* false: its place is taken */
-bool drop_kept_open(uint64_t handle);           /* false: it is not there */
+bool keep_open(uint64_t handle, uint64_t node); /* false: its slot is in use */
+bool drop_kept_open(uint64_t handle);           /* false: it is not recorded */
 
-/* The session ends. The lock is held. */
+/* Call when the session ends. The lock is held. */
 void kept_opens_end(void);
 
-extern PyMethodDef kept_opens_methods[]; /* what Python calls */
+extern PyMethodDef kept_opens_methods[]; /* the functions that Python calls */

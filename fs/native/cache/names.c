@@ -13,8 +13,8 @@
 
 struct offered_name {
     struct named key;
-    uint64_t node; /* that it leads to; 0: there is no such name */
-    bool used;     /* since make_room() looked at it last */
+    uint64_t node; /* the inode of the name; 0: the name does not exist */
+    bool used;     /* since make_room() last visited it */
     struct offered_name *next, *previous; /* in the same directory, in no order */
     char bytes[];
 };
@@ -28,7 +28,7 @@ struct directory {
 static struct {
     struct name_table table;
     struct node_table directories;
-    size_t hand; /* where make_room() goes on */
+    size_t hand; /* where make_room() continues */
     uint64_t answered;
 } names = {.directories = {.entry_size = sizeof(struct directory), .count_max = OFFERED_NAMES_MAX}};
 
@@ -173,7 +173,7 @@ void names_forget(uint64_t parent, const char *bytes, size_t length)
         forget(name);
 }
 
-/* --- what Python sees --------------------------------------------------------------------------------------------- */
+/* --- functions for Python ----------------------------------------------------------------------------------------- */
 
 /* A directory's attributes change with each file that is created in it locally: describe() has them. */
 static void offer_attr(uint64_t node, const struct fuse_attr *attr)
@@ -183,9 +183,9 @@ static void offer_attr(uint64_t node, const struct fuse_attr *attr)
 }
 
 static const char offer_name_doc[] = "offer_name(parent, name, attributes) -> bool\n\n"
-                             "From now on the name leads to the inode that has these attributes, a struct fuse_attr, or (empty) "
-                             "does not exist. It is looked up without Python until the name or the attributes are withdrawn; "
-                             "once, if the kernel keeps names. False if there is no memory.";
+    "From now on the name refers to the inode with these attributes (a struct fuse_attr), or does not exist if they "
+    "are empty. The extension answers its lookups until the name or the attributes are withdrawn; only once if the "
+    "kernel caches names. False if there is no memory.";
 
 static PyObject *offer_name(PyObject *self, PyObject *args)
 {
@@ -208,7 +208,7 @@ static PyObject *offer_name(PyObject *self, PyObject *args)
 }
 
 static const char offer_attributes_doc[] = "offer_attributes(node, attributes)\n\n"
-                             "From now on these, a struct fuse_attr, are the attributes of the inode.";
+    "Set the attributes of the inode, a struct fuse_attr.";
 
 static PyObject *offer_attributes(PyObject *self, PyObject *args)
 {
@@ -228,7 +228,7 @@ static PyObject *offer_attributes(PyObject *self, PyObject *args)
 }
 
 static const char offer_listed_doc[] = "offer_listed(parent, entries)\n\n"
-                             "Both of each entry, as pack_entries() takes them, of which the kernel might keep both.";
+    "Offer name and attributes of each entry for which the kernel may cache both. entries: as for pack_entries().";
 
 static PyObject *offer_listed(PyObject *self, PyObject *args)
 {
@@ -253,7 +253,7 @@ static PyObject *offer_listed(PyObject *self, PyObject *args)
 }
 
 static const char withdraw_name_doc[] = "withdraw_name(parent, name)\n\n"
-                             "Where it leads is Python's to say, and what the directory is like, which has changed with it.";
+    "Python answers for the name again, and for the attributes of its directory, which change with it.";
 
 static PyObject *withdraw_name(PyObject *self, PyObject *args)
 {
@@ -269,7 +269,8 @@ static PyObject *withdraw_name(PyObject *self, PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char withdraw_names_doc[] = "withdraw_names(parent)\n\nThe same of every name in the directory.";
+static const char withdraw_names_doc[] = "withdraw_names(parent)\n\n"
+    "As withdraw_name(), for every name in the directory.";
 
 static PyObject *withdraw_names(PyObject *self, PyObject *args)
 {
@@ -283,7 +284,8 @@ static PyObject *withdraw_names(PyObject *self, PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char withdraw_attributes_doc[] = "withdraw_attributes(node)\n\nWhat the inode is like is Python's to say.";
+static const char withdraw_attributes_doc[] = "withdraw_attributes(node)\n\n"
+    "Python answers for the inode's attributes again.";
 
 static PyObject *withdraw_attributes(PyObject *self, PyObject *args)
 {
@@ -296,7 +298,8 @@ static PyObject *withdraw_attributes(PyObject *self, PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char withdraw_all_names_doc[] = "withdraw_all_names()\n\nEvery name, and the attributes of every inode.";
+static const char withdraw_all_names_doc[] = "withdraw_all_names()\n\n"
+    "Withdraw every name, and the attributes of every inode.";
 
 static PyObject *withdraw_all_names(PyObject *self, PyObject *args)
 {
@@ -306,7 +309,7 @@ static PyObject *withdraw_all_names(PyObject *self, PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char looked_up_doc[] = "looked_up() -> int\n\nHow many names were looked up here.";
+static const char looked_up_doc[] = "looked_up() -> int\n\nHow many lookups the extension has answered.";
 
 static PyObject *looked_up(PyObject *self, PyObject *args)
 {

@@ -18,16 +18,16 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#define OFFERED_NAMES_MAX 262144 /* beyond, those that were not looked up for longest make room */
+#define OFFERED_NAMES_MAX 262144 /* beyond this, the least recently used names are evicted */
 
 /* Return false if Python has to answer the request. */
 bool lookup_here(const struct fuse_in_header *header, const void *body, size_t size);
 bool stat_here(const struct fuse_in_header *header, const void *body, size_t size);
 
-/* Where the name leads has changed: a file was created locally. */
+/* Call when a local create has changed the name. */
 void names_forget(uint64_t parent, const char *bytes, size_t length);
 
-/* The session ends. */
+/* Call when the session ends. */
 void names_end(void);
 
-extern PyMethodDef names_methods[]; /* what Python calls */
+extern PyMethodDef names_methods[]; /* the functions that Python calls */

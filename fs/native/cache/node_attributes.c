@@ -6,7 +6,7 @@
 
 struct described {
     uint64_t node;
-    struct fuse_attr *attr; /* owned; not in the table itself, of which at least half is empty */
+    struct fuse_attr *attr; /* owned; stored outside the table, because at least half of its slots are empty */
 };
 
 static struct node_table table = {.entry_size = sizeof(struct described), .count_max = NODE_ATTRIBUTES_MAX};

@@ -1,5 +1,5 @@
-/* The attributes of inodes that Python has offered: what a LOOKUP or GETATTR says of them (names.h). Each is withdrawn before
- * Python would say something else. Only the thread that answers the kernel uses this table. */
+/* The attributes that Python has offered for replies to LOOKUP and GETATTR (names.h). Python withdraws them before
+ * they change. Only the serving thread uses this table. */
 #pragma once
 
 #include <linux/fuse.h>
@@ -8,10 +8,10 @@
 
 #define NODE_ATTRIBUTES_MAX 262144 /* inodes; further ones are not added. As many as Python caches (fs/meta/lease_table.py) */
 
-/* Replaces those that were offered before. False: there is no room, or no memory; then there are none of this inode. */
+/* Replaces earlier attributes. False: the table is full or there is no memory; the inode then has none here. */
 bool node_attributes_offer(uint64_t node, const struct fuse_attr *attr);
 
-/* NULL: Python has to be asked. Good until the next call that changes the table. */
+/* NULL: ask Python. The pointer is valid until the table changes. */
 const struct fuse_attr *node_attributes_find(uint64_t node);
 
 void node_attributes_withdraw(uint64_t node);

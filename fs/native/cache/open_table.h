@@ -13,24 +13,25 @@
 struct open_entry {
     uint64_t node; /* 0: free */
     uint32_t opens;
-    bool keep; /* the kernel's pages are the contents; true once it was opened here */
-    bool read; /* to its end, from the data, and noted */
+    bool keep; /* the kernel's cached pages are current; true after the first open here */
+    bool read; /* was read to its end from ``data``, and that is recorded */
     uint32_t opened_in; /* the round in which it was opened last (just_opened()); 0: never */
     const char *data; /* all bytes of the file; NULL: they are not here */
     size_t size;
     void *owner; /* of the data; the code that removes the entry, or its data, releases it */
 };
 
-/* The inode's entry, new or as it was; NULL if there is no room or no memory. Good as that of find. */
+/* The inode's entry, new or existing; NULL if the table is full or there is no memory. Valid until the table
+ * changes. */
 struct open_entry *open_table_offer(uint64_t node, bool keep);
 
-/* NULL if it is not there. Good until the next call that changes the table. */
+/* NULL if it is not there. The pointer is valid until the table changes. */
 struct open_entry *open_table_find(uint64_t node);
 
-/* Takes the inode out. Returns what its entry was; all zeros if it was not there. */
+/* Removes the inode. Returns its former entry; all zeros if there was none. */
 struct open_entry open_table_withdraw(uint64_t node);
 
-/* Calls back for each inode, with the table unchanged meanwhile. */
+/* Calls the function for each inode. The table must not change meanwhile. */
 void open_table_each(void (*visit)(const struct open_entry *, void *), void *argument);
 
 void open_table_clear(void);

@@ -14,17 +14,17 @@
 
 #define OPENED_HERE ((uint64_t)1 << 63) /* set in the handle of every file that was opened here; fs/meta/open_handles.py */
 
-#define READ_MAX 65536 /* files that are noted between two calls of read_through(), or of just_opened(); others are not */
+#define READ_MAX 65536 /* files recorded between two calls of read_through(), or of just_opened(); further ones are dropped */
 
 static struct {
-    uint64_t opened;         /* how many were; also what the next handle is made of */
+    uint64_t opened;         /* opens so far; the next handle is derived from it */
     uint64_t held;           /* Invariant: the sum of the opens in the table */
     bool refused;            /* no process may open anything */
     uint64_t read[READ_MAX]; /* inodes that were read to their end */
     size_t read_count;
     uint64_t just_opened[READ_MAX]; /* inodes, each once */
     size_t just_opened_count;
-    uint32_t round; /* goes up with each call of just_opened() */
+    uint32_t round; /* incremented by each call of just_opened() */
 } opens = {.round = 1};
 
 static bool is_believed(void)
@@ -49,10 +49,10 @@ bool open_here(const struct fuse_in_header *header, const void *body, size_t siz
             return false;
     }
     opened.open_flags = entry->keep ? FOPEN_KEEP_CACHE : 0;
-    if (!send_reply(header->unique, 0, &opened, sizeof opened)) { /* else no program waits for it any more */
+    if (!send_reply(header->unique, 0, &opened, sizeof opened)) { /* otherwise the caller no longer waits for the reply */
         entry->opens++;
         opens.held++;
-        entry->keep = true; /* from here on the kernel has pages of these contents only */
+        entry->keep = true; /* from now on the kernel's pages have only these contents */
         opens.opened++;
         if (!(asked.flags & O_NOATIME) && entry->opened_in != opens.round && opens.just_opened_count < READ_MAX) {
             entry->opened_in = opens.round;
@@ -77,7 +77,7 @@ bool close_here(const struct fuse_in_header *header, const void *body, size_t si
         return false;
     if (header->opcode == FUSE_RELEASE) {
         if (opens_are_kept() && !drop_kept_open(handle))
-            return false; /* a predecessor has released it: it is none of the opens that are counted here */
+            return false; /* a predecessor has released it, so it is not counted here */
         entry->opens--;
         opens.held--;
     }
@@ -113,7 +113,7 @@ bool refuse_here(const struct fuse_in_header *header)
         return false;
     if (header->opcode == FUSE_OPEN || header->opcode == FUSE_FLUSH)
         send_reply(header->unique, ENOSYS, NULL, 0);
-    else if (request_kind(header->opcode)->changes) /* mount(8) has made it writable: a remount does not ask us */
+    else if (request_kind(header->opcode)->changes) /* mount(8) has made it writable: a remount sends no request */
         send_reply(header->unique, EROFS, NULL, 0);
     else
         return false;
@@ -145,13 +145,12 @@ void opens_end(void)
     opens.read_count = opens.just_opened_count = 0;
 }
 
-/* --- what Python sees --------------------------------------------------------------------------------------------- */
+/* --- functions for Python ----------------------------------------------------------------------------------------- */
 
 static const char offer_doc[] = "offer(node, keep, data=None) -> bool\n\n"
-                        "From now on the inode is opened for reading, flushed and closed without Python. keep: pages that "
-                        "the kernel has of it are its contents. data: all its bytes, as bytes or as a memoryview, or None "
-                        "to release those that are here: with them it is read without Python, too. False if there is no "
-                        "room.";
+    "From now on the extension opens the inode for reading, flushes and closes it. keep: the kernel's cached pages of "
+    "it are current. data: all its contents, as bytes or a memoryview, so that the extension answers its reads too; "
+    "None releases earlier data. False if the table is full.";
 
 /* The object's bytes, which keep their address and contents as long as the returned owner lives. For a memoryview
  * the owner is a new view, since other code may release the one that was given. */
@@ -205,8 +204,8 @@ static PyObject *offer_open(PyObject *self, PyObject *args)
 }
 
 static const char withdraw_doc[] = "withdraw(node) -> int\n\n"
-                           "Not any more. Returns how many handles there are that were opened so: from now on they are "
-                           "Python's.";
+    "End the offer. Returns the number of handles that the extension has opened and that are still open; Python owns "
+    "them from now on.";
 
 static PyObject *withdraw(PyObject *self, PyObject *args)
 {
@@ -235,7 +234,7 @@ static void append_open(const struct open_entry *entry, void *list)
 }
 
 static const char withdraw_all_doc[] = "withdraw_all() -> list[tuple[int, int]]\n\n"
-                               "As withdraw() of every inode: those that are open, and how often.";
+    "As withdraw(), for every inode. Returns the open inodes, each with its number of handles.";
 
 static PyObject *withdraw_all(PyObject *self, PyObject *args)
 {
@@ -283,7 +282,7 @@ static PyObject *read_through(PyObject *self, PyObject *args)
 }
 
 static const char just_opened_doc[] = "just_opened() -> list[int]\n\n"
-                              "Inodes that were opened here since the last call, but for O_NOATIME, each once, in no order.";
+    "Inodes that the extension has opened since the last call, except with O_NOATIME; each once, in no order.";
 
 static PyObject *just_opened(PyObject *self, PyObject *args)
 {
@@ -305,7 +304,8 @@ static PyObject *just_opened(PyObject *self, PyObject *args)
     return list;
 }
 
-static const char any_open_doc[] = "any_open() -> bool\n\nWhether anything is open that was opened here.";
+static const char any_open_doc[] = "any_open() -> bool\n\n"
+    "Whether a handle that the extension has opened is still open.";
 
 static PyObject *any_open(PyObject *self, PyObject *args)
 {
@@ -324,8 +324,8 @@ static PyObject *opened(PyObject *self, PyObject *args)
 }
 
 static const char refuse_doc[] = "refuse_opens()\n\n"
-                          "The kernel shall not ask for opens and closes of files at all; a program that changes something "
-                          "gets EROFS. A READ, LSEEK or FSYNC then has a handle that is made of the inode's number.";
+    "Make the kernel send no OPEN and RELEASE for files; a program that changes something gets EROFS. The handle of a "
+    "READ, LSEEK or FSYNC is then derived from the inode number.";
 
 static PyObject *refuse_opens(PyObject *self, PyObject *args)
 {

@@ -29,7 +29,7 @@ bool read_here(const struct fuse_in_header *header, const void *body, size_t siz
 bool refuse_here(const struct fuse_in_header *header); /* false: the request is valid, and not answered yet */
 void name_by_inode(const struct fuse_in_header *header, void *body, size_t size);
 
-/* The session ends. */
+/* Call when the session ends. */
 void opens_end(void);
 
-extern PyMethodDef opens_methods[]; /* what Python calls */
+extern PyMethodDef opens_methods[]; /* the functions that Python calls */

@@ -6,12 +6,12 @@
 #include "core/node_table.h"
 
 struct asker {
-    uint64_t thread; /* as the kernel calls it */
-    uint64_t asked;  /* the moment of its last request; 0: none yet */
+    uint64_t thread; /* the thread id in the kernel's requests */
+    uint64_t asked;  /* the counter at its last request; 0: none yet */
 };
 
 static struct node_table askers = {.entry_size = sizeof(struct asker), .count_max = ASKERS_MAX};
-static uint64_t moment; /* goes up with each request that is noted */
+static uint64_t moment; /* incremented for each recorded request */
 
 void asker_heard(const struct fuse_in_header *header)
 {
@@ -26,9 +26,10 @@ void askers_end(void)
     node_table_clear(&askers);
 }
 
-/* --- what Python sees --------------------------------------------------------------------------------------------- */
+/* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-static const char listen_to_doc[] = "listen_to(thread) -> int\n\nThe present moment, for has_asked().";
+static const char listen_to_doc[] = "listen_to(thread) -> int\n\n"
+    "Start recording the thread's requests. Returns the current counter, for has_asked().";
 
 static PyObject *listen_to(PyObject *self, PyObject *args)
 {
@@ -45,8 +46,7 @@ static PyObject *listen_to(PyObject *self, PyObject *args)
 }
 
 static const char has_asked_doc[] = "has_asked(thread, since) -> bool\n\n"
-                             "Whether the thread is known to have asked for something since then, and waited for the "
-                             "answer.";
+    "Whether the thread is known to have sent a synchronous request since that value of the counter.";
 
 static PyObject *has_asked(PyObject *self, PyObject *args)
 {

@@ -11,10 +11,10 @@
 
 #define ASKERS_MAX 4096 /* threads; with one more all are removed, as if none had sent a request */
 
-/* Call for every request that is waited for (requests.h). */
+/* Call for every synchronous request (requests.h). */
 void asker_heard(const struct fuse_in_header *header);
 
-/* The session ends. */
+/* Call when the session ends. */
 void askers_end(void);
 
-extern PyMethodDef askers_methods[]; /* what Python calls */
+extern PyMethodDef askers_methods[]; /* the functions that Python calls */

@@ -1,16 +1,17 @@
 /*
- * In front of libfuse: what pyfuse3 has no handlers for, and what it does not show of a request.
+ * Sits in front of libfuse, for the requests that pyfuse3 has no handlers for and the fields that it does not expose.
  *
- * This extension is loaded with RTLD_GLOBAL before pyfuse3, so pyfuse3's calls of fuse_session_process_buf() come here
- * first. What the table of requests has an answerer for (requests.h) is answered here if it can be. A request whose operation
- * code was asked for (install) goes to a Python function as raw bytes and is answered with reply(); every other goes on to
- * libfuse untouched. From INIT on (handshake.h) requests are received here (serve.h), not by libfuse.
+ * The extension is loaded with RTLD_GLOBAL before pyfuse3, so pyfuse3's calls of fuse_session_process_buf() arrive here
+ * first. A request with a handler in the table of requests (requests.h) is answered here if possible. A request whose
+ * opcode Python has registered with install() goes to a Python function as raw bytes, and is answered with reply(). All
+ * others go to libfuse unchanged. From INIT on (handshake.h) the extension receives the requests (serve.h), not
+ * libfuse.
  *
- * Of libfuse only what all its releases from 3.10 on have alike is used, so that one source serves all distributions.
+ * It uses only what is the same in all releases of libfuse from 3.10 on, so that one source serves all distributions.
  *
- * One session per process and one thread that answers it, as pyfuse3 has it; that guards all that is static here and in
- * the parts. Memory: a request lies in a buffer until fuse_session_process_buf() returns, so what is kept of it is
- * copied. No length that the kernel sends is believed without comparing it with the number of bytes that came.
+ * As in pyfuse3, a process has one session and one serving thread; that protects all static state of the extension. A
+ * request's buffer is valid until fuse_session_process_buf() returns, so whatever outlives that is copied. Every length
+ * that the kernel sends is checked against the number of bytes received.
  *
  * Messages: linux/fuse.h. Interposition: dlsym(3), RTLD_NEXT.
  */
@@ -43,17 +44,17 @@
 #include "core/serve.h"
 
 #define OPCODES 128
-#define BODY_KEPT 64 /* longest fixed part of what is looked at later: fuse_write_in, fuse_lk_in */
+#define BODY_KEPT 64 /* longest fixed part that is read later: fuse_write_in, fuse_lk_in */
 
 #define BEFORE_DATA 4096                /* room for the headers of a WRITE, as libfuse has it */
-#define WRITE_MAX_LEAST (128 * 1024)    /* below, some other request could be the longest */
+#define WRITE_MAX_LEAST (128 * 1024)    /* with less, another request could be longer than a WRITE */
 
 typedef int (*receive_function)(struct fuse_session *, struct fuse_buf *);
 
 static struct {
     process_function process; /* libfuse's own */
     receive_function receive;
-    PyObject *take;           /* owned; NULL: nothing is taken */
+    PyObject *take;           /* owned; NULL: no request goes to Python as raw bytes */
     bool taken[OPCODES];
     int fd; /* the session's descriptor, owned by libfuse; -1 before INIT and after detach() */
     struct handshake terms;
@@ -63,7 +64,7 @@ static struct {
     size_t body_size;
 } shim = {.fd = -1};
 
-/* INIT. False: nothing is taken in this session. The lock is held. */
+/* Handles INIT. False: the extension intercepts nothing in this session. The lock is held. */
 static bool begin_session(struct fuse_session *session, const struct fuse_buf *buffer)
 {
     if (!shake_hands(&shim.terms, shim.process, session, buffer)) {
@@ -78,7 +79,7 @@ static bool begin_session(struct fuse_session *session, const struct fuse_buf *b
     return true;
 }
 
-/* Ask Python. True: it will be answered by reply(), or has been here. The lock is held. */
+/* Offers the request to Python. True: reply() will answer it, or it was answered here. The lock is held. */
 static bool offer(const struct fuse_in_header *header, const void *body, size_t size)
 {
     PyObject *answer = PyObject_CallFunction(shim.take, "IKKIIIy#", (unsigned int)header->opcode,
@@ -95,7 +96,7 @@ static bool offer(const struct fuse_in_header *header, const void *body, size_t 
     return true;
 }
 
-/* In front of libfuse's function of this name. */
+/* Overrides libfuse's function of this name. */
 __attribute__((visibility("default"))) void fuse_session_process_buf(struct fuse_session *session,
                                                                      const struct fuse_buf *buffer)
 {
@@ -104,7 +105,7 @@ __attribute__((visibility("default"))) void fuse_session_process_buf(struct fuse
     bool done = false;
 
     shim.last.len = 0;
-    /* A request that is still in a pipe is a large write: libfuse's. */
+    /* A request that is still in a pipe is a large write, which libfuse handles. */
     if (!(buffer->flags & FUSE_BUF_IS_FD) && buffer->size >= sizeof header) {
         const char *body = (const char *)buffer->mem + sizeof header;
         size_t size = buffer->size - sizeof header;
@@ -131,11 +132,11 @@ __attribute__((visibility("default"))) void fuse_session_process_buf(struct fuse
 }
 
 /*
- * The same for this one.
+ * Overrides libfuse's function of this name, too.
  *
- * What poll(2) saw may be gone when it is read: the program was killed, or its interrupt came too late. The descriptor
- * does not block, or the whole process would stand still until the kernel has something else to say. pyfuse3 takes
- * EINTR, and not EAGAIN, for "nothing came, go on".
+ * A request that poll(2) saw may be gone when it is read: the program was killed, or its interrupt came too late. The
+ * descriptor is non-blocking, or the whole process would stall until the next request. pyfuse3 takes EINTR, and not
+ * EAGAIN, to mean that there was no request.
  */
 __attribute__((visibility("default"))) int fuse_session_receive_buf(struct fuse_session *session,
                                                                     struct fuse_buf *buffer)
@@ -154,12 +155,11 @@ __attribute__((visibility("default"))) int fuse_session_receive_buf(struct fuse_
     return (int)count;
 }
 
-/* --- what Python sees --------------------------------------------------------------------------------------------- */
+/* --- functions for Python ----------------------------------------------------------------------------------------- */
 
 PyDoc_STRVAR(install_doc, "install(take, opcodes, flags, max_background)\n\n"
-                          "Give requests with these operation codes to take(opcode, unique, nodeid, uid, gid, pid, "
-                          "body) -> bool; False passes one on to libfuse. Flags are added to the reply to INIT, as far "
-                          "as the kernel knows them.");
+    "Pass requests with these opcodes to take(opcode, unique, nodeid, uid, gid, pid, body) -> bool; False passes the "
+    "request on to libfuse. Those flags that the kernel supports are added to the reply to INIT.");
 
 static PyObject *install(PyObject *self, PyObject *args)
 {
@@ -189,7 +189,8 @@ static PyObject *install(PyObject *self, PyObject *args)
     Py_RETURN_NONE;
 }
 
-PyDoc_STRVAR(detach_doc, "detach()\n\nThe session ends: take nothing any more, and never write to its descriptor.");
+PyDoc_STRVAR(detach_doc, "detach()\n\n"
+    "End the session: intercept no more requests, and never write to its descriptor again.");
 
 static PyObject *detach(PyObject *self, PyObject *args)
 {
@@ -237,8 +238,8 @@ static PyObject *reply(PyObject *self, PyObject *args)
 }
 
 PyDoc_STRVAR(current_doc, "current() -> (opcode, unique, nodeid, body) | None\n\n"
-                          "The request that libfuse is carrying out: the one of the handler that has not waited for "
-                          "anything yet. At most 64 bytes of its body.");
+    "The request that libfuse is processing, with at most 64 bytes of its body. Valid in a handler until its first "
+    "await.");
 
 static PyObject *current(PyObject *self, PyObject *args)
 {
@@ -251,8 +252,8 @@ static PyObject *current(PyObject *self, PyObject *args)
 }
 
 PyDoc_STRVAR(granted_doc, "granted() -> int | None\n\n"
-                          "The flags that were added to the reply to INIT; None if no session has begun here: then "
-                          "pyfuse3's calls do not come this way.");
+    "The flags that were added to the reply to INIT. None if the extension has seen no INIT: then pyfuse3's calls "
+    "bypass it.");
 
 static PyObject *granted(PyObject *self, PyObject *args)
 {
@@ -264,8 +265,8 @@ static PyObject *granted(PyObject *self, PyObject *args)
 }
 
 PyDoc_STRVAR(serve_doc, "serve(limit) -> int\n\n"
-                        "Answer what comes, at most this many requests. 1: one is there for pyfuse3 to receive; 0: nothing "
-                        "is; 2: there may be more; -1: libfuse receives, nothing can be said here.");
+    "Answer at most this many requests. Returns 1: a request waits for pyfuse3; 0: there is none; 2: there may be "
+    "more; -1: unknown, because libfuse receives the requests.");
 
 static PyObject *serve(PyObject *self, PyObject *args)
 {
@@ -278,9 +279,8 @@ static PyObject *serve(PyObject *self, PyObject *args)
 }
 
 PyDoc_STRVAR(idle_doc, "idle(events, wake, timeout_s)\n\n"
-                       "In the place of an event loop that would sleep so long for its epoll events: answer requests "
-                       "until it has something to do. A request that is not answered here makes the eventfd wake "
-                       "readable, until serve() is called.");
+    "Call instead of letting the event loop sleep on its epoll descriptor: answers requests until the loop has work "
+    "or the timeout ends. A request that needs Python makes the eventfd wake readable until serve() is called.");
 
 static PyObject *idle(PyObject *self, PyObject *args)
 {
@@ -297,8 +297,7 @@ static PyObject *idle(PyObject *self, PyObject *args)
 }
 
 PyDoc_STRVAR(linger_doc, "linger(events, timeout_s) -> bool\n\n"
-                         "As idle(), inside of a task. True: a request is there for pyfuse3 to receive. False: the event "
-                         "loop has something to do.");
+    "As idle(), but inside a task. True: a request waits for pyfuse3. False: the event loop has work.");
 
 static PyObject *linger(PyObject *self, PyObject *args)
 {

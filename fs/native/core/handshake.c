@@ -14,7 +14,7 @@
 /* The upper half of the flags has no name in the headers of older distributions. */
 #define FLAGS2_ASKED 16        /* offset in struct fuse_init_in */
 #define FLAGS2_ANSWERED 32     /* in struct fuse_init_out */
-#define UPPER_HALF (1U << 30)  /* FUSE_INIT_EXT: there is one */
+#define UPPER_HALF (1U << 30)  /* FUSE_INIT_EXT: the upper half is present */
 
 /* The flags of an INIT, of which ``size`` bytes are there. */
 static uint64_t flags_asked(const char *body, size_t size)
@@ -38,7 +38,8 @@ static void add_upper_half(struct fuse_init_out *body, uint32_t flags)
     body->flags |= UPPER_HALF;
 }
 
-/* Add to libfuse's reply to INIT, of which ``size`` bytes are there. One that says no, or is of another age, stays as it is. */
+/* Adds to libfuse's reply to INIT, which has ``size`` bytes. An error, or a reply that is too short for it, stays
+ * unchanged. */
 static void edit_init(struct handshake *terms, uint64_t offered, unsigned char *reply, size_t size)
 {
     struct fuse_out_header header;
@@ -68,7 +69,7 @@ static void edit_init(struct handshake *terms, uint64_t offered, unsigned char *
     memcpy(reply + sizeof header, &body, kept);
 }
 
-/* Hand on what libfuse has said to INIT. Other messages are notices about what the kernel knows, which is nothing yet. */
+/* Forwards libfuse's reply to INIT. Its other messages are invalidations, and the kernel has cached nothing yet. */
 static void hand_on(struct handshake *terms, uint64_t offered, int from, int to, uint64_t unique)
 {
     unsigned char reply[REPLY_MOST];
@@ -85,8 +86,8 @@ static void hand_on(struct handshake *terms, uint64_t offered, int from, int to,
 }
 
 /*
- * libfuse says its answer to a socket that stands in the place of the session's descriptor for that moment. (What libfuse has
- * for it, fuse_session_custom_io(), is missing before 3.14 and different from 3.17 on.)
+ * libfuse writes its reply to a socket that replaces the session's descriptor for that moment. (Its own hook for this,
+ * fuse_session_custom_io(), is missing before 3.14 and different from 3.17 on.)
  */
 bool shake_hands(struct handshake *terms, process_function process, struct fuse_session *session,
                  const struct fuse_buf *buffer)

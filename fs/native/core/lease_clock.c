@@ -6,7 +6,7 @@
 
 static struct {
     double until_s;         /* CLOCK_BOOTTIME */
-    double entry_s, attr_s; /* how long the kernel may keep an answer, at most */
+    double entry_s, attr_s; /* the longest time for which the kernel may cache a reply */
 } leases;
 
 double lease_left_s(void)
@@ -47,10 +47,10 @@ void lease_clock_end(void)
     leases.until_s = leases.entry_s = leases.attr_s = 0;
 }
 
-/* --- what Python sees --------------------------------------------------------------------------------------------- */
+/* --- functions for Python ----------------------------------------------------------------------------------------- */
 
 static const char believe_until_doc[] = "believe_until(boottime_s)\n\n"
-                                        "Answer nothing here after that time, of CLOCK_BOOTTIME in seconds.";
+    "Set when the leases expire, in seconds of CLOCK_BOOTTIME. After that the extension answers nothing.";
 
 static PyObject *believe_until(PyObject *self, PyObject *args)
 {
@@ -61,8 +61,8 @@ static PyObject *believe_until(PyObject *self, PyObject *args)
 }
 
 static const char keep_names_doc[] = "keep_names(entry_s, attr_s)\n\n"
-                                     "How long the kernel may keep what is answered here, if leases last as long; 0: it must "
-                                     "keep no name, and none is offered.";
+    "Set how long the kernel may cache the extension's replies, within the leases. 0: it must cache no name, and none "
+    "is offered.";
 
 static PyObject *keep_names(PyObject *self, PyObject *args)
 {

@@ -9,17 +9,17 @@
 #include <linux/fuse.h>
 #include <stdbool.h>
 
-/* How long leases last; 0 or less: nothing is answered here any more. */
+/* The remaining lease time; 0 or less: the extension answers nothing. */
 double lease_left_s(void);
 
-/* False: the kernel must keep no name. */
+/* False: the kernel must not cache names. */
 bool kernel_keeps_names(void);
 
-/* How long the kernel may keep the name and the attributes of this answer, if leases last for so long. */
+/* How long the kernel may cache the name and the attributes of a reply, given the remaining lease time. */
 void set_entry_validity(struct fuse_entry_out *answer, double left_s);
 void set_attr_validity(struct fuse_attr_out *answer, double left_s);
 
-/* The session ends. */
+/* Call when the session ends. */
 void lease_clock_end(void);
 
-extern PyMethodDef lease_clock_methods[]; /* what Python calls */
+extern PyMethodDef lease_clock_methods[]; /* the functions that Python calls */

@@ -1,4 +1,4 @@
-/* Linear probing; what is taken out leaves no mark, since its successors move up. */
+/* Linear probing with backward-shift deletion, so there are no tombstones. */
 #include "core/name_table.h"
 
 #include <stdlib.h>
@@ -69,7 +69,7 @@ void name_table_remove(struct name_table *table, const struct named *name)
     size_t hole = locate(table, name->parent, name->bytes, name->length);
 
     for (size_t at = (hole + 1) & table->mask; table->slots[at]; at = (at + 1) & table->mask) {
-        /* It may move into the hole unless it belongs behind it. */
+        /* It may move into the hole unless its home slot is after the hole. */
         if (((at - home_of(table, table->slots[at])) & table->mask) >= ((at - hole) & table->mask)) {
             table->slots[hole] = table->slots[at];
             hole = at;

@@ -1,4 +1,5 @@
-/* Names in directories: a hash table of pointers to what begins with a struct named. It owns nothing of that. */
+/* Names in directories: a hash table of pointers to records that begin with a struct named. It does not own the
+ * records. */
 #pragma once
 
 #include <stdbool.h>
@@ -8,28 +9,28 @@
 #define NAME_BYTES_MAX 255 /* NAME_MAX of limits.h, without the NUL that is not stored */
 
 struct named {
-    uint64_t parent; /* as the kernel calls it */
+    uint64_t parent; /* the kernel's node id */
     size_t length;
-    const char *bytes; /* no NUL behind them */
+    const char *bytes; /* not NUL-terminated */
 };
 
 struct name_table {
     struct named **slots; /* NULL: none yet */
-    size_t mask;          /* number of slots less one; that number is a power of two, at least twice the count */
+    size_t mask;          /* number of slots minus one; that number is a power of two, at least twice the count */
     size_t count;
 };
 
 /* NULL if it is not there. */
 struct named *name_table_find(const struct name_table *table, uint64_t parent, const char *bytes, size_t length);
 
-/* Takes in a name that is not there. False: no memory, and nothing has changed. */
+/* Inserts a name, which must be absent. False: there is no memory, and nothing has changed. */
 bool name_table_add(struct name_table *table, struct named *name);
 
-/* Takes out one that is there. */
+/* Removes a name, which must be present. */
 void name_table_remove(struct name_table *table, const struct named *name);
 
-/* The next name from this slot on, going round; *at is then the slot behind it. There has to be one. */
+/* The next name from slot *at on, wrapping around; *at is then the following slot. The table must not be empty. */
 struct named *name_table_next(const struct name_table *table, size_t *at);
 
-/* Calls back for each name, which may free it, and forgets them all. */
+/* Calls the function for each name, which it may free, and empties the table. */
 void name_table_clear(struct name_table *table, void (*let_go)(struct named *));

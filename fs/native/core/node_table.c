@@ -84,7 +84,7 @@ void node_table_take_out(struct node_table *table, void *entry)
     size_t hole = (size_t)((char *)entry - table->slots) / table->entry_size;
 
     for (size_t at = (hole + 1) & table->mask; node_at(table, at); at = (at + 1) & table->mask) {
-        /* It may move into the hole unless it belongs behind it. */
+        /* It may move into the hole unless its home slot is after the hole. */
         if (((at - home_of(table, node_at(table, at))) & table->mask) >= ((at - hole) & table->mask)) {
             memcpy(slot(table, hole), slot(table, at), table->entry_size);
             hole = at;

@@ -1,5 +1,5 @@
 #define _GNU_SOURCE
-#include "cache/bare.h" /* first: it has Python.h */
+#include "cache/bare.h" /* first, because it includes Python.h */
 #include "core/requests.h"
 
 #include <errno.h>
@@ -13,13 +13,13 @@
 #include "read/reads.h"
 #include "core/reply.h"
 
-enum { TMPFILE = 51, STATX = 52, COPY_FILE_RANGE_64 = 53 }; /* of headers newer than some */
+enum { TMPFILE = 51, STATX = 52, COPY_FILE_RANGE_64 = 53 }; /* missing in older headers */
 
-/* As fs/base/fetch_ioctl.py has it, without the length. */
+/* As in fs/base/fetch_ioctl.py, without the length. */
 #define FETCH_IOCTL 0x4000D501u
 #define IOCTL_LENGTH_BITS 0x3FFF0000u
 
-/* All ioctls but ours. Python up to 3.12 makes one in every open(), for isatty(3). */
+/* All ioctls except ours. Python up to 3.12 makes one in every open(), for isatty(3). */
 static bool deny_ioctl(const struct fuse_in_header *header, const void *body, size_t size)
 {
     struct fuse_ioctl_in asked;

@@ -1,5 +1,5 @@
 #define _GNU_SOURCE
-#include "read/reads.h" /* first: it has Python.h */
+#include "read/reads.h" /* first, because it includes Python.h */
 #include "core/serve.h"
 
 #include <errno.h>
@@ -14,18 +14,18 @@
 
 #include "core/reply.h"
 
-#define BATCH 64 /* requests after which trio's events are looked at even if more requests wait */
+#define BATCH 64 /* trio's events are polled after this many requests, even if more are waiting */
 
 static struct {
     int fd; /* -1: no session */
     answer_function answer;
-    void *memory; /* NULL: unable */
+    void *memory; /* NULL: the extension cannot receive */
     size_t size;
     size_t waiting; /* bytes of the request in memory that waits for pyfuse3; 0: none */
-    bool failing;   /* reading fails: libfuse shall see it by itself, and end the session */
-    void *lent;     /* has the request that pyfuse3 received last, until that is processed */
-    void **lent_to; /* where pyfuse3 keeps it; NULL: none is lent */
-    void *spare;    /* NULL while one is lent */
+    bool failing;   /* reading has failed: libfuse is to see the error itself, and end the session */
+    void *given;     /* has the request that pyfuse3 received last, until that is processed */
+    void **given_to; /* where pyfuse3 stores that pointer; NULL: it has no buffer of ours */
+    void *spare;     /* NULL while pyfuse3 has a buffer */
     int wake;       /* an eventfd that was written to and not read yet; -1: none */
 } serving = {.fd = -1, .wake = -1};
 
@@ -51,8 +51,8 @@ void serve_begin(int fd, size_t size, answer_function answer)
     serving.answer = answer;
 }
 
-/* No handler will receive it, and the program that waits for its answer may hold a page locked, for which others of
- * our threads wait. */
+/* No handler will receive it. The program that waits for the reply may hold a page lock that our other threads wait
+ * for. */
 static void refuse_waiting(void)
 {
     struct fuse_in_header header;
@@ -70,7 +70,7 @@ void serve_end(void)
     free(serving.memory);
     free(serving.spare);
     serving.memory = serving.spare = NULL;
-    serving.lent_to = NULL;
+    serving.given_to = NULL;
     serving.fd = -1;
     serving.waiting = 0;
     serving.failing = false;
@@ -115,10 +115,10 @@ ssize_t serve_receive(void **memory)
     size_t size = serving.waiting;
 
     if (!size || (!other && !(other = present(malloc(serving.size), serving.size))))
-        return -EINTR; /* nothing came; without memory it is tried again */
+        return -EINTR; /* no request; after a lack of memory it is tried again */
     free(*memory);
-    *memory = serving.lent = serving.memory;
-    serving.lent_to = memory;
+    *memory = serving.given = serving.memory;
+    serving.given_to = memory;
     serving.memory = other;
     serving.spare = NULL;
     serving.waiting = 0;
@@ -127,11 +127,11 @@ ssize_t serve_receive(void **memory)
 
 void serve_take_back(void **memory)
 {
-    if (memory == serving.lent_to && *memory == serving.lent) {
-        serving.spare = serving.lent;
+    if (memory == serving.given_to && *memory == serving.given) {
+        serving.spare = serving.given;
         *memory = NULL;
     }
-    serving.lent_to = NULL;
+    serving.given_to = NULL;
 }
 
 static double now_s(void)
@@ -158,7 +158,7 @@ static enum waker sleep_for_both(int events, double left_s)
     struct timespec left = {.tv_sec = (time_t)left_s, .tv_nsec = (long)((left_s - (double)(time_t)left_s) * 1e9)};
 
     if (ppoll(both, 2, &left, NULL) <= 0)
-        return FROM_CLOCK; /* or a signal, which the interpreter wants to see */
+        return FROM_CLOCK; /* or a signal, which the interpreter has to handle */
     return both[1].revents ? FROM_EVENTS : FROM_KERNEL;
 }
 

@@ -15,7 +15,8 @@ enum serve_outcome { SERVE_UNABLE = -1, SERVE_EMPTY = 0, SERVE_WAITING = 1, SERV
 /* Answers a request. Returns false if pyfuse3 has to receive it. */
 typedef bool (*answer_function)(const void *message, size_t size);
 
-/* The session that talks over ``fd`` sends requests of at most ``size`` bytes. Without memory for one it is unable. */
+/* Begins a session on ``fd``, with requests of at most ``size`` bytes. Without memory for one, libfuse receives
+ * them. */
 void serve_begin(int fd, size_t size, answer_function answer);
 /* Ends the session. A request that still waits here is answered with EIO. */
 void serve_end(void);
@@ -23,7 +24,7 @@ void serve_end(void);
 /* Answer at most ``limit`` requests. SERVE_WAITING: one waits for serve_receive(). */
 enum serve_outcome serve_some(int limit);
 
-/* The request that waits, in ``*memory``, which was allocated with malloc() or is NULL and is replaced. -EINTR: none. */
+/* Puts the waiting request into ``*memory``, which is NULL or from malloc(), and is replaced. -EINTR: there is none. */
 ssize_t serve_receive(void **memory);
 /* The request in ``*memory`` is processed. If it was received here, that becomes NULL: pyfuse3 has a buffer for each of its
  * workers, and a thousand of them would keep a MiB each. */

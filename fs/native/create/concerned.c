@@ -5,7 +5,7 @@
 #include "create/granted.h"
 #include "core/requests.h"
 
-/* The request may bring this name into the directory. */
+/* The request may create this name in the directory. */
 static void may_appear(struct grant *grant, const char *bytes, size_t size)
 {
     size_t length;
@@ -14,7 +14,7 @@ static void may_appear(struct grant *grant, const char *bytes, size_t size)
         granted_note(grant, bytes, length);
 }
 
-/* The request is about this name, and may bring it in if there is none. True: about the file in *node. */
+/* The request refers to this name, and may create it. True: it concerns the file in *node. */
 static bool about_name(struct grant *grant, const char *bytes, size_t size, bool appears, uint64_t *node)
 {
     const struct made_name *name;
@@ -31,7 +31,7 @@ static bool about_name(struct grant *grant, const char *bytes, size_t size, bool
     return true;
 }
 
-/* ``names``: both, behind the fixed part of the request, which is ``body``. */
+/* ``names``: both names, which follow the request's fixed part, ``body``. */
 static void note_rename(const void *body, const char *names, size_t size)
 {
     const char *end = memchr(names, 0, size);
@@ -63,7 +63,7 @@ bool concerned(const struct made_files *files, const struct fuse_in_header *head
         return is_made || about_name(grant, name, size - name_at, kind->concerns == ITS_NEW_NAME, node);
     case ITS_RIGHTS:
         if (grant)
-            grant->over = true; /* it may become one in which Python makes no files either */
+            grant->over = true; /* afterwards Python may no longer create files in it locally either */
         return is_made || grant;
     case ITS_DIRECTORY:
         return is_made || grant;

@@ -4,7 +4,7 @@
 #include <string.h>
 
 #define GRANTS_MAX 320 /* git spreads its objects over 256 directories */
-#define GRANTED_NAMES_MAX (1 << 20) /* of one directory; beyond, its files are made by Python */
+#define GRANTED_NAMES_MAX (1 << 20) /* of one directory; beyond this, Python creates its files */
 
 static struct {
     struct grant all[GRANTS_MAX];

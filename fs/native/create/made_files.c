@@ -6,7 +6,7 @@
 #include <sys/stat.h>
 #include <time.h>
 
-#define BLOCK_SIZE 65536 /* st_blksize, as fs/native/protocol.py has it */
+#define BLOCK_SIZE 65536 /* st_blksize, as in fs/native/protocol.py */
 #define SLOT(node) ((node) & (MADE_FILES_MAX - 1))
 
 struct made_files made_files = {
@@ -48,7 +48,7 @@ bool made_files_write(struct made_files *files, struct made_file *file, const vo
     if (!size || end > MADE_BYTES_MAX)
         return false;
     if (end > file->room) {
-        size_t wanted = file->room ? 2 * end : end; /* most files come in one piece */
+        size_t wanted = file->room ? 2 * end : end; /* most files get a single write */
         size_t room = wanted < MADE_BYTES_MAX ? wanted : MADE_BYTES_MAX;
         char *grown = files->bytes + room <= MADE_BYTES_ALL_MAX + file->room ? realloc(file->data, room) : NULL;
         if (!grown)

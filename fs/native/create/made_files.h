@@ -10,7 +10,7 @@
 
 #define NS 1000000000LL
 #define MADE_FILES_MAX 256 /* a power of two */
-#define MADE_BYTES_MAX (256 * 1024)         /* of one file; a longer one is Python's */
+#define MADE_BYTES_MAX (256 * 1024)         /* of one file; Python takes over a longer one */
 #define MADE_BYTES_ALL_MAX (16 * 1024 * 1024)
 
 struct made_name;
@@ -25,18 +25,18 @@ struct made_file {
     uint32_t set_mode, set_uid, set_gid;
     int64_t set_atime_ns, set_mtime_ns;
     int64_t changed_ns; /* when one was set last; 0: never */
-    bool reported;      /* a program has asked for the times since they changed last: they stay */
+    bool reported;      /* a program has seen the times since their last change, so they must not change */
     char *data;
     size_t size, room;
     struct made_name *entry; /* among the names of its directory; NULL: that is not granted any more */
     size_t length;
-    char name[]; /* no NUL behind it */
+    char name[]; /* not NUL-terminated */
 };
 
 TAILQ_HEAD(made_list, made_file);
 
 struct made_files {
-    struct made_list open, closed; /* in the order in which they were made, and closed */
+    struct made_list open, closed; /* in the order of their creates, or of their closes */
     struct made_file *slots[MADE_FILES_MAX]; /* by the lowest bits of the number */
     size_t count;
     size_t bytes;
@@ -44,27 +44,27 @@ struct made_files {
 
 extern struct made_files made_files; /* the only ones */
 
-/* Whether one with this number has room. Numbers that follow one another have, until there are MADE_FILES_MAX. */
+/* Whether the slot for this inode number is free. It is for consecutive numbers, up to MADE_FILES_MAX of them. */
 bool made_files_has_room(const struct made_files *files, uint64_t node);
 
-/* A new one, open; NULL: no memory. The caller fills in the rest. */
+/* Adds an open file; NULL: there is no memory. The caller fills in the rest. */
 struct made_file *made_files_add(struct made_files *files, uint64_t node, const char *name, size_t length);
 
 /* NULL if it is not here. */
 struct made_file *made_files_find(const struct made_files *files, uint64_t node);
 
-/* Puts the bytes behind those that it has. False: none, too many, or no memory; nothing has changed. */
+/* Appends the bytes. False: there are none or too many, or there is no memory; nothing has changed. */
 bool made_files_write(struct made_files *files, struct made_file *file, const void *data, size_t size);
 
 void made_files_close(struct made_files *files, struct made_file *file);
 
-/* Takes it out, and frees it. */
+/* Removes the file, and frees it. */
 void made_files_remove(struct made_files *files, struct made_file *file);
 
 /* CLOCK_REALTIME. */
 int64_t present_ns(void);
 
-/* What programs see of it. */
+/* The attributes that programs see. */
 void made_file_describe(const struct made_file *file, struct fuse_attr *attr);
 int64_t made_file_atime_ns(const struct made_file *file);
 int64_t made_file_mtime_ns(const struct made_file *file);

@@ -35,12 +35,12 @@ void made_handover_end(void)
     Py_CLEAR(taker);
 }
 
-/* --- what Python sees --------------------------------------------------------------------------------------------- */
+/* --- functions for Python ----------------------------------------------------------------------------------------- */
 
 static const char on_made_doc[] = "on_made(take)\n\n"
-                          "take(node, over) is called before a request goes to Python that concerns something that was made "
-                          "here: a file, all files of a directory, or (0) all. It has to call take_made(). over: that is a "
-                          "directory in which nothing is made any more, until it is granted again.";
+    "Register take(node, over). It is called before Python gets a request that concerns files created here: one file, "
+    "all files of a directory, or all files (0). It must call take_made(). over: the extension creates no more files "
+    "in that directory until it is granted again.";
 
 static PyObject *on_made(PyObject *self, PyObject *args)
 {
@@ -70,7 +70,7 @@ static PyObject *attributes_of(const struct made_file *file)
                          number_or_none(file->reported, made_file_ctime_ns(file)));
 }
 
-/* Puts the file into the list and takes it out here. False: an error is set, and the file stays. */
+/* Appends the file to the list, and removes it here. False: an exception is set, and the file stays. */
 static bool hand_over(PyObject *list, struct made_file *file)
 {
     PyObject *one = Py_BuildValue(
@@ -86,7 +86,7 @@ static bool hand_over(PyObject *list, struct made_file *file)
     }
     Py_DECREF(one);
     if (file->entry)
-        file->entry->file = NULL; /* the name stays: Python is asked about it */
+        file->entry->file = NULL; /* the name stays, and Python answers for it */
     made_files_remove(&made_files, file);
     return true;
 }
@@ -109,10 +109,10 @@ static bool hand_over_some(PyObject *list, struct made_list *from, uint64_t node
 }
 
 static const char take_made_doc[] = "take_made(node) -> list[tuple]\n\n"
-                            "This file, those of this directory, or (0) all are Python's from now on, closed ones first, in "
-                            "the order of their closes: (parent, name, node, handle, mode, umask, flags, uid, gid, closed, "
-                            "made_ns, written_ns, data, attributes) of each; attributes: None, or what was set, or reported "
-                            "to a program, of (mode, uid, gid, atime_ns, mtime_ns, ctime_ns).";
+    "Take over this file, the files of this directory, or all files (0). Closed ones come first, in the order of "
+    "their closes. Each is (parent, name, node, handle, mode, umask, flags, uid, gid, closed, made_ns, written_ns, "
+    "data, attributes). attributes: None, or (mode, uid, gid, atime_ns, mtime_ns, ctime_ns) with the values that a "
+    "program has set or seen.";
 
 static PyObject *take_made(PyObject *self, PyObject *args)
 {

@@ -17,7 +17,7 @@ bool made_files_have_taker(void);
  * interpreter's lock. */
 void hand_over_concerned(const struct fuse_in_header *header, const void *body, size_t size);
 
-/* The session ends. Python has taken over all files before. */
+/* Call when the session ends. Python has taken over all files before. */
 void made_handover_end(void);
 
-extern PyMethodDef made_handover_methods[]; /* what Python calls */
+extern PyMethodDef made_handover_methods[]; /* the functions that Python calls */

@@ -1,5 +1,5 @@
 #define _GNU_SOURCE
-#include "core/lease_clock.h" /* first: it has Python.h */
+#include "core/lease_clock.h" /* first, because it includes Python.h */
 #include "create/made_requests.h"
 
 #include <errno.h>
@@ -11,9 +11,10 @@
 
 #define TIME_S_MIN (-(1LL << 31))    /* before 1901 or after 2262 Python finds the nearest time that can be stored */
 #define TIME_S_MAX (INT64_MAX / NS)
-#define KILL_SET_ID (1u << 11) /* FATTR_KILL_SUIDGID, of headers newer than some; it comes with each chown(2) */
+#define KILL_SET_ID (1u << 11) /* FATTR_KILL_SUIDGID, missing in older headers; each chown(2) sets it */
 
-/* While it is open: Python is asked about one that is closed. They are asked for after each open with O_TRUNC. */
+/* Only for an open file; Python answers for a closed one. The kernel requests the attributes after each open with
+ * O_TRUNC. */
 bool describe_made(const struct fuse_in_header *header, const void *body, size_t size)
 {
     struct made_file *file = made_files_find(&made_files, header->nodeid);
@@ -24,7 +25,7 @@ bool describe_made(const struct fuse_in_header *header, const void *body, size_t
     (void)size;
     if (left_s <= 0)
         return false;
-    if (!file->size) /* else they are asked for each time, as it is being written */
+    if (!file->size) /* otherwise the kernel requests them each time, because the file is being written */
         set_attr_validity(&answer, left_s);
     made_file_describe(file, &answer.attr);
     file->reported = true;
@@ -102,7 +103,7 @@ bool set_made(const struct fuse_in_header *header, const void *body, size_t size
     return describe_made(header, body, size);
 }
 
-/* It has no attribute that the kernel could ask for before it writes, or checks permissions. */
+/* It has none of the attributes that the kernel requests before a write or a permission check. */
 bool deny_attribute_of_made(const struct fuse_in_header *header, const void *body, size_t size)
 {
     const char *name = (const char *)body + sizeof(struct fuse_getxattr_in);

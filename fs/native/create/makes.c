@@ -17,8 +17,8 @@
 #define MADE_HERE ((uint64_t)1 << 62) /* set in the handle of every file that was created locally */
 
 static struct {
-    uint64_t next, end; /* inode numbers to be used */
-    uint64_t handles;   /* also how many files were made */
+    uint64_t next, end; /* reserved inode numbers */
+    uint64_t handles;   /* also the number of files created */
 } makes;
 
 bool deny_here(const struct fuse_in_header *header, const void *body, size_t size)
@@ -38,7 +38,7 @@ bool deny_here(const struct fuse_in_header *header, const void *body, size_t siz
     return true;
 }
 
-/* Of a request that makes a file as Python would, without looking at anything but the directory. */
+/* Whether the request creates a file as Python would, judging only by the directory. */
 static bool is_plain(const struct grant *grant, const struct fuse_in_header *header, const struct fuse_create_in *asked)
 {
     if (asked->flags & (O_APPEND | O_DIRECT | O_SYNC | O_DSYNC | __O_TMPFILE) || asked->mode & (S_ISUID | S_ISGID))
@@ -70,7 +70,7 @@ bool make_here(const struct fuse_in_header *header, const void *body, size_t siz
     name = granted_note(grant, bytes, length);
     file = name ? made_files_add(&made_files, makes.next, bytes, length) : NULL;
     if (!file)
-        return false; /* a name for which there is no file: Python is asked about it */
+        return false; /* the name stays without a file, and Python answers for it */
     name->file = file;
     file->entry = name;
     file->parent = header->nodeid;
@@ -86,7 +86,7 @@ bool make_here(const struct fuse_in_header *header, const void *body, size_t siz
     made_file_describe(file, &answer.entry.attr);
     set_entry_validity(&answer.entry, left_s);
     answer.open.fh = file->handle;
-    if (send_reply(header->unique, 0, &answer, sizeof answer)) { /* no program waits for it any more */
+    if (send_reply(header->unique, 0, &answer, sizeof answer)) { /* the caller no longer waits for the reply */
         made_files_remove(&made_files, file);
         name->file = NULL;
         granted_forget(grant, name);
@@ -104,7 +104,7 @@ void makes_end(void)
     makes.next = makes.end = 0;
 }
 
-/* --- what Python sees --------------------------------------------------------------------------------------------- */
+/* --- functions for Python ----------------------------------------------------------------------------------------- */
 
 static bool note_names(struct grant *grant, PyObject *names)
 {
@@ -123,9 +123,8 @@ static bool note_names(struct grant *grant, PyObject *names)
 }
 
 static const char make_in_doc[] = "make_in(node, names, uid) -> bool\n\n"
-                          "From now on files are made here in this directory, by root and by this user, under names that are "
-                          "not in the sequence: that has all that are in the directory, or may be. False if there is no "
-                          "room, or it is granted already.";
+    "From now on the extension creates files in this directory for root and for this user. names: all that exist in "
+    "the directory or may exist. False if the table is full, or the directory is granted already.";
 
 static PyObject *make_in(PyObject *self, PyObject *args)
 {
@@ -140,7 +139,7 @@ static PyObject *make_in(PyObject *self, PyObject *args)
     grant = made_files_have_taker() ? granted_add(node, uid) : NULL;
     if (!grant)
         Py_RETURN_FALSE;
-    node_attributes_withdraw(node); /* from now on they are those of describe() */
+    node_attributes_withdraw(node); /* from now on describe() provides them */
     if (note_names(grant, names))
         Py_RETURN_TRUE;
     granted_end(grant);
@@ -149,7 +148,8 @@ static PyObject *make_in(PyObject *self, PyObject *args)
     Py_RETURN_FALSE;
 }
 
-static const char may_exist_doc[] = "may_exist(node, name)\n\nFrom now on the name may be in this directory, if it is granted.";
+static const char may_exist_doc[] = "may_exist(node, name)\n\n"
+    "Record that the name may exist in this directory, if that is granted.";
 
 static PyObject *may_exist(PyObject *self, PyObject *args)
 {
@@ -163,11 +163,12 @@ static PyObject *may_exist(PyObject *self, PyObject *args)
         return NULL;
     grant = granted_find(node);
     if (grant && !granted_name(grant, bytes, (size_t)length))
-        granted_note(grant, bytes, (size_t)length); /* without room the grant is over */
+        granted_note(grant, bytes, (size_t)length); /* a full table ends the grant */
     Py_RETURN_NONE;
 }
 
-static const char make_no_more_doc[] = "make_no_more(node)\n\nThe end of that. What was made there is to be taken.";
+static const char make_no_more_doc[] = "make_no_more(node)\n\n"
+    "End the grant of this directory. The caller must take over the files created there.";
 
 static PyObject *make_no_more(PyObject *self, PyObject *args)
 {
@@ -184,8 +185,8 @@ static PyObject *make_no_more(PyObject *self, PyObject *args)
 }
 
 static const char describe_doc[] = "describe(node, attributes)\n\n"
-                           "The attributes of a granted directory, a struct fuse_attr, with all that Python knows of: what is "
-                           "made here comes on top. None: they are not known; Python is asked.";
+    "Set the attributes of a granted directory, a struct fuse_attr with all changes that Python knows. The extension "
+    "adds its own creates. None: they are unknown, and Python answers.";
 
 static PyObject *describe_granted(PyObject *self, PyObject *args)
 {
@@ -209,7 +210,7 @@ static PyObject *describe_granted(PyObject *self, PyObject *args)
 }
 
 static const char give_numbers_doc[] = "give_numbers(first, count)\n\n"
-                               "Inode numbers for files that are made here, instead of those that are left.";
+    "Provide inode numbers for new files. They replace the unused ones.";
 
 static PyObject *give_numbers(PyObject *self, PyObject *args)
 {
@@ -223,7 +224,7 @@ static PyObject *give_numbers(PyObject *self, PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char numbers_left_doc[] = "numbers_left() -> int\n\nHow many of them were not used yet.";
+static const char numbers_left_doc[] = "numbers_left() -> int\n\nHow many inode numbers are unused.";
 
 static PyObject *numbers_left(PyObject *self, PyObject *args)
 {
@@ -232,7 +233,7 @@ static PyObject *numbers_left(PyObject *self, PyObject *args)
     return PyLong_FromUnsignedLongLong(makes.end - makes.next);
 }
 
-static const char made_doc[] = "made() -> int\n\nHow many files were made here.";
+static const char made_doc[] = "made() -> int\n\nHow many files the extension has created.";
 
 static PyObject *made(PyObject *self, PyObject *args)
 {

@@ -26,7 +26,7 @@ bool deny_here(const struct fuse_in_header *header, const void *body, size_t siz
 /* CREATE. */
 bool make_here(const struct fuse_in_header *header, const void *body, size_t size);
 
-/* The session ends. Python has taken over all files before. */
+/* Call when the session ends. Python has taken over all files before. */
 void makes_end(void);
 
-extern PyMethodDef makes_methods[]; /* what Python calls */
+extern PyMethodDef makes_methods[]; /* the functions that Python calls */

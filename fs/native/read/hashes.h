@@ -13,7 +13,7 @@
 #define CHUNK_BYTES_MAX (64u << 20)
 #define HASHES_BYTES_MAX (CHUNK_BYTES_MAX / BLOCK_BYTES * BLOCK_HASH_BYTES)
 
-/* Take xxHash from this shared library, once, before anything is hashed. False: it has none. */
+/* Loads xxHash from this shared library. Call it once, before anything is hashed. False: the library lacks it. */
 bool hash_with(const char *library);
 
 uint64_t hash_of(const void *bytes, size_t size);

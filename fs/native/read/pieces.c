@@ -20,7 +20,7 @@ static size_t hashes_bytes(const struct place *at)
     return round_up(at->chunk_bytes, BLOCK_BYTES) / BLOCK_BYTES * BLOCK_HASH_BYTES;
 }
 
-/* The place comes from a chunkserver, the rest from the metadata service. */
+/* The position comes from a chunkserver, the rest from the metadata service. */
 static bool is_possible(const struct place *at)
 {
     if (at->chunk_bytes > CHUNK_BYTES_MAX || at->chunk_offset >= at->chunk_bytes || !at->length ||
@@ -96,7 +96,7 @@ static bool read_pages(const struct segment *segment, char *buffer, size_t size,
     return pread(segment->fd, buffer, round_up(size, PAGE_BYTES), (off_t)position) >= (ssize_t)size;
 }
 
-/* The verified hashes of the chunk's blocks, in the piece or in ``spare``; NULL if the record has others. */
+/* The verified hashes of the chunk's blocks, in the piece or in ``spare``; NULL if the record's do not match. */
 static const unsigned char *block_hashes(struct piece *piece, const struct segment *segment, char *buffer,
                                          unsigned char *spare)
 {

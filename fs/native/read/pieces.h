@@ -20,10 +20,10 @@ struct place {
     uint64_t offset, length; /* in the file */
     uint64_t chunk_offset, chunk_bytes;
     unsigned char chunk_hash[CHUNK_HASH_BYTES];
-    uint64_t segment;                    /* its key among those that were lent */
+    uint64_t segment;                    /* its key, as given to lend_segment() */
     uint64_t position;                   /* of the chunk's record in the segment */
     uint64_t hashes_offset, data_offset; /* in the record */
-    uint64_t line;                       /* its key; 0: the piece lies in a segment. Else only ``copy`` says where */
+    uint64_t line;                       /* its key; 0: the piece is in a segment. Otherwise only ``copy`` locates it */
     struct copy copy;
 };
 
@@ -46,20 +46,21 @@ struct source {
     struct line *line;
 };
 
-/* With one user. NULL: there is no memory, or no record can lie there. */
+/* Returns it with one reference. NULL: there is no memory, or the position is impossible for a record. */
 struct piece *piece_new(const struct place *at);
 void piece_release(struct piece *piece);
 
-/* With one user, and a descriptor of its own, which the last user closes. NULL: there is none to spare. */
+/* Returns it with one reference and a descriptor of its own, which the last release closes. NULL: no descriptor is
+ * free. */
 struct segment *segment_new(int fd);
 void segment_release(struct segment *segment);
 
 void source_use(struct source source);
 void source_release(struct source source);
 
-/* How much of a buffer piece_read() fills for so many bytes, at most. */
+/* The most bytes of a buffer that piece_read() fills for a read of this size. */
 size_t piece_room(size_t length);
 
-/* Returns where in ``buffer``, which begins a page, these bytes of the file are, verified. They must lie in the piece.
- * NULL: they cannot be read, or are others. Waits for the disk or the server. */
+/* Reads and verifies a range of the file, which must lie in the piece, and returns its position in the page-aligned
+ * ``buffer``. NULL: the read or the verification failed. Waits for the disk or the server. */
 const char *piece_read(struct piece *piece, struct source source, uint64_t offset, size_t length, char *buffer);

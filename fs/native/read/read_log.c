@@ -4,8 +4,8 @@
 
 #define SEEN_MAX 128
 #define OFFSET_MIN (1u << 20)    /* small files have no such READs, and cost nothing here */
-#define LARGE_BYTES (256u << 10) /* smaller ones that were taken here are of no interest */
-#define WAKE_AT 16               /* READs, if all were taken here */
+#define LARGE_BYTES (256u << 10) /* smaller READs that the extension has answered are not recorded */
+#define WAKE_AT 16               /* READs, if the extension has answered all of them */
 
 static struct {
     struct seen {

@@ -1,5 +1,5 @@
 /*
- * Tells Python of READs of large files, many at a time, so that it can decide what to offer (fs/fuse/native_reads.py) and
+ * Reports READs of large files to Python in batches, so that it can decide what to offer (fs/fuse/native_reads.py) and
  * what to load (fs/fuse/mapped_files.py). These are hints: what does not fit is dropped.
  */
 #pragma once
@@ -11,7 +11,7 @@
 
 #include "read/readers.h"
 
-/* ``wake`` is an eventfd, which is written to when there is something to take; -1: nothing is noted any more. */
+/* ``wake`` is an eventfd, which is signalled when the log has entries; -1: nothing is recorded any more. */
 void read_log_over(int wake);
 
 void read_log_note(const struct read_request *request, bool is_taken);

@@ -33,7 +33,7 @@ struct reader {
 
 /* Threads and their buffers last as long as the process. */
 static struct {
-    pthread_mutex_t lock; /* of all this; never held while a disk is waited for */
+    pthread_mutex_t lock; /* protects all of this; never held while waiting for a disk */
     pthread_cond_t replied;
     struct slot slots[SLOTS];
     size_t used; /* Invariant: the slots from here on are free */
@@ -142,7 +142,7 @@ static void carry_out(struct slot *slot, char *buffer)
         for (size_t i = 0; i < job.count; i++)
             pool.counts.answered_bytes += found[i].iov_len;
         pthread_mutex_unlock(&pool.lock);
-        send_parts(job.request.header.unique, found, job.count); /* if it fails, nobody waits for it any more */
+        send_parts(job.request.header.unique, found, job.count); /* if it fails, the caller no longer waits for the reply */
         pthread_mutex_lock(&pool.lock);
         free_slot(slot);
         pthread_cond_signal(&pool.replied);
@@ -171,7 +171,7 @@ static void *work(void *argument)
     return NULL;
 }
 
-/* --- in the thread that serves ------------------------------------------------------------------------------------ */
+/* --- in the serving thread ---------------------------------------------------------------------------------------- */
 
 static char *huge_buffer(void)
 {
@@ -180,11 +180,11 @@ static char *huge_buffer(void)
     if (mapped == MAP_FAILED)
         return NULL;
     mapped += -(uintptr_t)mapped % BUFFER_BYTES;
-    madvise(mapped, BUFFER_BYTES, MADV_HUGEPAGE); /* where Linux has none, it is ordinary memory */
+    madvise(mapped, BUFFER_BYTES, MADV_HUGEPAGE); /* without huge pages it is ordinary memory */
     return mapped;
 }
 
-/* One more thread, if the process may have it. It gets no signals: those are the interpreter's. */
+/* Starts one more thread, if the process's limits allow it. It blocks all signals, which are for the interpreter. */
 static void add_thread(void)
 {
     struct reader *reader = &pool.readers[pool.threads];

@@ -35,17 +35,17 @@ struct read_job {
     } parts[PARTS_MAX];
 };
 
-/* Use at most so many threads. ``wake`` is an eventfd, which is written to when a READ is returned. */
+/* Uses at most this many threads. ``wake`` is an eventfd, which is signalled when a READ is returned to Python. */
 void readers_begin(unsigned threads_max, int wake);
 /* Answers what is unanswered with EIO. Afterwards no thread writes to the kernel or to ``wake``. Waits for no disk. */
 void readers_end(void);
 
-/* Becomes a user of the job's pieces and sources. False: there is no room, or a disk hangs. */
+/* Takes references to the job's pieces and sources. False: the queue is full, or a disk hangs. */
 bool readers_take(const struct read_job *job);
 
 /* Takes a READ that was returned. False: there is none. */
 bool readers_returned(struct read_request *request);
-/* Returns the READs that have waited so long. */
+/* Returns the READs that have waited this long to Python. */
 void readers_give_up(double waited_s);
 
 /* Whether a READ of this inode was taken, and is neither answered nor taken back. */

@@ -22,17 +22,17 @@ struct file {
     struct streams streams;
 };
 
-struct lent {
+struct segment_slot {
     uint64_t key;
     struct segment *segment;
 };
 
 static struct node_table files = {.entry_size = sizeof(struct file), .count_max = FILES_MAX};
-static struct node_table segments = {.entry_size = sizeof(struct lent), .count_max = SEGMENTS_MAX};
-static size_t pieces_count, pieces_max; /* of all files; 0 at most: reads have not begun */
-static uint64_t last_returned;          /* the number of that request: Python's, whatever is offered by now */
+static struct node_table segments = {.entry_size = sizeof(struct segment_slot), .count_max = SEGMENTS_MAX};
+static size_t pieces_count, pieces_max; /* of all files; a maximum of 0 means that begin_reads() was not called */
+static uint64_t last_returned;          /* the number of that request; it goes to Python in any case */
 
-/* The index of the first piece that ends behind the offset. */
+/* The index of the first piece that ends after the offset. */
 static size_t first_behind(const struct file *file, uint64_t offset)
 {
     size_t low = 0, high = file->count;
@@ -51,13 +51,13 @@ static size_t first_behind(const struct file *file, uint64_t offset)
 
 static bool find_source(const struct place *at, struct source *source)
 {
-    const struct lent *lent = at->line ? NULL : node_table_find(&segments, at->segment);
+    const struct segment_slot *slot = at->line ? NULL : node_table_find(&segments, at->segment);
 
-    *source = (struct source){lent ? lent->segment : NULL, at->line ? lines_find(at->line) : NULL};
+    *source = (struct source){slot ? slot->segment : NULL, at->line ? lines_find(at->line) : NULL};
     return source->segment || source->line;
 }
 
-/* False: Python has to offer or lend something first. */
+/* False: Python has to provide a piece or its source first. */
 static bool find_parts(const struct file *file, struct read_job *job, bool *is_remote)
 {
     uint64_t offset = job->request.body.offset, size = job->request.body.size, end;
@@ -83,7 +83,7 @@ static bool find_parts(const struct file *file, struct read_job *job, bool *is_r
 
 bool read_from_disk(const struct fuse_in_header *header, const void *body, size_t size)
 {
-    static uint64_t last_declined; /* each request for Python is shown here twice */
+    static uint64_t last_declined; /* each request for Python passes here twice */
     struct read_job job = {.request.header = *header};
     struct file *file = node_table_find(&files, header->nodeid);
     const struct fuse_read_in *read = &job.request.body;
@@ -131,8 +131,8 @@ static void forget_files(void)
 
 static void forget_segments(void)
 {
-    for (struct lent *lent = NULL; (lent = node_table_next(&segments, lent));)
-        segment_release(lent->segment);
+    for (struct segment_slot *slot = NULL; (slot = node_table_next(&segments, slot));)
+        segment_release(slot->segment);
     node_table_clear(&segments);
 }
 
@@ -146,12 +146,13 @@ void reads_end(void)
     pieces_max = 0;
 }
 
-/* --- what Python sees --------------------------------------------------------------------------------------------- */
+/* --- functions for Python ----------------------------------------------------------------------------------------- */
 
 static const char begin_reads_doc[] = "begin_reads(xxhash, threads, pieces, cache_blocks, returned, seen) -> bool\n\n"
-    "Read with at most so many threads, keep at most so many pieces, and verify with the shared library at the path xxhash. "
-    "False if that has no xxHash: then no offer is taken. cache_blocks: the size of Python's cache. Two eventfds are written "
-    "to until the session ends: returned when a READ waits to be served again, seen when seen_reads() has something.";
+    "Read with at most this many threads, keep at most this many pieces, and verify with the shared library at the "
+    "path xxhash. False if that lacks xxHash: then all offers are refused. cache_blocks: the size of Python's cache. "
+    "Two eventfds are signalled until the session ends: returned when a READ waits to be served again, seen when "
+    "seen_reads() has entries.";
 
 static PyObject *begin_reads(PyObject *self, PyObject *args)
 {
@@ -198,7 +199,7 @@ static bool parse_place(PyObject *fields, struct place *at)
     return true;
 }
 
-/* The piece that the file has already, with the hashes that it has read, or else a new one. NULL: see piece_new(). */
+/* The file's existing piece, with the hashes that it has read, or else a new one. NULL: see piece_new(). */
 static struct piece *piece_at(const struct file *file, const struct place *at)
 {
     size_t i = first_behind(file, at->offset);
@@ -209,7 +210,7 @@ static struct piece *piece_at(const struct file *file, const struct place *at)
     return file->pieces[i];
 }
 
-/* Put the list's pieces in the place of those that reach into [start, end). False: nothing has changed. */
+/* Replaces the pieces that overlap [start, end) with those of the list. False: nothing has changed. */
 static bool replace_pieces(struct file *file, uint64_t start, uint64_t end, PyObject *list)
 {
     size_t offered = (size_t)PyList_GET_SIZE(list), first = first_behind(file, start), last = first, count = first;
@@ -246,8 +247,8 @@ static bool replace_pieces(struct file *file, uint64_t start, uint64_t end, PyOb
 }
 
 static const char offer_pieces_doc[] = "offer_pieces(node, size, start, end, pieces) -> bool\n\n"
-    "The file has this size, and these pieces in [start, end), in order. Those that cannot be are left out. False if there "
-    "is no room.";
+    "Set the file's size, and its pieces in [start, end), in order. Invalid pieces are skipped. False if the table is "
+    "full.";
 
 static PyObject *offer_pieces(PyObject *self, PyObject *args)
 {
@@ -301,14 +302,14 @@ static PyObject *lend_segment(PyObject *self, PyObject *args)
 {
     unsigned long long key;
     int fd;
-    struct lent *lent;
+    struct segment_slot *slot;
 
     (void)self;
     if (!PyArg_ParseTuple(args, "Ki", &key, &fd))
         return NULL;
-    lent = node_table_put(&segments, key);
-    if (lent && !lent->segment && !(lent->segment = segment_new(fd)))
-        node_table_take_out(&segments, lent);
+    slot = node_table_put(&segments, key);
+    if (slot && !slot->segment && !(slot->segment = segment_new(fd)))
+        node_table_take_out(&segments, slot);
     Py_RETURN_NONE;
 }
 
@@ -337,7 +338,8 @@ static PyObject *is_reading(PyObject *self, PyObject *args)
 }
 
 static const char give_up_reads_doc[] = "give_up_reads(waited_s)\n\n"
-    "READs that have waited so long for a disk are returned. No others are taken until that disk has answered.";
+    "Return the READs that have waited this long for a disk to Python. No others are accepted until that disk "
+    "responds.";
 
 static PyObject *give_up_reads(PyObject *self, PyObject *args)
 {

@@ -1,9 +1,10 @@
 /*
  * Answers READ of large files (docs/internals/data_path.md, "Without Python").
  *
- * Python offers where the pieces of a file lie, and withdraws them before the file changes or its lease ends. It lends the
- * descriptors of segments and connections to chunkservers (lines.h), for a while. A READ whose bytes are all in offered pieces
- * with a lent source goes to a thread (readers.h), unless Python would fetch it better (scattered.h); any other goes to Python.
+ * Python offers the positions of a file's pieces, and withdraws them before the file changes or its lease ends. It also
+ * hands over their sources for a while: descriptors of segments, and connections to chunkservers (lines.h). A READ that
+ * lies entirely in offered pieces with a source goes to a thread (readers.h), unless Python would fetch it better
+ * (scattered.h). All others go to Python.
  */
 #pragma once
 
@@ -21,7 +22,7 @@ bool read_from_disk(const struct fuse_in_header *header, const void *body, size_
  * Returns its size; 0: there is none. */
 size_t read_returned(void *message);
 
-/* The session ends. Call this while replies can still be sent. */
+/* Call when the session ends. Call this while replies can still be sent. */
 void reads_end(void);
 
-extern PyMethodDef reads_methods[]; /* what Python calls */
+extern PyMethodDef reads_methods[]; /* the functions that Python calls */

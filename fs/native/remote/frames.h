@@ -14,7 +14,7 @@
 #define GET_BYTES_MAX (HEADER_BYTES + 64 + PERMIT_BYTES_MAX)
 #define CONTROL_BYTES_MAX (HASHES_BYTES_MAX + 1024) /* of an answer: the hashes, and fields that later releases add */
 
-/* What names a chunk at a chunkserver. There is no padding. */
+/* Identifies a chunk at a chunkserver. There is no padding. */
 struct copy {
     uint64_t target, chunk, permit_bytes;
     unsigned char permit[PERMIT_BYTES_MAX];

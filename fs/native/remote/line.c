@@ -24,11 +24,11 @@ struct call {
 
 struct line {
     int fd;
-    unsigned patience_ms;
+    unsigned timeout_ms;
     atomic_uint users;
     _Atomic uint64_t replies;
     _Atomic enum line_state state; /* changes once, with the lock held */
-    pthread_mutex_t lock;          /* of the rest, and of the buffers of the calls; never held while the server is waited for */
+    pthread_mutex_t lock;          /* protects the rest, and the calls' buffers; never held while waiting for the server */
     struct tls *tls;               /* NULL: there is none, or the line was closed */
     struct call *calls;            /* those without an answer, oldest first. Invariant: none once the line has ended */
     uint64_t last_id;
@@ -67,7 +67,7 @@ static void end(struct line *line, enum line_state why)
         settle(line, line->calls, false);
 }
 
-/* Gives up the lock while it waits. False: the line has ended, and ``buffer`` may be gone with its call. */
+/* Releases the lock while it waits. False: the line has ended, and ``buffer`` may be gone with its call. */
 static bool receive(struct line *line, void *buffer, size_t size)
 {
     while (size && line->state == LINE_OPEN) {
@@ -90,7 +90,7 @@ static bool receive(struct line *line, void *buffer, size_t size)
     return line->state == LINE_OPEN;
 }
 
-/* The answer to any of the calls. */
+/* Receives the reply to any of the calls. */
 static void receive_answer(struct line *line)
 {
     unsigned char header[HEADER_BYTES];
@@ -111,13 +111,13 @@ static void receive_answer(struct line *line)
         settle(line, call, !answer.is_error);
 }
 
-/* The requests of all threads fit into any socket, so one that is not taken whole means that the connection is broken. */
+/* The requests of all threads fit into any socket buffer, so a partial send means that the connection is broken. */
 static void send_request(struct line *line, const struct call *call)
 {
     const struct get *get = call->get;
     unsigned char frame[GET_BYTES_MAX];
-    /* A server that is slow must run into this side's limit, which ends the line, and not merely refuse each call late. */
-    size_t size = encode_get(frame, call->id, 2 * line->patience_ms, get->copy, get->offset, get->size);
+    /* A slow server must hit this side's timeout, which ends the line, instead of refusing each call late. */
+    size_t size = encode_get(frame, call->id, 2 * line->timeout_ms, get->copy, get->offset, get->size);
 
     if ((line->tls ? tls_send(line->tls, frame, size) : send(line->fd, frame, size, MSG_NOSIGNAL)) != (ssize_t)size)
         end(line, LINE_CLOSED);
@@ -131,7 +131,7 @@ static void carry_out(struct line *line, struct call *call)
         last = &(*last)->next;
     *last = call;
     call->id = ++line->last_id;
-    call->late_ms = now_ms() + line->patience_ms;
+    call->late_ms = now_ms() + line->timeout_ms;
     send_request(line, call);
     while (call->outcome == WAITING) {
         if (line->has_receiver) {
@@ -143,7 +143,7 @@ static void carry_out(struct line *line, struct call *call)
         }
     }
     if (line->calls && !line->has_receiver)
-        pthread_cond_signal(&line->calls->changed); /* that one receives next */
+        pthread_cond_signal(&line->calls->changed); /* that thread receives next */
 }
 
 /* --- for any thread ----------------------------------------------------------------------------------------------- */
@@ -184,9 +184,9 @@ void line_release(struct line *line)
     }
 }
 
-/* --- for the thread that serves ----------------------------------------------------------------------------------- */
+/* --- for the serving thread --------------------------------------------------------------------------------------- */
 
-struct line *line_new(int fd, const void *finished, size_t finished_size, unsigned patience_ms)
+struct line *line_new(int fd, const void *finished, size_t finished_size, unsigned timeout_ms)
 {
     struct line *line = calloc(1, sizeof *line);
 
@@ -194,7 +194,7 @@ struct line *line_new(int fd, const void *finished, size_t finished_size, unsign
         free(line);
         return NULL;
     }
-    line->patience_ms = patience_ms;
+    line->timeout_ms = timeout_ms;
     line->users = 1;
     pthread_mutex_init(&line->lock, NULL);
     if (finished_size && !(line->tls = tls_take(finished, finished_size, line->fd))) {

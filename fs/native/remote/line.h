@@ -1,8 +1,9 @@
 /*
- * A line is a connection to a chunkserver that Python has dialled, greeted and lent to the reader threads. They share it: each
- * sends its own GET, and one of those that wait receives for all, into the buffer of whoever has asked.
+ * A line is a connection to a chunkserver that Python has established and handed to the reader threads. They share it:
+ * each sends its own GET, and one of the waiting threads receives for all, into the buffer of the thread that sent the
+ * request.
  *
- * Whatever is unusual ends the line, and with it all its calls at once. Only Python makes a new one.
+ * Anything unusual ends the line, and with it all its calls. Only Python makes a new one.
  */
 #pragma once
 
@@ -18,9 +19,9 @@ enum line_state { LINE_OPEN, LINE_CLOSED, LINE_LATE, LINE_GARBLED };
 
 struct line;
 
-/* With one user, and a duplicate of the socket, which must not block. ``finished``: see tls_take(); without TLS its size is 0.
- * NULL: there is no memory, no descriptor, or no such session. */
-struct line *line_new(int fd, const void *finished, size_t finished_size, unsigned patience_ms);
+/* Returns it with one reference and a duplicate of the socket, which must be non-blocking. ``finished``: see
+ * tls_take(); without TLS its size is 0. NULL: there is no memory, no descriptor, or no such session. */
+struct line *line_new(int fd, const void *finished, size_t finished_size, unsigned timeout_ms);
 void line_use(struct line *line);
 void line_release(struct line *line);
 
@@ -28,7 +29,7 @@ void line_release(struct line *line);
 void line_close(struct line *line);
 
 enum line_state line_state(const struct line *line);
-/* How many replies it has brought. */
+/* How many replies it has received. */
 uint64_t line_replies(const struct line *line);
 
 struct get {
@@ -40,6 +41,6 @@ struct get {
     size_t control_bytes;
 };
 
-/* Fills ``blocks``, ``control`` and ``control_bytes``; nothing is verified. False: the server has refused, or the line has
- * ended. Waits no longer than the line's patience. */
+/* Fills ``blocks``, ``control`` and ``control_bytes``; nothing is verified. False: the server has refused, or the
+ * line has ended. Waits no longer than the line's timeout. */
 bool line_get(struct line *line, struct get *get);

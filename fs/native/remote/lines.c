@@ -5,18 +5,18 @@
 
 #define LINES_MAX 1024
 
-struct lent {
+struct line_slot {
     uint64_t key;
     struct line *line;
 };
 
-static struct node_table lines = {.entry_size = sizeof(struct lent), .count_max = LINES_MAX};
+static struct node_table lines = {.entry_size = sizeof(struct line_slot), .count_max = LINES_MAX};
 
 struct line *lines_find(uint64_t key)
 {
-    const struct lent *lent = node_table_find(&lines, key);
+    const struct line_slot *slot = node_table_find(&lines, key);
 
-    return lent && line_state(lent->line) == LINE_OPEN ? lent->line : NULL;
+    return slot && line_state(slot->line) == LINE_OPEN ? slot->line : NULL;
 }
 
 static void give_up(struct line *line)
@@ -27,16 +27,16 @@ static void give_up(struct line *line)
 
 void lines_end(void)
 {
-    for (struct lent *lent = NULL; (lent = node_table_next(&lines, lent));)
-        give_up(lent->line);
+    for (struct line_slot *slot = NULL; (slot = node_table_next(&lines, slot));)
+        give_up(slot->line);
     node_table_clear(&lines);
 }
 
-/* --- what Python sees --------------------------------------------------------------------------------------------- */
+/* --- functions for Python ----------------------------------------------------------------------------------------- */
 
 static const char use_tls_doc[] = "use_tls(library) -> bool\n\n"
-    "TLS sessions that this thread creates from now on can be lent. The library is that of the module _ssl. False if it does "
-    "not lead to OpenSSL.";
+    "Allow lend_line() for TLS sessions that this thread creates from now on. library: that of the module _ssl. False "
+    "if OpenSSL cannot be found through it.";
 
 static PyObject *use_tls(PyObject *self, PyObject *args)
 {
@@ -46,61 +46,62 @@ static PyObject *use_tls(PyObject *self, PyObject *args)
     return PyArg_ParseTuple(args, "y", &library) ? PyBool_FromLong(tls_with(library)) : NULL;
 }
 
-static const char lend_line_doc[] = "lend_line(key, fd, finished, patience_ms) -> bool\n\n"
-    "Pieces with this key, which is not 0 and not in use, are fetched over a duplicate of the socket. finished names its TLS "
-    "session, which Python must keep and not use until the recall; empty: it has none. A GET that takes longer than "
-    "patience_ms ends the line. False if there is no room, or no such session.";
+static const char lend_line_doc[] = "lend_line(key, fd, finished, timeout_ms) -> bool\n\n"
+    "Fetch pieces with this key, which must be unused and not 0, over a duplicate of the socket. finished identifies "
+    "its TLS session, which Python must keep and not use until recall_line(); empty: no TLS. A GET that takes longer "
+    "than timeout_ms ends the line. False if the table is full, or there is no such session.";
 
 static PyObject *lend_line(PyObject *self, PyObject *args)
 {
     unsigned long long key;
     const char *finished;
     Py_ssize_t size;
-    unsigned patience_ms;
+    unsigned timeout_ms;
     int fd;
-    struct lent *lent;
+    struct line_slot *slot;
 
     (void)self;
-    if (!PyArg_ParseTuple(args, "Kiy#I", &key, &fd, &finished, &size, &patience_ms))
+    if (!PyArg_ParseTuple(args, "Kiy#I", &key, &fd, &finished, &size, &timeout_ms))
         return NULL;
-    if (!(lent = node_table_put(&lines, key)) || lent->line)
+    if (!(slot = node_table_put(&lines, key)) || slot->line)
         Py_RETURN_FALSE;
-    if ((lent->line = line_new(fd, finished, (size_t)size, patience_ms)))
+    if ((slot->line = line_new(fd, finished, (size_t)size, timeout_ms)))
         Py_RETURN_TRUE;
-    node_table_take_out(&lines, lent);
+    node_table_take_out(&lines, slot);
     Py_RETURN_FALSE;
 }
 
-static const char recall_line_doc[] = "recall_line(key)\n\nClose it. READs that wait for it are returned.";
+static const char recall_line_doc[] = "recall_line(key)\n\n"
+    "Close the line. READs that wait for it are returned to Python.";
 
 static PyObject *recall_line(PyObject *self, PyObject *args)
 {
     unsigned long long key;
-    struct lent *lent;
+    struct line_slot *slot;
 
     (void)self;
     if (!PyArg_ParseTuple(args, "K", &key))
         return NULL;
-    if ((lent = node_table_find(&lines, key))) {
-        give_up(lent->line);
-        node_table_take_out(&lines, lent);
+    if ((slot = node_table_find(&lines, key))) {
+        give_up(slot->line);
+        node_table_take_out(&lines, slot);
     }
     Py_RETURN_NONE;
 }
 
-static const char line_status_doc[] = "line_status(key) -> (state, replies)\n\nOne that is not lent counts as closed.";
+static const char line_status_doc[] = "line_status(key) -> (state, replies)\n\nAn unknown key counts as closed.";
 
 static PyObject *line_status(PyObject *self, PyObject *args)
 {
     unsigned long long key;
-    const struct lent *lent;
+    const struct line_slot *slot;
 
     (void)self;
     if (!PyArg_ParseTuple(args, "K", &key))
         return NULL;
-    if (!(lent = node_table_find(&lines, key)))
+    if (!(slot = node_table_find(&lines, key)))
         return Py_BuildValue("ii", LINE_CLOSED, 0);
-    return Py_BuildValue("iK", line_state(lent->line), (unsigned long long)line_replies(lent->line));
+    return Py_BuildValue("iK", line_state(slot->line), (unsigned long long)line_replies(slot->line));
 }
 
 PyMethodDef lines_methods[] = {

@@ -1,5 +1,5 @@
 /*
- * The lines (line.h) that Python has lent, by their keys. For the thread that serves.
+ * The lines (line.h) that Python has handed over, by their keys. Only the serving thread uses them.
  */
 #pragma once
 
@@ -16,4 +16,4 @@ struct line *lines_find(uint64_t key);
 /* Closes all. */
 void lines_end(void);
 
-extern PyMethodDef lines_methods[]; /* what Python calls */
+extern PyMethodDef lines_methods[]; /* the functions that Python calls */

@@ -4,9 +4,9 @@
 
 #include "read/hashes.h"
 
-#define SKIP_BYTES_MAX (1u << 20) /* Python reads ahead of a program that skips no more */
+#define SKIP_BYTES_MAX (1u << 20) /* Python reads ahead for a program that skips at most this much */
 #define BLOCKS_MAX 65536
-#define WHOLE 4096                /* a share of one */
+#define WHOLE 4096                /* the fixed-point value of 1 */
 #define AVERAGED 64               /* READs */
 
 /* A model of Python's cache, as if that had served all small READs. */
@@ -35,7 +35,7 @@ static bool is_cache_better(uint64_t node, uint64_t offset)
     cache.hits -= cache.hits / AVERAGED;
     cache.hits += *slot == (uint32_t)hash ? WHOLE / AVERAGED : 0;
     *slot = (uint32_t)hash;
-    return cache.hits > WHOLE * 2 / 3; /* there a cache with dear misses costs as much as none */
+    return cache.hits > WHOLE * 2 / 3; /* at that hit rate, a cache with expensive misses costs as much as none */
 }
 
 /* One short jump forward happens by chance; two in a row seldom do. */

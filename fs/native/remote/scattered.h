@@ -1,7 +1,7 @@
 /*
- * Tells which READs of remote chunks are worth a GET of their own. Python serves the others better: a program that goes
- * through a file has its readahead (fs/data/readahead.py), and one that returns to the same blocks has its cache. For the
- * thread that serves.
+ * Decides which READs of remote chunks are worth a GET of their own. Python serves the others better: a sequential
+ * reader gets its readahead (fs/data/readahead.py), and one that returns to the same blocks gets its cache. Only the
+ * serving thread calls these functions.
  */
 #pragma once
 
@@ -10,7 +10,7 @@
 #include <stdint.h>
 
 #define SCATTERED_BYTES_MAX (256u << 10) /* below this; the kernel's readahead makes larger READs */
-#define STREAMS 8                        /* as many as Python follows */
+#define STREAMS 8                        /* as many streams as Python's readahead tracks */
 
 /* Where the last READs of a file have ended, the latest first. All zeros at first. */
 struct streams {
@@ -20,7 +20,7 @@ struct streams {
     } last[STREAMS];
 };
 
-/* Forget all READs. Python's cache holds so many blocks. */
+/* Forgets all READs. Python's cache holds this many blocks. */
 void scattered_begin(size_t cache_blocks);
 
 /* Records the READ. */
