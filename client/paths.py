@@ -84,14 +84,16 @@ class Walker:
             inode = cache.inode(ino) if isinstance(ino, int) else None
         return None if inode is None or inode.is_symlink else inode.ino
 
-    async def find(self, who: Credentials, path: Path, *, follow: bool = True) -> Place:
-        """``follow``: a symlink in the last component, too. Raises PosixError: ENOENT if a directory of the path does
-        not exist, ENOTDIR, EACCES, ELOOP, ENAMETOOLONG."""
+    async def find(
+        self, who: Credentials, path: Path, *, follow: bool = True, followed: list[Inode] | None = None
+    ) -> Place:
+        """``follow``: a symlink in the last component, too. Each symlink on the way is appended to ``followed``. Raises
+        PosixError: ENOENT if a directory of the path does not exist, ENOTDIR, EACCES, ELOOP, ENAMETOOLONG."""
         left = deque(split(path))
         await self._watch.confirm()  # every change of a path begins here
         above = [await self._vfs.attributes.getattr(self.root)]  # the directories from the root to the present one
         place = Place(above[0], b"", above[0])
-        links = 0
+        links = [] if followed is None else followed
         after_first = len(left) - 1
         floor = 0  # so many directories of ``above`` cannot be left
         while left:
@@ -115,8 +117,8 @@ class Walker:
                 raise PosixError(errno.ENAMETOOLONG)
             inode = await self._vfs.lookup_or_none(who, directory.ino, name)
             if inode is not None and inode.is_symlink and (left or follow):
-                links += 1
-                if links > _SYMLINKS_MAX:
+                links.append(inode)
+                if len(links) > _SYMLINKS_MAX:
                     raise PosixError(errno.ELOOP)
                 target = await self._vfs.readlink(inode.ino)
                 if target.startswith(b"/"):

@@ -18,9 +18,14 @@ from shoalfs.mds.client import permission
 _POOL: Final = b"trusted.shoal.pool"
 
 
-async def readlink(files: AsyncClient, ino: int) -> bytes:
-    with os_errors():
-        return await files.shared.vfs.readlink(InodeId(ino))
+async def resolve_directory(files: AsyncClient, path: str) -> tuple[m.Inode, set[int]]:
+    """The directory at ``path``, and the owners of the symlinks that lead to it. Raises OSError."""
+    links: list[m.Inode] = []
+    with os_errors(path):
+        found = (await files.shared.walker.find(files.user, path, followed=links)).inode
+        if found is None or not found.is_dir:
+            raise PosixError(errno.ENOENT if found is None else errno.ENOTDIR)
+    return found, {link.uid for link in links}
 
 
 async def link(file: AsyncFile, directory: AsyncClient, name: bytes) -> None:

@@ -21,15 +21,13 @@ import msgspec
 from shoalfs.base.errors import UserError
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.rooted import rooted
-from shoalfs.client.status import FileStatus
 from shoalfs.process.new_file import new_file
-from shoalfs.s3.by_inode import readlink
+from shoalfs.s3 import by_inode
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.private import KEYS, PrivateDirectory, is_roots_alone
 
 _ID_DIGITS: Final = 20
 _MASTER_BYTES: Final = 32
-_SYMLINKS_MAX: Final = 40
 
 
 class AccessKey(msgspec.Struct, frozen=True):
@@ -147,34 +145,17 @@ async def allow_anonymous(files: AsyncClient, bucket: str, *, allow: bool) -> No
     """Raises OSError if there is no such bucket, and UserError if a user's symlink leads to the one to be opened."""
     root = files.as_user(0, 0)
     if allow:
-        await rooted(root, (await _resolve(root, bucket)).ino).set_xattr("/", _ANONYMOUS, b"on")
+        await rooted(root, await _resolve(root, bucket)).set_xattr("/", _ANONYMOUS, b"on")
     elif await allows_anonymous(files, bucket):
         await root.remove_xattr(f"/{bucket}", _ANONYMOUS)
     else:
         await root.stat(f"/{bucket}")
 
 
-async def _resolve(root: AsyncClient, bucket: str) -> FileStatus:
-    """The directory of a bucket. Symlinks on the way have to be root's or its owner's: another user could point one at
-    a bucket that must stay closed."""
-    above, left, owners = [await root.stat("/")], [bucket.encode()], []
-    while left:
-        name = left.pop(0)
-        if name == b"..":
-            above = above[:-1] or above
-        elif name not in (b"", b"."):
-            found = await rooted(root, above[-1].ino).stat(name, follow_symlinks=False)
-            if not found.is_symlink:
-                above.append(found)
-                continue
-            target = await readlink(root, found.ino)
-            owners.append(found.uid)
-            if len(owners) > _SYMLINKS_MAX:
-                raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), bucket)
-            above = above[:1] if target.startswith(b"/") else above
-            left[:0] = target.split(b"/")
-    if not above[-1].is_dir:
-        raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), bucket)
-    if others := set(owners) - {0, above[-1].uid}:
+async def _resolve(root: AsyncClient, bucket: str) -> int:
+    """The inode of a bucket's directory. Symlinks on the way must belong to root or to the directory's owner: another
+    user could point one at a bucket that must stay closed."""
+    directory, owners = await by_inode.resolve_directory(root, bucket)
+    if others := owners - {0, directory.uid}:
         raise UserError(f"{bucket}: a symlink of user {min(others)} leads to another user's directory: remove the link")
-    return above[-1]
+    return directory.ino

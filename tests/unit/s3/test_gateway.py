@@ -12,6 +12,8 @@ from botocore.exceptions import ClientError
 
 from harness.s3.s3_gateway import DOMAIN, gateway
 from shoalfs.base.errors import UserError
+from shoalfs.client.mount_paths import MountPaths
+from shoalfs.host.mountinfo import Mount
 from shoalfs.s3 import keys
 
 ANNA, BEN = "7001", "7002"
@@ -195,6 +197,16 @@ async def test_users_symlink_opens_no_other_bucket_to_the_public(server):
     await server.files.chown("/other", int(ANNA))
     await keys.allow_anonymous(server.files, "public", allow=True)
     assert await keys.allows_anonymous(server.files, "other")
+
+
+async def test_bucket_that_is_a_symlink_into_a_mount_is_opened_to_the_public(server, monkeypatch):
+    mounts = MountPaths([Mount("0:1", "/", "/mnt/shoal", "fuse.shoal", "shoalfs:tcp:a:1")], ["tcp:a:1"])
+    monkeypatch.setattr(server.files.shared.walker, "_mounts", mounts)
+    await server.files.symlink("/mnt/shoal/other", "/public")
+    await keys.allow_anonymous(server.files, "public", allow=True)
+    assert await keys.allows_anonymous(server.files, "public")
+    await keys.allow_anonymous(server.files, "public", allow=False)
+    assert not await keys.allows_anonymous(server.files, "other")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root gives a file to another user")
