@@ -74,9 +74,13 @@ class ReadAhead:
         under_way = sum(not fetch.ended.is_set() for fetch in self._begun)
         count = min(_AT_ONCE - under_way, self._batches_max - len(self._begun), len(self._coming))
         for _ in range(count if self._ahead_bytes < self._budget_bytes else 0):
-            fetch = _Fetch(self._coming.popleft())
+            fetch = _Fetch(self._coming[0])
+            try:
+                self._threads.submit(self._run, fetch)
+            except RuntimeError:  # executors take no work once the main thread has ended; other threads may still read
+                return
+            self._coming.popleft()
             self._begun.append(fetch)
-            self._threads.submit(self._run, fetch)
 
     def _run(self, fetch: _Fetch) -> None:
         size_bytes = 0

@@ -1,10 +1,12 @@
 """A tf.data source of files, read without a mount, and fetched ahead in the order of the epoch."""
 
+import atexit
 import os
 import random
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, count
-from typing import Any
+from typing import Any, Final, TypeVar
 
 from shoalfs.client.adapters.clients import client_path, explained, missing, shared_client
 from shoalfs.client.adapters.epoch import Share, announced
@@ -15,6 +17,43 @@ try:
     import tensorflow as tf
 except ImportError as error:
     raise missing("tensorflow", "tensorflow-cpu") from error
+
+T = TypeVar("T")
+
+_RETURN_S: Final = 0.2  # for TensorFlow's own Python code, which runs after a generator has yielded
+
+
+class _ExitGuard:
+    """Keeps the interpreter from shutting down while a thread of TensorFlow runs one of our generators. Python would
+    end that thread in the middle of the call, and the iterator's destructor would wait for it forever."""
+
+    def __init__(self) -> None:
+        self._running: set[object] = set()
+        self._was_used = self._is_exiting = False
+        os.register_at_fork(after_in_child=self._running.clear)
+        atexit.register(self._stop)
+
+    def guarded(self, items: Iterator[T]) -> Iterator[T]:
+        self._was_used = True
+        while True:
+            self._running.add(items)
+            try:
+                item = None if self._is_exiting else next(items, None)
+            finally:
+                self._running.discard(items)
+            if item is None:
+                return
+            yield item
+
+    def _stop(self) -> None:
+        self._is_exiting = True
+        while self._running:
+            time.sleep(_RETURN_S)
+        if self._was_used:
+            time.sleep(_RETURN_S)
+
+
+_exit_guard: Final = _ExitGuard()
 
 
 def file_dataset(
@@ -73,8 +112,8 @@ def file_dataset(
             yield found
 
     strings = tf.TensorSpec([None], tf.string)
-    files = tf.data.Dataset.from_generator(batches, output_signature=(strings, strings, strings)).unbatch()
-    return files.apply(tf.data.experimental.assert_cardinality(share.size)).map(_checked)
+    source = tf.data.Dataset.from_generator(lambda: _exit_guard.guarded(batches()), output_signature=(strings,) * 3)
+    return source.unbatch().apply(tf.data.experimental.assert_cardinality(share.size)).map(_checked)
 
 
 def _error_text(path: str, found: bytes | OSError) -> bytes:

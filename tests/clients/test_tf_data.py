@@ -59,6 +59,43 @@ def test_epoch_goes_on_after_a_missing_file(cluster, file_dataset, data, here):
     assert epoch_of(source.ignore_errors()) == list(data.items())
 
 
+EXITS_DURING_A_READ = """
+import threading, time
+from shoalfs.client.adapters import tf_files
+
+class SlowClient:
+    calls = 0
+    is_reading = threading.Event()
+
+    def read_many(self, paths):
+        self.calls += 1
+        if self.calls == 2:
+            self.is_reading.set()
+            time.sleep(2)
+        return [b"x"] * len(paths)
+
+    def prefetch(self, paths):
+        return 0
+
+tf_files.shared_client = lambda *arguments, **options: SlowClient()
+source = tf_files.file_dataset([f"/{n}" for n in range(100)], read_together=4)
+batches = iter(source.map(lambda path, data: data).batch(4).prefetch(8))
+next(batches)
+assert SlowClient.is_reading.wait(10)
+print("ends", flush=True)
+"""
+
+
+@pytest.mark.usefixtures("file_dataset")
+def test_process_exits_while_tensorflow_reads_ahead():
+    with subprocess.Popen([sys.executable, "-c", EXITS_DURING_A_READ], stdout=subprocess.PIPE) as process:
+        try:
+            assert process.stdout.readline() == b"ends\n"
+            assert process.wait(60) == 0
+        finally:
+            process.kill()
+
+
 def test_without_tensorflow_the_message_says_what_to_install():
     program = "import sys; sys.modules['tensorflow'] = None; import shoalfs.tensorflow"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)

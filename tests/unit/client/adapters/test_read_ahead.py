@@ -94,3 +94,10 @@ def test_a_failed_fetch_is_left_to_the_reader():
     ahead.expect(BATCHES)
     for batch in BATCHES:
         ahead.reading(batch)
+
+
+def test_batches_are_read_without_fetching_once_the_main_thread_has_ended(monkeypatch):
+    monkeypatch.setattr("concurrent.futures.thread._shutdown", True)
+    ahead = ReadAhead(len)
+    ahead.expect([[1], [2]])
+    assert not ahead.reading([1])
