@@ -13,7 +13,7 @@ from shoalfs.s3 import xml
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.messages import XML, Request, Response
 from shoalfs.s3.operations import conditions, headers, names
-from shoalfs.s3.operations.objects import Objects
+from shoalfs.s3.operations.objects import Objects, visible
 from shoalfs.s3.operations.record import Found
 from shoalfs.s3.operations.sorted_names import Directories
 from shoalfs.s3.operations.walk import BEHIND, Walk
@@ -134,7 +134,7 @@ class Listing:
     ) -> list[tuple[str, Found | None]]:
         """The objects among these keys, and the common prefixes, which are marked."""
         paths = [bucket + b"/" + key.removesuffix(b"/") for key, is_prefix in keys if not is_prefix]
-        statuses = [None if isinstance(one, OSError) else one for one in await files.stat_many(paths)]
+        statuses = [visible(one) for one in await files.stat_many(paths)]
         objects = iter(await self._objects.of_many(files, [one for one in statuses if one is not None]))
         came = iter(None if status is None else next(objects) for status in statuses)
         result: list[tuple[str, Found | None]] = []

@@ -7,7 +7,7 @@ has the version it was read with, and the lease on the inode tells that without 
 import errno
 from collections import OrderedDict
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, TypeVar
 
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.file import AsyncFile
@@ -16,10 +16,23 @@ from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.operations import names, record
 from shoalfs.s3.operations.record import EMPTY, Found, Record
 
+T = TypeVar("T")
+
 NOWHERE: Final = (errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.ENXIO)
 """Errors of a path at which there is no object."""
 
+_HIDDEN: Final = (*NOWHERE, errno.ESTALE, errno.ENAMETOOLONG, errno.EACCES, errno.EPERM)
 _KEPT_MAX: Final = 50_000  # records, most of them a few hundred bytes
+
+
+def visible(result: T | OSError) -> T | None:
+    """One result of a call for many files. None if the file is gone or the user may not see it. Any other error is
+    raised: a client would take a key that a listing leaves out for a deleted one."""
+    if not isinstance(result, OSError):
+        return result
+    if result.errno not in _HIDDEN:
+        raise result
+    return None
 
 
 class Objects:
@@ -101,8 +114,9 @@ class Objects:
         values = await files.get_xattr_many(unknown, record.ATTRIBUTE)
         came: dict[int, Record] = {}
         for status, value in zip(unknown, values, strict=True):
+            stored = visible(value)
             if not isinstance(value, OSError):
-                came[status.ino] = EMPTY if value is None else record.decode(value)
+                came[status.ino] = EMPTY if stored is None else record.decode(stored)
                 self._keep(status, came[status.ino])
         return [Found(status, self._known(status) or came.get(status.ino, EMPTY)) for status in statuses]
 

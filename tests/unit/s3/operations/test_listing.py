@@ -1,5 +1,6 @@
 """Listings: order, prefixes, delimiters and pages, against what S3 says they are."""
 
+import errno
 import random
 from urllib.parse import quote, unquote
 
@@ -7,6 +8,8 @@ import pytest
 import trio
 
 from harness.in_process.clients import connected
+from harness.s3.s3_operations import gateway
+from shoalfs.client.client import AsyncClient
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.operations.sorted_names import Directories, SortedNames
 
@@ -209,3 +212,17 @@ def test_sorted_names_are_a_sequence():
     names = SortedNames([b"b", b"a/", b"a.txt", b"", b"\xc3\xa4"])
     assert list(names) == [b"", b"a.txt", b"a/", b"b", b"\xc3\xa4"]
     assert names[1:3] == [b"a.txt", b"a/"]
+
+
+@pytest.mark.parametrize("call", ["stat_many", "get_xattr_many"])
+async def test_key_that_cannot_be_read_fails_the_listing(cluster, s3, monkeypatch, call):
+    """`aws s3 sync --delete` would take a key that is left out for a deleted one."""
+    await s3("PUT", "bbb/folder/")
+
+    async def fails(self, asked, *arguments):
+        return [OSError(errno.EIO, "Input/output error") for _ in asked]
+
+    async with gateway(cluster) as other:  # it has no records in its cache
+        monkeypatch.setattr(AsyncClient, call, fails)
+        with pytest.raises(OSError, match="Input/output error"):
+            await other("GET", "bbb?list-type=2")
