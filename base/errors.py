@@ -96,7 +96,9 @@ class Overloaded(ShoalError):
 class UnknownMethod(ShoalError):
     """The peer does not offer this method."""
 
-    code = 1007  # EIO, and not ENOSYS, which tells the kernel "succeeded, never ask again" (fs/base/request_errors.py)
+    code = (
+        1007  # EIO, and not ENOSYS, which to the kernel means "succeeded, never ask again" (fs/base/request_errors.py)
+    )
 
 
 class BadMessage(ShoalError):

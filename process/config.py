@@ -8,6 +8,7 @@ A mistake is a ``UserError`` of one line: its path in the file, and what to writ
 Knows nothing of the servers: each service takes its table.
 """
 
+import codecs
 import difflib
 import json
 import re
@@ -42,7 +43,6 @@ from shoalfs.base.limits import (
     TARGET_OUT_MS_DEFAULT,
     TARGETS_PER_SERVER_MAX,
 )
-from shoalfs.base.text import decode_text
 from shoalfs.process.config_values import UNIX_PATH_BYTES_MAX as UNIX_PATH_BYTES_MAX
 from shoalfs.process.config_values import Address as Address
 from shoalfs.process.config_values import ByteSize as ByteSize
@@ -57,6 +57,7 @@ STORE_BYTES_MAX_MIN: Final = 64 * MIB
 MOUNT_MEMORY_BYTES_MIN: Final = 256 * MIB
 
 _CLUSTER_ID: Final = re.compile("[0-9A-Fa-f]{32}")
+_WIDE_BOMS: Final = (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _FILE_BYTES_MAX: Final = 1 << 20  # a larger file is not a configuration
 
 
@@ -246,8 +247,8 @@ class MountTable(_Table, frozen=True, kw_only=True):
     see the data."""
     names: Literal["durable", "ordered"] = "durable"
     """`durable`: mkdir, unlink, rename and similar calls return when the change is on disk. `ordered`: in directories
-    that no other client uses they return at once, and the changes reach the disk in order, at the next fsync or some
-    ten milliseconds later (docs/reference/posix.md). `close = "durable"` implies `durable`. The default is for a file
+    that no other client uses they return at once, and the changes reach the disk in order, at the next fsync or
+    about 50 ms later (docs/reference/posix.md). `close = "durable"` implies `durable`. The default is for a file
     written by hand: `shoal up` and `shoal cluster` write `ordered` for a new cluster."""
     allow_other: bool | None = None
     """Allow other users of the machine to access the mount. Not set: allowed if root mounts it."""
@@ -420,7 +421,7 @@ def read_tables(path: str) -> dict[str, Any]:
             data = file.read(_FILE_BYTES_MAX + 1)
         if len(data) > _FILE_BYTES_MAX:
             raise UserError(f"configuration: {path}: larger than 1 MiB: name the configuration, which is a TOML file")
-        return tomllib.loads(decode_text(data))
+        return tomllib.loads(_decode_text(data))
     except FileNotFoundError:
         raise UserError(f"configuration: {path}: no such file: create it, or leave --config out") from None
     except OSError as error:
@@ -429,6 +430,19 @@ def read_tables(path: str) -> dict[str, Any]:
         raise UserError(f"configuration: {path}: not valid TOML: {error}") from error
     except ValueError as error:
         raise UserError(f"configuration: {path}: {error}") from error
+
+
+def _decode_text(data: bytes) -> str:
+    """The text of a UTF-8 file, with or without a byte-order mark, with the line ends of any system. Raises ValueError,
+    which says how to save the file."""
+    if data.startswith(_WIDE_BOMS) or b"\x00" in data[:4]:
+        raise ValueError("this is UTF-16 or UTF-32: save it as UTF-8")
+    try:
+        text = data.decode("utf-8-sig")
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        raise ValueError(f"line {line}: byte 0x{data[error.start]:02x} is not valid UTF-8: save it as UTF-8") from None
+    return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def _decode_custom(kind: type, value: object) -> object:

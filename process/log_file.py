@@ -1,7 +1,7 @@
 """Reopens the log file of a process after logrotate(8) has moved it away.
 
 A server writes its log to stderr. The program that starts it decides where that leads: to a file, a terminal or the
-journal. Only a file can be moved away. The kernel tells its path, so that it is not configured twice.
+journal. Only a file can be moved away. The kernel knows its path, so that it is not configured twice.
 
 No link is followed when it is opened again: the directory may be one that another user can write to.
 """

@@ -21,7 +21,7 @@ from shoalfs.mds.leader.compare_worker import framed
 from shoalfs.mds.messages.heartbeat import encoded_ids
 from shoalfs.mds.ops.namespace.unlink import unlink
 from shoalfs.mds.query import scans
-from shoalfs.mds.redundancy.used_chunks import Part, compare, memberships
+from shoalfs.mds.redundancy.used_chunks import InventoryPart, compare, memberships
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.keys import U64_MAX
 from shoalfs.mds.store.lmdb_store import LmdbStore
@@ -73,13 +73,13 @@ def measure(store: LmdbStore) -> None:
     daemon._collect_seldom()
     show("a disk in a heartbeat", lambda _: read(cluster.beats.heartbeat, plain), 500, DISKS_PER_SERVER)
     show("a copy in an inventory, compared by the leader", lambda _: read(cluster.beats.heartbeat, inventory), 5, FILES)
-    part = Part(
+    part = InventoryPart(
         0, U64_MAX, chunks, inventory.targets[0].inventory_hashes, memberships(cluster.index(), 1, 0, U64_MAX), 1
     )
     received, passed_on = msgspec.msgpack.encode(inventory), msgspec.msgpack.encode(part)
     decode = msgspec.msgpack.decode
     show("a copy, passed on", lambda _: (decode(received, type=m.Heartbeat), framed([part])), 20, FILES)
-    show("a copy, in the process beside", lambda _: read(compare, decode(passed_on, type=Part)), 5, FILES)
+    show("a copy, in the process beside", lambda _: read(compare, decode(passed_on, type=InventoryPart)), 5, FILES)
     show("a pass of background work", one_pass, 25)
     show("registering a new disk", register, 20)
     show("registering a disk again", register, 20)

@@ -53,7 +53,7 @@ _ALL_IDS: Final = (1 << 64) - 1
 _FAILURES_REPORTED_MAX: Final = 256
 
 
-class Part(NamedTuple):
+class InventoryRange(NamedTuple):
     """The next part of the inventory: up to ``chunks_max`` chunks after ``after``. ``map_epoch`` is known before it is
     collected."""
 
@@ -62,7 +62,7 @@ class Part(NamedTuple):
     map_epoch: int
 
 
-_NO_PART: Final = Part(_NO_CHUNK, 1, 0)  # for a report without an inventory
+_NO_PART: Final = InventoryRange(_NO_CHUNK, 1, 0)  # for a report without an inventory
 
 
 class Condition(NamedTuple):
@@ -73,7 +73,7 @@ class Condition(NamedTuple):
     used_bytes: int
     chunks: int
     failed: str
-    part: Part | None
+    part: InventoryRange | None
     inventory: tuple[ChunkId, ...] = ()
     hashes: bytes = b""
     scrub: ScrubReport = ScrubReport()
@@ -143,12 +143,14 @@ class ReportState:
         """Whether the next heartbeat is to have a part of the target's inventory."""
         return self.is_registered(uuid) and not self._members[uuid].is_paused
 
-    def next_part(self, uuid: bytes) -> Part:
+    def next_part(self, uuid: bytes) -> InventoryRange:
         """The part of the target's inventory to collect now."""
         member = self._members[uuid]
         known = member.map_epoch if member.deleting_epoch is None else member.deleting_epoch
         listing = max(1, sum(map(self.wants_inventory, self._members)))
-        return Part(member.after, max(1, min(member.count // self._sharers, INVENTORY_CHUNKS_MAX // listing)), known)
+        return InventoryRange(
+            member.after, max(1, min(member.count // self._sharers, INVENTORY_CHUNKS_MAX // listing)), known
+        )
 
     @property
     def is_hurried(self) -> bool:

@@ -127,7 +127,7 @@ class Catalogue:
         try:
             return self.heads(number)
         except (ChunkCorrupt, NoSuchObject) as error:
-            _log.error("%s: object %d is left out: %s", self._bucket.url, number, error or "it has just been removed")
+            _log.error("%s: object %d is skipped: %s", self._bucket.url, number, error or "it has just been removed")
             return None
 
     # --- heads --------------------------------------------------------------------------------------------------------

@@ -19,7 +19,7 @@ from shoalfs.chunkserver.objects import frames, heads, runs
 from shoalfs.chunkserver.objects.bucket import Bucket, NoSuchObject, StoreAway
 from shoalfs.chunkserver.objects.catalogue import Catalogue
 from shoalfs.chunkserver.objects.heads import Head
-from shoalfs.chunkserver.objects.runs import Part
+from shoalfs.chunkserver.objects.runs import BlockRange
 from shoalfs.chunkserver.store.index import Row
 from shoalfs.chunkserver.store.reader import Blocks, Reader
 
@@ -77,18 +77,18 @@ class ObjectReader:
                 found[at] = one
         return found
 
-    def parts(self, wanted: Sequence[tuple[ChunkId, int, int]]) -> list[Part | None]:
+    def parts(self, wanted: Sequence[tuple[ChunkId, int, int]]) -> list[BlockRange | None]:
         """Where the blocks lie that cover each (chunk, offset, length). None: :meth:`get` has to read them, or say what
         is wrong. Does not ask the store."""
         return [self._part(*one) for one in wanted]
 
-    def _part(self, chunk: ChunkId, offset_bytes: int, length_bytes: int) -> Part | None:
+    def _part(self, chunk: ChunkId, offset_bytes: int, length_bytes: int) -> BlockRange | None:
         row = None if self._staged.has(chunk) else self._catalogue.index.get(chunk)
         with suppress(BadMessage):
-            return None if row is None else Part(chunk, row, *_blocks(chunk, row, offset_bytes, length_bytes))
+            return None if row is None else BlockRange(chunk, row, *_blocks(chunk, row, offset_bytes, length_bytes))
         return None
 
-    def stream(self, run: Sequence[Part]) -> Iterator[Unverified]:
+    def stream(self, run: Sequence[BlockRange]) -> Iterator[Unverified]:
         """Each part as soon as it has come, with one request for all. It ends early where :meth:`get` has to read, or
         say what is wrong. Raises StoreAway."""
         with suppress(NoSuchObject, ChunkCorrupt):

@@ -116,4 +116,4 @@ class Orphans:
             self._bucket.read(heads.heads_name(number))
         except NoSuchObject:
             if self._catalogue.give_back_heads(number):
-                _log.warning("%s: made the heads of object %d again", self._bucket.url, number)
+                _log.warning("%s: rebuilt the headers of object %d", self._bucket.url, number)

@@ -22,7 +22,7 @@ _MEASURED_BYTES_MIN: Final = CHUNK_BYTES_DEFAULT  # the time of less is mostly t
 _GAP_BYTES_MAX: Final = BLOCK_BYTES  # the head of a record lies between the data of two chunks
 
 
-class Part(NamedTuple):
+class BlockRange(NamedTuple):
     """The blocks [start, stop) of a chunk."""
 
     chunk: ChunkId
@@ -65,7 +65,7 @@ class Connections:
         self._all_bytes_per_s = max(self._all_bytes_per_s, all_bytes / took_s)
 
 
-def joined(parts: Sequence[Part], connections: int) -> list[list[int]]:
+def joined(parts: Sequence[BlockRange], connections: int) -> list[list[int]]:
     """Which of the parts form each run, in the order of the object, so that there are about ``connections`` runs, or
     as few as possible."""
     share_bytes = sum(part.length_bytes for part in parts) // max(1, connections)
@@ -82,11 +82,11 @@ def joined(parts: Sequence[Part], connections: int) -> list[list[int]]:
     return found
 
 
-def _follows(part: Part, before: Part) -> bool:
+def _follows(part: BlockRange, before: BlockRange) -> bool:
     return part.row.segment == before.row.segment and 0 <= part.position_bytes - before.end_bytes <= _GAP_BYTES_MAX
 
 
-def cut(run: Sequence[Part], pieces: Iterable[memoryview]) -> Iterator[list[memoryview]]:
+def cut(run: Sequence[BlockRange], pieces: Iterable[memoryview]) -> Iterator[list[memoryview]]:
     """The bytes of each part as soon as they have come, not copied. ``pieces`` begin with the first part. If they end
     early, so does this."""
     coming, position, rest = iter(pieces), run[0].position_bytes, memoryview(b"")  # ``rest`` begins at ``position``

@@ -46,7 +46,7 @@ from shoalfs.chunkserver.store.moving import MOVING_ROOM_BYTES, Mover
 from shoalfs.chunkserver.store.reader import Reader
 from shoalfs.chunkserver.store.recovery import open_index
 from shoalfs.chunkserver.store.saved_rows import SavedRows
-from shoalfs.chunkserver.store.segments import Place, Segments
+from shoalfs.chunkserver.store.segments import RecordSlot, Segments
 from shoalfs.chunkserver.store.storage import Usage
 from shoalfs.chunkserver.store.target_dir import ScrubFile, TargetDirectory
 
@@ -233,7 +233,7 @@ class ChunkStore:
             self._withdraw(place)
         return row
 
-    def _withdraw(self, place: Place) -> None:
+    def _withdraw(self, place: RecordSlot) -> None:
         """Free the space of a record. If that fails, the next start does it, as after a crash."""
         try:
             self._segments.withdraw(place)

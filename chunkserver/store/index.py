@@ -478,7 +478,11 @@ class Index:
                 checkpoint.apply(entries.values())
                 self._clear_log(entries)
             except IndexFull as error:  # deletions must go on, because they free space
-                _log.warning("%s: no checkpoint any more, a start after a power cut is slow: %s", self._path, error)
+                _log.warning(
+                    "%s: the index checkpoint is disabled, so a start after a power cut will be slow: %s",
+                    self._path,
+                    error,
+                )
                 index_checkpoint.remove(self._path, self._watch)
                 with self._write_lock, self._look():
                     self._checkpoint = None

@@ -29,7 +29,7 @@ from shoalfs.chunkserver.store import record, segment_scan
 from shoalfs.chunkserver.store.disk import Disk
 from shoalfs.chunkserver.store.index import Index, Row, row_of
 from shoalfs.chunkserver.store.saved_rows import SavedRows
-from shoalfs.chunkserver.store.segments import Place, Segments
+from shoalfs.chunkserver.store.segments import RecordSlot, Segments
 
 _log: Final = logging.getLogger("shoal.chunkserver.moving")
 LIVE_SHARE: Final = 4  # a segment is emptied when at most one of this many bytes is alive
@@ -88,7 +88,7 @@ class Mover:
         if self._index.get(header.chunk) != old:
             return
         if reason := segment_scan.check_data(segment, header):
-            _log.warning("segment %d, offset %d: stays where it is: %s", *old[:2], reason)
+            _log.warning("segment %d, offset %d: the record cannot be moved: %s", *old[:2], reason)
             return
         place = self._segments.allocate(header.record_bytes)
         new = replace(header, segment=place.segment, position_bytes=place.position_bytes)
@@ -120,10 +120,12 @@ class Mover:
             self._saved.note_deleted([old])
         return True
 
-    def _withdraw_unless_needed(self, place: Place, chunk: ChunkId, segment: segment_scan.Segment, old: Row) -> None:
+    def _withdraw_unless_needed(
+        self, place: RecordSlot, chunk: ChunkId, segment: segment_scan.Segment, old: Row
+    ) -> None:
         """If the old record is dead, the new one is the only one: it stays in flight, and the next start finds it."""
         header = segment.header(old.position_bytes, segment.read(old.position_bytes, record.HEADER_BYTES))
         if header.state is record.State.LIVE:
             self._segments.withdraw(place)
         else:
-            _log.error("chunk %#x is out of reach until the next start", chunk)
+            _log.error("chunk %#x is unreadable until the next start", chunk)

@@ -25,15 +25,16 @@ unlinked, so segments are small there.
 import contextlib
 import errno
 import logging
+import resource
 import threading
 from collections import OrderedDict
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Final, NamedTuple
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import MIB
-from shoalfs.chunkserver.store.descriptors import Descriptors, process_descriptors
 from shoalfs.chunkserver.store.disk import Disk, after
 from shoalfs.chunkserver.store.faults import SyncFailed
 
@@ -45,7 +46,44 @@ _ZEROS: Final = bytes(MIB)
 _NO_HOLES: Final = (errno.EOPNOTSUPP, errno.ENOSYS)
 
 
-class Place(NamedTuple):
+SEGMENT_FILES_OPEN_MAX: Final = 256  # descriptors that one target keeps open to read sealed segments
+
+_FILES_OPEN_MIN: Final = 4  # of one target: one segment for small records, one for large ones, and one that is read
+
+
+class Descriptors:
+    """Limits how many segment files the targets of a process keep open. ``files_max`` is for all targets together.
+    Thread-safe."""
+
+    def __init__(self, files_max: int) -> None:
+        self._files_max = files_max
+        self._targets = 0
+        self._lock = threading.Lock()
+
+    def join(self) -> None:
+        """Share the files with one more target."""
+        with self._lock:
+            self._targets += 1
+
+    def leave(self) -> None:
+        with self._lock:
+            self._targets -= 1
+
+    @property
+    def share(self) -> int:
+        """How many files one target may have open. If it has more, it closes those that it used least recently."""
+        return max(_FILES_OPEN_MIN, min(SEGMENT_FILES_OPEN_MAX, self._files_max // max(1, self._targets)))
+
+
+@cache
+def process_descriptors() -> Descriptors:
+    """Half of the descriptors that this process may have at the first call. The other half is for connections, indexes
+    and everything else."""
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return Descriptors(1 << 30 if soft == resource.RLIM_INFINITY else soft // 2)
+
+
+class RecordSlot(NamedTuple):
     """Space for one record. ``direct``: for a large one."""
 
     segment: int
@@ -160,7 +198,7 @@ class Segments:
 
     # --- appending ---------------------------------------------------------------------------------------------------
 
-    def allocate(self, size_bytes: int, *, large: bool = False) -> Place:
+    def allocate(self, size_bytes: int, *, large: bool = False) -> RecordSlot:
         """Allocate space for a record. ``large``: wait until no other large one is being written.
 
         The caller must end with :meth:`finish` or :meth:`withdraw`; until then the segment is not sealed.
@@ -174,13 +212,13 @@ class Segments:
             self._direct_turn.release()
             raise
 
-    def _allocate(self, size_bytes: int, *, direct: bool) -> Place:
+    def _allocate(self, size_bytes: int, *, direct: bool) -> RecordSlot:
         with self._lock:
             number = self._active.get(direct)
             active = self._unsealed[number] if number is not None else None
             if active is None or (active.end_bytes and active.end_bytes + size_bytes > self._segment_bytes_max):
                 active = self._start_segment(direct=direct)
-            place = Place(self._active[direct], active.end_bytes, size_bytes, direct)
+            place = RecordSlot(self._active[direct], active.end_bytes, size_bytes, direct)
             active.end_bytes += size_bytes
             active.in_flight[place.position_bytes] = size_bytes
             return place
@@ -202,7 +240,7 @@ class Segments:
         segment = self._unsealed[number] = _Unsealed(fd, 0, direct_fd)
         return segment
 
-    def write(self, place: Place, buffers: Sequence[Buffer]) -> None:
+    def write(self, place: RecordSlot, buffers: Sequence[Buffer]) -> None:
         """Write the record for which the place was allocated."""
         segment = self._unsealed[place.segment]
         done = 0
@@ -231,7 +269,7 @@ class Segments:
         with self._lock:
             return {number: segment.watermark_bytes for number, segment in self._unsealed.items()}
 
-    def finish(self, place: Place) -> None:
+    def finish(self, place: RecordSlot) -> None:
         """The record is written and in the index."""
         with self._lock:
             segment = self._unsealed[place.segment]
@@ -240,7 +278,7 @@ class Segments:
         if place.direct:
             self._direct_turn.release()
 
-    def withdraw(self, place: Place) -> None:
+    def withdraw(self, place: RecordSlot) -> None:
         """Free the place of a record that is not stored. What was written of it becomes zeros, which recovery takes for
         a gap. In a segment of large records the gap stays, because the file may already end behind it.
 
@@ -258,7 +296,7 @@ class Segments:
             if place.direct:
                 self._direct_turn.release()
 
-    def _erase(self, fd: int, place: Place) -> None:
+    def _erase(self, fd: int, place: RecordSlot) -> None:
         if self.free(fd, place.position_bytes, place.size_bytes):
             return
         end = min(self._disk.size(fd), place.position_bytes + place.size_bytes)

@@ -17,7 +17,7 @@ from shoalfs.base.ids import ChunkId
 from shoalfs.chunkserver.objects import runs
 from shoalfs.chunkserver.objects.object_reader import Unverified
 from shoalfs.chunkserver.objects.object_store import ObjectStore
-from shoalfs.chunkserver.objects.runs import Part
+from shoalfs.chunkserver.objects.runs import BlockRange
 
 _GATHER_S: Final = 0.001  # a client sends its readahead at once, but not always with one write
 
@@ -83,7 +83,9 @@ class JoinedReads:
 
     async def _serve(self, gets: Sequence[_Get]) -> None:
         try:
-            parts: list[Part | None] = await self._in_thread(self._store.reader.parts, [get.wanted for get in gets])
+            parts: list[BlockRange | None] = await self._in_thread(
+                self._store.reader.parts, [get.wanted for get in gets]
+            )
         except ShoalError:
             parts = [None] * len(gets)  # each meets the error again
         found = [(get, part) for get, part in zip(gets, parts, strict=True) if part is not None]
@@ -96,7 +98,7 @@ class JoinedReads:
                 self._under_way += 1
                 nursery.start_soon(self._fetch, [found[at][0] for at in run], [found[at][1] for at in run])
 
-    async def _fetch(self, gets: Sequence[_Get], run: Sequence[Part]) -> None:
+    async def _fetch(self, gets: Sequence[_Get], run: Sequence[BlockRange]) -> None:
         failure: ShoalError | None = None
         began_s, before_bytes = trio.current_time(), self._came_bytes
         try:
@@ -110,7 +112,7 @@ class JoinedReads:
             for get in gets:
                 get.end(failure)
 
-    def _stream(self, gets: Sequence[_Get], run: Sequence[Part], token: trio.lowlevel.TrioToken) -> int:
+    def _stream(self, gets: Sequence[_Get], run: Sequence[BlockRange], token: trio.lowlevel.TrioToken) -> int:
         """In a thread. What it hands to the event loop arrives there before its own end does. Returns how many bytes
         that were."""
         coming, run_bytes = self._store.reader.stream(run), 0

@@ -42,7 +42,7 @@ class TargetMissing(TargetDown):
     """There should be a target in the directory, and there is none. Its disk may be mounted later."""
 
 
-class Place(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class TargetLocation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Where a target was. ``uuid`` is in hex. ``mount`` is the mount point that had ``path`` below it. ``device`` is
     what was mounted there; it may have another number after a reboot."""
 
@@ -53,7 +53,7 @@ class Place(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class _Contents(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    places: Annotated[tuple[Place, ...], Meta(max_length=_PLACES_MAX)] = ()
+    places: Annotated[tuple[TargetLocation, ...], Meta(max_length=_PLACES_MAX)] = ()
 
 
 class TargetLocations:
@@ -101,7 +101,7 @@ class TargetLocations:
         """The target is in ``path``; ``real_path`` has no symbolic links. Does not access its disk."""
         path, mounted = os.path.abspath(path), mount_tables.mounted()
         mount = mount_tables.holder(real_path, mounted)
-        place = Place(path, uuid.hex(), mount, mounted[mount])
+        place = TargetLocation(path, uuid.hex(), mount, mounted[mount])
         with self._lock:
             if self._places.get(path) != place:
                 self._places.pop(path, None)
@@ -114,7 +114,7 @@ class TargetLocations:
             if self._places.pop(os.path.abspath(path), None) is not None:
                 self._write()
 
-    def _read(self) -> tuple[Place, ...]:
+    def _read(self) -> tuple[TargetLocation, ...]:
         if self._path is None:
             return ()
         try:

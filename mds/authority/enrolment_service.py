@@ -87,7 +87,7 @@ class EnrolmentService:
         service.add(ENROL, self._enrol)
         service.add(RENEW_CERTIFICATE, self._renew)
         service.add(DEPART, self._depart)
-        contexts = TlsContexts(TlsPaths(str(files.ca), str(files.cert), str(files.key)), accepts_anybody=True)
+        contexts = TlsContexts(TlsPaths(str(files.ca), str(files.cert), str(files.key)), allows_anonymous=True)
         async with trio.open_nursery() as nursery:
             await nursery.start(serve, Carriers(TcpCarrier(contexts)), enrolment_address(listen), service, self._hello)
             task_status.started()

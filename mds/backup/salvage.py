@@ -33,7 +33,7 @@ from shoalfs.base.ids import ROOT_INODE, ChunkId, InodeId, PgId, PoolId, TargetI
 from shoalfs.base.limits import CHUNK_BYTES_MAX, FILE_SIZE_BYTES_MAX, LOST_FOUND
 from shoalfs.mds.backup import salvage_fragments
 from shoalfs.mds.backup.restore import LOADING, SKIPPED, SKIPPED_EPOCHS
-from shoalfs.mds.backup.salvage_fragments import Fragmented, FragmentLine, Piece, Pieces
+from shoalfs.mds.backup.salvage_fragments import Fragmented, FragmentLine, FragmentsByChunk, StoredFragment
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages import Extent, Inode, PlacementGroup, Pool, Storage, Target, TargetState
 from shoalfs.mds.messages.membership import Members
@@ -78,7 +78,7 @@ class Headers:
     cluster_id: bytes = b""
     targets: list[bytes] = field(default_factory=list)  # uuids; the number of a target is its index + 1
     said: dict[ChunkId, list[tuple[int, int, int, int, bytes]]] = field(default_factory=lambda: defaultdict(list))
-    pieces: Pieces = field(default_factory=lambda: defaultdict(list))  # the same of fragments
+    pieces: FragmentsByChunk = field(default_factory=lambda: defaultdict(list))  # the same of fragments
 
     @property
     def last_sequence(self) -> int:
@@ -116,7 +116,7 @@ def read(headers: Headers, source: BinaryIO, name: str) -> None:
                     fragment = found.fragment.parsed(found.bytes, found.hash)
                 except ValueError as error:
                     raise UserError(f"rebuild: {name}: line {number}: {error}") from error
-                headers.pieces[chunk].append(Piece(target, found.ino, found.offset, fragment))
+                headers.pieces[chunk].append(StoredFragment(target, found.ino, found.offset, fragment))
             count += 1
     raise UserError(f"rebuild: {name}: it is cut short: its last line is missing")
 

@@ -41,7 +41,7 @@ class FragmentLine(msgspec.Struct, frozen=True):
         return fragment
 
 
-class Piece(NamedTuple):
+class StoredFragment(NamedTuple):
     """A fragment as one target has it; ``target`` is that target's number."""
 
     target: int
@@ -56,7 +56,7 @@ class Piece(NamedTuple):
         return self.ino, self.offset_bytes, of.data, of.parity, of.chunk_bytes, of.hashes
 
 
-Pieces = dict[ChunkId, list[Piece]]
+FragmentsByChunk = dict[ChunkId, list[StoredFragment]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +71,7 @@ class Fragmented:
     left_out: int
 
 
-def of(pieces: Pieces, targets: int, last_pool: PoolId) -> Fragmented:
+def of(pieces: FragmentsByChunk, targets: int, last_pool: PoolId) -> Fragmented:
     """There are ``targets`` targets, numbered from 1; the pools' numbers follow ``last_pool``."""
     whole = {chunk: agreed for chunk, said in pieces.items() if (agreed := _agreed(said))}
     widths = _shapes(whole)
@@ -98,7 +98,7 @@ def of(pieces: Pieces, targets: int, last_pool: PoolId) -> Fragmented:
     return Fragmented(pools, tuple(groups), tuple(extents), absent, len(pieces) - len(extents))
 
 
-def _agreed(said: list[Piece]) -> list[Piece]:
+def _agreed(said: list[StoredFragment]) -> list[StoredFragment]:
     """The fragments with the most frequent description; none if that is a draw, or if they are too few to read the
     chunk."""
     ranked = Counter(piece.chunk for piece in said).most_common(2)
@@ -108,7 +108,7 @@ def _agreed(said: list[Piece]) -> list[Piece]:
     return agreed if len({piece.fragment.place for piece in agreed}) >= agreed[0].fragment.data else []
 
 
-def _shapes(whole: Mapping[ChunkId, list[Piece]]) -> dict[PgId, tuple[int, int]]:
+def _shapes(whole: Mapping[ChunkId, list[StoredFragment]]) -> dict[PgId, tuple[int, int]]:
     """k and m of each group: those of most of its chunks."""
     counts: dict[PgId, Counter[tuple[int, int]]] = defaultdict(Counter)
     for chunk, agreed in whole.items():
@@ -116,7 +116,7 @@ def _shapes(whole: Mapping[ChunkId, list[Piece]]) -> dict[PgId, tuple[int, int]]
     return {group: counted.most_common(1)[0][0] for group, counted in counts.items()}
 
 
-def _extent(chunk: ChunkId, piece: Piece) -> Extent:
+def _extent(chunk: ChunkId, piece: StoredFragment) -> Extent:
     fragment = piece.fragment
     size_bytes = fragment.chunk_bytes
     return Extent(piece.offset_bytes, size_bytes, chunk, 0, size_bytes, fragment.chunk_hash, fragment.hashes)

@@ -23,7 +23,7 @@ from typing import Final
 
 from shoalfs.base.errors import BadMessage, DamagedRecord
 from shoalfs.base.limits import PLANS_MAX, REPAIR_ROWS_MAX
-from shoalfs.mds.check import repair_inodes, repair_rows, repair_usage
+from shoalfs.mds.check import repair_inodes, repair_rows
 from shoalfs.mds.check.repair_view import Change, Unread, View, unrepaired
 from shoalfs.mds.messages import ApplyRepair, Finding, Plan, PlanRepair, RepairPlans
 from shoalfs.mds.model import inode as inodes
@@ -71,7 +71,7 @@ WAYS: Final[dict[str, _Way]] = {
     "wrong-realm": _Way(3, repair_inodes.realm_of_names),
     "wrong-grant": _reported("give it again with `shoal client allow`, or withdraw it with `shoal client revoke`"),
     "bytes-of-no-file": _Way(3, repair_inodes.bytes_of_no_file),
-    "wrong-links": _Way(4, repair_usage.links),
+    "wrong-links": _Way(4, repair_rows.links),
     "bad-extent": _FROM_COPY,
     "overlapping-extents": _FROM_COPY,
     "inline-and-extents": _FROM_COPY,
@@ -84,8 +84,8 @@ WAYS: Final[dict[str, _Way]] = {
     "wrong-nonce": _Way(4, repair_rows.nonce),
     "wrong-chunk-range": _Way(4, repair_rows.chunk_range),
     "wrong-counter": _Way(5, repair_rows.counter),
-    "wrong-usage": _Way(5, repair_usage.sums),
-    "wrong-quota": _Way(4, repair_usage.quota),
+    "wrong-usage": _Way(5, repair_rows.sums),
+    "wrong-quota": _Way(4, repair_rows.quota),
     "more-findings": _reported("the next check reports them"),
 }
 

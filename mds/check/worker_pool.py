@@ -159,12 +159,13 @@ class CheckWorkers:
                 await trio.sleep(_SWEEP_SECONDS)
                 now = trio.current_time()
                 for running in [running for running in self._running.values() if running.until < now]:
-                    log.warning("inspection %d was ended: it was not read before its lease expired", running.number)
+                    log.warning("metadata check %d was aborted: its client stopped reading the results", running.number)
                     await self._end(running)
                 for running in [running for running in self._running.values() if not running.has_ended]:
                     if self._store.lacks_disk() and running.undo_log.written_bytes > FILE_BYTES:
                         log.error(
-                            "inspection %d was ended: the disk has no space for the state that it reads", running.number
+                            "metadata check %d was aborted: the disk has no space for the state that it reads",
+                            running.number,
                         )
                         await self._end(running)
         finally:

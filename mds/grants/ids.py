@@ -88,7 +88,7 @@ def shown(grant: Grant, inode: m.Inode) -> m.Inode:
     )
 
 
-def anybody_may(grant: Grant, inode: m.Inode, mask: int) -> bool:
+def some_user_may(grant: Grant, inode: m.Inode, mask: int) -> bool:
     """Whether a user that the machine can claim has these permissions, or owns the inode and so could take them."""
     if _can_claim(grant, grant.uids, inode.uid):
         return True

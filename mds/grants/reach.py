@@ -62,7 +62,7 @@ class Reach:
             raise self.refusal()
         if writes and grant.read_only:
             raise PosixError(errno.EROFS, f"the grant of {self.restricted.name} is read-only")
-        if needs and grant.maps_ids and inode.is_file and not ids.anybody_may(grant, inode, needs):
+        if needs and grant.maps_ids and inode.is_file and not ids.some_user_may(grant, inode, needs):
             raise PosixError(errno.EACCES)
         return grant
 

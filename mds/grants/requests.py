@@ -91,7 +91,7 @@ def _getxattr_many(reach: Reach, request: m.GetXattrMany) -> Any:
 
 
 def _fetch_files(reach: Reach, request: m.FetchFiles) -> m.FetchFiles:
-    """The reply tells the client to request the others by themselves."""
+    """The reply makes the client request the others by themselves."""
 
     def kept(ino: InodeId) -> InodeId:
         grant = reach.covering(reach.find(ino))

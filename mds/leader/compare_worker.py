@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from shoalfs.base.errors import BadMessage, DamagedRecord, StorageFailed
-from shoalfs.mds.redundancy.used_chunks import Difference, Part, compare
+from shoalfs.mds.redundancy.used_chunks import Difference, InventoryPart, compare
 from shoalfs.mds.store.lmdb_store import LmdbView, open_beside
 
 LENGTH_BYTES: Final = 4
@@ -28,7 +28,7 @@ def framed(message: object) -> bytearray:
     return frame
 
 
-def _answer(view: LmdbView, part: Part) -> Difference | str:
+def _answer(view: LmdbView, part: InventoryPart) -> Difference | str:
     try:
         with view as txn:
             return compare(txn, part)
@@ -43,7 +43,7 @@ def _serve(path: str) -> None:
             request = sys.stdin.buffer.read(length)
             if len(request) < length:
                 return
-            parts = msgspec.msgpack.decode(request, type=list[Part])
+            parts = msgspec.msgpack.decode(request, type=list[InventoryPart])
             answers.write(framed([_answer(LmdbView(store), part) for part in parts]))
             answers.flush()
 

@@ -23,7 +23,7 @@ import trio
 from shoalfs.base.limits import CONTROL_BYTES_MAX
 from shoalfs.mds.leader.compare_worker import LENGTH_BYTES, framed
 from shoalfs.mds.leader.heartbeats import Compared
-from shoalfs.mds.redundancy.used_chunks import Difference, Part
+from shoalfs.mds.redundancy.used_chunks import Difference, InventoryPart
 from shoalfs.mds.store.lmdb_store import LmdbStore
 
 log: Final = logging.getLogger("shoal.mds.comparers")
@@ -41,7 +41,7 @@ _decode_answer: Final = msgspec.msgpack.Decoder(Difference | str).decode
 
 
 class _Work(NamedTuple):
-    parts: Sequence[Part]
+    parts: Sequence[InventoryPart]
     compared: Compared
 
 
@@ -66,7 +66,7 @@ class Comparers:
         """Whether more parts should be asked for. Those that are ``awaited`` crowd out the others."""
         return len(self._waiting) < _WAITING_EACH * self._processes * (2 if awaited else 1)
 
-    def begin(self, parts: Sequence[Part], compared: Compared) -> bool:
+    def begin(self, parts: Sequence[InventoryPart], compared: Compared) -> bool:
         """False: too many wait. Else ``compared`` is called later, once for each part."""
         if len(self._waiting) >= WAITING_MAX:
             return False

@@ -21,7 +21,7 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import READS_NOTED_MAX
 from shoalfs.base.method import Method, Nothing
 from shoalfs.mds import messages as m
-from shoalfs.mds.cluster import map_store, pool_usage
+from shoalfs.mds.cluster import map_store
 from shoalfs.mds.leader import peer_pace
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.heartbeats import Beside, Heartbeats
@@ -106,7 +106,7 @@ class MdsService:
             (m.GET_MAP, self._state.map_update),
             (m.CLASSIFY_CHUNKS, scans.classify_chunks),
             (m.RESOLVE, reads.resolve),
-            (m.POOL_USERS, pool_usage.pool_users),
+            (m.POOL_USERS, reads.pool_users),
             (m.LIST_TRASH, trash.list_trash),
             (m.GET_USAGE, get_usage),
             (m.LIST_QUOTAS, list_quotas),

@@ -177,8 +177,8 @@ GET_ROSTER: Final = Method(320, "roster.get", Nothing, Roster, roles=OPERATORS, 
 GET_REVOKED: Final = Method(321, "roster.revoked", Nothing, Revoked, roles=frozenset({CHUNKSERVER}))
 
 # On the port for enrolment, where callers show no certificate.
-_ANYBODY: Final = frozenset({CLIENT})
-ABOUT: Final = Method(330, "enrol.about", Nothing, About, roles=_ANYBODY)
-ENROL: Final = Method(331, "enrol.join", Enrol, Enrolled, roles=_ANYBODY)
-RENEW_CERTIFICATE: Final = Method(332, "enrol.renew", Proof, Enrolled, roles=_ANYBODY)
-DEPART: Final = Method(333, "enrol.leave", Depart, Nothing, roles=_ANYBODY)
+_ANY_CALLER: Final = frozenset({CLIENT})
+ABOUT: Final = Method(330, "enrol.about", Nothing, About, roles=_ANY_CALLER)
+ENROL: Final = Method(331, "enrol.join", Enrol, Enrolled, roles=_ANY_CALLER)
+RENEW_CERTIFICATE: Final = Method(332, "enrol.renew", Proof, Enrolled, roles=_ANY_CALLER)
+DEPART: Final = Method(333, "enrol.leave", Depart, Nothing, roles=_ANY_CALLER)

@@ -46,7 +46,6 @@ class AclEntry(NamedTuple):
 Acl = tuple[AclEntry, ...]
 
 _NAMED: Final = frozenset({Tag.USER, Tag.GROUP})
-_MASKED: Final = frozenset({Tag.USER, Tag.GROUP_OBJ, Tag.GROUP})
 
 
 def decode(data: bytes) -> Acl:

@@ -1,6 +1,6 @@
 """What a file loses when its bytes, its size or its owner change: set-id bits and capabilities. Pure.
 
-Mounts tell the kernel not to clear these (FUSE_HANDLE_KILLPRIV_V2), which saves a request before every write. So the
+Mounts ask the kernel not to clear these (FUSE_HANDLE_KILLPRIV_V2), which saves a request before every write. So the
 change itself clears them. As file_remove_privs() of Linux, but also for root, because a commit does not say which user
 wrote.
 """

@@ -88,7 +88,7 @@ def _readable(txn: ReadTxn, first: bytes, end: bytes) -> Iterator[tuple[bytes, b
         try:
             yield from txn.range(first, end)
         except DamagedRecord as error:
-            log.error("upgrading goes on without a record: %s; run `shoal fsck` afterwards", error)
+            log.error("the upgrade skips a damaged record: %s; run `shoal fsck` afterwards", error)
             first = error.key + b"\0"
         else:
             return

@@ -25,7 +25,7 @@ Sums = tuple[int, int, int]
 """The fields of a Usage, or how they change."""
 Shifts = dict[bytes, Sums]
 """How rows ``V`` change, by their keys."""
-Place = tuple[InodeId, int, int]
+Attribution = tuple[InodeId, int, int]
 """The parent, owner and group of a file."""
 
 NOTHING: Final = Usage()
@@ -95,7 +95,7 @@ def upwards(txn: ReadTxn, ino: InodeId) -> list[bytes]:
     return list(found)
 
 
-def _in_place(before: Inode | None, after: Inode | None) -> tuple[Place, int, int] | None:
+def _in_place(before: Inode | None, after: Inode | None) -> tuple[Attribution, int, int] | None:
     """For the usual change, of a file that is made, written or removed: where it counts, and by how many bytes and
     files that changes. None for all others."""
     if before is None or not counts(before):
@@ -111,7 +111,7 @@ def _in_place(before: Inode | None, after: Inode | None) -> tuple[Place, int, in
     return (place, more_bytes, 0) if more_bytes and not after.is_dir else _UNCHANGED
 
 
-def _keys_of(txn: ReadTxn, place: Place) -> list[bytes]:
+def _keys_of(txn: ReadTxn, place: Attribution) -> list[bytes]:
     parent, uid, gid = place
     return [*of_owners(uid, gid), *upwards(txn, parent)]
 
@@ -181,7 +181,7 @@ def count(txn: Txn, before: Inode | None, after: Inode | None, now_ns: int) -> N
     _keep(txn, place, changed)
 
 
-def _keep(txn: ReadTxn, place: Place, changed: list[bytes]) -> None:
+def _keep(txn: ReadTxn, place: Attribution, changed: list[bytes]) -> None:
     """Keep the rows that were just stored for the next change in this place."""
     if not isinstance(txn, WriteBatch) or not all(key in txn.decoded for key in changed):
         return
@@ -190,7 +190,7 @@ def _keep(txn: ReadTxn, place: Place, changed: list[bytes]) -> None:
     txn.derived[place] = _Known([txn.decoded[key] for key in changed], list(quotas), soft)
 
 
-def _known(txn: ReadTxn) -> dict[Place, _Known]:
+def _known(txn: ReadTxn) -> dict[Attribution, _Known]:
     return txn.derived if isinstance(txn, WriteBatch) else {}
 
 

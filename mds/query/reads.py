@@ -46,6 +46,7 @@ INODES_MAX = 1 << 48  # of one shard
 _ITEM_BYTES = 32  # of an encoded inode in a list, besides its name
 _EXTENT_BYTES = 80
 _EXTENTS_MAX = LISTING_BYTES_MAX // _EXTENT_BYTES
+_POOL_USERS_PAGE: Final = 10_000  # inodes in one page: some tens of milliseconds
 _WHERE: Final = b"system.shoal.where"  # for all users to read; not listed, so that no program copies it
 
 
@@ -336,14 +337,14 @@ def map_epoch(txn: ReadTxn) -> int:
 
 
 def inline_voters(txn: ReadTxn) -> int:
-    """See :class:`shoalfs.mds.messages.Renewed`."""
+    """See :class:`~shoalfs.mds.messages.sessions.Renewed`."""
     members = records.MEMBERS.load(txn, keys.MEMBERS)
     is_on = INLINE_EXTENTS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
     return len(members.voters) if is_on and members is not None else 0
 
 
 def takes_links(txn: ReadTxn) -> bool:
-    """See :class:`shoalfs.mds.messages.Renewed`."""
+    """See :class:`~shoalfs.mds.messages.sessions.Renewed`."""
     return LINK_STEPS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
 
 
@@ -354,3 +355,20 @@ def statfs(txn: ReadTxn, space_of: Callable[[m.Pool], tuple[int, int]]) -> m.FsS
     count = scans.counts(txn).inodes
     fits = (pool.data * capacity_bytes // pool.replicas, pool.data * free_bytes // pool.replicas)
     return m.FsStat(*fits, count, INODES_MAX - count)
+
+
+def pool_users(txn: ReadTxn, request: m.ListPoolUsers) -> m.PoolUsers:
+    """One page of the inodes that use a pool, before it is removed. Orphans and inodes in the trash count, too, because
+    their chunks are in the pool. Raises BadMessage, and DamagedRecord, because an unreadable inode may use the pool."""
+    if not 0 <= request.after_ino < keys.U64_MAX:
+        raise BadMessage(f"{request.after_ino} is no inode")
+    rows = txn.range(keys.inode(InodeId(request.after_ino + 1)), keys.all_of(b"I")[1])
+    page = [records.INODE.decode(key, value) for key, value in islice(rows, _POOL_USERS_PAGE)]
+    users = [inode for inode in page if inode.pool == request.pool and (inode.is_dir or inode.is_file)]
+    directories = sum(inode.is_dir for inode in users)
+    return m.PoolUsers(
+        len(users) - directories,
+        directories,
+        users[0].ino if users else InodeId(0),
+        page[-1].ino if len(page) == _POOL_USERS_PAGE else InodeId(0),
+    )

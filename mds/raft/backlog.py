@@ -18,7 +18,7 @@ from shoalfs.mds.raft.journal import Entry, Journal
 PIECES_LOADED_MAX: Final = 4  # two members at different places, and the next piece of each
 
 
-class Piece(NamedTuple):
+class EntryRun(NamedTuple):
     """The entries behind ``after``, up to ``last``. ``terms``: (first index, term) of each term among them, beginning
     with that of ``after``."""
 
@@ -28,7 +28,7 @@ class Piece(NamedTuple):
     size_bytes: int
 
     @classmethod
-    def of(cls, before_term: int, entries: Sequence[Entry], size_bytes: int) -> "Piece":
+    def of(cls, before_term: int, entries: Sequence[Entry], size_bytes: int) -> "EntryRun":
         after = entries[0][1] - 1
         firsts = (next(same)[1:] for _, same in groupby(entries, lambda entry: entry[2]))
         return cls(after, entries[-1][1], ((after, before_term), *firsts), size_bytes)
@@ -39,9 +39,9 @@ class Backlog:
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
-        self._pieces: list[Piece] = []
-        self._loaded: dict[Piece, list[Entry]] = {}  # the oldest first
-        self._wanted: dict[Piece, None] = {}
+        self._pieces: list[EntryRun] = []
+        self._loaded: dict[EntryRun, list[Entry]] = {}  # the oldest first
+        self._wanted: dict[EntryRun, None] = {}
         self.size_bytes = 0
 
     # --- for the leader -------------------------------------------------------------------------------------
@@ -67,7 +67,7 @@ class Backlog:
             return []
         return self._loaded[piece][first - piece.after - 1 : first - piece.after - 1 + count]
 
-    def _piece_with(self, index: int) -> Piece:
+    def _piece_with(self, index: int) -> EntryRun:
         return self._pieces[bisect_left(self._pieces, index, key=lambda piece: piece.last)]
 
     # --- for the owner of the files -------------------------------------------------------------------------
@@ -75,11 +75,11 @@ class Backlog:
     def has_wanted(self) -> bool:
         return bool(self._wanted)
 
-    def take_wanted(self) -> Piece | None:
+    def take_wanted(self) -> EntryRun | None:
         """A piece to read, for `loaded`."""
         return self._wanted.popitem()[0] if self._wanted else None
 
-    def loaded(self, piece: Piece, entries: list[Entry]) -> None:
+    def loaded(self, piece: EntryRun, entries: list[Entry]) -> None:
         self._wanted.pop(piece, None)
         if self._pieces and piece.after >= self._pieces[0].after:
             self._loaded[piece] = entries
@@ -96,13 +96,13 @@ class Backlog:
         assert term is not None, (after, self._journal.base_index)
         return term, self._journal.slice(after + 1, through - after)
 
-    def add(self, pieces: Sequence[Piece]) -> None:
+    def add(self, pieces: Sequence[EntryRun]) -> None:
         for piece in pieces:
             assert not self._pieces or self._pieces[-1].last == piece.after, (self._pieces[-1], piece)
             self._pieces.append(piece)
             self.size_bytes += piece.size_bytes
 
-    def drop(self, through: int, bytes_max: int) -> list[Piece]:
+    def drop(self, through: int, bytes_max: int) -> list[EntryRun]:
         """Drop the pieces that end no later than ``through``, and the oldest ones beyond ``bytes_max``. Returns
         them."""
         count = 0

@@ -12,7 +12,7 @@ import trio
 
 from shoalfs.base.errors import DamagedRecord
 from shoalfs.base.limits import MIB, PAGE_BYTES
-from shoalfs.mds.raft.backlog import Backlog, Piece
+from shoalfs.mds.raft.backlog import Backlog, EntryRun
 from shoalfs.mds.raft.journal import Entry
 from shoalfs.mds.store.row_checksum import seal, unseal
 
@@ -67,28 +67,28 @@ class BacklogFiles:
         await trio.to_thread.run_sync(shutil.rmtree, self._directory, True)
 
     # --- for a worker thread --------------------------------------------------------------------------------
-    def write(self, before_term: int, entries: Sequence[Entry]) -> list[Piece]:
+    def write(self, before_term: int, entries: Sequence[Entry]) -> list[EntryRun]:
         """Raises OSError."""
         self._directory.mkdir(mode=0o700, exist_ok=True)
         pieces = []
         for some in _cut(entries):
             content = msgspec.msgpack.encode(some)
-            piece = Piece.of(before_term, some, max(len(content), PAGE_BYTES))
+            piece = EntryRun.of(before_term, some, max(len(content), PAGE_BYTES))
             self._path(piece).write_bytes(seal(self._path(piece).name.encode(), content))
             pieces.append(piece)
             before_term = some[-1][2]
         return pieces
 
-    def read(self, piece: Piece) -> list[Entry]:
+    def read(self, piece: EntryRun) -> list[Entry]:
         """Raises OSError and DamagedRecord."""
         return _decode(unseal(self._path(piece).name.encode(), self._path(piece).read_bytes()))
 
-    def remove(self, pieces: Sequence[Piece]) -> None:
+    def remove(self, pieces: Sequence[EntryRun]) -> None:
         """Raises OSError."""
         for piece in pieces:
             self._path(piece).unlink()
 
-    def _path(self, piece: Piece) -> Path:
+    def _path(self, piece: EntryRun) -> Path:
         return self._directory / f"{piece.after + 1}-{piece.last}"
 
 

@@ -18,7 +18,6 @@ from typing import Final
 import xxhash
 
 _TIME_BYTES: Final = 8
-_NEVER: Final = bytes(_TIME_BYTES)
 INCARNATION_BYTES: Final = 16
 SESSIONS_SKIPPED: Final = 1 << 20
 """By how much the first session number after a restore is above the last one in the dump."""

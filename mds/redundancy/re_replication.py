@@ -75,7 +75,7 @@ class Comparison(NamedTuple):
     view: TargetView
     is_detour: bool
     map_epoch: int
-    part: used_chunks.Part
+    part: used_chunks.InventoryPart
 
 
 class ReReplication:
@@ -136,7 +136,7 @@ class ReReplication:
             return None  # its server has just started and knows no map: the whole sweep would count for nothing
         groups = used_chunks.memberships(index, report.target, after, through)
         missing_max = self._lacks_max(report.target, view)
-        part = used_chunks.Part(after, through, report.inventory, report.inventory_hashes, groups, missing_max)
+        part = used_chunks.InventoryPart(after, through, report.inventory, report.inventory_hashes, groups, missing_max)
         return Comparison(report.target, view, is_detour, report.map_epoch, part)
 
     def compared(self, index: MapIndex, asked: Comparison, found: used_chunks.Difference, now_ms: int) -> int:

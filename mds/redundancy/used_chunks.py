@@ -35,7 +35,7 @@ Membership = tuple[PgId, int, int]
 place in it."""
 
 
-class Part(Message, frozen=True):
+class InventoryPart(Message, frozen=True):
     """All ``chunks`` that a target has above ``after`` and up to ``through``, in rising order, with their hashes.
     ``groups``: those of the target in this range, in rising order. The comparison ends early after about
     ``missing_max`` missing copies."""
@@ -80,7 +80,7 @@ class _Run(NamedTuple):
 
 
 def memberships(index: MapIndex, target: TargetId, after: int, through: int) -> tuple[Membership, ...]:
-    """For :class:`Part`."""
+    """For :class:`InventoryPart`."""
     numbers = index.member_of(target)
     first = bisect_left(numbers, after + 1 >> CHUNK_SEQUENCE_BITS)
     numbers = numbers[first : bisect_right(numbers, through >> CHUNK_SEQUENCE_BITS)]
@@ -90,7 +90,7 @@ def memberships(index: MapIndex, target: TargetId, after: int, through: int) -> 
     return tuple([(group.id, index.pools[group.pool].data, group.targets.index(target)) for group in groups])
 
 
-def compare(txn: ReadTxn, part: Part) -> Difference:
+def compare(txn: ReadTxn, part: InventoryPart) -> Difference:
     """Raises DamagedRecord, and BadMessage if the part lists what is no chunk."""
     inventory, through = _Inventory(part), part.through
     missing: list[Missing] = []
@@ -116,7 +116,7 @@ def _missing(run: _Run, here: dict[ChunkId, bytes], before_bytes: int) -> Iterat
         before_bytes += length
 
 
-def _others(txn: ReadTxn, part: Part, unused: list[ChunkId]) -> dict[ChunkId, ChunkClass]:
+def _others(txn: ReadTxn, part: InventoryPart, unused: list[ChunkId]) -> dict[ChunkId, ChunkClass]:
     """Garbage of the target's own groups is left out, and so is what is being written: both take their course."""
     own = {group for group, _, _ in part.groups}
     classes = scans.classified(txn, unused).items()
@@ -127,7 +127,7 @@ def _others(txn: ReadTxn, part: Part, unused: list[ChunkId]) -> dict[ChunkId, Ch
 class _Inventory:
     """A part of an inventory, gone through along with the runs."""
 
-    def __init__(self, part: Part) -> None:
+    def __init__(self, part: InventoryPart) -> None:
         self._chunks, self._hashes = decoded_ids(part.chunks), part.hashes
         self._at = 0
         self._unused: list[ChunkId] = []
@@ -149,7 +149,7 @@ class _Inventory:
         return [*self._unused, *rest]
 
 
-def _runs(txn: ReadTxn, part: Part) -> Iterator[_Run]:
+def _runs(txn: ReadTxn, part: InventoryPart) -> Iterator[_Run]:
     """Those within the range of the part, in rising order."""
     for group, data, place in part.groups:
         first = max(group << CHUNK_SEQUENCE_BITS, part.after + 1)

@@ -118,7 +118,7 @@ def _install(directory: Path, journal: Journal) -> None:
     store_index = _look_into(LmdbStore.open(str(directory / STORE)))[1].index if has_store else None
     _, applied = _look_into(LmdbStore.open(str(directory / INSTALLING)))
     if not is_wanted(journal, store_index, applied.index, applied.term):
-        log.error("snapshot at entry %d discarded: this node has all of it", applied.index)
+        log.error("snapshot at entry %d discarded: this node already has its entries", applied.index)
         shutil.rmtree(directory / INSTALLING)
         return
     reset_log(journal, applied.index, applied.term)

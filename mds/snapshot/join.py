@@ -57,7 +57,7 @@ async def join(directory: Path, asked: list[str], address: str, cluster_id: byte
     os.makedirs(directory, mode=0o700, exist_ok=True)
     owner = read_owner(directory / LOG)
     if owner is not None:
-        log.info("%s is that of node %d already", directory, owner.node)
+        log.info("%s has already joined as node %d", directory, owner.node)
         await trio.to_thread.run_sync(_finish, directory)
         return
     if (directory / STORE).exists():

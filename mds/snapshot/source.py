@@ -107,7 +107,7 @@ class SnapshotSource:
                     if kept.until < trio.current_time():
                         self._remove(node)
                     elif kept.image is not None and self._store.is_cramped(kept.image.size_bytes):
-                        log.error("the snapshot for member %d is ended: the store has no room to keep it", node)
+                        log.error("the snapshot for member %d is aborted: the store has no room to keep it", node)
                         self._remove(node)
         finally:
             for node in list(self._kept):

@@ -45,7 +45,6 @@ from shoalfs.mds.store.row_checksum import SEAL_BYTES, seal, unseal
 from shoalfs.mds.store.store_files import DATA_FILE, SavedMeta, SyncFailed
 from shoalfs.mds.store.txn import Txn
 from shoalfs.mds.store.undo_log import RecordingTxn, UndoLog
-from shoalfs.mds.store.watched_txn import WatchedTxn
 from shoalfs.process import system
 
 __all__ = ["DATA_FILE", "Checkpoint", "Image", "LmdbStore", "LmdbTxn", "LmdbView", "open_beside"]
@@ -165,6 +164,29 @@ class Image:
 
     def release(self) -> None:
         self.pin.abort()
+
+
+class WatchedTxn:
+    """A Txn on top of another one. ``written`` is called with each key that is put or deleted."""
+
+    decoded: Final = None
+
+    def __init__(self, below: Txn, written: Callable[[bytes], None]) -> None:
+        self._below = below
+        self._written = written
+        self.get = below.get
+        self.range = below.range
+
+    def put(self, key: bytes, value: bytes) -> None:
+        self._written(key)
+        self._below.put(key, value)
+
+    def put_record(self, key: bytes, record: Any, encode: Callable[[Any], bytes]) -> None:
+        self.put(key, encode(record))
+
+    def delete(self, key: bytes) -> bool:
+        self._written(key)
+        return self._below.delete(key)
 
 
 class LmdbStore:

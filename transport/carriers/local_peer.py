@@ -110,7 +110,7 @@ def _search_tables(owner: End, other: End, refusal: OSError) -> Entry | None:
     if readable:
         return None
     raise Stranger(
-        f"the kernel does not tell the server whose connections these are ({refusal.strerror}): have it listen on a "
+        f"the server cannot find out which user opened this connection ({refusal.strerror}): have it listen on a "
         "unix: socket, or use certificates ([tls])"
     ) from refusal
 

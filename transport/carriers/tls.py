@@ -46,19 +46,19 @@ class Contexts(Protocol):
 
 
 class TlsContexts:
-    """The TLS settings for new connections. ``accepts_anybody``: diallers are not asked for a certificate.
+    """The TLS settings for new connections. ``allows_anonymous``: diallers are not asked for a certificate.
 
     Changed files are read again. While they do not fit together, as during a replacement, the old settings stay. Raises
     UserError if a file is missing or wrong at the start.
     """
 
-    def __init__(self, paths: TlsPaths, *, accepts_anybody: bool = False) -> None:
+    def __init__(self, paths: TlsPaths, *, allows_anonymous: bool = False) -> None:
         self._paths = paths
-        self._accepts_anybody = accepts_anybody
+        self._allows_anonymous = allows_anonymous
         self._stamps = _stamps(paths)
         if everybody_reads(paths.key):
             log.warning("every user of this machine can read the TLS key %s: chmod 600 %s", paths.key, paths.key)
-        self._dialler, self._acceptor = _both(paths, accepts_anybody)
+        self._dialler, self._acceptor = _both(paths, allows_anonymous)
 
     @property
     def dialler(self) -> ssl.SSLContext:
@@ -76,7 +76,7 @@ class TlsContexts:
             return
         self._stamps = stamps
         try:
-            self._dialler, self._acceptor = _both(self._paths, self._accepts_anybody)
+            self._dialler, self._acceptor = _both(self._paths, self._allows_anonymous)
         except UserError as error:
             log.warning("the TLS files have changed but cannot be used, the previous ones stay in use: %s", error)
         else:
@@ -114,11 +114,11 @@ def _stamps(paths: TlsPaths) -> list[tuple[int, int, int] | None]:
     return stamps
 
 
-def _both(paths: TlsPaths, accepts_anybody: bool = False) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+def _both(paths: TlsPaths, allows_anonymous: bool = False) -> tuple[ssl.SSLContext, ssl.SSLContext]:
     """The settings for dialling and for accepting. Raises UserError."""
     dialler, acceptor = _context(ssl.PROTOCOL_TLS_CLIENT, paths), _context(ssl.PROTOCOL_TLS_SERVER, paths)
     acceptor.num_tickets = 0  # sessions are not resumed: connections live long
-    if accepts_anybody:
+    if allows_anonymous:
         acceptor.verify_mode = ssl.CERT_NONE
     return dialler, acceptor
 
@@ -220,7 +220,7 @@ class TlsLink:
                 if not await self._fill():
                     raise PeerUnreachable(f"{self.name}: closed during the handshake") from None
             except ssl.SSLError as error:
-                await self._flush()  # the alert that tells the peer why
+                await self._flush()  # the alert with the reason, for the peer
                 raise self._refused(error) from error
             else:
                 return await self._flush()

@@ -244,7 +244,6 @@ class VerbsPair:
         if self.pulls:
             self._domain = device.domain
             self._key = device.register(self._block).lkey
-            self._key_in = self._key_out = self._key
             return
         self._domain = PD(device.context)
         self._closing.insert(1, self._domain)

@@ -18,7 +18,7 @@ CLOSED     none
 =========  ============================  ==========================================
 
 Every ShoalError that :meth:`Session.admit` or :meth:`Session.receive` raises ends the connection.
-:meth:`Session.refusal` makes the frame that tells the peer why.
+:meth:`Session.refusal` makes the frame with the reason for the peer.
 """
 
 import enum

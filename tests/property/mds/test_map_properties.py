@@ -154,6 +154,6 @@ def test_an_inventory_is_an_array_on_the_wire_and_is_counted_without_decoding(co
 
 @pytest.mark.parametrize("junk", [None, 7, "text", b"bytes", {"a": 1}, ["text"], [[1]], [1.5]])
 def test_an_inventory_of_other_things_is_refused(junk):
-    part = used_chunks.Part(0, 1, msgspec.Raw(msgspec.msgpack.encode(junk)), b"", (), 1)
+    part = used_chunks.InventoryPart(0, 1, msgspec.Raw(msgspec.msgpack.encode(junk)), b"", (), 1)
     with pytest.raises(BadMessage), Metadata().store.read() as txn:
         used_chunks.compare(txn, part)

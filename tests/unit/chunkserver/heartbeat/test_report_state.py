@@ -2,7 +2,7 @@
 
 from shoalfs.base.ids import ChunkId, TargetId
 from shoalfs.base.limits import INVENTORY_PER_HEARTBEAT_MAX, ORDERS_PER_HEARTBEAT_MAX
-from shoalfs.chunkserver.heartbeat.report_state import DAMAGED_REPORTED_MAX, Condition, Part, ReportState
+from shoalfs.chunkserver.heartbeat.report_state import DAMAGED_REPORTED_MAX, Condition, InventoryRange, ReportState
 from shoalfs.mds.messages import INVENTORY_CHUNKS_MAX, CopyFailed, CopyOrder, CopySource, HeartbeatReply, TargetOrders
 from shoalfs.mds.messages.heartbeat import decoded_ids
 
@@ -10,9 +10,9 @@ A, B = b"a" * 16, b"b" * 16
 ALL_IDS = (1 << 64) - 1
 
 
-def condition(*inventory: int, failed: str = "", part: Part | None = None) -> Condition:
+def condition(*inventory: int, failed: str = "", part: InventoryRange | None = None) -> Condition:
     chunks = tuple(map(ChunkId, inventory))
-    return Condition(1000, 10, 3, failed, part or Part(ChunkId(0), 1000, 1), chunks, b"h" * 16 * len(chunks))
+    return Condition(1000, 10, 3, failed, part or InventoryRange(ChunkId(0), 1000, 1), chunks, b"h" * 16 * len(chunks))
 
 
 def copy_order(chunk: int) -> CopyOrder:
@@ -114,7 +114,7 @@ def test_orders_for_others_are_ignored():
 
 def test_parts_that_came_late_do_not_make_a_heartbeat_too_long():
     chunks = tuple(range(1, INVENTORY_CHUNKS_MAX + 1))
-    listed = Condition(1, 1, len(chunks), "", Part(0, len(chunks), 1), chunks, bytes(16 * len(chunks)))
+    listed = Condition(1, 1, len(chunks), "", InventoryRange(0, len(chunks), 1), chunks, bytes(16 * len(chunks)))
     first, second = registered(A, B).heartbeat({A: listed, B: listed}).targets
     assert (decoded_ids(first.inventory), first.inventory_through) == (chunks, chunks[-1])
     assert (decoded_ids(second.inventory), second.inventory_through) == ((), 0)
@@ -137,7 +137,7 @@ def beat_both(membership: ReportState, reply: HeartbeatReply) -> None:
 
 def test_a_part_says_how_far_it_goes():
     membership = registered(A)
-    part = Part(ChunkId(4), 2, 3)
+    part = InventoryRange(ChunkId(4), 2, 3)
     full = membership.heartbeat({A: condition(5, 9, part=part)}).targets[0]
     assert (full.inventory_after, full.inventory_through, full.map_epoch) == (4, 9, 3)
     last = membership.heartbeat({A: condition(5, part=part)}).targets[0]

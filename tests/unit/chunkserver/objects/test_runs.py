@@ -7,14 +7,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoalfs.base.limits import MIB
-from shoalfs.chunkserver.objects.runs import LEARNT_S, Connections, Part, cut, joined
+from shoalfs.chunkserver.objects.runs import LEARNT_S, BlockRange, Connections, cut, joined
 from shoalfs.chunkserver.store import record
 from shoalfs.chunkserver.store.index import Row
 
 
-def whole(place: int, *, number: int = 1, size_bytes: int = 4 * MIB) -> Part:
+def whole(place: int, *, number: int = 1, size_bytes: int = 4 * MIB) -> BlockRange:
     """The chunk at this place of an object whose chunks are all of one size."""
-    return Part(place, Row(number, place * record.record_bytes(size_bytes), size_bytes, 0, b""), 0, size_bytes)
+    return BlockRange(place, Row(number, place * record.record_bytes(size_bytes), size_bytes, 0, b""), 0, size_bytes)
 
 
 @pytest.mark.parametrize(("connections", "lengths"), [(-3, [8, 4]), (1, [8, 4]), (3, [4] * 3), (100, [1] * 12)])

@@ -10,8 +10,8 @@ from harness.in_process.memory_disk import MemoryDisk
 from shoalfs.base.errors import TargetDown, TargetFull
 from shoalfs.base.ids import ChunkId
 from shoalfs.chunkserver.store import faults
-from shoalfs.chunkserver.store.descriptors import Descriptors
 from shoalfs.chunkserver.store.faults import Meaning, Return
+from shoalfs.chunkserver.store.segments import Descriptors
 
 MIB = 1 << 20
 

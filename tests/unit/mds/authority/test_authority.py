@@ -311,7 +311,7 @@ async def test_secret_goes_to_no_machine_but_a_metadata_node(tmp_path, says):
         return r.Enrolled(b"")
 
     service.add(r.ENROL, enrol)
-    carriers = Carriers(TcpCarrier(TlsContexts(paths(storage), accepts_anybody=True)))
+    carriers = Carriers(TcpCarrier(TlsContexts(paths(storage), allows_anonymous=True)))
     async with trio.open_nursery() as nursery:
         await nursery.start(serve, carriers, enrolment.enrolment_address(cluster.node), service, Hello(role=says))
         with pytest.raises(PeerUnreachable):

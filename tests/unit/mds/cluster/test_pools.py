@@ -9,8 +9,8 @@ from shoalfs.base.errors import PosixError, StaleReceipt
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import placement
-from shoalfs.mds.cluster.pool_usage import pool_users
 from shoalfs.mds.query import reads, scans
+from shoalfs.mds.query.reads import pool_users
 
 NAME = b"trusted.shoal.pool"
 ROOT = m.ROOT_CREDENTIALS
@@ -272,7 +272,7 @@ def test_whoever_uses_a_pool_is_found(md, monkeypatch):
     assert md.create(b"late", parent=top).pool == 1, "nobody is added to them"
     md.do(m.SetPool("cold", closing=False), session=0)
     late = md.create(b"later", parent=top)
-    monkeypatch.setattr("shoalfs.mds.cluster.pool_usage._PAGE", 1)
+    monkeypatch.setattr("shoalfs.mds.query.reads._POOL_USERS_PAGE", 1)
     after, found = 0, []
     while True:
         page = users(md, 2, after)

@@ -89,7 +89,7 @@ def test_damaged_command_is_refused_or_names_only_what_is_covered(fs):
         assert (reach.find(foreign.ino), reach.find(ROOT_INODE).size_bytes) == (foreign, 2)
 
 
-def test_anybody_may_is_what_some_user_of_the_machine_may():
+def test_some_user_may_is_what_some_user_of_the_machine_may():
     chance, tag = random.Random(20), acl.Tag
     for _ in range(2_000):
         ranges = chance.choice(((), (IdRange(0, 1, 2),), (IdRange(1, 2, 0),)))
@@ -103,7 +103,7 @@ def test_anybody_may_is_what_some_user_of_the_machine_may():
         callers = [ids.caller(grant, m.Credentials(u, g, is_checked=True)) for u in range(6) for g in range(6)]
         for mask in (permission.READ, permission.WRITE):
             expected = any(who.uid == uid or permission.permits(who, inode, mask) for who in callers)
-            assert ids.anybody_may(grant, inode, mask) == expected, (grant, inode)
+            assert ids.some_user_may(grant, inode, mask) == expected, (grant, inode)
     assert ids.caller(Grant(b"/", ROOT_INODE, squashes_root=True), ROOT) == m.Credentials(NOBODY, NOBODY)
 
 

@@ -8,7 +8,7 @@ from harness.in_process.invented import InventedCluster, groups, hear, targets
 from harness.scale import files
 from harness.scale.peers import Disk
 from shoalfs.base.limits import COPIES_ORDERED_MAX
-from shoalfs.chunkserver.heartbeat.report_state import Part
+from shoalfs.chunkserver.heartbeat.report_state import InventoryRange
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import Proposal
 from shoalfs.mds.messages.heartbeat import encoded_ids
@@ -33,7 +33,7 @@ class Large:
         """The part that the leader asks for."""
         index = self.cluster.index()
         after, _ = self.repairs.next_part(index, target)
-        found = self.disks[target].condition(Part(after, count, 0))
+        found = self.disks[target].condition(InventoryRange(after, count, 0))
         through = found.inventory[-1] if len(found.inventory) == count else keys.U64_MAX
         known_epoch = index.epoch if map_epoch is None else map_epoch
         listed = (encoded_ids(found.inventory), after, through, found.hashes, known_epoch)
