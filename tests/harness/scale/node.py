@@ -1,4 +1,4 @@
-"""A metadata node that measures its own thread: `python node.py OPTIONS`, with the arguments of `node_options` as JSON.
+"""A metadata node that measures its own thread: `python node.py OPTIONS`; JSON with cluster_id and keys of [mds].
 
 For each line on its standard input it prints a line of JSON about the time since the last one, in processor time: all
 of it, its parts by kind of work, and the longest turn of the loop, for which sockets and timers have to wait. And its
@@ -19,7 +19,6 @@ from pathlib import Path
 
 import trio
 
-from harness.in_process.node_options import node_options
 from shoalfs.mds import messages as m
 from shoalfs.mds import server
 from shoalfs.mds.leader.background_plan import BackgroundPlan
@@ -28,6 +27,7 @@ from shoalfs.mds.leader.service import MdsService
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.ops.state_machine import Machine
 from shoalfs.process import daemon
+from shoalfs.process.config import MdsTable
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.connection import Connection
 
@@ -160,9 +160,9 @@ async def serve(options, meter):
 
 
 def main():
-    told = json.loads(sys.argv[1])
-    told["members"] = {int(node): address for node, address in told["members"].items()}
-    told["cluster_id"] = bytes.fromhex(told["cluster_id"])
+    keys = json.loads(sys.argv[1])
+    keys["peers"] = {int(node): address for node, address in keys["peers"].items()}
+    cluster_id = bytes.fromhex(keys.pop("cluster_id"))
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     meter = Meter()
     for kind, places in KINDS.items():
@@ -174,7 +174,7 @@ def main():
         setattr(MdsService, name, timed_later(meter, getattr(MdsService, name)))
     daemon._collect_seldom(in_short_pauses=True)
     gc.callbacks.append(meter.collecting)
-    trio.run(serve, node_options(**told), meter, instruments=[meter])
+    trio.run(serve, server.MdsOptions(MdsTable(**keys), cluster_id), meter, instruments=[meter])
 
 
 if __name__ == "__main__":

@@ -64,7 +64,7 @@ class Node:
     def __init__(self, directory, number, members):
         self.data = directory / str(number)
         self.log = directory / f"{number}.log"
-        self._options = {"data_dir": str(self.data), "listen": members[number], "node": number, "members": members}
+        self._options = {"data_dir": str(self.data), "listen": members[number], "node": number, "peers": members}
         self._options |= {"cluster_id": "5c" * 16, "replicas": REPLICAS, "min_ack": 2}
         self.process = None
 
