@@ -103,8 +103,10 @@ def _put_aside(directory: Path) -> None:
     names = [name for name in os.listdir(directory) if not name.startswith((_LOADED, _FORMER, "lost+found"))]
     if not names:
         return
-    former = directory / f"{_FORMER}{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
-    former.mkdir(mode=0o700)
+    former = max(directory.glob(f"{_FORMER}*/"), default=None)
+    if former is None or not {STORE, *names}.isdisjoint(os.listdir(former)):  # else continue an interrupted call
+        former = directory / f"{_FORMER}{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
+        former.mkdir(mode=0o700)
     for name in sorted(names, key=lambda name: name == STORE):
         (directory / name).rename(former / name)
     sync_directory(former)
