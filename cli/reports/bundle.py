@@ -68,10 +68,11 @@ def parts(mds: Sequence[str], config: str | None, state: str | None) -> dict[str
                 if address := getattr(tables, role).metrics:
                     found[f"metrics/{role}-{address.port}.txt"] = partial(_metrics, address)
     own = os.path.realpath(directory.for_mounts.at("log"))
-    places = {own, *([os.path.join(os.path.realpath(directory.path), "log")] if directory.is_foreign else [])}
+    of_servers = os.path.join(os.path.realpath(directory.path), "log") if directory.is_foreign else own
+    places = {own, of_servers}
     logs = sorted((path for one in places for path in _files(one, "*.log")), key=lambda path: -os.lstat(path).st_mtime)
     if not logs:  # so that missing.txt shows if they are another user's
-        found["log/files.txt"] = partial(_listing, directory.at("log"))
+        found["log/files.txt"] = partial(_listing, of_servers)
     return found | {f"log/{Path(path).name}": partial(_end_of, path) for path in reversed(logs[:LOGS_MAX])}
 
 
@@ -112,11 +113,15 @@ def _files(directory: str, pattern: str) -> list[str]:
 
 
 def _listing(directory: str) -> str:
-    """A server under systemd has no such directory."""
+    """A link is not followed, as in :func:`_end_of`."""
     try:
-        return "\n".join(os.listdir(directory))
-    except FileNotFoundError:
+        fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    except FileNotFoundError:  # a server under systemd has no such directory
         return ""
+    try:
+        return "\n".join(os.listdir(fd))
+    finally:
+        os.close(fd)
 
 
 def _output(*command: str) -> str:

@@ -105,3 +105,9 @@ def test_bundle_takes_no_logs_through_a_link(theirs, secret):
 
 def test_bundle_of_a_server_without_log_files_lacks_nothing(tmp_path):
     assert bundle.parts((), None, str(tmp_path))["log/files.txt"]() == ""
+
+
+def test_bundle_lists_no_directory_through_a_link(theirs, secret):
+    plant(theirs / "log", secret.parents[1])
+    with pytest.raises(NotADirectoryError):
+        bundle.parts((), None, str(theirs))["log/files.txt"]()
