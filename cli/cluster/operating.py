@@ -14,10 +14,9 @@ from shoalfs.cli.cluster.join_token import JoinToken
 from shoalfs.host.connection import Operator, connect, locate, own_name
 from shoalfs.host.operator_calls import ask_status
 from shoalfs.mds import messages as m
-from shoalfs.mds.client import renewal
+from shoalfs.mds.client import grants, renewal
 from shoalfs.mds.client.enrolment import host_of
 from shoalfs.mds.client.roster import RosterClient, open_roster, single_error
-from shoalfs.mds.messages.grants import LIST_GRANTS, ListGrants
 from shoalfs.mds.messages.membership import LEAVE, Leave
 from shoalfs.mds.messages.roster import GET_ROSTER, SECRET_BYTES, Machine, Roster, Token, digest_of, token_id
 from shoalfs.process.progress import say
@@ -62,12 +61,21 @@ async def create_tokens(place: Installation, role: str, life_s: int, count: int 
     return made
 
 
-async def awaited_names(place: Installation) -> list[str]:
-    """Names that have grants and have not joined, if a client without grants reaches all files. Raises ShoalError."""
+async def full_access_warning(place: Installation, name: str) -> str:
+    """For a client's token that is bound to ``name``, or to no name if that is empty. Empty if grants restrict the
+    machine that joins with it. Raises ShoalError."""
     async with _operator(place) as operator:
         joined = {machine.name for machine in (await operator.leader.call(GET_ROSTER, Nothing())).body.members.values()}
-        listing = (await operator.leader.call(LIST_GRANTS, ListGrants())).body
-    return [] if listing.is_enforced else sorted(listing.names.keys() - joined)
+        listing = await grants.list_all(operator.leader)
+    if listing.is_enforced or name in listing.names:
+        return ""
+    if name:
+        remedy = f"to restrict it, run `shoal client allow {name} --path DIR` before the machine joins"
+    elif awaited := sorted(listing.names.keys() - joined):
+        remedy = f"for a machine with grants, use one with --name {awaited[0]}"
+    else:
+        remedy = "to restrict a machine, run `shoal client allow NAME --path DIR`, and use a token with --name NAME"
+    return f"this token gives access to all files: {remedy}"
 
 
 def new_token_rows(tokens: Sequence[JoinToken]) -> list[dict[str, Any]]:

@@ -198,7 +198,8 @@ def readmit(
         raise UserError(f"{node} is this machine: run this on another one of the role metadata or operator")
     machine = trio.run(partial(operating.remove, place, node, keeps_targets=True))
     say(f"run this on {node}, with the same --name, --address and --disk as before:")
-    _print_joins(place, Role(machine.role), _TOKEN_LIFE, 1, output)
+    bound = node if machine.role == Role.CLIENT else ""  # only clients have grants, and these need a token for the name
+    _print_joins(place, Role(machine.role), _TOKEN_LIFE, 1, output, bound)
 
 
 @app.command()
@@ -299,7 +300,8 @@ def create_token(
         typer.Option(
             "--name",
             metavar="NAME",
-            help="The only name under which a machine can join with it. A name with grants needs this.",
+            help="Bind the token to this machine name; required if the name has grants. A client without grants can "
+            "access all files until `shoal client enforce`.",
         ),
     ] = None,
     output: OutputOption = Format.TABLE,
@@ -319,8 +321,8 @@ def create_token(
         raise UserError(f"--name: {error}") from error
     place = _existing(config, state)
     _print_joins(place, role, life, 1, output, bound)
-    if role is Role.CLIENT and not bound and (awaited := trio.run(operating.awaited_names, place)):
-        say(f"this token gives access to all files: for a machine with grants, use one with --name {awaited[0]}")
+    if role is Role.CLIENT and (warning := trio.run(operating.full_access_warning, place, bound)):
+        say(warning)
 
 
 @token_app.command("list")

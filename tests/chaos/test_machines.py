@@ -81,3 +81,47 @@ def test_status_and_doctor_name_a_wrong_clock_name_and_authority(make_machines):
         for command in ("status", "doctor"):
             done = a.attempt(line.format(command))
             assert (done.returncode, why in done.stdout + done.stderr) == (1, True), done
+
+
+def test_client_token_warns_of_full_access_and_readmit_keeps_grants(make_machines):
+    server, guest = make_machines("server", "guest")
+    server.run("shoal cluster init")
+    for options in ("", " --name guest"):
+        assert "access to all files" in server.attempt(f"shoal cluster token create client{options}").stderr
+    server.run("shoal client allow guest --path / --read-only")
+    named = server.attempt("shoal cluster token create client --name guest")
+    assert named.stderr == ""
+    guest.run(named.stdout.strip())
+    assert "access to all files" in server.attempt("shoal cluster token create client").stderr
+
+    guest.run("rm -r /etc/shoalfs")
+    guest.run(server.run("shoal cluster readmit guest"))
+    assert server.json("shoal client list")["clients"][0]["grants"][0]["read_only"]
+    server.run("shoal client enforce")
+    assert server.attempt("shoal cluster token create client").stderr == ""
+
+
+def test_interrupted_replace_and_rejoin_can_be_finished(make_machines):
+    a, b = make_machines("a", "b")
+    b.run(a.run("shoal cluster init --disk /srv/disk1 --replicas 1"))
+    assert [row["machine"] for row in a.json("shoal top --interval 0.1")["servers"]] == ["a", "b", "a"]
+
+    # The state that `target replace` leaves if it is interrupted while it waits.
+    a.run("mkdir -m 700 /srv/new")
+    a.run("shoal target add a /srv/new")
+    a.run("shoal target drain 1")
+    a.run("shoal target replace 1 /srv/new")
+    assert [row["id"] for row in a.json("shoal target list")] == [2]
+    a.refuses("shoal target replace 1 /srv/new", "see `shoal target list`")
+
+    a.run("shoal dump /srv/dump")
+    b.run("shoal cluster stop")
+    a.run("shoal cluster restore /srv/dump")
+    listener = (
+        "import socket, subprocess, sys; s = socket.create_server(('', 7400)); exit(subprocess.call(sys.argv[1:]))"
+    )
+    assert "in use" in b.attempt(f'python -c "{listener}" shoal cluster restore --rejoin').stderr
+    b.refuses("shoal cluster restore --rejoin", "`shoal cluster start`")
+    b.run("shoal cluster start")
+    eventually(lambda: [row["is_voter"] for row in a.json("shoal raft status")] == [True] * 2, "both nodes vote")
+    assert len(b.run("ls -d /var/lib/shoalfs/mds/before-restore-*/store").split()) == 1
