@@ -42,7 +42,7 @@ def link_umount_helper() -> str:
 
 def take_all_away() -> str:
     """As :func:`take_away`, for both links."""
-    return "\n".join(take_away(place) for place in (PLACE, UMOUNT_PLACE) if place == PLACE or os.path.lexists(place))
+    return "; ".join(take_away(place) for place in (PLACE, UMOUNT_PLACE) if place == PLACE or os.path.lexists(place))
 
 
 def link(place: str, target: str) -> str:

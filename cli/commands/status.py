@@ -277,7 +277,7 @@ def _print(found: "MdsStatus", exact: Mapping[str, Any]) -> None:
         print_line(f"{'' if number else 'storage':<10} {used}{kind}")
     print_line(f"metadata   {metadata(found)}")
     print_line(f"redundancy {redundancy(found)}")
-    print_line(f"links      {connections.summary(exact['links'], exact['links_left_out'])}")
+    print_line(f"network    {connections.summary(exact['links'], exact['links_left_out'])}")
     print_line()
     members_shown = [member | {"state": _role(member, found.raft.leader)} for member in exact["members"]]
     for rows, titles in (

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from shoalfs.transport.wire.link_status import Links, LinkStatus
 
 _ASK_MS: Final = 2_000
+_CARRIERS: Final = {"tcp": "TCP", "tls": "TLS", "unix": "Unix sockets", "verbs": "RDMA"}
 _SHOWN_MAX: Final = 40  # on the screen; the JSON output has all that the servers report
 
 
@@ -85,13 +86,15 @@ def left_out(replies: "Mapping[Server, Links]") -> int:
 def summary(rows: Sequence[Mapping[str, Any]], left_out: int) -> str:
     """The number of connections over each carrier, in one line, and the releases if they differ."""
     counts = Counter(row["carrier"] for row in rows)
-    parts = [f"{count} over {carrier}" for carrier, count in sorted(counts.items())]
+    total = len(rows) + left_out
+    parts = [f"{count} over {_CARRIERS.get(carrier, carrier)}" for carrier, count in sorted(counts.items())]
     if left_out:
         parts.append(f"{left_out} more")
+    line = f"{total or 'no'} {'connection' if total == 1 else 'connections'}"
+    if parts:
+        line += f": {', '.join(parts)}" if len(parts) > 1 else parts[0].removeprefix(str(total))
     releases = sorted({row["release"] for row in rows} - {""})
-    if len(releases) > 1:
-        parts.append(f"mixed releases: {' and '.join(releases)}")
-    return ", ".join(parts) or "none"
+    return f"{line}, mixed releases: {' and '.join(releases)}" if len(releases) > 1 else line
 
 
 def show(rows: Sequence[Mapping[str, Any]]) -> None:

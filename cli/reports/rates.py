@@ -16,6 +16,7 @@ class Server(NamedTuple):
     name: str
     address: str
     role: str
+    machine: str = ""  # its name in the cluster, if known
 
 
 class Sample(NamedTuple):

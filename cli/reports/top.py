@@ -13,7 +13,8 @@ from shoalfs.cli.output import Format, console, print_json, print_line, print_ta
 from shoalfs.cli.readable import cell
 from shoalfs.cli.reports.rates import Sample, Server, between
 from shoalfs.host.connection import Operator
-from shoalfs.mds.messages import CHUNKSERVER, MDS, STATUS, GetStatus, MdsStatus, TargetState
+from shoalfs.host.operator_calls import ask_status, machines_of
+from shoalfs.mds.messages import CHUNKSERVER, MDS, MdsStatus, TargetState
 from shoalfs.transport.wire.link_status import ACTIVITY, Activity, GetActivity
 
 _ASK_MS: Final = 2_000
@@ -59,14 +60,15 @@ async def run(interval_s: float, count: int | None, output: Format, operator: Op
 async def _sample(operator: Operator, before: Sample | None) -> Sample:
     replies: dict[Server, Activity | str]
     try:
-        status = (await operator.leader.call(STATUS, GetStatus())).body
+        status = await ask_status(operator)
+        servers = await _servers(operator, status, before)
     except ShoalError as error:
         if before is None:
             raise
         replies = dict(before.replies)
         sample = Sample(replies, before.sessions, f"no leader answers: {error}")
     else:
-        replies = dict.fromkeys(_servers(status), "")
+        replies = dict.fromkeys(servers, "")
         sample = Sample(replies, status.sessions)
 
     async def ask(server: Server) -> None:
@@ -84,15 +86,20 @@ async def _sample(operator: Operator, before: Sample | None) -> Sample:
     return sample
 
 
-def _servers(status: MdsStatus) -> list[Server]:
+async def _servers(operator: Operator, status: MdsStatus, before: Sample | None) -> list[Server]:
+    """The roster can be large, so it is read only when the metadata nodes have changed."""
+    nodes = [server for server in before.replies if server.role == MDS] if before else []
+    if [server[:2] for server in nodes] != [(f"mds {node}", address) for node, address in status.raft.members]:
+        machines = await machines_of(operator, status)
+        nodes = [Server(f"mds {node}", address, MDS, machines.get(node, "")) for node, address in status.raft.members]
     present = [target for target in status.map.targets if target.state is not TargetState.OUT]
-    chunkservers = {Server(target.node, target.address, CHUNKSERVER) for target in present}
-    return [Server(f"mds {node}", address, MDS) for node, address in status.raft.members] + sorted(chunkservers)
+    chunkservers = {Server(target.node, target.address, CHUNKSERVER, target.node) for target in present}
+    return nodes + sorted(chunkservers)
 
 
 def show(view: Mapping[str, Any], rows_max: int) -> None:
     """If there are more than ``rows_max`` servers and mounts, show those in trouble and the busiest."""
-    servers, mounts = view["servers"], view["mounts"]
+    servers, mounts = [row | {"name": _label(row)} for row in view["servers"]], view["mounts"]
     print_line(
         f"{time.strftime('%H:%M:%S')}  servers: {len(servers)}  mounts: {len(mounts)}  {view['trouble']}".strip()
     )
@@ -107,6 +114,10 @@ def show(view: Mapping[str, Any], rows_max: int) -> None:
     _print_rows(mounts, _MOUNT_TITLES)
     if left_out := len(view["servers"]) + len(view["mounts"]) - len(servers) - len(mounts):
         print_line(f"{left_out} more: shoal top | less")
+
+
+def _label(server: Mapping[str, str]) -> str:
+    return server["name"] if server["machine"] in ("", server["name"]) else f"{server['name']} ({server['machine']})"
 
 
 def _print_rows(rows: Sequence[Mapping[str, Any]], titles: Mapping[str, str]) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from shoalfs.base.errors import UserError
-from shoalfs.host.mount_helper_link import helper, link, take_away
+from shoalfs.host.mount_helper_link import helper, link, take_all_away, take_away
 
 
 def test_a_link_is_made_once_moved_and_taken_away(tmp_path: Path):
@@ -34,3 +34,11 @@ def test_what_somebody_else_put_there_stays(tmp_path: Path, make):
 def test_the_helper_is_that_of_this_environment():
     assert helper() == str(Path(sys.executable).with_name("mount.shoal"))
     assert os.access(helper(), os.X_OK)
+
+
+def test_removal_of_both_links_is_reported_in_one_line(tmp_path, monkeypatch):
+    for constant, name in (("PLACE", "mount.shoal"), ("UMOUNT_PLACE", "umount.fuse.shoalfs")):
+        monkeypatch.setattr(f"shoalfs.host.mount_helper_link.{constant}", str(tmp_path / name))
+        link(str(tmp_path / name), f"/opt/{name}")
+    assert take_all_away().isprintable()
+    assert not list(tmp_path.iterdir())

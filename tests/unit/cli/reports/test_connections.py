@@ -54,16 +54,18 @@ def test_rows_have_stable_keys_and_leave_out_the_asker():
         ("n1", "unix", ""),
     ]
     assert left_out(told) == 7
-    assert summary(rows, 7) == "1 over tls, 1 over unix, 1 over verbs, 7 more"
-    assert summary([], 0) == "none"
+    assert summary(rows, 7) == "10 connections: 1 over TLS, 1 over Unix sockets, 1 over RDMA, 7 more"
+    assert summary([], 0) == "no connections"
     json.dumps(rows)
 
 
 def test_releases_that_differ_are_named():
     old, new = (LinkStatus("client", "a:1", "unix", "", "", {}, release) for release in ("0.2.0", "0.3.0"))
     of = {Server("mds 1", "tcp:m1:1"): Links((old, new, LOCAL))}
-    assert summary(as_rows(of, ""), 0) == "3 over unix, mixed releases: 0.2.0 and 0.3.0"
-    assert summary(as_rows({Server("mds 1", "tcp:m1:1"): Links((old, old))}, ""), 0) == "2 over unix"
+    assert summary(as_rows(of, ""), 0) == "3 connections over Unix sockets, mixed releases: 0.2.0 and 0.3.0"
+    assert (
+        summary(as_rows({Server("mds 1", "tcp:m1:1"): Links((old, old))}, ""), 0) == "2 connections over Unix sockets"
+    )
 
 
 def test_the_screen_shows_what_goes_between_machines_and_why(capsys):

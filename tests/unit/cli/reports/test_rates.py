@@ -47,3 +47,11 @@ def test_large_cluster_fits_the_screen_and_shows_its_trouble(capsys):
     shown = capsys.readouterr().out
     assert shown.count("\n") < 24
     assert all(text in shown for text in ("b: refused", "host:12:/mnt", "1185 more"))
+
+
+def test_metadata_node_is_shown_with_its_machine(capsys):
+    up, down = (Server(f"mds {node}", f"tcp:{name}:1", "mds", name) for node, name in enumerate("ab", 1))
+    show(between(Sample({up: told(0, 0)}, []), Sample({up: told(1, 5), down: "refused"}, [])), 16)
+    shown = capsys.readouterr().out
+    assert "mds 1 (a)" in shown
+    assert "mds 2 (b): refused" in shown
