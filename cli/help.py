@@ -22,10 +22,9 @@ class Sections(TyperGroup):
         self.commands = Commands()  # type: ignore[assignment]
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        for title, names in SECTIONS.items():
+        for title, rows in SECTIONS.items():
             with formatter.section(title):
-                width = formatter.width - 18
-                formatter.write_dl([(name, self.commands[name].get_short_help_str(width)) for name in names])
+                formatter.write_dl([(name, summary) for name, (_, summary) in rows.items()])
 
 
 class _WithoutTypes(_CONTEXT.formatter_class):  # type: ignore[misc]

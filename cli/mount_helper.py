@@ -21,8 +21,11 @@ from typing import Final
 
 from shoalfs.base.errors import UserError
 from shoalfs.cli.output import print_line
-from shoalfs.host import mount_helper_link, mountinfo, shutdown_order
+from shoalfs.host import joined, mount_helper_link, mountinfo, mountpoint, shutdown_order
+from shoalfs.host.connection import locate
+from shoalfs.host.mount_options import known_options, parse_options
 from shoalfs.host.state_dir import StateDir
+from shoalfs.process.config import by_key, load
 from shoalfs.process.progress import say
 
 _WRONG_USE, _NOT_MOUNTED = 1, 32
@@ -60,8 +63,6 @@ def parse_arguments(arguments: Sequence[str]) -> Asked:
 
 def command(asked: Asked) -> list[str]:
     """The arguments of ``shoal`` for this mount. Raises UserError for an unknown option."""
-    from shoalfs.host.mount_options import known_options, parse_options
-
     given = asked.options.split(",")
     waits = [f"--{option}" for option in given if option.startswith("wait=")]
     options = ",".join(option for option in given if not option.startswith("wait="))
@@ -76,11 +77,6 @@ def command(asked: Asked) -> list[str]:
 def is_mounted(asked: Asked) -> bool:
     """Whether the same is mounted there already, and responds. mount(8) cannot tell: in its table the source has
     another name than in fstab."""
-    from shoalfs.host import joined, mountpoint
-    from shoalfs.host.connection import locate
-    from shoalfs.host.mount_options import known_options, parse_options
-    from shoalfs.process.config import load
-
     point = mountpoint.absolute(asked.target)
     mounted = mountinfo.mounted_at(point, mountinfo.mounts())
     if mounted is None or not mounted.is_shoal:
@@ -98,14 +94,10 @@ def is_mounted(asked: Asked) -> bool:
 
 
 def _config_and_subdir(source: str) -> tuple[str | None, str]:
-    from shoalfs.host import joined
-
     return joined.split_source(source) or (source if source.startswith("/") else None, "")
 
 
 def _note_of(target: str) -> Path:
-    from shoalfs.host import mountpoint
-
     return Path(StateDir().session_file(mountpoint.absolute(target))).with_suffix(".options")
 
 
@@ -119,9 +111,6 @@ def _note_options(asked: Asked) -> None:
 
 def remount_flags(asked: Asked) -> list[str]:
     """The flags that the mount point is to have. Raises UserError if anything else would have to change."""
-    from shoalfs.host.mount_options import known_options, parse_options
-    from shoalfs.process.config import by_key, load
-
     command(asked)
     if not is_mounted(asked):
         raise UserError(f"remount: {asked.target}: {asked.source} is not mounted there, or does not answer: mount it")

@@ -10,57 +10,61 @@ from shoalfs.cli.output import add_json_flag
 
 SECTIONS: Final = {
     "Start and mount": {
-        "up": "up:up",
-        "down": "down:down",
-        "mount": "mount:mount",
-        "umount": "mount:umount",
-        "handover": "handover:handover",
-        "install-mount-helper": "install_helper:install_mount_helper",
+        "up": ("up:up", "Start a cluster on this machine and mount it."),
+        "down": ("down:down", "Unmount and stop the cluster of this machine."),
+        "mount": ("mount:mount", "Mount a cluster."),
+        "umount": ("mount:umount", "Unmount, and wait for pending writes."),
+        "handover": ("handover:handover", "Upgrade a mount without unmounting it."),
+        "install-mount-helper": ("install_helper:install_mount_helper", "Install helpers for mount(8) and fstab."),
     },
-    "Machines and access": {"cluster": "cluster:app", "client": "client:app"},
+    "Machines and access": {
+        "cluster": ("cluster:app", "Create a cluster, and add or remove machines."),
+        "client": ("client:app", "Restrict what client machines may access."),
+    },
     "Monitor and inspect": {
-        "status": "status:status",
-        "top": "operate:top",
-        "profile": "operate:profile",
-        "info": "info:info",
-        "du": "quotas.du:du",
-        "doctor": "doctor:doctor",
-        "session": "session:app",
-        "raft": "raft:app",
-        "debug": "operate:debug_app",
+        "status": ("status:status", "Show the health of the cluster."),
+        "top": ("operate:top", "Show the load of each server and mount, live."),
+        "profile": ("operate:profile", "Show where a mount spends its time."),
+        "info": ("info:info", "Show a file's inode, extents and targets."),
+        "du": ("quotas.du:du", "Show the usage of directories."),
+        "doctor": ("doctor:doctor", "Check the set-up of this machine."),
+        "session": ("session:app", "List and evict client sessions."),
+        "raft": ("raft:app", "Inspect Raft, which replicates the metadata."),
+        "debug": ("operate:debug_app", "Collect diagnostics for a bug report."),
     },
     "Check, back up and restore": {
-        "fsck": "repair:app",
-        "scrub": "scrub:app",
-        "trash": "trash:app",
-        "dump": "dump:dump",
-        "load": "mds:load_dump",
+        "fsck": ("repair:app", "Check the filesystem, and repair it."),
+        "scrub": ("scrub:app", "Verify the checksums of all stored data."),
+        "trash": ("trash:app", "List, restore and purge deleted files."),
+        "dump": ("dump:dump", "Back up all metadata to a file."),
+        "load": ("mds:load_dump", "Load a dump into an empty data directory."),
     },
     "Manage storage": {
-        "target": "targets:target_app",
-        "node": "targets:node_app",
-        "pool": "pool:app",
-        "quota": "quotas.quota:app",
-        "rebalance": "targets:rebalance_app",
-        "gc": "gc:app",
+        "target": ("targets:target_app", "Manage the disks and object stores that hold chunks."),
+        "node": ("targets:node_app", "Manage chunkservers, each with all its targets."),
+        "pool": ("pool:app", "Manage pools: replication and erasure coding."),
+        "quota": ("quotas.quota:app", "Manage the quotas of directories, users and groups."),
+        "rebalance": ("targets:rebalance_app", "Control the rebalancing of data between targets."),
+        "gc": ("gc:app", "Control the deletion of chunks that no file uses."),
     },
     "Storage tiers": {
-        "tier": "tiers.tier:app",
-        "warmup": "tiers.tier:warmup",
-        "pin": "tiers.tier:pin",
-        "unpin": "tiers.tier:unpin",
+        "tier": ("tiers.tier:app", "Move file data between pools, and show where it is."),
+        "warmup": ("tiers.tier:warmup", "Bring data back from cold pools before a job."),
+        "pin": ("tiers.tier:pin", "Keep policies from moving files."),
+        "unpin": ("tiers.tier:unpin", "Let policies move files again."),
     },
     "Run servers": {
-        "mds": "mds:app",
-        "chunkserver": "chunkserver:app",
-        "s3": "s3:app",
-        "csi": "csi:app",
-        "config": "operate:config_app",
+        "mds": ("mds:app", "Run metadata nodes, and change their group."),
+        "chunkserver": ("chunkserver:app", "Run a server that stores file data."),
+        "s3": ("s3:app", "Run the S3 gateway, and manage its keys and buckets."),
+        "csi": ("csi:app", "Run and install the CSI driver for Kubernetes."),
+        "config": ("operate:config_app", "Show and check the configuration."),
     },
 }
-"""For each name ``MODULE:ATTRIBUTE`` in `cli/commands`: a function, or a Typer with further commands."""
+"""For each name: ``MODULE:ATTRIBUTE`` in `cli/commands`, which is a function or a Typer with further commands, and its
+line in `shoal --help`. With that line here, the help imports no command."""
 
-_PLACES: Final = {name: place for section in SECTIONS.values() for name, place in section.items()}
+_ROWS: Final = {name: row for section in SECTIONS.values() for name, row in section.items()}
 
 
 class Commands(Mapping[str, Any]):
@@ -71,22 +75,22 @@ class Commands(Mapping[str, Any]):
 
     def __getitem__(self, name: str) -> Any:
         if name not in self._built:
-            self._built[name] = _build(name, _PLACES[name])
+            self._built[name] = _build(name, *_ROWS[name])
         return self._built[name]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(_PLACES)
+        return iter(_ROWS)
 
     def __len__(self) -> int:
-        return len(_PLACES)
+        return len(_ROWS)
 
 
-def _build(name: str, place: str) -> Any:
+def _build(name: str, place: str, summary: str) -> Any:
     module, _, attribute = place.partition(":")
     defined = getattr(import_module(f"shoalfs.cli.commands.{module}"), attribute)
     parent = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
     if isinstance(defined, typer.Typer):
-        parent.add_typer(defined, name=name)
+        parent.add_typer(defined, name=name, help=summary)
     else:
         parent.command(name)(defined)
     command = typer.main.get_group(parent).commands[name]

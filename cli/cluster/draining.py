@@ -1,16 +1,17 @@
 """Waits until targets are drained, and shows the progress."""
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+import trio
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.cli.reports.diagnosis import stuck_groups
 from shoalfs.host.connection import Operator
 from shoalfs.host.operator_calls import ask_status, mutate
+from shoalfs.mds import messages as m
+from shoalfs.mds.messages import Target
 from shoalfs.process.progress import BYTES, Meter, say
-
-if TYPE_CHECKING:
-    from shoalfs.mds.messages import Target
 
 _POLL_S: Final = 0.5
 
@@ -18,8 +19,6 @@ _POLL_S: Final = 0.5
 async def wait_drained(operator: Operator, targets: Collection[int], what: str) -> None:
     """Return when no placement group needs these targets. The progress is that of all copying in the cluster. Raises
     ShoalError, also if a group cannot leave or a target was resumed."""
-    import trio
-
     with Meter(f"draining {what} (goes on after Ctrl-C)", BYTES) as meter:
         before_bytes: int | None = None
         while True:
@@ -39,10 +38,8 @@ async def wait_drained(operator: Operator, targets: Collection[int], what: str) 
             await trio.sleep(_POLL_S)
 
 
-async def drain_and_remove(operator: Operator, targets: "Sequence[Target]", what: str) -> None:
+async def drain_and_remove(operator: Operator, targets: Sequence[Target], what: str) -> None:
     """Can be interrupted and repeated. Raises ShoalError, UserError."""
-    from shoalfs.mds import messages as m
-
     for target in targets:
         if not target.leaves:
             await mutate(operator, m.Op.SET_TARGET_STATE, m.SetTargetState(target.id, m.TargetState.DRAINING))

@@ -2,25 +2,29 @@
 
 import os
 import socket
+import sys
 from functools import partial
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from shoalfs.base.errors import UserError
+from shoalfs.chunkserver import server
+from shoalfs.chunkserver.objects import kept_headers
+from shoalfs.chunkserver.objects.location import ObjectLocation
+from shoalfs.chunkserver.server import ServerOptions
+from shoalfs.chunkserver.store.disk import RealDisk
+from shoalfs.chunkserver.store.header_export import lines
+from shoalfs.chunkserver.target.target_options import TargetOptions
+from shoalfs.cli.cluster.disks import added_in
+from shoalfs.mds.client.machine_upkeep import with_upkeep
 from shoalfs.process import daemon
 from shoalfs.process.config import Config
+from shoalfs.process.heap import reuse_large_buffers
 from shoalfs.process.settings import Settings
+from shoalfs.transport.carriers.addresses import Carriers
 
-if TYPE_CHECKING:
-    from shoalfs.chunkserver.server import ServerOptions
-
-app = typer.Typer(help="Run a chunkserver, the server that stores file data.", rich_markup_mode=None)
-
-
-@app.callback()
-def group() -> None:
-    """Run a chunkserver, the server that stores file data."""
+app = typer.Typer(rich_markup_mode=None)
 
 
 @app.command()
@@ -55,11 +59,6 @@ def run(
             "chunkserver.mds": mds or None,
         },
     )
-    from shoalfs.chunkserver import server
-    from shoalfs.mds.client.machine_upkeep import with_upkeep
-    from shoalfs.process.heap import reuse_large_buffers
-    from shoalfs.transport.carriers.addresses import Carriers
-
     chosen = settings.config
     reuse_large_buffers()
     options = server_options(chosen, config)
@@ -75,12 +74,6 @@ def headers(
     deep: Annotated[bool, typer.Option("--deep", help="Read all data, and omit damaged chunks.")] = False,
 ) -> None:
     """Print the headers of all chunks of a target, for `shoal mds rebuild`. Changes nothing."""
-    import sys
-
-    from shoalfs.chunkserver.objects import kept_headers
-    from shoalfs.chunkserver.store.disk import RealDisk
-    from shoalfs.chunkserver.store.header_export import lines
-
     try:
         for line in lines(RealDisk(), target, deep=deep, others=kept_headers.headers):
             sys.stdout.buffer.write(line)
@@ -89,14 +82,9 @@ def headers(
         raise UserError(f"headers: {target}: {error.strerror}") from error
 
 
-def server_options(config: Config, path: str | None = None) -> "ServerOptions":
+def server_options(config: Config, path: str | None = None) -> ServerOptions:
     """The server's options as it takes them, from a configuration that was read from the file at ``path``. Raises
     UserError if targets or metadata nodes are missing."""
-    from shoalfs.chunkserver.objects.location import ObjectLocation
-    from shoalfs.chunkserver.server import ServerOptions
-    from shoalfs.chunkserver.target.target_options import TargetOptions
-    from shoalfs.cli.cluster.disks import added_in
-
     table = config.chunkserver
     added = table.added_targets or (path and f"{path}.targets")
     if not table.targets and not (added and added_in(os.path.abspath(added))):

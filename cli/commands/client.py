@@ -5,7 +5,7 @@ import os
 import re
 import time
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -13,14 +13,21 @@ from shoalfs.base.errors import PosixError, UserError
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_table
 from shoalfs.host.connection import Operator, Reach, call, locate
+from shoalfs.mds.client import grants
+from shoalfs.mds.client.leader_finder import LeaderFinder
+from shoalfs.mds.messages.grants import (
+    ID_MAX,
+    ID_RANGES_MAX,
+    LIST_GRANTS,
+    Grant,
+    GrantListing,
+    GrantsChanged,
+    IdRange,
+    ListGrants,
+)
 from shoalfs.process.progress import say
 
-if TYPE_CHECKING:
-    from shoalfs.mds.messages.grants import Grant, GrantListing, GrantsChanged, IdRange
-
-app = typer.Typer(
-    help="Restrict client machines to directories, to read-only access, or to certain users.", rich_markup_mode=None
-)
+app = typer.Typer(rich_markup_mode=None)
 
 _RANGE: Final = re.compile(r"([0-9]{1,10})(?:-([0-9]{1,10}))?(?::([0-9]{1,10}))?")
 _NAME_CHARS_MAX: Final = 64
@@ -65,12 +72,10 @@ def allow(
     """Grant a machine access to a directory, or change that grant. Once a machine has a grant, it can access only its
     granted directories. Sessions that a change affects are ended at once: their uncommitted writes are lost, but their
     mounts keep working."""
-    from shoalfs.mds.client import grants
-
     users = _ranges("--uids", uids or [])
     groups = _ranges("--gids", gids) if gids else users
 
-    async def give(operator: Operator) -> "GrantsChanged":
+    async def give(operator: Operator) -> GrantsChanged:
         return await grants.allow(
             operator.leader,
             name,
@@ -109,12 +114,10 @@ def revoke(
 ) -> None:
     """Revoke grants at once, also for mounts that are using them. A machine whose last grant is revoked can access
     nothing."""
-    from shoalfs.mds.client import grants
-
     if forget and path is not None:
         raise UserError("--forget is for all grants of a name: leave out --path")
 
-    async def withdraw(operator: Operator) -> "GrantsChanged":
+    async def withdraw(operator: Operator) -> GrantsChanged:
         if path is None:
             return await grants.revoke(operator.leader, name, forgets=forget)
         held = await grants.grants_of(operator.leader, name)
@@ -136,9 +139,8 @@ def enforce(
     state: StateOption = None,
 ) -> None:
     """Enforce grants: clients without a grant can access nothing, and certificates without a role are refused."""
-    from shoalfs.mds.client import grants
 
-    async def switch(operator: Operator) -> "GrantsChanged":
+    async def switch(operator: Operator) -> GrantsChanged:
         return await grants.enforce(operator.leader, not off)
 
     _change(locate(mds, config, state), None, "enforce", switch, output)
@@ -152,8 +154,6 @@ def list_grants(
     state: StateOption = None,
 ) -> None:
     """List the grants of all machines."""
-    from shoalfs.mds.client import grants
-
     listing = call(locate(mds, config, state), lambda operator: grants.list_all(operator.leader))
     if output is Format.JSON:
         print_json(as_json(listing))
@@ -163,17 +163,13 @@ def list_grants(
 
 
 def _change(
-    reach: Reach, name: str | None, what: str, work: "Callable[[Operator], Awaitable[GrantsChanged]]", output: Format
+    reach: Reach, name: str | None, what: str, work: Callable[[Operator], Awaitable[GrantsChanged]], output: Format
 ) -> None:
     """Then print what holds now: for the name, or without one for all."""
-    from shoalfs.mds.client import grants
-    from shoalfs.mds.client.leader_finder import LeaderFinder
-    from shoalfs.mds.messages.grants import LIST_GRANTS, GrantListing, ListGrants
-
     if name is not None and not (0 < len(name) <= _NAME_CHARS_MAX and name.isprintable()):
         raise UserError(f"name {name[:70]!r}: expected 1 to {_NAME_CHARS_MAX} printable characters")
 
-    async def change(operator: Operator) -> "tuple[GrantsChanged, GrantListing]":
+    async def change(operator: Operator) -> tuple[GrantsChanged, GrantListing]:
         await operator.leader.call(LIST_GRANTS, ListGrants(count=1))  # fails fast if there is no leader
         try:
             changed = await work(Operator(operator.network, LeaderFinder(operator.network, reach.mds, _PATIENCE_MS)))
@@ -212,9 +208,7 @@ def _progress(path: str) -> Callable[[int], None]:
     return report
 
 
-def _ranges(option: str, texts: list[str]) -> "tuple[IdRange, ...]":
-    from shoalfs.mds.messages.grants import ID_MAX, ID_RANGES_MAX, IdRange
-
+def _ranges(option: str, texts: list[str]) -> tuple[IdRange, ...]:
     if len(texts) > ID_RANGES_MAX:
         raise UserError(f"{option}: a grant has at most {ID_RANGES_MAX} ranges")
     ranges = []
@@ -227,8 +221,8 @@ def _ranges(option: str, texts: list[str]) -> "tuple[IdRange, ...]":
     return tuple(ranges)
 
 
-def _grant_as_json(grant: "Grant") -> dict[str, Any]:
-    def ranges(each: "tuple[IdRange, ...]") -> list[dict[str, int]]:
+def _grant_as_json(grant: Grant) -> dict[str, Any]:
+    def ranges(each: tuple[IdRange, ...]) -> list[dict[str, int]]:
         return [{"first": one.first, "last": one.last, "to": one.stored} for one in each]
 
     return {
@@ -241,12 +235,12 @@ def _grant_as_json(grant: "Grant") -> dict[str, Any]:
     }
 
 
-def change_as_json(listing: "GrantListing", changed: "GrantsChanged") -> dict[str, Any]:
+def change_as_json(listing: GrantListing, changed: GrantsChanged) -> dict[str, Any]:
     counts = {"sessions_ended": changed.sessions_ended, "chunkservers_behind": changed.chunkservers_behind}
     return as_json(listing) | counts
 
 
-def as_json(listing: "GrantListing") -> dict[str, Any]:
+def as_json(listing: GrantListing) -> dict[str, Any]:
     """Keys are only ever added."""
     clients = [
         {"name": name, "grants": [_grant_as_json(grant) for grant in held.grants]}
@@ -255,11 +249,11 @@ def as_json(listing: "GrantListing") -> dict[str, Any]:
     return {"enforced": listing.is_enforced, "clients": clients}
 
 
-def _squash(grant: "Grant") -> str:
+def _squash(grant: Grant) -> str:
     return (Squash.ROOT if grant.squashes_root else Squash.NONE).value
 
 
-def _print(listing: "GrantListing") -> None:
+def _print(listing: GrantListing) -> None:
     rows = []
     for name, held in listing.names.items():
         for grant in held.grants:
@@ -271,7 +265,7 @@ def _print(listing: "GrantListing") -> None:
     print_table(("machine", "path", "access", "squash", "uids", "gids"), rows)
 
 
-def _others(listing: "GrantListing") -> str:
+def _others(listing: GrantListing) -> str:
     if listing.is_enforced:
         return "clients that are not listed reach nothing"
     return "clients that are not listed reach everything; `shoal client enforce` ends that"

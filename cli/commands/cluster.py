@@ -1,27 +1,32 @@
-"""The commands of `shoal cluster`. Each imports its work itself, so that `shoal --help` stays quick."""
+"""The commands of `shoal cluster`."""
 
 import enum
 import socket
 import sys
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
+import trio
 import typer
 
 from shoalfs.base.errors import UserError
+from shoalfs.cli.cluster import founding, join_token, joining, leaving, operating, restoring, upgrading
+from shoalfs.cli.cluster.installation import Installation, Wishes
+from shoalfs.cli.cluster.joining import check_cluster_name
 from shoalfs.cli.options import ConfigOption, MdsOption
 from shoalfs.cli.options import StateOption as UpStateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line, print_rows
 from shoalfs.cli.readable import date
+from shoalfs.host import joined
 from shoalfs.host.connection import call, locate
 from shoalfs.host.state_dir import StateDir
-from shoalfs.process.progress import say
+from shoalfs.mds.client import renewal
+from shoalfs.mds.messages.roster import check_name
+from shoalfs.process.progress import metered, say
+from shoalfs.tiers.policy import seconds
 
-if TYPE_CHECKING:
-    from shoalfs.cli.cluster.installation import Installation, Wishes
-
-app = typer.Typer(help="Create a cluster, and add or remove machines.", rich_markup_mode=None)
+app = typer.Typer(rich_markup_mode=None)
 token_app = typer.Typer(help="Manage join tokens. Each lets one machine join.", rich_markup_mode=None)
 cert_app = typer.Typer(
     help="Manage the machines' certificates, which are renewed automatically.", rich_markup_mode=None
@@ -105,10 +110,6 @@ def init(
 ) -> None:
     """Create a cluster on this machine: its certificate authority, configuration and services. Prints the command with
     which the next machine joins."""
-    from shoalfs.cli.cluster import founding
-    from shoalfs.cli.cluster.installation import Installation
-    from shoalfs.cli.cluster.joining import check_cluster_name
-
     wishes = _wishes(name, address, disk, port, data_dir, rack)
     life_s = _seconds("--certificate-life", certificate_life, _LIFE_S_MIN)
     place = Installation.named(check_cluster_name(cluster), StateDir(state))
@@ -143,8 +144,6 @@ def join(
 ) -> None:
     """Join a cluster in the role that the token grants, and set up this machine's certificate, configuration and
     services. A failed join can be repeated. A member can join again to get a role with more rights."""
-    from shoalfs.cli.cluster import join_token, joining
-
     parsed = join_token.parse(sys.stdin.readline(join_token.TEXT_CHARS_MAX + 1) if token == "-" else token)  # noqa: S105
     if parsed.name and name not in (None, parsed.name):
         raise UserError(f"token: it is for the name {parsed.name}: leave out --name")
@@ -159,10 +158,6 @@ def join(
 def add_metadata(output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None) -> None:
     """Print the join commands that grow the metadata group to 3 nodes, or to 5, so that it survives one more failure.
     Run each command on a new machine, or on one that has joined as storage."""
-    import trio
-
-    from shoalfs.cli.cluster import operating
-
     place = _existing(config, state)
     nodes = len(trio.run(operating.look, place)[1].raft.members)
     missing = 1 + nodes % 2
@@ -174,10 +169,6 @@ def add_metadata(output: OutputOption = Format.TABLE, config: ConfigOption = Non
 def remove(node: MachineArgument, config: ConfigOption = None, state: StateOption = None) -> None:
     """Remove a machine from the cluster, whether or not it is running. This waits until its data has moved to other
     machines, removes its metadata node, and revokes its certificate."""
-    import trio
-
-    from shoalfs.cli.cluster import operating
-
     machine = trio.run(operating.remove, _existing(config, state), node)
     keys = "; until then it still has the key of the certificate authority" if machine.role == Role.METADATA else ""
     say(f"{node} was removed: run `shoal cluster leave` there{keys}")
@@ -189,10 +180,6 @@ def readmit(
 ) -> None:
     """Print the command with which a reinstalled machine joins again, with the data on its disks. This revokes its old
     certificate and removes its old metadata node."""
-    import trio
-
-    from shoalfs.cli.cluster import operating
-
     place = _existing(config, state)
     if node == operating.own_machine(place):
         raise UserError(f"{node} is this machine: run this on another one of the role metadata or operator")
@@ -215,9 +202,6 @@ def restore(
 ) -> None:
     """Restore the metadata from a dump, and start this machine's servers. First stop all metadata machines; then run
     this with FILE on one, and with --rejoin on the others. The former metadata are kept in their directory."""
-    from shoalfs.cli.cluster import restoring
-    from shoalfs.process.progress import metered
-
     if rejoin == (dump is not None):
         raise UserError("restore: name a FILE on the first metadata machine, or give --rejoin on the others")
     place = _existing(config, state)
@@ -246,9 +230,6 @@ def leave(
 ) -> None:
     """Remove a cluster's mounts, services, keys and configuration from this machine, and revoke its certificate. If the
     machine runs servers, remove it with `shoal cluster remove` first."""
-    from shoalfs.cli.cluster import leaving
-    from shoalfs.host import joined
-
     if config is None and not joined.configs() and (left := leaving.drop_half_joined()):
         say(f"removed {', '.join(left)}, left over from an unfinished join")
         return
@@ -264,8 +245,6 @@ def leave(
 def start(config: ConfigOption = None, state: StateOption = None) -> None:
     """Start this machine's servers if they are not running, and install their services if those are missing. Without
     systemd, run this after each reboot."""
-    from shoalfs.cli.cluster import restoring
-
     place = _existing(config, state)
     restoring.check_has_metadata(place)
     if not place.services.is_installed(place.kinds()):
@@ -310,11 +289,6 @@ def create_token(
 ) -> None:
     """Create a token, and print the command with which one machine joins. The token is a secret, and is shown only
     once."""
-    import trio
-
-    from shoalfs.cli.cluster import operating
-    from shoalfs.mds.messages.roster import check_name
-
     try:
         bound = "" if name is None else check_name(name)
     except ValueError as error:
@@ -328,10 +302,6 @@ def create_token(
 @token_app.command("list")
 def list_tokens(output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None) -> None:
     """List the tokens that are still valid."""
-    import trio
-
-    from shoalfs.cli.cluster import operating
-
     rows = operating.token_rows(trio.run(operating.look, _existing(config, state))[0])
     print_rows(output, rows, {"id": "token", "role": "role", "expires_ns": "expires"})
 
@@ -345,10 +315,6 @@ def revoke_token(
     state: StateOption = None,
 ) -> None:
     """Revoke a token."""
-    import trio
-
-    from shoalfs.cli.cluster import join_token, operating
-
     ident = join_token.parse(token).id if "-" in token else token
     trio.run(operating.revoke_token, _existing(config, state), ident)
     say(f"token {ident} was revoked")
@@ -359,10 +325,6 @@ def list_certificates(
     output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None
 ) -> None:
     """List all machines, with their roles and the expiry dates of their certificates."""
-    import trio
-
-    from shoalfs.cli.cluster import operating
-
     rows = operating.certificate_rows(trio.run(operating.look, _existing(config, state))[0])
     titles = {"name": "machine", "role": "role", "address": "address", "state": "certificate", "ends_ns": "ends"}
     print_rows(output, rows, titles)
@@ -371,10 +333,6 @@ def list_certificates(
 @cert_app.command("renew")
 def renew_certificate(config: ConfigOption = None, state: StateOption = None) -> None:
     """Renew this machine's certificate now, even if it has expired. Servers and mounts renew it automatically."""
-    import trio
-
-    from shoalfs.mds.client import renewal
-
     files = _existing(config, state).files
     trio.run(renewal.check_clock, files)
     trio.run(renewal.note_nodes, files)
@@ -385,10 +343,6 @@ def renew_certificate(config: ConfigOption = None, state: StateOption = None) ->
 @cert_app.command("revoke")
 def revoke_certificate(node: MachineArgument, config: ConfigOption = None, state: StateOption = None) -> None:
     """Revoke a machine's certificate. Within seconds all servers close its connections and refuse new ones."""
-    import trio
-
-    from shoalfs.cli.cluster import operating
-
     trio.run(operating.revoke_certificate, _existing(config, state), node)
     say(f"the certificate of {node} was revoked")
 
@@ -398,8 +352,6 @@ def upgrade_status(
     output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: UpStateOption = None
 ) -> None:
     """Show the version of the cluster and of its servers and clients, and what `finish` still waits for."""
-    from shoalfs.cli.cluster import upgrading
-
     told = upgrading.as_json(call(locate(mds, config, state), partial(upgrading.ask, finish=False)))
     (print_json if output is Format.JSON else upgrading.show)(told)
 
@@ -408,24 +360,17 @@ def upgrade_status(
 def finish_upgrade(mds: MdsOption = None, config: ConfigOption = None, state: UpStateOption = None) -> None:
     """Enable the features of the new release. Refused until all servers and clients run it. Afterwards they cannot be
     downgraded."""
-    from shoalfs.cli.cluster import upgrading
-
     found = call(locate(mds, config, state), partial(upgrading.ask, finish=True))
     say(f"the cluster has version {found.cluster_version}, with all its features")
 
 
-def _existing(config: str | None, state: str | None) -> "Installation":
-    from shoalfs.cli.cluster.installation import Installation
-
+def _existing(config: str | None, state: str | None) -> Installation:
     return Installation.existing(config, StateDir(state))
 
 
 def _wishes(
     name: str | None, address: str | None, disks: list[str] | None, port: int, data_dir: str | None, rack: str
-) -> "Wishes":
-    from shoalfs.cli.cluster.installation import Wishes
-    from shoalfs.mds.messages.roster import check_name
-
+) -> Wishes:
     try:
         if rack:
             check_name(rack)
@@ -435,8 +380,6 @@ def _wishes(
 
 
 def _seconds(option: str, text: str, least_s: int) -> int:
-    from shoalfs.tiers.policy import seconds
-
     try:
         found_s = seconds(text)
     except UserError as error:
@@ -447,12 +390,8 @@ def _seconds(option: str, text: str, least_s: int) -> int:
 
 
 def _print_joins(
-    place: "Installation", role: Role, life: str, count: int, output: Format = Format.TABLE, name: str = ""
+    place: Installation, role: Role, life: str, count: int, output: Format = Format.TABLE, name: str = ""
 ) -> None:
-    import trio
-
-    from shoalfs.cli.cluster import operating
-
     tokens = trio.run(operating.create_tokens, place, role.value, _seconds("--life", life, 1), count, name)
     if output is Format.JSON:
         print_json(operating.new_token_rows(tokens))

@@ -1,17 +1,16 @@
 """`shoal doctor`: whether this machine can mount, serve and use RDMA, and what to do about what it cannot."""
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from shoalfs.cli.options import ConfigOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
+from shoalfs.cli.reports.host_checks import Line, Mark, examine
+from shoalfs.cli.reports.this_machine import ThisMachine
 from shoalfs.host import joined
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process.config import load
-
-if TYPE_CHECKING:
-    from shoalfs.cli.reports.host_checks import Line
 
 
 def doctor(
@@ -22,9 +21,6 @@ def doctor(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Check this machine: FUSE, limits, certificates, RDMA, metadata nodes. Exit code 1 if something is wrong."""
-    from shoalfs.cli.reports.host_checks import Mark, examine
-    from shoalfs.cli.reports.this_machine import ThisMachine
-
     found = load(config or joined.default_config(StateDir()), {"net.transport": transport})
     wrong = False
     rows = []
@@ -42,6 +38,6 @@ def doctor(
         raise typer.Exit(1)
 
 
-def as_json(line: "Line") -> dict[str, str]:
+def as_json(line: Line) -> dict[str, str]:
     """Keys are only ever added."""
     return {"mark": line.mark.value.lower(), "topic": line.topic, "text": line.text, "next": line.next}

@@ -2,6 +2,7 @@
 
 import sys
 from functools import partial
+from pathlib import Path
 from typing import Annotated, BinaryIO
 
 import typer
@@ -10,6 +11,7 @@ from shoalfs.base.errors import UserError
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.readable import size
 from shoalfs.host.connection import Operator, call, locate
+from shoalfs.mds.messages import OPEN_DUMP, READ_DUMP, OpenDump, ReadDump
 from shoalfs.process.new_file import new_file
 from shoalfs.process.progress import BYTES, Meter, say
 
@@ -22,8 +24,6 @@ def dump(
 ) -> None:
     """Back up all metadata: names, attributes, small files, and where the chunks of large files are. `shoal load`
     restores it. FILE appears when it is complete and on disk."""
-    from pathlib import Path
-
     reach = locate(mds, config, state)
     if file == "-":
         call(reach, partial(fetch, into=sys.stdout.buffer))
@@ -40,8 +40,6 @@ def dump(
 
 async def fetch(operator: Operator, into: BinaryIO) -> int:
     """Write a dump to ``into`` and return its size in bytes. Raises ShoalError; then the written part is useless."""
-    from shoalfs.mds.messages import OPEN_DUMP, READ_DUMP, OpenDump, ReadDump
-
     number = (await operator.leader.call(OPEN_DUMP, OpenDump())).body.number
     eof = False
     with Meter("dumping", BYTES) as meter:  # its size is known only at its end

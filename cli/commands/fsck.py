@@ -7,37 +7,70 @@ page of the namespace and one page of a target's chunks at a time.
 import errno
 import os
 import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final, TypeVar
 
 import msgspec
+import trio
 import typer
 
 from shoalfs.base.errors import PosixError, ShoalError, UserError
+from shoalfs.base.ids import ChunkId, InodeId, TargetId
 from shoalfs.base.limits import (
     CHUNK_LIST_MAX,
+    FILE_SIZE_BYTES_MAX,
     GARBAGE_GRACE_MS_DEFAULT,
     INSPECTION_LEASE_MS,
+    PATHS_MAX,
     REQUEST_TIMEOUT_MS_MAX,
 )
+from shoalfs.base.method import Method
+from shoalfs.chunkserver.client.bucket_messages import SURVEY_BUCKET, BucketSurveyed, SurveyBucket
+from shoalfs.chunkserver.client.messages import LIST, VERIFY, ListChunks, VerifiedChunk, VerifyChunks
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.cli.readable import size
+from shoalfs.cli.reports import fsck_findings as judging
+from shoalfs.cli.reports.fsck_findings import (
+    Finding,
+    Replica,
+    fragmented,
+    holders,
+    leaving,
+    orphan_objects,
+    unknown_chunks,
+    unreachable,
+    with_paths,
+)
 from shoalfs.host.connection import Operator, call, locate
+from shoalfs.mds.messages import (
+    CLASSIFY_CHUNKS,
+    FIND_PATHS,
+    GET_EXTENTS,
+    GET_MAP,
+    OBJECT_STORE,
+    OPEN_CHECK,
+    READ_CHECK,
+    READ_PATHS,
+    STATUS,
+    ChunkClass,
+    ClassifyChunks,
+    ClusterMap,
+    FindPaths,
+    GetExtents,
+    GetMap,
+    GetStatus,
+    NamespaceChecked,
+    OpenCheck,
+    ReadInspection,
+    Target,
+    TargetState,
+)
 from shoalfs.process.progress import Meter
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-
-    from shoalfs.base.ids import ChunkId, InodeId, TargetId
-    from shoalfs.base.method import Method
-    from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed
-    from shoalfs.chunkserver.client.messages import VerifiedChunk
-    from shoalfs.cli.reports.fsck_findings import Finding, Replica
-    from shoalfs.mds.messages import ClusterMap, NamespaceChecked, Target
 
 Q = TypeVar("Q", bound=msgspec.Struct)
 A = TypeVar("A", bound=msgspec.Struct)
@@ -58,11 +91,11 @@ class Report:
     replicas: int = 0
     chunks_listed: int = 0
     young_unknown_chunks: int = 0
-    findings: "list[Finding]" = field(default_factory=list)
+    findings: list[Finding] = field(default_factory=list)
     findings_left_out: int = 0
-    buckets: "list[BucketSurveyed]" = field(default_factory=list)
+    buckets: list[BucketSurveyed] = field(default_factory=list)
 
-    def add(self, findings: "Sequence[Finding]") -> None:
+    def add(self, findings: Sequence[Finding]) -> None:
         room = FINDINGS_MAX - len(self.findings)
         self.findings += findings[:room]
         self.findings_left_out += max(0, len(findings) - room)
@@ -84,7 +117,7 @@ class Report:
         }
 
 
-app = typer.Typer(help="Check the filesystem, and repair it.", rich_markup_mode=None)
+app = typer.Typer(rich_markup_mode=None)
 
 
 @app.callback(invoke_without_command=True)
@@ -122,7 +155,7 @@ async def check(operator: Operator, *, deep: bool, grace_ms: int) -> Report:
     return await anew(partial(_check, operator, deep=deep, grace_ms=grace_ms))
 
 
-async def anew(read: "Callable[[], Awaitable[R]]") -> R:
+async def anew(read: Callable[[], Awaitable[R]]) -> R:
     """The result of ``read``. It is called again if the leader has changed (ESTALE), at most _TIMES_MAX times in all;
     then this raises UserError."""
     for _ in range(_TIMES_MAX):
@@ -138,9 +171,6 @@ async def anew(read: "Callable[[], Awaitable[R]]") -> R:
 
 
 async def _check(operator: Operator, *, deep: bool, grace_ms: int) -> Report:
-    from shoalfs.cli.reports.fsck_findings import with_paths
-    from shoalfs.mds.messages import GET_MAP, STATUS, GetMap, GetStatus
-
     report = Report()
     status = (await operator.leader.call(STATUS, GetStatus())).body
     map_ = (await operator.leader.call(GET_MAP, GetMap())).body
@@ -168,9 +198,7 @@ async def _check(operator: Operator, *, deep: bool, grace_ms: int) -> Report:
 class _Targets:
     """The chunkservers' targets. One that does not respond is reported once and not asked again."""
 
-    def __init__(self, operator: Operator, map_: "ClusterMap", report: Report) -> None:
-        from shoalfs.cli.reports.fsck_findings import fragmented, holders, leaving
-
+    def __init__(self, operator: Operator, map_: ClusterMap, report: Report) -> None:
         self.groups = holders(map_)
         self.leaving = leaving(map_)
         self.fragmented = fragmented(map_)
@@ -179,11 +207,8 @@ class _Targets:
         self._lost: set[TargetId] = set()
         self._report = report
 
-    async def ask(self, target: "TargetId", method: "Method[Q, A]", request: Q) -> A | None:
+    async def ask(self, target: TargetId, method: Method[Q, A], request: Q) -> A | None:
         """The reply, or None if the target does not respond."""
-        from shoalfs.base.errors import ShoalError
-        from shoalfs.cli.reports.fsck_findings import unreachable
-
         if target in self._lost:
             return None
         address = self._by_id[target].address
@@ -199,16 +224,12 @@ class _Targets:
 async def open_check(operator: Operator) -> int:
     """Make the metadata service check the namespace as it is now. Returns the number of the check for
     :func:`read_check`."""
-    from shoalfs.mds.messages import OPEN_CHECK, OpenCheck
-
     return (await operator.leader.call(OPEN_CHECK, OpenCheck(), ATTEMPT_MS)).body.number
 
 
-async def read_check(operator: Operator, number: int) -> "AsyncIterator[NamespaceChecked]":
+async def read_check(operator: Operator, number: int) -> AsyncIterator[NamespaceChecked]:
     """The pages of a check, computed when they are requested. Raises ESTALE if the check no longer exists: after a
     change of leader, or after INSPECTION_LEASE_MS without a request."""
-    from shoalfs.mds.messages import READ_CHECK, ReadInspection
-
     for at in count(1):
         page = (await operator.leader.call(READ_CHECK, ReadInspection(number, at), ATTEMPT_MS)).body
         yield page
@@ -217,11 +238,8 @@ async def read_check(operator: Operator, number: int) -> "AsyncIterator[Namespac
 
 
 @asynccontextmanager
-async def _kept(operator: Operator, number: int) -> "AsyncIterator[None]":
+async def _kept(operator: Operator, number: int) -> AsyncIterator[None]:
     """Keeps the check alive within the block, however long the chunks of a page take."""
-    import trio
-
-    from shoalfs.mds.messages import READ_CHECK, ReadInspection
 
     async def keep() -> None:
         while True:
@@ -241,12 +259,8 @@ async def _kept(operator: Operator, number: int) -> "AsyncIterator[None]":
         raise failure
 
 
-async def _extents(operator: Operator, ino: "InodeId", offset_bytes: int) -> "AsyncIterator[NamespaceChecked]":
+async def _extents(operator: Operator, ino: InodeId, offset_bytes: int) -> AsyncIterator[NamespaceChecked]:
     """The extents of one large file from an offset on, as pages; none if the file is removed meanwhile."""
-    from shoalfs.base.errors import PosixError
-    from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
-    from shoalfs.mds.messages import GET_EXTENTS, GetExtents, NamespaceChecked
-
     while True:
         try:
             found = (await operator.leader.call(GET_EXTENTS, GetExtents(ino, offset_bytes, FILE_SIZE_BYTES_MAX))).body
@@ -259,14 +273,9 @@ async def _extents(operator: Operator, ino: "InodeId", offset_bytes: int) -> "As
 
 
 async def _check_page(
-    operator: Operator, targets: _Targets, page: "NamespaceChecked", report: Report, *, deep: bool
+    operator: Operator, targets: _Targets, page: NamespaceChecked, report: Report, *, deep: bool
 ) -> None:
     """Check one page of inodes: the findings of the namespace, and every replica of its chunks."""
-    import trio
-
-    from shoalfs.cli.reports import fsck_findings as judging
-    from shoalfs.mds.messages import ChunkClass
-
     expected, conflicts = judging.expected_chunks(page.extents)
     by_target, homeless = judging.replicas(expected, targets.groups)
     report.add([*judging.of_namespace(page.findings), *conflicts, *homeless])
@@ -285,15 +294,12 @@ async def _check_page(
 
 async def _verify(
     targets: _Targets,
-    target: "TargetId",
-    chunks: "Sequence[ChunkId]",
-    answers: "dict[Replica, VerifiedChunk]",
+    target: TargetId,
+    chunks: Sequence[ChunkId],
+    answers: dict[Replica, VerifiedChunk],
     *,
     deep: bool,
 ) -> None:
-    from shoalfs.chunkserver.client.messages import VERIFY, VerifyChunks
-    from shoalfs.cli.reports.fsck_findings import Replica
-
     for batch in _batches(chunks, _DEEP_CHUNKS if deep else CHUNK_LIST_MAX):
         reply = await targets.ask(target, VERIFY, VerifyChunks(target, tuple(batch), deep))
         if reply is None:
@@ -303,14 +309,9 @@ async def _verify(
 
 
 async def _check_target(
-    operator: Operator, targets: _Targets, target: "Target", report: Report, grace_ms: int, meter: Meter
+    operator: Operator, targets: _Targets, target: Target, report: Report, grace_ms: int, meter: Meter
 ) -> None:
     """Report the chunks on one target that the metadata do not know."""
-    from shoalfs.base.ids import ChunkId
-    from shoalfs.chunkserver.client.messages import LIST, ListChunks
-    from shoalfs.cli.reports.fsck_findings import unknown_chunks
-    from shoalfs.mds.messages import TargetState
-
     after, eof = ChunkId(0), target.state is TargetState.OUT
     while not eof:
         page = await targets.ask(target.id, LIST, ListChunks(target.id, after, CHUNK_LIST_MAX))
@@ -325,12 +326,8 @@ async def _check_target(
         after, eof = page.chunks[-1].chunk, page.eof
 
 
-async def _check_bucket(targets: _Targets, target: "Target", report: Report, grace_ms: int) -> None:
+async def _check_bucket(targets: _Targets, target: Target, report: Report, grace_ms: int) -> None:
     """Report the objects in the bucket of a target that its index does not know."""
-    from shoalfs.chunkserver.client.bucket_messages import SURVEY_BUCKET, SurveyBucket
-    from shoalfs.cli.reports.fsck_findings import orphan_objects
-    from shoalfs.mds.messages import OBJECT_STORE, TargetState
-
     if target.media == OBJECT_STORE and target.state is not TargetState.OUT:
         bucket = await targets.ask(target.id, SURVEY_BUCKET, SurveyBucket(target.id))
         if bucket is not None and bucket.url:
@@ -338,21 +335,16 @@ async def _check_bucket(targets: _Targets, target: "Target", report: Report, gra
             report.add(orphan_objects(target.id, bucket, grace_ms))
 
 
-async def _classify(operator: Operator, chunks: "Sequence[ChunkId]") -> list[int]:
+async def _classify(operator: Operator, chunks: Sequence[ChunkId]) -> list[int]:
     """How the metadata classify ``chunks``, in their order."""
-    from shoalfs.mds.messages import CLASSIFY_CHUNKS, ClassifyChunks
-
     classes: list[int] = []
     for batch in _batches(chunks, CHUNK_LIST_MAX):
         classes += (await operator.leader.call(CLASSIFY_CHUNKS, ClassifyChunks(tuple(batch)))).body.classes
     return classes
 
 
-async def _find_paths(operator: Operator, wanted: "set[InodeId]") -> "dict[InodeId, str]":
+async def _find_paths(operator: Operator, wanted: set[InodeId]) -> dict[InodeId, str]:
     """The paths of those inodes in ``wanted`` that have one."""
-    from shoalfs.base.limits import PATHS_MAX
-    from shoalfs.mds.messages import FIND_PATHS, READ_PATHS, FindPaths, ReadInspection
-
     inos = sorted(ino for ino in wanted if 0 < ino < 1 << 64)  # a damaged row may contain any number
     found: dict[InodeId, str] = {}
     for start in range(0, len(inos), PATHS_MAX):
@@ -366,7 +358,7 @@ async def _find_paths(operator: Operator, wanted: "set[InodeId]") -> "dict[Inode
     return found
 
 
-def _batches(chunks: "Sequence[ChunkId]", size: int) -> "Iterator[Sequence[ChunkId]]":
+def _batches(chunks: Sequence[ChunkId], size: int) -> Iterator[Sequence[ChunkId]]:
     for start in range(0, len(chunks), size):
         yield chunks[start : start + size]
 

@@ -1,27 +1,21 @@
 """`shoal gc`: controls the deletion of chunks that no file uses, and the limit for deleting many at once."""
 
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.limits import BRAKE_PERCENT_DEFAULT, REQUEST_TIMEOUT_MS_MAX
+from shoalfs.chunkserver.client.bucket_messages import SURVEY_BUCKET, SurveyBucket
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.host.connection import Operator, call, locate
 from shoalfs.host.operator_calls import ask_status, mutate
+from shoalfs.mds.messages import NOW, OBJECT_STORE, MdsStatus, Op, Target, TargetState, Upkeep
 from shoalfs.process.progress import say
 
-if TYPE_CHECKING:
-    from shoalfs.mds.messages import MdsStatus, Target
-
-app = typer.Typer(help="Control garbage collection: the deletion of chunks that no file uses.", rich_markup_mode=None)
-
-
-@app.callback()
-def group() -> None:
-    """Control garbage collection: the deletion of chunks that no file uses."""
+app = typer.Typer(rich_markup_mode=None)
 
 
 @app.command()
@@ -51,8 +45,6 @@ def hold(
     state: StateOption = None,
 ) -> None:
     """Suspend the deletion of chunks until `release`. Files can still be removed, but their space is not freed."""
-    from shoalfs.mds.messages import Op, Upkeep
-
     request = Upkeep(deletions_held=True, held_reason=" ".join(reason.split()))  # one line wherever it is shown
     call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
     say("no chunk is deleted until `shoal gc release`")
@@ -62,8 +54,6 @@ def hold(
 def release(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
     """Resume the deletion of chunks. Chunks that are already waiting no longer count towards the mass-deletion
     limit."""
-    from shoalfs.mds.messages import NOW, Op, Upkeep
-
     request = Upkeep(deletions_held=False, deletions_released_ns=NOW)
     call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
     say("deletion of unreferenced chunks is resumed")
@@ -73,8 +63,6 @@ def release(mds: MdsOption = None, config: ConfigOption = None, state: StateOpti
 def now(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
     """Delete unreferenced chunks now, without the grace period, and orphan objects in object stores. Files in the trash
     are not affected."""
-    from shoalfs.mds.messages import NOW, OBJECT_STORE, Op, TargetState, Upkeep
-
     reach = locate(mds, config, state)
     found = call(reach, ask_status)
     if found.upkeep.deletions_held:
@@ -86,10 +74,8 @@ def now(mds: MdsOption = None, config: ConfigOption = None, state: StateOption =
             say(f"target {target.id}: {call(reach, partial(_clear_bucket, target))}")
 
 
-async def _clear_bucket(target: "Target", operator: Operator) -> str:
+async def _clear_bucket(target: Target, operator: Operator) -> str:
     """Returns what came of it. A store that is away is no error: its server clears it by itself later."""
-    from shoalfs.chunkserver.client.bucket_messages import SURVEY_BUCKET, SurveyBucket
-
     request = SurveyBucket(target.id, clears=True)
     try:
         reply = await operator.network.call(target.address, SURVEY_BUCKET, request, timeout_ms=REQUEST_TIMEOUT_MS_MAX)
@@ -108,14 +94,12 @@ def brake(
 ) -> None:
     """Set the mass-deletion limit. If a larger share of all chunks waits for deletion, deletion is suspended until
     `shoal gc release`."""
-    from shoalfs.mds.messages import Op, Upkeep
-
     request = Upkeep(brake_percent=percent)
     call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
     say(f"mass-deletion limit: {percent} % of all chunks")
 
 
-def describe(found: "MdsStatus") -> dict[str, Any]:
+def describe(found: MdsStatus) -> dict[str, Any]:
     """The values that `shoal gc status` shows."""
     upkeep = found.upkeep
     return {

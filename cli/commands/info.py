@@ -5,7 +5,7 @@ import stat
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -15,12 +15,23 @@ from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line, print_table
 from shoalfs.cli.readable import size
+from shoalfs.host import mount_attributes as attributes
 from shoalfs.host import mountinfo, mountpoint, usable_mounts
 from shoalfs.host.connection import Operator, call, locate
-
-if TYPE_CHECKING:
-    from shoalfs.host.mount_attributes import Described
-    from shoalfs.mds.messages import ClusterMap, Extent, Inode
+from shoalfs.host.mount_attributes import Described
+from shoalfs.mds.messages import (
+    GET_EXTENTS,
+    GET_MAP,
+    NOT_CUT_OFF,
+    RESOLVE,
+    ClusterMap,
+    Extent,
+    GetExtents,
+    GetMap,
+    Inode,
+    ResolvePath,
+    Storage,
+)
 
 _TYPES = {
     stat.S_IFREG: "file",
@@ -37,9 +48,9 @@ _TYPES = {
 class Held:
     """What the metadata service has for one inode."""
 
-    inode: "Inode"
-    extents: "tuple[Extent, ...]"
-    map: "ClusterMap"
+    inode: Inode
+    extents: tuple[Extent, ...]
+    map: ClusterMap
 
 
 def info(
@@ -79,8 +90,6 @@ def locate_path(path: str, mounts: Sequence[mountinfo.Mount]) -> tuple[mountinfo
 
 async def ask(operator: Operator, path: bytes) -> Held:
     """Raises PosixError(ENOENT) if there is no such path, and transport errors."""
-    from shoalfs.mds.messages import GET_EXTENTS, GET_MAP, RESOLVE, GetExtents, GetMap, ResolvePath
-
     try:
         inode = (await operator.leader.call(RESOLVE, ResolvePath(path))).body.inode
     except PosixError as error:
@@ -101,8 +110,6 @@ async def ask(operator: Operator, path: bytes) -> Held:
 
 def _ask_mount(path: str) -> dict[str, Any]:
     """As :func:`as_json`, but ``extents`` is None. Raises UserError."""
-    from shoalfs.host import mount_attributes as attributes
-
     try:
         found = attributes.read(path, attributes.INODE, attributes.Described, follow=False)
         places = attributes.read(path, attributes.PLACES, dict[str, int], follow=False)
@@ -113,15 +120,11 @@ def _ask_mount(path: str) -> dict[str, Any]:
 
 def as_json(path: str, held: Held) -> dict[str, Any]:
     """Everything that is shown, with exact values. Keys are only ever added."""
-    from shoalfs.host.mount_attributes import Described
-
     extents = [_extent(extent, held.map) for extent in held.extents]
     return _of_inode(path, Described.of(held.inode, held.map), _places(held)) | {"extents": extents}
 
 
-def _of_inode(path: str, found: "Described", places: dict[str, int]) -> dict[str, Any]:
-    from shoalfs.mds.messages import NOT_CUT_OFF, Storage
-
+def _of_inode(path: str, found: Described, places: dict[str, int]) -> dict[str, Any]:
     inode = found.inode
     inline = inode.is_file and inode.storage is Storage.INLINE
     return {
@@ -159,7 +162,7 @@ def _places(held: Held) -> dict[str, int]:
     return dict(found)
 
 
-def _extent(extent: "Extent", map_: "ClusterMap") -> dict[str, Any]:
+def _extent(extent: Extent, map_: ClusterMap) -> dict[str, Any]:
     targets = {target.id: target for target in map_.targets}
     group = next((group for group in map_.groups if group.id == chunk_pg(extent.chunk)), None)
     return {

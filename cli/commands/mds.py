@@ -2,32 +2,31 @@
 
 import os
 import pwd
-from contextlib import AbstractContextManager, nullcontext
+import sys
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Annotated
+from pathlib import Path
+from typing import Annotated
 
+import trio
 import typer
 
 from shoalfs.base.errors import UserError
 from shoalfs.cli.commands import raft
 from shoalfs.cli.output import print_line
+from shoalfs.mds import server
+from shoalfs.mds.backup import restore, salvage
+from shoalfs.mds.client.machine_upkeep import with_upkeep
+from shoalfs.mds.server import MdsOptions, founders_of
+from shoalfs.mds.snapshot.install import STORE
+from shoalfs.mds.snapshot.join import join as join_group
 from shoalfs.process import daemon, ownership
 from shoalfs.process.config import Address, Config, load
 from shoalfs.process.progress import metered
 from shoalfs.process.settings import Settings
+from shoalfs.transport.carriers.addresses import Carriers
 
-if TYPE_CHECKING:
-    import trio
-
-    from shoalfs.mds.server import MdsOptions
-    from shoalfs.transport.carriers.addresses import Carriers
-
-app = typer.Typer(help="Run metadata nodes, and change the members of their group.", rich_markup_mode=None)
-
-
-@app.callback()
-def group() -> None:
-    """Run metadata nodes, and change the members of their group."""
+app = typer.Typer(rich_markup_mode=None)
 
 
 ConfigOption = Annotated[
@@ -60,13 +59,6 @@ def run(
         config,
         {"mds.node": node, "mds.listen": listen, "mds.data_dir": data_dir, "mds.replicas": replicas},
     )
-    from pathlib import Path
-
-    from shoalfs.mds import server
-    from shoalfs.mds.client.machine_upkeep import with_upkeep
-    from shoalfs.mds.snapshot.install import STORE
-    from shoalfs.transport.carriers.addresses import Carriers
-
     chosen = settings.config
     carriers = Carriers.standard(chosen.tls.paths, chosen.net.transport, chosen.net.fabric)
     options = server_options(chosen, settings)
@@ -104,9 +96,6 @@ def join(
         raise UserError("--mds: not set: name a node of the group that this one is to join")
     options = server_options(chosen, settings)
     address = str(_address("--advertise", advertise)) if advertise else options.listen
-    from shoalfs.mds.client.machine_upkeep import with_upkeep
-    from shoalfs.transport.carriers.addresses import Carriers
-
     carriers = Carriers.standard(chosen.tls.paths, chosen.net.transport, chosen.net.fabric)
     serve = partial(_join_and_run, asked, address, options, carriers)
     daemon.run(with_upkeep(serve, options.machine), context.obj, settings, has_short_timers=True)
@@ -124,22 +113,17 @@ def rebuild(
     """Recover files from chunks when all metadata and dumps are lost. They appear in /lost+found, without names and
     owners; small files are lost. Nothing is deleted from the chunkservers until `shoal gc release`."""
     chosen = load(config, {"mds.data_dir": data_dir, "mds.replicas": replicas})
-    from pathlib import Path
-
-    from shoalfs.mds.backup import salvage as making
-    from shoalfs.mds.server import founders_of
-
     options = server_options(chosen)
-    found = making.Headers()
+    found = salvage.Headers()
     for name in headers:
         try:
             with open(name, "rb") as file, metered(f"reading {name}", file) as counted:
-                making.read(found, counted, name)
+                salvage.read(found, counted, name)
         except OSError as error:
             raise UserError(f"rebuild: {name}: {error.strerror}") from error
     alone = founders_of(options, alone=True)
     with _as_node(chosen):
-        made = making.rebuild(found, Path(options.data_dir), options.pool, options.layout, alone)
+        made = salvage.rebuild(found, Path(options.data_dir), options.pool, options.layout, alone)
     print_line(f"{options.data_dir}: {made.files} files of {made.chunks} chunks are in /lost+found")
     if made.left_out:
         print_line(f"{made.left_out} chunks are left out: their copies differ, or too few of their fragments remain")
@@ -153,22 +137,15 @@ def load_dump(
     """Restore metadata from a dump into an empty data directory; then start the node as usual. Nothing is deleted from
     the chunkservers until `shoal gc release`."""
     chosen = load(config, {"mds.data_dir": data_dir})
-    import contextlib
-    import sys
-    from pathlib import Path
-
-    from shoalfs.mds.backup.restore import load as load_into
-    from shoalfs.mds.server import founders_of
-
     options = server_options(chosen)
-    with contextlib.ExitStack() as stack:
+    with ExitStack() as stack:
         try:
             file = sys.stdin.buffer if source == "-" else stack.enter_context(open(source, "rb"))
         except OSError as error:
             raise UserError(f"load: {source}: {error.strerror}") from error
         members = founders_of(options)
         stack.enter_context(_as_node(chosen))
-        header = load_into(
+        header = restore.load(
             stack.enter_context(metered("loading", file)), Path(options.data_dir), options.cluster_id, members
         )
     print_line(f"{options.data_dir} holds the metadata of cluster {header.cluster_id} as of entry {header.index}")
@@ -212,17 +189,12 @@ def _as_node(config: Config) -> AbstractContextManager[None]:
 async def _join_and_run(
     asked: list[str],
     address: str,
-    options: "MdsOptions",
-    carriers: "Carriers",
+    options: MdsOptions,
+    carriers: Carriers,
     *,
-    task_status: "trio.TaskStatus[str]",
+    task_status: trio.TaskStatus[str],
 ) -> None:
-    from pathlib import Path
-
-    from shoalfs.mds import server
-    from shoalfs.mds.snapshot import join
-
-    await join.join(Path(options.data_dir), asked, address, options.cluster_id, carriers)
+    await join_group(Path(options.data_dir), asked, address, options.cluster_id, carriers)
     await server.run(options, carriers, task_status=task_status)
 
 
@@ -233,10 +205,8 @@ def _address(flag: str, text: str) -> Address:
         raise UserError(f"{flag}: {error}") from error
 
 
-def server_options(config: Config, settings: Settings | None = None) -> "MdsOptions":
+def server_options(config: Config, settings: Settings | None = None) -> MdsOptions:
     """The node's options as its server takes them."""
-    from shoalfs.mds.server import MdsOptions
-
     return MdsOptions(config.mds, config.cluster.id_bytes, settings, config.cluster.files)
 
 

@@ -1,24 +1,30 @@
-"""`shoal config`, `shoal top`, `shoal profile` and `shoal debug`. Each imports its work when it is called."""
+"""`shoal config`, `shoal top`, `shoal profile` and `shoal debug`."""
 
 import os
 import time
 from functools import partial
 from typing import Annotated
 
+import trio
 import typer
 
 from shoalfs.base.errors import UserError
+from shoalfs.cli.cluster import shipped
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.cli.readable import size
+from shoalfs.cli.reports import bundle as bundling
+from shoalfs.cli.reports import config_check, origins
+from shoalfs.cli.reports import profile as profiling
+from shoalfs.cli.reports import top as viewing
 from shoalfs.host import joined, mountinfo, mountpoint
 from shoalfs.host.connection import call, locate
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process.log_format import is_journal, write_failure
 from shoalfs.process.progress import say
 
-config_app = typer.Typer(help="Show and check the configuration.", rich_markup_mode=None)
-debug_app = typer.Typer(help="Collect diagnostics for a bug report.", rich_markup_mode=None)
+config_app = typer.Typer(rich_markup_mode=None)
+debug_app = typer.Typer(rich_markup_mode=None)
 
 
 @config_app.command()
@@ -29,8 +35,6 @@ def show(
 ) -> None:
     """Print the configuration that a process would start with, defaults included, as TOML. In JSON, `value` has the
     type of its key."""
-    from shoalfs.cli.reports import origins
-
     rows = origins.describe(config or joined.default_config(StateDir()), os.environ)
     if output is Format.JSON:
         print_json(rows)
@@ -48,8 +52,6 @@ def check(
 ) -> None:
     """Validate a configuration file: its keys, its values, and their consistency. Exit code 1 if it has errors. `shoal
     doctor` checks the certificates and peers that the file names."""
-    from shoalfs.cli.reports import config_check
-
     found = config_check.mistakes(file)
     if output is Format.JSON:
         print_json(config_check.as_json(found))
@@ -67,8 +69,6 @@ def template(
     ] = None,
 ) -> None:
     """Print a systemd unit for this installation, the alert rules for Prometheus, or the dashboard for Grafana."""
-    from shoalfs.cli.cluster import shipped
-
     for line in shipped.names() if name is None else shipped.text(name).splitlines():
         print_line(line)
 
@@ -92,8 +92,6 @@ def top(
     state: StateOption = None,
 ) -> None:
     """Show the load of each server and mount, live."""
-    from shoalfs.cli.reports import top as viewing
-
     if not interval_s > 0:  # nan passes every bound
         raise typer.BadParameter("expected a number", param_hint="--interval")
     call(locate(mds, config, state), partial(viewing.run, interval_s, count, output))
@@ -110,10 +108,6 @@ def profile(
 ) -> None:
     """Show where a mount spends its time (kernel, metadata service, chunkservers, disks), by type of request, and list
     the slowest files."""
-    import trio
-
-    from shoalfs.cli.reports import profile as profiling
-
     if not seconds > 0:  # nan passes every bound
         raise typer.BadParameter("expected a number", param_hint="--seconds")
     mount = mountinfo.mount_of(mountpoint.absolute(mnt), mountinfo.mounts())
@@ -135,8 +129,6 @@ def bundle(
 ) -> None:
     """Write an archive with the state of the cluster and this machine's versions, configuration, metrics and logs. Keys
     and credentials are left out. This also works while the cluster is down."""
-    from shoalfs.cli.reports import bundle as bundling
-
     path = file or time.strftime("shoal-debug-%Y%m%d-%H%M%S.tar.gz")
     if config is None and not mds:
         config = joined.default_config(StateDir(state))

@@ -9,24 +9,33 @@ import os
 import re
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
+import trio
 import typer
 
 from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.base.ids import InodeId, PoolId
 from shoalfs.base.limits import FRAGMENTS_MAX, REPLICAS_MAX
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_rows
 from shoalfs.host import mountinfo
 from shoalfs.host.connection import Operator, call, locate
 from shoalfs.host.operator_calls import ask_status, mutate
+from shoalfs.mds.messages import (
+    OBJECT_STORE,
+    POOL_USERS,
+    CreatePool,
+    ListPoolUsers,
+    MdsStatus,
+    Op,
+    Pool,
+    RemovePool,
+    SetPool,
+)
 from shoalfs.process.progress import say
 
-if TYPE_CHECKING:
-    from shoalfs.base.ids import PoolId
-    from shoalfs.mds.messages import MdsStatus, Pool
-
-app = typer.Typer(help="Manage pools, which set the replication or erasure coding of data.", rich_markup_mode=None)
+app = typer.Typer(rich_markup_mode=None)
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Name of the pool, from `shoal pool list`.")]
 MinAckOption = Annotated[
@@ -72,11 +81,6 @@ _COLUMNS: Final = {
 }
 
 
-@app.callback()
-def pool_group() -> None:
-    """Manage pools, which set the replication or erasure coding of data."""
-
-
 @app.command("create")
 def create(
     name: Annotated[
@@ -97,8 +101,6 @@ def create(
     state: StateOption = None,
 ) -> None:
     """Create a replicated or an erasure-coded pool. The number of copies can be changed later; K+M cannot."""
-    from shoalfs.mds.messages import OBJECT_STORE, CreatePool, Op
-
     if (replicas is None) == (erasure is None):
         raise UserError("pool create: give either --replicas N or --erasure K+M")
     data, width = (1, replicas) if replicas is not None else fragments(erasure or "")
@@ -123,8 +125,6 @@ def change(
     state: StateOption = None,
 ) -> None:
     """Change a pool. Copies are added or removed in the background."""
-    from shoalfs.mds.messages import Op, SetPool
-
     if replicas is None and min_ack is None and rename is None and media is None and cost is None:
         raise UserError("pool set: give --replicas N, --min-ack N, --media CLASS, --cost LABEL or --rename NEW")
     request = SetPool(name, rename, min_ack, replicas, media="" if media == "any" else media, cost=cost)
@@ -181,11 +181,11 @@ def fragments(text: str) -> tuple[int, int]:
     return data, data + parity
 
 
-def describe(found: "MdsStatus") -> list[dict[str, Any]]:
+def describe(found: MdsStatus) -> list[dict[str, Any]]:
     """One row for each pool. Space and load are those of all targets that it may use, other pools' included."""
     usage = {entry.target: entry for entry in found.usage}
 
-    def total(pool: "Pool", field: str) -> int:
+    def total(pool: Pool, field: str) -> int:
         used = (usage[target.id] for target in found.map.targets if pool.uses(target) and target.id in usage)
         return sum(getattr(entry, field) for entry in used)
 
@@ -213,10 +213,6 @@ def describe(found: "MdsStatus") -> list[dict[str, Any]]:
 async def _remove(operator: Operator, name: str) -> None:
     """Close the pool, and remove it if no file or directory uses it; otherwise open it again. If this is interrupted,
     the pool stays closed until the command is repeated."""
-    import trio
-
-    from shoalfs.mds.messages import Op, RemovePool, SetPool
-
     await mutate(operator, Op.SET_POOL, SetPool(name, closing=True))
     (pool,) = [pool for pool in (await ask_status(operator)).map.pools if pool.name == name]
     try:
@@ -230,11 +226,8 @@ async def _remove(operator: Operator, name: str) -> None:
         raise
 
 
-async def _users(operator: Operator, pool: "PoolId") -> str | None:
+async def _users(operator: Operator, pool: PoolId) -> str | None:
     """What uses a pool, as text; None if nothing does."""
-    from shoalfs.base.ids import InodeId
-    from shoalfs.mds.messages import POOL_USERS, ListPoolUsers
-
     files, directories, example, after = 0, 0, InodeId(0), InodeId(0)
     while True:
         found = (await operator.leader.call(POOL_USERS, ListPoolUsers(pool, after))).body

@@ -4,32 +4,35 @@ The leader decides which changes are allowed. Each member reports its own state,
 behind.
 """
 
+from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
+import trio
 import typer
 
+from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable
+from shoalfs.base.ids import NodeId
 from shoalfs.base.limits import NODE_MAX
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_rows
 from shoalfs.host.connection import Operator, call, locate
+from shoalfs.mds.messages.membership import (
+    GET_GROUP,
+    LEAVE,
+    TRANSFER_LEADER,
+    GetGroup,
+    GroupStatus,
+    Leave,
+    TransferLeader,
+)
 from shoalfs.process.progress import say
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from shoalfs.mds.messages.membership import GroupStatus
 
 _ASK_MS: Final = 2_000  # a member that does not respond by then counts as down
 
-app = typer.Typer(help="Inspect Raft, which replicates the metadata.", rich_markup_mode=None)
+app = typer.Typer(rich_markup_mode=None)
 
 NodeArgument = Annotated[int, typer.Argument(metavar="NODE", min=1, max=NODE_MAX, help="Number of the metadata node.")]
-
-
-@app.callback()
-def group() -> None:
-    """Inspect Raft, which replicates the metadata."""
 
 
 @app.command()
@@ -53,9 +56,6 @@ def leave(node: NodeArgument, mds: MdsOption = None, config: ConfigOption = None
     """Remove a metadata node from the group, whether or not it is running. Its number is never reused."""
 
     async def ask_leader(operator: Operator) -> None:
-        from shoalfs.base.ids import NodeId
-        from shoalfs.mds.messages.membership import LEAVE, Leave
-
         await operator.leader.call(LEAVE, Leave(NodeId(node)))
 
     call(locate(mds, config, state), ask_leader)
@@ -68,21 +68,14 @@ def transfer_leader(
     """Make another metadata node the leader, without a pause that clients notice."""
 
     async def ask_leader(operator: Operator) -> None:
-        from shoalfs.base.ids import NodeId
-        from shoalfs.mds.messages.membership import TRANSFER_LEADER, TransferLeader
-
         await operator.leader.call(TRANSFER_LEADER, TransferLeader(NodeId(node)))
 
     call(locate(mds, config, state), ask_leader)
     say(f"leadership was handed to node {node}")
 
 
-async def ask(operator: Operator, *, addresses: tuple[str, ...]) -> "dict[int, GroupStatus | None]":
+async def ask(operator: Operator, *, addresses: tuple[str, ...]) -> dict[int, GroupStatus | None]:
     """The status of each member; None for those that do not respond. Raises PeerUnreachable if none responds."""
-    import trio
-
-    from shoalfs.base.errors import PeerUnreachable
-
     first: list[GroupStatus] = []
     for address in addresses:
         first += [answer for answer in [await ask_one(operator, address)] if answer is not None]
@@ -101,10 +94,7 @@ async def ask(operator: Operator, *, addresses: tuple[str, ...]) -> "dict[int, G
     return seen
 
 
-async def ask_one(operator: Operator, address: str) -> "GroupStatus | None":
-    from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable
-    from shoalfs.mds.messages.membership import GET_GROUP, GetGroup
-
+async def ask_one(operator: Operator, address: str) -> GroupStatus | None:
     try:
         return (await operator.network.call(address, GET_GROUP, GetGroup(), timeout_ms=_ASK_MS)).body
     except (PeerUnreachable, DeadlineExceeded):
@@ -125,7 +115,7 @@ _COLUMNS: Final = {
 }
 
 
-def describe(seen: "Mapping[int, GroupStatus | None]") -> list[dict[str, Any]]:
+def describe(seen: Mapping[int, GroupStatus | None]) -> list[dict[str, Any]]:
     """One row for each member. ``state`` is leader, voter, learner, "needs snapshot" or down; ``lag`` is in entries,
     None if unknown."""
     answers = [answer for answer in seen.values() if answer is not None]

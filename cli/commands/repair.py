@@ -7,29 +7,37 @@ interrupted at any moment and started again.
 """
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 import typer
 
-from shoalfs.base.errors import UserError
+from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, UserError
 from shoalfs.base.limits import BAD_REPLICAS_MAX, GARBAGE_GRACE_MS_DEFAULT, PLANS_MAX
 from shoalfs.cli.commands import fsck
 from shoalfs.cli.commands.fsck import ATTEMPT_MS, anew, check
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
+from shoalfs.cli.reports.fsck_findings import Finding, Kind
 from shoalfs.host.connection import Operator, call, locate
 from shoalfs.host.operator_calls import mutate
+from shoalfs.mds.messages import (
+    PLAN_REPAIR,
+    READ_PLANS,
+    REPORT_REPLICAS,
+    BadReplica,
+    Op,
+    Plan,
+    PlanRepair,
+    ReadInspection,
+    RepairPlans,
+    ReportReplicas,
+)
+from shoalfs.mds.messages import Finding as Row
 from shoalfs.process.progress import Meter
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from shoalfs.cli.reports.fsck_findings import Finding
-    from shoalfs.mds.messages import Finding as Row
-    from shoalfs.mds.messages import Plan
 
 _ROUNDS_MAX: Final = 40  # there are six phases, and one inode may need several repairs in one of them
 _REFUSALS_MAX: Final = 3  # rounds in which every repair was rejected, because something had changed
@@ -40,7 +48,7 @@ class Step:
     """One finding, and what is done about it. ``outcome``: "planned", "repaired", "reported", or "ordered" (a copy of a
     chunk, which the leader arranges)."""
 
-    finding: "Finding"
+    finding: Finding
     text: str
     outcome: str
 
@@ -116,7 +124,7 @@ async def carry_out(operator: Operator, *, apply: bool, deep: bool = False) -> O
     return outcome
 
 
-async def _plans(operator: Operator, findings: "Sequence[Finding]") -> "list[tuple[Finding, Plan]]":
+async def _plans(operator: Operator, findings: Sequence[Finding]) -> list[tuple[Finding, Plan]]:
     """The plan for each finding."""
     plans: list[Plan] = []
     for start in range(0, len(findings), PLANS_MAX):
@@ -125,10 +133,8 @@ async def _plans(operator: Operator, findings: "Sequence[Finding]") -> "list[tup
     return list(zip(findings, plans, strict=True))
 
 
-async def _plans_of(operator: Operator, rows: "tuple[Row, ...]") -> "tuple[Plan, ...]":
+async def _plans_of(operator: Operator, rows: tuple[Row, ...]) -> tuple[Plan, ...]:
     """Raises ESTALE if another metadata node is the leader now."""
-    from shoalfs.mds.messages import PLAN_REPAIR, READ_PLANS, PlanRepair, ReadInspection, RepairPlans
-
     number = (await operator.leader.call(PLAN_REPAIR, PlanRepair(rows), ATTEMPT_MS)).body.number
     page, found = 0, RepairPlans((), False)
     while not found.done:
@@ -137,10 +143,8 @@ async def _plans_of(operator: Operator, rows: "tuple[Row, ...]") -> "tuple[Plan,
     return found.plans
 
 
-async def _apply(operator: Operator, pairs: "Sequence[tuple[Finding, Plan]]") -> list[Step]:
+async def _apply(operator: Operator, pairs: Sequence[tuple[Finding, Plan]]) -> list[Step]:
     """Apply repairs one after the other. Each contains the number of those before it, so that none is applied twice."""
-    from shoalfs.mds.messages import Op
-
     steps: list[Step] = []
     done = 0
     with Meter("repairing", "findings", len(pairs)) as meter:
@@ -157,12 +161,8 @@ async def _apply(operator: Operator, pairs: "Sequence[tuple[Finding, Plan]]") ->
     return steps
 
 
-async def _replicas(operator: Operator, findings: "Sequence[Finding]", *, apply: bool) -> list[Step]:
+async def _replicas(operator: Operator, findings: Sequence[Finding], *, apply: bool) -> list[Step]:
     """Report bad copies of chunks: their targets check them, and fetch a good copy if there is one."""
-    from shoalfs.base.errors import ChunkCorrupt, ChunkMissing
-    from shoalfs.cli.reports.fsck_findings import Kind
-    from shoalfs.mds.messages import REPORT_REPLICAS, BadReplica, ReportReplicas
-
     codes = {
         Kind.MISSING_REPLICA: ChunkMissing.code,
         Kind.DAMAGED_REPLICA: ChunkCorrupt.code,

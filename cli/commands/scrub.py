@@ -1,7 +1,7 @@
 """`shoal scrub`: verifies every copy of every chunk now, and shows the progress."""
 
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import typer
 
@@ -9,10 +9,8 @@ from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_rows
 from shoalfs.host.connection import call, locate
 from shoalfs.host.operator_calls import ask_status, mutate
+from shoalfs.mds.messages import NOW, MdsStatus, Op, ScrubReport, Upkeep
 from shoalfs.process.progress import say
-
-if TYPE_CHECKING:
-    from shoalfs.mds.messages import MdsStatus, ScrubReport
 
 _COLUMNS: Final = {
     "target": "target",
@@ -27,19 +25,12 @@ _COLUMNS: Final = {
     "finished_ns": "last finished",
 }
 
-app = typer.Typer(help="Scrub: verify the checksums of all stored data.", rich_markup_mode=None)
-
-
-@app.callback()
-def group() -> None:
-    """Scrub: verify the checksums of all stored data."""
+app = typer.Typer(rich_markup_mode=None)
 
 
 @app.command()
 def start(mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
     """Start a new scrub of all chunks on every target. Damaged chunks are replaced from good copies."""
-    from shoalfs.mds.messages import NOW, Op, Upkeep
-
     request = Upkeep(scrub_requested_ns=NOW)
     call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
     say("scrub started on all targets: see `shoal scrub status`")
@@ -54,7 +45,7 @@ def status(
     print_rows(output, describe(call(locate(mds, config, state), ask_status)), _COLUMNS)
 
 
-def describe(found: "MdsStatus") -> list[dict[str, Any]]:
+def describe(found: MdsStatus) -> list[dict[str, Any]]:
     """One row for each target that has sent a report. ``state``: "asked for" until the target begins the requested
     pass, then "running" or "idle"."""
     nodes = {target.id: target.node for target in found.map.targets}
@@ -80,7 +71,7 @@ def describe(found: "MdsStatus") -> list[dict[str, Any]]:
     return rows
 
 
-def _pace(report: "ScrubReport", chunks: int) -> dict[str, int | None]:
+def _pace(report: ScrubReport, chunks: int) -> dict[str, int | None]:
     """The progress of a running scrub of this many chunks, at its mean rate so far."""
     passed_s = (time.time_ns() - report.began_ns) / 1e9
     if not report.began_ns or not report.chunks or passed_s <= 0:

@@ -1,17 +1,17 @@
 """`shoal session list` and `shoal session evict`: list the clients, and evict one."""
 
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 
 from shoalfs.base.errors import UserError
+from shoalfs.base.ids import SessionId
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_rows
 from shoalfs.host.connection import Operator, call, locate
+from shoalfs.mds.client.leader_finder import LeaderFinder
+from shoalfs.mds.messages import EVICT, STATUS, EvictSession, GetStatus, MdsStatus
 from shoalfs.process.progress import say
-
-if TYPE_CHECKING:
-    from shoalfs.mds.messages import MdsStatus
 
 EVICT_MS: Final = 40_000  # the leader waits until the lease of a client that does not respond has expired: at most 20 s
 _COLUMNS: Final = {
@@ -22,16 +22,11 @@ _COLUMNS: Final = {
     "renewed_ms_ago": "last seen",
 }
 
-app = typer.Typer(help="List and evict client sessions.", rich_markup_mode=None)
+app = typer.Typer(rich_markup_mode=None)
 
 SessionArgument = Annotated[
     int, typer.Argument(metavar="ID", min=1, max=(1 << 63) - 1, help="Session id, from `shoal session list`.")
 ]
-
-
-@app.callback()
-def group() -> None:
-    """List and evict client sessions."""
 
 
 @app.command("list")
@@ -43,9 +38,7 @@ def list_(
 ) -> None:
     """List the client sessions, each with its open files, its leases and the time of its last renewal."""
 
-    async def ask(operator: Operator) -> "MdsStatus":
-        from shoalfs.mds.messages import STATUS, GetStatus
-
+    async def ask(operator: Operator) -> MdsStatus:
         return (await operator.leader.call(STATUS, GetStatus())).body
 
     print_rows(output, as_rows(call(locate(mds, config, state), ask)), _COLUMNS)
@@ -59,10 +52,6 @@ def evict(
     that responds drops its caches at once; otherwise the command waits until its lease expires, at most 20 s."""
 
     async def ask(operator: Operator) -> None:
-        from shoalfs.base.ids import SessionId
-        from shoalfs.mds.client.leader_finder import LeaderFinder
-        from shoalfs.mds.messages import EVICT, STATUS, EvictSession, GetStatus
-
         known = (await operator.leader.call(STATUS, GetStatus())).body.sessions  # fails fast if there is no leader
         if all(info.session != session for info in known):
             raise UserError(f"session {session}: no such session: see `shoal session list`")
@@ -74,7 +63,7 @@ def evict(
     say(f"session {session} was evicted")
 
 
-def as_rows(found: "MdsStatus") -> list[dict[str, Any]]:
+def as_rows(found: MdsStatus) -> list[dict[str, Any]]:
     """Keys are only ever added."""
     return [
         {

@@ -1,14 +1,16 @@
 """`shoal status`: shows the cluster on one screen, and its health in one word."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
+import trio
 import typer
 
-from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, ShoalError
+from shoalfs.base.errors import DeadlineExceeded, NotLeader, PeerUnreachable, ShoalError
+from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import STORE_FULL_PERCENT
 from shoalfs.cli.commands import raft
 from shoalfs.cli.commands.pool import describe as describe_pools
@@ -21,14 +23,10 @@ from shoalfs.cli.reports.diagnosis import full_pools, full_targets, is_missed, i
 from shoalfs.cli.reports.risks import risks
 from shoalfs.host.connection import Operator, Reach, call, locate, own_name
 from shoalfs.host.operator_calls import machines_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from shoalfs.base.ids import TargetId
-    from shoalfs.mds.messages import MdsStatus, Target, TargetUsage
-    from shoalfs.mds.messages.backups import BackupStatus
-    from shoalfs.transport.wire.link_status import Links
+from shoalfs.mds.client.availability import unreadable_groups
+from shoalfs.mds.messages import STATUS, GetStatus, MdsStatus, Target, TargetUsage
+from shoalfs.mds.messages.backups import BackupStatus
+from shoalfs.transport.wire.link_status import Links
 
 _ASK_MS: Final = 2_000  # a member that does not respond by then counts as down
 
@@ -40,7 +38,7 @@ class Health:
     word: str
     reasons: tuple[str, ...]
 
-    def with_reasons(self, more: "Sequence[str]") -> "Health":
+    def with_reasons(self, more: Sequence[str]) -> "Health":
         """With more reasons, the health is at best degraded."""
         if not more:
             return self
@@ -51,7 +49,7 @@ class Health:
 class Nodes:
     """What the leader's status lacks of the metadata nodes, by their numbers."""
 
-    dumps: "Mapping[int, BackupStatus]" = field(default_factory=dict)
+    dumps: Mapping[int, BackupStatus] = field(default_factory=dict)
     machines: Mapping[int, str] = field(default_factory=dict)
 
 
@@ -79,7 +77,7 @@ def status(
 
 async def _ask_all(
     reach: Reach, operator: Operator
-) -> "tuple[MdsStatus, dict[int, bool], dict[connections.Server, Links], Nodes]":
+) -> tuple[MdsStatus, dict[int, bool], dict[connections.Server, Links], Nodes]:
     try:
         found, members = await ask(operator)
     except (PeerUnreachable, DeadlineExceeded):
@@ -105,12 +103,8 @@ async def _raise_if_no_quorum(operator: Operator, addresses: tuple[str, ...]) ->
         )
 
 
-async def ask(operator: Operator) -> "tuple[MdsStatus, dict[int, bool]]":
+async def ask(operator: Operator) -> tuple[MdsStatus, dict[int, bool]]:
     """The leader's status, and which members respond. Raises ShoalError if there is no leader."""
-    import trio
-
-    from shoalfs.mds.messages import STATUS, GetStatus
-
     found = (await operator.leader.call(STATUS, GetStatus())).body
     up: dict[int, bool] = {}
     async with trio.open_nursery() as nursery:
@@ -123,9 +117,6 @@ async def ask(operator: Operator) -> "tuple[MdsStatus, dict[int, bool]]":
 
 async def _probe(operator: Operator, node: int, address: str, up: dict[int, bool]) -> None:
     """Whether a member is up: one that is not the leader rejects the request, which shows that it is."""
-    from shoalfs.base.errors import NotLeader
-    from shoalfs.mds.messages import STATUS, GetStatus
-
     try:
         await operator.network.call(address, STATUS, GetStatus(), timeout_ms=_ASK_MS)
         up[node] = True
@@ -135,11 +126,9 @@ async def _probe(operator: Operator, node: int, address: str, up: dict[int, bool
         up[node] = False
 
 
-def assess(found: "MdsStatus", members: Mapping[int, bool]) -> Health:
+def assess(found: MdsStatus, members: Mapping[int, bool]) -> Health:
     """What is wrong, worst first. A group is broken if its chunks cannot be read: none of its targets is up, or too few
     are in an erasure-coded pool."""
-    from shoalfs.mds.client.availability import unreadable_groups
-
     broken = unreadable_groups(found.map)
     reasons: list[str] = []
     if broken:
@@ -178,11 +167,11 @@ def assess(found: "MdsStatus", members: Mapping[int, bool]) -> Health:
 
 
 def as_json(
-    found: "MdsStatus",
+    found: MdsStatus,
     members: Mapping[int, bool],
     health: Health,
-    told: "Mapping[connections.Server, Links]",
-    more_notes: "Sequence[str]" = (),
+    told: Mapping[connections.Server, Links],
+    more_notes: Sequence[str] = (),
     nodes: Nodes | None = None,
 ) -> dict[str, Any]:
     """Everything that the screen shows, with exact values. Keys are only ever added."""
@@ -260,7 +249,7 @@ _SESSIONS: Final = {
 }
 
 
-def _print(found: "MdsStatus", exact: Mapping[str, Any]) -> None:
+def _print(found: MdsStatus, exact: Mapping[str, Any]) -> None:
     word = "at risk" if exact["health"] == "healthy" and exact["risks"] else exact["health"]
     colour = {"healthy": "green", "at risk": "yellow", "degraded": "yellow", "broken": "red"}[word]
     console().print(f"[bold {colour}]{word}[/]  cluster {exact['cluster_id']}  map epoch {exact['map_epoch']}")
@@ -291,7 +280,7 @@ def _print(found: "MdsStatus", exact: Mapping[str, Any]) -> None:
     connections.show(exact["links"])
 
 
-def _target(target: "Target", seen: "TargetUsage | None") -> dict[str, Any]:
+def _target(target: Target, seen: TargetUsage | None) -> dict[str, Any]:
     """``seen``: what it reported last."""
     return {
         "id": target.id,
@@ -307,7 +296,7 @@ def _target(target: "Target", seen: "TargetUsage | None") -> dict[str, Any]:
     }
 
 
-def _tiers(targets: "Iterable[Target]", usage: "Mapping[TargetId, TargetUsage]") -> list[dict[str, Any]]:
+def _tiers(targets: Iterable[Target], usage: Mapping[TargetId, TargetUsage]) -> list[dict[str, Any]]:
     """The room on targets of each class."""
     found: dict[str, dict[str, Any]] = {}
     for target in targets:
@@ -318,7 +307,7 @@ def _tiers(targets: "Iterable[Target]", usage: "Mapping[TargetId, TargetUsage]")
     return [{"media": media, **row} for media, row in found.items()]
 
 
-def metadata(found: "MdsStatus") -> str:
+def metadata(found: MdsStatus) -> str:
     """How full the metadata store is, in one line."""
     store = found.store
     percent = 100 * store.used_bytes // store.bytes_max if store.bytes_max else 0
@@ -326,7 +315,7 @@ def metadata(found: "MdsStatus") -> str:
     return f"{size(store.used_bytes)} of {size(store.bytes_max)} used ({percent} %), {free} free on the leader's disk"
 
 
-def full_metadata(found: "MdsStatus") -> list[str]:
+def full_metadata(found: MdsStatus) -> list[str]:
     """Reports that nothing new can be stored."""
     if not found.store.is_full:
         return []
@@ -341,7 +330,7 @@ def full_metadata(found: "MdsStatus") -> list[str]:
     ]
 
 
-def redundancy(found: "MdsStatus") -> str:
+def redundancy(found: MdsStatus) -> str:
     """What is being copied and how long that will take, in one line."""
     repair = found.repair
     away = sum(is_missed(target, found.map) for target in found.map.targets)

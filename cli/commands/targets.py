@@ -9,13 +9,17 @@ import os
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 
 from shoalfs.base.errors import PeerUnreachable, UserError
+from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import CHUNK_BYTES_MAX, TARGET_ID_MAX
+from shoalfs.chunkserver.client.chunk_client import ChunkClient
+from shoalfs.chunkserver.client.messages import AddTarget
 from shoalfs.cli.cluster.draining import wait_drained
+from shoalfs.cli.cluster.new_targets import add, address_of, replace
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_rows
 from shoalfs.cli.readable import size
@@ -23,19 +27,15 @@ from shoalfs.cli.reports.diagnosis import stuck_groups
 from shoalfs.host.connection import Operator, Reach, call, locate
 from shoalfs.host.operator_calls import ask_status, mutate
 from shoalfs.host.state_dir import StateDir
+from shoalfs.mds.messages import MdsStatus, Op, RemoveTarget, SetTarget, SetTargetState, Target, TargetState, Upkeep
 from shoalfs.process.config import ByteSize
 from shoalfs.process.progress import say
 
-if TYPE_CHECKING:
-    from shoalfs.mds.messages import MdsStatus, Target
-
 TARGET_SIZE_BYTES_MAX: Final = 1 << 60  # the largest size that an operator may set: 1 EiB; the wire has 64 bits for it
 
-target_app = typer.Typer(help="Manage targets: the disks and object stores that hold chunks.", rich_markup_mode=None)
-node_app = typer.Typer(help="Manage chunkservers, each with all its targets.", rich_markup_mode=None)
-rebalance_app = typer.Typer(
-    help="Control rebalancing, which moves data from fuller targets to emptier ones.", rich_markup_mode=None
-)
+target_app = typer.Typer(rich_markup_mode=None)
+node_app = typer.Typer(rich_markup_mode=None)
+rebalance_app = typer.Typer(rich_markup_mode=None)
 
 TargetArgument = Annotated[
     int,
@@ -67,21 +67,6 @@ PoolOption = Annotated[
         metavar="NAME", help='Pool of the media class "object" that uses the store; created if it does not exist.'
     ),
 ]
-
-
-@target_app.callback()
-def target_group() -> None:
-    """Manage targets: the disks and object stores that hold chunks."""
-
-
-@node_app.callback()
-def node_group() -> None:
-    """Manage chunkservers, each with all its targets."""
-
-
-@rebalance_app.callback()
-def rebalance_group() -> None:
-    """Control rebalancing, which moves data from fuller targets to emptier ones."""
 
 
 # --- targets --------------------------------------------------------------------------------------------------------
@@ -131,9 +116,6 @@ def add_target(
     state: StateOption = None,
 ) -> None:
     """Add a directory or an object store as a target to a running chunkserver. The target persists across restarts."""
-    from shoalfs.chunkserver.client.messages import AddTarget
-    from shoalfs.cli.cluster.new_targets import add
-
     if not directory and not url:
         raise UserError("name a NODE and a DIR, or an object store with --object")
     for path in filter(None, (directory, credentials_file)):
@@ -177,9 +159,6 @@ def set_target(
     state: StateOption = None,
 ) -> None:
     """Set the media class of a target. Pools that require another class move their data off it."""
-    from shoalfs.base.ids import TargetId
-    from shoalfs.mds.messages import Op, SetTarget
-
     request = SetTarget(TargetId(target), "" if media == "auto" else media)
     call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_TARGET, request))
     found = "detected by its chunkserver at its next start" if media == "auto" else media
@@ -213,9 +192,6 @@ def remove_target(
     target: TargetArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
 ) -> None:
     """Remove a target that was drained or is out. Refused while a placement group needs it."""
-    from shoalfs.base.ids import TargetId
-    from shoalfs.mds.messages import Op, RemoveTarget
-
     request = RemoveTarget(TargetId(target))
     call(locate(mds, config, state), lambda operator: mutate(operator, Op.REMOVE_TARGET, request))
     say(f"target {target} was removed")
@@ -233,8 +209,6 @@ def replace_target(
 ) -> None:
     """Replace a disk, working or failed: add DIR to the target's chunkserver, drain the target, wait for that, and
     remove it. If the command is interrupted, repeat it."""
-    from shoalfs.cli.cluster.new_targets import replace
-
     if not os.path.isabs(directory):
         raise UserError(f"{directory}: expected an absolute path, as it is on the machine of target {target}")
     call(locate(mds, config, state), partial(replace, target, directory))
@@ -269,9 +243,6 @@ def as_rows(counted: Mapping[str, int]) -> list[dict[str, Any]]:
 
 
 async def _counters(node: str, operator: Operator) -> dict[str, int]:
-    from shoalfs.chunkserver.client.chunk_client import ChunkClient
-    from shoalfs.cli.cluster.new_targets import address_of
-
     address = address_of((await ask_status(operator)).map, node)
     try:
         return (await ChunkClient(operator.network).status(address)).counters
@@ -308,8 +279,6 @@ def remove_node(
     """Remove all targets of a chunkserver. Refused while a placement group needs one of them."""
 
     async def remove(operator: Operator) -> None:
-        from shoalfs.mds.messages import Op, RemoveTarget
-
         map_ = (await ask_status(operator)).map
         chosen = _chosen(map_.targets, lambda t: t.node == node, f"node {node}")
         for target in chosen:  # all or none; each is checked again where it is applied
@@ -354,7 +323,7 @@ def rebalance_status(
         print_rows(output, [said], _REBALANCE_COLUMNS)
 
 
-def balance(found: "MdsStatus") -> dict[str, Any]:
+def balance(found: MdsStatus) -> dict[str, Any]:
     """The values that `shoal rebalance status` shows."""
     fills = [row["fill_percent"] for row in describe(found) if row["state"] == "up" and row["fill_percent"] is not None]
     return {
@@ -369,8 +338,6 @@ def balance(found: "MdsStatus") -> dict[str, Any]:
 
 
 def _pause(reach: Reach, *, paused: bool) -> None:
-    from shoalfs.mds.messages import Op, Upkeep
-
     call(reach, lambda operator: mutate(operator, Op.SET_UPKEEP, Upkeep(rebalance_paused=paused)))
 
 
@@ -412,7 +379,7 @@ _NODE_COLUMNS: Final = {
 }
 
 
-def describe(found: "MdsStatus") -> list[dict[str, Any]]:
+def describe(found: MdsStatus) -> list[dict[str, Any]]:
     """One row for each target. ``groups``: those of which it is a member; ``leaving``: those that are moving away and
     still need its data."""
     member = Counter(target for group in found.map.groups for target in group.targets)
@@ -463,7 +430,7 @@ def by_node(targets: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
     ]
 
 
-def _follow_draining(reach: Reach, targets: "Sequence[Target]", *, wait: bool) -> None:
+def _follow_draining(reach: Reach, targets: Sequence[Target], *, wait: bool) -> None:
     numbers = ", ".join(str(target.id) for target in targets)
     if not wait:
         say(f"draining target {numbers}: done when `shoal target list` shows 0 groups and 0 leaving; then remove it")
@@ -483,12 +450,10 @@ def _follow_draining(reach: Reach, targets: "Sequence[Target]", *, wait: bool) -
         say(reason)
 
 
-def _change(reach: Reach, wanted: Any, what: str, state: str) -> "Sequence[Target]":
+def _change(reach: Reach, wanted: Any, what: str, state: str) -> Sequence[Target]:
     """Set the state of the targets for which ``wanted`` holds, and return them. Raises UserError if there are none."""
 
-    async def change(operator: Operator) -> "Sequence[Target]":
-        from shoalfs.mds.messages import Op, SetTargetState, TargetState
-
+    async def change(operator: Operator) -> Sequence[Target]:
         new: TargetState = TargetState[state]
         chosen = _chosen((await ask_status(operator)).map.targets, wanted, what)
         refused: list[str] = []
@@ -508,7 +473,7 @@ def _change(reach: Reach, wanted: Any, what: str, state: str) -> "Sequence[Targe
     return call(reach, change)
 
 
-def _chosen(targets: "Iterable[Target]", wanted: Any, what: str) -> "list[Target]":
+def _chosen(targets: Iterable[Target], wanted: Any, what: str) -> list[Target]:
     chosen = [target for target in targets if wanted(target)]
     if not chosen:
         raise UserError(f"{what}: not in the cluster map: see `shoal target list`")

@@ -2,36 +2,39 @@
 
 import os
 import re
+from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 
 from shoalfs.base.errors import PosixError, UserError
+from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import TRASH_LIST_MAX
 from shoalfs.cli import readable
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line, print_table
 from shoalfs.host.connection import Operator, call, locate
 from shoalfs.host.operator_calls import ask_status, mutate
+from shoalfs.mds.messages import (
+    LIST_TRASH,
+    RESOLVE,
+    ListTrash,
+    Op,
+    PurgeTrash,
+    ResolvePath,
+    RestoreTrash,
+    Trashed,
+    Upkeep,
+)
 from shoalfs.process.progress import Meter, say
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from shoalfs.mds.messages import RestoreTrash, Trashed
-
-app = typer.Typer(help="List, restore and purge deleted files.", rich_markup_mode=None)
+app = typer.Typer(rich_markup_mode=None)
 _NOTHING: Final = "no deleted file had this path: see `shoal trash list`"
 _UNIT_MS: Final = {"s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 PathArgument = Annotated[
     str, typer.Argument(metavar="PATH", help="Path from the root of the filesystem, such as /a/b.")
 ]
-
-
-@app.callback()
-def group() -> None:
-    """List, restore and purge deleted files."""
 
 
 @app.command("list")
@@ -98,8 +101,6 @@ def retention(
 ) -> None:
     """Show or set how long deleted files stay in the trash. A new value also applies to files that are already
     there."""
-    from shoalfs.mds.messages import Op, Upkeep
-
     reach = locate(mds, config, state)
     if duration is not None:
         request = Upkeep(trash_retention_ms=duration_ms(duration))
@@ -127,10 +128,8 @@ def duration_ms(text: str) -> int:
     return int(found[1]) * _UNIT_MS[found[2]]
 
 
-async def fetch(operator: Operator) -> "list[Trashed]":
+async def fetch(operator: Operator) -> list[Trashed]:
     """Everything in the trash, the oldest first."""
-    from shoalfs.mds.messages import LIST_TRASH, ListTrash
-
     items: list[Trashed] = []
     eof = False
     while not eof:
@@ -141,7 +140,7 @@ async def fetch(operator: Operator) -> "list[Trashed]":
     return items
 
 
-def chosen(items: "Sequence[Trashed]", path: bytes) -> "list[Trashed]":
+def chosen(items: Sequence[Trashed], path: bytes) -> list[Trashed]:
     """What was removed at ``path`` and below it: for each path the newest, parents first."""
     wanted = b"/" + path.strip(b"/")
     below = wanted.rstrip(b"/") + b"/"
@@ -151,9 +150,6 @@ def chosen(items: "Sequence[Trashed]", path: bytes) -> "list[Trashed]":
 
 async def restore_path(operator: Operator, *, path: bytes, to: bytes | None) -> list[bytes]:
     """Restore what was removed at ``path``. Returns the restored paths. Raises UserError at the first that fails."""
-    from shoalfs.base.ids import InodeId
-    from shoalfs.mds.messages import RESOLVE, ResolvePath, RestoreTrash
-
     items = await fetch(operator)
     found = chosen(items, path)
     if not found:
@@ -186,17 +182,15 @@ async def restore_path(operator: Operator, *, path: bytes, to: bytes | None) -> 
     return done
 
 
-async def _restored(operator: Operator, request: "RestoreTrash", path: bytes) -> None:
+async def _restored(operator: Operator, request: RestoreTrash, path: bytes) -> None:
     """Restore one file or directory. Raises UserError with the path and the remedy."""
-    from shoalfs.mds.messages import Op
-
     try:
         await mutate(operator, Op.RESTORE_TRASH, request)
     except UserError as error:
         raise UserError(f"trash: {os.fsdecode(path)}: {error}: restore it elsewhere with --to PATH") from error
 
 
-def _parents_in_trash(item: "Trashed", above: "dict[Any, Trashed]", back: "set[Any]") -> "list[Trashed]":
+def _parents_in_trash(item: Trashed, above: dict[Any, Trashed], back: set[Any]) -> list[Trashed]:
     """The removed directories that have to be restored before ``item``, from the top."""
     chain: list[Trashed] = []
     while item.parent in above and item.parent not in back and len(chain) < len(above):
@@ -206,8 +200,6 @@ def _parents_in_trash(item: "Trashed", above: "dict[Any, Trashed]", back: "set[A
 
 
 async def empty(operator: Operator, *, path: bytes | None) -> int:
-    from shoalfs.mds.messages import Op, PurgeTrash
-
     items = await fetch(operator)
     if path is not None:
         wanted = b"/" + path.strip(b"/")
@@ -218,7 +210,7 @@ async def empty(operator: Operator, *, path: bytes | None) -> int:
     return len(items)
 
 
-def as_json(item: "Trashed") -> dict[str, Any]:
+def as_json(item: Trashed) -> dict[str, Any]:
     return {
         "path": os.fsdecode(item.path),
         "inode": item.inode.ino,
@@ -229,5 +221,5 @@ def as_json(item: "Trashed") -> dict[str, Any]:
     }
 
 
-def _size(item: "Trashed") -> str:
+def _size(item: Trashed) -> str:
     return "directory" if item.inode.is_dir else readable.size(item.inode.size_bytes)

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Annotated, Final
 
 import msgspec
+import trio
 import typer
 
 from shoalfs.base.errors import UserError
@@ -23,10 +24,12 @@ from shoalfs.cli.commands.down import STOP_S, stop_all, stop_servers
 from shoalfs.cli.commands.mount import tell_what_is_lost
 from shoalfs.cli.options import StateOption
 from shoalfs.cli.output import print_line, print_table
+from shoalfs.cli.reports.this_machine import require_fuse
 from shoalfs.host import joined, local_cluster, mountpoint, processes
 from shoalfs.host.connection import Operator, call, locate
 from shoalfs.host.state_dir import ClusterRecord, RunRecord, StateDir
 from shoalfs.host.unmounting import FLUSH_S
+from shoalfs.mds.messages import GET_MAP, GetMap, TargetState
 from shoalfs.process.config import render
 from shoalfs.process.progress import say
 
@@ -196,10 +199,6 @@ def _wait_targets(directory: StateDir, nodes: int) -> None:
 
 
 async def _count_up(nodes: int, operator: Operator) -> int:
-    import trio
-
-    from shoalfs.mds.messages import GET_MAP, GetMap, TargetState
-
     give_up = trio.current_time() + TARGETS_S
     while True:
         targets = (await operator.leader.call(GET_MAP, GetMap())).body.targets
@@ -327,7 +326,5 @@ def _stay(directory: StateDir, point: str) -> None:
 
 
 def _make_ready(point: str, mkdir: bool) -> bool:
-    from shoalfs.cli.reports.this_machine import require_fuse
-
     require_fuse()
     return mountpoint.make_ready(point, create=mkdir)

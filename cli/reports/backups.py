@@ -1,26 +1,22 @@
 """Asks metadata nodes how their regular dumps go, and describes that for operators."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+import trio
+
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.method import Nothing
 from shoalfs.cli.readable import date
-
-if TYPE_CHECKING:
-    from shoalfs.host.connection import Operator
-    from shoalfs.mds.messages.backups import BackupStatus
+from shoalfs.host.connection import Operator
+from shoalfs.mds.messages.backups import GET_BACKUP, BackupStatus
 
 REMEDY: Final = "check that its disk has room, and that the node's user owns the directory (`chown shoalfs: DIR`)"
 _ASK_MS: Final = 2_000
 
 
-async def ask(operator: "Operator", nodes: Mapping[int, str]) -> "dict[int, BackupStatus]":
+async def ask(operator: Operator, nodes: Mapping[int, str]) -> dict[int, BackupStatus]:
     """``nodes``: their addresses. Those that do not answer, or are of an older release, are left out."""
-    import trio
-
-    from shoalfs.base.errors import ShoalError
-    from shoalfs.base.method import Nothing
-    from shoalfs.mds.messages.backups import GET_BACKUP
-
     found: dict[int, BackupStatus] = {}
 
     async def one(node: int) -> None:
@@ -35,26 +31,26 @@ async def ask(operator: "Operator", nodes: Mapping[int, str]) -> "dict[int, Back
     return dict(sorted(found.items()))
 
 
-def failures(found: "Mapping[int, BackupStatus]") -> list[str]:
+def failures(found: Mapping[int, BackupStatus]) -> list[str]:
     return [f"mds {node}: {failure(status)}: {REMEDY}" for node, status in found.items() if status.failure]
 
 
-def failure(status: "BackupStatus") -> str:
+def failure(status: BackupStatus) -> str:
     return f"dumps to {status.directory} fail ({status.failure}), {newest(status)}"
 
 
-def newest(status: "BackupStatus") -> str:
+def newest(status: BackupStatus) -> str:
     return f"the newest is from {date(status.newest_ns)}" if status.newest_ns else "there is none yet"
 
 
-def notes(found: "Mapping[int, BackupStatus]", members: int) -> list[str]:
+def notes(found: Mapping[int, BackupStatus], members: int) -> list[str]:
     """Of a single node, the risks say this already."""
     if members == 1 or len(found) < members or any(status.directory for status in found.values()):
         return []
     return ["no metadata node writes regular dumps: set mds.backup_dir on one, and restart it"]
 
 
-def as_rows(found: "Mapping[int, BackupStatus]") -> list[dict[str, Any]]:
+def as_rows(found: Mapping[int, BackupStatus]) -> list[dict[str, Any]]:
     """The nodes that write dumps. Keys are only ever added."""
     return [
         {"node": node, "directory": status.directory, "newest_ns": status.newest_ns, "failure": status.failure}

@@ -1,16 +1,18 @@
 """Reports, in sentences, certificates that end soon, those of servers that are rejected, and clocks that differ."""
 
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+import trio
 
-    from shoalfs.cli.reports.connections import Server
-    from shoalfs.host.connection import Reach
-    from shoalfs.mds.messages import MdsStatus
-    from shoalfs.process.machine_files import MachineFiles
-    from shoalfs.transport.carriers.addresses import Carriers
+from shoalfs.base.errors import NotAllowed, ShoalError, UserError
+from shoalfs.cli.reports.connections import Server
+from shoalfs.host.connection import Reach, own_name
+from shoalfs.mds.client.roster import read_roster
+from shoalfs.mds.messages import MdsStatus
+from shoalfs.process.machine_files import MachineFiles
+from shoalfs.transport.carriers.addresses import Carriers
 
 _BY_HAND: Final = "replace the certificate and key files with renewed ones: running processes reload them"
 _SOON: Final = timedelta(days=30)
@@ -24,7 +26,7 @@ class Found(NamedTuple):
     ending: tuple[str, ...] = ()
 
 
-def how_to_renew(machine: "MachineFiles | None") -> str:
+def how_to_renew(machine: MachineFiles | None) -> str:
     """``machine``: None unless the cluster has its own authority."""
     return _BY_HAND if machine is None else "run `shoal cluster cert renew`"
 
@@ -36,11 +38,9 @@ def ends_soon(ends: datetime | None, now: datetime) -> str:
     return f"expires on {ends:%Y-%m-%d}, in {max(0, (ends - now).days)} days"
 
 
-def look_at_all(reach: "Reach", found: "MdsStatus") -> Found:
+def look_at_all(reach: Reach, found: MdsStatus) -> Found:
     """Check the servers that serve other machines, whether they are up or not; in a cluster with its own authority, all
     machines. Raises ShoalError."""
-    import trio
-
     if not reach.tls.ca:
         return Found()
     if reach.machine is None:
@@ -50,10 +50,7 @@ def look_at_all(reach: "Reach", found: "MdsStatus") -> Found:
     return Found(refused + trio.run(_clocks_off, reach.machine, found), trio.run(_ending_in_roster, reach))
 
 
-async def _ending_in_roster(reach: "Reach") -> tuple[str, ...]:
-    from shoalfs.host.connection import own_name
-    from shoalfs.mds.client.roster import read_roster
-
+async def _ending_in_roster(reach: Reach) -> tuple[str, ...]:
     roster = await read_roster(reach.carriers(), reach.mds, reach.cluster_id, own_name())
     now, lines = datetime.fromtimestamp(roster.now_s, UTC), []
     for machine in sorted(roster.members.values(), key=lambda machine: (machine.ends_s, machine.name)):
@@ -65,11 +62,8 @@ async def _ending_in_roster(reach: "Reach") -> tuple[str, ...]:
     return tuple(lines)
 
 
-async def _clocks_off(machine: "MachineFiles", found: "MdsStatus") -> tuple[str, ...]:
+async def _clocks_off(machine: MachineFiles, found: MdsStatus) -> tuple[str, ...]:
     """Warnings about the clocks of metadata nodes, which date the certificates."""
-    import trio
-
-    from shoalfs.base.errors import ShoalError, UserError
     from shoalfs.mds.client.enrolment import ask_about
     from shoalfs.transport.carriers.signing import fingerprint
 
@@ -90,26 +84,20 @@ async def _clocks_off(machine: "MachineFiles", found: "MdsStatus") -> tuple[str,
     return tuple(sorted(lines))
 
 
-def servers(found: "MdsStatus") -> "list[Server]":
+def servers(found: MdsStatus) -> list[Server]:
     """The servers that present a certificate to their clients, each once, whether they are up or not."""
-    from shoalfs.cli.reports.connections import Server
-
     asked = {address: Server(f"mds {node}", address) for node, address in found.raft.members}
     for target in found.map.targets:
         asked.setdefault(target.address, Server(target.node, target.address))
     return [server for server in asked.values() if server.address.startswith("tcp:")]
 
 
-async def look(carriers: "Carriers", asked: "Sequence[Server]", remedy: str = _BY_HAND) -> Found:
+async def look(carriers: Carriers, asked: Sequence[Server], remedy: str = _BY_HAND) -> Found:
     """Check the certificate of each server. Those that do not respond are skipped."""
-    import trio
-
-    from shoalfs.base.errors import NotAllowed, ShoalError
-
     refused: dict[str, str] = {}
     ending: dict[str, str] = {}
 
-    async def one(server: "Server") -> None:
+    async def one(server: Server) -> None:
         try:
             link = await carriers.dial(server.address)
             try:

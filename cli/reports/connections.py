@@ -3,15 +3,16 @@
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+import trio
+
+from shoalfs.base.errors import ShoalError
 from shoalfs.cli.output import print_line, print_table
 from shoalfs.cli.readable import size
-
-if TYPE_CHECKING:
-    from shoalfs.host.connection import Operator
-    from shoalfs.mds.messages import MdsStatus
-    from shoalfs.transport.wire.link_status import Links, LinkStatus
+from shoalfs.host.connection import Operator
+from shoalfs.mds.messages import MdsStatus, TargetState
+from shoalfs.transport.wire.link_status import LINKS, GetLinks, Links, LinkStatus
 
 _ASK_MS: Final = 2_000
 _CARRIERS: Final = {"tcp": "TCP", "tls": "TLS", "unix": "Unix sockets", "verbs": "RDMA"}
@@ -26,10 +27,8 @@ class Server:
     address: str
 
 
-def servers(found: "MdsStatus", members: Mapping[int, bool]) -> list[Server]:
+def servers(found: MdsStatus, members: Mapping[int, bool]) -> list[Server]:
     """All servers that accept connections and count as up, each once."""
-    from shoalfs.mds.messages import TargetState
-
     asked = {address: Server(f"mds {node}", address) for node, address in found.raft.members if members.get(node)}
     for target in found.map.targets:
         if target.state not in (TargetState.DOWN, TargetState.OUT):
@@ -37,13 +36,8 @@ def servers(found: "MdsStatus", members: Mapping[int, bool]) -> list[Server]:
     return list(asked.values())
 
 
-async def ask(operator: "Operator", asked: Sequence[Server]) -> "dict[Server, Links]":
+async def ask(operator: Operator, asked: Sequence[Server]) -> dict[Server, Links]:
     """The connections that each server reports, without servers that do not respond."""
-    import trio
-
-    from shoalfs.base.errors import ShoalError
-    from shoalfs.transport.wire.link_status import LINKS, GetLinks
-
     replies: dict[Server, Links] = {}
 
     async def one(server: Server) -> None:
@@ -58,7 +52,7 @@ async def ask(operator: "Operator", asked: Sequence[Server]) -> "dict[Server, Li
     return {server: replies[server] for server in asked if server in replies}
 
 
-def as_rows(replies: "Mapping[Server, Links]", own_name: str) -> list[dict[str, Any]]:
+def as_rows(replies: Mapping[Server, Links], own_name: str) -> list[dict[str, Any]]:
     """One entry for each connection, without this command's own. Keys are only ever added."""
     return [
         {
@@ -78,7 +72,7 @@ def as_rows(replies: "Mapping[Server, Links]", own_name: str) -> list[dict[str, 
     ]
 
 
-def left_out(replies: "Mapping[Server, Links]") -> int:
+def left_out(replies: Mapping[Server, Links]) -> int:
     """The number of connections that did not fit into the servers' reports."""
     return sum(links.left_out for links in replies.values())
 
@@ -127,5 +121,5 @@ def _bulk(counters: Mapping[str, int]) -> str:
     return f"{size(counters['bulk_received_bytes'])} in, {size(counters['bulk_sent_bytes'])} out"
 
 
-def _order(link: "LinkStatus") -> tuple[str, str]:
+def _order(link: LinkStatus) -> tuple[str, str]:
     return link.role, link.name

@@ -1,14 +1,11 @@
 """Describes problems of targets and pools for operators: what, why, what happens next, what to do. Pure."""
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection
+from typing import Final
 
 from shoalfs.base.limits import DISK_RESERVE_BYTES, STORE_FULL_PERCENT
 from shoalfs.cli.readable import duration, size
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from shoalfs.mds.messages import Absence, ClusterMap, MdsStatus, Pool, Target
+from shoalfs.mds.messages import BEING_OPENED, OBJECT_STORE, Absence, ClusterMap, MdsStatus, Pool, Target, TargetState
 
 _DISK_SCARCE_BYTES: Final = 2 * DISK_RESERVE_BYTES
 _STORE_SCARCE_PERCENT: Final = STORE_FULL_PERCENT - 10
@@ -16,11 +13,9 @@ _STORE_SCARCE_PERCENT: Final = STORE_FULL_PERCENT - 10
 _REMEDIES: Final = ("mount its disk", "is its disk mounted", "replace the disk", "the object store")
 
 
-def targets_away(found: "MdsStatus") -> list[str]:
+def targets_away(found: MdsStatus) -> list[str]:
     """Targets that are down, targets that are out while groups still need them, and targets that are back but may lack
     chunks."""
-    from shoalfs.mds.messages import BEING_OPENED, TargetState
-
     absences = {absence.target: absence for absence in found.absences}
     failures = {entry.target: entry.failed for entry in found.usage}
     stuck = {target for groups in found.stuck for target in groups.targets}  # stuck_groups() reports them
@@ -45,7 +40,7 @@ def targets_away(found: "MdsStatus") -> list[str]:
     return reasons
 
 
-def _replaced(absence: "Absence | None", failed: str) -> str:
+def _replaced(absence: Absence | None, failed: str) -> str:
     """``failed``: the error that its server reported; empty if there was none."""
     why = f": {failed}" if failed else ""
     if absence is None:
@@ -58,7 +53,7 @@ def _replaced(absence: "Absence | None", failed: str) -> str:
     return f"{since}, or its data is re-replicated in {duration(absence.replaced_in_ms)}"
 
 
-def stuck_groups(found: "MdsStatus", only: "Collection[int] | None" = None) -> list[str]:
+def stuck_groups(found: MdsStatus, only: Collection[int] | None = None) -> list[str]:
     """Groups that cannot leave targets which are draining or out. ``only``: those with one of these targets."""
     pools = {pool.id: pool for pool in found.map.pools}
     states = {target.id: state_of(target) for target in found.map.targets}
@@ -75,14 +70,14 @@ def stuck_groups(found: "MdsStatus", only: "Collection[int] | None" = None) -> l
     return reasons
 
 
-def _way_out(pool: "Pool", lacking: int) -> str:
+def _way_out(pool: Pool, lacking: int) -> str:
     more = f"add {lacking} more (`shoal target add`, or another chunkserver)"
     if pool.data == 1 and pool.replicas > lacking:
         return f"{more}, or keep fewer copies (`shoal pool set {pool.name} --replicas {pool.replicas - lacking}`)"
     return f"{more}, or resume a target"
 
 
-def full_targets(found: "MdsStatus") -> list[str]:
+def full_targets(found: MdsStatus) -> list[str]:
     """Targets that have no free space for copies that they have to make."""
     nodes = {target.id: target.node for target in found.map.targets}
     return [
@@ -92,11 +87,9 @@ def full_targets(found: "MdsStatus") -> list[str]:
     ]
 
 
-def notes(found: "MdsStatus") -> list[str]:
+def notes(found: MdsStatus) -> list[str]:
     """Operations that an operator has started, with what they wait for, and what a failure would lose. None of these is
     a problem yet."""
-    from shoalfs.mds.messages import TargetState
-
     lines: list[str] = []
     for target in found.map.targets:
         held = _held(target, found.map)
@@ -113,10 +106,8 @@ def notes(found: "MdsStatus") -> list[str]:
     return lines + single_copies(found) + scarce_metadata(found)
 
 
-def single_copies(found: "MdsStatus") -> list[str]:
+def single_copies(found: MdsStatus) -> list[str]:
     """Pools that hold chunks and would lose them with a single disk. An object store keeps copies of its own."""
-    from shoalfs.mds.messages import OBJECT_STORE
-
     used = {group.pool for group in found.map.groups}
     return [
         f"pool {pool.name} keeps one copy of each chunk: a failed disk loses files: with at least two targets, run "
@@ -126,7 +117,7 @@ def single_copies(found: "MdsStatus") -> list[str]:
     ]
 
 
-def scarce_metadata(found: "MdsStatus") -> list[str]:
+def scarce_metadata(found: MdsStatus) -> list[str]:
     """Warns that soon nothing new can be stored in the metadata."""
     store, who = found.store, f"the metadata of mds {found.raft.leader}"
     if store.is_full or not store.bytes_max:
@@ -139,26 +130,22 @@ def scarce_metadata(found: "MdsStatus") -> list[str]:
     return []
 
 
-def is_missed(target: "Target", map_: "ClusterMap") -> bool:
+def is_missed(target: Target, map_: ClusterMap) -> bool:
     """Whether the target is down or out, and groups need it."""
-    from shoalfs.mds.messages import TargetState
-
     gone = target.state in (TargetState.DOWN, TargetState.OUT)
     return gone and _held(target, map_) > 0
 
 
-def _held(target: "Target", map_: "ClusterMap") -> int:
+def _held(target: Target, map_: ClusterMap) -> int:
     """The number of groups that need the target."""
     return sum(target.id in group.holders for group in map_.groups)
 
 
-def is_out(target: "Target") -> bool:
-    from shoalfs.mds.messages import TargetState
-
+def is_out(target: Target) -> bool:
     return target.state is TargetState.OUT
 
 
-def full_pools(found: "MdsStatus") -> list[str]:
+def full_pools(found: MdsStatus) -> list[str]:
     """Pools that are nearly full, with what happens to removed files."""
     names = {pool.id: pool.name for pool in found.map.pools}
     reasons: list[str] = []
@@ -178,6 +165,6 @@ def full_pools(found: "MdsStatus") -> list[str]:
     return reasons
 
 
-def state_of(target: "Target") -> str:
+def state_of(target: Target) -> str:
     """The state in one word, or two."""
     return f"{target.state.name.lower()}{', draining' if target.draining else ''}"

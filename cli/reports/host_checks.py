@@ -8,21 +8,19 @@ import enum
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from shoalfs.base.errors import NotAllowed, ShoalError, UserError
 from shoalfs.base.limits import CONNECTIONS_MAX, MIB
 from shoalfs.cli.reports import backups
 from shoalfs.cli.reports.certificates import ends_soon, how_to_renew
 from shoalfs.fs.native.packages import AGAIN, ERASURE, FUSE, Packages, compiler
+from shoalfs.mds.messages.backups import BackupStatus
 from shoalfs.process.config import Config
 from shoalfs.transport.rdma.memory import BLOCK_BYTES, SLAB_BLOCKS
 from shoalfs.transport.rdma.port_table import DevicePort, Fabric, NoVerbs, choose_port
 from shoalfs.transport.wire.link import LinkInfo
 from shoalfs.version import __version__
-
-if TYPE_CHECKING:
-    from shoalfs.mds.messages.backups import BackupStatus
 
 _MEMLOCK_BYTES: Final = SLAB_BLOCKS * BLOCK_BYTES
 _MTU_WANTED_BYTES: Final = 4096
@@ -126,7 +124,7 @@ class Machine(Protocol):
         """Whether the cluster that this machine has joined answers, has the same time, and accepts its certificate."""
         ...
 
-    def backups(self, config: Config) -> "BackupStatus | None":
+    def backups(self, config: Config) -> BackupStatus | None:
         """What the metadata node of this configuration says of its regular dumps; None if it does not."""
         ...
 
@@ -157,7 +155,7 @@ def examine(machine: Machine, config: Config) -> Iterator[Line]:
     yield from _peers(machine, config)
 
 
-def _backups(status: "BackupStatus | None") -> Line:
+def _backups(status: BackupStatus | None) -> Line:
     if status is None or not status.directory:
         return Line(Mark.NOTE, "backups", "no running metadata node writes them", "start it, or restart it")
     if status.failure:

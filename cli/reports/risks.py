@@ -5,23 +5,21 @@ one.
 """
 
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from shoalfs.cli.reports.diagnosis import scarce_metadata, single_copies
-
-if TYPE_CHECKING:
-    from shoalfs.mds.messages import MdsStatus, Pool
+from shoalfs.mds.messages import MdsStatus, Pool
 
 _LOCAL: Final = "this machine"
 
 
-def risks(found: "MdsStatus") -> list[str]:
+def risks(found: MdsStatus) -> list[str]:
     """The risks of a cluster in which everything is up."""
     pools = [line for pool in found.map.pools if (line := _of_pool(found, pool))]
     return [*_of_group(found), *single_copies(found), *pools, *scarce_metadata(found)]
 
 
-def _of_group(found: "MdsStatus") -> list[str]:
+def _of_group(found: MdsStatus) -> list[str]:
     machines = Counter(_machine(address) for _, address in found.raft.members)
     count, (fullest, there) = machines.total(), machines.most_common(1)[0]
     if 2 * (count - there) > count:
@@ -32,7 +30,7 @@ def _of_group(found: "MdsStatus") -> list[str]:
     return [f"without {fullest} the {count} metadata nodes have no quorum, and all calls wait: {more}"]
 
 
-def _of_pool(found: "MdsStatus", pool: "Pool") -> str:
+def _of_pool(found: MdsStatus, pool: Pool) -> str:
     groups = [group for group in found.map.groups if group.pool == pool.id]
     if not groups:
         has_none = bool(found.map.targets) and not pool.closing_epoch

@@ -7,19 +7,23 @@ import socket
 from collections.abc import Sequence
 from contextlib import closing
 from datetime import datetime
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+import trio
 
 from shoalfs.base.errors import PeerUnreachable, ShoalError, UserError
 from shoalfs.base.limits import DIAL_TIMEOUT_MS
+from shoalfs.cli.reports import backups
 from shoalfs.cli.reports.host_checks import cannot_mount
 from shoalfs.fs.native.packages import Packages, install_command, this_system
 from shoalfs.host import mount_helper_link
+from shoalfs.host.connection import Reach, call
+from shoalfs.mds.messages.backups import BackupStatus
 from shoalfs.process.config import Config
+from shoalfs.transport.carriers.addresses import Carriers
+from shoalfs.transport.carriers.tls import own_certificate_ends
 from shoalfs.transport.rdma.port_table import DevicePort, Fabric
 from shoalfs.transport.wire.link import LinkInfo
-
-if TYPE_CHECKING:
-    from shoalfs.mds.messages.backups import BackupStatus
 
 _FUSE: Final = "/dev/fuse"
 _FUSE_CONF: Final = "/etc/fuse.conf"
@@ -130,8 +134,6 @@ class ThisMachine:
         return [ip for ip in (_way_out(family, place) for family, _, _, _, place in found[:1]) if ip]
 
     def queue_pair(self, local_ip: str, fabric: Fabric) -> None:
-        import trio
-
         from shoalfs.transport.rdma.queue_pair import process_verbs
 
         async def make() -> None:
@@ -142,13 +144,9 @@ class ThisMachine:
         trio.run(make)
 
     def tls(self, config: Config) -> datetime | None:
-        from shoalfs.transport.carriers.tls import own_certificate_ends
-
         return None if config.tls.paths is None else own_certificate_ends(config.tls.paths)
 
     def membership(self, config: Config) -> str:
-        import trio
-
         from shoalfs.mds.client import renewal
 
         assert config.cluster.files is not None
@@ -159,10 +157,7 @@ class ThisMachine:
             return str(error)
         return ""
 
-    def backups(self, config: Config) -> "BackupStatus | None":
-        from shoalfs.cli.reports import backups
-        from shoalfs.host.connection import Reach, call
-
+    def backups(self, config: Config) -> BackupStatus | None:
         own = str(config.mds.peers.get(config.mds.node, config.mds.listen))
         reach = Reach((own,), config.cluster.id_bytes, config.tls)
         try:
@@ -171,10 +166,6 @@ class ThisMachine:
             return None  # the check of the certificates reports it
 
     def dial(self, address: str, config: Config) -> LinkInfo:
-        import trio
-
-        from shoalfs.transport.carriers.addresses import Carriers
-
         async def ask() -> LinkInfo:
             carriers = Carriers.standard(config.tls.paths, config.net.transport, config.net.fabric)
             try:

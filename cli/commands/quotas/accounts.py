@@ -6,23 +6,21 @@ import pwd
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from shoalfs.base.errors import UserError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import READDIR_ENTRIES_MAX
 from shoalfs.host import mountinfo
 from shoalfs.host.connection import Operator
-
-if TYPE_CHECKING:
-    from shoalfs.mds.messages import Account
+from shoalfs.mds.messages import GETATTR, READDIR, ROOT_CREDENTIALS, Account, AccountKind, GetAttr, ReadDir
 
 
 class Chosen(NamedTuple):
     """``which``: an account, or a path from the root of the filesystem. ``mount``: the one that contains the path."""
 
     name: str
-    which: "Account | bytes"
+    which: Account | bytes
     mount: mountinfo.Mount | None = None
 
 
@@ -40,8 +38,6 @@ def at_path(path: str) -> Chosen:
 
 def choose(path: str | None, user: str | None, group: str | None) -> Chosen:
     """Raises UserError unless exactly one of them is given."""
-    from shoalfs.mds.messages import Account, AccountKind
-
     if path is not None and user is None and group is None:
         return at_path(path)
     if user is not None and path is None and group is None:
@@ -68,10 +64,8 @@ class Names:
         self._leader = operator.leader
         self._subdirectories: dict[InodeId, dict[InodeId, bytes]] = {}
 
-    async def of(self, account: "Account") -> str:
+    async def of(self, account: Account) -> str:
         """The path, or the name that this machine has for the user or group, or its number. Raises ShoalError."""
-        from shoalfs.mds.messages import AccountKind
-
         if account.kind is AccountKind.DIRECTORY:
             return os.fsdecode(await self._path(InodeId(account.id)))
         with suppress(KeyError):
@@ -81,8 +75,6 @@ class Names:
 
     async def _path(self, ino: InodeId) -> bytes:
         """A part that was moved meanwhile is shown by its number, as in /a/#17."""
-        from shoalfs.mds.messages import GETATTR, GetAttr
-
         parts: dict[InodeId, bytes] = {}
         while ino != ROOT_INODE and ino not in parts:
             parent = (await self._leader.call(GETATTR, GetAttr(ino))).body.inode.parent
@@ -93,8 +85,6 @@ class Names:
         return b"/" + b"/".join(reversed(parts.values()))
 
     async def _listed(self, directory: InodeId) -> dict[InodeId, bytes]:
-        from shoalfs.mds.messages import READDIR, ROOT_CREDENTIALS, ReadDir
-
         found: dict[InodeId, bytes] = {}
         cookie = 0
         while True:

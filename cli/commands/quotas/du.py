@@ -11,6 +11,7 @@ from shoalfs.cli.commands.quotas.accounts import at_path
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_rows
 from shoalfs.host.connection import Operator, call, locate
+from shoalfs.mds.messages import GETXATTR, RESOLVE, ROOT_CREDENTIALS, USAGE_XATTR, GetXattr, ResolvePath
 
 _TITLES: Final = {"size_bytes": "size", "files": "files", "directories": "directories", "path": "path"}
 
@@ -42,8 +43,6 @@ def as_json(path: str, attribute: bytes) -> dict[str, str | int]:
 
 def _read(path: str) -> bytes:
     """Raises UserError."""
-    from shoalfs.mds.messages import USAGE_XATTR
-
     try:
         return os.getxattr(path, USAGE_XATTR)
     except OSError as error:
@@ -52,8 +51,6 @@ def _read(path: str) -> bytes:
 
 async def _ask(operator: Operator, *, path: str) -> bytes:
     """The same attribute, without a mount. Raises UserError, and transport errors."""
-    from shoalfs.mds.messages import GETXATTR, RESOLVE, ROOT_CREDENTIALS, USAGE_XATTR, GetXattr, ResolvePath
-
     try:
         inode = (await operator.leader.call(RESOLVE, ResolvePath(os.fsencode(path)))).body.inode
     except PosixError as error:

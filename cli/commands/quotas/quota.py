@@ -2,9 +2,11 @@
 
 import errno
 import time
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
+from collections.abc import Awaitable, Callable
+from typing import Annotated, Any, Final, TypeVar
 
 import typer
+from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError, UserError
 from shoalfs.cli import readable
@@ -12,18 +14,14 @@ from shoalfs.cli.commands.quotas import amounts
 from shoalfs.cli.commands.quotas.accounts import Chosen, Names, choose
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_rows
-from shoalfs.host import usable_mounts
+from shoalfs.host import mount_attributes, usable_mounts
 from shoalfs.host.connection import Operator, Reach, call, locate
+from shoalfs.mds.client.quotas import QuotaClient
+from shoalfs.mds.messages import LIMIT_MAX, AccountStatus, Limits
 from shoalfs.process.progress import say
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from shoalfs.mds.client.quotas import QuotaClient
-    from shoalfs.mds.messages import AccountStatus
-
 T = TypeVar("T")
-app = typer.Typer(help="Manage the quotas of directories, users and groups.", rich_markup_mode=None)
+app = typer.Typer(rich_markup_mode=None)
 
 PathArgument = Annotated[
     str | None,
@@ -48,11 +46,6 @@ _TITLES: Final = {
     "limit_files": "file limit",
     "state": "state",
 }
-
-
-@app.callback()
-def group_() -> None:
-    """Manage the quotas of directories, users and groups."""
 
 
 @app.command("set")
@@ -96,15 +89,11 @@ def set_(
 ) -> None:
     """Set the limits of a directory, user or group. Limits that are not given stay unchanged. Programs that exceed a
     limit get EDQUOT."""
-    from msgspec.structs import replace
-
-    from shoalfs.mds.messages import LIMIT_MAX, Limits
-
     chosen = choose(path, user, group)
     given = {"--size": size, "--files": files, "--soft-size": soft_size, "--soft-files": soft_files, "--grace": grace}
     fields = amounts.changes(given, LIMIT_MAX)
 
-    async def change(quotas: "QuotaClient") -> "AccountStatus":
+    async def change(quotas: QuotaClient) -> AccountStatus:
         before = await quotas.get(chosen.which)
         await quotas.set(before.account, replace(before.quota.limits if before.quota else Limits(), **fields))
         return await quotas.get(before.account)
@@ -163,9 +152,8 @@ def remove(
     say(f"{chosen.name} has no quota")
 
 
-def _ask(command: str, reach: Reach, chosen: Chosen, work: "Callable[[QuotaClient], Awaitable[T]]") -> T:
+def _ask(command: str, reach: Reach, chosen: Chosen, work: Callable[[QuotaClient], Awaitable[T]]) -> T:
     """Raises UserError if the metadata service refuses it, and transport errors."""
-    from shoalfs.mds.client.quotas import QuotaClient
 
     async def asked(operator: Operator) -> T:
         try:
@@ -177,11 +165,8 @@ def _ask(command: str, reach: Reach, chosen: Chosen, work: "Callable[[QuotaClien
     return call(reach, asked)
 
 
-def _ask_mount(chosen: Chosen, refusal: Exception) -> "AccountStatus":
+def _ask_mount(chosen: Chosen, refusal: Exception) -> AccountStatus:
     """Raises UserError, and ``refusal`` if there is no mount to ask."""
-    from shoalfs.host import mount_attributes
-    from shoalfs.mds.messages import AccountStatus
-
     if chosen.mount is not None:
         path, name = chosen.name, mount_attributes.QUOTA
     elif not (mounts := usable_mounts.of_only_cluster()):
@@ -199,8 +184,6 @@ def _ask_mount(chosen: Chosen, refusal: Exception) -> "AccountStatus":
 
 async def fetch(operator: Operator) -> list[dict[str, Any]]:
     """All quotas, by kind and name."""
-    from shoalfs.mds.client.quotas import QuotaClient
-
     names, rows = Names(operator), []
     async for status in QuotaClient(operator.leader).all():
         try:
@@ -211,10 +194,8 @@ async def fetch(operator: Operator) -> list[dict[str, Any]]:
     return [row for _, row in sorted(rows, key=lambda one: (one[0], one[1]["name"]))]
 
 
-def as_json(name: str, status: "AccountStatus", now_ns: int) -> dict[str, Any]:
+def as_json(name: str, status: AccountStatus, now_ns: int) -> dict[str, Any]:
     """``used_files`` includes directories, as the limits do. Keys are only ever added."""
-    from shoalfs.mds.messages import Limits
-
     quota, usage = status.quota, status.usage
     limits = Limits() if quota is None else quota.limits
     overs = [] if quota is None else [ns for ns in (quota.size_over_ns, quota.files_over_ns) if ns is not None]
