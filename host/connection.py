@@ -55,6 +55,11 @@ class Operator:
     leader: "LeaderFinder"
 
 
+def carriers_of(config: Config) -> "Carriers":
+    """As :meth:`Reach.carriers`, for a process with this configuration."""
+    return Reach((), tls=config.tls, transport=config.net.transport, fabric=config.net.fabric).carriers()
+
+
 def locate(mds: list[str] | None, config: str | None, state: str | None, mount: mountinfo.Mount | None = None) -> Reach:
     """The cluster that the options refer to. Raises UserError, with the option to add, if there is none."""
     if config is None:

@@ -59,11 +59,7 @@ class SessionFile:
             else:
                 os.unlink(self._path)
         except OSError as error:
-            log.warning(
-                _NOT_WRITTEN,
-                self._path,
-                error.strerror,
-            )
+            log.warning(_NOT_WRITTEN, self._path, error.strerror)
 
 
 @contextmanager
@@ -91,11 +87,7 @@ def _locked(path: str) -> int | None:
             os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, _MODE)
         except OSError as error:
-            log.info(
-                _NOT_WRITTEN,
-                path,
-                error.strerror,
-            )
+            log.info(_NOT_WRITTEN, path, error.strerror)
             return None
         try:
             if not system.lock(fd):

@@ -22,7 +22,7 @@ import hashlib
 import os
 import shutil
 import stat
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, TypeVar
@@ -30,7 +30,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from shoalfs.base.errors import UserError
-from shoalfs.host.processes import Identity
+from shoalfs.host.processes import Identity, Starting
 from shoalfs.process import system
 from shoalfs.process.new_file import new_file
 
@@ -142,6 +142,12 @@ class StateDir:
             (record for record in found if record is not None),
             key=lambda record: (KINDS.index(record.kind), record.name),
         )
+
+    def start(self, name: str, kind: str, arguments: Sequence[str], address: str = "", point: str = "") -> Starting:
+        """Start ``shoal`` in the background, and record it before the caller waits for it."""
+        starting = Starting(name, arguments, self.log(name))
+        self.write_record(RunRecord(name, kind, starting.identity, address, self.log(name), point))
+        return starting
 
     def write_record(self, record: RunRecord) -> None:
         self._write(self.at("run", f"{record.name}.json"), record)

@@ -31,8 +31,7 @@ def found(place: Installation, wishes: Wishes, replicas: int, life_s: int) -> No
     cluster_id = _founded_id(place) or secrets.token_hex(16)
     tables = place.common_tables(cluster_id) | {"mds": place.mds_table(wishes, host) | {"replicas": replicas}}
     if wishes.disks:
-        targets = [{"path": path} for path in disks.targets_on(wishes.disks, bytes.fromhex(cluster_id))]
-        tables["chunkserver"] = place.chunkserver_table(wishes, host, targets)
+        tables["chunkserver"] = place.chunkserver_table(wishes, host, cluster_id)
     place.check(tables)
     _write(place, tables, wishes.name, host, life_s)
     _start(place)
@@ -86,11 +85,10 @@ def _tables_of_up(place: Installation, wishes: Wishes, host: str, made: ClusterR
     for server in chunkservers:
         own: Any = server.tables["chunkserver"]["targets"]
         targets += own
-    targets += [{"path": path} for path in disks.targets_on(wishes.disks, bytes.fromhex(made.cluster_id))]
     kept = {"data_dir": first.tables["mds"]["data_dir"], "replicas": made.replicas}
     return place.common_tables(made.cluster_id) | {
         "mds": place.mds_table(wishes, host) | kept,
-        "chunkserver": place.chunkserver_table(wishes, host, targets),
+        "chunkserver": place.chunkserver_table(wishes, host, made.cluster_id, targets),
     }
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from shoalfs.base.errors import UserError
-from shoalfs.cli.cluster import addresses
+from shoalfs.cli.cluster import addresses, disks
 from shoalfs.cli.cluster.services import KINDS, services_of
 from shoalfs.host import joined, mount_helper_link
 from shoalfs.host.state_dir import StateDir
@@ -102,7 +102,10 @@ class Installation:
         data_dir = os.path.abspath(wishes.data_dir or self.state.at("mds"))
         return {"listen": address_of(host, wishes.port), "data_dir": data_dir}
 
-    def chunkserver_table(self, wishes: Wishes, host: str, targets: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    def chunkserver_table(
+        self, wishes: Wishes, host: str, cluster_id: str, existing: Sequence[Any] = ()
+    ) -> dict[str, Any]:
+        """``existing``: targets to list before those on the new disks. Raises UserError for an unusable disk."""
         address = address_of(host, wishes.port + _CHUNKSERVER_PORT_OFFSET)
         return {
             "name": wishes.name,
@@ -110,7 +113,10 @@ class Installation:
             "listen": address,
             "advertise": address,  # as in the certificate; a DNS name would otherwise be advertised as its IP address
             "added_targets": self.state.at("added.targets"),
-            "targets": list(targets),
+            "targets": [
+                *existing,
+                *({"path": path} for path in disks.targets_on(wishes.disks, bytes.fromhex(cluster_id))),
+            ],
         }
 
     def check(self, wanted: Tables, *, takes_over: bool = False) -> None:

@@ -12,7 +12,7 @@ import trio
 
 from shoalfs.base.certificate import RIGHTS, SERVER_ROLES
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, ShoalError, UserError
-from shoalfs.cli.cluster import addresses, disks
+from shoalfs.cli.cluster import addresses
 from shoalfs.cli.cluster.installation import Installation, Tables, Wishes
 from shoalfs.cli.cluster.join_token import JoinToken
 from shoalfs.cli.readable import date
@@ -97,8 +97,7 @@ def _tables(place: Installation, role: str, wishes: Wishes, host: str, cluster_i
     if role == "metadata":
         tables["mds"] = place.mds_table(wishes, host)
     if wishes.disks:
-        targets = [{"path": path} for path in disks.targets_on(wishes.disks, bytes.fromhex(cluster_id))]
-        tables["chunkserver"] = place.chunkserver_table(wishes, host, targets)
+        tables["chunkserver"] = place.chunkserver_table(wishes, host, cluster_id)
     return tables
 
 

@@ -17,7 +17,7 @@ from typing import Final, Protocol
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.cli.cluster import shipped
 from shoalfs.host import joined, processes, shutdown_order
-from shoalfs.host.state_dir import RunRecord, StateDir
+from shoalfs.host.state_dir import StateDir
 from shoalfs.process import ownership
 from shoalfs.process.new_file import new_file
 from shoalfs.process.progress import say
@@ -86,11 +86,9 @@ class Background:
         self._state.create()
         running = {record.name for record in self._state.records() if processes.is_running(record.process)}
         for kind in (kind for kind in kinds if kind not in running):
-            log = self._state.log(kind)
-            starting = processes.Starting(kind, [kind, "run", "--config", self._config], log)
-            self._state.write_record(RunRecord(kind, kind, starting.identity, "", log))
+            starting = self._state.start(kind, kind, [kind, "run", "--config", self._config])
             starting.wait_ready(_READY_S)
-            say(f"started {kind}  pid {starting.process.pid}  log {log}")
+            say(f"started {kind}  pid {starting.process.pid}  log {self.log_of(kind)}")
 
     def stop(self, kinds: Sequence[str]) -> None:
         if kinds:

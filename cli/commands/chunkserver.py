@@ -17,12 +17,13 @@ from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.header_export import lines
 from shoalfs.chunkserver.target.target_options import TargetOptions
 from shoalfs.cli.cluster.disks import added_in
+from shoalfs.cli.options import ConfigOption
+from shoalfs.host.connection import carriers_of
 from shoalfs.mds.client.machine_upkeep import with_upkeep
 from shoalfs.process import daemon
 from shoalfs.process.config import Config
 from shoalfs.process.heap import reuse_large_buffers
 from shoalfs.process.settings import Settings
-from shoalfs.transport.carriers.addresses import Carriers
 
 app = typer.Typer(rich_markup_mode=None)
 
@@ -30,10 +31,7 @@ app = typer.Typer(rich_markup_mode=None)
 @app.command()
 def run(
     context: typer.Context,
-    config: Annotated[
-        str | None,
-        typer.Option("--config", envvar="SHOAL_CONFIG", metavar="FILE", help="Configuration file (TOML)."),
-    ] = None,
+    config: ConfigOption = None,
     name: Annotated[
         str | None,
         typer.Option(help="Name and failure domain of the chunkserver; default: chunkserver.name, or the host name."),
@@ -62,7 +60,7 @@ def run(
     chosen = settings.config
     reuse_large_buffers()
     options = server_options(chosen, config)
-    serve = partial(server.run, options, Carriers.standard(chosen.tls.paths, chosen.net.transport, chosen.net.fabric))
+    serve = partial(server.run, options, carriers_of(chosen))
     daemon.run(with_upkeep(serve, options.machine), context.obj, settings)
 
 

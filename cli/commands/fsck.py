@@ -47,6 +47,7 @@ from shoalfs.cli.reports.fsck_findings import (
     with_paths,
 )
 from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host.operator_calls import ask_status
 from shoalfs.mds.messages import (
     CLASSIFY_CHUNKS,
     FIND_PATHS,
@@ -56,14 +57,12 @@ from shoalfs.mds.messages import (
     OPEN_CHECK,
     READ_CHECK,
     READ_PATHS,
-    STATUS,
     ChunkClass,
     ClassifyChunks,
     ClusterMap,
     FindPaths,
     GetExtents,
     GetMap,
-    GetStatus,
     NamespaceChecked,
     OpenCheck,
     ReadInspection,
@@ -172,7 +171,7 @@ async def anew(read: Callable[[], Awaitable[R]]) -> R:
 
 async def _check(operator: Operator, *, deep: bool, grace_ms: int) -> Report:
     report = Report()
-    status = (await operator.leader.call(STATUS, GetStatus())).body
+    status = await ask_status(operator)
     map_ = (await operator.leader.call(GET_MAP, GetMap())).body
     targets = _Targets(operator, map_, report)
     with Meter("checking files (1 of 2)", "inodes", status.inodes) as meter:

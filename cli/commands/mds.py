@@ -13,7 +13,9 @@ import typer
 
 from shoalfs.base.errors import UserError
 from shoalfs.cli.commands import raft
+from shoalfs.cli.options import ConfigOption
 from shoalfs.cli.output import print_line
+from shoalfs.host.connection import carriers_of
 from shoalfs.mds import server
 from shoalfs.mds.backup import restore, salvage
 from shoalfs.mds.client.machine_upkeep import with_upkeep
@@ -29,9 +31,6 @@ from shoalfs.transport.carriers.addresses import Carriers
 app = typer.Typer(rich_markup_mode=None)
 
 
-ConfigOption = Annotated[
-    str | None, typer.Option("--config", envvar="SHOAL_CONFIG", metavar="FILE", help="Configuration file (TOML).")
-]
 ListenOption = Annotated[str | None, typer.Option(metavar="ADDRESS", help="Address to listen on; default: mds.listen.")]
 DataDirOption = Annotated[
     str | None, typer.Option(metavar="DIR", help="Directory of the metadata; default: mds.data_dir.")
@@ -60,7 +59,7 @@ def run(
         {"mds.node": node, "mds.listen": listen, "mds.data_dir": data_dir, "mds.replicas": replicas},
     )
     chosen = settings.config
-    carriers = Carriers.standard(chosen.tls.paths, chosen.net.transport, chosen.net.fabric)
+    carriers = carriers_of(chosen)
     options = server_options(chosen, settings)
     serve = partial(server.run, options, carriers)
     others = [str(address) for address in chosen.mount.mds if address != options.listen]
@@ -96,7 +95,7 @@ def join(
         raise UserError("--mds: not set: name a node of the group that this one is to join")
     options = server_options(chosen, settings)
     address = str(_address("--advertise", advertise)) if advertise else options.listen
-    carriers = Carriers.standard(chosen.tls.paths, chosen.net.transport, chosen.net.fabric)
+    carriers = carriers_of(chosen)
     serve = partial(_join_and_run, asked, address, options, carriers)
     daemon.run(with_upkeep(serve, options.machine), context.obj, settings, has_short_timers=True)
 

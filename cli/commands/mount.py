@@ -12,7 +12,7 @@ from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.cli.options import ConfigOption, StateOption
 from shoalfs.fs.holder.status import is_upgrade
 from shoalfs.host import joined, mountinfo, mountpoint, processes, shutdown_order, unmounting
-from shoalfs.host.connection import locate
+from shoalfs.host.connection import carriers_of, locate
 from shoalfs.host.mount_options import parse_options
 from shoalfs.host.stale_session import end_session
 from shoalfs.host.state_dir import StateDir
@@ -165,7 +165,6 @@ def _serve(
     from shoalfs.fs.fuse import mount as mounting
     from shoalfs.mds.client.machine_upkeep import with_upkeep
     from shoalfs.process.heap import KEPT_BYTES, reuse_large_buffers
-    from shoalfs.transport.carriers.addresses import Carriers
 
     config = settings.config
     options = mount_options(config, point, state.session_file(point), wait_s)
@@ -180,8 +179,7 @@ def _serve(
         inheritance = outcome
         if inheritance.takeovers:
             options = dataclasses.replace(options, start_ms=mounting.START_MS)
-    carriers = Carriers.standard(config.tls.paths, config.net.transport, config.net.fabric)
-    serve = partial(mounting.run, options, carriers, readiness.waiting, inheritance)
+    serve = partial(mounting.run, options, carriers_of(config), readiness.waiting, inheritance)
     daemon.run(with_upkeep(serve, config.cluster.files), readiness, settings)
 
 

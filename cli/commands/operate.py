@@ -8,8 +8,8 @@ from typing import Annotated
 import trio
 import typer
 
-from shoalfs.base.errors import UserError
 from shoalfs.cli.cluster import shipped
+from shoalfs.cli.commands.info import locate_path
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.cli.readable import size
@@ -17,7 +17,7 @@ from shoalfs.cli.reports import bundle as bundling
 from shoalfs.cli.reports import config_check, origins
 from shoalfs.cli.reports import profile as profiling
 from shoalfs.cli.reports import top as viewing
-from shoalfs.host import joined, mountinfo, mountpoint
+from shoalfs.host import joined, mountinfo
 from shoalfs.host.connection import call, locate
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process.log_format import is_journal, write_failure
@@ -110,9 +110,7 @@ def profile(
     the slowest files."""
     if not seconds > 0:  # nan passes every bound
         raise typer.BadParameter("expected a number", param_hint="--seconds")
-    mount = mountinfo.mount_of(mountpoint.absolute(mnt), mountinfo.mounts())
-    if mount is None or not mount.is_shoal:
-        raise UserError(f"{mnt}: not in a mount of shoalfs: `findmnt -t fuse.shoalfs` lists them")
+    mount, _ = locate_path(mnt, mountinfo.mounts())
     on_begin = partial(say, f"profiling {mount.point} for {seconds:g} s, or until Ctrl-C")
     report = trio.run(profiling.run, mount, locate(None, config, None, mount), seconds, on_begin)
     (print_json if output is Format.JSON else profiling.show)(report)

@@ -65,7 +65,7 @@ CostOption = Annotated[
 ]
 _XATTR: Final = "trusted.shoal.pool"
 _REOPEN_S: Final = 5.0
-_COLUMNS: Final = {
+COLUMNS: Final = {
     "id": "pool",
     "name": "name",
     "redundancy": "redundancy",
@@ -147,7 +147,7 @@ def list_pools(
     output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
 ) -> None:
     """List the pools."""
-    print_rows(output, describe(call(locate(mds, config, state), ask_status)), _COLUMNS)
+    print_rows(output, describe(call(locate(mds, config, state), ask_status)), COLUMNS)
 
 
 @app.command("use")

@@ -9,12 +9,13 @@ from shoalfs.base.ids import SessionId
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_rows
 from shoalfs.host.connection import Operator, call, locate
+from shoalfs.host.operator_calls import ask_status
 from shoalfs.mds.client.leader_finder import LeaderFinder
-from shoalfs.mds.messages import EVICT, STATUS, EvictSession, GetStatus, MdsStatus
+from shoalfs.mds.messages import EVICT, EvictSession, MdsStatus
 from shoalfs.process.progress import say
 
 EVICT_MS: Final = 40_000  # the leader waits until the lease of a client that does not respond has expired: at most 20 s
-_COLUMNS: Final = {
+COLUMNS: Final = {
     "id": "session",
     "client": "client",
     "opens": "opens",
@@ -38,10 +39,7 @@ def list_(
 ) -> None:
     """List the client sessions, each with its open files, its leases and the time of its last renewal."""
 
-    async def ask(operator: Operator) -> MdsStatus:
-        return (await operator.leader.call(STATUS, GetStatus())).body
-
-    print_rows(output, as_rows(call(locate(mds, config, state), ask)), _COLUMNS)
+    print_rows(output, as_rows(call(locate(mds, config, state), ask_status)), COLUMNS)
 
 
 @app.command()
@@ -52,7 +50,7 @@ def evict(
     that responds drops its caches at once; otherwise the command waits until its lease expires, at most 20 s."""
 
     async def ask(operator: Operator) -> None:
-        known = (await operator.leader.call(STATUS, GetStatus())).body.sessions  # fails fast if there is no leader
+        known = (await ask_status(operator)).sessions  # fails fast if there is no leader
         if all(info.session != session for info in known):
             raise UserError(f"session {session}: no such session: see `shoal session list`")
         leader = LeaderFinder(operator.network, reach.mds, EVICT_MS)

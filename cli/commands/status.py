@@ -12,9 +12,7 @@ import typer
 from shoalfs.base.errors import DeadlineExceeded, NotLeader, PeerUnreachable, ShoalError
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import STORE_FULL_PERCENT
-from shoalfs.cli.commands import raft
-from shoalfs.cli.commands.pool import describe as describe_pools
-from shoalfs.cli.commands.session import as_rows
+from shoalfs.cli.commands import pool, raft, session
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, console, print_json, print_line, print_rows
 from shoalfs.cli.readable import duration, size
@@ -22,7 +20,7 @@ from shoalfs.cli.reports import backups, certificates, connections
 from shoalfs.cli.reports.diagnosis import full_pools, full_targets, is_missed, is_out, notes, stuck_groups, targets_away
 from shoalfs.cli.reports.risks import risks
 from shoalfs.host.connection import Operator, Reach, call, locate, own_name
-from shoalfs.host.operator_calls import machines_of
+from shoalfs.host.operator_calls import ask_status, machines_of
 from shoalfs.mds.client.availability import unreadable_groups
 from shoalfs.mds.messages import STATUS, GetStatus, MdsStatus, Target, TargetUsage
 from shoalfs.mds.messages.backups import BackupStatus
@@ -105,7 +103,7 @@ async def _raise_if_no_quorum(operator: Operator, addresses: tuple[str, ...]) ->
 
 async def ask(operator: Operator) -> tuple[MdsStatus, dict[int, bool]]:
     """The leader's status, and which members respond. Raises ShoalError if there is no leader."""
-    found = (await operator.leader.call(STATUS, GetStatus())).body
+    found = await ask_status(operator)
     up: dict[int, bool] = {}
     async with trio.open_nursery() as nursery:
         for node, address in found.raft.members:
@@ -193,10 +191,10 @@ def as_json(
             {"node": node, "address": address, "up": members.get(node, False), "machine": nodes.machines.get(node, "")}
             for node, address in found.raft.members
         ],
-        "pools": [row | {"replicas": row["data"] + row["parity"]} for row in describe_pools(found)],
+        "pools": [row | {"replicas": row["data"] + row["parity"]} for row in pool.describe(found)],
         "targets": [_target(target, usage.get(target.id)) for target in found.map.targets],
         "groups": len(found.map.groups),
-        "sessions": as_rows(found),
+        "sessions": session.as_rows(found),
         "inodes": found.inodes,
         "inline_files": found.inline_files,
         "inline_bytes": found.inline_bytes,
@@ -218,18 +216,7 @@ def as_json(
 
 
 _MEMBERS: Final = {"node": "mds", "machine": "machine", "state": "state", "address": "address"}
-_POOLS: Final = {
-    "id": "pool",
-    "name": "name",
-    "redundancy": "redundancy",
-    "min_ack": "min ack",
-    "media": "class",
-    "used_bytes": "used",
-    "capacity_bytes": "capacity",
-    "cost": "cost",
-    "reads_per_s": "reads/s",
-    "writes_per_s": "writes/s",
-}
+_POOLS: Final = {key: title for key, title in pool.COLUMNS.items() if key not in ("groups", "state")}
 _TARGETS: Final = {
     "id": "target",
     "node": "node",
@@ -239,13 +226,6 @@ _TARGETS: Final = {
     "chunks": "chunks",
     "seen_ms_ago": "last seen",
     "address": "address",
-}
-_SESSIONS: Final = {
-    "id": "session",
-    "client": "client",
-    "opens": "opens",
-    "leases": "leases",
-    "renewed_ms_ago": "last seen",
 }
 
 
@@ -273,7 +253,7 @@ def _print(found: MdsStatus, exact: Mapping[str, Any]) -> None:
         (members_shown, _MEMBERS),
         (exact["pools"], _POOLS),
         (exact["targets"], _TARGETS),
-        (exact["sessions"], _SESSIONS),
+        (exact["sessions"], session.COLUMNS),
     ):
         print_line()
         print_rows(Format.TABLE, rows, titles)

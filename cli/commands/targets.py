@@ -7,7 +7,7 @@ can access the directory.
 
 import os
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Annotated, Any, Final
 
@@ -175,7 +175,9 @@ def drain_target(
 ) -> None:
     """Drain a target: move all its data to other targets. It serves reads until then and accepts no new data."""
     reach = locate(mds, config, state)
-    _follow_draining(reach, _change(reach, lambda t: t.id == target, f"target {target}", "DRAINING"), wait=wait)
+    _follow_draining(
+        reach, _change(reach, lambda t: t.id == target, f"target {target}", TargetState.DRAINING), wait=wait
+    )
 
 
 @target_app.command("resume")
@@ -183,7 +185,7 @@ def resume_target(
     target: TargetArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
 ) -> None:
     """Return a draining or out target to service. Chunks that it has missed are copied to it."""
-    _change(locate(mds, config, state), lambda t: t.id == target, f"target {target}", "SYNCING")
+    _change(locate(mds, config, state), lambda t: t.id == target, f"target {target}", TargetState.SYNCING)
     say(f"target {target} accepts data again")
 
 
@@ -260,7 +262,7 @@ def drain_node(
 ) -> None:
     """Drain all targets of a chunkserver."""
     reach = locate(mds, config, state)
-    _follow_draining(reach, _change(reach, lambda t: t.node == node, f"node {node}", "DRAINING"), wait=wait)
+    _follow_draining(reach, _change(reach, lambda t: t.node == node, f"node {node}", TargetState.DRAINING), wait=wait)
 
 
 @node_app.command("resume")
@@ -268,7 +270,7 @@ def resume_node(
     node: NodeArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
 ) -> None:
     """Return all targets of a chunkserver to service."""
-    _change(locate(mds, config, state), lambda t: t.node == node, f"node {node}", "SYNCING")
+    _change(locate(mds, config, state), lambda t: t.node == node, f"node {node}", TargetState.SYNCING)
     say(f"node {node} accepts data again")
 
 
@@ -450,11 +452,10 @@ def _follow_draining(reach: Reach, targets: Sequence[Target], *, wait: bool) -> 
         say(reason)
 
 
-def _change(reach: Reach, wanted: Any, what: str, state: str) -> Sequence[Target]:
+def _change(reach: Reach, wanted: Callable[[Target], bool], what: str, new: TargetState) -> Sequence[Target]:
     """Set the state of the targets for which ``wanted`` holds, and return them. Raises UserError if there are none."""
 
     async def change(operator: Operator) -> Sequence[Target]:
-        new: TargetState = TargetState[state]
         chosen = _chosen((await ask_status(operator)).map.targets, wanted, what)
         refused: list[str] = []
         for target in chosen:
@@ -473,7 +474,7 @@ def _change(reach: Reach, wanted: Any, what: str, state: str) -> Sequence[Target
     return call(reach, change)
 
 
-def _chosen(targets: Iterable[Target], wanted: Any, what: str) -> list[Target]:
+def _chosen(targets: Iterable[Target], wanted: Callable[[Target], bool], what: str) -> list[Target]:
     chosen = [target for target in targets if wanted(target)]
     if not chosen:
         raise UserError(f"{what}: not in the cluster map: see `shoal target list`")

@@ -1,7 +1,6 @@
 """`shoal trash`: lists, restores and deletes removed files, which are kept for a while."""
 
 import os
-import re
 from collections.abc import Sequence
 from functools import partial
 from typing import Annotated, Any, Final
@@ -28,10 +27,11 @@ from shoalfs.mds.messages import (
     Upkeep,
 )
 from shoalfs.process.progress import Meter, say
+from shoalfs.tiers.policy import seconds
 
 app = typer.Typer(rich_markup_mode=None)
 _NOTHING: Final = "no deleted file had this path: see `shoal trash list`"
-_UNIT_MS: Final = {"s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+
 PathArgument = Annotated[
     str, typer.Argument(metavar="PATH", help="Path from the root of the filesystem, such as /a/b.")
 ]
@@ -120,12 +120,10 @@ def retention_as_json(kept_ms: int) -> dict[str, int]:
 
 def duration_ms(text: str) -> int:
     """The milliseconds in a text such as "7d". Raises UserError."""
-    if text == "0":
-        return 0
-    found = re.fullmatch(r"([0-9]{1,9})([smhd])", text)
-    if found is None:
-        raise UserError(f"trash retention: {text}: expected a number and one of s, m, h, d, as in 7d; or 0")
-    return int(found[1]) * _UNIT_MS[found[2]]
+    try:
+        return 0 if text == "0" else 1_000 * seconds(text)
+    except UserError as error:
+        raise UserError(f"trash retention: {error}; or 0") from error
 
 
 async def fetch(operator: Operator) -> list[Trashed]:

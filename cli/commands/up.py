@@ -8,7 +8,7 @@ import os
 import secrets
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import Annotated, Final
@@ -210,24 +210,22 @@ async def _count_up(nodes: int, operator: Operator) -> int:
 
 
 def _start(directory: StateDir, daemon: local_cluster.Daemon) -> processes.Starting:
-    config_path = directory.at("conf", f"{daemon.name}.toml")
-    with open(config_path, "w", encoding="utf-8") as file:
-        file.write(render(daemon.tables))
-    log = directory.log(daemon.name)
-    starting = processes.Starting(daemon.name, daemon.arguments(config_path), log)
-    directory.write_record(RunRecord(daemon.name, daemon.kind, starting.identity, daemon.address, log))
-    return starting
+    arguments = daemon.arguments(_write_config(directory, daemon.name, daemon.tables))
+    return directory.start(daemon.name, daemon.kind, arguments, address=daemon.address)
+
+
+def _write_config(directory: StateDir, name: str, tables: Mapping[str, Mapping[str, object]]) -> str:
+    path = directory.at("conf", f"{name}.toml")
+    with open(path, "w", encoding="utf-8") as file:
+        file.write(render(tables))
+    return path
 
 
 def _start_mount(directory: StateDir, cluster: ClusterRecord, point: str) -> None:
-    config_path = directory.at("conf", "mount.toml")
-    with open(config_path, "w", encoding="utf-8") as file:
-        file.write(render(local_cluster.mount_tables(directory, cluster)))
-    log = directory.log(local_cluster.MOUNT)
-    starting = processes.Starting(
-        local_cluster.MOUNT, ["mount", "--config", config_path, "--state", directory.path, point], log
-    )
-    directory.write_record(RunRecord(local_cluster.MOUNT, local_cluster.MOUNT, starting.identity, "", log, point))
+    kind = local_cluster.MOUNT
+    config_path = _write_config(directory, kind, local_cluster.mount_tables(directory, cluster))
+    arguments = ["mount", "--config", config_path, "--state", directory.path, point]
+    starting = directory.start(kind, kind, arguments, point=point)
     starting.wait_ready(READY_S)
     mountpoint.wait_answers(point, READY_S)
     say(f"mounted {point}  pid {starting.process.pid}")
@@ -260,9 +258,7 @@ def _record_of(directory: StateDir, kind: str) -> RunRecord | None:
 
 def _start_beside(directory: StateDir, kind: str, arguments: list[str], address: str) -> None:
     """Start one more process, which needs the servers."""
-    log = directory.log(kind)
-    starting = processes.Starting(kind, arguments, log)
-    directory.write_record(RunRecord(kind, kind, starting.identity, address, log))
+    starting = directory.start(kind, kind, arguments, address=address)
     starting.wait_ready(READY_S)
     say(f"started {kind}  pid {starting.process.pid}")
 

@@ -10,6 +10,7 @@ import importlib.metadata
 import io
 import os
 import platform
+import re
 import stat
 import subprocess
 import sys
@@ -25,7 +26,6 @@ from typing import Final
 from shoalfs.base.errors import UserError
 from shoalfs.base.limits import MIB
 from shoalfs.cli.reports import origins
-from shoalfs.cli.reports.redaction import redacted
 from shoalfs.host import mountinfo
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process.config import HostPort, load
@@ -45,6 +45,27 @@ _JOURNAL: Final = ("journalctl", "--no-pager", "--quiet", "--output=short-iso-pr
 Part = Callable[[], str]
 """Raises one of _FAILURES."""
 _FAILURES: Final = (OSError, UnicodeError, UserError, subprocess.SubprocessError, http.client.HTTPException)
+
+
+_NAMES: Final = r"(?:secret|password|passwd|token|signature|credential|(?:access|account|private|api|sas)[_-]?key)"
+# Every repetition in front of a fixed part is bounded, so the time is linear in the length of the text.
+_SECRETS: Final = tuple(
+    (re.compile(pattern, re.IGNORECASE), kept + "REMOVED")
+    for pattern, kept in (
+        (r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----[\w+/=\s\\]*", ""),
+        (r'(://)[^\s"@]{1,1024}(?=@)', r"\1"),  # user and password in an address
+        (r'(https?://[^\s"?]{1,2048}\?)[^\s"\\]+', r"\1"),  # its query, as of a signed one
+        (r"""(authorization\\?["']?[:=] ?\\?["']?)[^\n"'\\]+""", r"\1"),
+        (rf"""({_NAMES}(?:[_-]?(?:key|id))?\\?["']? ?[:=] ?\\?["']?)[^\s"'\\]+""", r"\1"),
+    )
+)
+
+
+def redacted(text: str) -> str:
+    """Remove secrets that have got into a log or an address by mistake."""
+    for pattern, replacement in _SECRETS:
+        text = pattern.sub(replacement, text)
+    return text
 
 
 def parts(mds: Sequence[str], config: str | None, state: str | None) -> dict[str, Part]:

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 import trio
 
 from shoalfs.base.errors import NotAllowed, ShoalError, UserError
+from shoalfs.cli.reports import connections
 from shoalfs.cli.reports.connections import Server
 from shoalfs.host.connection import Reach, own_name
 from shoalfs.mds.client.roster import read_roster
@@ -86,10 +87,7 @@ async def _clocks_off(machine: MachineFiles, found: MdsStatus) -> tuple[str, ...
 
 def servers(found: MdsStatus) -> list[Server]:
     """The servers that present a certificate to their clients, each once, whether they are up or not."""
-    asked = {address: Server(f"mds {node}", address) for node, address in found.raft.members}
-    for target in found.map.targets:
-        asked.setdefault(target.address, Server(target.node, target.address))
-    return [server for server in asked.values() if server.address.startswith("tcp:")]
+    return [server for server in connections.servers(found) if server.address.startswith("tcp:")]
 
 
 async def look(carriers: Carriers, asked: Sequence[Server], remedy: str = _BY_HAND) -> Found:

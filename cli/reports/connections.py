@@ -27,11 +27,12 @@ class Server:
     address: str
 
 
-def servers(found: MdsStatus, members: Mapping[int, bool]) -> list[Server]:
-    """All servers that accept connections and count as up, each once."""
-    asked = {address: Server(f"mds {node}", address) for node, address in found.raft.members if members.get(node)}
+def servers(found: MdsStatus, members: Mapping[int, bool] | None = None) -> list[Server]:
+    """All servers, each once. With ``members``, which says whether each metadata node is up: only those that are up."""
+    nodes = [(node, address) for node, address in found.raft.members if members is None or members.get(node)]
+    asked = {address: Server(f"mds {node}", address) for node, address in nodes}
     for target in found.map.targets:
-        if target.state not in (TargetState.DOWN, TargetState.OUT):
+        if members is None or target.state not in (TargetState.DOWN, TargetState.OUT):
             asked.setdefault(target.address, Server(target.node, target.address))
     return list(asked.values())
 

@@ -48,89 +48,69 @@ class Machine(Protocol):
 
     def fuse_device(self) -> str:
         """Whether /dev/fuse can be opened."""
-        ...
 
     def program(self, name: str) -> bool:
         """Whether the program is on PATH."""
-        ...
 
     def install(self, packages: Packages) -> str:
         """The command that installs these packages on this machine."""
-        ...
 
     def fuse_binding(self) -> str:
         """Whether pyfuse3 can be loaded."""
-        ...
 
     def compiled_part(self) -> tuple[str, str]:
         """What a mount cannot do without the native extension, and how to get it; two empty texts if it is there."""
-        ...
 
     def mount_helper(self) -> str:
         """What makes mount(8) find shoalfs; empty if it does already."""
-        ...
 
     def erasure_library(self) -> bool: ...
 
     def users_may_allow_other(self) -> bool:
         """Whether this user may let others use the mount: as root, or by fuse.conf."""
-        ...
 
     def open_files_max(self) -> int: ...
 
     def memlock_bytes(self) -> int | None:
         """How much memory this process may lock; None: no limit."""
-        ...
 
     def huge_pages_free(self) -> int:
         """The number of free huge pages of 2 MiB."""
-        ...
 
     def rdma_hardware(self) -> bool:
         """Whether the kernel has an RDMA device."""
-        ...
 
     def module(self, name: str) -> bool:
         """Whether the kernel has the module, loaded or built in."""
-        ...
 
     def verbs_device(self) -> str:
         """Whether a /dev/infiniband/uverbs* can be opened."""
-        ...
 
     def binding(self) -> str:
         """Whether pyverbs can be loaded."""
-        ...
 
     def device_table(self) -> Sequence[DevicePort]:
         """The ports of the RDMA devices. Raises NoVerbs."""
-        ...
 
     def local_ips(self, address: str) -> list[str]:
         """The addresses of this machine from which it would reach, or at which it would serve, this tcp: address. Empty
         if the name is unknown or there is no route."""
-        ...
 
     def queue_pair(self, local_ip: str, fabric: Fabric) -> None:
         """Create a queue pair, with all the memory that it needs, and release it. Raises NoVerbs."""
-        ...
 
     def tls(self, config: Config) -> datetime | None:
         """When the certificate of [tls] ends. Raises UserError if a file is missing or invalid, or if peers reject the
         certificate."""
-        ...
 
     def membership(self, config: Config) -> str:
         """Whether the cluster that this machine has joined answers, has the same time, and accepts its certificate."""
-        ...
 
     def backups(self, config: Config) -> BackupStatus | None:
         """What the metadata node of this configuration says of its regular dumps; None if it does not."""
-        ...
 
     def dial(self, address: str, config: Config) -> LinkInfo:
         """How a connection to this address moves bytes. Raises ShoalError, UserError."""
-        ...
 
 
 def examine(machine: Machine, config: Config) -> Iterator[Line]:

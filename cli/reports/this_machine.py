@@ -17,10 +17,9 @@ from shoalfs.cli.reports import backups
 from shoalfs.cli.reports.host_checks import cannot_mount
 from shoalfs.fs.native.packages import Packages, install_command, this_system
 from shoalfs.host import mount_helper_link
-from shoalfs.host.connection import Reach, call
+from shoalfs.host.connection import Reach, call, carriers_of
 from shoalfs.mds.messages.backups import BackupStatus
 from shoalfs.process.config import Config
-from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tls import own_certificate_ends
 from shoalfs.transport.rdma.port_table import DevicePort, Fabric
 from shoalfs.transport.wire.link import LinkInfo
@@ -167,7 +166,7 @@ class ThisMachine:
 
     def dial(self, address: str, config: Config) -> LinkInfo:
         async def ask() -> LinkInfo:
-            carriers = Carriers.standard(config.tls.paths, config.net.transport, config.net.fabric)
+            carriers = carriers_of(config)
             try:
                 with trio.fail_after(DIAL_TIMEOUT_MS / 1000), closing(await carriers.dial(address)) as link:
                     await link.handshake()

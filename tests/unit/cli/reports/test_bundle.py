@@ -7,7 +7,7 @@ import pytest
 
 from shoalfs.base.errors import UserError
 from shoalfs.cli.reports import bundle
-from shoalfs.cli.reports.redaction import redacted
+from shoalfs.cli.reports.bundle import redacted
 
 
 @pytest.mark.parametrize(
