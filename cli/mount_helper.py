@@ -35,7 +35,7 @@ _MOUNT_AGAIN: Final = "unmount it and mount it again"
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class MountRequest:
     """What mount(8) requests. ``fake``: only check; ``sloppy``: ignore unknown options."""
 
     source: str
@@ -46,7 +46,7 @@ class Asked:
     verbose: bool = False
 
 
-def parse_arguments(arguments: Sequence[str]) -> Asked:
+def parse_arguments(arguments: Sequence[str]) -> MountRequest:
     """Raises UserError."""
     try:
         flags, places = getopt.gnu_getopt(list(arguments), "sfnvo:t:N:")
@@ -58,32 +58,32 @@ def parse_arguments(arguments: Sequence[str]) -> Asked:
     if "-N" in chosen:
         raise UserError("mount.shoal: -N: other mount namespaces are not supported: use nsenter(1)")
     options = ",".join(value for flag, value in flags if flag == "-o")
-    return Asked(places[0], places[1], options, "-f" in chosen, "-s" in chosen, "-v" in chosen)
+    return MountRequest(places[0], places[1], options, "-f" in chosen, "-s" in chosen, "-v" in chosen)
 
 
-def command(asked: Asked) -> list[str]:
+def command(request: MountRequest) -> list[str]:
     """The arguments of ``shoal`` for this mount. Raises UserError for an unknown option."""
-    given = asked.options.split(",")
+    given = request.options.split(",")
     waits = [f"--{option}" for option in given if option.startswith("wait=")]
     options = ",".join(option for option in given if not option.startswith("wait="))
-    options = known_options(options) if asked.sloppy else options
+    options = known_options(options) if request.sloppy else options
     parse_options(options)
     words = ["mount", "-d", *waits[-1:], *(["-o", options] if options else [])]
-    if asked.source.startswith("/"):
-        return [*words, "--config", asked.source, asked.target]
-    return [*words, asked.source, asked.target]
+    if request.source.startswith("/"):
+        return [*words, "--config", request.source, request.target]
+    return [*words, request.source, request.target]
 
 
-def is_mounted(asked: Asked) -> bool:
-    """Whether the same is mounted there already, and responds. mount(8) cannot tell: in its table the source has
-    another name than in fstab."""
-    point = mountpoint.absolute(asked.target)
+def is_mounted(request: MountRequest) -> bool:
+    """Whether the same is mounted there already, and responds. mount(8) cannot detect that: in its table the
+    source has another name than in fstab."""
+    point = mountpoint.absolute(request.target)
     mounted = mountinfo.mounted_at(point, mountinfo.mounts())
     if mounted is None or not mounted.is_shoal:
         return False
-    config, subdir = _config_and_subdir(asked.source)
-    wanted = load(config, parse_options(known_options(asked.options)))
-    mds = locate(None, config, None).mds if config else asked.source.removeprefix(mountinfo.SOURCE_PREFIX).split(",")
+    config, subdir = _config_and_subdir(request.source)
+    wanted = load(config, parse_options(known_options(request.options)))
+    mds = locate(None, config, None).mds if config else request.source.removeprefix(mountinfo.SOURCE_PREFIX).split(",")
     # The addresses of a joined cluster change while it is mounted.
     is_same = joined.config_with(mounted.mds) == config if wanted.cluster.directory else tuple(mds) == mounted.mds
     return (
@@ -101,36 +101,38 @@ def _note_of(target: str) -> Path:
     return Path(StateDir().session_file(mountpoint.absolute(target))).with_suffix(".options")
 
 
-def _note_options(asked: Asked) -> None:
-    if _note_of(asked.target).with_suffix(".session").exists():  # else the mount could write nothing there either
+def _note_options(request: MountRequest) -> None:
+    if _note_of(request.target).with_suffix(".session").exists():  # else the mount could write nothing there either
         try:
-            _note_of(asked.target).write_text(asked.options, errors="surrogateescape")
+            _note_of(request.target).write_text(request.options, errors="surrogateescape")
         except OSError as error:
-            say(f"{asked.target}: a remount will be refused: {error.filename}: {error.strerror}")
+            say(f"{request.target}: a remount will be refused: {error.filename}: {error.strerror}")
 
 
-def remount_flags(asked: Asked) -> list[str]:
+def remount_flags(request: MountRequest) -> list[str]:
     """The flags that the mount point is to have. Raises UserError if anything else would have to change."""
-    command(asked)
-    if not is_mounted(asked):
-        raise UserError(f"remount: {asked.target}: {asked.source} is not mounted there, or does not answer: mount it")
+    command(request)
+    if not is_mounted(request):
+        raise UserError(
+            f"remount: {request.target}: {request.source} is not mounted there, or does not answer: mount it"
+        )
     try:
-        noted = _note_of(asked.target).read_text(errors="surrogateescape")
+        noted = _note_of(request.target).read_text(errors="surrogateescape")
     except OSError:
-        raise UserError(f"remount: {asked.target}: mount(8) has not mounted it: {_MOUNT_AGAIN}") from None
-    config, _ = _config_and_subdir(asked.source)
-    first, wanted = (by_key(load(config, parse_options(known_options(text)))) for text in (noted, asked.options))
+        raise UserError(f"remount: {request.target}: it was not mounted by mount(8): {_MOUNT_AGAIN}") from None
+    config, _ = _config_and_subdir(request.source)
+    first, wanted = (by_key(load(config, parse_options(known_options(text)))) for text in (noted, request.options))
     fixed = wanted.keys() - _OF_KERNEL.keys() | ({"mount.read_only"} if first["mount.read_only"] else set())
     if changed := sorted(key for key in fixed if wanted[key] != first[key]):
-        raise UserError(f"remount: {asked.target}: {', '.join(changed)} cannot be changed: {_MOUNT_AGAIN}")
+        raise UserError(f"remount: {request.target}: {', '.join(changed)} cannot be changed: {_MOUNT_AGAIN}")
     return ["nosuid", "nodev", *(flag for key, flag in _OF_KERNEL.items() if wanted[key])]
 
 
-def _remount(asked: Asked) -> int:
+def _remount(request: MountRequest) -> int:
     """Raises UserError."""
-    flags = ",".join(["remount", "bind", *remount_flags(asked)])
+    flags = ",".join(["remount", "bind", *remount_flags(request)])
     # With a source, mount(8) adds no options from fstab; with -i it does not run this program again.
-    words = ["mount", "-i", *(["-f"] if asked.fake else []), "-o", flags, "--", "none", asked.target]
+    words = ["mount", "-i", *(["-f"] if request.fake else []), "-o", flags, "--", "none", request.target]
     return _NOT_MOUNTED if subprocess.run(words, stdin=subprocess.DEVNULL, check=False).returncode else 0
 
 
@@ -146,23 +148,23 @@ def _link_umount_helper() -> None:
 def mount(arguments: Sequence[str], shoal: Callable[[Sequence[str]], int]) -> int:
     """Mount with ``shoal``, which runs one command and returns its exit code. Returns the exit code for mount(8)."""
     try:
-        asked = parse_arguments(arguments)
-        if "remount" in (options := asked.options.split(",")):
-            return _remount(replace(asked, options=",".join(option for option in options if option != "remount")))
-        words = command(asked)
-        already = is_mounted(asked)
+        request = parse_arguments(arguments)
+        if "remount" in (options := request.options.split(",")):
+            return _remount(replace(request, options=",".join(option for option in options if option != "remount")))
+        words = command(request)
+        already = is_mounted(request)
     except UserError as error:
         say(f"shoal: {error}")
         return _WRONG_USE
-    if asked.verbose:
+    if request.verbose:
         print_line(f"shoal {shlex.join(words)}")
-    if asked.fake:
+    if request.fake:
         return 0
     if already:
-        say(f"{asked.target}: is mounted already")
+        say(f"{request.target}: is already mounted")
         return 0
     _link_umount_helper()
     code = shoal(words)
     if code == 0:
-        _note_options(asked)
+        _note_options(request)
     return {0: 0, 2: _WRONG_USE}.get(code, _NOT_MOUNTED)

@@ -109,8 +109,8 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], title:
     table = Table(box=None, title=title, title_justify="left", pad_edge=False, header_style="bold")
     shown = [[printable(str(cell)) for cell in row] for row in rows]
     for index, name in enumerate(columns):
-        said = [row[index] for row in shown if row[index] not in _UNKNOWN]
-        numeric = bool(said) and all(value[:1].isdigit() for value in said)
+        known = [row[index] for row in shown if row[index] not in _UNKNOWN]
+        numeric = bool(known) and all(value[:1].isdigit() for value in known)
         table.add_column(name, justify="right" if numeric else "left", overflow="fold")
     for row in shown:
         table.add_row(*map(Text, row))

@@ -282,7 +282,7 @@ def _new_tokens() -> object:
 
 def _info() -> object:
     inode = msgspec.structs.replace(_of(Inode), mode=0o100644, ino=InodeId(1))
-    return info.as_json("path", info.Held(inode, (_of(Extent),), _of(ClusterMap)))
+    return info.as_json("path", info.StoredFile(inode, (_of(Extent),), _of(ClusterMap)))
 
 
 JSON: Final[Mapping[str, Callable[[], object]]] = {

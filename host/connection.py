@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from shoalfs.transport.rpc.client_pool import Network
 
 CONFIG_ENV: Final = "SHOAL_CONFIG"
-PATIENCE_MS: Final = 5_000  # fail fast when there is no leader; an election takes about a second
+LEADER_TIMEOUT_MS: Final = 5_000  # fail fast when there is no leader; an election takes about a second
 
 T = TypeVar("T")
 
@@ -103,14 +103,14 @@ async def connect(reach: Reach) -> AsyncIterator[Operator]:
 
     hello = Hello(cluster_id=reach.cluster_id, role=ADMIN, name=own_name())
     async with open_network(reach.carriers(), hello) as network:
-        yield Operator(network, LeaderFinder(network, reach.mds, PATIENCE_MS))
+        yield Operator(network, LeaderFinder(network, reach.mds, LEADER_TIMEOUT_MS))
 
 
 def _of_state(state: StateDir) -> Reach:
     record = state.cluster
     if record is None:
         raise UserError(
-            f"cluster: {state.path}: no cluster was made here: start one with `shoal up MNT`, "
+            f"cluster: {state.path}: no cluster in this directory: start one with `shoal up MNT`, "
             "or name another with --mds ADDRESS, --config FILE or --state DIR"
         )
     return Reach(tuple(peers(state, record).values()), bytes.fromhex(record.cluster_id))

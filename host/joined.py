@@ -34,8 +34,8 @@ def split_source(source: str) -> tuple[str, str] | None:
         return None
     config = config_named(name)
     if config is None:
-        known = ", ".join(f"{name_of(path)}:" for path in configs()) or "none"
-        raise UserError(f"{source} is no cluster that this machine has joined (it has {known}): shoal cluster join")
+        known = ", ".join(f"{name_of(path)}:" for path in configs()) or "it has joined none"
+        raise UserError(f"{source} is not a cluster that this machine has joined ({known}): run `shoal cluster join`")
     return config, path.rstrip("/")
 
 

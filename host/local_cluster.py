@@ -55,7 +55,7 @@ def _metrics(cluster: ClusterRecord, earlier: int) -> dict[str, object]:
     highest = 65_535 - cluster.mds - cluster.nodes
     if not 1 <= first <= highest:
         raise UserError(
-            f"--metrics {cluster.metrics}: expected a port from 1 to {highest}: each process takes the next"
+            f"--metrics {cluster.metrics}: expected a port from 1 to {highest}: one port is used per process"
         )
     return {"metrics": f"{cluster.metrics.rpartition(':')[0]}:{first + earlier}"}
 
@@ -63,7 +63,7 @@ def _metrics(cluster: ClusterRecord, earlier: int) -> dict[str, object]:
 def check(cluster: ClusterRecord) -> None:
     """Raises UserError unless such a cluster can be made."""
     if cluster.mds not in MDS_CHOICES:
-        raise UserError(f"--mds {cluster.mds}: expected 1, or 3 to go on when one fails")
+        raise UserError(f"--mds {cluster.mds}: expected 1, or 3 to survive the failure of one")
     if not 1 <= cluster.nodes <= NODES_MAX:
         raise UserError(f"--nodes {cluster.nodes}: expected 1 to {NODES_MAX}")
     if not 1 <= cluster.replicas <= cluster.nodes:

@@ -88,7 +88,7 @@ def parse_options(text: str) -> dict[str, object]:
         key = name.replace("-", "_")
         if key not in known:
             near = difflib.get_close_matches(key, known, n=1, cutoff=0.6)
-            remedy = f"did you mean {near[0]}?" if near else f"known are ro, noexec, nolock, {', '.join(known)}"
+            remedy = f"did you mean {near[0]}?" if near else f"the options are ro, noexec, nolock, {', '.join(known)}"
             raise UserError(f"mount: -o {option}: unknown option: {remedy}")
         if not equals:
             settings[known[key]] = True
@@ -102,7 +102,9 @@ def parse_options(text: str) -> dict[str, object]:
 def _check_no_selinux(option: str) -> None:
     """Ignore an SELinux label where nothing reads it, as mount(8) does. Raises UserError where SELinux is active."""
     if os.path.isdir(_SELINUX):
-        raise UserError(f"mount: -o {option}: a mount of shoalfs has the label of its type: allow that by the policy")
+        raise UserError(
+            f"mount: -o {option}: SELinux labels are not supported: allow the filesystem type in the policy"
+        )
 
 
 def known_options(text: str) -> str:

@@ -108,7 +108,7 @@ def make_ready(point: str, *, create: bool) -> bool:
         Condition.NOT_EMPTY: "not empty: name an empty directory",
         Condition.SHOAL: f"shoalfs is mounted there already: shoal umount {point}",
         Condition.OTHER: f"another filesystem is mounted there: umount {point}, or name another directory",
-        Condition.DEAD: f"a dead mount that cannot be taken off: umount -l {point}",
+        Condition.DEAD: f"a dead mount could not be unmounted: umount -l {point}",
         Condition.SILENT: f"a mount that does not answer: shoal umount -l {point}",
     }
     if found is not Condition.FREE:
@@ -137,17 +137,19 @@ def unmount(point: str, *, lazy: bool) -> None:
         raise ShoalError(f"umount: {point}: not done after {_UMOUNT_S:g} s: shoal umount -l {point}") from None
     if done.returncode == 0:
         return
-    said = " ".join(done.stderr.split())
-    if "busy" in said:
-        raise ShoalError(f"umount: {point}: busy: end what uses it (fuser -vm {point}), or shoal umount -l {point}")
-    raise ShoalError(f"umount: {point}: {said or f'exit status {done.returncode}'}")
+    stderr = " ".join(done.stderr.split())
+    if "busy" in stderr:
+        raise ShoalError(
+            f"umount: {point}: busy: stop the programs that use it (fuser -vm {point}), or shoal umount -l {point}"
+        )
+    raise ShoalError(f"umount: {point}: {stderr or f'exit status {done.returncode}'}")
 
 
 def wait_answers(point: str, timeout_s: float) -> None:
     """Wait until shoalfs lists its root at ``point``. Raises ShoalError if it does not in time."""
-    give_up = time.monotonic() + timeout_s
+    deadline = time.monotonic() + timeout_s
     why = "nothing is mounted"
-    while time.monotonic() < give_up:
+    while time.monotonic() < deadline:
         mounted = mountinfo.mounted_at(point, mountinfo.mounts())
         if mounted is not None and mounted.is_shoal:
             try:

@@ -23,7 +23,7 @@ from shoalfs.process.daemon import READY, READY_FD, WAITING
 from shoalfs.process.progress import say
 
 _LINE_BYTES_MAX: Final = 8192  # of the messages of a starting process
-_KILL_PATIENCE_S: Final = 10.0
+_KILL_TIMEOUT_S: Final = 10.0
 # Pythons that were built with old headers, as conda's are, have no functions for these system calls. The numbers are
 # the same on all architectures but Alpha and MIPS.
 _PIDFD_SEND_SIGNAL: Final = 424
@@ -47,16 +47,16 @@ def parse_stat(text: str) -> tuple[str, int]:
 
 def identity(pid: int) -> Identity | None:
     """The process that has this id now, running or ended and not reaped yet; None if there is none."""
-    seen = _look(pid)
+    seen = _read_stat(pid)
     return seen[1] if seen else None
 
 
 def is_running(process: Identity) -> bool:
-    seen = _look(process.pid)
+    seen = _read_stat(process.pid)
     return seen is not None and seen[1] == process and seen[0] not in "ZX"
 
 
-def _look(pid: int) -> tuple[str, Identity] | None:
+def _read_stat(pid: int) -> tuple[str, Identity] | None:
     try:
         with open(f"/proc/{pid}/stat", encoding="utf-8", errors="replace") as file:
             state, start_ticks = parse_stat(file.read())
@@ -65,8 +65,8 @@ def _look(pid: int) -> tuple[str, Identity] | None:
         return None
 
 
-def stop(process: Identity, patience_s: float) -> bool:
-    """End ``process`` with SIGTERM, and after ``patience_s`` with SIGKILL. False if it had already ended.
+def stop(process: Identity, timeout_s: float) -> bool:
+    """End ``process`` with SIGTERM, and after ``timeout_s`` with SIGKILL. False if it had already ended.
 
     Returns when it has ended. Raises ShoalError if not even SIGKILL ends it (it hangs in the kernel).
     """
@@ -77,7 +77,7 @@ def stop(process: Identity, patience_s: float) -> bool:
     try:
         if not is_running(process):
             return False
-        for number, seconds in ((signal.SIGTERM, patience_s), (signal.SIGKILL, _KILL_PATIENCE_S)):
+        for number, seconds in ((signal.SIGTERM, timeout_s), (signal.SIGKILL, _KILL_TIMEOUT_S)):
             _syscall(_PIDFD_SEND_SIGNAL, fd, number, 0, 0)
             if _readable(fd, seconds):
                 return True
@@ -85,7 +85,9 @@ def stop(process: Identity, patience_s: float) -> bool:
         return True  # it ended between the check and the signal
     finally:
         os.close(fd)
-    raise ShoalError(f"process {process.pid}: does not end: it waits in the kernel: cat /proc/{process.pid}/stack")
+    raise ShoalError(
+        f"process {process.pid}: does not exit: it is blocked in the kernel: cat /proc/{process.pid}/stack"
+    )
 
 
 def send(process: Identity, number: signal.Signals) -> bool:
@@ -145,19 +147,19 @@ class Starting:
         not find it running.
         """
         try:
-            said = self._listen(timeout_s)
+            message = self._listen(timeout_s)
         finally:
             os.close(self._pipe)
-        if said == READY:
+        if message == READY:
             return
-        if said is None:
-            stop(self.identity, _KILL_PATIENCE_S)
-            raise ShoalError(f"{self._what}: not ready after {timeout_s:g} s: ended it: read {self._log_path}")
-        line = said.decode(errors="replace").strip().removeprefix("shoal: ")
+        if message is None:
+            stop(self.identity, _KILL_TIMEOUT_S)
+            raise ShoalError(f"{self._what}: not ready after {timeout_s:g} s, and was stopped: read {self._log_path}")
+        line = message.decode(errors="replace").strip().removeprefix("shoal: ")
         try:
-            status = self.process.wait(_KILL_PATIENCE_S)
+            status = self.process.wait(_KILL_TIMEOUT_S)
         except subprocess.TimeoutExpired:
-            stop(self.identity, _KILL_PATIENCE_S)
+            stop(self.identity, _KILL_TIMEOUT_S)
             status = self.process.wait()
         if not line:
             line = f"ended with status {status} before it was ready"
@@ -165,23 +167,23 @@ class Starting:
 
     def _listen(self, timeout_s: float) -> bytes | None:
         """The last line that it sends while it starts, cut short if it ends; None if time runs out."""
-        give_up = time.monotonic() + timeout_s
-        said = b""
-        while len(said) < _LINE_BYTES_MAX:
-            line, end, rest = said.partition(b"\n")
+        deadline = time.monotonic() + timeout_s
+        message = b""
+        while len(message) < _LINE_BYTES_MAX:
+            line, end, rest = message.partition(b"\n")
             if end and line.startswith(WAITING):
                 say(f"{self._what}: {line.removeprefix(WAITING).decode(errors='replace')}")
-                said = rest
+                message = rest
                 continue
             if end:
                 break
-            if not _readable(self._pipe, max(0.0, give_up - time.monotonic())):
+            if not _readable(self._pipe, max(0.0, deadline - time.monotonic())):
                 return None
             received = os.read(self._pipe, _LINE_BYTES_MAX)
             if not received:
                 break
-            said += received
-        return said
+            message += received
+        return message
 
 
 def _syscall(*arguments: int) -> int:

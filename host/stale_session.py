@@ -5,17 +5,14 @@ A command that unmounts a dead mount knows that its process has ended, and can c
 
 import logging
 import os
-from typing import Final
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.host import mountinfo
-from shoalfs.host.connection import locate, own_name
+from shoalfs.host.connection import LEADER_TIMEOUT_MS, locate, own_name
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process.progress import say
 
 log = logging.getLogger("shoal.host.stale_session")
-
-_PATIENCE_MS: Final = 5_000
 
 
 def end_session(mounted: mountinfo.Mount, state: str | None, config: str | None = None) -> None:
@@ -41,7 +38,7 @@ def end_session(mounted: mountinfo.Mount, state: str | None, config: str | None 
             reach = locate(None, config, state, mounted)
             async with (
                 open_network(reach.carriers(), hello, caches_nothing()) as network,
-                open_session(network, reach.mds, own_name(), start=SessionStart(_PATIENCE_MS, previous=previous)),
+                open_session(network, reach.mds, own_name(), start=SessionStart(LEADER_TIMEOUT_MS, previous=previous)),
             ):
                 pass
 
@@ -49,4 +46,4 @@ def end_session(mounted: mountinfo.Mount, state: str | None, config: str | None 
             trio.run(end)
         except* ShoalError as errors:
             log.info("cannot close the session of %s, it will expire: %s", mounted.point, errors.exceptions[0])
-            say(f"{mounted.point}: its cluster was not reached: others may wait some seconds for what was open there")
+            say(f"{mounted.point}: the cluster is unreachable: other clients may wait a few seconds for its open files")

@@ -164,7 +164,7 @@ class StateDir:
         fd = os.open(self.at("lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             if not system.lock(fd):
-                raise UserError(f"state: {self.path}: another `shoal up` or `shoal down` is at work: wait for it")
+                raise UserError(f"state: {self.path}: another `shoal up` or `shoal down` is running: wait for it")
             yield
         finally:
             os.close(fd)

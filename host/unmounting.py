@@ -22,7 +22,7 @@ from shoalfs.process import system
 from shoalfs.process.new_file import new_file
 from shoalfs.process.progress import say
 
-log = logging.getLogger("shoal.fs.unmounting")
+log = logging.getLogger("shoal.host.unmounting")
 
 FLUSH_S: Final = 90.0  # longer than the process takes to commit or to give up
 _WRITE_BACK_S: Final = 6.0  # a mount that goes on commits what was written within five seconds
@@ -43,7 +43,7 @@ def unmount(mounted: mountinfo.Mount, state: StateDir) -> None:
             if not _has_ended(fd, _WRITE_BACK_S if is_elsewhere else FLUSH_S):
                 if not is_elsewhere:
                     raise ShoalError(f"umount: {point}: unmounted, but not committed after {FLUSH_S:g} s: read its log")
-                say(f"{point}: it is still mounted elsewhere, as in a container, so its process goes on")
+                say(f"{point}: it is still mounted elsewhere, as in a container, so its process continues")
                 return
             if loss := take_loss(path):
                 raise ShoalError(f"umount: {point}: unmounted, but {loss}: read its log")
@@ -76,9 +76,9 @@ def note_loss(session_file: str, loss: str) -> None:
 
 
 def _has_ended(session: int, timeout_s: float) -> bool:
-    give_up = time.monotonic() + timeout_s
+    deadline = time.monotonic() + timeout_s
     while not system.lock(session):
-        if time.monotonic() > give_up:
+        if time.monotonic() > deadline:
             return False
         time.sleep(_POLL_S)
     return True

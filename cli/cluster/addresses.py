@@ -36,8 +36,8 @@ def check_free(host: str, port: int) -> None:
         family, kind, _, _, place = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         if host not in (place[0], "localhost") and ipaddress.ip_address(place[0]).is_loopback:
             raise UserError(
-                f"{host} is {place[0]} on this machine, where no other reaches it: correct /etc/hosts, or give an IP "
-                "address with --address"
+                f"{host} is {place[0]} on this machine, which other machines cannot reach: correct /etc/hosts, or "
+                "give an IP address with --address"
             )
         with socket.socket(family, kind) as sock:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -45,7 +45,7 @@ def check_free(host: str, port: int) -> None:
     except OSError as error:
         if error.errno in (errno.EADDRINUSE, errno.EACCES):
             raise UserError(
-                f"port {port} of {host}: {error.strerror}: stop what listens there, or choose others with --port"
+                f"port {port} of {host}: {error.strerror}: stop the program that uses it, or choose another with --port"
             ) from error
         raise UserError(f"{host}: {error.strerror}: give an address of this machine with --address") from error
 

@@ -30,17 +30,17 @@ def _target_on(disk: str, cluster_id: bytes) -> str:
     if point not in mount_tables.mounted():
         raise UserError(f"--disk {disk}: fstab has a disk at {point}, which is not mounted: mount {point}")
     if not os.path.isdir(disk):
-        raise UserError(f"--disk {disk}: no such directory: name the place where a filesystem is mounted")
+        raise UserError(f"--disk {disk}: no such directory: name the mount point of a disk")
     path = disk if cluster_of(RealDisk(), disk) is not None else os.path.join(disk, _FOLDER)
     if os.path.islink(path) or (os.path.exists(path) and not os.path.isdir(path)):
-        raise UserError(f"--disk {disk}: {path} is no directory: remove it")
+        raise UserError(f"--disk {disk}: {path} is not a directory: remove it")
     found = cluster_of(RealDisk(), path)
     if found not in (None, cluster_id):
         raise UserError(f"--disk {disk}: {path} has data of cluster {found.hex()}: use another disk, or remove it")
     if found is None and os.path.isdir(path) and os.listdir(path):
-        raise UserError(f"--disk {disk}: {path} is not empty, and is no target of shoalfs: remove it")
+        raise UserError(f"--disk {disk}: {path} is not empty, and is not a shoalfs target: remove it")
     if not os.access(path if os.path.isdir(path) else disk, os.W_OK):
-        raise UserError(f"--disk {disk}: cannot be written: mount it for writing, or run this as root")
+        raise UserError(f"--disk {disk}: not writable: mount it read-write, or run this as root")
     return path
 
 

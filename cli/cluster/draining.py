@@ -19,7 +19,7 @@ _POLL_S: Final = 0.5
 async def wait_drained(operator: Operator, targets: Collection[int], what: str) -> None:
     """Return when no placement group needs these targets. The progress is that of all copying in the cluster. Raises
     ShoalError, also if a group cannot leave or a target was resumed."""
-    with Meter(f"draining {what} (goes on after Ctrl-C)", BYTES) as meter:
+    with Meter(f"draining {what} (continues after Ctrl-C)", BYTES) as meter:
         before_bytes: int | None = None
         while True:
             status = await ask_status(operator)

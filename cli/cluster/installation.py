@@ -34,7 +34,7 @@ _FIXED: Final = ("listen", "data_dir", "targets", "replicas")  # a repeated comm
 
 
 @dataclass(frozen=True, slots=True)
-class Wishes:
+class MachineOptions:
     """The options that `init` and `join` share. None: the default."""
 
     name: str
@@ -64,12 +64,12 @@ class Installation:
         """Raises UserError."""
         config = config or joined.only_config(state)
         if config is None:
-            raise UserError("this machine has joined no cluster: `shoal cluster init`, or `shoal cluster join TOKEN`")
+            raise UserError("this machine has joined no cluster: run `shoal cluster init` or `shoal cluster join`")
         found = cls(config, state)
         if not found.written():
             raise UserError(f"configuration: {config}: no such file: name one that `shoal cluster` has written")
         if found.kinds() and joined.served_from(state) not in (None, found.config):
-            raise UserError(f"{state.path} is of another cluster than {config}: name its directory with --state")
+            raise UserError(f"{state.path} belongs to another cluster than {config}: name its directory with --state")
         return found
 
     def written(self) -> Tables:
@@ -89,7 +89,7 @@ class Installation:
     def load(self) -> Config:
         return load(self.config)
 
-    # --- what it is to be ---------------------------------------------------------------------------------------------
+    # --- the planned tables -------------------------------------------------------------------------------------------
     def common_tables(self, cluster_id: str) -> Tables:
         files = self.files
         return {
@@ -98,30 +98,30 @@ class Installation:
             "mount": {"names": "ordered"},
         }
 
-    def mds_table(self, wishes: Wishes, host: str) -> dict[str, Any]:
-        data_dir = os.path.abspath(wishes.data_dir or self.state.at("mds"))
-        return {"listen": address_of(host, wishes.port), "data_dir": data_dir}
+    def mds_table(self, options: MachineOptions, host: str) -> dict[str, Any]:
+        data_dir = os.path.abspath(options.data_dir or self.state.at("mds"))
+        return {"listen": address_of(host, options.port), "data_dir": data_dir}
 
     def chunkserver_table(
-        self, wishes: Wishes, host: str, cluster_id: str, existing: Sequence[Any] = ()
+        self, options: MachineOptions, host: str, cluster_id: str, existing: Sequence[Any] = ()
     ) -> dict[str, Any]:
         """``existing``: targets to list before those on the new disks. Raises UserError for an unusable disk."""
-        address = address_of(host, wishes.port + _CHUNKSERVER_PORT_OFFSET)
+        address = address_of(host, options.port + _CHUNKSERVER_PORT_OFFSET)
         return {
-            "name": wishes.name,
-            "rack": wishes.rack,
+            "name": options.name,
+            "rack": options.rack,
             "listen": address,
             "advertise": address,  # as in the certificate; a DNS name would otherwise be advertised as its IP address
             "added_targets": self.state.at("added.targets"),
             "targets": [
                 *existing,
-                *({"path": path} for path in disks.targets_on(wishes.disks, bytes.fromhex(cluster_id))),
+                *({"path": path} for path in disks.targets_on(options.disks, bytes.fromhex(cluster_id))),
             ],
         }
 
     def check(self, wanted: Tables, *, takes_over: bool = False) -> None:
-        """Raises UserError unless this machine can become that. Changes nothing. ``takes_over``: the data of the
-        cluster that `shoal up` made."""
+        """Raises UserError unless this machine can have the ``wanted`` tables. Changes nothing. ``takes_over``: it
+        keeps the data of the cluster that `shoal up` made."""
         written = self.written()
         for kind in (kind for kind in KINDS if kind in wanted):
             if kind in written:
@@ -133,14 +133,14 @@ class Installation:
                 addresses.check_free(host, port + offset)
             data_dir = wanted[kind].get("data_dir")
             if data_dir and not takes_over and os.path.exists(data_dir) and os.listdir(data_dir):
-                raise UserError(f"{data_dir} is not empty: remove it, or choose another place with --data-dir")
+                raise UserError(f"{data_dir} is not empty: remove it, or choose another with --data-dir")
             self.services.check(self._directories(wanted))
 
     def _check_same(self, kind: str, written: Mapping[str, Any], wanted: Mapping[str, Any]) -> None:
         for key in _FIXED:
             if key in wanted and written.get(key) != wanted[key]:
                 how = "add disks with `shoal target add`" if key == "targets" else "give the same options as before"
-                raise UserError(f"{self.config}: {kind}.{key} is set already, to another value: {how}")
+                raise UserError(f"{self.config}: {kind}.{key} already has another value: {how}")
 
     def _check_state(self, takes_over: bool) -> None:
         if (served := joined.served_from(self.state)) not in (None, self.config):
@@ -157,7 +157,7 @@ class Installation:
         data_dirs = [tables["mds"]["data_dir"]] if "data_dir" in tables.get("mds", {}) else []
         return [str(self.files.directory), self.state.path, *data_dirs, *targets]
 
-    # --- making it so -------------------------------------------------------------------------------------------------
+    # --- installing ---------------------------------------------------------------------------------------------------
     def make_directory(self) -> None:
         _make_directories(self.files.directory)
 
@@ -207,11 +207,11 @@ def _link_helpers() -> None:
         if done := mount_helper_link.link_umount_helper():
             say(done)
     except (OSError, UserError) as error:
-        say(f"lines in /etc/fstab will not work until `shoal install-mount-helper` does: {error}")
+        say(f"lines in /etc/fstab will not work until `shoal install-mount-helper` succeeds: {error}")
 
 
 def _make_directories(directory: Path) -> None:
-    """For its owner alone, and those above it so that the servers' user can pass them."""
+    """Create a private directory. Missing parents are created so that the servers' user can traverse them."""
     for above in reversed(directory.parents):
         if not above.exists():
             above.mkdir()

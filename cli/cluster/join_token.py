@@ -1,4 +1,4 @@
-"""JoinToken: the one word that a machine needs to join. Pure.
+"""JoinToken: the string that a machine needs to join a cluster. Pure.
 
 ``shoal1-`` and, in base64url without padding: msgpack of the fields, then their CRC-32. The checksum distinguishes a
 token that was truncated in a terminal from one that the cluster does not know.
@@ -45,7 +45,7 @@ def parse(text: str) -> JoinToken:
     """Raises UserError, which never repeats the text: it may be most of a secret."""
     text = text.strip()
     if not text.startswith(_PREFIX) or len(text) > TEXT_CHARS_MAX:
-        raise UserError(f"token: expected a word that begins with {_PREFIX}, as `shoal cluster token create` prints it")
+        raise UserError(f"token: expected a string that begins with {_PREFIX}, from `shoal cluster token create`")
     try:
         whole = base64.urlsafe_b64decode(f"{text.removeprefix(_PREFIX)}==")
         body = whole[:-_CHECKSUM_BYTES]
@@ -55,7 +55,7 @@ def parse(text: str) -> JoinToken:
         if token.role not in RIGHTS or not all(Address.parse(node).startswith("tcp:") for node in token.nodes):
             raise ValueError("role or address")
     except (ValueError, RecursionError, msgspec.DecodeError):
-        raise UserError("token: it is cut off or changed: copy all of it again") from None
+        raise UserError("token: it is truncated or altered: copy all of it again") from None
     return token
 
 

@@ -13,11 +13,11 @@ import trio
 from shoalfs.base.certificate import RIGHTS, SERVER_ROLES
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, ShoalError, UserError
 from shoalfs.cli.cluster import addresses
-from shoalfs.cli.cluster.installation import Installation, Tables, Wishes
+from shoalfs.cli.cluster.installation import Installation, MachineOptions, Tables
 from shoalfs.cli.cluster.join_token import JoinToken
 from shoalfs.cli.readable import date
 from shoalfs.host import joined
-from shoalfs.host.connection import PATIENCE_MS, locate, own_name
+from shoalfs.host.connection import LEADER_TIMEOUT_MS, locate, own_name
 from shoalfs.host.state_dir import StateDir
 from shoalfs.mds.client import enrolment, renewal
 from shoalfs.mds.client.leader_finder import LeaderFinder
@@ -34,42 +34,43 @@ _SERVING_S: Final = 60.0
 _POLL_S: Final = 0.1
 
 
-def join(token: JoinToken, wishes: Wishes, state: StateDir) -> Installation:
+def join(token: JoinToken, options: MachineOptions, state: StateDir) -> Installation:
     """Raises UserError if nothing was changed; ShoalError, OSError."""
-    _check_options(token.role, wishes)
+    _check_options(token.role, options)
     try:
         about = trio.run(enrolment.ask_about, token.nodes, token.fingerprint)
     except PeerUnreachable as error:
-        raise ShoalError(f"{error}: see that the cluster runs, and that no firewall closes that port") from error
+        raise ShoalError(f"{error}: check that the cluster runs, and that no firewall blocks that port") from error
     authority = about.authority
     name, cluster_id = signing.cluster_of(authority)
-    place = Installation.named(check_cluster_name(name), state)
-    if token.expires_s <= about.now_s and not place.files.key.exists():  # a join that has begun may be finished
-        raise UserError(f"token: it has expired on {date(token.expires_s * 10**9)}: `shoal cluster token create`")
-    address = wishes.address
-    if place.written():
-        if place.files.read(place.files.ca) != authority:
+    local = Installation.named(check_cluster_name(name), state)
+    if token.expires_s <= about.now_s and not local.files.key.exists():  # a join that has begun may be finished
+        expired = date(token.expires_s * 10**9)
+        raise UserError(f"token: it has expired on {expired}: make another with `shoal cluster token create`")
+    address = options.address
+    if local.written():
+        if local.files.read(local.files.ca) != authority:
             raise UserError(f"this machine is in another cluster named {name}: first run `shoal cluster leave`")
-        holder = renewal.own_certificate(place.files).holder
-        wishes, address = replace(wishes, name=holder.name), holder.address or address
+        holder = renewal.own_certificate(local.files).holder
+        options, address = replace(options, name=holder.name), holder.address or address
     host = addresses.choose(address, token.nodes[0]) if RIGHTS[token.role] & SERVER_ROLES else ""
-    tables = _tables(place, token.role, wishes, host, cluster_id)
-    place.check(tables)
-    enrolled = _enrol(place, token, authority, wishes.name, host)
+    tables = _tables(local, token.role, options, host, cluster_id)
+    local.check(tables)
+    enrolled = _enrol(local, token, authority, options.name, host)
     holder = signing.read(enrolled.certificate, authority).holder
-    if (holder.name, holder.address) != (wishes.name, host):
-        options = f"--name {holder.name}" + (f" --address {holder.address}" if holder.address else "")
-        raise UserError(f"this machine has begun to join with other options: repeat the command with {options}")
-    files = place.files
+    if (holder.name, holder.address) != (options.name, host):
+        flags = f"--name {holder.name}" + (f" --address {holder.address}" if holder.address else "")
+        raise UserError(f"this machine has an unfinished join with other options: repeat the command with {flags}")
+    files = local.files
     files.write(files.ca, authority)
     if enrolled.authority_key:
         files.write(files.authority_key, enrolled.authority_key)
     files.write(files.cert, enrolled.certificate)
     files.write_nodes(trio.run(enrolment.ask_nodes, token.nodes, authority))
-    place.write(tables)
-    place.start()
-    wait_serving(place)
-    return place
+    local.write(tables)
+    local.start()
+    wait_serving(local)
+    return local
 
 
 def check_cluster_name(name: str) -> str:
@@ -79,35 +80,35 @@ def check_cluster_name(name: str) -> str:
     except ValueError as error:
         raise UserError(f"cluster {error}") from error
     if name in joined.SCHEMES:
-        raise UserError(f"cluster name {name!r}: `{name}:` begins an address: choose another")
+        raise UserError(f"cluster name {name!r}: `{name}:` would be taken for an address: choose another")
     return name
 
 
-def _check_options(role: str, wishes: Wishes) -> None:
-    if role == "storage" and not wishes.disks:
+def _check_options(role: str, options: MachineOptions) -> None:
+    if role == "storage" and not options.disks:
         raise UserError("this token is for a storage machine: name its disks with --disk PATH")
-    if wishes.disks and "chunkserver" not in RIGHTS[role]:
+    if options.disks and "chunkserver" not in RIGHTS[role]:
         raise UserError(f"--disk: this token is for a {role}: make one with `shoal cluster token create storage`")
-    if wishes.data_dir and role != "metadata":
+    if options.data_dir and role != "metadata":
         raise UserError(f"--data-dir: this token is for a {role} machine, which keeps no metadata: leave it out")
 
 
-def _tables(place: Installation, role: str, wishes: Wishes, host: str, cluster_id: str) -> Tables:
-    tables = place.common_tables(cluster_id)
+def _tables(local: Installation, role: str, options: MachineOptions, host: str, cluster_id: str) -> Tables:
+    tables = local.common_tables(cluster_id)
     if role == "metadata":
-        tables["mds"] = place.mds_table(wishes, host)
-    if wishes.disks:
-        tables["chunkserver"] = place.chunkserver_table(wishes, host, cluster_id)
+        tables["mds"] = local.mds_table(options, host)
+    if options.disks:
+        tables["chunkserver"] = local.chunkserver_table(options, host, cluster_id)
     return tables
 
 
-def _enrol(place: Installation, token: JoinToken, authority: bytes, name: str, host: str) -> Enrolled:
-    files = place.files
+def _enrol(local: Installation, token: JoinToken, authority: bytes, name: str, host: str) -> Enrolled:
+    files = local.files
     is_new = not files.key.exists()
     if is_new:
         if files.directory.exists() and any(not path.name.endswith(".part") for path in files.directory.iterdir()):
             raise UserError(f"{files.directory} has no {files.key.name}, but other files: move it away")
-        place.make_directory()
+        local.make_directory()
         files.write(files.key, signing.new_key())
     try:
         return trio.run(enrolment.enrol, token.nodes, authority, token.secret, name, host, files.read(files.key))
@@ -121,28 +122,28 @@ def _enrol(place: Installation, token: JoinToken, authority: bytes, name: str, h
         raise ShoalError(f"{error}: repeat the command once the cluster has a leader") from error
 
 
-def wait_serving(place: Installation) -> None:
+def wait_serving(local: Installation) -> None:
     """Wait until this machine's metadata node votes and its targets are up, and note the metadata nodes. Raises
     ShoalError."""
-    trio.run(_wait_serving, place, place.load(), place.kinds())
+    trio.run(_wait_serving, local, local.load(), local.kinds())
 
 
-async def _wait_serving(place: Installation, config: Config, kinds: list[str]) -> None:
-    reach, give_up = locate(None, place.config, None), trio.current_time() + _SERVING_S
+async def _wait_serving(local: Installation, config: Config, kinds: list[str]) -> None:
+    reach, deadline = locate(None, local.config, None), trio.current_time() + _SERVING_S
     hello = Hello(cluster_id=reach.cluster_id, role=ADMIN if "mds" in kinds else CLIENT, name=own_name())
     with single_error():
         async with open_network(reach.carriers(), hello) as network:
-            leader = LeaderFinder(network, reach.mds, 2 * PATIENCE_MS)
+            leader = LeaderFinder(network, reach.mds, 2 * LEADER_TIMEOUT_MS)
             while late := await _not_serving(leader, config, kinds):
-                if trio.current_time() > give_up:
-                    log = place.services.log_of(late)
+                if trio.current_time() > deadline:
+                    log = local.services.log_of(late)
                     raise ShoalError(f"the {late} of this machine runs, but does not serve yet: read {log}")
                 await trio.sleep(_POLL_S)
-    await renewal.note_nodes(place.files)
+    await renewal.note_nodes(local.files)
 
 
 async def _not_serving(leader: LeaderFinder, config: Config, kinds: list[str]) -> str:
-    """The first kind of server that the cluster does not count on; empty if there is none."""
+    """The first kind of server that the cluster is not using yet; empty if there is none."""
     targets = (await leader.call(GET_MAP, GetMap())).body.targets
     if "mds" in kinds:
         members = (await leader.call(GET_GROUP, GetGroup())).body.members.members

@@ -1,4 +1,4 @@
-"""`shoal cluster leave`: takes a cluster's mounts, services, keys and configuration off this machine.
+"""`shoal cluster leave`: removes a cluster's mounts, services, keys and configuration from this machine.
 
 The configuration is removed last, except for the keys' directory, so a command that was interrupted can be repeated.
 """
@@ -23,32 +23,32 @@ from shoalfs.process.progress import say
 _FSTAB: Final = "/etc/fstab"
 
 
-def leave(place: Installation, *, purge: bool, force: bool) -> None:
+def leave(local: Installation, *, purge: bool, force: bool) -> None:
     """``purge``: delete the data, too. ``force``: without asking the cluster. Raises UserError, ShoalError, OSError."""
-    config, kinds = parse(place.written(), place.config), place.kinds()
+    config, kinds = parse(local.written(), local.config), local.kinds()
     if not force:
-        _depart(place, is_trial=True)
-    _unmount_all(place)
+        _depart(local, is_trial=True)
+    _unmount_all(local)
     if not force:
-        _depart(place, is_trial=False)
-    place.services.uninstall(kinds)
+        _depart(local, is_trial=False)
+    local.services.uninstall(kinds)
     if kinds:
         for directory in _data_of(config, kinds):
             if os.path.islink(directory):  # the servers' user may have made it
-                say(f"kept {directory}, which is a link")
+                say(f"kept {directory}, which is a symlink")
             elif purge:
-                _delete(place, directory)
+                _delete(local, directory)
                 say(f"removed {directory}")
             else:
                 say(f"kept {directory}")
         added = config.chunkserver.added_targets
-        for path in (*((added, f"{added}.places") if added else ()), joined.marker_of(place.state)):
+        for path in (*((added, f"{added}.places") if added else ()), joined.marker_of(local.state)):
             Path(path).unlink(missing_ok=True)
-    os.unlink(place.config)
-    if place.files.directory.exists():
-        shutil.rmtree(place.files.directory)
-    say(f"removed {place.config} and {place.files.directory}")
-    _tell_of_fstab(place)
+    os.unlink(local.config)
+    if local.files.directory.exists():
+        shutil.rmtree(local.files.directory)
+    say(f"removed {local.config} and {local.files.directory}")
+    _report_fstab_lines(local)
 
 
 def drop_half_joined() -> list[str]:
@@ -60,20 +60,20 @@ def drop_half_joined() -> list[str]:
     return left
 
 
-def _depart(place: Installation, *, is_trial: bool) -> None:
+def _depart(local: Installation, *, is_trial: bool) -> None:
     try:
-        trio.run(enrolment.depart, place.files, is_trial)
+        trio.run(enrolment.depart, local.files, is_trial)
     except NotAllowed as error:
-        raise UserError(f"{error}; to end the whole cluster, add --force") from error
+        raise UserError(f"{error}; to dismantle the whole cluster, add --force") from error
     except PeerUnreachable as error:
-        raise ShoalError(f"{error}: start the cluster, or leave without telling it: add --force") from error
+        raise ShoalError(f"{error}: start the cluster, or add --force to leave without contacting it") from error
 
 
-def _unmount_all(place: Installation) -> None:
+def _unmount_all(local: Installation) -> None:
     """Raises ShoalError if one is in use."""
     for mount in reversed(mountinfo.mounts()):
-        if mount.is_shoal and joined.config_with(mount.mds) == place.config:
-            unmounting.unmount_or_detach(mount, place.state)
+        if mount.is_shoal and joined.config_with(mount.mds) == local.config:
+            unmounting.unmount_or_detach(mount, local.state)
 
 
 def _data_of(config: Config, kinds: list[str]) -> list[str]:
@@ -85,10 +85,10 @@ def _data_of(config: Config, kinds: list[str]) -> list[str]:
     return [*found, config.mds.data_dir] if "mds" in kinds and os.path.isdir(config.mds.data_dir) else found
 
 
-def _delete(place: Installation, directory: str) -> None:
+def _delete(local: Installation, directory: str) -> None:
     """A mount point is only emptied. That is done with the servers' rights, because they write the list of added
     targets, and can put links into their directories."""
-    with place.services.as_servers():
+    with local.services.as_servers():
         for path in Path(directory).iterdir():
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)
@@ -100,13 +100,13 @@ def _delete(place: Installation, directory: str) -> None:
             os.rmdir(name, dir_fd=fd)
 
 
-def _tell_of_fstab(place: Installation) -> None:
-    """The operator wrote it, and removes its lines. Until then mount(8) needs the helper to refuse them clearly."""
+def _report_fstab_lines(local: Installation) -> None:
+    """Only the operator edits fstab. Until then mount(8) needs the helper to refuse them clearly."""
     lines: list[list[str]] = []
     with suppress(FileNotFoundError), open(_FSTAB, errors="replace") as file:
         lines = [words for line in file if (words := line.split())[2:3] == ["shoal"] and not words[0].startswith("#")]
     for source, point, *_ in lines:
-        if source.startswith(f"{place.name}:") or source == place.config:
+        if source.startswith(f"{local.name}:") or source == local.config:
             say(f"{_FSTAB} still has a line for {point}: remove it")
-    if not lines and not joined.configs() and os.path.dirname(place.config) == joined.SYSTEM_DIRECTORY:
+    if not lines and not joined.configs() and os.path.dirname(local.config) == joined.SYSTEM_DIRECTORY:
         say(mount_helper_link.take_all_away())

@@ -26,9 +26,11 @@ async def add(request: AddTarget, node: str | None, pool: str, local: StateDir |
     map_ = (await ask_status(operator)).map
     media = {known.name: known.media for known in map_.pools}
     if media.get(pool, OBJECT_STORE) != OBJECT_STORE:
-        raise UserError(f"--pool: {pool} is on disks: name a new pool, or one of the class `object`")
+        raise UserError(f"--pool: {pool} is on disks: name a new pool, or one of the media class `object`")
     if node is None and local is None and request.object.startswith("file:"):
-        raise UserError(f"{request.object} may be another directory on each machine: add it to each NODE that has it")
+        raise UserError(
+            f"{request.object} may be a different directory on each machine: add it to each NODE that has it"
+        )
     nodes = [node] if node else sorted({target.node for target in map_.targets if target.state in _PRESENT})
     if not nodes:
         raise UserError("no chunkserver is up: start one first")
@@ -38,11 +40,11 @@ async def add(request: AddTarget, node: str | None, pool: str, local: StateDir |
         except UserError as error:
             if not at:
                 raise
-            raise UserError(f"{error}; then add it with the NODE of each of {', '.join(nodes[at:])}") from error
+            raise UserError(f"{error}; then repeat the command with each NODE of {', '.join(nodes[at:])}") from error
         say(_outcome(name, request, added))
     if pool and pool not in media:
         await mutate(operator, Op.CREATE_POOL, CreatePool(pool, 1, 1, 0, OBJECT_STORE))
-        say(f"pool {pool} was made: use it with `shoal tier move PATH {pool}`")
+        say(f"pool {pool} was created: use it with `shoal tier move PATH {pool}`")
 
 
 async def replace(number: int, directory: str, operator: Operator) -> None:
@@ -50,7 +52,7 @@ async def replace(number: int, directory: str, operator: Operator) -> None:
     map_ = (await ask_status(operator)).map
     old = next((target for target in map_.targets if target.id == number), None)
     if old is None:
-        raise UserError(f"target {number}: there is none in the cluster map: see `shoal target list`")
+        raise UserError(f"target {number}: not in the cluster map: see `shoal target list`")
     request = AddTarget(directory)
     try:
         say(_outcome(old.node, request, await _ask(operator, old.node, address_of(map_, old.node), request)))
@@ -59,14 +61,14 @@ async def replace(number: int, directory: str, operator: Operator) -> None:
         if existing is None or int(existing[1]) == number:
             raise
     await drain_and_remove(operator, [old], f"target {number}")
-    say(f"if the configuration of {old.node} lists the directory of target {number}, take it out there")
+    say(f"if the configuration of {old.node} lists the directory of target {number}, remove it there")
 
 
 def address_of(map_: ClusterMap, node: str) -> str:
     """Raises UserError if the cluster has no such chunkserver."""
     targets = [target for target in map_.targets if target.node == node]
     if not targets:
-        raise UserError(f"node {node}: there is none in the cluster map: see `shoal target list`")
+        raise UserError(f"node {node}: not in the cluster map: see `shoal target list`")
     return max(targets, key=lambda target: (target.state in _PRESENT, target.id)).address
 
 
@@ -91,8 +93,8 @@ async def _ask(operator: Operator, node: str, address: str, request: AddTarget) 
 def _outcome(node: str, request: AddTarget, added: TargetAdded) -> str:
     what = f"{request.object or request.path} of {node}"
     if added.stands_by:
-        return f"{node} stands by: {added.stands_by}"
+        return f"{node} is on standby: {added.stands_by}"
     if not added.target:
-        return f"{what} is added once the metadata service answers: see `shoal target list`"
-    use = "pools of the class `object` use it" if request.object else "data is moved to it if others are fuller"
+        return f"{what} will be added when the metadata service responds: see `shoal target list`"
+    use = "pools of the class `object` use it" if request.object else "rebalancing moves data to it from fuller targets"
     return f"{what} is target {added.target}: {use}"

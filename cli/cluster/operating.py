@@ -1,4 +1,4 @@
-"""What an operator does with the roster: tokens, certificates, and taking a machine out of the cluster."""
+"""Operations on the roster: managing tokens and certificates, and removing a machine from the cluster."""
 
 import secrets
 from collections.abc import AsyncIterator, Sequence
@@ -26,34 +26,34 @@ _NS: Final = 1_000_000_000
 
 
 @asynccontextmanager
-async def _operator(place: Installation) -> AsyncIterator[Operator]:
+async def _operator(local: Installation) -> AsyncIterator[Operator]:
     with single_error():
-        async with connect(locate(None, place.config, None)) as operator:
+        async with connect(locate(None, local.config, None)) as operator:
             yield operator
 
 
 @asynccontextmanager
-async def _roster(place: Installation, nodes: Sequence[str] = ()) -> AsyncIterator[RosterClient]:
-    reach = locate(None, place.config, None)
+async def _roster(local: Installation, nodes: Sequence[str] = ()) -> AsyncIterator[RosterClient]:
+    reach = locate(None, local.config, None)
     async with open_roster(reach.carriers(), nodes or reach.mds, reach.cluster_id, own_name()) as client:
         yield client
 
 
-async def look(place: Installation) -> tuple[Roster, m.MdsStatus]:
+async def roster_and_status(local: Installation) -> tuple[Roster, m.MdsStatus]:
     """Raises ShoalError."""
-    async with _operator(place) as operator:
+    async with _operator(local) as operator:
         return (await operator.leader.call(GET_ROSTER, Nothing())).body, await ask_status(operator)
 
 
 # --- tokens -----------------------------------------------------------------------------------------------------------
 
 
-async def create_tokens(place: Installation, role: str, life_s: int, count: int = 1, name: str = "") -> list[JoinToken]:
+async def create_tokens(local: Installation, role: str, life_s: int, count: int = 1, name: str = "") -> list[JoinToken]:
     """Raises ShoalError."""
-    _, status = await look(place)
+    _, status = await roster_and_status(local)
     nodes = tuple(dict.fromkeys((status.raft.leader_address, *(address for _, address in status.raft.members))))
-    fingerprint, made = signing.fingerprint(place.files.read(place.files.ca)), []
-    async with _roster(place) as client:
+    fingerprint, made = signing.fingerprint(local.files.read(local.files.ca)), []
+    async with _roster(local) as client:
         expires_s = (await client.tidy()).now_s + life_s
         for secret in (secrets.token_bytes(SECRET_BYTES) for _ in range(count)):
             await client.put(token_id(digest_of(secret, name)), Token(digest_of(secret, name), role, expires_s))
@@ -61,10 +61,10 @@ async def create_tokens(place: Installation, role: str, life_s: int, count: int 
     return made
 
 
-async def full_access_warning(place: Installation, name: str) -> str:
+async def full_access_warning(local: Installation, name: str) -> str:
     """For a client's token that is bound to ``name``, or to no name if that is empty. Empty if grants restrict the
     machine that joins with it. Raises ShoalError."""
-    async with _operator(place) as operator:
+    async with _operator(local) as operator:
         joined = {machine.name for machine in (await operator.leader.call(GET_ROSTER, Nothing())).body.members.values()}
         listing = await grants.list_all(operator.leader)
     if listing.is_enforced or name in listing.names:
@@ -89,16 +89,16 @@ def token_rows(roster: Roster) -> list[dict[str, Any]]:
     return [{"id": ident, "role": token.role, "expires_ns": token.expires_s * _NS} for ident, token in tokens]
 
 
-async def revoke_token(place: Installation, ident: str) -> None:
+async def revoke_token(local: Installation, ident: str) -> None:
     """Raises UserError, ShoalError."""
-    async with _roster(place) as client:
+    async with _roster(local) as client:
         was_there = ident in (await client.read()).tokens
         if was_there:
             await client.remove(Token, ident)
         if (machine := (await client.read()).machines.get(ident)) is not None:
-            raise UserError(f"token {ident} was used by {machine.name}: `shoal cluster remove {machine.name}`")
+            raise UserError(f"token {ident} was used by {machine.name}: run `shoal cluster remove {machine.name}`")
         if not was_there:
-            raise UserError(f"token {ident}: there is none: see `shoal cluster token list`")
+            raise UserError(f"token {ident}: no such token: see `shoal cluster token list`")
 
 
 # --- certificates -----------------------------------------------------------------------------------------------------
@@ -125,19 +125,19 @@ def certificate_rows(roster: Roster) -> list[dict[str, Any]]:
     ]
 
 
-async def revoke_certificate(place: Installation, name: str) -> None:
+async def revoke_certificate(local: Installation, name: str) -> None:
     """Raises UserError, ShoalError."""
-    roster, status = await look(place)
+    roster, status = await roster_and_status(local)
     machine = _named(roster, name)
     if _node_of(machine, roster, status) is not None:
-        raise UserError(f"{name} is a metadata node, which the quorum counts on: `shoal cluster remove {name}`")
-    async with _roster(place) as client:
+        raise UserError(f"{name} runs a metadata node, which counts for the quorum: use `shoal cluster remove {name}`")
+    async with _roster(local) as client:
         await client.revoke(machine)
 
 
-def own_machine(place: Installation) -> str:
+def own_machine(local: Installation) -> str:
     """The name of this machine in the cluster. Raises UserError."""
-    return renewal.own_certificate(place.files).holder.name
+    return renewal.own_certificate(local.files).holder.name
 
 
 def _named(roster: Roster, name: str) -> Machine:
@@ -157,31 +157,31 @@ def _node_of(machine: Machine, roster: Roster, status: m.MdsStatus) -> NodeId | 
 # --- machines ---------------------------------------------------------------------------------------------------------
 
 
-async def remove(place: Installation, name: str, *, keeps_targets: bool = False) -> Machine:
+async def remove(local: Installation, name: str, *, keeps_targets: bool = False) -> Machine:
     """Move a machine's data to others, take its metadata node out of the group, and revoke its certificate. It may be
     dead. ``keeps_targets``: its data stay, for it will join again. Can be interrupted and repeated. Raises UserError,
     ShoalError."""
-    roster, status = await look(place)
+    roster, status = await roster_and_status(local)
     machine = _named(roster, name)
     node = _node_of(machine, roster, status)
     others = [address for number, address in status.raft.members if number != node]
     if not others:
         raise UserError(f"{name} has the only metadata node: first add another with `shoal cluster add-metadata`")
     if not keeps_targets:
-        _check_room(name, status.map)
-    async with _operator(place) as operator:
+        _check_enough_targets(name, status.map)
+    async with _operator(local) as operator:
         if not keeps_targets:
             await drain_and_remove(operator, [target for target in status.map.targets if target.node == name], name)
         if node is not None:
             await operator.leader.call(LEAVE, Leave(node))
             say(f"metadata node {node} has left the group")
     if machine.key_id not in roster.revocations:
-        async with _roster(place, others) as client:
+        async with _roster(local, others) as client:
             await client.revoke(machine)
     return machine
 
 
-def _check_room(name: str, map_: m.ClusterMap) -> None:
+def _check_enough_targets(name: str, map_: m.ClusterMap) -> None:
     """Raises UserError if a pool would have too few targets."""
     leaving = {target.id for target in map_.targets if target.node == name}
     staying = sum(
@@ -192,6 +192,6 @@ def _check_room(name: str, map_: m.ClusterMap) -> None:
     for pool in map_.pools:
         if pool.id in needed and staying < pool.replicas:
             raise UserError(
-                f"pool {pool.name} needs {pool.replicas} targets, and without {name} {staying} are up: first join "
+                f"pool {pool.name} needs {pool.replicas} targets, and only {staying} are up without {name}: first add "
                 "another storage machine"
             )

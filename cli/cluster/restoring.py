@@ -1,6 +1,6 @@
-"""`shoal cluster restore`: replaces the metadata of this machine by a dump, or by those of the machine that has one.
+"""`shoal cluster restore`: replaces the metadata of this machine by a dump, or by that of a restored machine.
 
-The dump is loaded completely before anything else changes. The former metadata are moved to a folder in their
+The dump is loaded completely before anything else changes. The previous metadata is moved to a folder in its
 directory, and never deleted. All of that is done with the servers' rights. An interrupted command can be repeated.
 """
 
@@ -28,13 +28,13 @@ _LOADED: Final = "restoring"
 _FORMER: Final = "before-restore-"
 
 
-def from_dump(place: Installation, dump: BinaryIO) -> None:
+def from_dump(local: Installation, dump: BinaryIO) -> None:
     """Raises UserError, ShoalError, StorageFailed, OSError."""
-    if running := _other_nodes(place):
+    if running := _other_nodes(local):
         raise UserError(f"a metadata node runs at {', '.join(running)}: first run `shoal cluster stop` there")
-    options, directory = server_options(place.load()), _prepare(place)
+    options, directory = server_options(local.load()), _prepare(local)
     loaded = directory / _LOADED
-    with place.services.as_servers():
+    with local.services.as_servers():
         if loaded.exists():
             shutil.rmtree(loaded)
         try:
@@ -42,60 +42,60 @@ def from_dump(place: Installation, dump: BinaryIO) -> None:
         except UserError:
             shutil.rmtree(loaded)
             raise
-    place.services.stop(["mds"])
-    with place.services.as_servers():
+    local.services.stop(["mds"])
+    with local.services.as_servers():
         _put_aside(directory)
         (loaded / STORE).rename(directory / STORE)
         loaded.rmdir()
         sync_directory(directory)
     say(f"{directory} holds the metadata as of entry {header.index}")
-    place.services.start(place.kinds())
+    local.services.start(local.kinds())
 
 
-def rejoin(place: Installation) -> None:
+def rejoin(local: Installation) -> None:
     """Raises as :func:`from_dump`."""
-    running, own = _other_nodes(place), place.load().mds.listen
+    running, own = _other_nodes(local), local.load().mds.listen
     if not running:
         raise UserError("no other metadata node runs: first run `shoal cluster restore FILE` on one of them")
     for member in (member for status in running.values() for member in status.members.members):
         if member.client_address == own:
             raise UserError(
-                f"this machine is node {member.node} of the group that runs: `shoal cluster start`; if its metadata "
-                f"are lost, first `shoal mds leave {member.node}`"
+                f"this machine is node {member.node} of the running group: run `shoal cluster start`; if its "
+                f"metadata is lost, first run `shoal mds leave {member.node}`"
             )
-    directory = _prepare(place)
-    place.services.stop(["mds"])
-    with place.services.as_servers():
+    directory = _prepare(local)
+    local.services.stop(["mds"])
+    with local.services.as_servers():
         _put_aside(directory)
-    place.services.start(place.kinds())
+    local.services.start(local.kinds())
 
 
-def check_has_metadata(place: Installation) -> None:
+def check_has_metadata(local: Installation) -> None:
     """Raises UserError if this machine's node would begin an empty filesystem: it has no metadata, and knows of no node
     to copy them from."""
-    config = place.load()
-    is_alone = "mds" in place.kinds() and set(config.mount.mds) <= {config.mds.listen}
+    config = local.load()
+    is_alone = "mds" in local.kinds() and set(config.mount.mds) <= {config.mds.listen}
     if is_alone and not os.path.exists(os.path.join(config.mds.data_dir, STORE)):
-        raise UserError(f"{config.mds.data_dir} has no metadata: mount its disk, or `shoal cluster restore FILE`")
+        raise UserError(f"{config.mds.data_dir} has no metadata: mount its disk, or run `shoal cluster restore`")
 
 
-def _other_nodes(place: Installation) -> dict[str, GroupStatus]:
+def _other_nodes(local: Installation) -> dict[str, GroupStatus]:
     """Those that answer, by address. Raises UserError if this is no metadata machine."""
-    if "mds" not in place.kinds():
-        raise UserError(f"{place.config} has no metadata node: run this on a machine of the role metadata")
-    reach, found = locate(None, place.config, None), {}
-    for address in sorted(set(reach.mds) - {place.load().mds.listen}):
+    if "mds" not in local.kinds():
+        raise UserError(f"{local.config} has no metadata node: run this on a metadata machine")
+    reach, found = locate(None, local.config, None), {}
+    for address in sorted(set(reach.mds) - {local.load().mds.listen}):
         with suppress(PeerUnreachable):
             if (status := call(reach, partial(raft.ask_one, address=address))) is not None:
                 found[address] = status
     return found
 
 
-def _prepare(place: Installation) -> Path:
+def _prepare(local: Installation) -> Path:
     """Install what a reinstalled machine lacks. Returns the directory of the metadata."""
-    place.make_data_dir()
-    place.install()
-    return Path(place.load().mds.data_dir)
+    local.make_data_dir()
+    local.install()
+    return Path(local.load().mds.data_dir)
 
 
 def _put_aside(directory: Path) -> None:
@@ -111,4 +111,4 @@ def _put_aside(directory: Path) -> None:
         (directory / name).rename(former / name)
     sync_directory(former)
     sync_directory(directory)
-    say(f"the former metadata are in {former}: remove that when all is well")
+    say(f"the previous metadata is in {former}: remove it after you have checked the result")

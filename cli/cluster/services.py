@@ -55,7 +55,7 @@ class Services(Protocol):
         """Stop them, and undo :meth:`install`. The directories stay."""
 
     def log_of(self, kind: str) -> str:
-        """What to read, for a message."""
+        """The log file, or the command that shows the log."""
 
 
 def services_of(config: str, state: StateDir) -> Services:
@@ -74,7 +74,7 @@ class Background:
 
     def install(self, kinds: Sequence[str], directories: Iterable[str]) -> None:
         if kinds:
-            say("no systemd runs these servers: after a restart of this machine, run `shoal cluster start`")
+            say("these servers do not run under systemd: after each reboot, run `shoal cluster start`")
 
     def is_installed(self, kinds: Sequence[str]) -> bool:
         return True
@@ -113,7 +113,7 @@ class Systemd:
     def check(self, directories: Iterable[str]) -> None:
         for program in (sys.executable, __file__):
             if not everybody_reads(program):
-                raise UserError(f"{program}: the user {USER} cannot run it: install shoalfs in /opt/shoalfs, for all")
+                raise UserError(f"{program}: the user {USER} cannot run it: install shoalfs in /opt/shoalfs")
         own = [Path(directory).resolve() for directory in directories]
         for directory in own:
             for above in directory.parents:
@@ -185,5 +185,5 @@ def _uid() -> int | None:
 def _run(*command: str, remedy: str = "correct that, and repeat the command") -> None:
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     if done.returncode:
-        said = done.stderr.strip().partition("\n")[0] or f"exit status {done.returncode}"
-        raise ShoalError(f"{' '.join(command)}: {said}: {remedy}")
+        stderr = done.stderr.strip().partition("\n")[0] or f"exit status {done.returncode}"
+        raise ShoalError(f"{' '.join(command)}: {stderr}: {remedy}")

@@ -20,6 +20,6 @@ def text(name: str, python: str = sys.executable, config: str = _CONFIG) -> str:
     Raises UserError for an unknown name.
     """
     if name not in names():
-        raise UserError(f"template: {name}: unknown: known are {', '.join(names())}")
+        raise UserError(f"template: {name}: no such template: choose one of {', '.join(names())}")
     command = f'"{python.replace("%", "%%")}" -P -m shoalfs'  # "%" begins a specifier of systemd
     return (_FOLDER / name).read_text().replace(_CONFIG, config).replace("@SHOAL@", command)

@@ -51,8 +51,9 @@ def show(status: Mapping[str, Any]) -> None:
     print_line(
         {
             "finished": f"the cluster has version {version}, and no server has a newer one",
-            "mixed": f"the cluster has version {version}, some servers have {newest}; each can go back",
-            "ready": f"the cluster has version {version}, all processes have {newest}: shoal cluster upgrade finish",
+            "mixed": f"the cluster has version {version}, some servers have {newest}; they can still be downgraded",
+            "ready": f"the cluster has version {version}, all processes have {newest}: "
+            "run `shoal cluster upgrade finish`",
         }[status["state"]]
     )
     print_line()

@@ -32,7 +32,7 @@ app = typer.Typer(rich_markup_mode=None)
 _RANGE: Final = re.compile(r"([0-9]{1,10})(?:-([0-9]{1,10}))?(?::([0-9]{1,10}))?")
 _NAME_CHARS_MAX: Final = 64
 _REPORT_EVERY_S: Final = 5.0
-_PATIENCE_MS: Final = 60_000  # the walk may have to wait until the session of a silent client has expired
+_TIMEOUT_MS: Final = 60_000  # the walk may have to wait until the session of a silent client has expired
 
 
 class Squash(enum.StrEnum):
@@ -115,7 +115,7 @@ def revoke(
     """Revoke grants at once, also for mounts that are using them. A machine whose last grant is revoked can access
     nothing."""
     if forget and path is not None:
-        raise UserError("--forget is for all grants of a name: leave out --path")
+        raise UserError("--forget applies to all grants of a machine: leave out --path")
 
     async def withdraw(operator: Operator) -> GrantsChanged:
         if path is None:
@@ -165,14 +165,14 @@ def list_grants(
 def _change(
     reach: Reach, name: str | None, what: str, work: Callable[[Operator], Awaitable[GrantsChanged]], output: Format
 ) -> None:
-    """Then print what holds now: for the name, or without one for all."""
+    """Apply a change, and print the resulting grants: those of ``name``, or all if that is None."""
     if name is not None and not (0 < len(name) <= _NAME_CHARS_MAX and name.isprintable()):
         raise UserError(f"name {name[:70]!r}: expected 1 to {_NAME_CHARS_MAX} printable characters")
 
     async def change(operator: Operator) -> tuple[GrantsChanged, GrantListing]:
         await operator.leader.call(LIST_GRANTS, ListGrants(count=1))  # fails fast if there is no leader
         try:
-            changed = await work(Operator(operator.network, LeaderFinder(operator.network, reach.mds, _PATIENCE_MS)))
+            changed = await work(Operator(operator.network, LeaderFinder(operator.network, reach.mds, _TIMEOUT_MS)))
         except PosixError as error:
             raise UserError(f"{what}: {error}") from error
         if name is None:
@@ -184,7 +184,7 @@ def _change(
 
     changed, listing = call(reach, change)
     if changed.chunkservers_behind:
-        say(f"{changed.chunkservers_behind} chunkservers have not confirmed it yet; they follow when they can")
+        say(f"{changed.chunkservers_behind} chunkservers have not confirmed the change yet")
     if output is Format.JSON:
         print_json(change_as_json(listing, changed))
         return
@@ -202,7 +202,7 @@ def _progress(path: str) -> Callable[[int], None]:
     def report(names: int) -> None:
         nonlocal report_at
         if time.monotonic() >= report_at:
-            say(f"the first grant of {path} walks it three times: {names} names so far")
+            say(f"the first grant of {path} scans it three times: {names} entries so far")
             report_at = time.monotonic() + _REPORT_EVERY_S
 
     return report
@@ -267,5 +267,5 @@ def _print(listing: GrantListing) -> None:
 
 def _others(listing: GrantListing) -> str:
     if listing.is_enforced:
-        return "clients that are not listed reach nothing"
-    return "clients that are not listed reach everything; `shoal client enforce` ends that"
+        return "clients that are not listed can access nothing"
+    return "clients that are not listed can access all files, until you run `shoal client enforce`"

@@ -12,7 +12,7 @@ import typer
 
 from shoalfs.base.errors import UserError
 from shoalfs.cli.cluster import founding, join_token, joining, leaving, operating, restoring, upgrading
-from shoalfs.cli.cluster.installation import Installation, Wishes
+from shoalfs.cli.cluster.installation import Installation, MachineOptions
 from shoalfs.cli.cluster.joining import check_cluster_name
 from shoalfs.cli.options import ConfigOption, MdsOption
 from shoalfs.cli.options import StateOption as UpStateOption
@@ -110,20 +110,20 @@ def init(
 ) -> None:
     """Create a cluster on this machine: its certificate authority, configuration and services. Prints the command with
     which the next machine joins."""
-    wishes = _wishes(name, address, disk, port, data_dir, rack)
+    options = _machine_options(name, address, disk, port, data_dir, rack)
     life_s = _seconds("--certificate-life", certificate_life, _LIFE_S_MIN)
-    place = Installation.named(check_cluster_name(cluster), StateDir(state))
+    local = Installation.named(check_cluster_name(cluster), StateDir(state))
     if not grow:
-        founding.found(place, wishes, replicas or 2, life_s)
+        founding.create(local, options, replicas or 2, life_s)
     elif replicas or data_dir:
         raise UserError("--grow keeps the metadata and the pools as they are: leave out --data-dir and --replicas")
     else:
-        founding.grow(place, wishes, life_s)
+        founding.grow(local, options, life_s)
     say(
         f"cluster {cluster} is running: mount it with `shoal mount -d {cluster}: MNT`. On the next machine, run this "
         "and add its --disk:"
     )
-    _print_joins(place, Role.METADATA, _TOKEN_LIFE, 1)
+    _print_joins(local, Role.METADATA, _TOKEN_LIFE, 1)
 
 
 @app.command()
@@ -147,22 +147,26 @@ def join(
     parsed = join_token.parse(sys.stdin.readline(join_token.TEXT_CHARS_MAX + 1) if token == "-" else token)  # noqa: S105
     if parsed.name and name not in (None, parsed.name):
         raise UserError(f"token: it is for the name {parsed.name}: leave out --name")
-    place = joining.join(parsed, _wishes(name or parsed.name, address, disk, port, data_dir, rack), StateDir(state))
-    say(f"joined {place.name} as {parsed.role}: mount it with `shoal mount -d {place.name}: MNT`")
-    nodes = len(place.load().mount.mds)
+    local = joining.join(
+        parsed, _machine_options(name or parsed.name, address, disk, port, data_dir, rack), StateDir(state)
+    )
+    say(f"joined {local.name} as {parsed.role}: mount it with `shoal mount -d {local.name}: MNT`")
+    nodes = len(local.load().mount.mds)
     if parsed.role == Role.METADATA and nodes % 2 == 0:
-        say(f"{nodes} metadata nodes survive no more failures than {nodes - 1}: `shoal cluster add-metadata`")
+        say(f"{nodes} metadata nodes survive no more failures than {nodes - 1}: run `shoal cluster add-metadata`")
 
 
 @app.command("add-metadata")
 def add_metadata(output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None) -> None:
     """Print the join commands that grow the metadata group to 3 nodes, or to 5, so that it survives one more failure.
     Run each command on a new machine, or on one that has joined as storage."""
-    place = _existing(config, state)
-    nodes = len(trio.run(operating.look, place)[1].raft.members)
+    local = _existing(config, state)
+    nodes = len(trio.run(operating.roster_and_status, local)[1].raft.members)
     missing = 1 + nodes % 2
-    say(f"for {nodes + missing} metadata nodes, of which {(nodes + missing) // 2} may fail, run each on one machine:")
-    _print_joins(place, Role.METADATA, _TOKEN_LIFE, missing, output)
+    say(
+        f"for {nodes + missing} metadata nodes, of which {(nodes + missing) // 2} may fail, run each line on a machine:"
+    )
+    _print_joins(local, Role.METADATA, _TOKEN_LIFE, missing, output)
 
 
 @app.command()
@@ -180,19 +184,20 @@ def readmit(
 ) -> None:
     """Print the command with which a reinstalled machine joins again, with the data on its disks. This revokes its old
     certificate and removes its old metadata node."""
-    place = _existing(config, state)
-    if node == operating.own_machine(place):
-        raise UserError(f"{node} is this machine: run this on another one of the role metadata or operator")
-    machine = trio.run(partial(operating.remove, place, node, keeps_targets=True))
+    local = _existing(config, state)
+    if node == operating.own_machine(local):
+        raise UserError(f"{node} is this machine: run this on another metadata or operator machine")
+    machine = trio.run(partial(operating.remove, local, node, keeps_targets=True))
     say(f"run this on {node}, with the same --name, --address and --disk as before:")
     bound = node if machine.role == Role.CLIENT else ""  # only clients have grants, and these need a token for the name
-    _print_joins(place, Role(machine.role), _TOKEN_LIFE, 1, output, bound)
+    _print_joins(local, Role(machine.role), _TOKEN_LIFE, 1, output, bound)
 
 
 @app.command()
 def restore(
     dump: Annotated[
-        str | None, typer.Argument(metavar="FILE", help="Output of `shoal dump`, or a regular dump; -: standard input.")
+        str | None,
+        typer.Argument(metavar="FILE", help="Output of `shoal dump`, or a periodic dump; -: standard input."),
     ] = None,
     rejoin: Annotated[
         bool, typer.Option("--rejoin", help="Copy the metadata from the machine that was restored, instead of FILE.")
@@ -201,15 +206,15 @@ def restore(
     state: StateOption = None,
 ) -> None:
     """Restore the metadata from a dump, and start this machine's servers. First stop all metadata machines; then run
-    this with FILE on one, and with --rejoin on the others. The former metadata are kept in their directory."""
+    this with FILE on one, and with --rejoin on the others. The previous metadata is kept in a subdirectory."""
     if rejoin == (dump is not None):
         raise UserError("restore: name a FILE on the first metadata machine, or give --rejoin on the others")
-    place = _existing(config, state)
+    local = _existing(config, state)
     if dump is None:
-        restoring.rejoin(place)
+        restoring.rejoin(local)
         return
     with nullcontext(sys.stdin.buffer) if dump == "-" else open(dump, "rb") as file, metered("loading", file) as read:
-        restoring.from_dump(place, read)
+        restoring.from_dump(local, read)
     say("on each other metadata machine, run `shoal cluster restore --rejoin`")
     say("no chunk is deleted until `shoal gc release`: check first, with `shoal fsck`")
 
@@ -233,30 +238,30 @@ def leave(
     if config is None and not joined.configs() and (left := leaving.drop_half_joined()):
         say(f"removed {', '.join(left)}, left over from an unfinished join")
         return
-    place = _existing(config, state)
+    local = _existing(config, state)
     if purge and not yes:
         if not sys.stdin.isatty():
-            raise UserError(f"--purge: deletes this machine's data of cluster {place.name}: add --yes to confirm")
-        typer.confirm(f"Delete this machine's metadata and chunks of cluster {place.name}?", abort=True, err=True)
-    leaving.leave(place, purge=purge, force=force)
+            raise UserError(f"--purge: deletes this machine's data of cluster {local.name}: add --yes to confirm")
+        typer.confirm(f"Delete this machine's metadata and chunks of cluster {local.name}?", abort=True, err=True)
+    leaving.leave(local, purge=purge, force=force)
 
 
 @app.command()
 def start(config: ConfigOption = None, state: StateOption = None) -> None:
     """Start this machine's servers if they are not running, and install their services if those are missing. Without
     systemd, run this after each reboot."""
-    place = _existing(config, state)
-    restoring.check_has_metadata(place)
-    if not place.services.is_installed(place.kinds()):
-        place.install()
-    place.services.start(place.kinds())
+    local = _existing(config, state)
+    restoring.check_has_metadata(local)
+    if not local.services.is_installed(local.kinds()):
+        local.install()
+    local.services.start(local.kinds())
 
 
 @app.command()
 def stop(config: ConfigOption = None, state: StateOption = None) -> None:
     """Stop this machine's servers. The machine remains a member, and its mounts stay mounted."""
-    place = _existing(config, state)
-    place.services.stop(place.kinds())
+    local = _existing(config, state)
+    local.services.stop(local.kinds())
 
 
 app.add_typer(token_app, name="token")
@@ -293,16 +298,16 @@ def create_token(
         bound = "" if name is None else check_name(name)
     except ValueError as error:
         raise UserError(f"--name: {error}") from error
-    place = _existing(config, state)
-    _print_joins(place, role, life, 1, output, bound)
-    if role is Role.CLIENT and (warning := trio.run(operating.full_access_warning, place, bound)):
+    local = _existing(config, state)
+    _print_joins(local, role, life, 1, output, bound)
+    if role is Role.CLIENT and (warning := trio.run(operating.full_access_warning, local, bound)):
         say(warning)
 
 
 @token_app.command("list")
 def list_tokens(output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None) -> None:
     """List the tokens that are still valid."""
-    rows = operating.token_rows(trio.run(operating.look, _existing(config, state))[0])
+    rows = operating.token_rows(trio.run(operating.roster_and_status, _existing(config, state))[0])
     print_rows(output, rows, {"id": "token", "role": "role", "expires_ns": "expires"})
 
 
@@ -325,7 +330,7 @@ def list_certificates(
     output: OutputOption = Format.TABLE, config: ConfigOption = None, state: StateOption = None
 ) -> None:
     """List all machines, with their roles and the expiry dates of their certificates."""
-    rows = operating.certificate_rows(trio.run(operating.look, _existing(config, state))[0])
+    rows = operating.certificate_rows(trio.run(operating.roster_and_status, _existing(config, state))[0])
     titles = {"name": "machine", "role": "role", "address": "address", "state": "certificate", "ends_ns": "ends"}
     print_rows(output, rows, titles)
 
@@ -352,8 +357,8 @@ def upgrade_status(
     output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: UpStateOption = None
 ) -> None:
     """Show the version of the cluster and of its servers and clients, and what `finish` still waits for."""
-    told = upgrading.as_json(call(locate(mds, config, state), partial(upgrading.ask, finish=False)))
-    (print_json if output is Format.JSON else upgrading.show)(told)
+    versions = upgrading.as_json(call(locate(mds, config, state), partial(upgrading.ask, finish=False)))
+    (print_json if output is Format.JSON else upgrading.show)(versions)
 
 
 @upgrade_app.command("finish")
@@ -368,13 +373,13 @@ def _existing(config: str | None, state: str | None) -> Installation:
     return Installation.existing(config, StateDir(state))
 
 
-def _wishes(
+def _machine_options(
     name: str | None, address: str | None, disks: list[str] | None, port: int, data_dir: str | None, rack: str
-) -> Wishes:
+) -> MachineOptions:
     try:
         if rack:
             check_name(rack)
-        return Wishes(check_name(name or socket.gethostname()), address, disks or (), port, data_dir, rack)
+        return MachineOptions(check_name(name or socket.gethostname()), address, disks or (), port, data_dir, rack)
     except ValueError as error:
         raise UserError(f"{error}: choose another with --name or --rack") from error
 
@@ -390,9 +395,9 @@ def _seconds(option: str, text: str, least_s: int) -> int:
 
 
 def _print_joins(
-    place: Installation, role: Role, life: str, count: int, output: Format = Format.TABLE, name: str = ""
+    local: Installation, role: Role, life: str, count: int, output: Format = Format.TABLE, name: str = ""
 ) -> None:
-    tokens = trio.run(operating.create_tokens, place, role.value, _seconds("--life", life, 1), count, name)
+    tokens = trio.run(operating.create_tokens, local, role.value, _seconds("--life", life, 1), count, name)
     if output is Format.JSON:
         print_json(operating.new_token_rows(tokens))
         return

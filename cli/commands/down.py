@@ -29,7 +29,7 @@ def down(
     """Unmount and stop the cluster of this machine."""
     directory = StateDir(state)
     if directory.cluster is None:
-        raise UserError(f"state: {directory.path}: no cluster was made here: name its directory with --state")
+        raise UserError(f"state: {directory.path}: no cluster in this directory: name its directory with --state")
     if purge and not yes:
         _confirm_purge(directory)
     with directory.locked():

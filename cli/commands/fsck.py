@@ -151,10 +151,10 @@ def fsck(
 async def check(operator: Operator, *, deep: bool, grace_ms: int) -> Report:
     """Check everything. Raises ShoalError if the metadata service cannot be reached, UserError if the check is
     interrupted too often."""
-    return await anew(partial(_check, operator, deep=deep, grace_ms=grace_ms))
+    return await restarting(partial(_check, operator, deep=deep, grace_ms=grace_ms))
 
 
-async def anew(read: Callable[[], Awaitable[R]]) -> R:
+async def restarting(read: Callable[[], Awaitable[R]]) -> R:
     """The result of ``read``. It is called again if the leader has changed (ESTALE), at most _TIMES_MAX times in all;
     then this raises UserError."""
     for _ in range(_TIMES_MAX):

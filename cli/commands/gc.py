@@ -75,7 +75,7 @@ def now(mds: MdsOption = None, config: ConfigOption = None, state: StateOption =
 
 
 async def _clear_bucket(target: Target, operator: Operator) -> str:
-    """Returns what came of it. A store that is away is no error: its server clears it by itself later."""
+    """Returns the outcome. An unreachable store is no error: its chunkserver removes the orphans later."""
     request = SurveyBucket(target.id, clears=True)
     try:
         reply = await operator.network.call(target.address, SURVEY_BUCKET, request, timeout_ms=REQUEST_TIMEOUT_MS_MAX)

@@ -13,7 +13,7 @@ from shoalfs.host import mountpoint, processes
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process.progress import say
 
-_PATIENCE_S: Final = 120.0
+_TIMEOUT_S: Final = 120.0
 _POLL_S: Final = 0.02
 
 
@@ -26,13 +26,15 @@ def handover(
     paths = [status.path_of(path) for path in StateDir(state).session_files(point)]
     before = _status(paths)
     if before is None or not processes.send(before.identity, signal.SIGUSR2):
-        raise UserError(f"handover: {point}: no holder runs for it: mount it with -o holder, and name the same --state")
-    give_up = time.monotonic() + _PATIENCE_S
+        raise UserError(
+            f"handover: {point}: no holder runs for it: mount it with -o holder, and give the same --state here"
+        )
+    deadline = time.monotonic() + _TIMEOUT_S
     while (now := _status(paths)) is None or now.handovers == before.handovers:
         if not processes.is_running(before.identity):
             raise ShoalError(f"handover: {point}: its holder has ended: read the mount's log")
-        if time.monotonic() > give_up:
-            raise ShoalError(f"handover: {point}: not done after {_PATIENCE_S:g} s: read the mount's log")
+        if time.monotonic() > deadline:
+            raise ShoalError(f"handover: {point}: not done after {_TIMEOUT_S:g} s: read the mount's log")
         time.sleep(_POLL_S)
     if now.refusal:
         raise ShoalError(f"handover: {point}: the mount continues unchanged: {now.refusal}")

@@ -45,7 +45,7 @@ _TYPES = {
 
 
 @dataclass(frozen=True)
-class Held:
+class StoredFile:
     """What the metadata service has for one inode."""
 
     inode: Inode
@@ -61,11 +61,11 @@ def info(
     state: StateOption = None,
 ) -> None:
     """Show the inode of a path, its extents, and the targets that store them. A symlink is not followed. Users who
-    are not operators get all but the extents."""
+    are not operators see everything except the extents."""
     mount, inside = locate_path(path, mountinfo.mounts())
     try:
-        held = call(locate(mds, config, state, mount), lambda operator: ask(operator, os.fsencode(inside)))
-        exact = as_json(path, held)
+        stored = call(locate(mds, config, state, mount), lambda operator: ask(operator, os.fsencode(inside)))
+        exact = as_json(path, stored)
     except Exception as error:
         if mds or config or state or not usable_mounts.may_answer(error, mount):
             raise
@@ -88,7 +88,7 @@ def locate_path(path: str, mounts: Sequence[mountinfo.Mount]) -> tuple[mountinfo
     return mount, mountinfo.path_inside(absolute, mount)
 
 
-async def ask(operator: Operator, path: bytes) -> Held:
+async def ask(operator: Operator, path: bytes) -> StoredFile:
     """Raises PosixError(ENOENT) if there is no such path, and transport errors."""
     try:
         inode = (await operator.leader.call(RESOLVE, ResolvePath(path))).body.inode
@@ -105,7 +105,7 @@ async def ask(operator: Operator, path: bytes) -> Held:
         extents += page.extents
         eof = page.eof or not page.extents
         offset_bytes = extents[-1].end_bytes if extents else 0
-    return Held(inode, tuple(extents), map_)
+    return StoredFile(inode, tuple(extents), map_)
 
 
 def _ask_mount(path: str) -> dict[str, Any]:
@@ -118,10 +118,10 @@ def _ask_mount(path: str) -> dict[str, Any]:
     return _of_inode(path, found, places if found.inode.extents else {}) | {"extents": None}
 
 
-def as_json(path: str, held: Held) -> dict[str, Any]:
+def as_json(path: str, stored: StoredFile) -> dict[str, Any]:
     """Everything that is shown, with exact values. Keys are only ever added."""
-    extents = [_extent(extent, held.map) for extent in held.extents]
-    return _of_inode(path, Described.of(held.inode, held.map), _places(held)) | {"extents": extents}
+    extents = [_extent(extent, stored.map) for extent in stored.extents]
+    return _of_inode(path, Described.of(stored.inode, stored.map), _places(stored)) | {"extents": extents}
 
 
 def _of_inode(path: str, found: Described, places: dict[str, int]) -> dict[str, Any]:
@@ -152,12 +152,12 @@ def _of_inode(path: str, found: Described, places: dict[str, int]) -> dict[str, 
     }
 
 
-def _places(held: Held) -> dict[str, int]:
+def _places(stored: StoredFile) -> dict[str, int]:
     """How many bytes of the file are in which pool."""
-    pools = {pool.id: pool.name for pool in held.map.pools}
-    names = {group.id: pools[group.pool] for group in held.map.groups}
+    pools = {pool.id: pool.name for pool in stored.map.pools}
+    names = {group.id: pools[group.pool] for group in stored.map.groups}
     found: Counter[str] = Counter()
-    for extent in held.extents:
+    for extent in stored.extents:
         found["metadata" if extent.is_inline else names.get(chunk_pg(extent.chunk), "?")] += extent.length_bytes
     return dict(found)
 

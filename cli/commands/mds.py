@@ -92,7 +92,7 @@ def join(
     known = chosen.mount.mds or tuple(chosen.mds.peers.values())
     asked = [str(_address("--mds", text)) for text in mds] if mds else [str(address) for address in known]
     if not asked:
-        raise UserError("--mds: not set: name a node of the group that this one is to join")
+        raise UserError("--mds: not set: name a node of the existing group")
     options = server_options(chosen, settings)
     address = str(_address("--advertise", advertise)) if advertise else options.listen
     carriers = carriers_of(chosen)
@@ -152,7 +152,7 @@ def load_dump(
         print_line("start this node first; on every other metadata machine, run `shoal cluster restore --rejoin`")
     elif len(members.members) == 1:
         print_line(
-            "load it on this node only and start it; every other node comes back with an empty data directory: "
+            "load it on this node only and start it; every other node rejoins with an empty data directory: "
             f"shoal mds join --mds {options.listen}"
         )
     else:
@@ -177,7 +177,7 @@ def _as_node(config: Config) -> AbstractContextManager[None]:
         user = pwd.getpwuid(uid)
     except KeyError:
         raise UserError(
-            f"{nearest if owner else config.cluster.directory}: its owner {uid} is no user: chown it"
+            f"{nearest if owner else config.cluster.directory}: its owner {uid} is not a known user: chown it"
         ) from None
     if not owner:
         os.makedirs(directory, mode=0o700, exist_ok=True)
@@ -205,7 +205,7 @@ def _address(flag: str, text: str) -> Address:
 
 
 def server_options(config: Config, settings: Settings | None = None) -> MdsOptions:
-    """The node's options as its server takes them."""
+    """The options of the metadata server, from its configuration."""
     return MdsOptions(config.mds, config.cluster.id_bytes, settings, config.cluster.files)
 
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from shoalfs.fs.fuse.mount import MountOptions
 
 _EXIT_S: Final = 10.0
-_ITSELF_S: Final = 15.0  # extra time, so that a mount which finds no cluster can report the cause itself
+_MARGIN_S: Final = 15.0  # extra time, so that a mount which finds no cluster can report the cause itself
 
 
 def mount(
@@ -83,13 +83,13 @@ def mount(
         mountpoint.make_ready(point, create=mkdir)
     arguments = _arguments(",".join(settings.config.mount.mds), point, options, config, state, wait_s)
     if background:
-        tell_what_is_lost()
+        warn_if_no_extension()
         mount_in_background(arguments, point, StateDir(state), wait_s)
     else:
         _serve(settings, arguments, point, StateDir(state), context.obj, wait_s)
 
 
-def tell_what_is_lost() -> None:
+def warn_if_no_extension() -> None:
     """Must be called before a mount is started in the background, because its own messages are only in its log."""
     from shoalfs.fs.native import loader
 
@@ -211,8 +211,8 @@ def mount_in_background(arguments: list[str], point: str, state: StateDir, wait_
 
     before = signal.signal(signal.SIGTERM, give_up)
     try:
-        starting.wait_ready(wait_s + _ITSELF_S)
+        starting.wait_ready(wait_s + _MARGIN_S)
     finally:
         signal.signal(signal.SIGTERM, before)
-    mountpoint.wait_answers(point, wait_s + _ITSELF_S)
+    mountpoint.wait_answers(point, wait_s + _MARGIN_S)
     say(f"mounted {point}  pid {starting.process.pid}  log {log_path}")

@@ -56,7 +56,7 @@ def check(
     if output is Format.JSON:
         print_json(config_check.as_json(found))
     else:
-        for line in found or [f"{file}: no mistakes"]:
+        for line in found or [f"{file}: no errors"]:
             (write_failure if found and is_journal() else print_line)(line)  # as ExecReload=, with a priority
     if found:
         raise typer.Exit(1)

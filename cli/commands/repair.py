@@ -18,7 +18,7 @@ import typer
 from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, UserError
 from shoalfs.base.limits import BAD_REPLICAS_MAX, GARBAGE_GRACE_MS_DEFAULT, PLANS_MAX
 from shoalfs.cli.commands import fsck
-from shoalfs.cli.commands.fsck import ATTEMPT_MS, anew, check
+from shoalfs.cli.commands.fsck import ATTEMPT_MS, check, restarting
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.cli.reports.fsck_findings import Finding, Kind
@@ -129,7 +129,7 @@ async def _plans(operator: Operator, findings: Sequence[Finding]) -> list[tuple[
     plans: list[Plan] = []
     for start in range(0, len(findings), PLANS_MAX):
         rows = tuple(found.row for found in findings[start : start + PLANS_MAX] if found.row is not None)
-        plans += await anew(partial(_plans_of, operator, rows))
+        plans += await restarting(partial(_plans_of, operator, rows))
     return list(zip(findings, plans, strict=True))
 
 

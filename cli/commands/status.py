@@ -45,7 +45,7 @@ class Health:
 
 @dataclass(frozen=True)
 class Nodes:
-    """What the leader's status lacks of the metadata nodes, by their numbers."""
+    """Facts about the metadata nodes that are not in the leader's status, by node number."""
 
     dumps: Mapping[int, BackupStatus] = field(default_factory=dict)
     machines: Mapping[int, str] = field(default_factory=dict)
@@ -61,10 +61,10 @@ def status(
     means that everything works, but one more failure could lose data or stop the service; JSON reports this as
     "healthy" with a list of `risks`."""
     reach = locate(mds, config, state)
-    found, members, told, nodes = call(reach, partial(_ask_all, reach))
-    refused, ending = certificates.look_at_all(reach, found)
+    found, members, links, nodes = call(reach, partial(_ask_all, reach))
+    refused, ending = certificates.check_all(reach, found)
     health = assess(found, members).with_reasons([*refused, *backups.failures(nodes.dumps)])
-    exact = as_json(found, members, health, told, [*ending, *backups.notes(nodes.dumps, len(members))], nodes)
+    exact = as_json(found, members, health, links, [*ending, *backups.notes(nodes.dumps, len(members))], nodes)
     if output is Format.JSON:
         print_json(exact)
     else:
@@ -168,7 +168,7 @@ def as_json(
     found: MdsStatus,
     members: Mapping[int, bool],
     health: Health,
-    told: Mapping[connections.Server, Links],
+    links: Mapping[connections.Server, Links],
     more_notes: Sequence[str] = (),
     nodes: Nodes | None = None,
 ) -> dict[str, Any]:
@@ -207,8 +207,8 @@ def as_json(
         "capacity_bytes": sum(target.capacity_bytes for target in present),
         "used_bytes": sum(usage[target.id].used_bytes for target in present if target.id in usage),
         "counters": dict(sorted(found.counters.items())),
-        "links": connections.as_rows(told, own_name()),
-        "links_left_out": connections.left_out(told),
+        "links": connections.as_rows(links, own_name()),
+        "links_left_out": connections.left_out(links),
         "metadata": msgspec.structs.asdict(found.store),
         "tiers": _tiers(present, usage),
         "backups": backups.as_rows(nodes.dumps),
@@ -277,7 +277,7 @@ def _target(target: Target, seen: TargetUsage | None) -> dict[str, Any]:
 
 
 def _tiers(targets: Iterable[Target], usage: Mapping[TargetId, TargetUsage]) -> list[dict[str, Any]]:
-    """The room on targets of each class."""
+    """Usage and capacity by media class."""
     found: dict[str, dict[str, Any]] = {}
     for target in targets:
         row = found.setdefault(target.media or "disk", {"targets": 0, "used_bytes": 0, "capacity_bytes": 0})

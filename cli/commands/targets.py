@@ -127,7 +127,7 @@ def add_target(
     if url:
         request = AddTarget("", size_bytes, url, directory or "", endpoint, region, credentials_file, compression)
     elif endpoint or region or credentials_file or compression or pool:
-        raise UserError("--endpoint, --region, --credentials-file, --compression and --pool are for --object")
+        raise UserError("--endpoint, --region, --credentials-file, --compression and --pool need --object")
     else:
         request = AddTarget(directory or "", size_bytes)
     reach = locate(mds, config, state)
@@ -318,11 +318,11 @@ def rebalance_status(
 ) -> None:
     """Show how many placement groups are moving, the time left, and the usage of the fullest and the emptiest target.
     Rebalancing continues until these two are about equal."""
-    said = balance(call(locate(mds, config, state), ask_status))
+    row = balance(call(locate(mds, config, state), ask_status))
     if output is Format.JSON:
-        print_json(said)
+        print_json(row)
     else:
-        print_rows(output, [said], _REBALANCE_COLUMNS)
+        print_rows(output, [row], _REBALANCE_COLUMNS)
 
 
 def balance(found: MdsStatus) -> dict[str, Any]:

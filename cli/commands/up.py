@@ -21,7 +21,7 @@ from shoalfs.base.errors import UserError
 from shoalfs.base.limits import MIB
 from shoalfs.cli.commands import s3
 from shoalfs.cli.commands.down import STOP_S, stop_all, stop_servers
-from shoalfs.cli.commands.mount import tell_what_is_lost
+from shoalfs.cli.commands.mount import warn_if_no_extension
 from shoalfs.cli.options import StateOption
 from shoalfs.cli.output import print_line, print_table
 from shoalfs.cli.reports.this_machine import require_fuse
@@ -84,7 +84,7 @@ def up(
     are not running."""
     directory = StateDir(state)
     if served := joined.served_from(directory):
-        raise UserError(f"state: {directory.path}: has the servers of {served}: `shoal cluster start`, or use --state")
+        raise UserError(f"state: {directory.path}: is in use for {served}: run `shoal cluster start`, or use --state")
     cluster = settle(directory.cluster, mds, nodes, replicas, directory.path)
     cluster = _with_names(directory, _with_metrics(directory, cluster, metrics), names)
     daemons = local_cluster.servers(directory, cluster)  # before anything is created: paths may be too long
@@ -101,7 +101,7 @@ def up(
             _wait_targets(directory, cluster.nodes)
             if not _is_mounted(directory, point):
                 _make_ready(point, mkdir)
-                tell_what_is_lost()
+                warn_if_no_extension()
                 _start_mount(directory, cluster, point)
             _start_s3(directory, s3_listen or (s3.LISTEN if with_s3 else None))
             _start_tiers(directory, is_wanted=with_tiers)
@@ -173,8 +173,8 @@ def settle(
     ):
         if asked is not None and asked != has:
             raise UserError(
-                f"{option} {asked}: {where}: this cluster was made with {has}: leave the option out, "
-                "or make another cluster with --state DIR"
+                f"{option} {asked}: {where}: this cluster was created with {has}: leave the option out, "
+                "or create another cluster with --state DIR"
             )
     return made
 
@@ -199,12 +199,12 @@ def _wait_targets(directory: StateDir, nodes: int) -> None:
 
 
 async def _count_up(nodes: int, operator: Operator) -> int:
-    give_up = trio.current_time() + TARGETS_S
+    deadline = trio.current_time() + TARGETS_S
     while True:
         targets = (await operator.leader.call(GET_MAP, GetMap())).body.targets
         # A target that an operator drains or took out does not come up by itself, so it is not waited for.
         up = sum(target.state is not TargetState.DOWN for target in targets)
-        if up >= nodes or trio.current_time() >= give_up:
+        if up >= nodes or trio.current_time() >= deadline:
             return up
         await trio.sleep(0.05)
 
@@ -246,7 +246,7 @@ def _start_s3(directory: StateDir, listen: str | None) -> None:
 
 
 def _start_tiers(directory: StateDir, *, is_wanted: bool) -> None:
-    """Start what carries out policies, if it is wanted now or was before, unless it runs."""
+    """Start `shoal tier run` if it is requested now or was earlier, unless it is running."""
     known = _record_of(directory, _TIERS)
     if (known is not None or is_wanted) and not (known is not None and processes.is_running(known.process)):
         _start_beside(directory, _TIERS, ["tier", "run", "--state", directory.path], "")
@@ -307,13 +307,13 @@ def _stay(directory: StateDir, point: str) -> None:
     it."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     say(f"shoalfs serves {point}; Ctrl-C unmounts it and stops the cluster")
-    told: set[str] = set()
+    reported: set[str] = set()
     try:
         while records := directory.records():
             ended = {record.name: record.log for record in records if not processes.is_running(record.process)}
-            for name in sorted(ended.keys() - told):
+            for name in sorted(ended.keys() - reported):
                 say(f"{name} has ended: read {ended[name]}; `shoal up` in another terminal restarts it")
-            told = set(ended)
+            reported = set(ended)
             time.sleep(_WATCH_S)
     except KeyboardInterrupt:
         say("stopping")

@@ -66,8 +66,8 @@ def run(*arguments: str, stdin: str = "") -> str:
     except subprocess.TimeoutExpired:
         raise ShoalError(f"{shown}: not done after {_CALL_S:g} s: see `kubectl get nodes`, then repeat") from None
     if done.returncode:
-        said = [line for line in done.stderr.splitlines() if not line.startswith("command terminated with")]
-        raise ShoalError(f"{shown}: {said[-1].removeprefix('shoal: ') if said else f'status {done.returncode}'}")
+        stderr = [line for line in done.stderr.splitlines() if not line.startswith("command terminated with")]
+        raise ShoalError(f"{shown}: {stderr[-1].removeprefix('shoal: ') if stderr else f'status {done.returncode}'}")
     return done.stdout
 
 

@@ -24,16 +24,16 @@ _POLL_S: Final = 1.0
 _LIST_CLUSTERS: Final = ("find", "/etc/shoalfs", "-maxdepth", "1", "-name", "*.toml")
 
 
-def add_nodes(place: Installation, driver: str, wait_s: float) -> None:
+def add_nodes(local: Installation, driver: str, wait_s: float) -> None:
     """A node that fails does not stop the others. Raises UserError, and ShoalError if any has not joined."""
-    members = {machine.name for machine in trio.run(operating.look, place)[0].members.values()}
+    members = {machine.name for machine in trio.run(operating.roster_and_status, local)[0].members.values()}
     namespace = kubectl.namespace_of(driver)
     pods, wanted = _mounters(namespace, wait_s)
     joined = added = 0
     for pod in pods:
         name = _PREFIX + pod.spec.node_name
         try:
-            added += _add(place, pod, name, is_member=name in members)
+            added += _add(local, pod, name, is_member=name in members)
             joined += 1
         except (ShoalError, UserError) as error:
             say(f"{pod.spec.node_name or pod.metadata.name}: {error}")
@@ -47,7 +47,7 @@ def add_nodes(place: Installation, driver: str, wait_s: float) -> None:
 
 def _mounters(namespace: str, wait_s: float) -> tuple[list[kubectl.Object], int]:
     """The mounters' pods and how many there should be, once all run or ``wait_s`` is over."""
-    give_up = time.monotonic() + wait_s
+    deadline = time.monotonic() + wait_s
     while True:
         daemon_set = kubectl.named("daemonsets", "mounter", f"--namespace={namespace}")
         if daemon_set is None:
@@ -56,7 +56,7 @@ def _mounters(namespace: str, wait_s: float) -> tuple[list[kubectl.Object], int]
         wanted = max(len(pods), daemon_set.status.desired_number_scheduled)
         if 0 < wanted == sum(map(_is_running, pods)) and daemon_set.status.observed_generation:
             return pods, wanted
-        if time.monotonic() >= give_up:
+        if time.monotonic() >= deadline:
             if not wanted:
                 raise ShoalError(f"no node has a mounter: see `kubectl -n {namespace} describe daemonset mounter`")
             return pods, wanted
@@ -67,7 +67,7 @@ def _is_running(pod: kubectl.Object) -> bool:
     return any(container.started for container in pod.status.container_statuses)
 
 
-def _add(place: Installation, pod: kubectl.Object, name: str, *, is_member: bool) -> bool:
+def _add(local: Installation, pod: kubectl.Object, name: str, *, is_member: bool) -> bool:
     """Whether it has joined now, and not earlier. Raises UserError, ShoalError."""
     try:
         check_name(name)
@@ -93,8 +93,8 @@ def _add(place: Installation, pod: kubectl.Object, name: str, *, is_member: bool
         if await grants.grants_of(operator.leader, name) is None:
             await grants.revoke(operator.leader, name)
 
-    call(locate(None, place.config, None), restrict)
-    (token,) = trio.run(operating.create_tokens, place, CLIENT, _TOKEN_LIFE_S, 1, name)
+    call(locate(None, local.config, None), restrict)
+    (token,) = trio.run(operating.create_tokens, local, CLIENT, _TOKEN_LIFE_S, 1, name)
     kubectl.run(*inside, "shoal", "cluster", "join", "-", "--name", name, stdin=f"{token}\n")
     say(f"{name} has joined")
     return True

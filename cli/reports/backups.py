@@ -1,4 +1,4 @@
-"""Asks metadata nodes how their regular dumps go, and describes that for operators."""
+"""Asks metadata nodes for the state of their periodic dumps, and describes that for operators."""
 
 from collections.abc import Mapping
 from typing import Any, Final
@@ -11,7 +11,7 @@ from shoalfs.cli.readable import date
 from shoalfs.host.connection import Operator
 from shoalfs.mds.messages.backups import GET_BACKUP, BackupStatus
 
-REMEDY: Final = "check that its disk has room, and that the node's user owns the directory (`chown shoalfs: DIR`)"
+REMEDY: Final = "check that its disk has free space, and that the node's user owns the directory (`chown shoalfs: DIR`)"
 _ASK_MS: Final = 2_000
 
 
@@ -44,10 +44,10 @@ def newest(status: BackupStatus) -> str:
 
 
 def notes(found: Mapping[int, BackupStatus], members: int) -> list[str]:
-    """Of a single node, the risks say this already."""
+    """Notes that no node writes dumps. For a single node the risks include that."""
     if members == 1 or len(found) < members or any(status.directory for status in found.values()):
         return []
-    return ["no metadata node writes regular dumps: set mds.backup_dir on one, and restart it"]
+    return ["no metadata node writes periodic dumps: set mds.backup_dir on one, and restart it"]
 
 
 def as_rows(found: Mapping[int, BackupStatus]) -> list[dict[str, Any]]:

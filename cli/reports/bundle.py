@@ -42,7 +42,7 @@ _SHOAL: Final = (sys.executable, "-P", "-m", "shoalfs")
 _OF_CLUSTER: Final = ("status", "raft status", "session list", "pool list", "scrub status", "gc status", "top")
 _JOURNAL: Final = ("journalctl", "--no-pager", "--quiet", "--output=short-iso-precise", "--lines=10000")
 
-Part = Callable[[], str]
+Collector = Callable[[], str]
 """Raises one of _FAILURES."""
 _FAILURES: Final = (OSError, UnicodeError, UserError, subprocess.SubprocessError, http.client.HTTPException)
 
@@ -68,12 +68,12 @@ def redacted(text: str) -> str:
     return text
 
 
-def parts(mds: Sequence[str], config: str | None, state: str | None) -> dict[str, Part]:
+def parts(mds: Sequence[str], config: str | None, state: str | None) -> dict[str, Collector]:
     """By their names in the bundle. The arguments are the options that name the cluster."""
     directory = StateDir(state)
     with_config = [] if config is None else [f"--config={config}"]
     where = [*(f"--mds={address}" for address in mds), *with_config, f"--state={directory.path}"]
-    found: dict[str, Part] = {
+    found: dict[str, Collector] = {
         "machine.txt": _machine,
         "doctor.json": partial(_output, *_SHOAL, "doctor", "-o", "json", *with_config),
         "log/journal.txt": partial(_output, *_JOURNAL, "--unit=shoal-*"),
@@ -97,7 +97,7 @@ def parts(mds: Sequence[str], config: str | None, state: str | None) -> dict[str
     return found | {f"log/{Path(path).name}": partial(_end_of, path) for path in reversed(logs[:LOGS_MAX])}
 
 
-def write(file: str, wanted: Mapping[str, Part]) -> list[str]:
+def write(file: str, wanted: Mapping[str, Collector]) -> list[str]:
     """Make the bundle, for its owner only. Returns the names of the parts that it lacks. Raises UserError."""
     path, missing = Path(file), dict[str, str]()
     if os.path.lexists(path):
@@ -170,7 +170,7 @@ def _machine() -> str:
 
 
 def _configuration(path: str) -> str:
-    """The values and not the file, in whose comments anything may stand."""
+    """The values and not the file itself, whose comments could contain secrets."""
     return "\n".join(origins.as_toml(origins.describe(path, {}), with_origin=True))
 
 

@@ -1,4 +1,4 @@
-"""Reports, in sentences, certificates that end soon, those of servers that are rejected, and clocks that differ."""
+"""Reports certificates that expire soon, those of servers that are rejected, and clocks that differ."""
 
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
@@ -17,11 +17,11 @@ from shoalfs.transport.carriers.addresses import Carriers
 
 _BY_HAND: Final = "replace the certificate and key files with renewed ones: running processes reload them"
 _SOON: Final = timedelta(days=30)
-_LOOK_S: Final = 2.0
+_CHECK_S: Final = 2.0
 
 
-class Found(NamedTuple):
-    """Sentences on the certificates of servers: those that are rejected, and those that end soon."""
+class CertificateReport(NamedTuple):
+    """Sentences on the certificates of servers: those that are rejected, and those that expire soon."""
 
     refused: tuple[str, ...] = ()
     ending: tuple[str, ...] = ()
@@ -33,22 +33,22 @@ def how_to_renew(machine: MachineFiles | None) -> str:
 
 
 def ends_soon(ends: datetime | None, now: datetime) -> str:
-    """ "ends on 2027-01-12, in 12 days"; empty if that is far away, or there is no certificate."""
+    """ "expires on 2027-01-12, in 12 days"; empty if that is far away, or there is no certificate."""
     if ends is None or ends - now > _SOON:
         return ""
     return f"expires on {ends:%Y-%m-%d}, in {max(0, (ends - now).days)} days"
 
 
-def look_at_all(reach: Reach, found: MdsStatus) -> Found:
+def check_all(reach: Reach, found: MdsStatus) -> CertificateReport:
     """Check the servers that serve other machines, whether they are up or not; in a cluster with its own authority, all
     machines. Raises ShoalError."""
     if not reach.tls.ca:
-        return Found()
+        return CertificateReport()
     if reach.machine is None:
-        return trio.run(look, reach.carriers(), servers(found))
-    remedy = "on that machine, `shoal doctor` says why"
-    refused = trio.run(look, reach.carriers(), servers(found), remedy).refused
-    return Found(refused + trio.run(_clocks_off, reach.machine, found), trio.run(_ending_in_roster, reach))
+        return trio.run(check_servers, reach.carriers(), servers(found))
+    remedy = "on that machine, `shoal doctor` shows the cause"
+    refused = trio.run(check_servers, reach.carriers(), servers(found), remedy).refused
+    return CertificateReport(refused + trio.run(_clocks_off, reach.machine, found), trio.run(_ending_in_roster, reach))
 
 
 async def _ending_in_roster(reach: Reach) -> tuple[str, ...]:
@@ -78,7 +78,7 @@ async def _clocks_off(machine: MachineFiles, found: MdsStatus) -> tuple[str, ...
         except ShoalError:
             return  # other lines show whether the node is up
 
-    with trio.move_on_after(_LOOK_S):
+    with trio.move_on_after(_CHECK_S):
         async with trio.open_nursery() as nursery:
             for _, address in found.raft.members:
                 nursery.start_soon(one, address)
@@ -90,7 +90,7 @@ def servers(found: MdsStatus) -> list[Server]:
     return [server for server in connections.servers(found) if server.address.startswith("tcp:")]
 
 
-async def look(carriers: Carriers, asked: Sequence[Server], remedy: str = _BY_HAND) -> Found:
+async def check_servers(carriers: Carriers, asked: Sequence[Server], remedy: str = _BY_HAND) -> CertificateReport:
     """Check the certificate of each server. Those that do not respond are skipped."""
     refused: dict[str, str] = {}
     ending: dict[str, str] = {}
@@ -111,8 +111,10 @@ async def look(carriers: Carriers, asked: Sequence[Server], remedy: str = _BY_HA
             if soon:
                 ending[server.name] = f"the certificate of {server.name} {soon}: {remedy}"
 
-    with trio.move_on_after(_LOOK_S):
+    with trio.move_on_after(_CHECK_S):
         async with trio.open_nursery() as nursery:
             for server in asked:
                 nursery.start_soon(one, server)
-    return Found(tuple(refused[name] for name in sorted(refused)), tuple(ending[name] for name in sorted(ending)))
+    return CertificateReport(
+        tuple(refused[name] for name in sorted(refused)), tuple(ending[name] for name in sorted(ending))
+    )

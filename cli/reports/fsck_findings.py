@@ -83,7 +83,7 @@ class Finding:
         }
 
 
-class Expected(NamedTuple):
+class ExpectedChunk(NamedTuple):
     """What the metadata say about a chunk."""
 
     ino: InodeId
@@ -111,14 +111,14 @@ def of_namespace(findings: Iterable[mds.Finding]) -> list[Finding]:
 
 def expected_chunks(
     extents: Iterable[tuple[InodeId, mds.Extent]],
-) -> tuple[dict[ChunkId, Expected], list[Finding]]:
+) -> tuple[dict[ChunkId, ExpectedChunk], list[Finding]]:
     """The chunks that ``extents`` name. Contradicting extents of one chunk are findings."""
-    expected: dict[ChunkId, Expected] = {}
+    expected: dict[ChunkId, ExpectedChunk] = {}
     findings = []
     for ino, extent in extents:
-        said = Expected(ino, extent.chunk_bytes, extent.chunk_hash, extent.fragments)
-        first = expected.setdefault(extent.chunk, said)
-        if first[1:] != said[1:]:
+        wanted = ExpectedChunk(ino, extent.chunk_bytes, extent.chunk_hash, extent.fragments)
+        first = expected.setdefault(extent.chunk, wanted)
+        if first[1:] != wanted[1:]:
             text = f"chunk {extent.chunk:016x} has a different length or hash in inode {first.ino}"
             findings.append(Finding(Kind.CONFLICTING_EXTENTS, text, ino, extent.chunk))
     return expected, findings
@@ -157,34 +157,34 @@ def fragmented(map_: mds.ClusterMap) -> dict[PgId, Fragments]:
 
 
 def replicas(
-    expected: Mapping[ChunkId, Expected], groups: Mapping[PgId, Sequence[TargetId]]
+    expected: Mapping[ChunkId, ExpectedChunk], groups: Mapping[PgId, Sequence[TargetId]]
 ) -> tuple[dict[TargetId, list[ChunkId]], list[Finding]]:
     """The chunks for which each target has to be asked. A chunk whose group has no targets is a finding."""
     by_target: dict[TargetId, list[ChunkId]] = defaultdict(list)
     findings = []
-    for chunk, said in expected.items():
+    for chunk, wanted in expected.items():
         targets = groups.get(chunk_pg(chunk), ())
         for target in targets:
             by_target[target].append(chunk)
         if not targets:
-            text = f"chunk {chunk:016x} is of group {chunk_pg(chunk)}, which has no target"
-            findings.append(Finding(Kind.NO_GROUP, text, said.ino, chunk))
+            text = f"chunk {chunk:016x} belongs to group {chunk_pg(chunk)}, which has no target"
+            findings.append(Finding(Kind.NO_GROUP, text, wanted.ino, chunk))
     return dict(by_target), findings
 
 
-def fault(said: Expected, answer: VerifiedChunk, place: int | None = None, data: int = 1) -> Kind | None:
+def fault(wanted: ExpectedChunk, answer: VerifiedChunk, place: int | None = None, data: int = 1) -> Kind | None:
     """What is wrong with a replica, or with the fragment at ``place``; None if nothing is."""
     if answer.code == ChunkMissing.code:
         return Kind.MISSING_REPLICA
     if answer.code:
         return Kind.DAMAGED_REPLICA
-    if (answer.chunk_bytes, answer.chunk_hash) != said.of(place, data):
+    if (answer.chunk_bytes, answer.chunk_hash) != wanted.of(place, data):
         return Kind.WRONG_REPLICA
     return None
 
 
 def suspects(
-    expected: Mapping[ChunkId, Expected],
+    expected: Mapping[ChunkId, ExpectedChunk],
     answers: Mapping[Replica, VerifiedChunk],
     fragmented: Mapping[PgId, Fragments] | None = None,
 ) -> list[ChunkId]:
@@ -197,14 +197,14 @@ def suspects(
 
 
 def _fault(
-    said: Expected, replica: Replica, answer: VerifiedChunk, fragmented: Mapping[PgId, Fragments]
+    wanted: ExpectedChunk, replica: Replica, answer: VerifiedChunk, fragmented: Mapping[PgId, Fragments]
 ) -> Kind | None:
     group = fragmented.get(chunk_pg(replica.chunk))
-    return fault(said, answer) if group is None else fault(said, answer, group.places[replica.target], group.data)
+    return fault(wanted, answer) if group is None else fault(wanted, answer, group.places[replica.target], group.data)
 
 
 def judge(
-    expected: Mapping[ChunkId, Expected],
+    expected: Mapping[ChunkId, ExpectedChunk],
     groups: Mapping[PgId, Sequence[TargetId]],
     answers: Mapping[Replica, VerifiedChunk],
     linked: Collection[ChunkId],
@@ -219,9 +219,9 @@ def judge(
     """
     findings = []
     for chunk in linked:
-        said, targets = expected[chunk], groups[chunk_pg(chunk)]
+        wanted, targets = expected[chunk], groups[chunk_pg(chunk)]
         asked = [Replica(target, chunk) for target in targets if Replica(target, chunk) in answers]
-        faults = {r.target: found for r in asked if (found := _fault(said, r, answers[r], fragmented or {}))}
+        faults = {r.target: found for r in asked if (found := _fault(wanted, r, answers[r], fragmented or {}))}
         group = (fragmented or {}).get(chunk_pg(chunk))
         left = {target if group is None else group.places[target] for target in targets if target not in faults}
         if len(left) < (1 if group is None else group.data):
@@ -229,13 +229,13 @@ def judge(
             text = f"{what} of chunk {chunk:016x}: " + ", ".join(
                 f"{_short(found)} on target {target}" for target, found in faults.items()
             )
-            findings.append(Finding(Kind.LOST_CHUNK, text, said.ino, chunk))
+            findings.append(Finding(Kind.LOST_CHUNK, text, wanted.ino, chunk))
             continue
         for target, found in faults.items():
             if leaving and target in leaving.get(chunk_pg(chunk), ()):
                 continue
             text = f"chunk {chunk:016x} is {_short(found)} on target {target}"
-            findings.append(Finding(found, text, said.ino, chunk, target))
+            findings.append(Finding(found, text, wanted.ino, chunk, target))
     return findings
 
 

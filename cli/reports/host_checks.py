@@ -58,7 +58,7 @@ class Machine(Protocol):
     def fuse_binding(self) -> str:
         """Whether pyfuse3 can be loaded."""
 
-    def compiled_part(self) -> tuple[str, str]:
+    def native_extension(self) -> tuple[str, str]:
         """What a mount cannot do without the native extension, and how to get it; two empty texts if it is there."""
 
     def mount_helper(self) -> str:
@@ -107,7 +107,7 @@ class Machine(Protocol):
         """Whether the cluster that this machine has joined answers, has the same time, and accepts its certificate."""
 
     def backups(self, config: Config) -> BackupStatus | None:
-        """What the metadata node of this configuration says of its regular dumps; None if it does not."""
+        """What the metadata node of this configuration says of its periodic dumps; None if it does not."""
 
     def dial(self, address: str, config: Config) -> LinkInfo:
         """How a connection to this address moves bytes. Raises ShoalError, UserError."""
@@ -137,7 +137,7 @@ def examine(machine: Machine, config: Config) -> Iterator[Line]:
 
 def _backups(status: BackupStatus | None) -> Line:
     if status is None or not status.directory:
-        return Line(Mark.NOTE, "backups", "no running metadata node writes them", "start it, or restart it")
+        return Line(Mark.NOTE, "backups", "no running metadata node writes dumps", "start it, or restart it")
     if status.failure:
         return Line(Mark.WRONG, "backups", backups.failure(status), backups.REMEDY)
     return Line(Mark.OK, "backups", f"in {status.directory}, {backups.newest(status)}")
@@ -164,7 +164,7 @@ def _mounting(machine: Machine) -> Iterator[Line]:
     trouble = machine.fuse_binding()
     if trouble:
         yield Line(Mark.WRONG, "pyfuse3", trouble, f"{machine.install(compiler())}; {AGAIN}")
-    lost, remedy = machine.compiled_part()
+    lost, remedy = machine.native_extension()
     yield Line(Mark.NOTE, "native extension", lost, remedy) if lost else Line(Mark.OK, "native extension", "loaded")
     remedy = machine.mount_helper()
     if remedy:

@@ -15,7 +15,7 @@ from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.method import Nothing
 from shoalfs.cli.output import print_line, print_table
 from shoalfs.fs.base.profile import ATTRIBUTE, END, LAST, LEASE_S, Profile, Spent
-from shoalfs.host.connection import PATIENCE_MS, Reach, own_name
+from shoalfs.host.connection import LEADER_TIMEOUT_MS, Reach, own_name
 from shoalfs.host.mountinfo import Mount
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages import CLIENT, GET_MAP, GetMap, TargetState
@@ -27,8 +27,8 @@ _ASK_MS: Final = 10_000
 _REMEDIES: Final = {
     errno.EPERM: "only root and the user who mounted it may profile it: use sudo",
     errno.EBUSY: "too many profiles of it are running: wait until one has ended",
-    errno.ENODATA: "its process is of an older release: mount it again",
-    errno.EOPNOTSUPP: "its process is of an older release: mount it again",
+    errno.ENODATA: "its process runs an older release: mount it again",
+    errno.EOPNOTSUPP: "its process runs an older release: mount it again",
 }
 _MEANINGS: Final = {
     "kernel": "system CPU time of the mount's process",
@@ -50,7 +50,7 @@ class _Disks:
         self.trouble = ""
 
     async def begin(self, reach: Reach) -> None:
-        leader = LeaderFinder(self._network, reach.mds, PATIENCE_MS)
+        leader = LeaderFinder(self._network, reach.mds, LEADER_TIMEOUT_MS)
         try:
             targets = (await leader.call(GET_MAP, GetMap())).body.targets
         except (ShoalError, UserError) as error:
@@ -84,7 +84,7 @@ class _Disks:
 
 
 async def run(mount: Mount, reach: Reach, seconds: float, on_begin: Callable[[], None]) -> dict[str, Any]:
-    """Profile the mount for so long, or until SIGINT. Raises UserError, OSError."""
+    """Profile the mount for ``seconds``, or until SIGINT. Raises UserError, OSError."""
     point, name = mount.point, ATTRIBUTE + secrets.token_hex(8).encode()
     async with open_network(reach.carriers(), Hello(cluster_id=reach.cluster_id, role=CLIENT, name=own_name())) as net:
         disks = _Disks(net)

@@ -49,7 +49,7 @@ class ThisMachine:
             return f"cannot be loaded: {error.__cause__ or error}"
         return ""
 
-    def compiled_part(self) -> tuple[str, str]:
+    def native_extension(self) -> tuple[str, str]:
         from shoalfs.fs.native import loader
 
         lost = loader.what_is_lost()

@@ -1,4 +1,4 @@
-"""Asks all servers again and again for `shoal top`, and prints the views. It goes on while servers fail."""
+"""Polls all servers for `shoal top`, and prints their load. It continues while servers fail."""
 
 import itertools
 import sys

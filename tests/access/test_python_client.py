@@ -173,7 +173,7 @@ def test_a_cluster_is_found_by_its_name(cluster, mnt, tmp_path, monkeypatch):
 def test_no_cluster_is_one_clear_error(cluster, tmp_path):
     with pytest.raises(ConnectionError, match="not in a shoalfs mount"):
         shoalfs.connect(tmp_path)
-    with pytest.raises(ConnectionError, match="no cluster was made here"):
+    with pytest.raises(ConnectionError, match="no cluster in this directory"):
         shoalfs.connect(state=str(tmp_path))
     with pytest.raises(FileNotFoundError):
         shoalfs.connect(state=str(cluster.state), root="/none")

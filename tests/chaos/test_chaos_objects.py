@@ -67,7 +67,7 @@ def test_cold_files_are_packed_read_checked_and_deleted(cluster: Cluster):
 
 def test_reads_go_on_when_another_server_takes_over(cluster: Cluster):
     add(cluster, "chunkserver-1")
-    assert "stands by" in add(cluster, "chunkserver-2")
+    assert "is on standby" in add(cluster, "chunkserver-2")
     files = {cluster.point / f"file-{number}": os.urandom(3 * MIB) for number in range(6)}
     store_cold(cluster, files)
     before = cold(cluster)
@@ -100,7 +100,7 @@ def test_one_command_makes_a_compressed_tier_whose_orphans_are_found(cluster: Cl
     command = ("target", "add", "--object", f"file://{bucket}", *state)
     assert "default is on disks" in shoal(*command, "--pool", "default").stderr
     assert "use zstd" in shoal(*command, "--compression", "zip").stderr
-    assert "chunkserver-2 stands by" in shoal(*command, "--pool", "cold", "--compression", "zstd").stderr
+    assert "chunkserver-2 is on standby" in shoal(*command, "--pool", "cold", "--compression", "zstd").stderr
     files = {cluster.point / "text": os.urandom(3 * MIB).hex().encode()}
     (cluster.point / "text").write_bytes(*files.values())
     cluster.run("tier", "move", *files, "cold", *state)

@@ -183,7 +183,7 @@ def test_a_target_is_added_and_the_old_one_removed_under_load(two: Cluster, tmp_
     with loaded(two, tmp_path) as load:
         data = files(two, 10)
         disk = two.root / "disk"
-        assert "there is none" in one_line(shoal("target", "add", "nobody", disk, *state), 2)
+        assert "not in the cluster map" in one_line(shoal("target", "add", "nobody", disk, *state), 2)
         disk.mkdir()
         two.run("target", "add", "chunkserver-2", disk, "--size", "1GiB", *state)
         old, new = rows(two)["chunkserver-2"]

@@ -187,7 +187,7 @@ def test_what_is_refused_says_why(nodes: Nodes) -> None:
         (("mds", "leave", "1", *a), "node 1 is the only voting member"),
         (("mds", "leave", "7", *a), "node 7 is no member: the members are 1"),
         (("mds", "transfer-leader", "7", *a), "node 7 is no voting member"),
-        (("mds", "join", "--data-dir", str(nodes.root / "x")), "name a node of the group"),
+        (("mds", "join", "--data-dir", str(nodes.root / "x")), "name a node of the existing group"),
     ]:
         done = shoal(*arguments)
         assert done.returncode in (1, 2)

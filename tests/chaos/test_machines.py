@@ -35,10 +35,10 @@ def test_cluster_of_one_machine_grows_and_renews_its_certificates_by_itself(make
     laptop.refuses("shoal cluster init", "shoal cluster init --grow")
     join = laptop.run("shoal cluster init --grow --certificate-life 30s")
     files.verify(laptop)
-    laptop.refuses("shoal down --purge --yes", "no cluster was made here")
-    laptop.refuses("shoal up /mnt/shoal -d", "has the servers of")
+    laptop.refuses("shoal down --purge --yes", "no cluster in this directory")
+    laptop.refuses("shoal up /mnt/shoal -d", "is in use for")
     server.run("echo 127.0.1.1 server >/etc/hosts")
-    server.refuses(f"{join} --address server", "where no other reaches it")
+    server.refuses(f"{join} --address server", "which other machines cannot reach")
     for machine in (laptop, server):
         machine.run(f"echo {server.host.address} server >/etc/hosts")
     server.run(f"{join} --disk /srv/disk1 --address server")

@@ -128,4 +128,4 @@ def test_wrong_credentials_are_told_with_what_to_do(tiered: Cluster, swift: Swif
         *("--object", f"s3://{BUCKET}/shoal", "--endpoint", swift.endpoint),
         *("--credentials-file", tiered.root / "credentials"),
     )
-    assert "stands by" in again.stderr, "the corrected command does not meet the mistake of the first"
+    assert "is on standby" in again.stderr, "the corrected command does not meet the mistake of the first"

@@ -205,7 +205,7 @@ def test_set_changes_only_the_limits_that_it_names(limited, top):
         (("quota", "set", "/", "--size", "none"), "at least one limit"),
         (("quota", "set", "/no/such", "--size", "1"), "No such file"),
         (("quota", "get", "/", "--user", "0"), "name one of"),
-        (("quota", "get", "--group", "no such group"), "knows no such name"),
+        (("quota", "get", "--group", "no such group"), "no such name on this machine"),
         (("quota", "get", "--user", "9999999999"), "no id"),
         (("du", "/no/such"), "No such file"),
     ],

@@ -57,7 +57,7 @@ def test_cluster_is_founded_loses_its_first_machine_and_is_left(make_machines):
     (risk,) = status["risks"]
     assert "left on its disk" in risk, "these machines have small disks"
     assert [member["machine"] for member in status["members"]] == ["a", "b", "c"]
-    assert any("no metadata node writes regular dumps" in note for note in status["notes"])
+    assert any("no metadata node writes periodic dumps" in note for note in status["notes"])
     files.write(train1)
     for machine in (b, c):
         machine.run("mkdir /mnt/shoal")
@@ -140,7 +140,7 @@ def bad_input_changes_nothing(a: Machine, d: Machine, other: Machine, join: str,
     d.refuses(used, "was used by train1")
     d.refuses(revoked, "was revoked")
     d.refuses(expired, "has expired on")
-    d.refuses(f"{join[:-9]} --disk /srv/disk1", "cut off")
+    d.refuses(f"{join[:-9]} --disk /srv/disk1", "truncated")
     d.refuses(join, "name its disks")
     d.refuses(f"{good} --name b", "the name b is taken")
     d.refuses(f"{good} --address {a.host.address}", "give an address of this machine")
@@ -282,7 +282,7 @@ def dump_is_restored(first: Machine, *others: Machine) -> None:
     first.run("shoal umount /mnt/shoal")
     first.run("shoal dump /srv/dump")
     first.refuses("shoal cluster restore /srv/dump", "first run `shoal cluster stop` there")
-    first.refuses("shoal cluster restore --rejoin", "of the group that runs")
+    first.refuses("shoal cluster restore --rejoin", "of the running group")
     for machine in others:
         machine.run("shoal cluster stop")
     first.refuses("shoal status", "only 1 of its 3 nodes answer")

@@ -14,7 +14,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "No metadata node leads"
+          summary: "The metadata service has no leader"
       - alert: ShoalMetadataNodeMissing
         expr: shoal_raft_voters_missing > 0
         for: 2m
@@ -26,30 +26,30 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Metadata node {{ $labels.follower }} lacks {{ $value }} entries"
+          summary: "Metadata node {{ $labels.follower }} is {{ $value }} log entries behind"
       - alert: ShoalFrequentElections
         expr: max by (job) (changes(shoal_raft_term[15m])) > 3
         labels: {severity: warning}
         annotations:
-          summary: "The metadata nodes elect again and again"
+          summary: "The metadata nodes hold frequent elections"
       - alert: ShoalMetadataNearlyFull
         expr: shoal_mds_store_used_bytes / shoal_mds_store_limit_bytes > 0.8 or shoal_mds_disk_free_bytes < 2 * 2^30
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The metadata of {{ $labels.instance }} will soon lack space"
+          summary: "The metadata of {{ $labels.instance }} is nearly full"
       - alert: ShoalMetadataFull
         expr: shoal_mds_store_full == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The metadata of {{ $labels.instance }} are full"
+          summary: "The metadata of {{ $labels.instance }} is full"
       - alert: ShoalBackupFailing
         expr: shoal_backup_failing == 1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot write its dumps of the metadata"
+          summary: "{{ $labels.instance }} cannot write its metadata dumps"
       - alert: ShoalTargetDown
         expr: shoal_target_state{state="down"} == 1
         for: 2m
@@ -85,7 +85,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} copies are missing, and none is being made"
+          summary: "{{ $value }} copies are missing, and re-replication makes no progress"
       - alert: ShoalDeletionHeld
         expr: shoal_deletion_held == 1
         for: 15m
@@ -120,7 +120,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The mount {{ $labels.instance }} reaches no leader"
+          summary: "The mount {{ $labels.instance }} cannot reach the metadata leader"
       - alert: ShoalMountErrors
         expr: sum by (job, instance) (increase(shoal_mount_request_errors_total[10m])) > 0
         labels: {severity: warning}
@@ -131,7 +131,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "tls.{{ $labels.file }} of {{ $labels.instance }} ends within 30 days"
+          summary: "tls.{{ $labels.file }} of {{ $labels.instance }} expires within 30 days"
       - alert: ShoalCertificateUnusable
         expr: shoal_certificate_usable == 0
         for: 5m

@@ -16,7 +16,7 @@ from shoalfs.host.connection import Operator
 from shoalfs.mds.messages import GETATTR, READDIR, ROOT_CREDENTIALS, Account, AccountKind, GetAttr, ReadDir
 
 
-class Chosen(NamedTuple):
+class Subject(NamedTuple):
     """``which``: an account, or a path from the root of the filesystem. ``mount``: the one that contains the path."""
 
     name: str
@@ -24,27 +24,29 @@ class Chosen(NamedTuple):
     mount: mountinfo.Mount | None = None
 
 
-def at_path(path: str) -> Chosen:
+def at_path(path: str) -> Subject:
     """A path below a mount of shoalfs is followed there. Any other is one from the root of the filesystem. Raises
     UserError if that is not absolute."""
     real = os.path.realpath(path)
     mount = mountinfo.mount_of(real, mountinfo.mounts())
     if mount is not None and mount.is_shoal:
-        return Chosen(path, os.fsencode(mountinfo.path_inside(real, mount)), mount)
+        return Subject(path, os.fsencode(mountinfo.path_inside(real, mount)), mount)
     if not path.startswith("/"):
         raise UserError(f"{path}: not in a mount of shoalfs: name it from the root of the filesystem, as in /a/b")
-    return Chosen(path, os.fsencode(path))
+    return Subject(path, os.fsencode(path))
 
 
-def choose(path: str | None, user: str | None, group: str | None) -> Chosen:
+def choose(path: str | None, user: str | None, group: str | None) -> Subject:
     """Raises UserError unless exactly one of them is given."""
     if path is not None and user is None and group is None:
         return at_path(path)
     if user is not None and path is None and group is None:
-        return Chosen(f"user {user}", Account(AccountKind.USER, _id("--user", user, lambda: pwd.getpwnam(user).pw_uid)))
+        return Subject(
+            f"user {user}", Account(AccountKind.USER, _id("--user", user, lambda: pwd.getpwnam(user).pw_uid))
+        )
     if group is not None and path is None and user is None:
         gid = _id("--group", group, lambda: grp.getgrnam(group).gr_gid)
-        return Chosen(f"group {group}", Account(AccountKind.GROUP, gid))
+        return Subject(f"group {group}", Account(AccountKind.GROUP, gid))
     raise UserError("quota: name one of PATH, --user USER and --group GROUP")
 
 
@@ -54,7 +56,7 @@ def _id(option: str, text: str, look_up: Callable[[], int]) -> int:
     try:
         return look_up()
     except (KeyError, ValueError):
-        raise UserError(f"quota: {option} {text}: this machine knows no such name: give its number") from None
+        raise UserError(f"quota: {option} {text}: no such name on this machine: give the numeric id") from None
 
 
 class Names:

@@ -30,8 +30,8 @@ def du(
     a mount."""
     rows = []
     for path in paths:
-        chosen = at_path(path)
-        value = call(locate(mds, config, state), partial(_ask, path=path)) if chosen.mount is None else _read(path)
+        subject = at_path(path)
+        value = call(locate(mds, config, state), partial(_ask, path=path)) if subject.mount is None else _read(path)
         rows.append(as_json(path, value))
     print_rows(output, rows, _TITLES)
 

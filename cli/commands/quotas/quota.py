@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError, UserError
 from shoalfs.cli import readable
-from shoalfs.cli.commands.quotas.accounts import Chosen, Names, choose
+from shoalfs.cli.commands.quotas.accounts import Names, Subject, choose
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_rows
 from shoalfs.host import mount_attributes, usable_mounts
@@ -134,17 +134,17 @@ def set_(
 ) -> None:
     """Set the limits of a directory, user or group. Limits that are not given stay unchanged. Programs that exceed a
     limit get EDQUOT."""
-    chosen = choose(path, user, group)
+    subject = choose(path, user, group)
     given = {"--size": size, "--files": files, "--soft-size": soft_size, "--soft-files": soft_files, "--grace": grace}
     fields = _limits(given)
 
     async def change(quotas: QuotaClient) -> AccountStatus:
-        before = await quotas.get(chosen.which)
+        before = await quotas.get(subject.which)
         await quotas.set(before.account, replace(before.quota.limits if before.quota else Limits(), **fields))
         return await quotas.get(before.account)
 
-    row = as_json(chosen.name, _ask("set", locate(mds, config, state, chosen.mount), chosen, change), time.time_ns())
-    say(f"{chosen.name}: {readable.size(row['used_bytes'])} and {row['used_files']} files in use: {row['state']}")
+    row = as_json(subject.name, _ask("set", locate(mds, config, state, subject.mount), subject, change), time.time_ns())
+    say(f"{subject.name}: {readable.size(row['used_bytes'])} and {row['used_files']} files in use: {row['state']}")
 
 
 @app.command()
@@ -159,14 +159,16 @@ def get(
 ) -> None:
     """Show the usage of a directory, user or group, and its limits if it has any. Where the cluster is mounted, any
     user may ask about their own usage, their groups, and directories that they may read."""
-    chosen = choose(path, user, group)
+    subject = choose(path, user, group)
     try:
-        status = _ask("get", locate(mds, config, state, chosen.mount), chosen, lambda quotas: quotas.get(chosen.which))
+        status = _ask(
+            "get", locate(mds, config, state, subject.mount), subject, lambda quotas: quotas.get(subject.which)
+        )
     except Exception as error:
         is_named = bool(mds or config or state)
-        if is_named or not usable_mounts.may_answer(error, chosen.mount):
+        if is_named or not usable_mounts.may_answer(error, subject.mount):
             raise
-        status = _ask_mount(chosen, error)
+        status = _ask_mount(subject, error)
     row = as_json(path or user or group or "", status, time.time_ns())
     if output is Format.JSON:
         print_json(row)
@@ -192,12 +194,12 @@ def remove(
     state: StateOption = None,
 ) -> None:
     """Remove all limits of a directory, user or group. The quotas of parent directories still apply."""
-    chosen = choose(path, user, group)
-    _ask("remove", locate(mds, config, state, chosen.mount), chosen, lambda quotas: quotas.remove(chosen.which))
-    say(f"{chosen.name} has no quota")
+    subject = choose(path, user, group)
+    _ask("remove", locate(mds, config, state, subject.mount), subject, lambda quotas: quotas.remove(subject.which))
+    say(f"{subject.name} has no quota")
 
 
-def _ask(command: str, reach: Reach, chosen: Chosen, work: Callable[[QuotaClient], Awaitable[T]]) -> T:
+def _ask(command: str, reach: Reach, subject: Subject, work: Callable[[QuotaClient], Awaitable[T]]) -> T:
     """Raises UserError if the metadata service refuses it, and transport errors."""
 
     async def asked(operator: Operator) -> T:
@@ -205,26 +207,26 @@ def _ask(command: str, reach: Reach, chosen: Chosen, work: Callable[[QuotaClient
             return await work(QuotaClient(operator.leader))
         except PosixError as error:
             remedy = "see `shoal quota --help`" if error.errno == errno.EINVAL else "name a directory in shoalfs"
-            raise UserError(f"quota {command}: {chosen.name}: {error}: {remedy}") from error
+            raise UserError(f"quota {command}: {subject.name}: {error}: {remedy}") from error
 
     return call(reach, asked)
 
 
-def _ask_mount(chosen: Chosen, refusal: Exception) -> AccountStatus:
+def _ask_mount(subject: Subject, refusal: Exception) -> AccountStatus:
     """Raises UserError, and ``refusal`` if there is no mount to ask."""
-    if chosen.mount is not None:
-        path, name = chosen.name, mount_attributes.QUOTA
+    if subject.mount is not None:
+        path, name = subject.name, mount_attributes.QUOTA
     elif not (mounts := usable_mounts.of_only_cluster()):
         raise refusal
-    elif isinstance(chosen.which, bytes):
-        raise UserError(f"quota get: {chosen.name}: name the directory below a mount, such as {mounts[0].point}")
+    elif isinstance(subject.which, bytes):
+        raise UserError(f"quota get: {subject.name}: name the directory below a mount, such as {mounts[0].point}")
     else:
-        path, name = mounts[0].point, mount_attributes.quota_of(chosen.which)
+        path, name = mounts[0].point, mount_attributes.quota_of(subject.which)
     try:
         return mount_attributes.read(path, name, AccountStatus)
     except OSError as error:
-        remedy = "name a directory that you may read" if chosen.mount is not None else "ask an operator"
-        raise UserError(f"quota get: {chosen.name}: {error.strerror}: {remedy}") from error
+        remedy = "name a directory that you may read" if subject.mount is not None else "ask an operator"
+        raise UserError(f"quota get: {subject.name}: {error.strerror}: {remedy}") from error
 
 
 async def fetch(operator: Operator) -> list[dict[str, Any]]:

@@ -93,8 +93,8 @@ def test_an_interrupted_command(command, capsys):
         (["status", "--frob"], "shoal: no such option: --frob: shoal status: see shoal status --help"),
         (["mount", "a", "b", "c"], "shoal: invalid value for MNT: expected [SOURCE] MNT: shoal mount: see"),
         (["status", "--mds", "nonsense"], 'shoal: --mds: expected "unix:/path" or "tcp:host:port", got'),
-        (["status", "--state", "/no/such"], "shoal: cluster: /no/such: no cluster was made here: start one"),
-        (["down", "--state", "/no/such"], "shoal: state: /no/such: no cluster was made here"),
+        (["status", "--state", "/no/such"], "shoal: cluster: /no/such: no cluster in this directory: start one"),
+        (["down", "--state", "/no/such"], "shoal: state: /no/such: no cluster in this directory"),
         (["up", "/no/such/mnt", "--replicas", "9"], "shoal: --replicas 9: expected 1 to 2"),
         (["umount", "/tmp/no/such"], "shoal: umount: /tmp/no/such: nothing is mounted there"),
         (["umount", "/proc"], "shoal: umount: /proc: not a mount of shoalfs"),
@@ -124,7 +124,7 @@ def test_missing_mount_point_is_refused_before_any_connection(tmp_path):
 
 
 def test_a_cluster_that_does_not_run_is_one_line(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(connection, "PATIENCE_MS", 100)
+    monkeypatch.setattr(connection, "LEADER_TIMEOUT_MS", 100)
     monkeypatch.setattr(entry, "set_up_logging", lambda level: None)
     assert entry.main(["status", "--mds", f"unix:{tmp_path}/mds.sock"]) == 1
     captured = capsys.readouterr()

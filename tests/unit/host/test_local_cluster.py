@@ -121,7 +121,7 @@ def test_a_made_cluster_keeps_its_shape():
     made = ClusterRecord(ID, 1, 2, 2, 1 << 30)
     assert settle(made, None, None, None, "/s") == made
     assert settle(made, 1, 2, 2, "/s") == made
-    with pytest.raises(UserError, match="--nodes 3: /s: this cluster was made with 2"):
+    with pytest.raises(UserError, match="--nodes 3: /s: this cluster was created with 2"):
         settle(made, None, 3, None, "/s")
 
 
@@ -180,7 +180,7 @@ def test_a_label_is_left_out_where_nothing_reads_it(monkeypatch, tmp_path, selin
 def test_a_wrong_option_of_mount_8_is_answered_like_a_wrong_key():
     with pytest.raises(UserError, match=r"-o cash-bytes=1GiB: unknown option: did you mean cache_bytes\?"):
         parse_options("cash-bytes=1GiB")
-    with pytest.raises(UserError, match="-o nonsense: unknown option: known are ro, noexec, nolock, mds, "):
+    with pytest.raises(UserError, match="-o nonsense: unknown option: the options are ro, noexec, nolock, mds, "):
         parse_options("ro,nonsense")
     with pytest.raises(UserError, match="unmount it and mount it again"):
         parse_options("remount,ro")

@@ -63,7 +63,7 @@ def test_a_damaged_record_is_a_line_with_a_remedy(state, tmp_path):
 def test_only_one_command_changes_a_state_directory(state):
     with (
         state.locked(),
-        pytest.raises(UserError, match="another `shoal up` or `shoal down` is at work"),
+        pytest.raises(UserError, match="another `shoal up` or `shoal down` is running"),
         StateDir(state.path).locked(),
     ):
         pytest.fail("both hold it")

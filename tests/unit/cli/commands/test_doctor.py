@@ -59,7 +59,7 @@ class Fake:
     def program(self, name):
         return name in self.programs
 
-    def compiled_part(self):
+    def native_extension(self):
         return self.compiled
 
     def install(self, packages):

@@ -85,8 +85,8 @@ async def test_wait_for_a_drain_shows_its_progress_across_leaders(answers, autoj
     answers.append(msgspec.structs.replace(draining, map=msgspec.structs.replace(draining.map, groups=())))
     await wait_drained(None, {1}, "a")
     assert capsys.readouterr().err.splitlines() == [
-        "draining a (goes on after Ctrl-C): 10.0 MiB of 100 MiB, 1.0 MiB/s, about 90 s left",
-        "draining a (goes on after Ctrl-C): 20.0 MiB of 100 MiB, 1.0 MiB/s, about 80 s left",
+        "draining a (continues after Ctrl-C): 10.0 MiB of 100 MiB, 1.0 MiB/s, about 90 s left",
+        "draining a (continues after Ctrl-C): 20.0 MiB of 100 MiB, 1.0 MiB/s, about 80 s left",
     ]
 
 

@@ -50,7 +50,7 @@ def test_broken_parts_are_named_and_no_secret_is_packed(tmp_path):
     with tarfile.open(tmp_path / "b.tar.gz") as archive:
         packed = {entry.name.removeprefix("shoal-debug/"): archive.extractfile(entry).read() for entry in archive}
     assert [name for name, data in packed.items() if b"HIDDEN" in data] == []
-    assert b"no cluster was made here" in packed["missing.txt"]
+    assert b"no cluster in this directory" in packed["missing.txt"]
     assert b"@store" in packed["config/a.toml"]
     assert packed["log/long.log"].endswith(b"last\n")
     assert abs(len(packed["log/long.log"]) - bundle.LOG_BYTES_MAX) < 20

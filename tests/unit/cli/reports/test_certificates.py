@@ -9,7 +9,7 @@ import pytest
 from harness.in_process.echo_server import Place
 from shoalfs.cli.commands.status import Health
 from shoalfs.cli.reports import certificates
-from shoalfs.cli.reports.certificates import Found, look, look_at_all
+from shoalfs.cli.reports.certificates import CertificateReport, check_all, check_servers
 from shoalfs.cli.reports.connections import Server
 from shoalfs.host.connection import Reach
 from shoalfs.process.config import TlsTable
@@ -35,7 +35,7 @@ async def test_certificate_of_a_server_is_named_in_time(tmp_path, nursery, days,
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))  # and does not listen
         gone = Server("gone", f"tcp:127.0.0.1:{deaf.getsockname()[1]}")
-        found = await look(Carriers.standard(ours), [Server("n1", server.address), gone])
+        found = await check_servers(Carriers.standard(ours), [Server("n1", server.address), gone])
     for sentences, expected in ((found.refused, refused), (found.ending, ending)):
         assert len(sentences) == bool(expected)
         assert all(expected in sentence and "reload them" in sentence for sentence in sentences)
@@ -49,14 +49,14 @@ def test_status_dials_servers_only_with_certificates(tmp_path, monkeypatch):
     )
     asked = []
 
-    async def look(carriers, servers):
+    async def check_servers(carriers, servers):
         asked.extend(server.name for server in servers)
-        return Found(("refused",))
+        return CertificateReport(("refused",))
 
-    monkeypatch.setattr(certificates, "look", look)
-    assert look_at_all(Reach(()), found) == Found()
+    monkeypatch.setattr(certificates, "check_servers", check_servers)
+    assert check_all(Reach(()), found) == CertificateReport()
     assert asked == []
-    refused, _ = look_at_all(Reach((), tls=TlsTable(ca=paths.ca, cert=paths.cert, key=paths.key)), found)
+    refused, _ = check_all(Reach((), tls=TlsTable(ca=paths.ca, cert=paths.cert, key=paths.key)), found)
     assert asked == ["mds 1", "n1"]
     assert Health("healthy", ()).with_reasons(refused) == Health("degraded", ("refused",))
     assert Health("broken", ("a",)).with_reasons(refused) == Health("broken", ("a", "refused"))

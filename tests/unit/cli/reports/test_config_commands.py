@@ -79,4 +79,4 @@ def test_templates_are_listed_and_nothing_else_is_printed():
     assert "alerts.yml" in shoal("config", "template").stdout.split()
     done = shoal("config", "template", "../cli.py")
     assert (done.returncode, done.stdout) == (2, "")
-    assert "known are alerts.yml" in done.stderr
+    assert "choose one of alerts.yml" in done.stderr

@@ -8,12 +8,12 @@ from shoalfs.base.errors import ChunkCorrupt, ChunkMissing
 from shoalfs.base.ids import chunk_id
 from shoalfs.chunkserver.client.messages import ListedChunk, VerifiedChunk
 from shoalfs.cli.reports import fsck_findings
-from shoalfs.cli.reports.fsck_findings import Expected, Kind, Replica
+from shoalfs.cli.reports.fsck_findings import ExpectedChunk, Kind, Replica
 from shoalfs.mds.messages import ChunkClass, ClusterMap, Extent, Finding, PlacementGroup, Pool, Target, TargetState
 
 A, B = chunk_id(1, 10), chunk_id(2, 11)
 HASH = b"h" * 16
-SAID = {A: Expected(5, 100, HASH), B: Expected(6, 200, HASH)}
+SAID = {A: ExpectedChunk(5, 100, HASH), B: ExpectedChunk(6, 200, HASH)}
 GROUPS = {1: (1, 2), 2: (2, 3)}
 GOOD = VerifiedChunk(0, 100, HASH)
 MISSING = VerifiedChunk(ChunkMissing.code)
@@ -30,7 +30,7 @@ def kinds(findings):
 
 def test_chunks_named_twice_alike_are_asked_for_once():
     expected, findings = fsck_findings.expected_chunks([(5, extent(A)), (5, extent(A)), (6, extent(B))])
-    assert expected == {A: Expected(5, 100, HASH), B: Expected(6, 100, HASH)}
+    assert expected == {A: ExpectedChunk(5, 100, HASH), B: ExpectedChunk(6, 100, HASH)}
     assert findings == []
 
 
@@ -171,7 +171,7 @@ def test_every_kind_has_a_remedy():
 # --- fragments --------------------------------------------------------------------------------------------------------
 
 PLACES = [bytes([place]) * 16 for place in range(4)]
-TWO_OF_FOUR = {A: Expected(5, 100, HASH, b"".join(PLACES))}
+TWO_OF_FOUR = {A: ExpectedChunk(5, 100, HASH, b"".join(PLACES))}
 FOUR = {1: (1, 2, 3, 4, 5)}  # the last one is leaving, with the fragment of the second
 GROUPED = {1: fsck_findings.Fragments(2, {1: 0, 2: 1, 3: 2, 4: 3, 5: 1})}
 
