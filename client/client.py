@@ -4,6 +4,7 @@ It is a client as a mount is, with the same permissions and leases. Unlike a mou
 a change is committed when its call returns. `client/many.py` has the calls that POSIX lacks, for many files at once.
 """
 
+import copy
 import dataclasses
 import errno
 import os
@@ -23,7 +24,7 @@ from shoalfs.base.limits import READDIR_ENTRIES_MAX
 from shoalfs.client import many
 from shoalfs.client.errors import os_errors
 from shoalfs.client.file import AsyncFile
-from shoalfs.client.paths import Path, Place
+from shoalfs.client.paths import Path, ResolvedPath
 from shoalfs.client.read_many import hand_over, held, prefetch, read_many
 from shoalfs.client.shared import Shared
 from shoalfs.client.status import Entry, FileStatus
@@ -234,7 +235,7 @@ class AsyncClient:
         self._vfs.attributes.opened(inode.ino, flags, keeps_pages=caching.keep)
         return number
 
-    def _check_creation(self, place: Place) -> None:
+    def _check_creation(self, place: ResolvedPath) -> None:
         """What a kernel would check before it asks for a new name."""
         if not place.name:
             raise PosixError(errno.EEXIST)
@@ -376,14 +377,14 @@ class AsyncClient:
             flags = m.RenameFlags.NONE if replace else m.RenameFlags.NOREPLACE
             await self._vfs.rename(self.user, old.parent.ino, old.name, new.parent.ino, new.name, flags)
 
-    async def _new_name(self, path: Path) -> Place:
+    async def _new_name(self, path: Path) -> ResolvedPath:
         place = await self.shared.walker.find(self.user, path, follow=False)
         if place.inode is not None:
             raise PosixError(errno.EEXIST)
         self._check_creation(place)
         return place
 
-    async def _old_name(self, path: Path) -> Place:
+    async def _old_name(self, path: Path) -> ResolvedPath:
         """The name that is taken away or moved. Its file may be pending: then no server checks the permission."""
         place = await self.shared.walker.find(self.user, path, follow=False)
         if place.inode is None:
@@ -434,6 +435,13 @@ class AsyncClient:
         with os_errors(path):
             inode = await self.shared.walker.inode(self.user, path)
             await self._vfs.xattrs.remove(self.user, inode.ino, os.fsencode(name))
+
+
+def rooted(files: AsyncClient, ino: int) -> AsyncClient:
+    """The same client with this directory as its root, as for openat(2): no symlink and no ".." leads out of it."""
+    walker = copy.copy(files.shared.walker)
+    walker.root = InodeId(ino)
+    return AsyncClient(dataclasses.replace(files.shared, walker=walker), files.user, files.umask)
 
 
 def _process_umask() -> int:

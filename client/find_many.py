@@ -85,7 +85,7 @@ def _searched(who: m.Credentials, found: m.Inode | ShoalError) -> m.Inode | Shoa
 
 
 def _known(shared: Shared, parent: InodeId, name: bytes) -> m.Inode | ShoalError | None:
-    """What is cached of a name. None: it has to be looked up."""
+    """What is cached of a name. None: it must be looked up."""
     ino = shared.metadata.cache.name(parent, name)
     if ino is None and shared.metadata.left_s():
         return PosixError(errno.ENOENT)
@@ -98,7 +98,7 @@ async def _look_up(
     """The first of these names, as many as fit one reply."""
     try:
         return await _ask(shared, m.LookupMany(who, tuple(names), with_data, shared.metadata.session))
-    except (UnknownMethod, SessionGone):  # an older server; single lookups go on under the next session
+    except (UnknownMethod, SessionGone):  # an older server; single lookups continue under the next session
         return await settle_all([partial(shared.vfs.lookup, who, parent, name) for parent, name in names], AT_A_TIME)
 
 

@@ -1,4 +1,4 @@
-"""Ends the sessions of clients on this machine that were killed, so that nobody waits for what they had leased.
+"""Ends the sessions of clients on this machine that were killed, so that other clients do not wait for their leases.
 
 Each client keeps a locked file with the nonce of its session (`host/previous_session.py`), in one directory for each
 user and cluster. A file without a lock belongs to a process that has ended without closing its session. Every client
@@ -54,7 +54,7 @@ async def end_left(directory: str, session: MdsClient) -> None:
 
 
 def _left(directory: str) -> Iterator[SessionFile]:
-    """The files with a nonce in which nobody has a lock, locked now."""
+    """Lock and yield the files that have a nonce and are not locked."""
     try:
         names = os.listdir(directory)
     except OSError:

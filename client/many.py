@@ -29,7 +29,7 @@ async def stat_many(
     """See :meth:`AsyncClient.stat_many`."""
     found = await find_many(shared, who, paths, follow=follow)
     asked = [one for one in found if isinstance(one, m.Inode)]
-    # Those that are not cached may have changed: then the leader has the last word.
+    # Those that are not cached may have changed: then the leader is asked.
     settled = iter(await settle_all([partial(shared.vfs.attributes.getattr, one.ino) for one in asked], AT_A_TIME))
     results = [one if isinstance(one, ShoalError) else next(settled) for one in found]
     return [

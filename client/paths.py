@@ -24,7 +24,7 @@ Path: TypeAlias = str | bytes | os.PathLike[str] | os.PathLike[bytes]
 _SYMLINKS_MAX: Final = 40  # MAXSYMLINKS of Linux
 
 
-class Place(NamedTuple):
+class ResolvedPath(NamedTuple):
     """Where a path leads. ``name`` in ``parent`` is its last component, empty for the root and for paths that end in
     ``..``. ``inode`` None: there is no such name."""
 
@@ -42,7 +42,7 @@ def split(path: Path) -> list[bytes]:
         raise PosixError(errno.ENAMETOOLONG)
     names = [name for name in raw.split(b"/") if name and name != b"."]
     if raw.endswith((b"/", b"/.")) and names:
-        names.append(b".")  # it has to be a directory
+        names.append(b".")  # it must be a directory
     return names
 
 
@@ -86,13 +86,13 @@ class Walker:
 
     async def find(
         self, who: Credentials, path: Path, *, follow: bool = True, followed: list[Inode] | None = None
-    ) -> Place:
+    ) -> ResolvedPath:
         """``follow``: a symlink in the last component, too. Each symlink on the way is appended to ``followed``. Raises
         PosixError: ENOENT if a directory of the path does not exist, ENOTDIR, EACCES, ELOOP, ENAMETOOLONG."""
         left = deque(split(path))
         await self._watch.confirm()  # every change of a path begins here
         above = [await self._vfs.attributes.getattr(self.root)]  # the directories from the root to the present one
-        place = Place(above[0], b"", above[0])
+        place = ResolvedPath(above[0], b"", above[0])
         links = [] if followed is None else followed
         after_first = len(left) - 1
         floor = 0  # so many directories of ``above`` cannot be left
@@ -111,7 +111,7 @@ class Walker:
                     raise PosixError(errno.EACCES)
                 if len(above) > 1:
                     above.pop()
-                place = Place(above[-1], b"", above[-1])
+                place = ResolvedPath(above[-1], b"", above[-1])
                 continue
             if len(name) > NAME_BYTES_MAX:
                 raise PosixError(errno.ENAMETOOLONG)
@@ -127,9 +127,9 @@ class Walker:
                     del above[1:]
                     target = self._mounts.to_client(target) or target
                 left.extendleft(reversed(split(target)))
-                place = Place(above[-1], b"", above[-1])
+                place = ResolvedPath(above[-1], b"", above[-1])
                 continue
-            place = Place(directory, name, inode)
+            place = ResolvedPath(directory, name, inode)
             if left:
                 if inode is None:
                     if list(left) == [b"."]:

@@ -1,6 +1,6 @@
 """Closes the files that a program has left open, as Python closes its own at exit.
 
-Python flushes its files while it destroys the modules. By then a client's thread is frozen, so its files have to be
+Python flushes its files while it destroys the modules. By then a client's thread is frozen, so its files must be
 closed earlier: after the last atexit handler, which may still write to them.
 """
 
@@ -20,7 +20,7 @@ _STREAM: Final = io.IOBase.__mro__[
 ]  # the class in C from which all streams derive: no abstract class, so quick to test
 
 
-class _Last:
+class _AfterAtexit:
     """The atexit module drops its handlers when all have run, and only then freezes other threads. So the finalizer of
     a handler runs after all handlers, in whatever order they were registered."""
 
@@ -42,7 +42,7 @@ def call_at_exit(finish: Callable[[], None]) -> None:
         # Children of multiprocessing end with os._exit, which skips atexit.
         multiprocessing_util.Finalize(None, finish, exitpriority=-1000)
 
-    atexit.register(_Last(finish))
+    atexit.register(_AfterAtexit(finish))
     multiprocessing_util.register_after_fork(finish, in_child)
     if multiprocessing.parent_process() is not None:
         in_child(finish)

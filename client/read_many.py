@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from shoalfs.client.client import AsyncClient
 
 _Located: TypeAlias = tuple[m.Inode, Content | None]
-"""A file as it is under its lease. Without a content it has to be opened."""
+"""A file as it is under its lease. Without a content it must be opened."""
 
 _PATHS_TOGETHER: Final = 4 * FETCH_BATCH_MAX  # so few that what was looked up is still cached when it is used
 
@@ -69,12 +69,12 @@ async def prefetch(client: "AsyncClient", paths: Sequence[Path]) -> int:
 
 
 async def _locate(client: "AsyncClient", found: Sequence[m.Inode | ShoalError]) -> list[_Located]:
-    """Those of them, once each, that are regular files, which the user may read and nobody is writing."""
+    """The distinct regular files among these that the user may read and that no client is writing."""
     return [file for file in await learn(client.shared, found) if _admit(client, file[0])]
 
 
 async def learn(shared: Shared, found: Sequence[m.Inode | ShoalError]) -> list[_Located]:
-    """As :func:`_locate`, whoever may read them. Opening these files needs no request afterwards."""
+    """As :func:`_locate`, without the permission check. Opening these files needs no request afterwards."""
     files: list[_Located] = []
     unknown: list[InodeId] = []
     for ino in {one.ino: None for one in found if isinstance(one, m.Inode) and one.is_file}:
@@ -99,7 +99,7 @@ async def learn(shared: Shared, found: Sequence[m.Inode | ShoalError]) -> list[_
 
 
 def _known(shared: Shared, ino: InodeId) -> _Located | None:
-    """The file, if no request is needed to tell where its bytes are."""
+    """The file, if the location of its bytes is cached."""
     inode = shared.metadata.known(ino)
     if inode is None:
         return None

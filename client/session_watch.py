@@ -3,7 +3,7 @@
 A client runs inside its user's process. It cannot renew its session or answer recalls while a C function holds the
 interpreter's lock, or while the process is stopped, and the leader then ends the session. Between calls the client has
 nothing uncommitted, so that loses nothing. But a change that is sent under the ended session fails, and repeating it is
-not safe: the client cannot tell whether an earlier attempt was applied.
+not safe: the client cannot know whether an earlier attempt was applied.
 """
 
 import logging

@@ -129,7 +129,7 @@ async def _shared(
     background: trio.Nursery,
 ) -> Shared:
     with trio.move_on_after(_LEASES_S):  # nothing is kept in memory before the first renewal of the session
-        while not connection.metadata.left_s():  # noqa: ASYNC110 - nothing tells of it
+        while not connection.metadata.left_s():  # noqa: ASYNC110 - there is no event for it
             await trio.sleep(0.001)
     watch, mounts = SessionWatch(connection.session, cluster.nodes), mountinfo.mounts()
     background.start_soon(watch.warn_of_silence)

@@ -1,4 +1,4 @@
-"""What the client tells of a file: :class:`FileStatus`, and :class:`Entry` for a name in a directory."""
+"""The metadata that the client returns: :class:`FileStatus`, and :class:`Entry` for a name in a directory."""
 
 import os
 import stat

@@ -9,10 +9,10 @@ import logging
 import os
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from types import TracebackType
-from typing import IO, Any, Final, cast
+from typing import IO, Any, Concatenate, Final, ParamSpec, TypeVar
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.client.client import AsyncClient
@@ -26,6 +26,9 @@ from shoalfs.client.status import Entry, FileStatus
 from shoalfs.mds.messages import FsStat
 
 log = logging.getLogger("shoal.client")
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 _clients: "Final[weakref.WeakSet[Client]]" = weakref.WeakSet()
 _left_behind: Final[list[object]] = []
@@ -56,9 +59,12 @@ class Client:
                     weakref.finalize(self, loop.end).atexit = False
         return loop
 
-    def _call(self, method: Callable[..., Any], *args: Any, **options: Any) -> Any:
+    def _call(
+        self, method: Callable[Concatenate[AsyncClient, P], Awaitable[T]], *args: P.args, **options: P.kwargs
+    ) -> T:
         loop = self._running()
-        return loop.call(getattr(loop.client, method.__name__), *args, **options)  # a MountClient has its own
+        bound: Callable[P, Awaitable[T]] = getattr(loop.client, method.__name__)  # a MountClient has its own
+        return loop.call(bound, *args, **options)
 
     def _forked(self) -> None:
         """This is a new process, which has no thread but the present one."""
@@ -95,13 +101,13 @@ class Client:
     # --- looking -----------------------------------------------------------------------------------------------------
 
     def stat(self, path: Path, *, follow_symlinks: bool = True) -> FileStatus:
-        return cast("FileStatus", self._call(AsyncClient.stat, path, follow_symlinks=follow_symlinks))
+        return self._call(AsyncClient.stat, path, follow_symlinks=follow_symlinks)
 
     def exists(self, path: Path) -> bool:
-        return cast("bool", self._call(AsyncClient.exists, path))
+        return self._call(AsyncClient.exists, path)
 
     def scandir(self, path: Path = "/") -> list[Entry]:
-        return cast("list[Entry]", self._call(AsyncClient.scandir, path))
+        return self._call(AsyncClient.scandir, path)
 
     def scan(self, path: Path = "/") -> Iterator[Entry]:
         return self._iterate(AsyncClient.scan, path)
@@ -117,13 +123,13 @@ class Client:
                 yield loop.call(items.__anext__)
 
     def readlink(self, path: Path) -> bytes:
-        return cast("bytes", self._call(AsyncClient.readlink, path))
+        return self._call(AsyncClient.readlink, path)
 
     def filesystem_id(self) -> str:
-        return cast("str", self._call(AsyncClient.filesystem_id))
+        return self._call(AsyncClient.filesystem_id)
 
     def statfs(self) -> FsStat:
-        return cast("FsStat", self._call(AsyncClient.statfs))
+        return self._call(AsyncClient.statfs)
 
     # --- files -------------------------------------------------------------------------------------------------------
 
@@ -155,7 +161,7 @@ class Client:
         raw.sync()
 
     def read(self, path: Path, start: int | None = None, end: int | None = None) -> bytes:
-        return cast("bytes", self._call(AsyncClient.read, path, start, end))
+        return self._call(AsyncClient.read, path, start, end)
 
     def write(self, path: Path, data: Buffer, *, mode: int = 0o666, durable: bool = False) -> None:
         self._call(AsyncClient.write, path, data, mode=mode, durable=durable)
@@ -169,23 +175,21 @@ class Client:
     # --- many files at once ------------------------------------------------------------------------------------------
 
     def stat_many(self, paths: Sequence[Path], *, follow_symlinks: bool = True) -> list[FileStatus | OSError]:
-        found = self._call(AsyncClient.stat_many, paths, follow_symlinks=follow_symlinks)
-        return cast("list[FileStatus | OSError]", found)
+        return self._call(AsyncClient.stat_many, paths, follow_symlinks=follow_symlinks)
 
     def read_many(self, paths: Sequence[Path]) -> list[bytes | OSError]:
-        return cast("list[bytes | OSError]", self._call(AsyncClient.read_many, paths))
+        return self._call(AsyncClient.read_many, paths)
 
     def prefetch(self, paths: Sequence[Path]) -> int:
-        return cast("int", self._call(AsyncClient.prefetch, paths))
+        return self._call(AsyncClient.prefetch, paths)
 
     def read_ranges(self, ranges: Sequence[tuple[Path, int | None, int | None]]) -> list[bytes | OSError]:
-        return cast("list[bytes | OSError]", self._call(AsyncClient.read_ranges, ranges))
+        return self._call(AsyncClient.read_ranges, ranges)
 
     def write_many(
         self, files: Iterable[tuple[Path, Buffer]], *, mode: int = 0o666, durable: bool = False
     ) -> list[OSError | None]:
-        written = self._call(AsyncClient.write_many, list(files), mode=mode, durable=durable)
-        return cast("list[OSError | None]", written)
+        return self._call(AsyncClient.write_many, list(files), mode=mode, durable=durable)
 
     # --- names -------------------------------------------------------------------------------------------------------
 
@@ -225,10 +229,10 @@ class Client:
         self._call(AsyncClient.utime, path, atime_ns=atime_ns, mtime_ns=mtime_ns)
 
     def get_xattr(self, path: Path, name: str) -> bytes:
-        return cast("bytes", self._call(AsyncClient.get_xattr, path, name))
+        return self._call(AsyncClient.get_xattr, path, name)
 
     def list_xattrs(self, path: Path) -> list[str]:
-        return cast("list[str]", self._call(AsyncClient.list_xattrs, path))
+        return self._call(AsyncClient.list_xattrs, path)
 
     def set_xattr(self, path: Path, name: str, value: bytes) -> None:
         self._call(AsyncClient.set_xattr, path, name, value)

@@ -17,7 +17,7 @@ _AT_A_TIME: Final = 64
 
 
 class OutageError(OSError):
-    """Servers were away: the same may succeed later."""
+    """Servers were unreachable: a retry may succeed."""
 
 
 class Tiers:
@@ -43,7 +43,7 @@ class Tiers:
             return await mover.bytes_elsewhere(inode, inode.pool if pool is None else pool.id)
 
         found = await settle_all([partial(count, ino) for ino in files], _AT_A_TIME)
-        return {ino: _told(one, path) for (ino, path), one in zip(files.items(), found, strict=True)}
+        return {ino: _result(one, path) for (ino, path), one in zip(files.items(), found, strict=True)}
 
     async def assign(self, files: Mapping[int, Path], pool: Pool) -> dict[int, OSError]:
         """Make ``pool`` the files' own, to which what is written goes. Returns the errors."""
@@ -73,10 +73,10 @@ class Tiers:
             except ShoalError as error:
                 moved = [error] * len(inodes)
             outcomes |= zip((inode.ino for inode in inodes), moved, strict=True)
-        return {ino: _told(outcomes[ino], path) for ino, path in files.items()}
+        return {ino: _result(outcomes[ino], path) for ino, path in files.items()}
 
 
-def _told(outcome: int | ShoalError, path: Path) -> int | OSError:
+def _result(outcome: int | ShoalError, path: Path) -> int | OSError:
     return _error(outcome, path) if isinstance(outcome, ShoalError) else outcome
 
 

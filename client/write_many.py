@@ -1,8 +1,8 @@
-"""Writes many whole files, with requests that each carry all that are under way.
+"""Writes many whole files, with requests that each carry all that are in progress.
 
-New files are created under the lease of their directory, and committed together. Files that exist are fetched
-together, so that opening them asks nobody, and are written with O_SYNC, which needs no lease: their commits and their
-chunks share requests as those of any tasks do.
+New files are created under the lease of their directory, and committed together. Files that exist are fetched together,
+so that opening them takes no request, and are written with O_SYNC, which needs no lease: their commits and their chunks
+share requests as those of any tasks do.
 """
 
 import os

@@ -1,7 +1,6 @@
 """The CSI driver: directories of a cluster as volumes of Kubernetes.
 
-    kubelet, sidecars --gRPC--> server.py --> identity.py
-                                              controller.py --> volumes.py --> directory.py --> the cluster
+    kubelet, sidecars --gRPC--> server.py --> controller.py --> volumes.py --> directory.py --> the cluster
                                               node.py --> bind_mounts.py
                                                       --> mounter.py (a process of its own) --> `shoal mount`
 

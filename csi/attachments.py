@@ -37,12 +37,17 @@ async def attach(operator: Operator, volume_id: str, node_id: str, mode: Mode, *
     nodes = await _nodes_of(operator, volume_id)
     if node_id in nodes:
         if nodes[node_id] != read_only:
-            raise Refusal(Code.ALREADY_EXISTS, f"{volume_id} is attached to {node_id} with other rights: detach it")
+            raise Refusal(
+                Code.ALREADY_EXISTS, f"{volume_id} is attached to {node_id} with different access rights: detach it"
+            )
         return
     is_one_writer = mode is Mode.MULTI_NODE_SINGLE_WRITER and not read_only
     for other, only_reads in nodes.items():
         if not checks.allows_many_nodes(mode) or (is_one_writer and not only_reads):
-            raise Refusal(Code.FAILED_PRECONDITION, f"{volume_id} is attached to {other}, and its mode allows no more")
+            raise Refusal(
+                Code.FAILED_PRECONDITION,
+                f"{volume_id} is attached to {other}, and its access mode allows no further node",
+            )
     try:
         await grants.allow(operator.leader, node_id, os.fsencode(volume_id), read_only=read_only)
     except PosixError as error:
@@ -60,4 +65,4 @@ async def detach(operator: Operator, volume_id: str, node_id: str) -> None:
 
 async def check_detached(operator: Operator, volume_id: str) -> None:
     for name in await _nodes_of(operator, volume_id):
-        raise Refusal(Code.FAILED_PRECONDITION, f"{volume_id} is attached to {name}: end its pods first")
+        raise Refusal(Code.FAILED_PRECONDITION, f"{volume_id} is attached to {name}: delete its pods first")

@@ -1,4 +1,4 @@
-"""Shows a directory of a mount at a second place, and takes mounts off.
+"""Creates bind mounts, and unmounts.
 
 mount(8) makes a read-only bind mount in two steps. A crash between them leaves it writable, and the second step does
 not propagate from the driver's container to the host. So the mount is prepared while it is attached nowhere, by
@@ -43,7 +43,7 @@ def bind(source: str, below: str, target: str, *, read_only: bool, replaces: boo
             try:
                 directory = os.open(name, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=directory)
             except (FileNotFoundError, NotADirectoryError):
-                why = f"subPath {below!r}: no directory of the volume, or behind a symlink: make it first"
+                why = f"subPath {below!r}: not a directory of the volume, or behind a symlink: create it first"
                 raise Refusal(Code.FAILED_PRECONDITION, why) from None
             stack.callback(os.close, directory)
         assert directory is not None
@@ -63,7 +63,9 @@ def unmount(point: str, *, lazy: bool) -> None:
         return
     number = ctypes.get_errno()
     if number == errno.EBUSY:
-        raise Refusal(Code.FAILED_PRECONDITION, f"{point}: busy: end what uses it on the node (fuser -vm)")
+        raise Refusal(
+            Code.FAILED_PRECONDITION, f"{point}: busy: stop the processes that use it on the node (fuser -vm)"
+        )
     raise OSError(number, os.strerror(number), point)
 
 

@@ -1,4 +1,4 @@
-"""Checks what requests have in common, and says what it means here. A check that fails raises Refusal."""
+"""Validates and interprets the fields that several requests share. A check that fails raises Refusal."""
 
 import os
 from collections.abc import Mapping
@@ -70,7 +70,7 @@ def use_of(capability: m.VolumeCapability | None, unsupported: Code = Code.INVAL
     capability = complete(capability)
     assert capability.access_mode is not None
     if capability.mount is None:
-        raise Refusal(unsupported, "a volume of shoalfs is no block device: use volumeMode Filesystem")
+        raise Refusal(unsupported, "block volumes are not supported: use volumeMode Filesystem")
     if capability.mount.fs_type not in _FS_TYPES:
         raise Refusal(unsupported, f"fsType {capability.mount.fs_type[:50]!r}: expected shoalfs, or none")
     if capability.access_mode.value not in set(m.Mode):
@@ -100,7 +100,7 @@ def mount_options(flags: tuple[str, ...]) -> tuple[tuple[str, ...], MountTable]:
         try:
             settings = parse_options(option)
             if any(key.startswith(_OURS) for key in settings):
-                raise invalid(f"mountOptions: {name}: the driver sets this: leave it out")
+                raise invalid(f"mountOptions: {name}: the driver sets this option: remove it")
             load(None, settings)
         except UserError:
             raise invalid(f"mountOptions: {name}: unknown, or a wrong value: see the keys of [mount]") from None

@@ -1,7 +1,7 @@
 """Cluster: how the driver reaches the cluster.
 
-Each call has a connection and a session of its own. Between two calls the driver holds no lease for which a mount could
-wait, and there is nothing to repair after the cluster was away.
+Each call has its own connection and session. Between two calls the driver holds no lease for which a mount could wait,
+and it needs no recovery after an outage.
 """
 
 from collections.abc import Awaitable, Callable
@@ -24,7 +24,7 @@ CALL_S: Final = 50.0  # below the time after which the manifest's sidecars give 
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """The options of the command. They are looked at anew each time: a node may join while its mounter runs."""
+    """The options of the command. They are resolved again for each call: a node may join while its mounter runs."""
 
     mds: tuple[str, ...]
     config: str | None

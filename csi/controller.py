@@ -17,8 +17,8 @@ from shoalfs.csi import attachments, checks, cluster, parameters, volume_ids
 from shoalfs.csi import messages as m
 from shoalfs.csi.refusal import Code, Refusal, invalid
 from shoalfs.csi.server import Route, route
-from shoalfs.csi.turns import Turns
-from shoalfs.csi.volumes import Record, Volumes
+from shoalfs.csi.volume_locks import VolumeLocks
+from shoalfs.csi.volumes import VolumeRecord, Volumes
 from shoalfs.host.operator_calls import ask_status
 from shoalfs.mds.messages import TargetState
 
@@ -38,7 +38,7 @@ _WITH_GRANTS: Final = (
     m.ControllerFeature.PUBLISH_READONLY,
     m.ControllerFeature.LIST_VOLUMES_PUBLISHED_NODES,
 )
-_LOOK_S: Final = 0.2
+_POLL_S: Final = 0.2
 _SWEEP_AGAIN_S: Final = 30.0
 
 
@@ -52,7 +52,7 @@ class Controller:
         self._gives_grants = gives_grants
         self._cluster = where
         self._root = root
-        self._turns = Turns()
+        self._locks = VolumeLocks()
         self._has_deleted = threading.Event()
 
     def routes(self) -> list[Route]:
@@ -68,7 +68,8 @@ class Controller:
         ]
 
     async def run(self, *, task_status: "trio.TaskStatus[None]") -> None:
-        """Remove the files of deleted volumes, until cancelled. Raises OSError if the cluster is away at the start."""
+        """Remove the files of deleted volumes, until cancelled. Raises OSError if the cluster is unreachable at the
+        start."""
         async with self._volumes() as volumes:
             await volumes.forget_unfinished()
         task_status.started()
@@ -82,7 +83,7 @@ class Controller:
                 is_done = False
             with trio.move_on_after(math.inf if is_done else _SWEEP_AGAIN_S):
                 while not self._has_deleted.is_set():  # noqa: ASYNC110 - a thread sets it
-                    await trio.sleep(_LOOK_S)
+                    await trio.sleep(_POLL_S)
 
     @asynccontextmanager
     async def _volumes(self) -> AsyncIterator[Volumes]:
@@ -108,12 +109,12 @@ class Controller:
         if request.volume_content_source is not None:
             raise invalid("dataSource: the driver has no snapshots and no clones: copy the files with a job")
         if request.accessibility_requirements is not None or request.mutable_parameters:
-            raise invalid("the driver has no topology and no mutable parameters: leave them out")
-        wanted = Record(parameters.parse(request.parameters), checks.size_of(request.capacity_range))
-        with self._turns.of(volume_id):
+            raise invalid("topology and mutable parameters are not supported: remove them")
+        wanted = VolumeRecord(parameters.parse(request.parameters), checks.size_of(request.capacity_range))
+        with self._locks.hold(volume_id):
             found = self._with_volumes(lambda volumes: volumes.create(volume_id, wanted))
         if found.parameters != wanted.parameters or not checks.fits(found.size_bytes, request.capacity_range):
-            raise Refusal(Code.ALREADY_EXISTS, f"{volume_id} exists with another size or other parameters")
+            raise Refusal(Code.ALREADY_EXISTS, f"{volume_id} exists with a different size or different parameters")
         return m.OneVolume(m.Volume(found.size_bytes, volume_id))
 
     def delete(self, request: m.DeleteVolume) -> m.Empty:
@@ -124,13 +125,13 @@ class Controller:
             if record is None:
                 raise Refusal(
                     Code.FAILED_PRECONDITION,
-                    f"{request.volume_id}: this controller has not made it, and leaves it: use the policy Retain",
+                    f"{request.volume_id}: not created by this controller: use the reclaim policy Retain",
                 )
             await attachments.check_detached(volumes.operator, request.volume_id)
             await volumes.delete(request.volume_id, record)
 
         try:
-            with self._turns.of(request.volume_id):
+            with self._locks.hold(request.volume_id):
                 self._with_volumes(work)
         except Refusal as refusal:
             if refusal.code is not Code.NOT_FOUND:
@@ -149,8 +150,8 @@ class Controller:
             if request.node_id != self._own_node:
                 await attachments.attach(volumes.operator, volume_id, request.node_id, use.mode, read_only=read_only)
 
-        # The first grant of a directory walks all below it. That goes on when the caller gives up, for its next try.
-        with self._turns.of(volume_id):
+        # The first grant of a directory walks all below it. That continues when the caller gives up, for its next try.
+        with self._locks.hold(volume_id):
             self._with_volumes(work, math.inf)
         if read_only:
             return m.Attached({m.READ_ONLY: "true"})
@@ -159,7 +160,7 @@ class Controller:
     def detach(self, request: m.DetachVolume) -> m.Empty:
         checks.required(volume_id=request.volume_id)
         volume_id = request.volume_id
-        with self._turns.of(volume_id):
+        with self._locks.hold(volume_id):
             self._with_volumes(lambda volumes: attachments.detach(volumes.operator, volume_id, request.node_id))
         return m.Empty()
 
@@ -177,7 +178,7 @@ class Controller:
         except Refusal as refusal:
             return m.Validated(message=checks.shortened(str(refusal)))
         if request.mutable_parameters or (request.parameters and record and record.parameters != wanted):
-            return m.Validated(message="the volume was made with other parameters")
+            return m.Validated(message="the volume was created with different parameters")
         return m.Validated(m.Confirmed(request.volume_context, request.volume_capabilities, request.parameters))
 
     def list_volumes(self, request: m.ListVolumes) -> m.VolumePage:
@@ -188,9 +189,9 @@ class Controller:
         """
         after = request.starting_token
         if request.max_entries < 0:
-            raise invalid("max_entries: it is negative")
+            raise invalid("max_entries: must not be negative")
         if after and not volume_ids.is_id(after):
-            raise Refusal(Code.ABORTED, "starting_token: not one of this driver: list from the beginning")
+            raise Refusal(Code.ABORTED, "starting_token: not valid: restart the listing")
 
         async def work(volumes: Volumes) -> m.VolumePage:
             granted = await attachments.by_volume(volumes.operator) if self._gives_grants else {}
@@ -240,12 +241,12 @@ class Controller:
         async def work(volumes: Volumes) -> int:
             record = await volumes.record(volume_id)
             if record is None:
-                raise invalid(f"{volume_id}: this controller has not made it, and does not set its size")
+                raise invalid(f"{volume_id}: not created by this controller, so it cannot be resized")
             if record.size_bytes < size_bytes:
                 await volumes.resize(volume_id, size_bytes)
             return max(record.size_bytes, size_bytes)
 
-        with self._turns.of(volume_id):
+        with self._locks.hold(volume_id):
             size_bytes = self._with_volumes(work)
         if not checks.fits(size_bytes, wanted):
             raise Refusal(Code.OUT_OF_RANGE, f"{volume_id} has {size_bytes} bytes, and never shrinks")

@@ -10,9 +10,8 @@ import os
 from contextlib import suppress
 
 from shoalfs.client import many
-from shoalfs.client.client import AsyncClient
+from shoalfs.client.client import AsyncClient, rooted
 from shoalfs.client.errors import os_errors
-from shoalfs.client.rooted import rooted
 from shoalfs.client.status import FileStatus
 from shoalfs.mds.messages import RenameFlags
 

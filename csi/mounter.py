@@ -18,12 +18,14 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import BinaryIO, Final, Protocol
 
 from shoalfs.base.errors import UserError
-from shoalfs.csi import bind_mounts, checks, cluster, mount_process, mounts, server, volume_ids
+from shoalfs.csi import bind_mounts, checks, cluster, mounts, server, volume_ids
 from shoalfs.csi import messages as m
 from shoalfs.csi.refusal import Code, Refusal, no_volume
+from shoalfs.fs.holder import status
 from shoalfs.host import mountinfo, processes, unmounting
 from shoalfs.host.stale_session import end_session
 from shoalfs.host.state_dir import StateDir
@@ -32,7 +34,7 @@ from shoalfs.process import system
 log: Final = logging.getLogger("shoal.csi")
 
 _START_S: Final = 20  # for a new mount to reach the cluster
-_TURN_S: Final = 30.0
+_LOCK_WAIT_S: Final = 30.0
 _END_S: Final = 70  # for an unmounted one to commit what it has; it gives up after 60 s
 _LINGER_S: Final = 1.0  # an unmounted one that still runs after this is sent SIGTERM
 _CALL_S: Final = 110.0  # the kubelet waits for 120 s
@@ -42,7 +44,7 @@ _ERROR_LINE: Final = re.compile(r'^\S+ \S+ ERROR |"level": "error"')  # as text,
 _CANNOT_HOLD: Final = "-o holder:"  # in the message of a mount whose kernel is too old for a holder
 
 
-class Mounting(Protocol):
+class MounterService(Protocol):
     """All methods can be repeated, and raise Refusal."""
 
     def find(self, request: m.Mount) -> m.Empty:
@@ -83,7 +85,7 @@ class Mounter:
         volume_id, point = volume_ids.checked(request.volume_id), checks.absolute("point", request.point)
         asked = checks.mount_options(request.options)[0]
         options = ",".join((*(one for one in asked if one != checks.NO_HOLDER), "allow_other", f"subdir={volume_id}"))
-        with self._turn(point) as lock:
+        with self._point_lock(point) as lock:
             if mounts.of_volume(volume_id, point) is not None:
                 if not mounts.is_dead(point):
                     return m.Empty()
@@ -91,24 +93,26 @@ class Mounter:
                 bind_mounts.unmount(point, lazy=True)
             failure = self._start(point, options if checks.NO_HOLDER in asked else f"holder,{options}", lock)
             if _CANNOT_HOLD in failure and "holder" not in asked:
-                log.warning("%s: this mount ends when its process does: %s", point, failure)
+                log.warning(
+                    "%s: mounted without a holder, so it does not survive a crash of its process: %s", point, failure
+                )
                 failure = self._start(point, options, lock)
         if failure:
             raise Refusal(Code.INTERNAL, failure)
         return m.Empty()
 
     def _start(self, point: str, options: str, lock: BinaryIO) -> str:
-        """Why it has not mounted; empty if it has."""
+        """Run `shoal mount`. Returns its error message; empty on success."""
         lock.truncate(0)
         command = self._command(point, options)
-        status = subprocess.call(
+        exit_code = subprocess.call(
             command, stdin=subprocess.DEVNULL, stdout=lock, stderr=lock, cwd="/", start_new_session=True
         )
-        if status == 0:
+        if exit_code == 0:
             return ""
         lock.seek(0)
-        said = lock.read().decode(errors="replace").strip().rpartition("\n")[2].removeprefix("shoal: ")
-        return said or f"shoal mount has ended with status {status}"
+        last_line = lock.read().decode(errors="replace").strip().rpartition("\n")[2].removeprefix("shoal: ")
+        return last_line or f"shoal mount exited with status {exit_code}"
 
     def _command(self, point: str, options: str) -> list[str]:
         where = self._cluster
@@ -119,7 +123,7 @@ class Mounter:
 
     def unmount(self, request: m.Mount) -> m.Empty:
         point = checks.absolute("point", request.point)
-        with self._turn(point):
+        with self._point_lock(point):
             if (mounted := mounts.of_volume(request.volume_id, point)) is not None:
                 is_dead = mounts.is_dead(point)
                 bind_mounts.unmount(point, lazy=is_dead)
@@ -131,7 +135,11 @@ class Mounter:
         return m.Empty()
 
     def _await_end(self, point: str) -> None:
-        """A mount has the lock of its session file as long as it lives (`host/previous_session.py`)."""
+        """A mount holds the lock of its session file as long as it lives (`host/previous_session.py`).
+
+        A container with a hostPath volume above the kubelet's directory gets a private copy of every mount below it.
+        The kernel keeps the filesystem for that copy, so its process sees no unmount. SIGTERM makes it commit and exit.
+        """
         path, signalled = self._state.session_file(point), set()
         give_up = time.monotonic() + _END_S
         with suppress(FileNotFoundError), open(path, "rb") as session:
@@ -139,9 +147,11 @@ class Mounter:
                 if time.monotonic() > give_up:
                     why = f"unmounted, but its process has not ended: read {self._state.mount_log(point)}"
                     raise Refusal(Code.UNAVAILABLE, f"{point}: {why}")
-                if (process := mount_process.server_of(path)) is not None and process not in signalled:
+                if (process := _server_of(path)) is not None and process not in signalled:
                     log.info(
-                        "%s: unmounted, but process %d still runs: asking it to commit and end", point, process.pid
+                        "%s: unmounted, but process %d still runs: sending SIGTERM so that it commits and exits",
+                        point,
+                        process.pid,
                     )
                     signalled.add(process)
                     processes.send(process, signal.SIGTERM)
@@ -158,14 +168,14 @@ class Mounter:
             os.unlink(path)
 
     @contextmanager
-    def _turn(self, point: str) -> Iterator[BinaryIO]:
+    def _point_lock(self, point: str) -> Iterator[BinaryIO]:
         """Hold the lock of a mount point. Its file is removed when nothing is mounted there."""
         path = self._lock_file(point)
         os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)
         while True:
             with open(path, "a+b", buffering=0) as file:
-                if not _lock_within(file.fileno(), _TURN_S):
-                    raise Refusal(Code.ABORTED, f"{point}: an earlier call about it is under way: try again")
+                if not _lock_within(file.fileno(), _LOCK_WAIT_S):
+                    raise Refusal(Code.ABORTED, f"{point}: an earlier call for it is in progress: try again")
                 if os.fstat(file.fileno()).st_nlink == 0:
                     continue  # the earlier holder has removed it
                 try:
@@ -213,3 +223,46 @@ class RemoteMounter:
             return server.ask(self._path, call, request, _CALL_S)
         except Refusal as refusal:
             raise Refusal(refusal.code, f"the mounter of this node: {refusal}") from refusal
+
+
+def _server_of(session_file: str) -> processes.Identity | None:
+    """The process that serves the mount, if SIGTERM would make it commit. The processes of a mount are those that hold
+    the lock of its session file.
+
+    None also while it is ending because of an earlier SIGTERM: it has removed its handler then, and a second signal
+    would end it before it has committed. A holder is never chosen, for the same reason; it exits after its server.
+    """
+    owners = _lock_owners(os.path.realpath(session_file))
+    held = status.read(status.path_of(session_file))
+    if held is not None and owners.keys() & {held.holder, held.server}:
+        server = owners.get(held.server) if held.serving else None
+    else:
+        server = next(iter(owners.values()), None)
+    return server if server is not None and _handles_sigterm(server.pid) else None
+
+
+def _lock_owners(path: str) -> dict[int, processes.Identity]:
+    """Descriptors are compared by their links: stat(2) would wait for any mount that hangs."""
+    owners = {}
+    for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
+        with suppress(FileNotFoundError, ProcessLookupError, PermissionError):  # it has ended, or is not ours
+            process = processes.identity(pid)
+            if process is not None and any(_is_lock(pid, number, path) for number in os.listdir(f"/proc/{pid}/fd")):
+                owners[pid] = process
+    return owners
+
+
+def _is_lock(pid: int, number: str, path: str) -> bool:
+    try:
+        is_file = os.readlink(f"/proc/{pid}/fd/{number}") == path
+        return is_file and b"\nlock:" in Path(f"/proc/{pid}/fdinfo/{number}").read_bytes()
+    except FileNotFoundError:
+        return False  # it was closed meanwhile
+
+
+def _handles_sigterm(pid: int) -> bool:
+    try:
+        caught = re.search(rb"^SigCgt:\s*(\w+)", Path(f"/proc/{pid}/status").read_bytes(), re.MULTILINE)
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+    return caught is not None and bool(int(caught[1], 16) >> (signal.SIGTERM - 1) & 1)

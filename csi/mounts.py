@@ -1,4 +1,4 @@
-"""What is mounted on this node, and whether it answers."""
+"""What is mounted on this node, and whether it responds."""
 
 import errno
 import os
@@ -54,7 +54,7 @@ def _ask(point: str, answer: Future[os.statvfs_result]) -> None:
 
 
 def is_dead(point: str) -> bool:
-    """Whether the mount has no process any more. One that is slow, or whose cluster is away, is alive."""
+    """Whether the mount has no process any more. One that is slow, or whose cluster is unreachable, is alive."""
     try:
         statistics(point)
     except OSError as error:

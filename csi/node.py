@@ -11,15 +11,15 @@ from typing import Final
 
 from shoalfs.csi import bind_mounts, checks, mounts, volume_ids
 from shoalfs.csi import messages as m
-from shoalfs.csi.mounter import Mounting
+from shoalfs.csi.mounter import MounterService
 from shoalfs.csi.node_records import NodeRecord, NodeRecords, Published, Staged
 from shoalfs.csi.refusal import Code, Refusal, invalid
 from shoalfs.csi.server import Route, route
-from shoalfs.csi.turns import Turns
+from shoalfs.csi.volume_locks import VolumeLocks
 from shoalfs.host.mountinfo import Mount
 from shoalfs.mds.messages.grants import GRANTS_PER_NAME_MAX
 
-_TROUBLES: Final = {
+_CONDITIONS: Final = {
     errno.ENOTCONN: "its mount has ended: restart the pod's containers, and read the log of the node's mounter",
     errno.ENOENT: "its directory was removed from the cluster",
     errno.ESTALE: "its directory was removed from the cluster",
@@ -29,11 +29,11 @@ _TROUBLES: Final = {
 
 
 class Node:
-    def __init__(self, node_id: str, mounter: Mounting, records: NodeRecords) -> None:
+    def __init__(self, node_id: str, mounter: MounterService, records: NodeRecords) -> None:
         self._id = node_id
         self._mounter = mounter
         self._records = records
-        self._turns = Turns()
+        self._locks = VolumeLocks()
 
     def routes(self) -> list[Route]:
         features = m.Features(tuple(m.Feature(m.Choice(feature)) for feature in m.NodeFeature))
@@ -54,14 +54,14 @@ class Node:
         volume_id = volume_ids.checked(request.volume_id)
         read_only = use.is_read_only or m.READ_ONLY in request.publish_context
         wanted = Staged(point, use.mode, (*use.options, "ro") if read_only else use.options)
-        with self._turns.of(volume_id):
+        with self._locks.hold(volume_id):
             record = self._records.read(volume_id)
             before = record.staged
             if before is not None and before.point != point and mounts.of_volume(volume_id, before.point):
                 raise Refusal(Code.FAILED_PRECONDITION, f"{volume_id} is staged at {before.point}: unstage it first")
             if _mounted(volume_id, point) is None:
                 if not os.path.isdir(point):
-                    raise invalid(f"staging_target_path: {point}: no directory: make it first")
+                    raise invalid(f"staging_target_path: {point}: not a directory: create it first")
                 self._mounter.find(m.Mount(volume_id))
             elif not mounts.is_dead(point):
                 if before not in (None, wanted):
@@ -74,7 +74,7 @@ class Node:
     def unstage(self, request: m.VolumeAt) -> m.Empty:
         checks.required(volume_id=request.volume_id, staging_target_path=request.path)
         volume_id, point = request.volume_id, checks.absolute("staging_target_path", request.path)
-        with self._turns.of(volume_id):
+        with self._locks.hold(volume_id):
             record = self._records.read(volume_id)
             if (record.staged is not None and record.staged.point == point) or mounts.of_volume(volume_id, point):
                 if targets := _targets(volume_id, record):
@@ -92,10 +92,10 @@ class Node:
             raise Refusal(Code.FAILED_PRECONDITION, "staging_target_path: missing: stage the volume first")
         point = checks.absolute("staging_target_path", request.staging_target_path)
         if point == target:
-            raise invalid("target_path: it is the staging path: name another")
+            raise invalid("target_path: same as the staging path: use a different path")
         volume_id = volume_ids.checked(request.volume_id)
         wanted = Published(use.mode, use.options, request.readonly or use.is_read_only, below)
-        with self._turns.of(volume_id):
+        with self._locks.hold(volume_id):
             record = self._records.read(volume_id)
             source = self._source(volume_id, point, record)
             if (found := _mounted(volume_id, target)) is not None:
@@ -131,10 +131,10 @@ class Node:
     def unpublish(self, request: m.VolumeAt) -> m.Empty:
         checks.required(volume_id=request.volume_id, target_path=request.path)
         volume_id, target = request.volume_id, checks.absolute("target_path", request.path)
-        with self._turns.of(volume_id):
+        with self._locks.hold(volume_id):
             staged = self._records.read(volume_id).staged
             if staged is not None and staged.point == target:
-                raise invalid("target_path: it is the staging path: unstage the volume instead")
+                raise invalid("target_path: same as the staging path: unstage the volume instead")
             if mounts.of_volume(volume_id, target) is not None:
                 # The staged mount is what commits. A probe that hangs in this one must not keep a pod from ending.
                 bind_mounts.unmount(target, lazy=True)
@@ -158,8 +158,8 @@ class Node:
         try:
             found = mounts.statistics(point)
         except OSError as error:
-            trouble = _TROUBLES.get(error.errno, f"its mount fails: {error.strerror}")
-            return m.VolumeStats(volume_condition=m.Condition(True, checks.shortened(trouble)))
+            condition = _CONDITIONS.get(error.errno, f"its mount fails: {error.strerror}")
+            return m.VolumeStats(volume_condition=m.Condition(True, checks.shortened(condition)))
         block = found.f_frsize
         usage = (
             m.Usage(
@@ -167,14 +167,16 @@ class Node:
             ),
             m.Usage(found.f_favail, found.f_files, found.f_files - found.f_ffree, m.Unit.INODES),
         )
-        return m.VolumeStats(usage, m.Condition(False, "mounted, and it answers"))
+        return m.VolumeStats(usage, m.Condition(False, "mounted and responding"))
 
 
 def _mounted(volume_id: str, point: str) -> Mount | None:
     """The mount of the volume at ``point``. Raises Refusal if something else is mounted there."""
     found = mounts.of_volume(volume_id, point)
     if found is None and mounts.at(point) is not None:
-        raise Refusal(Code.ALREADY_EXISTS, f"{point}: something else is mounted there: unmount it, or name another")
+        raise Refusal(
+            Code.ALREADY_EXISTS, f"{point}: another filesystem is mounted there: unmount it, or use a different path"
+        )
     return found
 
 

@@ -49,7 +49,9 @@ class NodeRecords:
         except FileNotFoundError:
             return NodeRecord()
         except msgspec.DecodeError as error:
-            log.warning("%s: damaged, so mounts of %s are taken as they are: %s", path, volume_id, error)
+            log.warning(
+                "%s: damaged, so the arguments of existing mounts of %s are not checked: %s", path, volume_id, error
+            )
             return NodeRecord()
 
     def write(self, volume_id: str, record: NodeRecord) -> None:

@@ -31,7 +31,7 @@ def parse(given: Mapping[str, str]) -> Parameters:
     """Raises Refusal."""
     ours = {key: value for key, value in given.items() if not key.startswith(_OF_KUBERNETES)}
     if unknown := sorted(ours.keys() - _KNOWN):
-        raise invalid(f"parameter {unknown[0][:50]!r}: unknown: known are {', '.join(_KNOWN)}")
+        raise invalid(f"parameter {unknown[0][:50]!r}: unknown: expected one of {', '.join(_KNOWN)}")
     try:
         return msgspec.convert(ours, Parameters, strict=False)
     except msgspec.ValidationError as error:

@@ -48,7 +48,7 @@ def no_volume(volume_id: str) -> Refusal:
 
 
 def refusal_of(error: BaseException) -> Refusal | None:
-    """The answer to an error that was to be expected; None for a fault of ours."""
+    """The answer to an error that was to be expected; None for a bug."""
     if isinstance(error, Refusal):
         return error
     if isinstance(error, UserError):

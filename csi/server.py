@@ -50,7 +50,7 @@ def route(call: Call[Request, Reply], handler: Callable[[Request], Reply]) -> Ro
 
 @asynccontextmanager
 async def serving(path: str, routes: Iterable[Route]) -> AsyncIterator[None]:
-    """Serve at the socket ``path`` while the block runs. Calls that are under way then are finished, and answered
+    """Serve at the socket ``path`` while the block runs. Calls that are in progress then are finished, and answered
     if that takes some seconds at most. Raises UserError, OSError."""
     _check_free(path)
     room = threading.Semaphore(_CALLS_MAX)
@@ -64,7 +64,7 @@ async def serving(path: str, routes: Iterable[Route]) -> AsyncIterator[None]:
     try:
         server.add_insecure_port(_target(path))
     except RuntimeError as error:
-        raise UserError(f"csi: {path}: cannot listen there: name a socket in a directory that you may write") from error
+        raise UserError(f"csi: {path}: cannot listen there: use a socket in a writable directory") from error
     server.start()
     log.info("serving unix://%s", path)
     try:
@@ -89,7 +89,7 @@ def is_served(path: str) -> bool:
     """Whether a process listens at the socket ``path``. Raises UserError, OSError."""
     with suppress(FileNotFoundError, ConnectionRefusedError), socket.socket(socket.AF_UNIX) as probe:
         if not stat.S_ISSOCK(os.lstat(path).st_mode):
-            raise UserError(f"csi: {path}: exists, and is no socket: name another")
+            raise UserError(f"csi: {path}: exists and is not a socket: use a different path")
         probe.connect(path)
         return True
     return False
@@ -107,7 +107,7 @@ def _answer(route: Route, room: threading.Semaphore, data: bytes, context: grpc.
             return encoding.encode(route.handler(request))
         subject = printable(getattr(request, "volume_id", "") or getattr(request, "name", ""))[:200]
         if not room.acquire(blocking=False):
-            raise Refusal(Code.UNAVAILABLE, f"{_CALLS_MAX} calls are under way: try again")
+            raise Refusal(Code.UNAVAILABLE, f"{_CALLS_MAX} calls are in progress: try again")
         try:
             reply = encoding.encode(route.handler(request))
         finally:
@@ -115,8 +115,8 @@ def _answer(route: Route, room: threading.Semaphore, data: bytes, context: grpc.
     except Exception as error:
         refusal = refusal_of(next(iter(leaves(error))))
         if refusal is None:
-            log.exception("%s %s: a fault of the driver", name, subject)
-            refusal = Refusal(Code.INTERNAL, f"a fault of the driver ({type(error).__name__}): read its log")
+            log.exception("%s %s: internal error", name, subject)
+            refusal = Refusal(Code.INTERNAL, f"internal error of the driver ({type(error).__name__}): read its log")
         text = printable(str(refusal))[:_ERROR_CHARS_MAX]
         log.warning("%s %s: %s: %s", name, subject, refusal.code.name, text)
         context.abort(grpc.StatusCode[refusal.code.name], text)

@@ -38,7 +38,7 @@ _DELETED: Final = ".deleted"
 _RETAINED: Final = ".retained"
 
 
-class Record(msgspec.Struct, frozen=True):
+class VolumeRecord(msgspec.Struct, frozen=True):
     """``size_bytes`` 0: an operator has removed its quota."""
 
     parameters: Parameters
@@ -62,20 +62,22 @@ class Volumes:
         except (FileNotFoundError, NotADirectoryError):
             raise no_volume(volume_id) from None
 
-    async def record(self, volume_id: str) -> Record | None:
+    async def record(self, volume_id: str) -> VolumeRecord | None:
         """None if the controller has not made it. Raises Refusal if there is no such directory."""
         await self.directory(volume_id)
         return await self.record_if_any(volume_id)
 
-    async def record_if_any(self, path: str) -> Record | None:
+    async def record_if_any(self, path: str) -> VolumeRecord | None:
         if os.path.dirname(path) != self._root:
             return None
         try:
             directory = await self._top.descend(path)
             made = msgspec.json.decode(await directory.files.get_xattr("/", _RECORD), type=Parameters)
-            return Record(made, (await self._limits(path)).size_bytes or 0)
+            return VolumeRecord(made, (await self._limits(path)).size_bytes or 0)
         except msgspec.DecodeError as error:
-            log.warning("%s: the attribute %s is damaged, so this counts as no volume: %s", path, _RECORD, error)
+            log.warning(
+                "%s: the attribute %s is damaged, so the directory is not treated as a volume: %s", path, _RECORD, error
+            )
         except (OSError, PosixError) as error:
             if error.errno not in (errno.ENODATA, errno.ENOENT, errno.ENOTDIR, errno.ESTALE):
                 raise
@@ -99,7 +101,7 @@ class Volumes:
             path = os.path.dirname(path)
         return (await self._files.get_xattr(path, _POOL)).decode()
 
-    async def create(self, volume_id: str, record: Record) -> Record:
+    async def create(self, volume_id: str, record: VolumeRecord) -> VolumeRecord:
         """The record of the volume, which is another than ``record`` if it exists already."""
         if not await self._files.exists(volume_id):
             root, making = await self._place(_MAKING)
@@ -114,10 +116,10 @@ class Volumes:
                 raise
         found = await self.record_if_any(volume_id)
         if found is None:
-            raise Refusal(Code.ALREADY_EXISTS, f"{volume_id} exists, but the driver has not made it: move it away")
+            raise Refusal(Code.ALREADY_EXISTS, f"{volume_id} exists, but was not created by the driver: rename it")
         return found
 
-    async def _set_up(self, directory: Directory, name: str, record: Record) -> None:
+    async def _set_up(self, directory: Directory, name: str, record: VolumeRecord) -> None:
         files, wanted = directory.files, record.parameters
         if wanted.pool:
             try:
@@ -144,7 +146,7 @@ class Volumes:
         limit_bytes = None if status.quota is None else status.quota.limits.size_bytes
         return LIMIT_MAX if limit_bytes is None else max(0, limit_bytes - status.usage.size_bytes)
 
-    async def delete(self, volume_id: str, record: Record) -> None:
+    async def delete(self, volume_id: str, record: VolumeRecord) -> None:
         """Take the volume away; :meth:`sweep` removes its files. Its new name differs from those of earlier volumes of
         the same name."""
         root, place = await self._place(_RETAINED if record.parameters.on_delete == "retain" else _DELETED)

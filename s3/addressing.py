@@ -1,13 +1,15 @@
 """What a request is about: bucket, key and parameters, from its target, its Host and x-amz-copy-source."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from shoalfs.s3.errors import Code, S3Error
+from shoalfs.s3.xml import PARTS_MAX
 
+_DIGITS_MAX: Final = 10
 _NEW_BUCKET: Final = re.compile(r"(?!.*\.\.)[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
 _IPV4: Final = re.compile(r"[0-9]+(\.[0-9]+){3}")
 _BUCKET: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,254}")
@@ -42,13 +44,13 @@ def decode(text: str) -> str:
     if "%" not in text and text.isascii() and "\0" not in text:
         return text
     if _BAD_ESCAPE.search(text):
-        raise S3Error(Code.InvalidURI, "A percent sign has to be followed by two hexadecimal digits.")
+        raise S3Error(Code.InvalidURI, "A percent sign must be followed by two hexadecimal digits.")
     try:
         decoded = unquote_to_bytes(text).decode()
     except UnicodeDecodeError as error:
-        raise S3Error(Code.InvalidURI, "The address is no UTF-8 in percent-encoding.") from error
+        raise S3Error(Code.InvalidURI, "The URI is not percent-encoded UTF-8.") from error
     if "\0" in decoded:
-        raise S3Error(Code.InvalidURI, "The address has a NUL character.")
+        raise S3Error(Code.InvalidURI, "The URI contains a NUL character.")
     return decoded
 
 
@@ -91,12 +93,28 @@ def _parameter(part: str) -> tuple[str, str]:
     return decode(name), decode(value)
 
 
+def number(values: Mapping[str, str], name: str, default: int) -> int:
+    """The number in the parameter or header ``name``; ``default`` if it is missing or empty. Raises S3Error."""
+    text = values.get(name) or str(default)
+    if not text.isascii() or not text.isdecimal() or len(text) > _DIGITS_MAX:
+        raise S3Error(Code.InvalidArgument, f"{name} must be a number.", details={"ArgumentName": name})
+    return int(text)
+
+
+def part_number(query: Mapping[str, str]) -> int:
+    """The parameter partNumber. Raises S3Error."""
+    text = query.get("partNumber", "")
+    if not text.isascii() or not text.isdecimal() or len(text) > _DIGITS_MAX or not 0 < int(text) <= PARTS_MAX:
+        raise S3Error(Code.InvalidArgument, f"Part number must be an integer between 1 and {PARTS_MAX}, inclusive")
+    return int(text)
+
+
 def copy_source(header: str) -> CopySource:
     """Parse x-amz-copy-source: ``[/]BUCKET/KEY[?versionId=ID]`` in percent-encoding."""
     path, _, query = header.partition("?")
     bucket, _, key = decode(path).removeprefix("/").partition("/")
     if not bucket or not key:
-        raise S3Error(Code.InvalidArgument, "x-amz-copy-source has to be BUCKET/KEY.")
+        raise S3Error(Code.InvalidArgument, "x-amz-copy-source must be BUCKET/KEY.")
     return CopySource(*_checked(bucket, key), dict(parameters(query)).get("versionId", ""))
 
 
@@ -104,5 +122,5 @@ def _checked(bucket: str, key: str) -> Address:
     if bucket and not is_bucket_name(bucket):
         raise S3Error(Code.InvalidBucketName, details={"BucketName": bucket})
     if key and not bucket:
-        raise S3Error(Code.InvalidURI, "The address has a key and no bucket.")
+        raise S3Error(Code.InvalidURI, "The URI has a key but no bucket.")
     return Address(bucket, key)

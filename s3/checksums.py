@@ -14,8 +14,9 @@ from typing import Final, Protocol
 import xxhash
 from awscrt import checksums as crt
 
+from shoalfs.base.buffers import Buffer
 from shoalfs.s3.errors import Code, S3Error
-from shoalfs.s3.messages import Checksum, Piece
+from shoalfs.s3.messages import Checksum
 
 DEFAULT: Final = "CRC64NVME"  # of objects that come without a checksum
 
@@ -26,18 +27,18 @@ _NO_VALUES: Final = {f"{PREFIX}{name}" for name in ("algorithm", "mode", "type")
 class Hash(Protocol):
     """As those of hashlib."""
 
-    def update(self, data: Piece, /) -> None: ...
+    def update(self, data: Buffer, /) -> None: ...
 
     def digest(self) -> bytes: ...
 
 
 class _Crc:
-    def __init__(self, step: Callable[[Piece, int], int], size_bytes: int) -> None:
+    def __init__(self, step: Callable[[Buffer, int], int], size_bytes: int) -> None:
         self._step = step
         self._size_bytes = size_bytes
         self._value = 0
 
-    def update(self, data: Piece, /) -> None:
+    def update(self, data: Buffer, /) -> None:
         self._value = self._step(data, self._value)
 
     def digest(self) -> bytes:
@@ -82,7 +83,7 @@ def sent(headers: Mapping[str, str]) -> Checksum | None:
     algorithm = algorithm_of(names[0])
     value = headers[names[0]]
     if not _is_digest(value, ALGORITHMS[algorithm].size_bytes):
-        raise S3Error(Code.BadDigest, f"The value of {names[0]} is no checksum in base64.")
+        raise S3Error(Code.BadDigest, f"The value of {names[0]} is not a base64-encoded checksum.")
     return Checksum(algorithm, value)
 
 
@@ -90,7 +91,7 @@ def algorithm_of(name: str) -> str:
     """The algorithm of the header ``name``. Raises S3Error if there is none."""
     algorithm = name.removeprefix(PREFIX).upper()
     if not name.startswith(PREFIX) or algorithm not in ALGORITHMS:
-        raise S3Error(Code.InvalidRequest, f"{name} is no checksum that is known here.")
+        raise S3Error(Code.InvalidRequest, f"{name} is not a supported checksum algorithm.")
     return algorithm
 
 
@@ -98,7 +99,7 @@ def asked(headers: Mapping[str, str]) -> str:
     """The algorithm in x-amz-checksum-algorithm; empty if there is none. Raises S3Error if it is unknown."""
     algorithm = headers.get(f"{PREFIX}algorithm", "").upper()
     if algorithm and algorithm not in ALGORITHMS:
-        raise S3Error(Code.InvalidRequest, f"{algorithm} is no checksum that is known here.")
+        raise S3Error(Code.InvalidRequest, f"{algorithm} is not a supported checksum algorithm.")
     return algorithm
 
 

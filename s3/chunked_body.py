@@ -78,7 +78,9 @@ class ChunkedDecoder:
             end = piece.find(b"\n", at, at + LINE_BYTES_MAX + 1)
             self._line += piece[at : end + 1] if end >= 0 else piece[at : at + LINE_BYTES_MAX + 1]
             if len(self._line) > LINE_BYTES_MAX or self._state is _State.END:
-                raise _malformed("a line is too long" if self._state is not _State.END else "it goes on after its end")
+                raise _malformed(
+                    "a line is too long" if self._state is not _State.END else "it continues after its end"
+                )
             if end < 0:
                 break
             at = end + 1

@@ -40,7 +40,7 @@ def parse(text: bytes) -> tuple[Rule, ...]:
     """The rules of a CORSConfiguration. Raises S3Error."""
     found = xml.parse(text, "CORSConfiguration").only("CORSRule").children
     if not 0 < len(found) <= RULES_MAX:
-        raise S3Error(Code.MalformedXML, f"CORSConfiguration has to have 1 to {RULES_MAX} rules.")
+        raise S3Error(Code.MalformedXML, f"CORSConfiguration must have 1 to {RULES_MAX} rules.")
     return tuple(_rule(element.only("ID", "MaxAgeSeconds", *_LISTS)) for element in found)
 
 
@@ -52,15 +52,15 @@ def _rule(element: xml.Element) -> Rule:
     if not origins or not methods:
         raise S3Error(Code.MalformedXML, "A CORSRule needs an AllowedOrigin and an AllowedMethod.")
     if age is not None and not _SECONDS.fullmatch(age.strip()):
-        raise S3Error(Code.MalformedXML, "MaxAgeSeconds has to be a number.")
+        raise S3Error(Code.MalformedXML, "MaxAgeSeconds must be a number.")
     if len(rule_id or "") > _ID_MAX:
         raise S3Error(Code.InvalidRequest, f"The ID of a CORSRule has at most {_ID_MAX} characters.")
     if not set(methods) <= set(_METHODS):
-        raise S3Error(Code.InvalidRequest, f"AllowedMethod has to be one of {', '.join(_METHODS)}.")
+        raise S3Error(Code.InvalidRequest, f"AllowedMethod must be one of {', '.join(_METHODS)}.")
     if any(pattern.count("*") > 1 for pattern in (*origins, *headers)):
         raise S3Error(Code.InvalidRequest, 'AllowedOrigin and AllowedHeader may have one "*" each.')
     if not all(map(_HEADER_NAME.fullmatch, exposed)):
-        raise S3Error(Code.InvalidRequest, 'ExposeHeader has to be the name of a header, without "*".')
+        raise S3Error(Code.InvalidRequest, 'ExposeHeader must be the name of a header, without "*".')
     return Rule(origins, methods, headers, exposed, None if age is None else int(age), rule_id)
 
 

@@ -14,7 +14,7 @@ class Code(enum.Enum):
         self.status = status
         self.text = text
 
-    # Who asks.
+    # Authentication and authorization.
     AccessControlListNotSupported = (
         400,
         "There are no access control lists for objects: permissions are those of files.",
@@ -24,21 +24,19 @@ class Code(enum.Enum):
     AuthorizationHeaderMalformed = 400, "The Authorization header cannot be parsed."
     AuthorizationQueryParametersError = 400, "The signature in the query is incomplete or cannot be parsed."
     InvalidAccessKeyId = 403, "There is no such access key."
-    MissingSecurityHeader = 400, "A header that signed requests need is missing."
-    RequestTimeTooSkewed = 403, "The time of the request differs too much from the time here."
+    RequestTimeTooSkewed = 403, "The time of the request differs too much from the server's time."
     SignatureDoesNotMatch = 403, "The signature is wrong: check the secret key and what was signed."
-    XAmzContentSHA256Mismatch = 400, "The body does not have the SHA-256 in x-amz-content-sha256."
+    XAmzContentSHA256Mismatch = 400, "The body does not match x-amz-content-sha256."
 
-    # What the request is like.
-    BadDigest = 400, "The body does not have the Content-MD5 or checksum that came with it."
+    # Malformed requests.
+    BadDigest = 400, "The body does not match its Content-MD5 or checksum."
     EntityTooLarge = 400, "The object is larger than allowed."
     EntityTooSmall = 400, "A part that is not the last one is smaller than 5 MiB."
-    IllegalLocationConstraintException = 400, "Buckets cannot be made in that region here."
     IncompleteBody = 400, "The body ended before the length that was announced."
     InvalidArgument = 400, "An argument is invalid."
-    InvalidBucketName = 400, "This is no valid bucket name."
-    InvalidDigest = 400, "Content-MD5 is no MD5 in base64."
-    InvalidPart = 400, "A part was not uploaded, or its ETag is another one."
+    InvalidBucketName = 400, "The bucket name is not valid."
+    InvalidDigest = 400, "Content-MD5 is not a base64-encoded MD5 digest."
+    InvalidPart = 400, "A part was not uploaded, or its ETag does not match."
     InvalidPartNumber = 416, "The object has no part with this number."
     InvalidPartOrder = 400, "The parts are not in ascending order."
     InvalidPolicyDocument = 400, "The policy of the form cannot be read."
@@ -46,23 +44,20 @@ class Code(enum.Enum):
     InvalidRequest = 400, "The request is invalid."
     InvalidStorageClass = 400, "There is no such storage class."
     InvalidTag = 400, "A tag is invalid."
-    InvalidURI = 400, "The address of the request cannot be parsed."
+    InvalidURI = 400, "The URI cannot be parsed."
     KeyTooLongError = 400, "The key is too long."
-    MalformedPOSTRequest = 400, "The body is no well-formed multipart/form-data."
+    MalformedPOSTRequest = 400, "The body is not well-formed multipart/form-data."
     MalformedXML = 400, "The XML is not well-formed, or not what this request needs."
     MaxMessageLengthExceeded = 400, "The request is too large."
     MaxPostPreDataLengthExceededError = 400, "The fields before the file are too large."
     MetadataTooLarge = 400, "User metadata is larger than 2 KiB."
     MissingContentLength = 411, "The request needs a Content-Length header."
-    MissingRequestBodyError = 400, "The request needs a body."
     RequestHeaderSectionTooLarge = 400, "The headers are larger than allowed."
     RequestTimeout = 400, "The body did not arrive in time."
 
-    # What is there.
+    # The state of buckets and objects.
     BucketAlreadyExists = 409, "There is a bucket with this name, and it is not yours."
-    BucketAlreadyOwnedByYou = 409, "You already have a bucket with this name."
     BucketNotEmpty = 409, "The bucket is not empty."
-    ConditionalRequestConflict = 409, "The object was changed at the same time: try again."
     NoSuchBucket = 404, "There is no such bucket."
     NoSuchBucketPolicy = 404, "The bucket has no policy."
     NoSuchCORSConfiguration = 404, "The bucket has no CORS configuration."
@@ -75,18 +70,17 @@ class Code(enum.Enum):
     NoSuchWebsiteConfiguration = 404, "The bucket has no website configuration."
     NotModified = 304, "Not modified."
     ObjectLockConfigurationNotFoundError = 404, "The bucket has no object lock."
-    OwnershipControlsNotFoundError = 404, "The bucket has no ownership controls."
-    PreconditionFailed = 412, "A condition of the request does not hold."
+    PreconditionFailed = 412, "A precondition of the request failed."
     ReplicationConfigurationNotFoundError = 404, "The bucket has no replication."
     ServerSideEncryptionConfigurationNotFoundError = 404, "The bucket has no encryption configuration."
 
-    # What the gateway can do.
+    # Limits and failures of the gateway.
     InsufficientStorage = 507, "The storage is full."
     InternalError = 500, "The gateway failed: its log has the reason."
-    MethodNotAllowed = 405, "This method is not allowed here."
-    NotImplemented = 501, "This is not offered."
-    ServiceUnavailable = 503, "The storage does not answer: try again."
-    SlowDown = 503, "Too much at one time: try again more slowly."
+    MethodNotAllowed = 405, "This method is not allowed for this resource."
+    NotImplemented = 501, "This operation is not supported."
+    ServiceUnavailable = 503, "The storage cluster is unavailable: try again."
+    SlowDown = 503, "Too many concurrent requests: reduce the request rate."
 
 
 class S3Error(Exception):

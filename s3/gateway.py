@@ -1,4 +1,4 @@
-"""Gateway: decides who asks and whether he may, has the operation done as that user, and answers errors."""
+"""Gateway: authenticates and authorizes a request, runs its operation as that user, and formats errors."""
 
 import logging
 import time
@@ -53,7 +53,7 @@ class Gateway:
         self._accounts = Accounts()
 
     async def prepare(self) -> None:
-        """Take hold of the access keys. Raises UserError if others than root could change them."""
+        """Open the directory of the access keys. Raises UserError if others than root could change them."""
         await self._keys.prepare()
 
     async def answer(self, request: Head, body: Incoming, request_id: str) -> Response:
@@ -120,8 +120,8 @@ class Gateway:
         query: Sequence[tuple[str, str]],
         parameters: Mapping[str, str],
     ) -> tuple[Mapping[str, str], Caller, str, ChunkSignatures | None]:
-        """The headers, to which those belong that the URL has in its query; who asks; and what he has signed of
-        the body: arguments of :class:`RequestBody`."""
+        """The headers, including those in the query of a presigned URL; the caller; and how the body is signed, as
+        arguments of :class:`RequestBody`."""
         headers = _with_those_of_query(request.headers, query)
         old = old_signatures.claim(parameters)
         if old is not None:

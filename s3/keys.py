@@ -19,8 +19,7 @@ from typing import Final
 import msgspec
 
 from shoalfs.base.errors import UserError
-from shoalfs.client.client import AsyncClient
-from shoalfs.client.rooted import rooted
+from shoalfs.client.client import AsyncClient, rooted
 from shoalfs.process.new_file import new_file
 from shoalfs.s3 import by_inode
 from shoalfs.s3.errors import Code, S3Error
@@ -50,7 +49,7 @@ def master_key(path: str) -> bytes:
         found = os.fstat(file.fileno())
         master = file.read(_MASTER_BYTES + 1)
     if len(master) != _MASTER_BYTES:
-        raise UserError(f"{path}: no master key: it has to have {_MASTER_BYTES} bytes: copy that of another gateway")
+        raise UserError(f"{path}: not a master key of {_MASTER_BYTES} bytes: copy the file from another gateway")
     if found.st_uid not in (0, os.geteuid(), os.stat(os.path.dirname(path) or ".").st_uid):
         raise UserError(f"{path}: the master key belongs to user {found.st_uid}, who can read it: name another file")
     if found.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
@@ -132,7 +131,7 @@ _ANONYMOUS: Final = "trusted.s3.anonymous-read"  # of a bucket's directory; only
 
 
 async def allows_anonymous(files: AsyncClient, bucket: str) -> bool:
-    """Whether requests without a signature may read what everybody may read in this bucket."""
+    """Whether requests without a signature may read the world-readable files of this bucket."""
     try:
         return await files.as_user(0, 0).get_xattr(f"/{bucket}", _ANONYMOUS) == b"on"
     except OSError as error:

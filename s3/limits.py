@@ -13,11 +13,11 @@ XML_BYTES_MAX: Final = 2 * MIB  # of a request: 1,000 keys to delete, or 10,000 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Of connections. Times are in seconds."""
+    """The limits of connections. Times are in seconds."""
 
     connections: int = 1000
     idle_s: float = 60.0  # between two requests
     head_s: float = 20.0  # from the first byte of a request to the end of its headers
     silence_s: float = 60.0  # until the next bytes of a body come, or until the client has taken the next 256 KiB
-    discard_s: float = 10.0  # for the rest of a body that nobody wants, so that the client can read why
-    end_s: float = 5.0  # for requests under way when the gateway ends
+    discard_s: float = 10.0  # for discarding the rest of a refused body, so that the client can read the error
+    end_s: float = 5.0  # for requests in progress when the gateway ends

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
-Piece = bytes | bytearray | memoryview
+from shoalfs.base.buffers import Buffer
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +27,7 @@ class Body(Protocol):
     def size_bytes(self) -> int | None:
         """How many bytes will come; None if the client has not said that."""
 
-    def __aiter__(self) -> AsyncIterator[Piece]: ...
+    def __aiter__(self) -> AsyncIterator[Buffer]: ...
 
     async def read_all(self, limit_bytes: int) -> bytes:
         """The whole body. Raises S3Error if it is larger than ``limit_bytes``."""
@@ -38,11 +38,11 @@ class Body(Protocol):
 
     @property
     def checksum(self) -> Checksum:
-        """The checksum of what was read: the client's, or CRC64NVME if he sent none. Only after the end."""
+        """The checksum of what was read: the client's, or CRC64NVME if it sent none. Only after the end."""
 
 
 class Caller(NamedTuple):
-    """Who asks: a user of the namespace, and what his access key restricts him to."""
+    """The authenticated user, and the restrictions of the access key."""
 
     user: str
     uid: int
@@ -81,7 +81,7 @@ class Response:
 
     status: int = 200
     headers: Mapping[str, str] = field(default_factory=dict)
-    body: Piece | AsyncIterator[Piece] = b""
+    body: Buffer | AsyncIterator[Buffer] = b""
     size_bytes: int | None = None
     close: Callable[[], Awaitable[None]] | None = None
 

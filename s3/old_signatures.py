@@ -1,6 +1,6 @@
 """Signature Version 2 of presigned URLs.
 
-boto3 still makes such URLs unless it is told otherwise, and those who get one cannot change it. In headers, only
+boto3 still makes such URLs by default, and the recipient of one cannot change it. In headers, only
 version 4 is accepted.
 """
 
@@ -79,7 +79,7 @@ def verify(
     ``resource``, which is ``/BUCKET/KEY``, and ``query`` are as they were sent. Headers of the query count as headers.
     """
     if not claimed.expires.isascii() or not claimed.expires.isdecimal() or len(claimed.expires) > 12:
-        raise S3Error(Code.AccessDenied, "Expires is no time.")
+        raise S3Error(Code.AccessDenied, "Expires must be a time in seconds since 1970.")
     if int(claimed.expires) < now:
         raise S3Error(Code.AccessDenied, "The request has expired.", details=server_time(now))
     lines = [method, headers.get("content-md5", ""), headers.get("content-type", ""), claimed.expires]

@@ -11,8 +11,7 @@ from contextlib import suppress
 from typing import Final
 
 from shoalfs.base.errors import UserError
-from shoalfs.client.client import AsyncClient
-from shoalfs.client.rooted import rooted
+from shoalfs.client.client import AsyncClient, rooted
 from shoalfs.client.status import FileStatus
 
 KEYS: Final = "/keys"
@@ -71,7 +70,7 @@ class PrivateDirectory:
                 await self._served.mkdir(_PATH, 0o711)
             held = await self.find()
         if held is None:
-            raise UserError(f"{_PATH}: removed while it was made: try again")
+            raise UserError(f"{_PATH}: removed while it was being created: try again")
         return held
 
     async def home(self, files: AsyncClient) -> AsyncClient:
@@ -88,7 +87,7 @@ class PrivateDirectory:
 
 def _check(path: str, status: FileStatus) -> None:
     if not status.is_dir or not is_roots_alone(status):
-        raise UserError(f"{path}: not a directory of root's alone: remove or rename it")
+        raise UserError(f"{path}: expected a directory that only root can write to: remove or rename it")
 
 
 async def _exists(held: AsyncClient) -> bool:

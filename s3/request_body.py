@@ -13,12 +13,13 @@ from typing import Final, Protocol
 
 import trio
 
+from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import KIB
 from shoalfs.fs.base.gather import all_of
 from shoalfs.s3 import checksums, signatures
 from shoalfs.s3.chunked_body import ChunkedDecoder, ChunkStart, Event, Trailer
 from shoalfs.s3.errors import Code, S3Error
-from shoalfs.s3.messages import Checksum, Piece
+from shoalfs.s3.messages import Checksum
 from shoalfs.s3.signatures import ChunkSignatures
 
 _ASIDE_BYTES: Final = 64 * KIB  # so much at a time is hashed in threads; smaller bodies are hashed at once
@@ -31,7 +32,7 @@ _IN_CHUNKS: Final = (
 )
 
 
-class Source(Protocol):
+class BodySource(Protocol):
     """Where the bytes of a body come from: the connection, or the file of a form."""
 
     nursery: trio.Nursery  # for tasks that go along with the body
@@ -51,7 +52,7 @@ class Digests:
         self._sha256 = sha256() if signatures.is_digest(payload) else None
         self._payload = payload
         self._chain = chain
-        self._chunk = ""  # the signature of the chunk under way
+        self._chunk = ""  # the signature of the chunk in progress
         self._chunk_sha256 = sha256()
         self._sent = checksums.sent(headers)
         self._trailing = _trailing(headers, self._sent)
@@ -61,7 +62,7 @@ class Digests:
 
     @property
     def updates(self) -> list[Callable[[list[Event]], None]]:
-        """What has to get all events, each worth a thread. A CRC takes a twentieth of the time of MD5."""
+        """The consumers of all events, each of which is worth a thread. A CRC takes a twentieth of the time of MD5."""
         if self._sha256 is None and self._chain is None and self._algorithm.startswith("CRC"):
             return [self.update]
         return [self.update_md5, self.update_others]
@@ -120,9 +121,9 @@ class Digests:
             }
             raise S3Error(Code.XAmzContentSHA256Mismatch, details=details)
         if self._wanted_md5 is not None and self._wanted_md5 != self.md5:
-            raise S3Error(Code.BadDigest, "The body does not have the MD5 that Content-MD5 says.")
+            raise S3Error(Code.BadDigest, "The body does not match its Content-MD5.")
         if self._sent is not None and self._sent != self.checksum:
-            raise S3Error(Code.BadDigest, f"The body does not have the {self._sent.algorithm} that came with it.")
+            raise S3Error(Code.BadDigest, f"The body does not match its {self._sent.algorithm} checksum.")
 
     @property
     def md5(self) -> bytes:
@@ -139,11 +140,11 @@ def _trailing(headers: Mapping[str, str], sent: Checksum | None) -> str:
     if not trailer:
         if "x-amz-sdk-checksum-algorithm" in headers and sent is None:
             raise S3Error(
-                Code.InvalidRequest, "x-amz-sdk-checksum-algorithm is there, but no checksum and no x-amz-trailer."
+                Code.InvalidRequest, "x-amz-sdk-checksum-algorithm requires a checksum header or x-amz-trailer."
             )
         return ""
     if sent is not None:
-        raise S3Error(Code.InvalidRequest, "There may be one checksum, in the headers or in the trailer.")
+        raise S3Error(Code.InvalidRequest, "Only one checksum is allowed, in the headers or in the trailer.")
     return checksums.algorithm_of(trailer)
 
 
@@ -151,7 +152,7 @@ class RequestBody:
     """What operations see as the body: `messages.Body`. Most requests have none, so hashes are made when it is read."""
 
     def __init__(
-        self, incoming: Source, headers: Mapping[str, str], payload: str, chain: ChunkSignatures | None
+        self, incoming: BodySource, headers: Mapping[str, str], payload: str, chain: ChunkSignatures | None
     ) -> None:
         """``payload`` and ``chain`` are as in :class:`Digests`."""
         self._incoming = incoming
@@ -161,9 +162,9 @@ class RequestBody:
         self._came_bytes = 0
         self._unhashed: list[Event] = []
         self._unhashed_bytes = 0
-        self._ready: deque[Piece] = deque()
+        self._ready: deque[Buffer] = deque()
         self._is_complete = False
-        self._aside: _Aside | None = None
+        self._hasher: _BackgroundHasher | None = None
 
     @cached_property
     def size_bytes(self) -> int | None:
@@ -188,10 +189,10 @@ class RequestBody:
         assert self._is_complete, "the body was not read to its end"
         return self._digests.checksum
 
-    def __aiter__(self) -> AsyncIterator[Piece]:
+    def __aiter__(self) -> AsyncIterator[Buffer]:
         return self
 
-    async def __anext__(self) -> Piece:
+    async def __anext__(self) -> Buffer:
         while not self._ready:
             if self._is_complete:
                 raise StopAsyncIteration
@@ -221,9 +222,9 @@ class RequestBody:
         return b"".join(pieces)
 
     def close(self) -> None:
-        """End the hashing of a body that nobody reads any more."""
-        if self._aside is not None:
-            self._aside.close()
+        """Stop hashing a body that the operation has abandoned."""
+        if self._hasher is not None:
+            self._hasher.close()
 
     def _count(self, events: list[Event]) -> None:
         self._unhashed += events
@@ -236,18 +237,18 @@ class RequestBody:
             raise S3Error(Code.IncompleteBody, "The body is longer than x-amz-decoded-content-length says.")
 
     async def _hash(self, digests: Digests, *, is_last: bool) -> None:
-        """Hash what has come, aside if it is much."""
+        """Hash what has arrived, in the background if it is large."""
         events, self._unhashed, self._unhashed_bytes = self._unhashed, [], 0
-        if self._aside is None and is_last:
+        if self._hasher is None and is_last:
             digests.update(events)
             return
-        if self._aside is None:
-            self._aside = _Aside(digests, self._incoming.nursery)
-        await self._aside.hash(events)
+        if self._hasher is None:
+            self._hasher = _BackgroundHasher(digests, self._incoming.nursery)
+        await self._hasher.hash(events)
 
     async def _end(self, digests: Digests) -> None:
-        if self._aside is not None:
-            await self._aside.finish()
+        if self._hasher is not None:
+            await self._hasher.finish()
         if self.size_bytes not in (None, self._came_bytes):
             raise S3Error(Code.IncompleteBody)
         digests.verify()
@@ -257,9 +258,9 @@ def _decoder(payload: str) -> ChunkedDecoder | None:
     if payload in _IN_CHUNKS:
         return ChunkedDecoder()
     if payload.startswith("STREAMING-"):
-        raise S3Error(Code.NotImplemented, f"{payload} is not offered.")
+        raise S3Error(Code.NotImplemented, f"{payload} is not supported.")
     if payload != signatures.UNSIGNED and not signatures.is_digest(payload):
-        raise S3Error(Code.InvalidArgument, f"x-amz-content-sha256 has to be a SHA-256 or {signatures.UNSIGNED}.")
+        raise S3Error(Code.InvalidArgument, f"x-amz-content-sha256 must be a SHA-256 or {signatures.UNSIGNED}.")
     return None
 
 
@@ -269,11 +270,11 @@ def _announced(headers: Mapping[str, str]) -> int | None:
     if text is None:
         return None
     if not text.isascii() or not text.isdecimal() or len(text) > 18:
-        raise S3Error(Code.InvalidArgument, "x-amz-decoded-content-length is no number.")
+        raise S3Error(Code.InvalidArgument, "x-amz-decoded-content-length must be a number.")
     return int(text)
 
 
-class _Aside:
+class _BackgroundHasher:
     """Hashes in threads what an operation is storing meanwhile."""
 
     def __init__(self, digests: Digests, nursery: trio.Nursery) -> None:
@@ -284,7 +285,7 @@ class _Aside:
         nursery.start_soon(self._run)
 
     async def hash(self, events: list[Event]) -> None:
-        """Take events, soon. Raises S3Error if an earlier one was wrong."""
+        """Queue events for hashing. Raises S3Error if an earlier one was wrong."""
         try:
             await self._send.send(events)
         except trio.BrokenResourceError:

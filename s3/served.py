@@ -13,7 +13,7 @@ from shoalfs.process.machine_files import MachineFiles
 
 
 @dataclass(frozen=True, slots=True)
-class Served:
+class ServedDirectory:
     """Arguments of `client/connect.py`."""
 
     target: Target
@@ -33,9 +33,9 @@ class Served:
         return locate(list(cluster.nodes), self.config, self.state).machine
 
 
-def find(directory: str, mds: Sequence[str] | None, config: str | None, state: str | None) -> Served:
+def find(directory: str, mds: Sequence[str] | None, config: str | None, state: str | None) -> ServedDirectory:
     """``directory`` is in a mount or, if it is in none, a path in the cluster that the other arguments name."""
     mount = mountinfo.mount_of(os.path.realpath(directory), mountinfo.mounts())
     if mount is not None and mount.is_shoal:
-        return Served(directory, "", config, None)
-    return Served(mds or None, directory, config, state)
+        return ServedDirectory(directory, "", config, None)
+    return ServedDirectory(mds or None, directory, config, state)

@@ -15,7 +15,7 @@ from shoalfs.s3.gateway import Gateway
 from shoalfs.s3.http.server import HttpServer
 from shoalfs.s3.http.tls import ServerCertificate
 from shoalfs.s3.operations.table import Operations
-from shoalfs.s3.served import Served
+from shoalfs.s3.served import ServedDirectory
 
 log: Final = logging.getLogger("shoal.s3")
 
@@ -32,7 +32,7 @@ def parse_listen(text: str) -> tuple[str | None, int]:
 
 
 async def run(
-    served: Served,
+    served: ServedDirectory,
     listen: str,
     master: bytes,
     domains: tuple[str, ...] = (),
@@ -43,7 +43,7 @@ async def run(
     """Serve until this is cancelled. Raises UserError, and OSError if there is no such directory or cluster."""
     parse_listen(listen)
     reuse_large_buffers(DIRTY_BYTES_DEFAULT)  # uploads that end together free as much
-    async with served.connect() as files:  # its connections last until the requests under way have ended
+    async with served.connect() as files:  # its connections last until the requests in progress have ended
         await _serve(files, listen, master, domains, certificate, task_status)
 
 
@@ -68,7 +68,7 @@ async def _serve(
         address, bound, *_ = listener.socket.getsockname()
         log.info("serving http%s://%s:%d", "" if certificate is None else "s", address, bound)
         if certificate is None and not ip_address(address).is_loopback:
-            log.warning("everybody on the way can read what clients send and get: serve HTTPS with --tls-cert")
+            log.warning("traffic is not encrypted: serve HTTPS with --tls-cert")
     async with trio.open_nursery() as nursery:
         nursery.start_soon(operations.run)
         await server.serve(listeners, task_status=task_status)

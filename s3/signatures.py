@@ -105,12 +105,12 @@ def _field(part: str) -> tuple[str, str]:
 
 def _of_query(query: Mapping[str, str], headers: Mapping[str, str]) -> Claim:
     if query.get("X-Amz-Algorithm") != ALGORITHM:
-        raise _bad_query(f"X-Amz-Algorithm has to be {ALGORITHM}")
+        raise _bad_query(f"X-Amz-Algorithm must be {ALGORITHM}")
     if missing := _OF_QUERY - query.keys():
         raise _bad_query(f"{min(missing)} is missing")
     expires = query["X-Amz-Expires"]
     if not expires.isascii() or not expires.isdecimal() or len(expires) > 9 or int(expires) > EXPIRES_S_MAX:
-        raise _bad_query(f"X-Amz-Expires has to be a number of seconds up to {EXPIRES_S_MAX}")
+        raise _bad_query(f"X-Amz-Expires must be a number of seconds up to {EXPIRES_S_MAX}")
     access_key, scope = credential(query["X-Amz-Credential"], _bad_query)
     return Claim(
         access_key=access_key,
@@ -136,7 +136,7 @@ def credential(text: str, error: Callable[[str], S3Error]) -> tuple[str, str]:
     """Access key and scope. An access key may have slashes."""
     access_key, *scope = text.rsplit("/", 4)
     if not access_key or len(scope) != 4 or not _DATE.fullmatch(scope[0]) or scope[2:] != ["s3", "aws4_request"]:
-        raise error("the credential has to be KEY/YYYYMMDD/REGION/s3/aws4_request")
+        raise error("the credential must be KEY/YYYYMMDD/REGION/s3/aws4_request")
     return access_key, "/".join(scope)
 
 
@@ -157,7 +157,7 @@ def verify(claimed: Claim, secret: str, request: Signable, now: float) -> None:
     """Raises S3Error unless ``request`` was signed with ``secret`` and is valid at ``now``, in seconds since 1970."""
     _verify_time(claimed, now)
     if "host" not in claimed.signed_headers:
-        raise S3Error(Code.AccessDenied, "The header host has to be signed.")
+        raise S3Error(Code.AccessDenied, "The header host must be signed.")
     unsigned = [
         name
         for name in request.headers
@@ -203,7 +203,7 @@ def _seconds(timestamp: str) -> float:
             return datetime.fromisoformat(timestamp).timestamp()
     except ValueError:  # there is no such day
         pass
-    raise S3Error(Code.AccessDenied, "The date of the signature has to be like 20130524T000000Z.")
+    raise S3Error(Code.AccessDenied, "The date of the signature must be like 20130524T000000Z.")
 
 
 def canonical_request(claimed: Claim, request: Signable) -> bytes:
@@ -237,7 +237,7 @@ def _text(canonical: bytes) -> str:
 
 
 def same(wanted: str, given: str) -> bool:
-    """Compare in constant time, so that the time of a refusal does not tell how much was right."""
+    """Compare in constant time, so that the time of a refusal does not reveal how much was right."""
     return hmac.compare_digest(wanted.encode(), given.encode(errors="surrogateescape"))
 
 

@@ -137,7 +137,7 @@ def parse(text: bytes, root: str) -> Element:
 
 
 @dataclass(frozen=True, slots=True)
-class Doomed:
+class ObjectToDelete:
     """An object to delete, with the conditions on it as the client wrote them. None: no such condition."""
 
     key: str
@@ -151,19 +151,21 @@ class Doomed:
         return (self.etag, self.size, self.modified) != (None, None, None)
 
 
-def keys_to_delete(text: bytes) -> tuple[list[Doomed], bool]:
+def keys_to_delete(text: bytes) -> tuple[list[ObjectToDelete], bool]:
     """The objects that DeleteObjects names, and whether only errors are to be answered."""
     root = parse(text, "Delete").only("Object", "Quiet")
     objects = root.all("Object")
     if not 0 < len(objects) <= KEYS_MAX:
-        raise S3Error(Code.MalformedXML, f"Delete has to name 1 to {KEYS_MAX} objects.")
+        raise S3Error(Code.MalformedXML, f"Delete must name 1 to {KEYS_MAX} objects.")
     optional = ("VersionId", "ETag", "Size", "LastModifiedTime")
-    doomed = [Doomed(found.only("Key", *optional).needed("Key"), *map(found.value, optional)) for found in objects]
-    return doomed, (root.value("Quiet") or "").strip().lower() == "true"
+    named = [
+        ObjectToDelete(found.only("Key", *optional).needed("Key"), *map(found.value, optional)) for found in objects
+    ]
+    return named, (root.value("Quiet") or "").strip().lower() == "true"
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class RequestedPart:
     """A part that CompleteMultipartUpload names."""
 
     number: int
@@ -171,12 +173,15 @@ class Part:
     checksum: Checksum | None
 
 
-def parts_to_join(text: bytes) -> list[Part]:
+def parts_to_join(text: bytes) -> list[RequestedPart]:
     """The parts of CompleteMultipartUpload, in the order in which they are named."""
     found = parse(text, "CompleteMultipartUpload").only("Part").all("Part")
     if not 0 < len(found) <= PARTS_MAX:
-        raise S3Error(Code.MalformedXML, f"CompleteMultipartUpload has to name 1 to {PARTS_MAX} parts.")
-    return [Part(_number(part.needed("PartNumber")), part.needed("ETag").strip('"'), _checksum(part)) for part in found]
+        raise S3Error(Code.MalformedXML, f"CompleteMultipartUpload must name 1 to {PARTS_MAX} parts.")
+    return [
+        RequestedPart(_number(part.needed("PartNumber")), part.needed("ETag").strip('"'), _checksum(part))
+        for part in found
+    ]
 
 
 def _number(text: str) -> int:
@@ -196,7 +201,7 @@ def tags(text: bytes, tags_max: int) -> dict[str, str]:
     """The tags of a Tagging request."""
     sets = parse(text, "Tagging").only("TagSet").all("TagSet")
     if len(sets) != 1:
-        raise S3Error(Code.MalformedXML, "Tagging has to have one TagSet.")
+        raise S3Error(Code.MalformedXML, "Tagging must have one TagSet.")
     found = [(tag.only("Key", "Value").needed("Key"), tag.needed("Value")) for tag in sets[0].only("Tag").children]
     return checked_tags(found, tags_max)
 
@@ -204,10 +209,10 @@ def tags(text: bytes, tags_max: int) -> dict[str, str]:
 def checked_tags(found: Sequence[tuple[str, str]], tags_max: int) -> dict[str, str]:
     """Raises S3Error if S3 does not allow these tags."""
     if len(found) > tags_max:
-        raise S3Error(Code.InvalidTag, f"There may be {tags_max} tags.")
+        raise S3Error(Code.InvalidTag, f"At most {tags_max} tags are allowed.")
     known = dict(found)
     if len(known) < len(found):
-        raise S3Error(Code.InvalidTag, "A tag comes twice.")
+        raise S3Error(Code.InvalidTag, "A tag key is repeated.")
     if any(not 0 < len(key) <= 128 or len(value) > 256 for key, value in found):
         raise S3Error(Code.InvalidTag, "The key of a tag has 1 to 128 characters, its value at most 256.")
     return known

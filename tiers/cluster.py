@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Opened:
+class ConnectedCluster:
     """``client`` has the cluster's root as its root; ``paths`` are the named paths from there."""
 
     client: AsyncClient
@@ -33,19 +33,19 @@ class Opened:
     reach: Reach
 
     async def status(self) -> MdsStatus:
-        """What operators are told of the cluster. Raises ShoalError."""
+        """The status of the cluster. Raises ShoalError."""
         async with connect(self.reach) as operator:
             return await ask_status(operator)
 
 
 @dataclass(frozen=True, slots=True)
-class Located:
+class ClusterPaths:
     cluster: Cluster
     paths: tuple[bytes, ...]
     reach: Reach
 
 
-def locate(paths: Sequence[str], config: str | None, state: str | None) -> Located:
+def locate(paths: Sequence[str], config: str | None, state: str | None) -> ClusterPaths:
     """The cluster of these paths; without any, the one that ``config`` or ``state`` names. Raises UserError,
     ConnectionError."""
     for path in paths:
@@ -67,18 +67,20 @@ def locate(paths: Sequence[str], config: str | None, state: str | None) -> Locat
     cluster = found[0][0]
     reach = replace(connection.locate(list(cluster.nodes), config, state), cluster_id=cluster.id)
     inside = tuple(os.fsencode(path).rstrip(b"/") or b"/" for _, path in found)
-    return Located(cluster, inside, reach)
+    return ClusterPaths(cluster, inside, reach)
 
 
 @asynccontextmanager
-async def opened(located: Located) -> AsyncIterator[Opened]:
+async def opened(located: ClusterPaths) -> AsyncIterator[ConnectedCluster]:
     """Connect, with the rights of this process's user. Raises ShoalError."""
     places = directory_of(located.cluster.nodes)
     async with ungrouped(share(located.cluster, "", Budget(), places=places)) as shared:
-        yield Opened(AsyncClient(shared, own_user()), located.paths, located.reach)
+        yield ConnectedCluster(AsyncClient(shared, own_user()), located.paths, located.reach)
 
 
-def run(paths: Sequence[str], config: str | None, state: str | None, work: Callable[[Opened], Awaitable[T]]) -> T:
+def run(
+    paths: Sequence[str], config: str | None, state: str | None, work: Callable[[ConnectedCluster], Awaitable[T]]
+) -> T:
     """Run ``work`` with the cluster of these paths. Raises UserError, OSError, ShoalError."""
     located = locate(paths, config, state)
 

@@ -83,7 +83,7 @@ class Follower:
         while True:
             changes = (await self._client.shared.metadata.read(m.READ_CHANGES, self.index.cursor)).body
             if changes.has_gap:
-                log.info("the leader does not know all changes since the last look: directories are listed")
+                log.info("the leader's change feed has a gap: listing all directories again")
             if changes.cursor != self.index.cursor:
                 await in_index(self.index.apply, changes, self.now_s())
             self.rows += len(changes.names) + len(changes.files)
@@ -104,7 +104,7 @@ class Follower:
         try:
             page = (await self._client.shared.metadata.read(m.READDIR, request)).body
         except DamagedRecord as error:
-            log.warning("policies leave out directory %d: %s: see `shoal fsck`", directory, error)
+            log.warning("policies skip directory %d: %s: see `shoal fsck`", directory, error)
         except PosixError as error:
             if error.errno not in (errno.ESTALE, errno.ENOTDIR):  # it was removed, or it is a pinned file
                 raise

@@ -23,7 +23,7 @@ _PINNED: Final = 0  # as the rule of a directory; other rules are the directorie
 _DEPTH_MAX: Final = 2_048
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS state (name TEXT PRIMARY KEY, value BLOB);
--- cookie: where its listing goes on; NULL: it is complete
+-- cookie: where its listing continues; NULL: it is complete
 CREATE TABLE IF NOT EXISTS directories (ino INTEGER PRIMARY KEY, rule INTEGER, cookie INTEGER);
 CREATE INDEX IF NOT EXISTS unlisted ON directories (ino) WHERE cookie IS NOT NULL;
 CREATE TABLE IF NOT EXISTS names (
@@ -49,7 +49,7 @@ class Candidate(NamedTuple):
     file: ChunkedFile
 
 
-class _Known(msgspec.Struct, array_like=True):
+class _IndexedFile(msgspec.Struct, array_like=True):
     """``place``: the pool in which all its chunks were found, or HOME; None: not known. ``reads``: since it was moved.
     ``back_s``: when it last came back, which counts as a use."""
 
@@ -70,7 +70,7 @@ class _Known(msgspec.Struct, array_like=True):
 
 
 _encode: Final = msgspec.msgpack.encode
-_decode_known: Final = msgspec.msgpack.Decoder(_Known).decode
+_decode_known: Final = msgspec.msgpack.Decoder(_IndexedFile).decode
 
 
 class Index:
@@ -107,7 +107,7 @@ class Index:
         """Take in the page of the change feed that follows ``cursor``."""
         with self._database:
             if changes.has_gap:
-                self._begin_anew(now_s)
+                self._reset(now_s)
             self._put_names([name for name in changes.names if self._rule(name.parent) is not None], now_s)
             self._learn(changes.files, now_s)
             if any(policy.promote for policy in self.rules.policies.values()):
@@ -120,12 +120,12 @@ class Index:
         self.cursor = changes.cursor
 
     def unlisted(self) -> tuple[int, int] | None:
-        """A directory that has to be listed, and the cookie to go on with. Choose no files while there is one."""
+        """A directory that must be listed, and the cookie to continue with. Choose no files while there is one."""
         found = self._run("SELECT ino, cookie FROM directories WHERE cookie IS NOT NULL LIMIT 1").fetchone()
         return None if found is None else (found[0], found[1])
 
     def listed(self, directory: int, names: Sequence[NameAt], cookie: int | None, now_s: float) -> None:
-        """Take in a page of a listing, which goes on after ``cookie``; None: it is the last."""
+        """Take in a page of a listing, which continues after ``cookie``; None: it is the last."""
         with self._database:
             self._run("UPDATE directories SET cookie = ? WHERE ino = ?", (cookie, directory))
             self._put_names(names, now_s)
@@ -185,7 +185,7 @@ class Index:
             ino, names = found[0], [found[1], *names]
         return b"/".join([self.rules.policies[ino].path.rstrip("/").encode(), *names])
 
-    def _begin_anew(self, now_s: float) -> None:
+    def _reset(self, now_s: float) -> None:
         """What is known of files stays, for those that the listings find again; the others go the next time."""
         self._run("DELETE FROM files WHERE ino NOT IN (SELECT ino FROM names)")
         self._run("UPDATE files SET out_by = NULL, back_by = NULL WHERE out_by IS NOT NULL OR back_by IS NOT NULL")
@@ -234,7 +234,7 @@ class Index:
 
     def _learn(self, files: Iterable[ChunkedFile], now_s: float) -> None:
         for file in files:
-            known = self._known(file.ino) or _Known(file)
+            known = self._known(file.ino) or _IndexedFile(file)
             known.learn(file, now_s)
             self._judge(known, now_s)
 
@@ -242,7 +242,7 @@ class Index:
         for known in filter(None, map(self._known, inos)):
             self._judge(known, now_s)
 
-    def _judge(self, known: _Known, now_s: float) -> None:
+    def _judge(self, known: _IndexedFile, now_s: float) -> None:
         """Store a file with what is to become of it."""
         file = known.file
         names = self._names(file.ino)
@@ -276,7 +276,7 @@ class Index:
         found = self._run("SELECT rule FROM directories WHERE ino = ?", (directory,)).fetchone()
         return None if found is None else int(found[0])
 
-    def _known(self, ino: int) -> _Known | None:
+    def _known(self, ino: int) -> _IndexedFile | None:
         found = self._run("SELECT known FROM files WHERE ino = ?", (ino,)).fetchone()
         return None if found is None else _decode_known(found[0])
 

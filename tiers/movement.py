@@ -15,8 +15,7 @@ from shoalfs.client.errors import as_os_error
 from shoalfs.client.tiers import OutageError, Tiers
 from shoalfs.fs.data.extent_mover import Control
 from shoalfs.mds.messages import OBJECT_STORE, Inode, Pool
-from shoalfs.tiers.linked_files import LinkedFiles
-from shoalfs.tiers.tree import FoundFile, files_below
+from shoalfs.tiers.tree import FoundFile, LinkedFiles, files_below
 
 GROUP_FILES: Final = 256  # that move together
 GROUP_BYTES: Final = 256 << 20
@@ -27,7 +26,7 @@ _FASTEST_FIRST: Final = ("nvme", "ssd", "", "hdd", OBJECT_STORE)
 
 
 @dataclass
-class Done:
+class MoveResult:
     """``errors``: the first ones, by path. ``failed``: how many files were not moved; ``spared``: how many were left
     alone because they are in use."""
 
@@ -70,15 +69,15 @@ class Movement:
             for ino, outcome in (await self._tiers.bytes_elsewhere(paths, pool)).items():
                 yield paths[ino], outcome
 
-    async def move(self, control: Control, patience_s: float, waiting: Callable[[OSError], None]) -> Done:
-        """While servers are away this tries again, and calls ``waiting``; it ends if that lasts ``patience_s``."""
-        done = Done()
+    async def move(self, control: Control, retry_s: float, waiting: Callable[[OSError], None]) -> MoveResult:
+        """While servers are unreachable this calls ``waiting`` and retries, for at most ``retry_s``."""
+        done = MoveResult()
 
         async def move_group(pool: Pool, left: dict[InodeId, tuple[bytes, Inode]]) -> bool:
             give_up_at = None
             while True:
                 outcomes = await self._attempt(left, pool, control)
-                give_up_at = give_up_at or trio.current_time() + patience_s
+                give_up_at = give_up_at or trio.current_time() + retry_s
                 away = [outcome for outcome in outcomes.values() if isinstance(outcome, OutageError)]
                 is_last = not away or trio.current_time() >= give_up_at
                 for ino, outcome in outcomes.items():

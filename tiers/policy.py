@@ -45,7 +45,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return read_s if self.use == "read" else written_s
 
     def brings_back(self, reads: int, unused_s: float) -> bool:
-        """Whether a cold file is to come back. Its times tell of one use, even if no read was counted."""
+        """Whether a cold file is to come back. Its timestamps prove one use, even if no read was counted."""
         return self.promote and max(reads, unused_s < self.after_s) >= self.promote_reads
 
 

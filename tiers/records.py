@@ -1,5 +1,5 @@
-"""Policies, pins and the pause, as extended attributes of the cluster's root directory: in every backup, and seen by
-everybody at once. They name directories and files by inode number, so that these can be renamed."""
+"""Policies, pins and the pause, as extended attributes of the cluster's root directory: in every backup, and visible to
+all clients at once. They name directories and files by inode number, so that these can be renamed."""
 
 import errno
 from typing import Final, TypeVar

@@ -1,4 +1,4 @@
-"""Carries out policies: once, or again and again in the background."""
+"""Applies policies: once, or periodically in the background."""
 
 import errno
 import logging
@@ -21,14 +21,14 @@ from shoalfs.client.tiers import OutageError, Tiers
 from shoalfs.mds.messages import FIND_WRITTEN, ChunkedFile, InodeList, MdsStatus, Pool
 from shoalfs.tiers.follower import Follower, in_index
 from shoalfs.tiers.index import HOME, Index
-from shoalfs.tiers.movement import GROUP_BYTES, GROUP_FILES, Done
+from shoalfs.tiers.movement import GROUP_BYTES, GROUP_FILES, MoveResult
 from shoalfs.tiers.policy import Policy
 from shoalfs.tiers.records import Records
 from shoalfs.tiers.throttle import Rates, Throttle, shoal_errors
 
 log = logging.getLogger("shoal.tiers")
 
-FOLLOW_S: Final = 2.0  # between looks at the change feed, and for files that are to come back
+FOLLOW_S: Final = 2.0  # between polls of the change feed, and for files that are to come back
 RETRY_S: Final = 30.0  # after files could not be moved, or were in use
 
 _REST_S_MAX: Final = 30.0
@@ -40,12 +40,12 @@ class Plan(NamedTuple):
 
     home: Pool
     pool: Pool
-    out: Done
-    back: Done
+    out: MoveResult
+    back: MoveResult
 
 
 class _Move(Throttle):
-    """What one policy moves in one direction: to ``pool``; None: back. It gives way to programs that read."""
+    """What one policy moves in one direction: to ``pool``; None: back. It slows down while programs read."""
 
     def __init__(
         self, client: AsyncClient, follower: Follower, rates: Rates, policy: Policy, pool: Pool | None
@@ -126,7 +126,7 @@ class Runner:
         """Move unused files out every so many seconds, and sooner after a failure or a change of policies or pins."""
         round_at, rules = -math.inf, self._index.rules
         while True:
-            done = Done()
+            done = MoveResult()
             try:
                 await self.follower.catch_up()
                 if trio.current_time() >= round_at or rules != self._index.rules:
@@ -136,7 +136,7 @@ class Runner:
                 else:
                     await self._bring_back(done)
             except (OSError, ShoalError) as error:
-                log.warning("policies wait: %s", error)
+                log.warning("cannot apply policies, will retry: %s", error)
                 await trio.sleep(min(every_s, RETRY_S))
             if done.files:
                 log.info("%d files moved, %d bytes", done.files, done.size_bytes)
@@ -144,13 +144,13 @@ class Runner:
                 log.warning("%r was not moved: %s", os.fsdecode(path), failure.strerror or failure)
             await trio.sleep(FOLLOW_S)
 
-    async def run_once(self, status: MdsStatus) -> Done:
+    async def run_once(self, status: MdsStatus) -> MoveResult:
         """Carry out all policies, those of the fullest pools first."""
-        done = Done()
+        done = MoveResult()
         with os_errors():
             await self._client.shared.metadata.refresh_map()
         for record in await Records(self._client).drop_removed():
-            log.info("%r was removed, and so is its policy or pin", record.path)
+            log.info("%r no longer exists: removed its policy or pin", record.path)
         await self.follower.catch_up()
         await self._bring_back(done)
         ways = []
@@ -173,8 +173,8 @@ class Runner:
     def _move(self, policy: Policy, pool: Pool | None) -> _Move:
         return _Move(self._client, self.follower, self._rates, policy, pool)
 
-    async def _count(self, move: _Move, goal_bytes: float, show: Callable[[bytes], None] | None) -> Done:
-        done = Done()
+    async def _count(self, move: _Move, goal_bytes: float, show: Callable[[bytes], None] | None) -> MoveResult:
+        done = MoveResult()
         async for files in move.groups(lambda: goal_bytes - done.size_bytes):
             paths = await in_index(self._index.paths, [file.ino for file in files])
             with os_errors():
@@ -185,7 +185,7 @@ class Runner:
                     show(paths[ino])
         return done
 
-    async def _move_out(self, move: _Move, home: Pool, status: MdsStatus, done: Done) -> None:
+    async def _move_out(self, move: _Move, home: Pool, status: MdsStatus, done: MoveResult) -> None:
         left_bytes = self._wanted_bytes(move.policy, home, status)
         async with aclosing(move.groups(lambda: left_bytes)) as groups:
             async for files in groups:
@@ -196,7 +196,7 @@ class Runner:
                 self._freed.append((self._now_s(), home.id, moved_bytes))
                 await self._bring_back(done)  # a round may take days
 
-    async def _bring_back(self, done: Done) -> None:
+    async def _bring_back(self, done: MoveResult) -> None:
         if trio.current_time() < self._bring_back_at:
             return
         failed = done.failed
@@ -210,8 +210,8 @@ class Runner:
         if done.failed > failed:
             self._bring_back_at = trio.current_time() + RETRY_S
 
-    async def _move_group(self, move: _Move, files: Sequence[ChunkedFile], done: Done) -> int | None:
-        """Returns the bytes that have moved; None: no use to go on now, because a pool is away or full."""
+    async def _move_group(self, move: _Move, files: Sequence[ChunkedFile], done: MoveResult) -> int | None:
+        """Returns the bytes that have moved; None: stop for now, because a pool is unreachable or full."""
         paths = await in_index(self._index.paths, [file.ino for file in files])
         outcomes = await self._tiers.move(paths, move.pool, move)
         for ino, outcome in outcomes.items():
@@ -233,7 +233,7 @@ class Runner:
         for pool in self._client.shared.metadata.map.pools:
             if pool.id == inode.pool:
                 return pool
-        raise OSError(errno.EAGAIN, "its pool was made just now")
+        raise OSError(errno.EAGAIN, "its pool is not in the cluster map yet")
 
     def _wanted_bytes(self, policy: Policy, home: Pool, status: MdsStatus) -> float:
         """How many bytes of files have to leave the pool, so that as much is free as the policy wants."""

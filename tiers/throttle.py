@@ -14,7 +14,7 @@ from shoalfs.tiers.records import Records
 
 log = logging.getLogger("shoal.tiers")
 
-_LOOK_S: Final = 1.0
+_POLL_S: Final = 1.0
 _CATCH_UP_S: Final = 0.05  # sleeps end late; without this, small chunks would stay far below the rate
 
 
@@ -33,42 +33,42 @@ class Rates(NamedTuple):
 
 
 class Throttle(Control):
-    """``bytes_per_s`` 0: no limit. ``records`` tell of the pause; None: it does not apply."""
+    """``bytes_per_s`` 0: no limit. ``records`` has the pause flag; None: ignore it."""
 
     def __init__(self, bytes_per_s: int, records: Records | None) -> None:
         self._bytes_per_s = bytes_per_s
         self._records = records
         self._turn = trio.Lock()
-        self._free_at = self._look_at = -float("inf")
+        self._free_at = self._poll_at = -float("inf")
 
     async def pace(self, size_bytes: int) -> None:
         async with self._turn:
             while True:
-                if trio.current_time() >= self._look_at:
+                if trio.current_time() >= self._poll_at:
                     with shoal_errors():
-                        await self._look()
-                    self._look_at = trio.current_time() + _LOOK_S
+                        await self._wait_while_paused()
+                    self._poll_at = trio.current_time() + _POLL_S
                 if trio.current_time() >= self._free_at:
                     break
-                await trio.sleep_until(min(self._free_at, self._look_at))
+                await trio.sleep_until(min(self._free_at, self._poll_at))
             self._free_at = max(self._free_at, trio.current_time() - _CATCH_UP_S) + self._admit(size_bytes)
 
     def _admit(self, size_bytes: int) -> float:
         """A chunk is copied now. Returns the seconds until the next one."""
         return size_bytes / self._bytes_per_s if self._bytes_per_s else 0.0
 
-    async def _look(self) -> None:
+    async def _wait_while_paused(self) -> None:
         if not await self._is_paused():
             return
-        self._say("moves are paused: `shoal tier resume` ends that")
-        while await self._is_paused():  # noqa: ASYNC110 - nothing tells of it
-            await trio.sleep(_LOOK_S)
+        self._notify("moves are paused: run `shoal tier resume` to continue")
+        while await self._is_paused():  # noqa: ASYNC110 - there is no event for it
+            await trio.sleep(_POLL_S)
 
     async def _is_paused(self) -> bool:
         """Asked every second while chunks move or wait. Raises OSError."""
         return self._records is not None and await self._records.is_paused()
 
-    def _say(self, line: str) -> None:
+    def _notify(self, line: str) -> None:
         log.info("%s", line)
 
 

@@ -44,11 +44,6 @@ class Role(enum.StrEnum):
     NODE = "node"
 
 
-@app.callback()
-def group() -> None:
-    """Run and install the CSI driver, which provides volumes to Kubernetes."""
-
-
 @app.command()
 def serve(
     context: typer.Context,
@@ -72,7 +67,7 @@ def serve(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Serve the Container Storage Interface, until interrupted. Volumes stay mounted then."""
+    """Serve the Container Storage Interface, until interrupted. Volumes stay mounted when the driver exits."""
     path, mounter = _socket("--endpoint", endpoint), mounter and _socket("--mounter", mounter)
     _check_driver(name, root)
     node_id = socket.gethostname() if node_id is None else node_id
@@ -101,8 +96,8 @@ def run_mounter(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Start and end a node's mounts for the driver, so that they are not in the driver's container. When interrupted,
-    it goes on until the last volume is unstaged. If another mounter has the socket, it waits until that has ended."""
+    """Run a node's mounts for the driver, outside of the driver's container. When interrupted, it keeps serving until
+    the last volume is unstaged. If another mounter has the socket, it waits for that one to exit."""
     path = _socket("endpoint", endpoint)
     _check_can_run("mounter")
     from shoalfs.csi import service
@@ -152,7 +147,7 @@ def add_nodes(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Let every node of Kubernetes that has not joined the cluster join it, and leave the others as they are. It needs
+    """Join all new Kubernetes nodes to the cluster. Nodes that have already joined are not changed. It needs
     kubectl and an operator's keys."""
     from shoalfs.cli.cluster.installation import Installation
     from shoalfs.cli.kubernetes import nodes
@@ -178,7 +173,7 @@ def _check(option: str, value: str, pattern: str, expected: str) -> None:
 
 
 def _check_label(option: str, value: str) -> None:
-    _check(option, value, rf"(?=.{{1,63}}\Z){_LABEL}", "up to 63 small letters, digits and '-'")
+    _check(option, value, rf"(?=.{{1,63}}\Z){_LABEL}", "up to 63 lowercase letters, digits and '-'")
 
 
 def _check_name(name: str) -> None:
@@ -204,4 +199,4 @@ def _check_can_run(command: str) -> None:
         if importlib.util.find_spec(module) is None:
             raise UserError(f"csi {command}: the Python package {package} is missing: pip install grpcio protobuf")
     if os.geteuid() != 0:
-        raise UserError(f"csi {command}: it mounts, and sets the owners of volumes: run it as root")
+        raise UserError(f"csi {command}: mounting and setting the owners of volumes needs root: run it as root")

@@ -1,4 +1,4 @@
-"""`shoal s3`: the S3 gateway, its access keys, and which buckets everybody may read."""
+"""`shoal s3`: the S3 gateway, its access keys, and anonymous access to buckets."""
 
 import enum
 import os
@@ -37,9 +37,7 @@ bucket_app = typer.Typer(help="Manage the buckets of the S3 gateway.", rich_mark
 app.add_typer(key_app, name="key")
 app.add_typer(bucket_app, name="bucket")
 
-_SERVED: Final = (
-    "A directory in a mount or, if it is in none, its path in the cluster. Each directory in it is a bucket."
-)
+_SERVED: Final = "Directory to serve: a path in a mount, or else a path in the cluster. Each subdirectory is a bucket."
 DirectoryArgument = Annotated[str, typer.Argument(metavar="DIR", help=_SERVED)]
 DirectoryOption = Annotated[str, typer.Option("--dir", metavar="DIR", help="The directory that the gateway serves.")]
 SecretOption = Annotated[
@@ -56,21 +54,6 @@ SecretOption = Annotated[
 class Switch(enum.StrEnum):
     ON = "on"
     OFF = "off"
-
-
-@app.callback()
-def group() -> None:
-    """Run the S3 gateway, and manage its access keys and buckets."""
-
-
-@key_app.callback()
-def key_group() -> None:
-    """Manage the access keys of the S3 gateway."""
-
-
-@bucket_app.callback()
-def bucket_group() -> None:
-    """Manage the buckets of the S3 gateway."""
 
 
 @app.command()
@@ -93,9 +76,9 @@ def serve(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Serve the directories in DIR as buckets by the S3 API, until interrupted."""
+    """Serve the subdirectories of DIR as S3 buckets, until interrupted."""
     if (tls_cert is None) is not (tls_key is None):
-        raise UserError("--tls-cert and --tls-key belong together: give both")
+        raise UserError("--tls-cert and --tls-key must be given together")
     try:
         from shoalfs.mds.client.machine_upkeep import with_upkeep
         from shoalfs.s3 import served, service
@@ -129,7 +112,7 @@ def create(
     from shoalfs.s3 import accounts, addressing, keys
 
     if bucket and not addressing.is_bucket_name(bucket):
-        raise UserError(f"--bucket {bucket}: no name of a bucket: expected letters, digits, dots, hyphens and _")
+        raise UserError(f"--bucket {bucket}: not a valid bucket name: expected letters, digits, dots, hyphens and _")
     try:
         accounts.look_up(user)
     except KeyError as error:
@@ -137,11 +120,9 @@ def create(
             f"--user {user}: there is no such user on this machine: name another, or give a number"
         ) from error
     master = _master_key(secret_file, state)
-
-    async def make(files: "AsyncClient") -> "AccessKey":
-        return await keys.AccessKeys(files).create(user, bucket, read_only=read_only)
-
-    key = _call(make, directory, mds, config, state)
+    key = _call(
+        lambda files: keys.AccessKeys(files).create(user, bucket, read_only=read_only), directory, mds, config, state
+    )
     secret = keys.secret(master, key.id)
     if output is Format.JSON:
         print_json(as_json(key, secret))
@@ -160,10 +141,8 @@ def list_(
     """List the access keys, without their secrets."""
     from shoalfs.s3 import keys
 
-    async def look(files: "AsyncClient") -> "list[AccessKey]":
-        return await keys.AccessKeys(files).list()
-
-    print_rows(output, [as_json(key) for key in _call(look, directory, mds, config, state)], _COLUMNS)
+    found = _call(lambda files: keys.AccessKeys(files).list(), directory, mds, config, state)
+    print_rows(output, [as_json(key) for key in found], _COLUMNS)
 
 
 @key_app.command()
@@ -177,10 +156,7 @@ def revoke(
     """Revoke an access key, at once and on all gateways."""
     from shoalfs.s3 import keys
 
-    async def end(files: "AsyncClient") -> None:
-        await keys.AccessKeys(files).revoke(key_id)
-
-    _call(end, directory, mds, config, state)
+    _call(lambda files: keys.AccessKeys(files).revoke(key_id), directory, mds, config, state)
     say(f"{key_id} is revoked")
 
 
@@ -197,12 +173,8 @@ def allow_anonymous_read(
     from shoalfs.s3 import addressing, keys
 
     if not addressing.is_bucket_name(bucket):
-        raise UserError(f"{bucket}: no name of a bucket")
-
-    async def allow(files: "AsyncClient") -> None:
-        await keys.allow_anonymous(files, bucket, allow=switch is Switch.ON)
-
-    _call(allow, directory, mds, config, state)
+        raise UserError(f"{bucket}: not a valid bucket name")
+    _call(partial(keys.allow_anonymous, bucket=bucket, allow=switch is Switch.ON), directory, mds, config, state)
     say(f"{bucket}: reading without a key is {switch}")
 
 

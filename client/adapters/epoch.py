@@ -28,9 +28,9 @@ class Share:
 
     def __post_init__(self) -> None:
         if self.batch_size < 1:
-            raise ValueError(f"batch_size {self.batch_size}: at least 1")
+            raise ValueError(f"batch_size {self.batch_size}: must be at least 1")
         if not 0 <= self.rank < self.ranks:
-            raise ValueError(f"rank {self.rank} of {self.ranks}: ranks count from 0")
+            raise ValueError(f"rank {self.rank} of {self.ranks}: ranks are numbered from 0")
 
     @property
     def size(self) -> int:
@@ -52,7 +52,7 @@ class Share:
 
 class Batch(list[int]):
     """The numbers of the files of a batch. ``coming``: further batches that the same worker will get, after those that
-    it has been told. ``is_first``: nothing that it was told before will come."""
+    were announced before. ``is_first``: earlier announcements are void."""
 
     coming: Sequence[list[int]] = ()
     is_first: bool = False

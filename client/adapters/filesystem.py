@@ -79,7 +79,7 @@ class ShoalFileSystem(AbstractFileSystem):
     # --- looking -----------------------------------------------------------------------------------------------------
 
     def info(self, path: str, **kwargs: Any) -> dict[str, Any]:
-        """Symlinks are followed; ``islink`` tells them apart."""
+        """Symlinks are followed; ``islink`` marks them."""
         path = self._strip_protocol(path)
         status = self.client.stat(path, follow_symlinks=False)
         if not status.is_symlink:
@@ -323,14 +323,12 @@ class ShoalFileSystem(AbstractFileSystem):
             super().pipe(path, value, **kwargs)
             return
         files = {self._strip_protocol(one): data for one, data in path.items()}
-        failed = [error for error in self.client.write_many(files.items(), durable=self.durable) if error is not None]
-        if self.auto_mkdir and any(isinstance(error, FileNotFoundError) for error in failed):
+        errors = self.client.write_many(files.items(), durable=self.durable)
+        if self.auto_mkdir and any(isinstance(error, FileNotFoundError) for error in errors):
             for parent in {self._parent(one) for one in files}:
                 self.client.makedirs(parent)
-            failed = [
-                error for error in self.client.write_many(files.items(), durable=self.durable) if error is not None
-            ]
-        for error in failed:
+            errors = self.client.write_many(files.items(), durable=self.durable)
+        for error in filter(None, errors):
             raise error
 
     def _open(
@@ -348,7 +346,7 @@ class ShoalFileSystem(AbstractFileSystem):
             return Reader(open_raw(self.client, path, mode), path, buffer_bytes, self.open)
         if "+" in mode:
             if not autocommit or self.durable:
-                raise ValueError(f"{path}: mode {mode} is not offered in a transaction, nor with durable=True")
+                raise ValueError(f"{path}: mode {mode} is not supported in a transaction, nor with durable=True")
             return self._with_parent(path, lambda: self.client.open(path, mode, buffering=buffer_bytes))
         if autocommit:
             raw = self._with_parent(path, lambda: open_raw(self.client, path, mode))

@@ -30,7 +30,7 @@ class Reader(io.BufferedReader):
         """The size when it was first asked for."""
         position = self._file.tell()
         size_bytes = self._file.seek(0, os.SEEK_END)
-        self._file.seek(position)  # the buffer above goes on from there
+        self._file.seek(position)  # the buffer above continues from there
         return size_bytes
 
     def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:

@@ -1,4 +1,4 @@
-"""Brings files of a mount near before a program reads them. Errors are left to the program's own reads."""
+"""Prefetches files of a mount before a program reads them. Errors are left to the program's own reads."""
 
 import fcntl
 import os
@@ -14,7 +14,7 @@ Path = str | os.PathLike[str]
 _THREADS: Final = 16  # that read files which the mount has not fetched
 
 
-def tell_mount(paths: Sequence[Path]) -> bool:
+def fetch_in_mount(paths: Sequence[Path]) -> bool:
     """Have the mount fetch the small ones of these files, together. False: it did not, for instance because they are
     on another filesystem, or the mount lacks the native extension."""
     if not paths:
@@ -34,9 +34,9 @@ def tell_mount(paths: Sequence[Path]) -> bool:
 
 
 def read_into_kernel(paths: Sequence[Path]) -> int:
-    """Bring the files into the kernel's cache. Returns how many bytes that are."""
+    """Bring the files into the kernel's cache. Returns their total size."""
     size_bytes, slow = 0, list(paths)
-    if tell_mount(paths):
+    if fetch_in_mount(paths):
         sizes = [_ask_for_small(path) for path in paths]
         size_bytes, slow = sum(filter(None, sizes)), [p for p, size in zip(paths, sizes, strict=True) if size is None]
     if slow:

@@ -22,8 +22,8 @@ class _Fetch:
 
 
 class ReadAhead:
-    """``fetch`` brings the files of a batch into a cache, and returns how many bytes that are. If it fails, those who
-    read the files get the error. Safe to use from several threads.
+    """``fetch`` brings the files of a batch into a cache, and returns their total size. If it fails, the later read of
+    the files raises the error. Safe to use from several threads.
 
     It gets one batch further ahead with each that is read: filling the budget at once would delay the first ones.
 
@@ -35,7 +35,7 @@ class ReadAhead:
         self._budget_bytes = budget_bytes
         self._lock = threading.Lock()
         self._coming: deque[Sequence[int]] = deque()
-        self._begun: deque[_Fetch] = deque()  # under way, or fetched and not read
+        self._begun: deque[_Fetch] = deque()  # in progress, or fetched and not read
         self._ahead_bytes = 0
         self._batches_max = 0  # of ``_begun``
         self._threads = ThreadPoolExecutor(_AT_ONCE, "shoalfs-ahead")

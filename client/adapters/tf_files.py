@@ -77,7 +77,7 @@ def file_dataset(
     ``ranks`` gets as many files as the others, and the same ones in every epoch: the ranks cannot agree on the number
     of the epoch, since any may iterate more often than the others. ``read_together``: files that are read with one
     call. ``target``, ``root``, ``config`` and ``state`` are those of :func:`shoalfs.connect`. A file that cannot be
-    read raises tf.errors.InvalidArgumentError with its path, and the iteration can go on with the next one.
+    read raises tf.errors.InvalidArgumentError with its path, and the iteration can continue with the next one.
     """
     client = shared_client(target, root=root, config=config, state=state, ahead_bytes=ahead_bytes)
     share = Share(len(paths), read_together, rank, ranks)

@@ -7,7 +7,7 @@ from typing import Any
 
 from shoalfs.client.adapters.clients import client_path, explained, missing, shared_client
 from shoalfs.client.adapters.epoch import Batch
-from shoalfs.client.adapters.mounted_files import read_into_kernel, tell_mount
+from shoalfs.client.adapters.mounted_files import fetch_in_mount, read_into_kernel
 from shoalfs.client.adapters.read_ahead import AHEAD_BYTES_DEFAULT, ReadAhead
 from shoalfs.client.connect import Target
 
@@ -17,7 +17,7 @@ except ImportError as error:
     raise missing("torch", "'shoalfs[torch]'") from error
 
 
-class _ReadingAhead(Dataset):
+class _ReadAheadDataset(Dataset):
     """``ahead_bytes``: the memory for files that were fetched and not read yet, in each worker."""
 
     def __init__(self, ahead_bytes: int) -> None:
@@ -25,7 +25,7 @@ class _ReadingAhead(Dataset):
         self._ahead: tuple[int, ReadAhead] | None = None  # of the process with this number
 
     def _fetch(self, indices: Sequence[int]) -> int:
-        """Bring the files into a cache. Returns how many bytes that are."""
+        """Bring the files into a cache. Returns their total size."""
         raise NotImplementedError
 
     def _reading(self, indices: Sequence[int]) -> bool:
@@ -47,7 +47,7 @@ class _ReadingAhead(Dataset):
         return {**self.__dict__, "_ahead": None}
 
 
-class FileDataset(_ReadingAhead):
+class FileDataset(_ReadAheadDataset):
     """Files of a cluster, read without a mount. Item n is ``load(paths[n], data)``, by default the bytes of the file.
 
     Paths are those of a client, or ``shoal://`` URLs. ``target``, ``root``, ``config`` and ``state`` are those of
@@ -99,7 +99,7 @@ class FileDataset(_ReadingAhead):
         return self._client().prefetch([client_path(self.paths[index]) for index in indices])
 
 
-class MountedDataset(_ReadingAhead):
+class MountedDataset(_ReadAheadDataset):
     """Any dataset whose items are made from files of a mount, with ``paths[n]`` the file that item n needs. The mount
     fetches the files of a batch together, and they are read ahead into the kernel's cache, where the dataset finds
     them."""
@@ -109,7 +109,7 @@ class MountedDataset(_ReadingAhead):
     ) -> None:
         super().__init__(ahead_bytes)
         if len(dataset) != len(paths):
-            raise ValueError(f"{len(paths)} paths for {len(dataset)} items: one for each")
+            raise ValueError(f"{len(paths)} paths for {len(dataset)} items: expected one path for each item")
         self.dataset = dataset
         self.paths = paths
 
@@ -121,7 +121,7 @@ class MountedDataset(_ReadingAhead):
 
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
         if not self._reading(indices):
-            tell_mount([self.paths[index] for index in indices])
+            fetch_in_mount([self.paths[index] for index in indices])
         many = getattr(self.dataset, "__getitems__", None)
         items = list(many(indices)) if callable(many) else [self.dataset[index] for index in indices]
         self._go_on(indices)

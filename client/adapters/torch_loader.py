@@ -1,4 +1,5 @@
-"""EpochLoader: a DataLoader that tells each worker which files it will need next, and can go on in mid-epoch."""
+"""EpochLoader: a DataLoader that announces to each worker the files that it will need next, and can resume in
+mid-epoch."""
 
 import hashlib
 import os
@@ -192,7 +193,7 @@ class EpochLoader(DataLoader):
         return _Batches(self._order, super().__iter__())
 
     def set_epoch(self, epoch: int) -> None:
-        """The next iteration is this epoch. If a state was loaded that is in this epoch, it goes on from there."""
+        """The next iteration is this epoch. If a state was loaded that is in this epoch, it continues from there."""
         self._order.set_epoch(epoch)
 
     def state_dict(self) -> dict[str, Any]:
@@ -200,15 +201,17 @@ class EpochLoader(DataLoader):
         return {**self._order.reached._asdict(), **self._identity()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on after the batch that was the last one. Raises ValueError if that is impossible: in the middle of an
-        epoch the paths and their order, ``shuffle``, the seed, the batch size and the number of ranks have to be the
+        """Continue after the batch that was the last one. Raises ValueError if that is impossible: in the middle of an
+        epoch the paths and their order, ``shuffle``, the seed, the batch size and the number of ranks must be the
         same. If ``state["files"]`` is a number, as release 0.2.0 saved it, only the number of paths is compared."""
         identity = self._identity()
         if isinstance(state["files"], int):
             identity["files"] = self._order.share.files
         for name, value in identity.items():
             if state["batch"] and state[name] != value:
-                raise ValueError(f"{name} is {value} and was {state[name]}: an epoch can only go on with the same")
+                raise ValueError(
+                    f"{name} is {value} and was {state[name]}: it must not change in the middle of an epoch"
+                )
         self._order.go_to(Position(state["epoch"], state["batch"]))
         self._order.is_resumed = True
 

@@ -1,6 +1,6 @@
 """MountedTree: opens the paths of a client in the mounts of this machine.
 
-It keeps no descriptor between calls. So a client does not make a mount busy, needs nothing after fork, and goes on
+It keeps no descriptor between calls. So a client does not make a mount busy, needs nothing after fork, and continues
 when the filesystem is mounted again.
 """
 

@@ -26,7 +26,7 @@ def has_meaning(name: str) -> bool:
 def completed(fields: Mapping[str, str], bucket: str, filename: str) -> dict[str, str]:
     """The fields as the policy sees them: with the bucket, and the file's name for ${filename}. Raises S3Error."""
     if fields.get("bucket", bucket) != bucket:
-        raise S3Error(Code.InvalidArgument, "The form names another bucket than its address.")
+        raise S3Error(Code.InvalidArgument, "The bucket in the form differs from that in the URL.")
     name = filename.replace("\\", "/").rpartition("/")[2]
     key = fields.get("key", "").replace("${filename}", name, 1)
     if not key or "\0" in key:
@@ -46,9 +46,9 @@ def as_headers(fields: Mapping[str, str]) -> dict[str, str]:
         if not _HEADER_NAME.fullmatch(name) or _CONTROL.search(value):
             raise S3Error(Code.InvalidArgument, f"The field {name} cannot be a header.")
     if _redirect(fields) and not _URL.fullmatch(_redirect(fields)):
-        raise S3Error(Code.InvalidArgument, "success_action_redirect has to be an HTTP URL.")
+        raise S3Error(Code.InvalidArgument, "success_action_redirect must be an HTTP URL.")
     if fields.get("success_action_status", "") not in ("", "200", "201", "204"):
-        raise S3Error(Code.InvalidArgument, "success_action_status has to be 200, 201 or 204.")
+        raise S3Error(Code.InvalidArgument, "success_action_status must be 200, 201 or 204.")
     return headers
 
 

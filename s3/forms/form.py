@@ -14,7 +14,7 @@ from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.forms.fields import has_meaning
 from shoalfs.s3.forms.policy import Sizes
 from shoalfs.s3.limits import FORM_BYTES_MAX, HEADERS_MAX
-from shoalfs.s3.request_body import Source
+from shoalfs.s3.request_body import BodySource
 
 _FIELDS_S: Final = 20.0
 _BOUNDARY_MAX: Final = 256  # characters; RFC 2046 allows 70
@@ -24,9 +24,9 @@ _Event = MultipartSegment | bytes | bytearray | None  # a field begins; some of 
 
 
 class Form:
-    """After :meth:`read_fields` it is the :class:`Source` of the file. All methods raise S3Error."""
+    """After :meth:`read_fields` it is the :class:`BodySource` of the file. All methods raise S3Error."""
 
-    def __init__(self, body: Source, content_type: str) -> None:
+    def __init__(self, body: BodySource, content_type: str) -> None:
         kind, options = parse_options_header(content_type)  # type: ignore[no-untyped-call]  # not annotated
         if kind != "multipart/form-data":
             raise S3Error(Code.MethodNotAllowed, "POST to a bucket needs a body of the type multipart/form-data.")

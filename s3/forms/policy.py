@@ -1,7 +1,7 @@
 """The signature and the policy of a form. Pure.
 
 The signature covers only the policy: base64 of a JSON document with an end of validity and conditions on the fields.
-So every field has to be named by a condition. Names of fields are in lower case.
+So every field must be named by a condition. Names of fields are in lower case.
 See docs.aws.amazon.com, "POST Policy".
 """
 
@@ -22,7 +22,7 @@ _IGNORED: Final = "x-ignore-"
 _NUMBER: Final = re.compile(r"[0-9]{1,19}")
 
 
-class Claim(NamedTuple):
+class FormClaim(NamedTuple):
     """What a form says of its signature. ``scope`` is empty for version 2, which boto3 uses by default."""
 
     access_key: str
@@ -42,23 +42,23 @@ class _Document(msgspec.Struct, forbid_unknown_fields=True):
     conditions: list[dict[str, str | int] | tuple[str, str | int, str | int]]
 
 
-def claim(fields: Mapping[str, str]) -> Claim:
+def claim(fields: Mapping[str, str]) -> FormClaim:
     """Raises S3Error if the form is not signed."""
     if "policy" not in fields:
         raise S3Error(Code.AccessDenied, "The form has no policy: there are no uploads without a key.")
     if "x-amz-signature" not in fields:
-        return Claim(_needed(fields, "awsaccesskeyid"), "", _needed(fields, "signature"))
+        return FormClaim(_needed(fields, "awsaccesskeyid"), "", _needed(fields, "signature"))
     if _needed(fields, "x-amz-algorithm") != signatures.ALGORITHM:
-        raise _bad_field(f"x-amz-algorithm has to be {signatures.ALGORITHM}")
+        raise _bad_field(f"x-amz-algorithm must be {signatures.ALGORITHM}")
     access_key, scope = signatures.credential(_needed(fields, "x-amz-credential"), _bad_field)
     if _needed(fields, "x-amz-date")[:8] != scope[:8]:
         raise _bad_field("x-amz-credential has another date than x-amz-date")
-    return Claim(access_key, scope, fields["x-amz-signature"])
+    return FormClaim(access_key, scope, fields["x-amz-signature"])
 
 
 def _needed(fields: Mapping[str, str], name: str) -> str:
     if name not in fields:
-        raise _bad_field(f"the field {name} has to come before the file")
+        raise _bad_field(f"the field {name} must come before the file")
     return fields[name]
 
 
@@ -66,7 +66,7 @@ def _bad_field(what: str) -> S3Error:
     return S3Error(Code.InvalidArgument, f"The signature of the form cannot be read: {what}.")
 
 
-def verify(claimed: Claim, secret: str, fields: Mapping[str, str], now: float) -> Sizes:
+def verify(claimed: FormClaim, secret: str, fields: Mapping[str, str], now: float) -> Sizes:
     """Raises S3Error unless the policy was signed with ``secret``, is valid at ``now``, and allows these fields."""
     signed = fields["policy"].encode()
     if claimed.scope:

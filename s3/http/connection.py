@@ -1,7 +1,7 @@
 """One connection: requests and their answers, one after the other.
 
 A client may send the next request before it has the answer to the last one; answers come in the order of the requests.
-Whatever a client does ends at worst its connection.
+A misbehaving client can at worst end its own connection.
 """
 
 import logging
@@ -11,17 +11,18 @@ from typing import Final, Protocol
 
 import trio
 
+from shoalfs.base.buffers import Buffer
 from shoalfs.s3.errors import S3Error
 from shoalfs.s3.http.head import Head
 from shoalfs.s3.http.incoming import Incoming, Input
 from shoalfs.s3.http.outgoing import AnswerBroken, Output
-from shoalfs.s3.http.places import Place
+from shoalfs.s3.http.slots import ConnectionSlot
 from shoalfs.s3.limits import Limits
-from shoalfs.s3.messages import Piece, Response
+from shoalfs.s3.messages import Response
 
 log: Final = logging.getLogger("shoal.s3.http")
 
-_CLOSE_S: Final = 5.0  # for giving back what an answer needed
+_CLOSE_S: Final = 5.0  # for releasing the resources of a response
 _OF_CORS: Final = ("Access-Control-", "Vary")  # headers that a browser needs on an error, too
 
 
@@ -39,14 +40,14 @@ class Connection:
     """Serves one client. ``name`` begins the ids of its requests."""
 
     def __init__(
-        self, stream: trio.abc.HalfCloseableStream, handler: Handler, limits: Limits, place: Place, name: str
+        self, stream: trio.abc.HalfCloseableStream, handler: Handler, limits: Limits, slot: ConnectionSlot, name: str
     ) -> None:
         self._stream = stream
         self._input = Input(stream, limits)
-        self._output = Output(stream, limits, place)
+        self._output = Output(stream, limits, slot)
         self._handler = handler
         self._limits = limits
-        self._place = place
+        self._slot = slot
         self._name = name
         self._served = 0
 
@@ -62,12 +63,12 @@ class Connection:
             nursery.cancel_scope.cancel()
 
     async def _next(self) -> Head | None:
-        """The next request; None if there is none. Until it is complete the connection counts as idle: those who send
-        nothing, or send slowly, take no place from others. Raises S3Error."""
-        with self._place.idle(self._limits.idle_s):
+        """The next request; None if there is none. Until it is complete the connection counts as idle: silent and slow
+        clients cannot keep a slot from others. Raises S3Error."""
+        with self._slot.idle(self._limits.idle_s):
             if not await self._input.wait():
                 return None
-            self._place.extend(self._limits.head_s)
+            self._slot.extend(self._limits.head_s)
             return await self._input.head()
 
     async def _serve_one(self, nursery: trio.Nursery) -> bool:
@@ -80,12 +81,12 @@ class Connection:
             await _send(self._output, self._handler.refuse(error, "", request_id), request_id)
             await self._input.discard()
             return False
-        if request is None or self._place.scope.cancel_called:  # cancelled now, it would be carried out in part
+        if request is None or self._slot.scope.cancel_called:  # cancelled now, it would be carried out in part
             return False
         body = Incoming(self._input, request, nursery)
         response = await self._answer(request, body, request_id)
         try:
-            keeps = request.keeps_alive and not self._place.is_last and await _is_skipped(body)
+            keeps = request.keeps_alive and not self._slot.is_last and await _is_skipped(body)
             keeps = keeps and (response.length is not None or not request.is_http_1_0)
             await _send(self._output, response, request_id, request=request, keeps=keeps)
         finally:
@@ -101,7 +102,7 @@ class Connection:
         try:
             response = await self._handler.answer(request, body, request_id)
             if isinstance(response.body, AsyncIterator) and request.method != "HEAD":
-                return replace(response, body=_Begun(await anext(response.body, b""), response.body))
+                return replace(response, body=_StartedBody(await anext(response.body, b""), response.body))
         except Exception as error:
             refusal = self._handler.refuse(error, request.path, request_id)
             if response is None:
@@ -125,17 +126,17 @@ async def _send(
     await output.answer(response, added, is_head=request is not None and request.method == "HEAD")
 
 
-class _Begun:
+class _StartedBody:
     """A body whose first piece has been taken out."""
 
-    def __init__(self, first: Piece, rest: AsyncIterator[Piece]) -> None:
-        self._first: Piece | None = first
+    def __init__(self, first: Buffer, rest: AsyncIterator[Buffer]) -> None:
+        self._first: Buffer | None = first
         self.rest = rest
 
-    def __aiter__(self) -> AsyncIterator[Piece]:
+    def __aiter__(self) -> AsyncIterator[Buffer]:
         return self
 
-    async def __anext__(self) -> Piece:
+    async def __anext__(self) -> Buffer:
         if self._first is None:
             return await anext(self.rest)
         first, self._first = self._first, None
@@ -143,11 +144,11 @@ class _Begun:
 
 
 async def _close(response: Response) -> None:
-    """Give back what the answer needed, also if it was not sent to the end, or the connection is being ended."""
+    """Release the resources of the response, also if it was not sent to the end, or the connection is being ended."""
     if response.close is None and not isinstance(response.body, AsyncIterator):
         return
     with trio.move_on_after(_CLOSE_S, shield=True):
-        body = response.body.rest if isinstance(response.body, _Begun) else response.body
+        body = response.body.rest if isinstance(response.body, _StartedBody) else response.body
         if isinstance(body, AsyncGenerator):
             await body.aclose()
         if response.close is not None:

@@ -66,7 +66,7 @@ class ChunkedTransfer:
 
     @property
     def has_more(self) -> bool:
-        """Whether the next request has begun in what was fed. It is lost, so the connection has to be closed."""
+        """Whether the next request has begun in what was fed. It is lost, so the connection must be closed."""
         return self._events.has_more
 
 
@@ -111,7 +111,7 @@ def parse(text: bytes) -> Head:
     headers = _headers(events.headers)
     version = parser.get_http_version()
     if version not in ("1.0", "1.1"):
-        raise _wrong(f"HTTP/{version} is not spoken here")
+        raise _wrong(f"HTTP/{version} is not supported")
     if "host" not in headers and version == "1.1":
         raise _wrong("the header Host is missing")
     encoding = headers.get("transfer-encoding")
@@ -133,14 +133,14 @@ def parse(text: bytes) -> Head:
 def _feed(parser: httptools.HttpRequestParser, data: bytes) -> None:
     try:
         parser.feed_data(data)
-    except httptools.HttpParserUpgrade:  # a wish that is not granted; the request itself is complete
+    except httptools.HttpParserUpgrade:  # the upgrade is ignored; the request itself is complete
         pass
     except httptools.HttpParserError as error:
         raise _wrong(str(error)) from error
 
 
 def _wrong(what: str) -> S3Error:
-    return S3Error(Code.InvalidRequest, f"This is no valid HTTP request: {what}.")
+    return S3Error(Code.InvalidRequest, f"The HTTP request is not valid: {what}.")
 
 
 def _headers(received: list[tuple[bytes, bytes]]) -> dict[str, str]:
@@ -163,7 +163,7 @@ def _split(target: str, headers: dict[str, str]) -> tuple[str, str]:
     if not target.startswith("/"):
         scheme, separator, rest = target.partition("://")
         if not separator or scheme.lower() not in ("http", "https"):
-            raise _wrong("its target is no path")
+            raise _wrong("its target is not a path")
         cut = min((at for at in (rest.find("/"), rest.find("?")) if at >= 0), default=len(rest))
         headers["host"], target = rest[:cut], "/" + rest[cut:].removeprefix("/")
     path, _, query = target.partition("?")

@@ -119,13 +119,13 @@ class Incoming:
     @property
     def ends_connection(self) -> bool:
         """Whether no other request can follow: part of it is lost, or much of this body is left, or the client may or
-        may not send a body that it was not told to send."""
+        may not send a body for which it got no 100 Continue."""
         if self._is_broken or self._is_awaited or (self._chunks is not None and self._chunks.has_more):
             return True
         return not self.is_complete and self._left_bytes > _SKIPPED_MAX
 
     async def skip(self) -> None:
-        """Receive what nobody has read, if it is little, so that another request can follow."""
+        """Discard the unread rest of the body, if it is small, so that another request can follow."""
         skipped_bytes = 0
         while not self.ends_connection and skipped_bytes <= _SKIPPED_MAX and (piece := await self.receive()):
             skipped_bytes += len(piece)

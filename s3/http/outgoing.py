@@ -11,10 +11,11 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import KIB
-from shoalfs.s3.http.places import Place
+from shoalfs.s3.http.slots import ConnectionSlot
 from shoalfs.s3.limits import Limits
-from shoalfs.s3.messages import Piece, Response
+from shoalfs.s3.messages import Response
 
 _JOINED_BYTES_MAX: Final = 64 * KIB  # up to here one copy is cheaper than another call of the kernel
 _SLOW_BYTES: Final = 256 * KIB  # sent at a time: a client has the time of silence for each piece
@@ -63,16 +64,16 @@ class Output:
     """Sends to one connection, which is ended if the client takes nothing any more. Raises AnswerBroken if an answer
     cannot be sent to its end."""
 
-    def __init__(self, stream: trio.abc.Stream, limits: Limits, place: Place) -> None:
+    def __init__(self, stream: trio.abc.Stream, limits: Limits, slot: ConnectionSlot) -> None:
         self._stream = stream
         self._limits = limits
-        self._place = place
+        self._slot = slot
         self._fast_bytes = 0  # taken since the last slow piece
         self._plain = stream.socket if isinstance(stream, trio.SocketStream) else None
 
     async def answer(self, response: Response, added: Mapping[str, str], *, is_head: bool) -> None:
         """Send ``response``, or only its headers. Without a length its body is in chunks if ``added`` says so, and
-        otherwise goes on until the connection ends."""
+        otherwise continues until the connection ends."""
         head = headers(response, added)
         if is_head or response.status in _WITHOUT_BODY:
             await self._send(head)
@@ -86,7 +87,7 @@ class Output:
         else:
             await self._send_pieces(head, response.body, response.length)
 
-    async def _send_pieces(self, head: bytes, body: AsyncIterator[Piece], length: int | None) -> None:
+    async def _send_pieces(self, head: bytes, body: AsyncIterator[Buffer], length: int | None) -> None:
         first = await anext(body, b"")
         sent_bytes = len(first)
         if length is None or sent_bytes <= length:
@@ -99,7 +100,7 @@ class Output:
         if length is not None and sent_bytes != length:
             raise AnswerBroken(f"the body should have {length} bytes, and {sent_bytes} came")
 
-    async def _send_together(self, head: bytes, body: Piece) -> None:
+    async def _send_together(self, head: bytes, body: Buffer) -> None:
         if len(body) <= _JOINED_BYTES_MAX:
             await self._send(self._send_now(head + body))
         else:
@@ -116,11 +117,11 @@ class Output:
         except OSError:
             return data  # the stream waits, or says what is wrong
 
-    async def _send(self, data: Piece) -> None:
+    async def _send(self, data: Buffer) -> None:
         view = memoryview(data)
         while view:
             piece = view[: _FAST_BYTES if self._fast_bytes >= _PROVEN_BYTES else _SLOW_BYTES]
-            self._place.extend(self._limits.silence_s)
+            self._slot.extend(self._limits.silence_s)
             began = trio.current_time()
             try:
                 await self._stream.send_all(piece)
@@ -128,8 +129,8 @@ class Output:
                 raise AnswerBroken("the client is gone") from error
             view = view[len(piece) :]
             self._fast_bytes = self._fast_bytes + len(piece) if trio.current_time() - began < _FAST_S else 0
-        self._place.deadline = math.inf
+        self._slot.deadline = math.inf
 
 
-def _chunk(piece: Piece) -> bytes:
+def _chunk(piece: Buffer) -> bytes:
     return b"".join((b"%x\r\n" % len(piece), piece, b"\r\n")) if piece else b""

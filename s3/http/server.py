@@ -12,7 +12,7 @@ from typing import Final
 import trio
 
 from shoalfs.s3.http.connection import Connection, Handler
-from shoalfs.s3.http.places import Connections
+from shoalfs.s3.http.slots import Connections
 from shoalfs.s3.http.tls import ServerCertificate
 from shoalfs.s3.http.tls_stream import TlsStream
 from shoalfs.s3.limits import Limits
@@ -35,14 +35,14 @@ class HttpServer:
         self._limits = limits or Limits()
         self._certificate = certificate
         self._connections = Connections()
-        self._places = trio.Semaphore(self._limits.connections)
-        self._name = secrets.token_hex(2).upper()  # tells apart the requests of several gateways
+        self._slots = trio.Semaphore(self._limits.connections)
+        self._name = secrets.token_hex(2).upper()  # distinguishes the requests of several gateways
         self._numbers = count(1)
 
     async def serve(
         self, listeners: Sequence[trio.SocketListener], *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Serve until this is cancelled. Then requests under way get a moment to finish."""
+        """Serve until this is cancelled. Then requests in progress get a moment to finish."""
         limits = self._limits
         async with trio.open_nursery() as nursery:
             connections: trio.Nursery = await nursery.start(self._hold)
@@ -79,34 +79,34 @@ class HttpServer:
                 await trio.sleep(_PAUSE_S)
                 continue
             try:
-                await self._take_place()
+                await self._take_slot()
             except trio.Cancelled:
                 stream.socket.close()
                 raise
             connections.start_soon(self._serve_one, stream)
 
-    async def _take_place(self) -> None:
+    async def _take_slot(self) -> None:
         try:
-            self._places.acquire_nowait()
+            self._slots.acquire_nowait()
         except trio.WouldBlock:
             with self._connections.making_room():
-                await self._places.acquire()
+                await self._slots.acquire()
 
     async def _serve_one(self, stream: trio.SocketStream) -> None:
         name = f"{self._name}{next(self._numbers):08X}"
         try:
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
-            with self._connections.place() as place:
+            with self._connections.slot() as slot:
                 served: trio.abc.HalfCloseableStream = stream
                 if self._certificate is not None:
                     served = encrypted = TlsStream(stream, self._certificate.context)
-                    with place.idle(_HANDSHAKE_S):
+                    with slot.idle(_HANDSHAKE_S):
                         await encrypted.handshake()
-                await Connection(served, self._handler, self._limits, place, name).serve()
+                await Connection(served, self._handler, self._limits, slot, name).serve()
         except trio.BrokenResourceError as error:
             log.debug("%s: no TLS connection: %s", name, error)
         except Exception:
             log.exception("%s: the connection failed", name)
         finally:
             stream.socket.close()
-            self._places.release()
+            self._slots.release()

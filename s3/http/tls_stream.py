@@ -10,8 +10,8 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import KIB
-from shoalfs.s3.messages import Piece
 
 _RECORD_BYTES: Final = 16 * KIB
 _PORTION_BYTES: Final = 256 * KIB
@@ -36,7 +36,7 @@ class TlsStream(trio.abc.HalfCloseableStream):
                 if not await self._fill(_RECORD_BYTES):
                     raise trio.BrokenResourceError("closed during the handshake") from None
             except ssl.SSLError as error:
-                await self._flush()  # the alert that tells the client why
+                await self._flush()  # the alert gives the client the reason
                 raise trio.BrokenResourceError(str(error)) from error
             else:
                 return await self._flush()
@@ -55,7 +55,7 @@ class TlsStream(trio.abc.HalfCloseableStream):
         try:
             while size_bytes < limit_bytes:
                 piece = self._tls.read(min(_RECORD_BYTES, limit_bytes - size_bytes))
-                if not piece:  # the client has said goodbye
+                if not piece:  # the client has sent close_notify
                     self._is_ended = True
                     break
                 pieces.append(piece)
@@ -74,7 +74,7 @@ class TlsStream(trio.abc.HalfCloseableStream):
         self._in.write(received)
         return bool(received)
 
-    async def send_all(self, data: Piece) -> None:
+    async def send_all(self, data: Buffer) -> None:
         view = memoryview(data)
         for at in range(0, len(view), _PORTION_BYTES):
             try:

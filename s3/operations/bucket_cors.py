@@ -7,8 +7,7 @@ from typing import Final
 
 import msgspec
 
-from shoalfs.client.client import AsyncClient
-from shoalfs.client.rooted import rooted
+from shoalfs.client.client import AsyncClient, rooted
 from shoalfs.s3 import cors
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.messages import XML, Request, Response

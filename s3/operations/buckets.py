@@ -23,12 +23,12 @@ class Buckets:
         self._objects = objects
 
     async def list(self, request: Request, files: AsyncClient) -> Response:
-        """Those that the access key may use, and that its user may list."""
+        """List the buckets that the access key may use and that its user may read."""
         query = request.query
         prefix, after = query.get("prefix", ""), query.get("continuation-token", "")
         count = query.get("max-buckets", str(_LISTED_MAX))
         if not count.isascii() or not count.isdecimal() or not 0 < int(count[:9]) <= _LISTED_MAX:
-            raise S3Error(Code.InvalidArgument, f"max-buckets has to be a number from 1 to {_LISTED_MAX}.")
+            raise S3Error(Code.InvalidArgument, f"max-buckets must be a number from 1 to {_LISTED_MAX}.")
         found = {
             entry.name: entry.status
             for entry in await files.scandir("/")
@@ -52,8 +52,8 @@ class Buckets:
         return Response(200, XML, xml.document("ListAllMyBucketsResult", content))
 
     async def create(self, request: Request, files: AsyncClient) -> Response:
-        """A bucket is private until its owner gives others permissions on the directory. To make one's own again is no
-        error, as in the oldest region of S3. Any region is as good as another: they have no meaning here."""
+        """A bucket is private until its owner gives others permissions on the directory. Creating one's own bucket
+        again succeeds, as in us-east-1. The region is ignored."""
         if not is_new_bucket_name(request.bucket):
             raise S3Error(Code.InvalidBucketName, details={"BucketName": request.bucket})
         xml.bucket_region(await request.body.read_all(XML_BYTES_MAX))
@@ -69,7 +69,7 @@ class Buckets:
         return Response(200, {"x-amz-bucket-region": REGION})
 
     async def location(self, request: Request, files: AsyncClient) -> Response:
-        """Empty, as S3 says us-east-1."""
+        """The answer is empty, which in S3 means us-east-1."""
         await self._objects.check_bucket(files, request.bucket)
         return Response(200, XML, xml.document("LocationConstraint", ""))
 
@@ -98,7 +98,7 @@ class Buckets:
             for directory in reversed(directories):
                 await files.rmdir(directory)
         except OSError as error:
-            if error.errno == errno.ENOTEMPTY:  # somebody has just written there
+            if error.errno == errno.ENOTEMPTY:  # an object was just created there
                 raise S3Error(Code.BucketNotEmpty) from error
             raise
 

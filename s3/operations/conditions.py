@@ -12,8 +12,8 @@ from functools import lru_cache
 from typing import Final
 
 from shoalfs.s3.errors import Code, S3Error
-from shoalfs.s3.operations.record import Found
-from shoalfs.s3.xml import Doomed
+from shoalfs.s3.operations.record import StoredObject
+from shoalfs.s3.xml import ObjectToDelete
 
 _RANGE: Final = re.compile(r"\s*bytes\s*=\s*([0-9]{0,18})\s*-\s*([0-9]{0,18})\s*")
 _SIZE: Final = re.compile(r"[0-9]{1,19}")
@@ -38,7 +38,7 @@ def quoted(etag: str) -> str:
     return f'"{etag}"'
 
 
-def check_read(headers: Mapping[str, str], found: Found) -> None:
+def check_read(headers: Mapping[str, str], found: StoredObject) -> None:
     """Raises S3Error: PreconditionFailed, or NotModified if the client has this object already."""
     if not _holds(headers, found, ""):
         raise _failed("If-Match" if "if-match" in headers else "If-Unmodified-Since")
@@ -47,19 +47,19 @@ def check_read(headers: Mapping[str, str], found: Found) -> None:
         raise S3Error(Code.NotModified, headers=known)
 
 
-def check_copy(headers: Mapping[str, str], source: Found) -> None:
+def check_copy(headers: Mapping[str, str], source: StoredObject) -> None:
     """The conditions on the source of a copy. Raises S3Error(PreconditionFailed)."""
     prefix = "x-amz-copy-source-"
     if not _holds(headers, source, prefix) or _is_known(headers, source, prefix):
         raise _failed("x-amz-copy-source-if-")
 
 
-def check_write(headers: Mapping[str, str], present: Found | None) -> None:
+def check_write(headers: Mapping[str, str], present: StoredObject | None) -> None:
     """The conditions on the object that is replaced, or None. Raises S3Error."""
     wanted, unwanted = headers.get("if-match"), headers.get("if-none-match")
     if unwanted is not None:
         if wanted is not None:
-            raise S3Error(Code.NotImplemented, "A write can have If-Match or If-None-Match.")
+            raise S3Error(Code.NotImplemented, "If-Match and If-None-Match cannot be combined in a write.")
         if present is not None and _matches(unwanted, present.etag):
             raise _failed("If-None-Match")
     if wanted is not None:
@@ -69,13 +69,13 @@ def check_write(headers: Mapping[str, str], present: Found | None) -> None:
             raise _failed("If-Match")
 
 
-def check_delete(asked: Doomed, present: Found) -> None:
+def check_delete(asked: ObjectToDelete, present: StoredObject) -> None:
     """The conditions on the object that is deleted. Raises S3Error."""
     if asked.etag is not None and not _matches(asked.etag, present.etag):
         raise _failed("If-Match")
     if asked.size is not None:
         if not _SIZE.fullmatch(asked.size):
-            raise S3Error(Code.InvalidArgument, "x-amz-if-match-size has to be a number of bytes.")
+            raise S3Error(Code.InvalidArgument, "x-amz-if-match-size must be a number of bytes.")
         if int(asked.size) != present.size_bytes:
             raise _failed("x-amz-if-match-size")
     check_time("x-amz-if-match-last-modified-time", asked.modified, present.status.mtime_ns)
@@ -87,7 +87,7 @@ def check_time(condition: str, date: str | None, time_ns: int) -> None:
         return
     seconds = _seconds(date)
     if seconds is None:
-        raise S3Error(Code.InvalidArgument, f"{condition} has to be a date like {http_date(0)}.")
+        raise S3Error(Code.InvalidArgument, f"{condition} must be a date like {http_date(0)}.")
     if seconds != time_ns // 1_000_000_000:
         raise _failed(condition)
 
@@ -101,7 +101,7 @@ def _failed(condition: str) -> S3Error:
     return S3Error(Code.PreconditionFailed, details={"Condition": condition})
 
 
-def _holds(headers: Mapping[str, str], found: Found, prefix: str) -> bool:
+def _holds(headers: Mapping[str, str], found: StoredObject, prefix: str) -> bool:
     wanted = headers.get(f"{prefix}if-match")
     if wanted is not None:
         return _matches(wanted, found.etag)
@@ -109,7 +109,7 @@ def _holds(headers: Mapping[str, str], found: Found, prefix: str) -> bool:
     return since is None or found.status.mtime_ns // 1_000_000_000 <= since
 
 
-def _is_known(headers: Mapping[str, str], found: Found, prefix: str) -> bool:
+def _is_known(headers: Mapping[str, str], found: StoredObject, prefix: str) -> bool:
     unwanted = headers.get(f"{prefix}if-none-match")
     if unwanted is not None:
         return _matches(unwanted, found.etag)
@@ -130,7 +130,7 @@ def _seconds(date: str | None) -> int | None:
         return None
 
 
-def byte_range(headers: Mapping[str, str], found: Found) -> tuple[int, int] | None:
+def byte_range(headers: Mapping[str, str], found: StoredObject) -> tuple[int, int] | None:
     """Begin and end of what Range asks for; None: everything, also for ranges that S3 ignores, such as several ones.
     Raises S3Error(InvalidRange) if there is nothing."""
     match = _RANGE.fullmatch(headers.get("range", ""))
@@ -153,7 +153,7 @@ def unsatisfiable(asked: str, size_bytes: int) -> S3Error:
     return S3Error(Code.InvalidRange, details=details, headers={"Content-Range": f"bytes */{size_bytes}"})
 
 
-def _is_same(condition: str | None, found: Found) -> bool:
+def _is_same(condition: str | None, found: StoredObject) -> bool:
     """If-Range: the range counts only if the object is still this one."""
     if condition is None:
         return True
@@ -167,7 +167,7 @@ def copied_range(header: str | None, size_bytes: int) -> tuple[int, int]:
         return 0, size_bytes
     match = _COPY_RANGE.fullmatch(header.strip())
     if match is None or int(match[1]) > int(match[2]):
-        raise S3Error(Code.InvalidArgument, "x-amz-copy-source-range has to be bytes=FIRST-LAST.")
+        raise S3Error(Code.InvalidArgument, "x-amz-copy-source-range must be bytes=FIRST-LAST.")
     if int(match[2]) >= size_bytes:
         raise S3Error(Code.InvalidRange, f"x-amz-copy-source-range: the source has only {size_bytes} bytes.")
     return int(match[1]), int(match[2]) + 1

@@ -19,22 +19,22 @@ from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.messages import XML, Request, Response
 from shoalfs.s3.operations import conditions, headers, names
 from shoalfs.s3.operations.objects import NOWHERE, Objects
-from shoalfs.s3.operations.placing import Places
-from shoalfs.s3.operations.record import Found, Record, after_change, without_digests
+from shoalfs.s3.operations.placing import Publisher
+from shoalfs.s3.operations.record import Record, StoredObject, after_change, without_digests
 from shoalfs.s3.operations.writes import CONTENT_BYTES_MAX, Writes, finish
 
 _READ_BYTES: Final = 4 * MIB
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class OpenSource:
     """What is copied. ``file`` is None for an object that is a directory: then its record has the bytes."""
 
-    found: Found
+    found: StoredObject
     file: AsyncFile | None
 
     async def is_same(self) -> bool:
-        """Whether nobody has changed the bytes since the source was opened."""
+        """Whether the bytes are unchanged since the source was opened."""
         return self.file is None or (await self.file.status()).data_version == self.found.status.data_version
 
     async def copy(self, target: AsyncFile, start: int, end: int) -> None:
@@ -46,7 +46,7 @@ class Source:
 
 
 @asynccontextmanager
-async def opened(objects: Objects, request: Request, files: AsyncClient) -> AsyncIterator[Source]:
+async def opened(objects: Objects, request: Request, files: AsyncClient) -> AsyncIterator[OpenSource]:
     """The object in x-amz-copy-source, if the conditions on it hold. Raises S3Error, OSError."""
     asked = copy_source(request.headers["x-amz-copy-source"])
     if asked.version not in ("", "null"):
@@ -54,12 +54,12 @@ async def opened(objects: Objects, request: Request, files: AsyncClient) -> Asyn
     if names.is_directory(asked.key):
         found = await objects.find(files, asked.bucket, asked.key, os.R_OK)
         conditions.check_copy(request.headers, found)
-        yield Source(found, None)
+        yield OpenSource(found, None)
         return
     async with await _file(objects, files, asked) as file:
         found = await objects.of_file(file)
         conditions.check_copy(request.headers, found)
-        yield Source(found, file)
+        yield OpenSource(found, file)
 
 
 async def _file(objects: Objects, files: AsyncClient, asked: CopySource) -> AsyncFile:
@@ -71,10 +71,10 @@ async def _file(objects: Objects, files: AsyncClient, asked: CopySource) -> Asyn
         raise await objects.missing(files, asked.bucket, asked.key) from None
 
 
-class Copying:
-    def __init__(self, objects: Objects, places: Places, writes: Writes) -> None:
+class Copier:
+    def __init__(self, objects: Objects, publisher: Publisher, writes: Writes) -> None:
         self._objects = objects
-        self._places = places
+        self._publisher = publisher
         self._writes = writes
 
     async def copy(self, request: Request, files: AsyncClient) -> Response:
@@ -88,14 +88,14 @@ class Copying:
                 described = await _as_directory(source, described, algorithm)
                 made = await self._writes.put_directory(request, files, path, described)
             else:
-                async with self._places.new_file(files, path, source.found.size_bytes) as draft:
+                async with self._publisher.new_file(files, path, source.found.size_bytes) as draft:
                     await source.copy(draft.file, 0, source.found.size_bytes)
                     if not await source.is_same():
                         described = _described(request, after_change(source.found.record))
                     if algorithm not in ("", described.checksum[0]):
                         described = await with_digests(described, draft.file, algorithm)
                     made = await finish(draft.file, described)
-                    await self._places.publish(files, draft, path, request.headers)
+                    await self._publisher.publish(files, draft, path, request.headers)
         content: dict[str, xml.Content] = {
             "LastModified": conditions.iso_date(made.status.mtime_ns),
             "ETag": conditions.quoted(made.etag),
@@ -115,7 +115,7 @@ async def with_digests(described: Record, file: AsyncFile, algorithm: str) -> Re
     return msgspec.structs.replace(without_digests(described), etag=digest.hexdigest(), checksum=value)
 
 
-async def _as_directory(source: Source, described: Record, algorithm: str) -> Record:
+async def _as_directory(source: OpenSource, described: Record, algorithm: str) -> Record:
     """The record of a copy whose key ends in "/". Raises S3Error if the source is too large for one."""
     if source.found.size_bytes > CONTENT_BYTES_MAX:
         raise S3Error(Code.EntityTooLarge, f'An object whose key ends in "/" has at most {CONTENT_BYTES_MAX} bytes.')
@@ -151,5 +151,5 @@ def _described(request: Request, source: Record) -> Record:
 def _directive(request: Request, name: str) -> str:
     value = request.headers.get(name, "COPY")
     if value not in ("COPY", "REPLACE"):
-        raise S3Error(Code.InvalidArgument, f"{name} has to be COPY or REPLACE.")
+        raise S3Error(Code.InvalidArgument, f"{name} must be COPY or REPLACE.")
     return value

@@ -1,4 +1,4 @@
-"""Headers that say what an object is like: those that come with an upload, and those of an answer. Pure."""
+"""The headers that describe an object, in uploads and in responses. Pure."""
 
 import re
 from collections.abc import Mapping
@@ -9,7 +9,7 @@ from shoalfs.s3 import checksums, xml
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.messages import Checksum, Request
 from shoalfs.s3.operations.conditions import http_date, quoted
-from shoalfs.s3.operations.record import Found, Record
+from shoalfs.s3.operations.record import Record, StoredObject
 
 TAGS_MAX: Final = 10
 WHOLE: Final = "FULL_OBJECT"
@@ -62,11 +62,11 @@ def _tags(text: str) -> dict[str, str]:
     try:
         found = parse_qsl(text, keep_blank_values=True, errors="strict")
     except ValueError as error:
-        raise S3Error(Code.InvalidArgument, "x-amz-tagging has to be KEY=VALUE&... in percent-encoding.") from error
+        raise S3Error(Code.InvalidArgument, "x-amz-tagging must be KEY=VALUE&... in percent-encoding.") from error
     return xml.checked_tags(found, TAGS_MAX)
 
 
-def about(found: Found) -> dict[str, str]:
+def about(found: StoredObject) -> dict[str, str]:
     """Headers of an answer about this object, without those for its bytes."""
     record = found.record
     answer = {
@@ -91,20 +91,20 @@ def overridden(request: Request) -> dict[str, str]:
 
 
 def of_checksum(record: Record) -> dict[str, str]:
-    """The headers that tell an object's checksum."""
+    """The headers with an object's checksum."""
     algorithm, value, kind = record.checksum
     return {checksums.header(algorithm): value, "x-amz-checksum-type": kind} if algorithm else {}
 
 
 def of_part_checksum(record: Record, number: int) -> dict[str, str]:
-    """The same for one part."""
+    """The headers with the checksum of one part."""
     algorithm, _, kind = record.checksum
     values = record.checksums_of_parts
     return {checksums.header(algorithm): values[number - 1], "x-amz-checksum-type": kind} if values else {}
 
 
 def checksum_elements(checksum: tuple[str, str, str]) -> dict[str, str]:
-    """The same as elements of XML."""
+    """A checksum as XML elements."""
     algorithm, value, kind = checksum
     return {f"Checksum{algorithm}": value, "ChecksumType": kind} if algorithm else {}
 
@@ -115,5 +115,5 @@ def whole(checksum: Checksum | None) -> tuple[str, str, str]:
 
 
 def owner(uid: int) -> dict[str, str]:
-    """The owner of a file, or of an upload, as S3 names somebody."""
+    """The Owner element for a file or an upload."""
     return {"ID": str(uid), "DisplayName": str(uid)}

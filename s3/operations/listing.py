@@ -9,14 +9,13 @@ from dataclasses import dataclass
 from typing import Final
 
 from shoalfs.client.client import AsyncClient
-from shoalfs.s3 import xml
+from shoalfs.s3 import addressing, xml
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.messages import XML, Request, Response
 from shoalfs.s3.operations import conditions, headers, names
 from shoalfs.s3.operations.objects import Objects, visible
-from shoalfs.s3.operations.record import Found
-from shoalfs.s3.operations.sorted_names import Directories
-from shoalfs.s3.operations.walk import BEHIND, Walk
+from shoalfs.s3.operations.record import StoredObject
+from shoalfs.s3.operations.sorted_names import BEHIND, Directories, Walk
 
 KEYS_MAX: Final = 1000  # in one page
 
@@ -25,7 +24,7 @@ Text = Callable[[str], str]
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class ListQuery:
     """What a listing is asked for. ``after``: only what comes after this key or common prefix."""
 
     prefix: str
@@ -38,7 +37,7 @@ class Wanted:
 class Page:
     """Objects and common prefixes, each in order. ``last`` is the greatest of both; ``is_truncated``: more follow."""
 
-    objects: list[tuple[str, Found]]
+    objects: list[tuple[str, StoredObject]]
     prefixes: list[str]
     last: str
     is_truncated: bool
@@ -109,14 +108,14 @@ class Listing:
 
     # --- a page ------------------------------------------------------------------------------------------------------
 
-    async def page(self, request: Request, files: AsyncClient, wanted: Wanted) -> Page:
+    async def page(self, request: Request, files: AsyncClient, wanted: ListQuery) -> Page:
         """What ``wanted`` asks for. Raises S3Error, OSError."""
         await self._objects.check_bucket(files, request.bucket)
         if not wanted.keys_max or not names.can_begin(wanted.prefix):
             return Page([], [], "", is_truncated=False)
         bucket, prefix = names.bucket_path(request.bucket), wanted.prefix.encode()
         walk = Walk(self._directories, files, bucket, prefix, _after(wanted))
-        found: list[tuple[str, Found | None]] = []  # None: a common prefix
+        found: list[tuple[str, StoredObject | None]] = []  # None: a common prefix
         is_at_end = False
         while len(found) <= wanted.keys_max and not is_at_end:
             keys, is_at_end = await _next_keys(walk, wanted, wanted.keys_max + 1 - len(found))
@@ -131,13 +130,13 @@ class Listing:
 
     async def _look(
         self, files: AsyncClient, bucket: bytes, keys: list[tuple[bytes, bool]]
-    ) -> list[tuple[str, Found | None]]:
+    ) -> list[tuple[str, StoredObject | None]]:
         """The objects among these keys, and the common prefixes, which are marked."""
         paths = [bucket + b"/" + key.removesuffix(b"/") for key, is_prefix in keys if not is_prefix]
         statuses = [visible(one) for one in await files.stat_many(paths)]
         objects = iter(await self._objects.of_many(files, [one for one in statuses if one is not None]))
         came = iter(None if status is None else next(objects) for status in statuses)
-        result: list[tuple[str, Found | None]] = []
+        result: list[tuple[str, StoredObject | None]] = []
         for key, is_prefix in keys:
             found = None if is_prefix else next(came)
             if is_prefix or (found is not None and found.is_object and found.status.is_dir == key.endswith(b"/")):
@@ -145,7 +144,7 @@ class Listing:
         return result
 
 
-async def _next_keys(walk: Walk, wanted: Wanted, count: int) -> tuple[list[tuple[bytes, bool]], bool]:
+async def _next_keys(walk: Walk, wanted: ListQuery, count: int) -> tuple[list[tuple[bytes, bool]], bool]:
     """Up to ``count`` keys and common prefixes, which are marked, and whether there are no more."""
     delimiter, start = wanted.delimiter.encode(), len(wanted.prefix.encode())
     keys: list[tuple[bytes, bool]] = []
@@ -163,7 +162,7 @@ async def _next_keys(walk: Walk, wanted: Wanted, count: int) -> tuple[list[tuple
     return keys, False
 
 
-def _after(wanted: Wanted) -> bytes:
+def _after(wanted: ListQuery) -> bytes:
     """Where a walk begins. Behind a common prefix all that it stands for is left out."""
     at = wanted.after.find(wanted.delimiter, len(wanted.prefix)) if wanted.delimiter else -1
     is_common = wanted.after.startswith(wanted.prefix) and at >= 0 and at + len(wanted.delimiter) == len(wanted.after)
@@ -173,21 +172,19 @@ def _after(wanted: Wanted) -> bytes:
 # --- parameters and answers -----------------------------------------------------------------------------------------
 
 
-def _wanted(query: Mapping[str, str], after: str) -> Wanted:
-    keys_max = query.get("max-keys", "") or str(KEYS_MAX)
-    if not keys_max.isascii() or not keys_max.isdecimal() or len(keys_max) > 10:
-        raise S3Error(Code.InvalidArgument, "max-keys has to be a number.", details={"ArgumentName": "max-keys"})
-    return Wanted(query.get("prefix", ""), query.get("delimiter", ""), after, min(int(keys_max), KEYS_MAX))
+def _wanted(query: Mapping[str, str], after: str) -> ListQuery:
+    keys_max = addressing.number(query, "max-keys", KEYS_MAX)
+    return ListQuery(query.get("prefix", ""), query.get("delimiter", ""), after, min(keys_max, KEYS_MAX))
 
 
 def _text(query: Mapping[str, str]) -> Text:
     encoding = query.get("encoding-type", "")
     if encoding not in ("", "url"):
-        raise S3Error(Code.InvalidArgument, "encoding-type has to be url.", details={"ArgumentName": "encoding-type"})
+        raise S3Error(Code.InvalidArgument, "encoding-type must be url.", details={"ArgumentName": "encoding-type"})
     return xml.url_encoded if encoding else str
 
 
-def _common(query: Mapping[str, str], wanted: Wanted, page: Page, text: Text) -> dict[str, xml.Content]:
+def _common(query: Mapping[str, str], wanted: ListQuery, page: Page, text: Text) -> dict[str, xml.Content]:
     return {
         "MaxKeys": wanted.keys_max,
         "Delimiter": text(wanted.delimiter) if wanted.delimiter else None,
@@ -196,7 +193,7 @@ def _common(query: Mapping[str, str], wanted: Wanted, page: Page, text: Text) ->
     }
 
 
-def _element(key: str, found: Found, text: Text, *, with_owner: bool) -> dict[str, xml.Content]:
+def _element(key: str, found: StoredObject, text: Text, *, with_owner: bool) -> dict[str, xml.Content]:
     algorithm, _, kind = found.record.checksum
     return {
         "Key": text(key),
@@ -218,4 +215,4 @@ def _decode(token: str) -> str:
     try:
         return b64decode(token, altchars=b"-_", validate=True).decode()
     except ValueError as error:
-        raise S3Error(Code.InvalidArgument, "The continuation token is not one of this gateway.") from error
+        raise S3Error(Code.InvalidArgument, "The continuation token is not valid.") from error

@@ -7,7 +7,7 @@ import trio
 
 
 class Locks:
-    """The locks of this process. Those that nobody holds or waits for take no memory."""
+    """The locks of this process. A lock takes memory only while it is held."""
 
     def __init__(self) -> None:
         self._locks: dict[Hashable, trio.Lock] = {}

@@ -1,4 +1,4 @@
-"""The operations of multipart uploads, but the one that completes them (`joining.py`)."""
+"""The operations of multipart uploads, except CompleteMultipartUpload (`joining.py`)."""
 
 from hashlib import md5
 from typing import Final
@@ -6,16 +6,15 @@ from typing import Final
 from shoalfs.base.limits import MIB
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.file import AsyncFile
-from shoalfs.s3 import checksums, xml
+from shoalfs.s3 import addressing, checksums, xml
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.messages import XML, Body, Request, Response
 from shoalfs.s3.operations import conditions, headers, names
-from shoalfs.s3.operations.copying import Source, opened, with_digests
+from shoalfs.s3.operations.copying import OpenSource, opened, with_digests
 from shoalfs.s3.operations.objects import Objects
-from shoalfs.s3.operations.part_quotas import PartQuotas
 from shoalfs.s3.operations.placing import Draft
 from shoalfs.s3.operations.record import Record
-from shoalfs.s3.operations.uploads import Upload, Uploads
+from shoalfs.s3.operations.uploads import PartQuotas, Upload, Uploads
 from shoalfs.s3.operations.writes import finish
 
 _LISTED_MAX: Final = 1000  # parts or uploads in one answer
@@ -31,7 +30,9 @@ class Multipart:
     async def create(self, request: Request, files: AsyncClient) -> Response:
         names.new_path(request.bucket, request.key)
         if names.is_directory(request.key):
-            raise S3Error(Code.InvalidArgument, 'A key that ends in "/" is a directory here: upload it in one piece.')
+            raise S3Error(
+                Code.InvalidArgument, 'A key that ends in "/" is stored as a directory: upload it with PutObject.'
+            )
         await self._objects.check_bucket(files, request.bucket)
         described = headers.described(request.headers)
         algorithm, kind = _checksum_asked(request)
@@ -45,7 +46,7 @@ class Multipart:
     async def upload_part(self, request: Request, files: AsyncClient) -> Response:
         if "x-amz-copy-source" in request.headers:
             return await self._copy_part(request, files)
-        number = part_number(request)
+        number = addressing.part_number(request.query)
         upload = await self._uploads.find(files, request)
         async with self._uploads.new_part(files, upload) as draft:
             await self._receive(files, upload, number, draft.file, request.body)
@@ -77,7 +78,7 @@ class Multipart:
         return made.status.mtime_ns
 
     async def _copy_part(self, request: Request, files: AsyncClient) -> Response:
-        number = part_number(request)
+        number = addressing.part_number(request.query)
         upload = await self._uploads.find(files, request)
         async with opened(self._objects, request, files) as source:
             size_bytes = source.found.size_bytes
@@ -102,8 +103,8 @@ class Multipart:
 
     async def list_parts(self, request: Request, files: AsyncClient) -> Response:
         upload = await self._uploads.find(files, request)
-        count = _number(request, "max-parts", _LISTED_MAX)
-        marker = _number(request, "part-number-marker", 0)
+        count = min(addressing.number(request.query, "max-parts", _LISTED_MAX), _LISTED_MAX)
+        marker = addressing.number(request.query, "part-number-marker", 0)
         parts = [
             (number, part) for number, part in (await self._uploads.parts(files, upload)).items() if number > marker
         ]
@@ -134,13 +135,13 @@ class Multipart:
         return Response(200, XML, xml.document("ListPartsResult", content))
 
     async def list_uploads(self, request: Request, files: AsyncClient) -> Response:
-        """Those of this user."""
+        """List the uploads of this user."""
         await self._objects.check_bucket(files, request.bucket)
         query = request.query
         text = xml.url_encoded if query.get("encoding-type") == "url" else str
         prefix, delimiter = query.get("prefix", ""), query.get("delimiter", "")
         after = (query.get("key-marker", "").encode(), query.get("upload-id-marker", ""))
-        count = _number(request, "max-uploads", _LISTED_MAX)
+        count = min(addressing.number(query, "max-uploads", _LISTED_MAX), _LISTED_MAX)
         found: list[Upload] = []
         prefixes: list[str] = []
         last, is_past_marker, is_truncated = after, False, False
@@ -190,20 +191,6 @@ class Multipart:
         return Response(200, XML, xml.document("ListMultipartUploadsResult", content))
 
 
-def part_number(request: Request) -> int:
-    number = request.query.get("partNumber", "")
-    if not number.isascii() or not number.isdecimal() or len(number) > 9 or not 0 < int(number) <= xml.PARTS_MAX:
-        raise S3Error(Code.InvalidArgument, f"Part number must be an integer between 1 and {xml.PARTS_MAX}, inclusive")
-    return int(number)
-
-
-def _number(request: Request, name: str, usual: int) -> int:
-    text = request.query.get(name) or str(usual)
-    if not text.isascii() or not text.isdecimal() or len(text) > 10:
-        raise S3Error(Code.InvalidArgument, f"{name} has to be a number.", details={"ArgumentName": name})
-    return min(int(text), _LISTED_MAX) if usual else int(text)
-
-
 def _checksum_asked(request: Request) -> tuple[str, str]:
     """Algorithm and type of the checksum that the parts will have. Raises S3Error."""
     algorithm = checksums.asked(request.headers)
@@ -215,7 +202,7 @@ def _checksum_asked(request: Request) -> tuple[str, str]:
     known = checksums.ALGORITHMS[algorithm]
     kind = kind or (headers.WHOLE if algorithm == checksums.DEFAULT else headers.COMPOSITE)
     if kind not in (headers.WHOLE, headers.COMPOSITE):
-        raise S3Error(Code.InvalidRequest, f"x-amz-checksum-type has to be {headers.WHOLE} or {headers.COMPOSITE}.")
+        raise S3Error(Code.InvalidRequest, f"x-amz-checksum-type must be {headers.WHOLE} or {headers.COMPOSITE}.")
     if (kind == headers.WHOLE and known.join is None) or (kind, algorithm) == (headers.COMPOSITE, checksums.DEFAULT):
         raise S3Error(Code.InvalidRequest, f"{algorithm} has no checksum of the type {kind} for parts.")
     return algorithm, kind
@@ -227,7 +214,7 @@ def _without_kind(part: Record) -> dict[str, str]:
     return elements
 
 
-async def _copied(source: Source, start: int, end: int, file: AsyncFile, algorithm: str) -> Record:
+async def _copied(source: OpenSource, start: int, end: int, file: AsyncFile, algorithm: str) -> Record:
     """The record of a part that shares the bytes of ``source``. They are read only if the upload needs a checksum.
     Otherwise the part has an ETag that stands for them and is no MD5."""
     record = source.found.record

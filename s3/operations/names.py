@@ -48,11 +48,6 @@ def new_path(bucket: str, key: str) -> bytes:
     return _path(bucket, key)
 
 
-def key_of(path: bytes, bucket: str) -> str:
-    """The key of the file with this path."""
-    return path[len(bucket_path(bucket)) + 1 :].decode()
-
-
 def is_directory(key: str) -> bool:
     return key.endswith("/")
 
@@ -78,14 +73,18 @@ def _path(bucket: str, key: str) -> bytes:
 def _fault(key: str) -> S3Error | None:
     for part in key.removesuffix("/").split("/"):
         if not part:
-            return S3Error(Code.InvalidArgument, 'A key may not begin with "/" or have "//" in it: it is a path here.')
+            return S3Error(
+                Code.InvalidArgument, 'A key may not begin with "/" or have "//" in it: keys are stored as paths.'
+            )
         if part in (".", ".."):
-            return S3Error(Code.InvalidArgument, f'A key may not have "{part}" between slashes: it is a path here.')
+            return S3Error(
+                Code.InvalidArgument, f'A key may not have "{part}" between slashes: keys are stored as paths.'
+            )
         if len(part.encode()) > NAME_BYTES_MAX:
-            return S3Error(Code.KeyTooLongError, f"A key has at most {NAME_BYTES_MAX} bytes between two slashes here.")
+            return S3Error(Code.KeyTooLongError, f"A key has at most {NAME_BYTES_MAX} bytes between two slashes.")
     return None
 
 
 def conflict(what: str) -> S3Error:
     """A name cannot be both a file and a directory."""
-    return S3Error(Code.InvalidArgument, f"{what}: a name is either an object or a directory here.")
+    return S3Error(Code.InvalidArgument, f"{what}: a name cannot be both an object and a directory.")

@@ -1,7 +1,7 @@
 """Objects: finds objects with their records, and keeps the records that were read.
 
 A record is part of its inode, whose version rises with every change. So one that is kept is right as long as the inode
-has the version it was read with, and the lease on the inode tells that without a request.
+has the version it was read with, which the lease on the inode confirms without a request.
 """
 
 import errno
@@ -14,7 +14,7 @@ from shoalfs.client.file import AsyncFile
 from shoalfs.client.status import FileStatus
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.operations import names, record
-from shoalfs.s3.operations.record import EMPTY, Found, Record
+from shoalfs.s3.operations.record import EMPTY, Record, StoredObject
 
 T = TypeVar("T")
 
@@ -43,7 +43,7 @@ class Objects:
 
     # --- finding -----------------------------------------------------------------------------------------------------
 
-    async def find(self, files: AsyncClient, bucket: str, key: str, access: int = 0) -> Found:
+    async def find(self, files: AsyncClient, bucket: str, key: str, access: int = 0) -> StoredObject:
         """The object. ``access``: what the user wants to do with its file, as os.R_OK. Raises S3Error if there is none,
         and OSError."""
         found = await self.find_at(
@@ -55,11 +55,11 @@ class Objects:
 
     async def find_at(
         self, files: AsyncClient, path: bytes, *, is_directory: bool = False, access: int = 0
-    ) -> Found | None:
+    ) -> StoredObject | None:
         """The object with this path, or None. Raises OSError."""
         try:
             status = await files.check_access(path, access)
-            found = Found(status, await self.record(files, path, status))
+            found = StoredObject(status, await self.record(files, path, status))
         except OSError as error:
             if error.errno in NOWHERE:
                 return None
@@ -83,7 +83,7 @@ class Objects:
 
     # --- records -----------------------------------------------------------------------------------------------------
 
-    async def of_file(self, file: AsyncFile) -> Found:
+    async def of_file(self, file: AsyncFile) -> StoredObject:
         """The object that is open."""
         status = await file.status()
         kept = self._known(status)
@@ -95,7 +95,7 @@ class Objects:
                     raise
                 kept = EMPTY
             self._keep(status, kept)
-        return Found(status, kept)
+        return StoredObject(status, kept)
 
     async def record(self, files: AsyncClient, path: bytes, status: FileStatus) -> Record:
         """The record of the file with this path. Raises OSError."""
@@ -108,7 +108,7 @@ class Objects:
             self._keep(status, kept)
         return kept
 
-    async def of_many(self, files: AsyncClient, statuses: Sequence[FileStatus]) -> list[Found]:
+    async def of_many(self, files: AsyncClient, statuses: Sequence[FileStatus]) -> list[StoredObject]:
         """The objects with these statuses. Records that the user may not read count as empty."""
         unknown = [status for status in statuses if self._known(status) is None]
         values = await files.get_xattr_many(unknown, record.ATTRIBUTE)
@@ -118,12 +118,12 @@ class Objects:
             if not isinstance(value, OSError):
                 came[status.ino] = EMPTY if stored is None else record.decode(stored)
                 self._keep(status, came[status.ino])
-        return [Found(status, self._known(status) or came.get(status.ino, EMPTY)) for status in statuses]
+        return [StoredObject(status, self._known(status) or came.get(status.ino, EMPTY)) for status in statuses]
 
-    def held(self, status: FileStatus) -> Found | None:
+    def held(self, status: FileStatus) -> StoredObject | None:
         """The object, if its record is here or known to be empty."""
         kept = self._known(status)
-        return None if kept is None else Found(status, kept)
+        return None if kept is None else StoredObject(status, kept)
 
     def _known(self, status: FileStatus) -> Record | None:
         if not status.xattr_bytes:

@@ -1,4 +1,4 @@
-"""Places: gives new files their names, whole and at once, and takes names away.
+"""Publisher: gives complete new files their names atomically, and creates and removes their directories.
 
 A new object is a file without a name until all of it is there and on disks. So what breaks before leaves nothing. The
 file is made in the directory where it will be, or the nearest one above that exists, and has that one's pool, group and
@@ -57,7 +57,7 @@ async def _nearest(files: AsyncClient, path: bytes) -> tuple[bytes, FileStatus]:
         except FileNotFoundError:
             continue
         except NotADirectoryError:
-            raise names.conflict(f"Something above {os.fsdecode(path)} is an object") from None
+            raise names.conflict(f"A parent of {os.fsdecode(path)} is an object") from None
     raise S3Error(Code.NoSuchBucket)
 
 
@@ -72,7 +72,7 @@ async def replaced_bytes(files: AsyncClient, path: bytes) -> int:
     return status.used_bytes if status.is_file and status.nlink == 1 else 0
 
 
-class Places:
+class Publisher:
     def __init__(self, private: PrivateDirectory, objects: Objects) -> None:
         self.locks = Locks()  # of paths: held while a condition on an object is checked and the object is changed
         self._private = private
@@ -118,13 +118,13 @@ class Places:
                 except FileNotFoundError:
                     await self.make_directories(files, os.path.dirname(path))
                 except NotADirectoryError:
-                    raise names.conflict(f"Something above {os.fsdecode(path)} is an object") from None
-            raise S3Error(Code.SlowDown, "Others remove the directory of this object again and again.")
+                    raise names.conflict(f"A parent of {os.fsdecode(path)} is an object") from None
+            raise S3Error(Code.SlowDown, "The directory of this object keeps being removed by concurrent requests.")
 
     @asynccontextmanager
     async def hold(self, path: bytes) -> AsyncIterator[None]:
-        """Keep away other writers of this object that have conditions, on all gateways. Writers without conditions are
-        kept away here only: what they write counts as written before."""
+        """Exclude other conditional writers of this object, on all gateways. Unconditional writers are excluded on this
+        gateway only: their writes count as earlier."""
         async with self.locks.hold(path):
             private = await self._private.open()
             byte = int.from_bytes(blake2b(path, digest_size=7).digest())
@@ -179,7 +179,7 @@ class Places:
             except FileNotFoundError:
                 return  # removed at the same time: the caller tries again
             except NotADirectoryError:
-                raise names.conflict(f"Something above {os.fsdecode(directory)} is an object") from None
+                raise names.conflict(f"A parent of {os.fsdecode(directory)} is an object") from None
 
     async def remove_empty(self, files: AsyncClient, directory: bytes) -> None:
         """Remove the directories that were made for objects below them and are empty now, from this one upwards."""
@@ -193,7 +193,7 @@ class Places:
                     return
                 await files.rmdir(directory)
             except OSError:
-                return  # somebody needs it, or has removed it, or it is not this user's
+                return  # it is not empty, was removed already, or is not this user's
             directory = os.path.dirname(directory)
 
 
@@ -203,7 +203,7 @@ async def _unnamed(files: AsyncClient, path: bytes) -> tuple[AsyncFile, FileStat
         above, directory = await _nearest(files, path)
         with suppress(FileNotFoundError):  # removed with its last object just now
             return await files.open_unnamed(above), directory
-    raise S3Error(Code.SlowDown, "Others remove the directory of this object again and again.")
+    raise S3Error(Code.SlowDown, "The directory of this object keeps being removed by concurrent requests.")
 
 
 async def _link(file: AsyncFile, path: bytes, *, only_new: bool) -> bool:

@@ -8,16 +8,15 @@ import trio
 
 from shoalfs.base.limits import GET_MANY_CHUNK_BYTES_MAX, MIB
 from shoalfs.client.client import AsyncClient
-from shoalfs.s3 import xml
+from shoalfs.s3 import addressing, xml
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.messages import XML, Request, Response
 from shoalfs.s3.operations import conditions, headers, names
 from shoalfs.s3.operations.objects import NOWHERE, Objects
-from shoalfs.s3.operations.record import Found
+from shoalfs.s3.operations.record import StoredObject
 
 _WHOLE_BYTES: Final = MIB  # more is sent in pieces
 _SMALL_BYTES: Final = GET_MANY_CHUNK_BYTES_MAX  # up to here a file is fetched without opening it
-_PART_MAX: Final = 10_000
 _PARTS_LISTED_MAX: Final = 1000
 
 
@@ -60,7 +59,7 @@ class Reads:
 
     async def _get_small(self, request: Request, files: AsyncClient, path: bytes) -> Response | None:
         """A small object without opening it: its bytes and its record are fetched at the same time, or are here. None:
-        it is large, or somebody changes it just now."""
+        it is large, or it is being changed."""
         status = await files.check_access(path, os.R_OK)
         if not status.is_file or status.size_bytes > _SMALL_BYTES:
             return None
@@ -90,7 +89,7 @@ class Reads:
         conditions.check_read(request.headers, found)
         wanted = {name.strip() for name in request.headers.get("x-amz-object-attributes", "").split(",")}
         if not wanted & {"ETag", "Checksum", "ObjectParts", "StorageClass", "ObjectSize"}:
-            raise S3Error(Code.InvalidArgument, "x-amz-object-attributes has to name attributes.")
+            raise S3Error(Code.InvalidArgument, "x-amz-object-attributes must name attributes.")
         content: dict[str, xml.Content] = {}
         if "ETag" in wanted:
             content["ETag"] = found.etag
@@ -106,10 +105,10 @@ class Reads:
         return Response(200, answer, xml.document("GetObjectAttributesResponse", content))
 
 
-def _parts(request: Request, found: Found) -> xml.Content:
+def _parts(request: Request, found: StoredObject) -> xml.Content:
     """A page of the parts: their sizes, and their checksums if these are known."""
-    count = _header_number(request, "x-amz-max-parts", _PARTS_LISTED_MAX)
-    marker = _header_number(request, "x-amz-part-number-marker", 0)
+    count = min(addressing.number(request.headers, "x-amz-max-parts", _PARTS_LISTED_MAX), _PARTS_LISTED_MAX)
+    marker = addressing.number(request.headers, "x-amz-part-number-marker", 0)
     algorithm, values = found.record.checksum[0], found.record.checksums_of_parts
     parts: list[xml.Content] = []
     for number, size_bytes in enumerate(found.part_sizes()[marker : marker + count], marker + 1):
@@ -125,13 +124,6 @@ def _parts(request: Request, found: Found) -> xml.Content:
     }
 
 
-def _header_number(request: Request, name: str, usual: int) -> int:
-    text = request.headers.get(name, str(usual))
-    if not text.isascii() or not text.isdecimal() or len(text) > 9:
-        raise S3Error(Code.InvalidArgument, f"{name} has to be a number.")
-    return min(int(text), _PARTS_LISTED_MAX) if usual else int(text)
-
-
 def check_version(request: Request) -> None:
     """Without versions every object has one, which is called "null"."""
     version = request.query.get("versionId")
@@ -139,7 +131,7 @@ def check_version(request: Request) -> None:
         raise S3Error(Code.NoSuchVersion, details={"VersionId": version or ""})
 
 
-def _answer(request: Request, found: Found) -> tuple[int, dict[str, str], tuple[int, int]]:
+def _answer(request: Request, found: StoredObject) -> tuple[int, dict[str, str], tuple[int, int]]:
     """Status, headers, and which bytes. Raises S3Error."""
     conditions.check_read(request.headers, found)
     answer = headers.about(found) | headers.overridden(request)
@@ -159,12 +151,10 @@ def _answer(request: Request, found: Found) -> tuple[int, dict[str, str], tuple[
     return 206, answer, chosen
 
 
-def _part(request: Request, found: Found, part: str) -> tuple[int, int]:
+def _part(request: Request, found: StoredObject, part: str) -> tuple[int, int]:
     if "range" in request.headers:
-        raise S3Error(Code.InvalidRequest, "A request can have Range or partNumber.")
-    if not part.isascii() or not part.isdecimal() or not 0 < int(part[:9]) <= _PART_MAX:
-        raise S3Error(Code.InvalidArgument, f"partNumber has to be a number from 1 to {_PART_MAX}.")
-    chosen = found.part(int(part))
+        raise S3Error(Code.InvalidRequest, "Range and partNumber cannot be combined.")
+    chosen = found.part(addressing.part_number(request.query))
     if chosen is None:
         raise S3Error(Code.InvalidPartNumber, details={"PartNumberRequested": part})
     return chosen

@@ -1,4 +1,4 @@
-"""Record: what S3 knows of an object and a file does not have.
+"""Record: the S3 metadata of an object that has no equivalent in an inode.
 
 It is kept in an extended attribute of the file, as JSON. ETag, checksum, parts, headers and metadata describe the bytes
 that were uploaded, so the record names the file and its data version of then. If a mount has changed the file since,
@@ -86,7 +86,7 @@ def joined(checksums: list[str]) -> str:
     return text if all(checksums) and len(text) <= _PART_CHECKSUMS_MAX else ""
 
 
-class Found:
+class StoredObject:
     """An object as it is now: the status of its file, and what of the record is true of it."""
 
     __slots__ = ("record", "status")

@@ -34,9 +34,9 @@ class Sweep:
             try:
                 removed = await self.remove_abandoned(time.time_ns() - ABANDONED_S * 1_000_000_000)
                 if removed:
-                    log.info("removed %d uploads that were abandoned", removed)
+                    log.info("removed %d abandoned uploads", removed)
             except (OSError, UserError) as error:
-                log.warning("abandoned uploads cannot be removed, will be tried again: %s", error)
+                log.warning("cannot remove abandoned uploads, will retry: %s", error)
             await trio.sleep(INTERVAL_S)
 
     async def remove_abandoned(self, before_ns: int) -> int:
@@ -48,7 +48,7 @@ class Sweep:
                 try:
                     removed += await self._sweep_user(entry.name, before_ns)
                 except OSError as error:
-                    log.warning("the uploads of user %s cannot be listed, will be tried again: %s", entry.name, error)
+                    log.warning("cannot list the uploads of user %s, will retry: %s", entry.name, error)
         return removed
 
     async def _sweep_user(self, user: str, before_ns: int) -> int:

@@ -10,40 +10,39 @@ from shoalfs.s3.messages import Request, Response
 from shoalfs.s3.operations import options
 from shoalfs.s3.operations.bucket_cors import BucketCors
 from shoalfs.s3.operations.buckets import Buckets
-from shoalfs.s3.operations.copying import Copying
-from shoalfs.s3.operations.joining import Joining
+from shoalfs.s3.operations.copying import Copier
+from shoalfs.s3.operations.joining import UploadCompletion
 from shoalfs.s3.operations.listing import Listing
 from shoalfs.s3.operations.multipart import Multipart
 from shoalfs.s3.operations.objects import Objects
-from shoalfs.s3.operations.placing import Places
+from shoalfs.s3.operations.placing import Publisher
 from shoalfs.s3.operations.reads import Reads
 from shoalfs.s3.operations.sweep import Sweep
-from shoalfs.s3.operations.tagging import Tagging
-from shoalfs.s3.operations.unoffered import Unoffered
+from shoalfs.s3.operations.unsupported import UnsupportedFeatures
 from shoalfs.s3.operations.uploads import Uploads
-from shoalfs.s3.operations.writes import Writes
+from shoalfs.s3.operations.writes import Tagging, Writes
 from shoalfs.s3.private import PrivateDirectory
 from shoalfs.s3.routing import FORM_UPLOAD, About, Operation, Run
 
 
 class Operations:
-    """``files`` has the served directory as its root. :meth:`run` has to be running."""
+    """``files`` has the served directory as its root. :meth:`run` must be running."""
 
     def __init__(self, files: AsyncClient) -> None:
         private = PrivateDirectory(files)
         objects = Objects()
-        places = Places(private, objects)
-        uploads = Uploads(private, objects, places)
+        publisher = Publisher(private, objects)
+        uploads = Uploads(private, objects, publisher)
         self.sweep = Sweep(files, private)
-        self._writes = Writes(objects, places)
-        self._copying = Copying(objects, places, self._writes)
+        self._writes = Writes(objects, publisher)
+        self._copier = Copier(objects, publisher, self._writes)
         self._listing = Listing(objects)
         rows: Sequence[Operation] = (
-            *_of_objects(Reads(objects), Tagging(objects, places)),
-            *_of_uploads(Multipart(objects, uploads), Joining(objects, places, uploads)),
+            *_of_objects(Reads(objects), Tagging(objects, publisher)),
+            *_of_uploads(Multipart(objects, uploads), UploadCompletion(objects, publisher, uploads)),
             *self._of_buckets(Buckets(objects)),
             *_of_cors(BucketCors(objects)),
-            *Unoffered(objects).table(),
+            *UnsupportedFeatures(objects).table(),
             *self._without_marker(Reads(objects), Buckets(objects)),
         )
         self.table = [replace(row, run=_checked(objects, row)) for row in rows]
@@ -77,12 +76,12 @@ class Operations:
     async def _put(self, request: Request, files: AsyncClient) -> Response:
         """A header makes CopyObject of PutObject."""
         if "x-amz-copy-source" in request.headers:
-            return await self._copying.copy(request, files)
+            return await self._copier.copy(request, files)
         return await self._writes.put(request, files)
 
     async def _list(self, request: Request, files: AsyncClient) -> Response:
         if request.query["list-type"] != "2":
-            raise S3Error(Code.InvalidArgument, "list-type has to be 2.", details={"ArgumentName": "list-type"})
+            raise S3Error(Code.InvalidArgument, "list-type must be 2.", details={"ArgumentName": "list-type"})
         return await self._listing.v2(request, files)
 
 
@@ -122,7 +121,7 @@ def _of_cors(cors: BucketCors) -> Sequence[Operation]:
     )
 
 
-def _of_uploads(multipart: Multipart, joining: Joining) -> Sequence[Operation]:
+def _of_uploads(multipart: Multipart, joining: UploadCompletion) -> Sequence[Operation]:
     return (
         Operation("CreateMultipartUpload", "POST", About.KEY, multipart.create, "uploads", writes=True),
         Operation("UploadPart", "PUT", About.KEY, multipart.upload_part, "uploadId", writes=True),

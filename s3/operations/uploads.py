@@ -1,4 +1,4 @@
-"""Multipart uploads under way: what was said when they began, and their parts.
+"""Multipart uploads in progress: the options of CreateMultipartUpload, the parts, and their quotas.
 
 An upload is a directory, ``/.shoal-s3/uploads/UID/ID``, which belongs to its user alone. Its parts are files there,
 called by their numbers, with records as objects have. They have the pool and the group of the object to be.
@@ -8,6 +8,7 @@ import errno
 import re
 import secrets
 import time
+from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Final
@@ -17,13 +18,15 @@ import msgspec
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.file import AsyncFile
 from shoalfs.client.status import FileStatus
+from shoalfs.mds.messages import AccountStatus
 from shoalfs.s3 import by_inode
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.messages import Request
 from shoalfs.s3.operations import names
+from shoalfs.s3.operations.locks import Locks
 from shoalfs.s3.operations.objects import NOWHERE, Objects
-from shoalfs.s3.operations.placing import Draft, Places, nearest_directory
-from shoalfs.s3.operations.record import Found, Record
+from shoalfs.s3.operations.placing import Draft, Publisher, nearest_directory, replaced_bytes
+from shoalfs.s3.operations.record import Record, StoredObject
 from shoalfs.s3.private import PrivateDirectory
 
 _ATTRIBUTE: Final = "user.s3.upload"
@@ -50,21 +53,21 @@ class Upload(msgspec.Struct, frozen=True):
 class Uploads:
     """``files`` is the client of the user whose uploads are meant. All methods raise OSError."""
 
-    def __init__(self, private: PrivateDirectory, objects: Objects, places: Places) -> None:
+    def __init__(self, private: PrivateDirectory, objects: Objects, publisher: Publisher) -> None:
         self._home = private.home
         self._objects = objects
-        self._places = places
+        self._publisher = publisher
 
     async def begin(self, files: AsyncClient, request: Request, described: Record, algorithm: str, kind: str) -> Upload:
         upload = Upload(secrets.token_hex(16), request.bucket, request.key, described, algorithm, kind, time.time_ns())
-        await nearest_directory(files, upload.object_path)  # refuses those who may not write there
+        await nearest_directory(files, upload.object_path)  # refuses users who may not write there
         home = await self._home(files)
         await home.mkdir(upload.id, 0o700)
         await home.set_xattr(upload.id, _ATTRIBUTE, msgspec.json.encode(upload))
         return upload
 
     async def find(self, files: AsyncClient, request: Request) -> Upload:
-        """The upload that the request names, which has to be one for its key and of its user. Raises S3Error."""
+        """The upload that the request names, which must be one for its key and of its user. Raises S3Error."""
         upload_id = request.query["uploadId"]
         upload = await _load(await self._home(files), upload_id)
         if upload is None or (upload.bucket, upload.key) != (request.bucket, request.key):
@@ -90,7 +93,7 @@ class Uploads:
 
     # --- parts -------------------------------------------------------------------------------------------------------
 
-    async def parts(self, files: AsyncClient, upload: Upload) -> dict[int, Found]:
+    async def parts(self, files: AsyncClient, upload: Upload) -> dict[int, StoredObject]:
         """The parts that are there, by their numbers, in order."""
         home = await self._home(files)
         entries = sorted(entry for entry in await home.scandir(upload.id) if _PART.fullmatch(entry.raw_name))
@@ -113,14 +116,14 @@ class Uploads:
             file = await (await self._home(files)).open_unnamed(upload.id)
         except FileNotFoundError:
             raise _missing(upload.id) from None
-        async with file, self._places.draft(files, file) as draft:
+        async with file, self._publisher.draft(files, file) as draft:
             await by_inode.inherit(files, file, directory.ino)
             yield draft
 
     async def store_part(self, files: AsyncClient, upload: Upload, number: int, draft: Draft) -> None:
         """Make the finished file a part, instead of an earlier one with this number. Raises S3Error."""
         try:
-            await self._places.put(await self._home(files), draft, _part_path(upload, number))
+            await self._publisher.put(await self._home(files), draft, _part_path(upload, number))
         except FileNotFoundError:  # aborted meanwhile
             raise _missing(upload.id) from None
 
@@ -160,3 +163,69 @@ async def _load(home: AsyncClient, upload_id: str) -> Upload | None:
             raise
         return None
     return upload if upload.id == upload_id else None
+
+
+class PartQuotas:
+    """Enforces on parts the quotas of the directories that their objects will be in.
+
+    Parts are stored outside of their bucket, where the metadata service counts them for their user, their group and the
+    served directory. For the directories below that, the gateway counts: a user's parts for one directory may together
+    take what its quota has left, plus the size of the objects that they will replace.
+    """
+
+    def __init__(self, uploads: Uploads) -> None:
+        self._uploads = uploads
+        self._locks = Locks()  # by user: near a limit, parts are admitted one at a time
+        self._coming: Counter[int] = Counter()  # by user: the bytes of parts that are being admitted
+
+    async def check(self, files: AsyncClient, upload: Upload, number: int, size_bytes: int) -> None:
+        """Raises S3Error if such a part would not fit now."""
+        async with self.admit(files, upload, number, size_bytes):
+            pass
+
+    @asynccontextmanager
+    async def admit(self, files: AsyncClient, upload: Upload, number: int, size_bytes: int) -> AsyncIterator[None]:
+        """Encloses storing the part with this number. Raises S3Error if it does not fit."""
+        uid = files.user.uid
+        directory = (await nearest_directory(files, upload.object_path)).ino
+        self._coming[uid] += size_bytes
+        try:
+            needed_bytes = self._coming[uid] + await self._uploads.stored_bytes(files)
+            if needed_bytes <= await by_inode.free_bytes(files, directory) or not await _rooms(files, directory):
+                yield
+                return
+            async with self._locks.hold(uid):
+                for limited, room_bytes in (await _rooms(files, directory)).items():
+                    if await self._growth(files, limited, upload, number, size_bytes) > room_bytes:
+                        raise S3Error(Code.InsufficientStorage, "The parts do not fit into the directory's quota.")
+                yield
+        finally:
+            self._coming[uid] -= size_bytes
+
+    async def _growth(self, files: AsyncClient, directory: int, upload: Upload, number: int, size_bytes: int) -> int:
+        """By how much the user's uploads, with this part, exceed the objects that they replace below ``directory``."""
+        by_path: Counter[bytes] = Counter({upload.object_path: size_bytes})
+        for other in await self._uploads.all(files):
+            try:
+                above = await by_inode.upwards(files, (await nearest_directory(files, other.object_path)).ino)
+            except (S3Error, PermissionError):
+                continue  # it cannot be completed, or is for a bucket that this key cannot see into
+            if directory in above:
+                replaced_part = number if other.id == upload.id else 0
+                by_path[other.object_path] += await self._uploads.stored_bytes(files, other, without=replaced_part)
+        return sum([max(0, size - await replaced_bytes(files, path)) for path, size in by_path.items()])
+
+
+async def _rooms(files: AsyncClient, directory: int) -> dict[int, int]:
+    """What each directory with a limit has left, from this one up to its bucket."""
+    found = {ino: _room_bytes(await by_inode.usage(files, ino)) for ino in await by_inode.upwards(files, directory)}
+    return {ino: room_bytes for ino, room_bytes in found.items() if room_bytes is not None}
+
+
+def _room_bytes(account: AccountStatus) -> int | None:
+    if account.quota is None:
+        return None
+    limits, over_ns = account.quota.limits, account.quota.size_over_ns
+    is_expired = over_ns is not None and over_ns + limits.grace_ms * 1_000_000 <= time.time_ns()
+    limit = limits.soft_size_bytes if is_expired else limits.size_bytes
+    return None if limit is None else max(0, limit - account.usage.size_bytes)

@@ -1,4 +1,4 @@
-"""PutObject, DeleteObject and DeleteObjects."""
+"""PutObject, DeleteObject, DeleteObjects, and the operations on the tags of an object."""
 
 import errno
 import os
@@ -15,10 +15,11 @@ from shoalfs.s3.errors import Code, S3Error, of_file
 from shoalfs.s3.limits import XML_BYTES_MAX
 from shoalfs.s3.messages import XML, Body, Request, Response
 from shoalfs.s3.operations import conditions, headers, names, record
+from shoalfs.s3.operations.headers import TAGS_MAX
 from shoalfs.s3.operations.objects import NOWHERE, Objects
-from shoalfs.s3.operations.placing import Places
+from shoalfs.s3.operations.placing import Publisher
 from shoalfs.s3.operations.reads import check_version
-from shoalfs.s3.operations.record import Found, Record
+from shoalfs.s3.operations.record import Record, StoredObject
 
 CONTENT_BYTES_MAX: Final = 16 * KIB  # of an object that is a directory
 _DELETES_AT_A_TIME: Final = 32
@@ -34,7 +35,7 @@ async def receive(file: AsyncFile, body: Body) -> int:
     return size_bytes
 
 
-async def finish(file: AsyncFile, described: Record) -> Found:
+async def finish(file: AsyncFile, described: Record) -> StoredObject:
     """Put what was written to a new file on disks, and the record with it. Only then may the file get its name.
 
     The first commit makes the data version 2, and there is mostly one. So the record is stored at the same time.
@@ -61,13 +62,13 @@ async def finish(file: AsyncFile, described: Record) -> Found:
     if described.bytes_of[1] != status.data_version:
         described = msgspec.structs.replace(described, bytes_of=(ino, status.data_version))
         await file.set_xattr(record.ATTRIBUTE, record.encode(described))
-    return Found(await file.status(), described)
+    return StoredObject(await file.status(), described)
 
 
 class Writes:
-    def __init__(self, objects: Objects, places: Places) -> None:
+    def __init__(self, objects: Objects, publisher: Publisher) -> None:
         self._objects = objects
-        self._places = places
+        self._publisher = publisher
 
     async def put(self, request: Request, files: AsyncClient) -> Response:
         described = headers.described(request.headers)
@@ -76,16 +77,14 @@ class Writes:
         await self.check_place(request, files, path)
         if names.is_directory(request.key):
             content = await request.body.read_all(CONTENT_BYTES_MAX)
-            checksum = headers.whole(request.body.checksum)
-            described = msgspec.structs.replace(described, etag=request.body.md5.hex(), checksum=checksum)
+            described = _with_digests(described, request.body)
             await self.put_directory(request, files, path, msgspec.structs.replace(described, content=content))
             return _stored(described)
-        async with self._places.new_file(files, path, request.body.size_bytes) as draft:
+        async with self._publisher.new_file(files, path, request.body.size_bytes) as draft:
             await receive(draft.file, request.body)
-            checksum = headers.whole(request.body.checksum)
-            described = msgspec.structs.replace(described, etag=request.body.md5.hex(), checksum=checksum)
+            described = _with_digests(described, request.body)
             await finish(draft.file, described)
-            await self._places.publish(files, draft, path, request.headers)
+            await self._publisher.publish(files, draft, path, request.headers)
         return _stored(described)
 
     async def check_place(self, request: Request, files: AsyncClient, path: bytes) -> None:
@@ -99,25 +98,25 @@ class Writes:
             status = await files.stat(path)
         except OSError as error:
             if error.errno == errno.ENOTDIR:
-                raise names.conflict(f"Something above {request.key} is an object") from None
+                raise names.conflict(f"A parent of {request.key} is an object") from None
             if error.errno in NOWHERE:
                 return
             raise
         if status.is_dir != is_directory:
             raise names.conflict(f"{request.key} is {'a directory' if status.is_dir else 'an object'}")
 
-    async def put_directory(self, request: Request, files: AsyncClient, path: bytes, described: Record) -> Found:
+    async def put_directory(self, request: Request, files: AsyncClient, path: bytes, described: Record) -> StoredObject:
         """Store an object whose key ends in "/". ``described`` has its content."""
         is_conditional = request.headers.keys() & {"if-match", "if-none-match"}
-        async with self._places.hold(path) if is_conditional else self._places.locks.hold(path):
+        async with self._publisher.hold(path) if is_conditional else self._publisher.locks.hold(path):
             if is_conditional:
                 conditions.check_write(request.headers, await self._objects.find_at(files, path, is_directory=True))
-            await self._places.make_directories(files, path)
+            await self._publisher.make_directories(files, path)
             status = await files.stat(path)
             before = await self._objects.record(files, path, status)
             described = msgspec.structs.replace(described, is_made=before.is_made)
             await files.set_xattr(path, record.ATTRIBUTE, record.encode(described))
-        return Found(status, described)
+        return StoredObject(status, described)
 
     # --- deleting ----------------------------------------------------------------------------------------------------
 
@@ -126,15 +125,15 @@ class Writes:
         check_version(request)
         await self._objects.check_bucket(files, request.bucket)
         asked = map(request.headers.get, ("if-match", "x-amz-if-match-size", "x-amz-if-match-last-modified-time"))
-        await self._remove(files, request.bucket, xml.Doomed(request.key, None, *asked))
+        await self._remove(files, request.bucket, xml.ObjectToDelete(request.key, None, *asked))
         return Response(204)
 
     async def delete_many(self, request: Request, files: AsyncClient) -> Response:
         await self._objects.check_bucket(files, request.bucket)
-        doomed, is_quiet = xml.keys_to_delete(await request.body.read_all(XML_BYTES_MAX))
+        objects, is_quiet = xml.keys_to_delete(await request.body.read_all(XML_BYTES_MAX))
         errors: dict[int, S3Error] = {}
 
-        async def remove(index: int, one: xml.Doomed) -> None:
+        async def remove(index: int, one: xml.ObjectToDelete) -> None:
             try:
                 if one.version not in (None, "", "null"):
                     raise S3Error(Code.NoSuchVersion)
@@ -142,30 +141,30 @@ class Writes:
             except (S3Error, OSError) as error:
                 errors[index] = error if isinstance(error, S3Error) else of_file(error) or S3Error(Code.InternalError)
 
-        left = iter(enumerate(doomed))
+        left = iter(enumerate(objects))
 
         async def work() -> None:
             for index, one in left:
                 await remove(index, one)
 
         async with trio.open_nursery() as nursery:
-            for _ in range(min(len(doomed), _DELETES_AT_A_TIME)):
+            for _ in range(min(len(objects), _DELETES_AT_A_TIME)):
                 nursery.start_soon(work)
-        deleted = [_named(one) for index, one in enumerate(doomed) if index not in errors]
+        deleted = [_named(one) for index, one in enumerate(objects) if index not in errors]
         refused = [
-            {**_named(doomed[index]), "Code": error.code.name, "Message": str(error)}
+            {**_named(objects[index]), "Code": error.code.name, "Message": str(error)}
             for index, error in sorted(errors.items())
         ]
         content: dict[str, xml.Content] = {"Deleted": [] if is_quiet else deleted, "Error": refused}
         return Response(200, XML, xml.document("DeleteResult", content))
 
-    async def _remove(self, files: AsyncClient, bucket: str, asked: xml.Doomed) -> None:
+    async def _remove(self, files: AsyncClient, bucket: str, asked: xml.ObjectToDelete) -> None:
         """Remove an object if there is one and the conditions hold. Raises S3Error, OSError."""
         if not names.is_path(asked.key):
             return
         path = names.path_of(bucket, asked.key)
         is_directory = names.is_directory(asked.key)
-        async with self._places.hold(path) if asked.is_conditional else self._places.locks.hold(path):
+        async with self._publisher.hold(path) if asked.is_conditional else self._publisher.locks.hold(path):
             if asked.is_conditional:
                 present = await self._objects.find_at(files, path, is_directory=is_directory)
                 if present is None:
@@ -180,7 +179,7 @@ class Writes:
                 if error.errno not in NOWHERE:
                     raise
                 return
-        await self._places.remove_empty(files, os.path.dirname(path))
+        await self._publisher.remove_empty(files, os.path.dirname(path))
 
     async def _remove_directory(self, files: AsyncClient, path: bytes) -> None:
         """Remove the object that a directory is, and the directory if nothing is in it."""
@@ -194,7 +193,38 @@ class Writes:
                 await self._objects.store(files, path, Record(is_made=before.is_made))
 
 
-def _named(one: xml.Doomed) -> dict[str, xml.Content]:
+class Tagging:
+    def __init__(self, objects: Objects, publisher: Publisher) -> None:
+        self._objects = objects
+        self._publisher = publisher
+
+    async def get(self, request: Request, files: AsyncClient) -> Response:
+        check_version(request)
+        found = await self._objects.find(files, request.bucket, request.key, os.R_OK)
+        tags = [{"Key": key, "Value": value} for key, value in sorted(found.record.tags.items())]
+        return Response(200, XML, xml.document("Tagging", {"TagSet": {"Tag": tags}}))
+
+    async def put(self, request: Request, files: AsyncClient) -> Response:
+        await self._change(request, files, xml.tags(await request.body.read_all(XML_BYTES_MAX), TAGS_MAX))
+        return Response()
+
+    async def delete(self, request: Request, files: AsyncClient) -> Response:
+        await self._change(request, files, {})
+        return Response(204)
+
+    async def _change(self, request: Request, files: AsyncClient, tags: dict[str, str]) -> None:
+        check_version(request)
+        path = names.path_of(request.bucket, request.key)
+        async with self._publisher.locks.hold(path):
+            found = await self._objects.find(files, request.bucket, request.key, os.R_OK | os.W_OK)
+            await self._objects.store(files, path, msgspec.structs.replace(found.record, tags=tags))
+
+
+def _with_digests(described: Record, body: Body) -> Record:
+    return msgspec.structs.replace(described, etag=body.md5.hex(), checksum=headers.whole(body.checksum))
+
+
+def _named(one: xml.ObjectToDelete) -> dict[str, xml.Content]:
     return {"Key": one.key, "VersionId": one.version}
 
 

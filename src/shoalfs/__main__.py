@@ -2,7 +2,7 @@
 
 This is the one place where an error becomes an exit code: 0 ok, 1 failed, 2 usage. What is expected (UserError,
 ShoalError, StorageFailed, OSError, a wrong option) is one line on stderr, "shoal: what: where: what to do next".
-Anything else is a fault of ours and keeps its traceback.
+Anything else is a bug and keeps its traceback.
 """
 
 import io
@@ -23,7 +23,7 @@ from shoalfs.version import __version__
 
 _DEBUG: Final = "SHOAL_DEBUG"
 _LEVELS: Final = ("debug", "info", "warning", "error")
-_SERVERS: Final = ("mds", "chunkserver", "mount", "s3", "csi")  # what they log is of interest without being asked for
+_SERVERS: Final = ("mds", "chunkserver", "mount", "s3", "csi")  # these log at level info by default
 _INTERRUPTED: Final = 130  # 128 + SIGINT, as shells have it
 
 _NEXT: Final[dict[type[errors.ShoalError], str]] = {
@@ -33,7 +33,7 @@ _NEXT: Final[dict[type[errors.ShoalError], str]] = {
     errors.VersionMismatch: "install the same release of shoalfs on both sides",
     errors.Overloaded: "try again later",
 }
-"""What to do about an error that tells no remedy itself."""
+"""Remedies for errors whose message has none."""
 
 app = typer.Typer(
     name="shoal",
@@ -108,13 +108,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 1
     except (Exception, BaseExceptionGroup) as error:
         answers = [_answer(leaf) for leaf in errors.leaves(error)]
-        told = [(code, printable(line)) for code, line in filter(None, answers)]
-        if len(told) < len(answers) or _DEBUG in os.environ:
+        expected = [(code, printable(line)) for code, line in filter(None, answers)]
+        if len(expected) < len(answers) or _DEBUG in os.environ:
             raise
-        for line in dict.fromkeys(line for _, line in told):
+        for line in dict.fromkeys(line for _, line in expected):
             write_failure(line)
-        readiness.failed(told[0][1])
-        return told[0][0]
+        readiness.failed(expected[0][1])
+        return expected[0][0]
     if returned == _INTERRUPTED:
         print("shoal: interrupted", file=sys.stderr)
     return returned if isinstance(returned, int) else 0
@@ -135,7 +135,7 @@ def umount_shoal() -> int:
 
 
 def _answer(error: BaseException) -> tuple[int, str] | None:
-    """Exit code and line for an error that was to be expected; None for a fault of ours."""
+    """Exit code and line for an error that was to be expected; None for a bug."""
     if isinstance(error, KeyboardInterrupt):  # trio raises it in a group
         return _INTERRUPTED, "shoal: interrupted"
     if isinstance(error, errors.UserError):

@@ -349,7 +349,7 @@ def test_where_no_holder_can_run_a_volume_is_mounted_without_unless_it_asks_for_
         with refused("INTERNAL", "-o holder:"):
             old.stage(volume, point, capability(5, "holder"))
         old.stage(volume, point)
-        assert "ends when its process does" in old.log.read_text()
+        assert "mounted without a holder" in old.log.read_text()
         (point / "file").touch()
         old.unstage(volume, point)
 

@@ -6,7 +6,7 @@ import random
 import pytest
 
 from harness.users import run_as
-from shoalfs.client.adapters.mounted_files import read_into_kernel, tell_mount
+from shoalfs.client.adapters.mounted_files import fetch_in_mount, read_into_kernel
 
 SIZES = (0, 100, 5_000, 100_000, 2_000_000)
 
@@ -21,7 +21,7 @@ def test_files_that_were_named_are_read_as_they_are_now(cluster, mnt, options):
     other = cluster.mount("named", options) / mnt.relative_to(cluster.point)
     try:
         paths = [other / name for name in data]
-        assert tell_mount([*paths, other / "none", other / "0"])
+        assert fetch_in_mount([*paths, other / "none", other / "0"])
         assert read_into_kernel([*paths, other / "none"]) == sum(map(len, data.values()))
         for name in list(data)[::4]:
             data[name] = chance.randbytes(7_000)
@@ -39,7 +39,7 @@ def test_naming_a_file_gives_no_right_to_read_it(mnt):
     (mnt / "secret").chmod(0o600)
 
     def read():
-        assert tell_mount([mnt / "secret"])
+        assert fetch_in_mount([mnt / "secret"])
         assert read_into_kernel([mnt / "secret"]) == 0
 
     run_as(read)
@@ -47,5 +47,5 @@ def test_naming_a_file_gives_no_right_to_read_it(mnt):
 
 def test_files_of_another_filesystem_are_read_without_telling(tmp_path):
     (tmp_path / "f").write_bytes(b"123")
-    assert not tell_mount([tmp_path / "f"])
+    assert not fetch_in_mount([tmp_path / "f"])
     assert read_into_kernel([tmp_path / "f", tmp_path / "none"]) == 3

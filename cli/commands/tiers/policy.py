@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from shoalfs.base.errors import UserError
-from shoalfs.cli.commands.tiers.shared import RateOption, size_of, tell, with_cluster
+from shoalfs.cli.commands.tiers.shared import RateOption, print_result, size_of, with_cluster
 from shoalfs.cli.options import ConfigOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_line, print_rows
 from shoalfs.cli.readable import duration
 from shoalfs.process.progress import say
 
 if TYPE_CHECKING:
-    from shoalfs.tiers.cluster import Located, Opened
-    from shoalfs.tiers.movement import Done
+    from shoalfs.tiers.cluster import ClusterPaths, ConnectedCluster
+    from shoalfs.tiers.movement import MoveResult
     from shoalfs.tiers.policy import Policy
     from shoalfs.tiers.runner import Runner
     from shoalfs.tiers.throttle import Rates
@@ -40,11 +40,6 @@ _POLICY_COLUMNS: Final = {
     "keep_free_percent": "keep free",
     "promote_reads": "promote after reads",
 }
-
-
-@app.callback()
-def group() -> None:
-    """Manage policies that move data between pools automatically."""
 
 
 # --- policies --------------------------------------------------------------------------------------------------------
@@ -81,7 +76,7 @@ def set_policy(
     from shoalfs.tiers.policy import Policy, percent, promotion_reads, seconds
 
     if unread and unwritten:
-        raise UserError("tier policy set: --unread and --unwritten: give one of them, or none for both")
+        raise UserError("tier policy set: --unread and --unwritten: give at most one; by default both count as use")
     reads = promotion_reads(promote)
     use = "read" if unread else "write" if unwritten else "any"
     wanted = Policy(
@@ -158,7 +153,7 @@ def run(
     every_s, bytes_per_s = seconds(every), size_of(rate)
     rates = Rates.giving_way(bytes_per_s) if busy_rate is None else Rates(bytes_per_s, size_of(busy_rate))
     if once:
-        tell(with_cluster(named(path), config, state, partial(_run_once, rates=rates)), "moved")
+        print_result(with_cluster(named(path), config, state, partial(_run_once, rates=rates)), "moved")
     else:
         from shoalfs.mds.client.machine_upkeep import with_upkeep
         from shoalfs.tiers.cluster import locate
@@ -167,13 +162,13 @@ def run(
         daemon.run(with_upkeep(partial(_serve, located, every_s, rates), located.reach.machine), context.obj)
 
 
-async def _policies(cluster: "Opened") -> "list[Policy]":
+async def _policies(cluster: "ConnectedCluster") -> "list[Policy]":
     from shoalfs.tiers.records import Records
 
     return await Records(cluster.client).policies()
 
 
-async def _set_policy(cluster: "Opened", policy: "Policy") -> None:
+async def _set_policy(cluster: "ConnectedCluster", policy: "Policy") -> None:
     import msgspec
 
     from shoalfs.client.tiers import Tiers
@@ -182,19 +177,19 @@ async def _set_policy(cluster: "Opened", policy: "Policy") -> None:
     Tiers(cluster.client.shared, cluster.client.user).pool(policy.pool)  # it has to exist
     status = await cluster.client.stat(cluster.paths[0])
     if not status.is_dir:
-        raise UserError("tier policy set: a policy is for a directory: for a single file there is `shoal tier move`")
+        raise UserError("tier policy set: not a directory: use `shoal tier move` for a single file")
     await Records(cluster.client).put(
         msgspec.structs.replace(policy, ino=status.ino, path=cluster.paths[0].decode(errors="replace"))
     )
 
 
-async def _remove_policy(cluster: "Opened") -> None:
+async def _remove_policy(cluster: "ConnectedCluster") -> None:
     from shoalfs.tiers.records import Records
 
     await Records(cluster.client).drop(await _policy_of(cluster))
 
 
-async def _policy_of(cluster: "Opened") -> "Policy":
+async def _policy_of(cluster: "ConnectedCluster") -> "Policy":
     ino = (await cluster.client.stat(cluster.paths[0])).ino
     for policy in await _policies(cluster):
         if policy.ino == ino:
@@ -203,7 +198,7 @@ async def _policy_of(cluster: "Opened") -> "Policy":
 
 
 @asynccontextmanager
-async def _runner(cluster: "Opened", rates: "Rates") -> AsyncIterator["Runner"]:
+async def _runner(cluster: "ConnectedCluster", rates: "Rates") -> AsyncIterator["Runner"]:
     from shoalfs.tiers.index_file import open_index, usual_path
     from shoalfs.tiers.runner import Runner
 
@@ -211,7 +206,7 @@ async def _runner(cluster: "Opened", rates: "Rates") -> AsyncIterator["Runner"]:
         yield Runner(cluster.client, index, rates)
 
 
-async def _test_policy(cluster: "Opened", *, lists: bool) -> None:
+async def _test_policy(cluster: "ConnectedCluster", *, lists: bool) -> None:
     from shoalfs.tiers.costs import cost_line
     from shoalfs.tiers.throttle import Rates
 
@@ -219,15 +214,15 @@ async def _test_policy(cluster: "Opened", *, lists: bool) -> None:
     async with _runner(cluster, Rates()) as runner:
         show = (lambda path: print_line(os.fsdecode(path))) if lists else None
         plan = await runner.plan(policy, await cluster.status(), show)
-    tell(plan.out, "would move")
+    print_result(plan.out, "would move")
     if plan.out.files:
         print_line(f"now:   {cost_line(plan.home, plan.out.size_bytes)}")
         print_line(f"then:  {cost_line(plan.pool, plan.out.size_bytes)}")
     if plan.back.files or plan.back.failed:
-        tell(plan.back, "would bring back")
+        print_result(plan.back, "would bring back")
 
 
-async def _run_once(cluster: "Opened", rates: "Rates") -> "Done":
+async def _run_once(cluster: "ConnectedCluster", rates: "Rates") -> "MoveResult":
     from shoalfs.tiers.records import Records
 
     if await Records(cluster.client).is_paused():
@@ -236,7 +231,7 @@ async def _run_once(cluster: "Opened", rates: "Rates") -> "Done":
         return await runner.run_once(await cluster.status())
 
 
-async def _serve(located: "Located", every_s: int, rates: "Rates", *, task_status: Any) -> None:
+async def _serve(located: "ClusterPaths", every_s: int, rates: "Rates", *, task_status: Any) -> None:
     from shoalfs.tiers.cluster import opened
 
     async with opened(located) as cluster, _runner(cluster, rates) as runner:

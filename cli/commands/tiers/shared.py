@@ -1,4 +1,4 @@
-"""What the commands of this folder read and print in the same way."""
+"""Options and output that the tier commands share."""
 
 import os
 from collections.abc import Awaitable, Callable, Sequence
@@ -13,8 +13,8 @@ from shoalfs.process.config import ByteSize
 from shoalfs.process.progress import say
 
 if TYPE_CHECKING:  # trio is loaded when a command runs: `shoal --help` does not need it
-    from shoalfs.tiers.cluster import Opened
-    from shoalfs.tiers.movement import Done
+    from shoalfs.tiers.cluster import ConnectedCluster
+    from shoalfs.tiers.movement import MoveResult
 
 T = TypeVar("T")
 
@@ -29,7 +29,7 @@ WaitOption = Annotated[
 
 
 def with_cluster(
-    paths: Sequence[str], config: str | None, state: str | None, work: "Callable[[Opened], Awaitable[T]]"
+    paths: Sequence[str], config: str | None, state: str | None, work: "Callable[[ConnectedCluster], Awaitable[T]]"
 ) -> T:
     """Run ``work`` with the cluster to which these paths belong. Raises UserError, OSError, ShoalError."""
     from shoalfs.tiers.cluster import run
@@ -37,8 +37,8 @@ def with_cluster(
     return run(paths, config, state, work)
 
 
-def tell(done: "Done", verb: str) -> None:
-    """Say what was done. Raises UserError if files were left out."""
+def print_result(done: "MoveResult", verb: str) -> None:
+    """Print the result of a move. Raises UserError if files could not be moved."""
     print_line(f"{verb} {size(done.size_bytes)} of {done.files} files; {done.seen} files scanned")
     if done.spared:
         print_line(f"{done.spared} files were skipped because they are in use")

@@ -9,18 +9,18 @@ import typer
 
 from shoalfs.base.errors import UserError
 from shoalfs.cli.commands.tiers import policy as policy_cli
-from shoalfs.cli.commands.tiers.shared import RateOption, WaitOption, size_of, tell, with_cluster
+from shoalfs.cli.commands.tiers.shared import RateOption, WaitOption, print_result, size_of, with_cluster
 from shoalfs.cli.options import ConfigOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_line, print_name, print_rows
 from shoalfs.cli.readable import size
 from shoalfs.host import mountinfo, usable_mounts
-from shoalfs.process.progress import say
+from shoalfs.process.progress import Meter, say
 from shoalfs.tiers.path_list import read_paths
 from shoalfs.tiers.policy import seconds
 
 if TYPE_CHECKING:
-    from shoalfs.tiers.cluster import Opened
-    from shoalfs.tiers.movement import Done, Movement
+    from shoalfs.tiers.cluster import ConnectedCluster
+    from shoalfs.tiers.movement import Movement, MoveResult
     from shoalfs.tiers.records import Pin
 
 app = typer.Typer(help="Move file data between pools, and show where it is.", rich_markup_mode=None)
@@ -29,11 +29,6 @@ app.command("run")(policy_cli.run)
 
 PathArgument = Annotated[str, typer.Argument(metavar="PATH", help="A file or directory in a mount.")]
 PathsArgument = Annotated[list[str] | None, typer.Argument(metavar="PATH...", help="Files or directories in a mount.")]
-
-
-@app.callback()
-def group() -> None:
-    """Move file data between pools, and show where it is."""
 
 
 # --- moving by hand --------------------------------------------------------------------------------------------------
@@ -54,11 +49,11 @@ def move(
     is an object store. The move can be interrupted at any time; run the same command to resume it."""
     if os.path.isdir(path) and not recursive:
         raise UserError(f"tier move: {path} is a directory: use --recursive for all files below it")
-    work = partial(_move, pool=pool, bytes_per_s=size_of(rate), patience_s=seconds(wait))
+    work = partial(_move, pool=pool, bytes_per_s=size_of(rate), retry_s=seconds(wait))
     if dry_run:
-        tell(with_cluster([path], config, state, partial(_count, pool=pool))[0], "would move")
+        print_result(with_cluster([path], config, state, partial(_count, pool=pool))[0], "would move")
     else:
-        tell(with_cluster([path], config, state, work), "moved")
+        print_result(with_cluster([path], config, state, work), "moved")
 
 
 @app.command("pause")
@@ -129,12 +124,12 @@ def warmup(
     named = [*(paths or ()), *(() if listed is None else read_paths(listed))]
     if not named:
         raise UserError("warmup: name a PATH, or a list of them with --from")
-    work = partial(_move, pool=None, bytes_per_s=size_of(rate), patience_s=seconds(wait))
+    work = partial(_move, pool=None, bytes_per_s=size_of(rate), retry_s=seconds(wait))
     if not check:
-        tell(with_cluster(named, config, state, work), "brought back")
+        print_result(with_cluster(named, config, state, work), "brought back")
         return
     cold, all_bytes = with_cluster(named, config, state, partial(_count, pool=None))
-    tell(cold, "is cold:")
+    print_result(cold, "is cold:")
     warm_bytes = max(0, all_bytes - cold.size_bytes)
     print_line(
         f"is warm: {size(warm_bytes)} of {size(all_bytes)} ({100 * warm_bytes // all_bytes if all_bytes else 100} %)"
@@ -161,7 +156,7 @@ def unpin(
     with_cluster(paths, config, state, partial(_pin, is_kept=False))
 
 
-def _movement(cluster: "Opened", pool: str | None) -> "Movement":
+def _movement(cluster: "ConnectedCluster", pool: str | None) -> "Movement":
     from shoalfs.client.tiers import Tiers
     from shoalfs.tiers.movement import Movement
 
@@ -169,26 +164,30 @@ def _movement(cluster: "Opened", pool: str | None) -> "Movement":
     return Movement(client, cluster.paths, None if pool is None else Tiers(client.shared, client.user).pool(pool))
 
 
-async def _count(cluster: "Opened", pool: str | None) -> "tuple[Done, int]":
+async def _count(cluster: "ConnectedCluster", pool: str | None) -> "tuple[MoveResult, int]":
     """What would move, and the bytes of all files."""
-    from shoalfs.tiers.movement import Done
+    from shoalfs.tiers.movement import MoveResult
 
-    movement, done = _movement(cluster, pool), Done()
+    movement, done = _movement(cluster, pool), MoveResult()
     async for path, outcome in movement.elsewhere():
         done.note(path, outcome)
     _report_broken_links(movement)
     return done, movement.all_bytes
 
 
-async def _move(cluster: "Opened", pool: str | None, *, bytes_per_s: int, patience_s: int) -> "Done":
-    from shoalfs.cli.commands.tiers.progress import ShownThrottle
+async def _move(cluster: "ConnectedCluster", pool: str | None, *, bytes_per_s: int, retry_s: int) -> "MoveResult":
+    from shoalfs.cli.commands.tiers.progress import MeteredThrottle
     from shoalfs.tiers.records import Records
 
     movement = _movement(cluster, pool)
-    with ShownThrottle(bytes_per_s, None if pool is None else Records(cluster.client)) as throttle:
+    total_bytes = 0
+    with Meter("scanning", "files") as scanned:
         async for _, outcome in movement.elsewhere():
-            throttle.expect(outcome if isinstance(outcome, int) else 0)
-        done = await movement.move(throttle, patience_s, throttle.waiting)
+            total_bytes += outcome if isinstance(outcome, int) else 0
+            scanned.advance(1)
+    throttle = MeteredThrottle(bytes_per_s, None if pool is None else Records(cluster.client), total_bytes)
+    with throttle.meter:
+        done = await movement.move(throttle, retry_s, throttle.waiting)
     done.size_bytes = throttle.moved_bytes  # with the parts of files that moved before a failure
     _report_broken_links(movement)
     return done
@@ -199,13 +198,13 @@ def _report_broken_links(movement: "Movement") -> None:
         say(f"left out {len(links)} symlinks that lead to no file of this cluster, such as {os.fsdecode(links[0])}")
 
 
-async def _pause(cluster: "Opened", *, is_paused: bool) -> None:
+async def _pause(cluster: "ConnectedCluster", *, is_paused: bool) -> None:
     from shoalfs.tiers.records import Records
 
     await Records(cluster.client).pause(is_paused=is_paused)
 
 
-async def _find(cluster: "Opened", named: str, pool: str | None, show: Callable[[str], None]) -> None:
+async def _find(cluster: "ConnectedCluster", named: str, pool: str | None, show: Callable[[str], None]) -> None:
     from shoalfs.client.tiers import Tiers
     from shoalfs.tiers.movement import places, warm_pool
     from shoalfs.tiers.tree import files_below
@@ -220,7 +219,7 @@ async def _find(cluster: "Opened", named: str, pool: str | None, show: Callable[
             show(named if path == top else os.path.join(named, os.fsdecode(path[len(top) :].lstrip(b"/"))))
 
 
-async def _where(cluster: "Opened") -> list[dict[str, Any]]:
+async def _where(cluster: "ConnectedCluster") -> list[dict[str, Any]]:
     from shoalfs.tiers.movement import places
     from shoalfs.tiers.tree import files_below
 
@@ -237,13 +236,13 @@ def as_rows(found: Mapping[str, tuple[int, int]]) -> list[dict[str, Any]]:
     return [{"pool": pool, "files": files, "size_bytes": total} for pool, (files, total) in sorted(found.items())]
 
 
-async def _pins(cluster: "Opened") -> "list[Pin]":
+async def _pins(cluster: "ConnectedCluster") -> "list[Pin]":
     from shoalfs.tiers.records import Records
 
     return await Records(cluster.client).pins()
 
 
-async def _pin(cluster: "Opened", *, is_kept: bool) -> None:
+async def _pin(cluster: "ConnectedCluster", *, is_kept: bool) -> None:
     from shoalfs.tiers.records import Pin, Records
 
     records = Records(cluster.client)

@@ -10,10 +10,11 @@ from xml.etree import ElementTree
 
 from harness.in_process.clients import connected
 from harness.in_process.vfs_world import World
+from shoalfs.base.buffers import Buffer
 from shoalfs.client.client import AsyncClient
 from shoalfs.s3 import checksums
 from shoalfs.s3.errors import Code, S3Error
-from shoalfs.s3.messages import Caller, Checksum, Piece, Request
+from shoalfs.s3.messages import Caller, Checksum, Request
 from shoalfs.s3.operations.table import Operations
 from shoalfs.s3.routing import Routes, about
 
@@ -21,7 +22,7 @@ from shoalfs.s3.routing import Routes, about
 class Sent:
     """A body that has come without faults. An exception among its pieces is raised in its place."""
 
-    def __init__(self, pieces: Iterable[Piece | Exception], checksum: Checksum | None) -> None:
+    def __init__(self, pieces: Iterable[Buffer | Exception], checksum: Checksum | None) -> None:
         self._pieces = list(pieces)
         self._read = b""
         self._checksum = checksum
@@ -30,12 +31,12 @@ class Sent:
     def size_bytes(self) -> int:
         return sum(len(piece) for piece in self._pieces if not isinstance(piece, Exception))
 
-    def __aiter__(self) -> AsyncIterator[Piece]:
+    def __aiter__(self) -> AsyncIterator[Buffer]:
         """No generator, which would have to be closed if a write fails before its end."""
         self._left = iter(self._pieces)
         return self
 
-    async def __anext__(self) -> Piece:
+    async def __anext__(self) -> Buffer:
         piece = next(self._left, StopAsyncIteration())
         if isinstance(piece, Exception):
             raise piece
@@ -99,7 +100,7 @@ class Gateway:
         self,
         method: str,
         target: str,
-        body: bytes | Iterable[Piece | Exception] = b"",
+        body: bytes | Iterable[Buffer | Exception] = b"",
         *,
         checksum: Checksum | None = None,
         **headers: str,

@@ -162,7 +162,7 @@ def test_random_policy_never_allows_a_field_that_it_does_not_name():
     for _ in range(2000):
         condition = chance.choice([chance.choices(atoms, k=chance.choice([2, 3, 3, 3])), {"key": chance.choice(atoms)}])
         text = base64.b64encode(json.dumps({"expiration": chance.choice(ends), "conditions": [condition]}).encode())
-        claim = policy.Claim("KEY", "", base64.b64encode(hmac.digest(b"secret", text, "sha1")).decode())
+        claim = policy.FormClaim("KEY", "", base64.b64encode(hmac.digest(b"secret", text, "sha1")).decode())
         try:
             policy.verify(claim, "secret", {"policy": text.decode(), "key": "a"}, 1e9)
         except S3Error as error:

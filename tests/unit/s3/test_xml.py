@@ -40,7 +40,10 @@ def test_the_keys_to_delete_are_read():
         b'<Delete xmlns="http://s3.amazonaws.com/doc/2006-03-01/"><Quiet>true</Quiet>'
         b"<Object><Key> a&amp;&#13; </Key></Object>\n<Object><Key>b</Key><VersionId>1</VersionId></Object></Delete>"
     )
-    assert xml.keys_to_delete(text) == ([xml.Doomed(" a&\r ", None, None), xml.Doomed("b", "1", None)], True)
+    assert xml.keys_to_delete(text) == (
+        [xml.ObjectToDelete(" a&\r ", None, None), xml.ObjectToDelete("b", "1", None)],
+        True,
+    )
 
 
 def test_the_parts_of_an_upload_are_read():
@@ -49,7 +52,10 @@ def test_the_parts_of_an_upload_are_read():
         b"<ChecksumCRC32>AAAAAA==</ChecksumCRC32></Part><Part><ETag>b</ETag><PartNumber>2</PartNumber></Part>"
         b"</CompleteMultipartUpload>"
     )
-    assert xml.parts_to_join(text) == [xml.Part(1, "a", Checksum("CRC32", "AAAAAA==")), xml.Part(2, "b", None)]
+    assert xml.parts_to_join(text) == [
+        xml.RequestedPart(1, "a", Checksum("CRC32", "AAAAAA==")),
+        xml.RequestedPart(2, "b", None),
+    ]
 
 
 def test_tags_are_read():

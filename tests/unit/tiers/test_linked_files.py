@@ -2,7 +2,7 @@
 
 from harness.in_process.clients import connected
 from harness.in_process.vfs_world import world
-from shoalfs.tiers.linked_files import LinkedFiles
+from shoalfs.tiers.tree import LinkedFiles
 
 
 async def test_each_file_comes_once_whatever_leads_to_it(tmp_path):

@@ -364,7 +364,7 @@ async def test_policies_go_on_after_an_outage_without_waiting_for_their_hour(cli
             nursery.cancel_scope.cancel()
 
 
-async def test_a_move_by_hand_outlasts_an_outage_within_its_patience(client, monkeypatch):
+async def test_a_move_by_hand_outlasts_an_outage_within_its_wait(client, monkeypatch):
     await aged(client, ("/d/f", 50))
     outage(monkeypatch, 2)
     movement, waits = Movement(client, [b"/d"], client.shared.metadata.map.pools[1]), []
@@ -378,7 +378,7 @@ async def test_a_move_waits_while_moves_are_paused(client):
     records, said = Records(client), trio.Event()
     await records.pause(is_paused=True)
     throttle = Throttle(0, records)
-    throttle._say = lambda line: said.set()
+    throttle._notify = lambda line: said.set()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(Movement(client, [b"/d"], client.shared.metadata.map.pools[1]).move, throttle, 0, print)
         await said.wait()

@@ -1,4 +1,4 @@
-"""Buckets, and what is not offered."""
+"""Buckets, and unsupported features."""
 
 import pytest
 

@@ -235,7 +235,7 @@ async def test_no_conditional_write_of_several_gateways_is_lost(cluster, s3):
                     await gateway("PUT", "bbb/counter", b"%d" % (int(read.body) + 1), if_match=read.headers["etag"])
                     break
                 except S3Error as error:
-                    assert error.code in (Code.PreconditionFailed, Code.ConditionalRequestConflict)
+                    assert error.code is Code.PreconditionFailed
 
     async with connected(cluster) as second, connected(cluster) as third, trio.open_nursery() as nursery:
         for files in (s3.files, second, third):

@@ -11,7 +11,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import MarkRealm
 from shoalfs.s3.errors import Code, S3Error, of_file
 from shoalfs.s3.operations import joining
-from shoalfs.s3.operations.placing import Places
+from shoalfs.s3.operations.placing import Publisher
 
 PART = 200_000  # too large to be stored in the metadata
 PARTS = [random.Random(n).randbytes(PART) for n in range(4)]
@@ -73,13 +73,13 @@ async def test_refused_completion_leaves_all_parts(cluster, user, monkeypatch, r
         assert await is_full(user("POST", target, body))
         await limit(cluster, user, "/bbb", 9)
     else:
-        publish = Places.publish
+        publish = Publisher.publish
 
         async def overtaken(*arguments):
             await user.files.write("/bbb/f", b"")
             await publish(*arguments)
 
-        monkeypatch.setattr(Places, "publish", overtaken)
+        monkeypatch.setattr(Publisher, "publish", overtaken)
         with pytest.raises(S3Error, match="condition"):
             await user("POST", target, body, if_none_match="*")
     assert (await user("GET", target)).values("ETag") == before

@@ -1,7 +1,7 @@
-"""Time limits of connections, and which of them has to go when others need its place.
+"""Time limits of connections, and which one is closed when a new one needs its slot.
 
-A cancel scope for each wait would cost more than parsing a request. So connections write down until when they may wait,
-and one task looks at all of them.
+A cancel scope for each wait would cost more than parsing a request. So each connection records its deadline, and one
+task checks all of them.
 """
 
 import math
@@ -18,9 +18,9 @@ class Connections:
     """All connections of a server."""
 
     def __init__(self) -> None:
-        self._places: set[Place] = set()
-        self.idle: dict[Place, None] = {}  # without a complete request, the longest first
-        self.wanted = 0  # connections that wait for a place
+        self._slots: set[ConnectionSlot] = set()
+        self.idle: dict[ConnectionSlot, None] = {}  # without a complete request, the longest first
+        self.wanted = 0  # connections that wait for a slot
         self.is_ending = False
 
     async def run(self, shortest_s: float) -> None:
@@ -28,41 +28,41 @@ class Connections:
         while True:
             await trio.sleep(min(_LOOK_S, shortest_s / 4))
             now = trio.current_time()
-            for place in self._places:
-                if place.deadline < now:
-                    place.scope.cancel()
+            for slot in self._slots:
+                if slot.deadline < now:
+                    slot.scope.cancel()
 
     @contextmanager
-    def place(self) -> "Iterator[Place]":
+    def slot(self) -> "Iterator[ConnectionSlot]":
         """A connection is served within this block, which is left early if it has to go."""
-        place = Place(self)
-        self._places.add(place)
+        slot = ConnectionSlot(self)
+        self._slots.add(slot)
         try:
-            with place.scope:
-                yield place
+            with slot.scope:
+                yield slot
         finally:
-            self._places.remove(place)
+            self._slots.remove(slot)
 
     @contextmanager
     def making_room(self) -> Iterator[None]:
         """End the connection that has been idle longest or, if none is, the next one that becomes it."""
         self.wanted += 1
         try:
-            for place in self.idle:
-                place.scope.cancel()
+            for slot in self.idle:
+                slot.scope.cancel()
                 break
             yield
         finally:
             self.wanted -= 1
 
     def end(self) -> None:
-        """End those that are idle, now and from now on. Requests under way are finished."""
+        """End those that are idle, now and from now on. Requests in progress are finished."""
         self.is_ending = True
-        for place in self.idle:
-            place.scope.cancel()
+        for slot in self.idle:
+            slot.scope.cancel()
 
 
-class Place:
+class ConnectionSlot:
     """One connection, which is cancelled if it waits for its client beyond ``deadline``."""
 
     def __init__(self, connections: Connections) -> None:
@@ -75,7 +75,7 @@ class Place:
 
     @contextmanager
     def idle(self, wait_s: float) -> Iterator[None]:
-        """Within this block the connection is ended if others need its place."""
+        """Within this block the connection is ended if others need its slot."""
         self._connections.idle[self] = None
         self.extend(wait_s)
         if self._connections.is_ending or self._connections.wanted:

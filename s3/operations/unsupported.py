@@ -1,4 +1,5 @@
-"""What is not offered: the answers that S3 has for a bucket which does not use it, so that tools that ask go on."""
+"""Unsupported features. Requests for their settings get the answer that S3 gives for a bucket that does not use them,
+so that tools can continue."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -44,7 +45,7 @@ _REMOVABLE: Final = (
 )
 
 
-class Unoffered:
+class UnsupportedFeatures:
     def __init__(self, objects: Objects) -> None:
         self._objects = objects
 
@@ -75,7 +76,7 @@ class Unoffered:
         return answer
 
     async def _remove(self, request: Request, files: AsyncClient) -> Response:
-        """There is none, which S3 takes for success."""
+        """Deleting a configuration that does not exist succeeds in S3."""
         await self._objects.check_bucket(files, request.bucket)
         return Response(204)
 
@@ -86,7 +87,7 @@ class Unoffered:
         return await self._access(request, files)
 
     async def _access(self, request: Request, files: AsyncClient) -> Response:
-        """S3 answers so if lists are not used: the owner may do all. What others may do, files and directories say."""
+        """The answer of S3 when ACLs are disabled: the owner has full control. File permissions govern all others."""
         if request.key:
             check_version(request)
             uid = (await self._objects.find(files, request.bucket, request.key)).status.uid
