@@ -38,7 +38,6 @@ _LOCK_WAIT_S: Final = 30.0
 _END_S: Final = 70  # for an unmounted one to commit what it has; it gives up after 60 s
 _LINGER_S: Final = 1.0  # an unmounted one that still runs after this is sent SIGTERM
 _CALL_S: Final = 110.0  # the kubelet waits for 120 s
-_POLL_S: Final = 0.02
 _ERRORS_KEPT: Final = 100
 _ERROR_LINE: Final = re.compile(r'^\S+ \S+ ERROR |"level": "error"')  # as text, or as JSON
 _CANNOT_HOLD: Final = "-o holder:"  # in the message of a mount whose kernel is too old for a holder
@@ -143,7 +142,7 @@ class Mounter:
         path, signalled = self._state.session_file(point), set()
         give_up = time.monotonic() + _END_S
         with suppress(FileNotFoundError), open(path, "rb") as session:
-            while not _lock_within(session.fileno(), _LINGER_S):
+            while not system.lock_within(session.fileno(), _LINGER_S):
                 if time.monotonic() > give_up:
                     why = f"unmounted, but its process has not ended: read {self._state.mount_log(point)}"
                     raise Refusal(Code.UNAVAILABLE, f"{point}: {why}")
@@ -174,7 +173,7 @@ class Mounter:
         os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)
         while True:
             with open(path, "a+b", buffering=0) as file:
-                if not _lock_within(file.fileno(), _LOCK_WAIT_S):
+                if not system.lock_within(file.fileno(), _LOCK_WAIT_S):
                     raise Refusal(Code.ABORTED, f"{point}: an earlier call for it is in progress: try again")
                 if os.fstat(file.fileno()).st_nlink == 0:
                     continue  # the earlier holder has removed it
@@ -192,15 +191,6 @@ class Mounter:
         """The points of its mounts that are alive."""
         points = [mount.point for mount in mountinfo.mounts() if mount.is_shoal]
         return [point for point in points if os.path.exists(self._lock_file(point)) and not mounts.is_dead(point)]
-
-
-def _lock_within(descriptor: int, timeout_s: float) -> bool:
-    give_up = time.monotonic() + timeout_s
-    while not system.lock(descriptor):
-        if time.monotonic() > give_up:
-            return False
-        time.sleep(_POLL_S)
-    return True
 
 
 class RemoteMounter:

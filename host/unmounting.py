@@ -10,7 +10,6 @@ succeeded, so it also stays if the process is killed meanwhile.
 
 import logging
 import os
-import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -26,7 +25,6 @@ log = logging.getLogger("shoal.host.unmounting")
 
 FLUSH_S: Final = 90.0  # longer than the process takes to commit or to give up
 _WRITE_BACK_S: Final = 6.0  # a mount that goes on commits what was written within five seconds
-_POLL_S: Final = 0.01
 _LOSS_BYTES_MAX: Final = 1_000
 
 
@@ -40,7 +38,7 @@ def unmount(mounted: mountinfo.Mount, state: StateDir) -> None:
         mountpoint.unmount(point, lazy=False)
         is_elsewhere = filesystem is not None and _filesystem(mounted) == filesystem
         for path, fd in sessions.items():
-            if not _has_ended(fd, _WRITE_BACK_S if is_elsewhere else FLUSH_S):
+            if not system.lock_within(fd, _WRITE_BACK_S if is_elsewhere else FLUSH_S):
                 if not is_elsewhere:
                     raise ShoalError(f"umount: {point}: unmounted, but not committed after {FLUSH_S:g} s: read its log")
                 say(f"{point}: it is still mounted elsewhere, as in a container, so its process continues")
@@ -73,15 +71,6 @@ def note_loss(session_file: str, loss: str) -> None:
             new.finish(path, durable=False)
     except OSError as error:
         log.info("%s: %s: only this log will report lost writes", path, error.strerror)
-
-
-def _has_ended(session: int, timeout_s: float) -> bool:
-    deadline = time.monotonic() + timeout_s
-    while not system.lock(session):
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(_POLL_S)
-    return True
 
 
 def _loss_file(session_file: str) -> Path:

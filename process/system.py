@@ -3,9 +3,11 @@
 import ctypes
 import fcntl
 import os
+import time
 from typing import Final
 
 _BOOT_ID: Final = "/proc/sys/kernel/random/boot_id"
+_POLL_S: Final = 0.01
 
 
 def boot_id() -> str:
@@ -29,4 +31,14 @@ def lock(descriptor: int) -> bool:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
+    return True
+
+
+def lock_within(descriptor: int, timeout_s: float) -> bool:
+    """As :func:`lock`, but waits this long for the lock."""
+    deadline = time.monotonic() + timeout_s
+    while not lock(descriptor):
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(_POLL_S)
     return True

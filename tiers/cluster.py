@@ -78,7 +78,7 @@ async def opened(located: ClusterPaths) -> AsyncIterator[ConnectedCluster]:
         yield ConnectedCluster(AsyncClient(shared, own_user()), located.paths, located.reach)
 
 
-def run(
+def with_cluster(
     paths: Sequence[str], config: str | None, state: str | None, work: Callable[[ConnectedCluster], Awaitable[T]]
 ) -> T:
     """Run ``work`` with the cluster of these paths. Raises UserError, OSError, ShoalError."""

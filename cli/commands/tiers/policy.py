@@ -4,23 +4,28 @@ import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
+import msgspec
 import typer
 
 from shoalfs.base.errors import UserError
-from shoalfs.cli.commands.tiers.shared import RateOption, print_result, size_of, with_cluster
+from shoalfs.cli.commands.tiers.shared import RateOption, print_result, size_of
 from shoalfs.cli.options import ConfigOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_line, print_rows
 from shoalfs.cli.readable import duration
+from shoalfs.client.tiers import Tiers
+from shoalfs.mds.client.machine_upkeep import with_upkeep
+from shoalfs.process import daemon
 from shoalfs.process.progress import say
-
-if TYPE_CHECKING:
-    from shoalfs.tiers.cluster import ClusterPaths, ConnectedCluster
-    from shoalfs.tiers.movement import MoveResult
-    from shoalfs.tiers.policy import Policy
-    from shoalfs.tiers.runner import Runner
-    from shoalfs.tiers.throttle import Rates
+from shoalfs.tiers.cluster import ClusterPaths, ConnectedCluster, locate, opened, with_cluster
+from shoalfs.tiers.costs import cost_line
+from shoalfs.tiers.index_file import open_index, usual_path
+from shoalfs.tiers.movement import MoveResult
+from shoalfs.tiers.policy import Policy, percent, promotion_reads, seconds
+from shoalfs.tiers.records import Records
+from shoalfs.tiers.runner import Runner
+from shoalfs.tiers.throttle import Rates
 
 app = typer.Typer(help="Manage policies that move data between pools automatically.", rich_markup_mode=None)
 
@@ -73,8 +78,6 @@ def set_policy(
     """Set the policy of a directory, which moves its unused files to another pool. It replaces the directory's previous
     policy. A file follows the policy of the nearest directory above it that has one. `shoal tier run` applies the
     policies."""
-    from shoalfs.tiers.policy import Policy, percent, promotion_reads, seconds
-
     if unread and unwritten:
         raise UserError("tier policy set: --unread and --unwritten: give at most one; by default both count as use")
     reads = promotion_reads(promote)
@@ -146,34 +149,20 @@ def run(
     state: StateOption = None,
 ) -> None:
     """Apply the policies, in the foreground, until SIGTERM. A cluster needs only one such process."""
-    from shoalfs.process import daemon
-    from shoalfs.tiers.policy import seconds
-    from shoalfs.tiers.throttle import Rates
-
     every_s, bytes_per_s = seconds(every), size_of(rate)
     rates = Rates.giving_way(bytes_per_s) if busy_rate is None else Rates(bytes_per_s, size_of(busy_rate))
     if once:
         print_result(with_cluster(named(path), config, state, partial(_run_once, rates=rates)), "moved")
     else:
-        from shoalfs.mds.client.machine_upkeep import with_upkeep
-        from shoalfs.tiers.cluster import locate
-
         located = locate(named(path), config, state)
         daemon.run(with_upkeep(partial(_serve, located, every_s, rates), located.reach.machine), context.obj)
 
 
-async def _policies(cluster: "ConnectedCluster") -> "list[Policy]":
-    from shoalfs.tiers.records import Records
-
+async def _policies(cluster: ConnectedCluster) -> list[Policy]:
     return await Records(cluster.client).policies()
 
 
-async def _set_policy(cluster: "ConnectedCluster", policy: "Policy") -> None:
-    import msgspec
-
-    from shoalfs.client.tiers import Tiers
-    from shoalfs.tiers.records import Records
-
+async def _set_policy(cluster: ConnectedCluster, policy: Policy) -> None:
     Tiers(cluster.client.shared, cluster.client.user).pool(policy.pool)  # it has to exist
     status = await cluster.client.stat(cluster.paths[0])
     if not status.is_dir:
@@ -183,13 +172,11 @@ async def _set_policy(cluster: "ConnectedCluster", policy: "Policy") -> None:
     )
 
 
-async def _remove_policy(cluster: "ConnectedCluster") -> None:
-    from shoalfs.tiers.records import Records
-
+async def _remove_policy(cluster: ConnectedCluster) -> None:
     await Records(cluster.client).drop(await _policy_of(cluster))
 
 
-async def _policy_of(cluster: "ConnectedCluster") -> "Policy":
+async def _policy_of(cluster: ConnectedCluster) -> Policy:
     ino = (await cluster.client.stat(cluster.paths[0])).ino
     for policy in await _policies(cluster):
         if policy.ino == ino:
@@ -198,18 +185,12 @@ async def _policy_of(cluster: "ConnectedCluster") -> "Policy":
 
 
 @asynccontextmanager
-async def _runner(cluster: "ConnectedCluster", rates: "Rates") -> AsyncIterator["Runner"]:
-    from shoalfs.tiers.index_file import open_index, usual_path
-    from shoalfs.tiers.runner import Runner
-
+async def _runner(cluster: ConnectedCluster, rates: Rates) -> AsyncIterator[Runner]:
     async with open_index(usual_path(os.environ, cluster.client.shared.metadata.map.cluster_id)) as index:
         yield Runner(cluster.client, index, rates)
 
 
-async def _test_policy(cluster: "ConnectedCluster", *, lists: bool) -> None:
-    from shoalfs.tiers.costs import cost_line
-    from shoalfs.tiers.throttle import Rates
-
+async def _test_policy(cluster: ConnectedCluster, *, lists: bool) -> None:
     policy = await _policy_of(cluster)
     async with _runner(cluster, Rates()) as runner:
         show = (lambda path: print_line(os.fsdecode(path))) if lists else None
@@ -222,24 +203,20 @@ async def _test_policy(cluster: "ConnectedCluster", *, lists: bool) -> None:
         print_result(plan.back, "would bring back")
 
 
-async def _run_once(cluster: "ConnectedCluster", rates: "Rates") -> "MoveResult":
-    from shoalfs.tiers.records import Records
-
+async def _run_once(cluster: ConnectedCluster, rates: Rates) -> MoveResult:
     if await Records(cluster.client).is_paused():
         raise UserError("tier run: moves are paused: run `shoal tier resume`")
     async with _runner(cluster, rates) as runner:
         return await runner.run_once(await cluster.status())
 
 
-async def _serve(located: "ClusterPaths", every_s: int, rates: "Rates", *, task_status: Any) -> None:
-    from shoalfs.tiers.cluster import opened
-
+async def _serve(located: ClusterPaths, every_s: int, rates: Rates, *, task_status: Any) -> None:
     async with opened(located) as cluster, _runner(cluster, rates) as runner:
         task_status.started()
         await runner.run_forever(cluster.status, every_s)
 
 
-def describe(policy: "Policy") -> dict[str, Any]:
+def describe(policy: Policy) -> dict[str, Any]:
     """A policy as it is shown."""
     return {
         "path": policy.path,

@@ -1,8 +1,7 @@
 """Options and output that the tier commands share."""
 
 import os
-from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import Annotated
 
 import typer
 
@@ -11,12 +10,7 @@ from shoalfs.cli.output import print_line
 from shoalfs.cli.readable import size
 from shoalfs.process.config import ByteSize
 from shoalfs.process.progress import say
-
-if TYPE_CHECKING:  # trio is loaded when a command runs: `shoal --help` does not need it
-    from shoalfs.tiers.cluster import ConnectedCluster
-    from shoalfs.tiers.movement import MoveResult
-
-T = TypeVar("T")
+from shoalfs.tiers.movement import MoveResult
 
 RateOption = Annotated[
     str,
@@ -28,16 +22,7 @@ WaitOption = Annotated[
 ]
 
 
-def with_cluster(
-    paths: Sequence[str], config: str | None, state: str | None, work: "Callable[[ConnectedCluster], Awaitable[T]]"
-) -> T:
-    """Run ``work`` with the cluster to which these paths belong. Raises UserError, OSError, ShoalError."""
-    from shoalfs.tiers.cluster import run
-
-    return run(paths, config, state, work)
-
-
-def print_result(done: "MoveResult", verb: str) -> None:
+def print_result(done: MoveResult, verb: str) -> None:
     """Print the result of a move. Raises UserError if files could not be moved."""
     print_line(f"{verb} {size(done.size_bytes)} of {done.files} files; {done.seen} files scanned")
     if done.spared:

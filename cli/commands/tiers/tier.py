@@ -3,25 +3,27 @@
 import os
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
 from shoalfs.base.errors import UserError
 from shoalfs.cli.commands.tiers import policy as policy_cli
-from shoalfs.cli.commands.tiers.shared import RateOption, WaitOption, print_result, size_of, with_cluster
+from shoalfs.cli.commands.tiers.progress import MeteredThrottle
+from shoalfs.cli.commands.tiers.shared import RateOption, WaitOption, print_result, size_of
 from shoalfs.cli.options import ConfigOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_line, print_name, print_rows
 from shoalfs.cli.readable import size
+from shoalfs.client.tiers import Tiers
 from shoalfs.host import mountinfo, usable_mounts
+from shoalfs.host.mount_attributes import places_below
 from shoalfs.process.progress import Meter, say
+from shoalfs.tiers.cluster import ConnectedCluster, with_cluster
+from shoalfs.tiers.movement import Movement, MoveResult, places, warm_pool
 from shoalfs.tiers.path_list import read_paths
 from shoalfs.tiers.policy import seconds
-
-if TYPE_CHECKING:
-    from shoalfs.tiers.cluster import ConnectedCluster
-    from shoalfs.tiers.movement import Movement, MoveResult
-    from shoalfs.tiers.records import Pin
+from shoalfs.tiers.records import Pin, Records
+from shoalfs.tiers.tree import files_below
 
 app = typer.Typer(help="Move file data between pools, and show where it is.", rich_markup_mode=None)
 app.add_typer(policy_cli.app, name="policy")
@@ -59,14 +61,14 @@ def move(
 @app.command("pause")
 def pause(path: policy_cli.PathArgument = None, config: ConfigOption = None, state: StateOption = None) -> None:
     """Pause all policies and `tier move` commands in the cluster. `shoal warmup` is not paused."""
-    with_cluster(policy_cli.named(path), config, state, partial(_pause, is_paused=True))
+    with_cluster(policy_cli.named(path), config, state, lambda cluster: Records(cluster.client).pause(is_paused=True))
     say("moves are paused until `shoal tier resume`")
 
 
 @app.command("resume")
 def resume(path: policy_cli.PathArgument = None, config: ConfigOption = None, state: StateOption = None) -> None:
     """Resume moves after `shoal tier pause`."""
-    with_cluster(policy_cli.named(path), config, state, partial(_pause, is_paused=False))
+    with_cluster(policy_cli.named(path), config, state, lambda cluster: Records(cluster.client).pause(is_paused=False))
     say("moves are resumed")
 
 
@@ -97,8 +99,6 @@ def where(
         mount = mountinfo.mount_of(os.path.realpath(path), mountinfo.mounts())
         if config or state or mount is None or not mount.is_shoal or not usable_mounts.may_answer(error, mount):
             raise
-        from shoalfs.host.mount_attributes import places_below
-
         rows = as_rows(places_below(path))
     print_rows(output, rows, {"pool": "pool", "files": "files", "size_bytes": "size"})
 
@@ -141,7 +141,7 @@ def warmup(
 def pin(paths: PathsArgument = None, config: ConfigOption = None, state: StateOption = None) -> None:
     """Pin files, or everything in a directory, so that no policy moves them. Without a path, list what is pinned."""
     if not paths:
-        for kept in with_cluster([], config, state, _pins):
+        for kept in with_cluster([], config, state, lambda cluster: Records(cluster.client).pins()):
             print_line(kept.path)
         return
     with_cluster(paths, config, state, partial(_pin, is_kept=True))
@@ -156,18 +156,13 @@ def unpin(
     with_cluster(paths, config, state, partial(_pin, is_kept=False))
 
 
-def _movement(cluster: "ConnectedCluster", pool: str | None) -> "Movement":
-    from shoalfs.client.tiers import Tiers
-    from shoalfs.tiers.movement import Movement
-
+def _movement(cluster: ConnectedCluster, pool: str | None) -> Movement:
     client = cluster.client
     return Movement(client, cluster.paths, None if pool is None else Tiers(client.shared, client.user).pool(pool))
 
 
-async def _count(cluster: "ConnectedCluster", pool: str | None) -> "tuple[MoveResult, int]":
+async def _count(cluster: ConnectedCluster, pool: str | None) -> tuple[MoveResult, int]:
     """What would move, and the bytes of all files."""
-    from shoalfs.tiers.movement import MoveResult
-
     movement, done = _movement(cluster, pool), MoveResult()
     async for path, outcome in movement.elsewhere():
         done.note(path, outcome)
@@ -175,10 +170,7 @@ async def _count(cluster: "ConnectedCluster", pool: str | None) -> "tuple[MoveRe
     return done, movement.all_bytes
 
 
-async def _move(cluster: "ConnectedCluster", pool: str | None, *, bytes_per_s: int, retry_s: int) -> "MoveResult":
-    from shoalfs.cli.commands.tiers.progress import MeteredThrottle
-    from shoalfs.tiers.records import Records
-
+async def _move(cluster: ConnectedCluster, pool: str | None, *, bytes_per_s: int, retry_s: int) -> MoveResult:
     movement = _movement(cluster, pool)
     total_bytes = 0
     with Meter("scanning", "files") as scanned:
@@ -193,22 +185,12 @@ async def _move(cluster: "ConnectedCluster", pool: str | None, *, bytes_per_s: i
     return done
 
 
-def _report_broken_links(movement: "Movement") -> None:
+def _report_broken_links(movement: Movement) -> None:
     if links := movement.broken_links:
         say(f"left out {len(links)} symlinks that lead to no file of this cluster, such as {os.fsdecode(links[0])}")
 
 
-async def _pause(cluster: "ConnectedCluster", *, is_paused: bool) -> None:
-    from shoalfs.tiers.records import Records
-
-    await Records(cluster.client).pause(is_paused=is_paused)
-
-
-async def _find(cluster: "ConnectedCluster", named: str, pool: str | None, show: Callable[[str], None]) -> None:
-    from shoalfs.client.tiers import Tiers
-    from shoalfs.tiers.movement import places, warm_pool
-    from shoalfs.tiers.tree import files_below
-
+async def _find(cluster: ConnectedCluster, named: str, pool: str | None, show: Callable[[str], None]) -> None:
     client, top = cluster.client, cluster.paths[0]
     if pool not in (None, "metadata"):
         Tiers(client.shared, client.user).pool(pool or "")  # it has to exist
@@ -219,10 +201,7 @@ async def _find(cluster: "ConnectedCluster", named: str, pool: str | None, show:
             show(named if path == top else os.path.join(named, os.fsdecode(path[len(top) :].lstrip(b"/"))))
 
 
-async def _where(cluster: "ConnectedCluster") -> list[dict[str, Any]]:
-    from shoalfs.tiers.movement import places
-    from shoalfs.tiers.tree import files_below
-
+async def _where(cluster: ConnectedCluster) -> list[dict[str, Any]]:
     found: dict[str, tuple[int, int]] = {}
     async for _, inode, _ in files_below(cluster.client, cluster.paths[0]):
         for pool, size_bytes in (await places(cluster.client, inode)).items():
@@ -236,15 +215,7 @@ def as_rows(found: Mapping[str, tuple[int, int]]) -> list[dict[str, Any]]:
     return [{"pool": pool, "files": files, "size_bytes": total} for pool, (files, total) in sorted(found.items())]
 
 
-async def _pins(cluster: "ConnectedCluster") -> "list[Pin]":
-    from shoalfs.tiers.records import Records
-
-    return await Records(cluster.client).pins()
-
-
-async def _pin(cluster: "ConnectedCluster", *, is_kept: bool) -> None:
-    from shoalfs.tiers.records import Pin, Records
-
+async def _pin(cluster: ConnectedCluster, *, is_kept: bool) -> None:
     records = Records(cluster.client)
     for path in cluster.paths:
         record = Pin((await cluster.client.stat(path)).ino, path.decode(errors="replace"))
