@@ -229,9 +229,8 @@ class AsyncFile:
     async def _commit_closed(self) -> None:
         """A mount commits a new file a moment after its close. A client may be killed in that moment, so it waits;
         files that its tasks close meanwhile still share one request. Raises ShoalError."""
-        files = self._shared.vfs.files
-        await files.flush(self._number)
-        if (error := await files.closing.settle((self.ino,))) is not None:
+        await self._shared.vfs.files.flush(self._number)
+        if (error := await self._shared.pending.wait_closed(self.ino)) is not None:
             if (file := self._shared.files.find(self.ino)) is not None:
                 file.mark_refusal_reported()
                 file.give_up()

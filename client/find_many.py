@@ -13,7 +13,6 @@ from shoalfs.client.paths import Path
 from shoalfs.client.shared import Shared
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.meta.lease_table import Name
-from shoalfs.fs.meta.lookup_many import lookup_many
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
 
@@ -86,7 +85,7 @@ def _searched(who: m.Credentials, found: m.Inode | ShoalError) -> m.Inode | Shoa
 
 def _known(shared: Shared, parent: InodeId, name: bytes) -> m.Inode | ShoalError | None:
     """What is cached of a name. None: it must be looked up."""
-    ino = shared.metadata.cache.name(parent, name)
+    ino = shared.metadata.cached_name(parent, name)
     if ino is None and shared.metadata.left_s():
         return PosixError(errno.ENOENT)
     return shared.metadata.known(ino) if isinstance(ino, int) else None
@@ -104,7 +103,7 @@ async def _look_up(
 
 async def _ask(shared: Shared, request: m.LookupMany) -> list[m.Inode | ShoalError]:
     """Send one request, and keep the bytes that come along."""
-    items, payload = await lookup_many(shared.metadata, request)
+    items, payload = await shared.metadata.lookup_many(request)
     start = 0
     for item in items:
         inode = item.inode

@@ -14,7 +14,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import NAME_BYTES_MAX, PATH_BYTES_MAX
 from shoalfs.client.mount_paths import MountPaths
 from shoalfs.client.session_watch import SessionWatch
-from shoalfs.fs.meta.metadata_cache import MetadataCache
+from shoalfs.fs.meta.core import Core
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.client import permission
 from shoalfs.mds.messages import Credentials, Inode
@@ -54,7 +54,7 @@ class Walker:
     def __init__(
         self,
         vfs: Vfs,
-        metadata: MetadataCache,
+        core: Core,
         watch: SessionWatch,
         root: InodeId,
         mounts: MountPaths,
@@ -62,20 +62,20 @@ class Walker:
         confines: bool = False,
     ) -> None:
         self._vfs = vfs
-        self._metadata = metadata
+        self._core = core
         self._confines = confines
         self._watch = watch
         self._mounts = mounts
         self.root = root
 
     def confined(self) -> "Walker":
-        return Walker(self._vfs, self._metadata, self._watch, self.root, self._mounts, confines=True)
+        return Walker(self._vfs, self._core, self._watch, self.root, self._mounts, confines=True)
 
     def leased(self, who: Credentials, path: Path) -> InodeId | None:
         """What the path leads to, if it has no symlink and no dots, and all of it is cached. None: :meth:`find` has to
         tell. Raises as that. Only kinds and permissions count here, so sizes and times are not brought up to date."""
-        cache, shown = self._metadata.cache, self._metadata.steps.shown
-        inode = cache.inode(self.root) if self._metadata.left_s() else None
+        cache, shown = self._core.cache, self._core.metadata.shown
+        inode = cache.inode(self.root) if self._core.metadata.left_s() else None
         for name in split(path):
             if inode is None or not inode.is_dir or name in (b".", b".."):
                 return None

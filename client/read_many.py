@@ -152,7 +152,7 @@ def _cached(shared: Shared, content: Content | None) -> bytes | None:
 
 
 def _is_written_here(shared: Shared, ino: InodeId) -> bool:
-    return ino in shared.metadata.new_files or shared.files.is_dirty(ino)
+    return ino in shared.pending or shared.files.is_dirty(ino)
 
 
 def _admit(client: "AsyncClient", inode: m.Inode) -> bool:

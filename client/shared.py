@@ -17,18 +17,20 @@ from shoalfs.client.no_kernel import NoKernel
 from shoalfs.client.paths import Walker
 from shoalfs.client.session_watch import SessionWatch
 from shoalfs.client.small_files import SmallFiles
+from shoalfs.fs.base import memory
 from shoalfs.fs.base.interfaces import Chunks
 from shoalfs.fs.chunks.upload_chunks import UploadChunks
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
-from shoalfs.fs.vfs.connection import Cluster, Connection, connect
+from shoalfs.fs.pending.changes import PendingChanges
+from shoalfs.fs.vfs.connection import Cluster, connect
 from shoalfs.fs.vfs.file_locks import Locks
 from shoalfs.fs.vfs.file_ranges import FileRanges
-from shoalfs.fs.vfs.parts import Parts
+from shoalfs.fs.vfs.parts import PartOptions, Parts
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.host import mountinfo
-from shoalfs.mds.client.session import NoPreviousSession, SessionStart
+from shoalfs.mds.client.session import MdsClient, NoPreviousSession, SessionStart
 from shoalfs.mds.messages import ROOT_CREDENTIALS
 
 START_MS: Final = 10_000  # how long a client waits for a metadata service that does not respond
@@ -52,6 +54,7 @@ class Shared:
 
     vfs: Vfs
     metadata: MetadataCache
+    pending: PendingChanges
     files: FileTable
     ranges: FileRanges
     walker: Walker
@@ -78,67 +81,48 @@ async def share(
     ends the name that operators see. ``syncs_early``: see :class:`UploadChunks`. At the end everything that was
     written is committed. Raises ShoalError."""
     name = f"{socket.gethostname()}:{os.getpid()}"
-    handles, kernel = OpenHandles(), NoKernel()
+    handles = OpenHandles()
     uploads: UploadChunks | None = None
 
-    def make_files(metadata: MetadataCache, chunks: Chunks) -> FileTable:
+    def make_parts(session: MdsClient, chunks: Chunks) -> Parts:
         nonlocal uploads
         uploads = UploadChunks(chunks, budget.dirty_bytes) if syncs_early else None
-        return FileTable(
-            metadata,
-            uploads or chunks,
-            dirty_bytes=budget.dirty_bytes,
-            cache_bytes=budget.cache_bytes,
-            is_open=handles.is_held,
-        )
+        limits = memory.Budget(budget.dirty_bytes, budget.cache_bytes)
+        options = PartOptions(limits, notes_reads=True, has_page_cache=False)
+        return Parts(session, uploads or chunks, handles, NoKernel(), options)
 
     with own_file(places) if places else nullcontext() as place:
+        start = SessionStart(start_ms, previous=place or NoPreviousSession())
         async with (
-            connect(
-                cluster,
-                name,
-                f"{name}:{label}",
-                kernel,
-                handles,
-                make_files,
-                SessionStart(start_ms, previous=place or NoPreviousSession()),
-                has_page_cache=False,
-            ) as connection,
+            connect(cluster, name, f"{name}:{label}", handles, make_parts, start) as connection,
             trio.open_nursery() as nursery,
         ):
-            parts = Parts(connection.metadata, connection.files, handles, kernel, notes_reads=True)
+            parts = connection.parts
             nursery.start_soon(parts.run)
             if places:
-                nursery.start_soon(end_left, places, connection.session)
+                nursery.start_soon(end_left, places, parts.core.session)
             try:
-                shared = await _shared(cluster, connection, parts.vfs, handles, root, budget, nursery)
-                yield replace(shared, uploads=uploads)
+                yield replace(await _shared(cluster, parts, root, budget, nursery), uploads=uploads)
             finally:
                 with trio.move_on_after(_COMMIT_AT_END_S, shield=True):
-                    await parts.end()
+                    await parts.commit_all()
+                    await parts.report_all()
             nursery.cancel_scope.cancel()
 
 
-async def _shared(
-    cluster: Cluster,
-    connection: Connection,
-    vfs: Vfs,
-    handles: OpenHandles,
-    root: str,
-    budget: Budget,
-    background: trio.Nursery,
-) -> Shared:
+async def _shared(cluster: Cluster, parts: Parts, root: str, budget: Budget, background: trio.Nursery) -> Shared:
+    core, vfs = parts.core, parts.vfs
     with trio.move_on_after(_LEASES_S):  # nothing is kept in memory before the first renewal of the session
-        while not connection.metadata.left_s():  # noqa: ASYNC110 - there is no event for it
+        while not core.metadata.left_s():  # noqa: ASYNC110 - there is no event for it
             await trio.sleep(0.001)
-    watch, mounts = SessionWatch(connection.session, cluster.nodes), mountinfo.mounts()
+    watch, mounts = SessionWatch(core.session, cluster.nodes), mountinfo.mounts()
     background.start_soon(watch.warn_of_silence)
-    walker = Walker(vfs, connection.metadata, watch, ROOT_INODE, MountPaths(mounts, cluster.nodes))
+    walker = Walker(vfs, core, watch, ROOT_INODE, MountPaths(mounts, cluster.nodes))
     if root.strip("/"):
         top = await walker.inode(ROOT_CREDENTIALS, root)
-        walker = Walker(vfs, connection.metadata, watch, top.ino, MountPaths(mounts, cluster.nodes, root))
-    ranges = FileRanges(handles, vfs.statfs, vfs.attributes.getattr)
+        walker = Walker(vfs, core, watch, top.ino, MountPaths(mounts, cluster.nodes, root))
+    ranges = FileRanges(core.handles, vfs.statfs, vfs.attributes.getattr)
     small = SmallFiles(budget.cache_bytes)
     return Shared(
-        vfs, connection.metadata, connection.files, ranges, walker, watch, connection.session.locks, small, background
+        vfs, core.metadata, parts.pending, core.files, ranges, walker, watch, core.session.locks, small, background
     )

@@ -1,4 +1,4 @@
-"""Interfaces between the parts of a mount: the metadata session, the chunkservers, the kernel, and uncommitted data.
+"""Interfaces between the parts of a mount: the metadata session, the chunkservers and the kernel.
 
 `mds/client/session.py` and `chunkserver/client/chunk_client.py` implement the first two over the network. Tests
 implement them over a dictionary and over the real state machine. Both interfaces raise only errors of
@@ -156,18 +156,3 @@ class Kernel(Protocol):
 
     def recalled(self, inodes: tuple[InodeId, ...]) -> None:
         """The leader has recalled these inodes, which are open here."""
-
-
-class Files(Protocol):
-    """What programs have written to files and the mount has not committed."""
-
-    def is_dirty(self, ino: InodeId) -> bool: ...
-
-    async def write_back(self, ino: InodeId) -> bool:
-        """Commit what was written to the file before this call. False: that failed, and will be tried again."""
-
-    def created(self, inode: Inode) -> None:
-        """The leader has committed a file that was created or changed locally, with these attributes."""
-
-    def refuse(self, ino: InodeId, error: ShoalError) -> None:
-        """The leader has rejected a file that was created locally: its data is lost, and programs get the error."""

@@ -44,12 +44,12 @@ class BlockCache:
     """Invariant: ``size_bytes`` is the sum of the runs and at most ``limit_bytes``; ``_by_block`` maps each block to a
     cached run that contains it. ``spent_runs_max``: None keeps them as long as others."""
 
-    def __init__(self, limit_bytes: int) -> None:
+    def __init__(self, limit_bytes: int, spent_runs_max: int | None = None) -> None:
         self.limit_bytes = limit_bytes
         self.size_bytes = 0
         self._runs: OrderedDict[tuple[PieceId, int], Run] = OrderedDict()
         self._by_block: dict[tuple[PieceId, int], Run] = {}
-        self.spent_runs_max: int | None = None
+        self.spent_runs_max = spent_runs_max
         self._unread_bytes: dict[tuple[PieceId, int], int] = {}  # of large and of written runs that are not spent
         self._spent: dict[tuple[PieceId, int], None] = {}  # the oldest first
         self._written: OrderedDict[tuple[PieceId, int], None] = OrderedDict()  # likewise

@@ -58,10 +58,10 @@ class _Flight:
 
 class ChunkReader:
     def __init__(
-        self, metadata: Metadata, chunks: Chunks, bad: BadReplicaReports, counters: Counter[str], *, cache_bytes: int
+        self, metadata: Metadata, chunks: Chunks, bad: BadReplicaReports, counters: Counter[str], cache: BlockCache
     ) -> None:
-        self.cache = BlockCache(cache_bytes)
-        self.cold = ColdReads(cache_bytes)
+        self.cache = cache
+        self.cold = ColdReads(cache.limit_bytes)
         self._bad = bad
         self._metadata = metadata
         self._chunks = chunks

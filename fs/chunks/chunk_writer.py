@@ -45,7 +45,7 @@ class Unsynced(NamedTuple):
 
 
 class ChunkWriter:
-    """``cache``, if it is set, gets the chunks of small files."""
+    """``cache``, if there is one, gets the chunks of small files."""
 
     def __init__(
         self,
@@ -54,8 +54,9 @@ class ChunkWriter:
         bad: BadReplicaReports,
         counters: Counter[str],
         replication: Replication = "fanout",
+        cache: BlockCache | None = None,
     ) -> None:
-        self.cache: BlockCache | None = None
+        self._cache = cache
         self._metadata = metadata
         self._bad = bad
         self._chunks = chunks
@@ -117,11 +118,11 @@ class ChunkWriter:
 
     def _keep(self, chunk: ChunkId, offset_bytes: int, pieces: Pieces) -> None:
         """Of larger files the kernel keeps the pages (`fs/fuse/written_pages.py`)."""
-        if self.cache is None or not _CACHED_BYTES_MIN <= pieces.chunk_bytes <= CLOSED_BYTES_MAX - offset_bytes:
+        if self._cache is None or not _CACHED_BYTES_MIN <= pieces.chunk_bytes <= CLOSED_BYTES_MAX - offset_bytes:
             return
         for place, (payload, _) in enumerate(pieces.each[: pieces.pool.data]):
             piece = (chunk, place) if pieces.fragments else chunk
-            self.cache.put_written(Run(piece, 0, memoryview(_joined(payload))))
+            self._cache.put_written(Run(piece, 0, memoryview(_joined(payload))))
 
     async def sync(
         self, held: Mapping[ChunkId, Collection[TargetId]], need: Mapping[ChunkId, int]

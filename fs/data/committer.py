@@ -11,7 +11,7 @@ Steps of a commit, and what remains if this client dies before the next step:
 4. Release the bytes. *Nothing is left to do.*
 
 A file that was created locally, and that the metadata service does not know yet, is sent together with its content,
-many files in one request (`fs/vfs/deferred_close.py`). :meth:`Committer.whole` returns that content, and step 3 is
+many files in one request (`fs/pending/deferred_close.py`). :meth:`Committer.whole` returns that content, and step 3 is
 ``CREATE``. *Remains before it: the chunks, as after 1, and no file.*
 
 A small append, or a small synced write at the end of the file, skips steps 1 and 2: its commit has the bytes

@@ -15,11 +15,12 @@ import trio
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import ChunkId, InodeId
-from shoalfs.base.limits import DIRTY_BYTES_DEFAULT, FLUSHES_IN_FLIGHT_MAX, MIB, READ_CACHE_BYTES_DEFAULT
+from shoalfs.base.limits import FLUSHES_IN_FLIGHT_MAX, MIB
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.interfaces import Chunks, Metadata
-from shoalfs.fs.base.memory import GETS_IN_FLIGHT_MAX
+from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
+from shoalfs.fs.chunks.block_cache import BlockCache
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced
 from shoalfs.fs.chunks.replication import Replication
@@ -37,27 +38,27 @@ INLINE_KEPT_BYTES_MAX: Final = 128 * MIB  # of small files, open or closed; beyo
 
 class FileTable:
     """``counters`` are for operators: see docs/internals/data_path.md. ``is_open``: whether a file is open; such files
-    are never dropped. ``make`` makes the data of a file. ``gets``, ``share``: see
-    :class:`~shoalfs.fs.base.memory.Budget`."""
+    are never dropped. ``make`` makes the data of a file.
+
+    ``has_page_cache``: the kernel keeps what programs have read, so the read cache need not. It drops what they have
+    written to small files when it sees the new mtime, so the read cache keeps that."""
 
     def __init__(
         self,
         metadata: Metadata,
         chunks: Chunks,
+        budget: Budget,
         *,
-        dirty_bytes: int = DIRTY_BYTES_DEFAULT,
-        cache_bytes: int = READ_CACHE_BYTES_DEFAULT,
         replication: Replication = "fanout",
         is_open: Callable[[InodeId], bool] = lambda ino: False,
         make: Callable[[Services, Inode], FileData] = FileData,
-        gets: int = GETS_IN_FLIGHT_MAX,
-        share: float = 1.0,
+        has_page_cache: bool = False,
     ) -> None:
-        self._gets = gets
-        self._share = share
+        self._gets = budget.gets
+        self._share = budget.share
         self._make = make
         self.counters: Counter[str] = Counter()
-        self._write_back = WriteBack(dirty_bytes)
+        self._write_back = WriteBack(budget.dirty_bytes)
         self._prefetcher = Prefetcher(self.counters)
         self._merger = Compactor(self.counters)
         self._bad_replicas = BadReplicaReports(metadata)
@@ -65,10 +66,12 @@ class FileTable:
         self._is_open = is_open
         self._inline_bytes = 0  # of all files here
         self._crowded = trio.Event()
+        self._cache = BlockCache(budget.cache_bytes, SPENT_RUNS_MAX if has_page_cache else None)
+        written = self._cache if has_page_cache else None
         self._services = Services(
             metadata=metadata,
-            writer=ChunkWriter(metadata, chunks, self._bad_replicas, self.counters, replication),
-            reader=ChunkReader(metadata, chunks, self._bad_replicas, self.counters, cache_bytes=cache_bytes),
+            writer=ChunkWriter(metadata, chunks, self._bad_replicas, self.counters, replication, written),
+            reader=ChunkReader(metadata, chunks, self._bad_replicas, self.counters, self._cache),
             budget=self._write_back.budget,
             counters=self.counters,
             wrote=self._wrote,
@@ -78,7 +81,7 @@ class FileTable:
             merge=self._merger.ask,
             watch_tail=self._merger.watch_tail,
         )
-        self._services.reader.limit_gets(gets)
+        self._services.reader.limit_gets(budget.gets)
 
     @contextmanager
     def fetching_singly(self) -> Iterator[None]:
@@ -91,16 +94,10 @@ class FileTable:
 
     def drop_cached(self) -> None:
         """Drop the read cache, and what is cached of the bytes of files that have nothing uncommitted."""
-        self._services.reader.cache.clear()
+        self._cache.clear()
         for file in self._files.values():
             if not file.is_dirty:
                 file.forget()
-
-    def reads_into_page_cache(self) -> None:
-        """The kernel keeps what programs have read, so the read cache need not. It drops what they have written to
-        small files when it sees the new mtime, so the read cache keeps that."""
-        self._services.writer.cache = self._services.reader.cache
-        self._services.reader.cache.spent_runs_max = SPENT_RUNS_MAX
 
     def mover(self) -> ExtentMover:
         """Moves the chunks of files to other pools."""

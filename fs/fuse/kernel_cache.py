@@ -97,15 +97,20 @@ class Reading:
 class KernelCache:
     """The queue of inodes to be invalidated, bounded by their number. ``run`` must be running. ``on_forgetting`` is
     called before pages of an inode are invalidated: until that is done the kernel may not cache its attributes.
-    ``reports_opens``: whether the kernel reports when files are opened and closed."""
+    ``is_read_natively``: whether the native extension is answering a READ of the file. ``reports_opens``: whether the
+    kernel reports when files are opened and closed."""
 
     def __init__(
-        self, on_forgetting: Callable[[InodeId], None] = lambda ino: None, *, reports_opens: bool = True
+        self,
+        on_forgetting: Callable[[InodeId], None] = lambda ino: None,
+        is_read_natively: Callable[[InodeId], bool] = lambda ino: False,
+        *,
+        reports_opens: bool = True,
     ) -> None:
         self._on_forgetting = on_forgetting
         self._reports_opens = reports_opens
         self.keeps_names = False
-        self.is_read_natively: Callable[[InodeId], bool] = lambda ino: False  # a READ is in progress there
+        self._is_read_natively = is_read_natively
         self._fd = -1  # Invariant: if not -1, it is the /dev/fuse of this mount, and open
         self._threads = trio.CapacityLimiter(_THREADS + 1)  # one more for pruning
         # Inodes whose pages are to be dropped, with an event for the end. At most one thread handles an inode: several
@@ -198,7 +203,7 @@ class KernelCache:
                 await dropped.wait()
             return
         for ino in inodes:
-            if self.is_forgetting(ino) and (ino in self._reads or self.is_read_natively(ino)):
+            if self.is_forgetting(ino) and (ino in self._reads or self._is_read_natively(ino)):
                 self._late[ino] = _QUIET_LOOKS
 
     async def run(self) -> None:
@@ -246,7 +251,7 @@ class KernelCache:
 
     async def _wait_for_reads(self, ino: InodeId) -> None:
         """For those that are in progress now."""
-        while self.is_read_natively(ino):  # noqa: ASYNC110 - its threads wake no task
+        while self._is_read_natively(ino):  # noqa: ASYNC110 - its threads wake no task
             await trio.sleep(_LOOK_S)
         for read in tuple(self._reads.get(ino, ())):
             await read.wait_end()

@@ -21,9 +21,9 @@ import trio
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import KIB, MIB
 from shoalfs.fs.fuse import errands
+from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.native.read_interface import Seen
-from shoalfs.fs.vfs.connection import Connection
 from shoalfs.host import mountinfo
 
 log = logging.getLogger("shoal.fs.mapped_files")
@@ -61,9 +61,9 @@ class Faults:
 class MappedFiles:
     """Loads only on mounts of root: it takes privileges to read a file without keeping its mount busy."""
 
-    def __init__(self, mountpoint: str, connection: Connection, handles: OpenHandles) -> None:
+    def __init__(self, mountpoint: str, core: Core, handles: OpenHandles) -> None:
         self._mountpoint = os.path.abspath(mountpoint)
-        self._metadata, self._counters = connection.metadata, connection.files.counters
+        self._metadata, self._counters = core.metadata, core.files.counters
         self._handles = handles
         self._faults: OrderedDict[InodeId, Faults] = OrderedDict()  # least recently read first
         self._loading: set[InodeId] = set()

@@ -15,7 +15,7 @@ from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.raw_handlers import Handler, NativeOps
 from shoalfs.fs.native import protocol as wire
-from shoalfs.fs.vfs.connection import Connection
+from shoalfs.fs.vfs.parts import Parts
 
 _FAILURES: Final = frozenset({errno.EIO, errno.ETIMEDOUT, errno.ENOSPC})  # others, such as ENOENT, are answers
 _requests: Final = Timings(Timing)  # a process has one mount
@@ -62,8 +62,9 @@ class TimedNativeOps(NativeOps):
         super()._answer(unique, failure, body)
 
 
-def of_mount(connection: Connection, dirty_limit_bytes: int) -> Iterator[Family]:
-    metadata, files, shim = connection.metadata, connection.files, loader.shim
+def of_mount(parts: Parts, dirty_limit_bytes: int) -> Iterator[Family]:
+    core, pending, shim = parts.core, parts.pending, loader.shim
+    metadata, files, counts = core.metadata, core.files, pending.counts
     yield from timed("mount_request", "requests of the kernel", _requests, "op")
     native, native_bytes = {}, 0
     if shim is not None:
@@ -75,13 +76,13 @@ def of_mount(connection: Connection, dirty_limit_bytes: int) -> Iterator[Family]
     yield counter("mount_written_bytes", "Bytes of the writes that Python handles.", _requests["write"].received_bytes)
     hits = {"metadata": metadata.hits, "scanned_files": files.counters["scanned_used"]}
     yield counter("mount_cache_hits", "Answers from the memory of the mount.", hits, "cache")
-    yield gauge("mount_cached_entries", "Size of the cache of leased metadata.", len(metadata.cache))
+    yield gauge("mount_cached_entries", "Size of the cache of leased metadata.", len(core.cache))
     yield gauge("mount_lease_seconds", "How long the leases still hold; 0 without a leader.", metadata.left_s())
     yield gauge("mount_dirty_bytes", "Memory of written data that is not committed.", files.dirty_bytes)
     yield gauge("mount_dirty_limit_bytes", "The value of mount.dirty_bytes.", dirty_limit_bytes)
-    yield gauge("mount_pending_creates", "Files that were created here and are not committed.", len(metadata.new_files))
-    yield counter("mount_steps", "Changes of names that returned before their commit.", metadata.names.made)
-    yield gauge("mount_pending_steps", "Those of them that are not committed yet.", metadata.steps.steps)
-    yield counter("mount_step_losses", "How often some of them were lost.", metadata.names.losses.count)
+    yield gauge("mount_pending_creates", "Files that were created here and are not committed.", counts.files)
+    yield counter("mount_steps", "Changes of names that returned before their commit.", counts.steps_made)
+    yield gauge("mount_pending_steps", "Those of them that are not committed yet.", counts.steps)
+    yield counter("mount_step_losses", "How often some of them were lost.", pending.losses)
     events = {"write_backs_failed": 0, **files.counters}
     yield counter("mount_events", "Failures, retries, prefetches, scans and merges.", events, "event")

@@ -23,13 +23,10 @@ from typing import Final
 import trio
 
 from shoalfs.base.errors import ShoalError, UserError
-from shoalfs.base.limits import DIRTY_BYTES_DEFAULT, READ_CACHE_BYTES_DEFAULT, SCAN_CHUNK_BYTES_MAX
+from shoalfs.base.limits import DIRTY_BYTES_DEFAULT, READ_CACHE_BYTES_DEFAULT
 from shoalfs.base.metrics.registry import REGISTRY
-from shoalfs.fs.base.interfaces import Chunks
 from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.chunks.replication import Replication
-from shoalfs.fs.data.file_data import FileData
-from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.fuse import metrics, request_loop, takeover
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
@@ -44,15 +41,16 @@ from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
 from shoalfs.fs.fuse.root_inode import Root, find_root
 from shoalfs.fs.fuse.written_pages import WrittenPages
 from shoalfs.fs.handover.succession import HELD_BYTES, Inheritance, Mounted, Succession
-from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
+from shoalfs.fs.meta.page_versions import PageVersions
+from shoalfs.fs.native.interface import NothingNative
+from shoalfs.fs.native.read_interface import NoPieces
 from shoalfs.fs.vfs.connection import Cluster, Connection, connect
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.file_ranges import FileRanges
 from shoalfs.fs.vfs.mapped_pages import MappedPages
 from shoalfs.fs.vfs.memory_guard import MemoryGuard
-from shoalfs.fs.vfs.page_versions import PageVersions
-from shoalfs.fs.vfs.parts import Parts
+from shoalfs.fs.vfs.parts import PartOptions, Parts
 from shoalfs.host import mountinfo, shutdown_order, unmounting
 from shoalfs.host.previous_session import session_file
 from shoalfs.mds.client.ledger import NoLedger
@@ -107,6 +105,18 @@ class MountOptions:
         return budget.under(self.memory_bytes, outside_bytes=outside_bytes) if self.memory_bytes else budget
 
     @property
+    def of_parts(self) -> PartOptions:
+        return PartOptions(
+            self.budget,
+            self.replication,
+            durable_close=self.durable_close or self.sync,
+            ordered_names=self.ordered_names,
+            creates_locally=not self.is_held,
+            notes_reads=not (self.no_atime or self.read_only),
+            reports_opens=not self.no_open,
+        )
+
+    @property
     def no_open(self) -> bool:
         """Whether the kernel reports no opens. Nothing is written or locked then, so nothing depends on them. The
         mount then keeps a record of each file that the kernel knows, which has no bound and dies with the process."""
@@ -152,13 +162,12 @@ async def run(
     Cancelled: dirty bytes are committed first, for at most a minute.
     """
     name = f"{socket.gethostname()}:{os.getpid()}"
-    if inheritance is None:
-        held = None
-        handles = OpenHandles() if loader.shim is None or options.no_open else OpenHandles(native=loader.shim)
-    else:
-        held = takeover.succeed(inheritance)
-        handles = held.handles
-    kernel = KernelCache(handles.forgetting, reports_opens=not options.no_open)
+    held = None if inheritance is None else takeover.succeed(inheritance)
+    shim = loader.shim
+    native = None if options.no_open else shim
+    handles = held.handles if held else OpenHandles(native or NothingNative(), pieces=shim or NoPieces())
+    is_read_natively = shim.is_reading if shim else lambda ino: False
+    kernel = KernelCache(handles.forgetting, is_read_natively, reports_opens=not options.no_open)
     has_place = options.session_file_path and inheritance is None  # otherwise the holder has the file
     place = session_file(options.session_file_path) if has_place else nullcontext()
 
@@ -170,9 +179,8 @@ async def run(
                 Cluster(options.metadata, options.cluster_id, carriers),
                 name,
                 f"{name}:{options.mountpoint[-_LABEL_CHARS:]}",
-                kernel,
                 handles,
-                partial(_make_files, options, handles, held),
+                lambda session, chunks: Parts(session, chunks, handles, kernel, options.of_parts, native, held),
                 SessionStart(
                     options.start_ms,
                     _start_reporter(report, options.start_ms),
@@ -180,25 +188,8 @@ async def run(
                     NoLedger() if held is None else held.requests,
                 ),
             ) as connection:
-                with REGISTRY.reading(partial(metrics.of_mount, connection, options.budget.dirty_bytes)):
+                with REGISTRY.reading(partial(metrics.of_mount, connection.parts, options.budget.dirty_bytes)):
                     await _serve(_Mount(options, handles, kernel, held, end, task_status), connection)
-
-
-def _make_files(
-    options: MountOptions, handles: OpenHandles, held: Succession | None, metadata: MetadataCache, chunks: Chunks
-) -> FileTable:
-    budget = options.budget
-    return FileTable(
-        metadata,
-        chunks,
-        dirty_bytes=budget.dirty_bytes,
-        cache_bytes=budget.cache_bytes,
-        gets=budget.gets,
-        share=budget.share,
-        replication=options.replication,
-        is_open=(lambda ino: False) if options.no_open else handles.is_held,
-        make=FileData if held is None else held.files.make,
-    )
 
 
 def _start_reporter(report: Callable[[str], None], start_ms: int) -> Callable[[ShoalError], None]:
@@ -264,44 +255,29 @@ class _Mount:
 
 
 async def _serve(mount: _Mount, connection: Connection) -> None:
-    """Create the parts and run them; at the end, stop them in the order that the module describes."""
+    """Run the parts; at the end, stop them in the order that the module describes."""
     options, handles, kernel, held = mount.options, mount.handles, mount.kernel, mount.held
-    budget = options.budget
-    pages = PageVersions(kernel.forget_pages) if options.no_open else PageVersions(share=budget.share)
-    parts = Parts(
-        connection.metadata,
-        connection.files,
-        handles,
-        kernel,
-        pages=pages,
-        durable_close=options.durable_close or options.sync,
-        ordered_names=options.ordered_names,
-        creates_locally=held is None,
-        native=None if options.no_open else loader.shim,
-        chunk_bytes_max=min(SCAN_CHUNK_BYTES_MAX, budget.cache_bytes // 2),
-        share=budget.share,
-        notes_reads=not (options.no_atime or options.read_only),
-    )
-    vfs, known = parts.vfs, None
+    budget, parts, core = options.budget, connection.parts, connection.parts.core
+    vfs, pages, known = parts.vfs, core.pages, None
     if options.no_open:
-        known = KnownFiles(vfs.files, handles, pages, kernel)
-    written = WrittenPages(options.mountpoint, connection, handles, vfs.attributes)
+        known = KnownFiles(vfs.files, vfs.attributes, handles, pages, kernel)
+    written = WrittenPages(options.mountpoint, core, handles, vfs.attributes)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(parts.run)
         nursery.start_soon(written.run)
         nursery.start_soon(kernel.run)
         if budget.ceiling_bytes:
-            nursery.start_soon(MemoryGuard(budget.ceiling_bytes, connection.metadata, connection.files).run)
+            nursery.start_soon(MemoryGuard(budget.ceiling_bytes, core.cache, core.files).run)
         try:
             async with mount.guarding():
                 if held is None:
-                    locks = FileLocks(connection.session.locks, vfs.files)
+                    locks = FileLocks(core.session.locks, vfs.files)
                 else:
                     takeover.attach(held, kernel, keeps_names=bool(options.entry_timeout_ms))
-                    locks = held.restore(connection, parts, kernel, nursery)
+                    locks = held.restore(parts, nursery)
                 root = await find_root(vfs, options.subdir) if mount.before is None else Root(mount.before.root)
                 operations, native = _handlers(mount, parts, root, locks, known, written)
-                Profiler(operations, {} if native is None else native.handlers, root, parts.cache, handles).offer()
+                Profiler(operations, {} if native is None else native.handlers, root, core.cache, handles).offer()
                 async with _reading_natively(mount, connection, pages):
                     await _answer_kernel(mount, root, operations, native, written)
         finally:
@@ -337,7 +313,7 @@ def _reading_natively(mount: _Mount, connection: Connection, pages: PageVersions
         return nullcontext()
     reads = NativeReads(loader.shim, connection, mount.handles, mount.kernel, pages if options.no_open else None)
     # The page cache that it fills would count against the ceiling.
-    mapped = None if options.memory_bytes else MappedFiles(options.mountpoint, connection, mount.handles)
+    mapped = None if options.memory_bytes else MappedFiles(options.mountpoint, connection.parts.core, mount.handles)
     return reads.running(options.budget, mapped)
 
 
@@ -370,7 +346,7 @@ def _handlers(
         loader.shim.refuse_opens()
     shared = None if (mount.before or options).no_lock else locks
     ranges = FileRanges(mount.handles, vfs.statfs, vfs.attributes.getattr)
-    last = parts.end_native_creates
+    last = parts.pending.end_native_creates
     native = (metrics.TimedNativeOps if REGISTRY.is_timing else NativeOps)(
         loader.shim, vfs, shared, ranges, credentials, pages, timeouts, root, known, last=last, always=always
     )

@@ -35,9 +35,9 @@ from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.mapped_files import MappedFiles
 from shoalfs.fs.fuse.native_lines import NativeLines, key_of
 from shoalfs.fs.meta.open_handles import OpenHandles
+from shoalfs.fs.meta.page_versions import PageVersions
 from shoalfs.fs.native.read_interface import Piece, Reads, Seen
 from shoalfs.fs.vfs.connection import Connection
-from shoalfs.fs.vfs.page_versions import PageVersions
 from shoalfs.mds.messages import OBJECT_STORE, Extent, Inode, Target
 
 log = logging.getLogger("shoal.fs.native_reads")
@@ -79,8 +79,9 @@ class NativeReads:
         pages: PageVersions | None,
     ) -> None:
         self._native = native
-        self._metadata, self._files, self._local = connection.metadata, connection.files, connection.local
-        self._session = connection.session
+        core = connection.parts.core
+        self._metadata, self._files, self._local = core.metadata, core.files, connection.local
+        self._session = core.session
         self._handles = handles
         self._kernel = kernel
         self._pages = pages
@@ -91,10 +92,6 @@ class NativeReads:
         self._emptied_s = -_FULL_S
         self._offering = 0
         self._offered = trio.Event()
-        handles.pieces = native
-        kernel.is_read_natively = native.is_reading
-        if pages is not None:
-            pages.on_spoiled = native.withdraw_pieces
 
     @asynccontextmanager
     async def running(self, budget: Budget, mapped: MappedFiles | None) -> AsyncIterator[None]:

@@ -19,8 +19,9 @@ import trio
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, OpenHandles
+from shoalfs.fs.meta.page_versions import PageVersions
+from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.open_files import OpenFiles
-from shoalfs.fs.vfs.page_versions import PageVersions
 from shoalfs.mds.messages import Inode
 
 
@@ -34,8 +35,11 @@ class _KernelInode:
 class KnownFiles:
     """See the module. Bounded by the inodes that the kernel keeps in memory; this takes as much again."""
 
-    def __init__(self, files: OpenFiles, handles: OpenHandles, pages: PageVersions, kernel: Kernel) -> None:
+    def __init__(
+        self, files: OpenFiles, attributes: Attributes, handles: OpenHandles, pages: PageVersions, kernel: Kernel
+    ) -> None:
         self._files = files
+        self._attributes = attributes
         self._handles = handles
         self._pages = pages
         self._kernel = kernel
@@ -69,7 +73,7 @@ class KnownFiles:
         """Must be called before the kernel gets attributes that it requested by inode number, because an open may
         follow."""
         await self.before_attributes(inode)
-        if inode.ino in self._known and not self._files.attributes.attributes_left_s(inode.ino):
+        if inode.ino in self._known and not self._attributes.attributes_left_s(inode.ino):
             await self._files.register(inode.ino)
 
     def add_reference(self, inode: Inode) -> None:
@@ -98,7 +102,7 @@ class KnownFiles:
         """The kernel reads. Returns the handle that stands for the file, in its current state."""
         number = OPENED_NATIVELY | ino
         file = await self._files.adopt(number, ino)
-        if not self._files.attributes.attributes_left_s(ino):
+        if not self._attributes.attributes_left_s(ino):
             await self._files.register(ino)
         self._pages.read_at(ino, file.committed_inode.data_version)
         return number

@@ -21,9 +21,9 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CLOSED_BYTES_MAX
 from shoalfs.fs.fuse import errands
+from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.vfs.attributes import Attributes
-from shoalfs.fs.vfs.connection import Connection
 from shoalfs.mds.messages import Inode
 
 log = logging.getLogger("shoal.fs.written_pages")
@@ -35,10 +35,10 @@ _AGAIN_S: Final = 10.0  # before the process is started again
 class WrittenPages:
     """Only on mounts of root: it takes a privilege to open a file by its number. :meth:`run` must be running."""
 
-    def __init__(self, mountpoint: str, connection: Connection, handles: OpenHandles, attributes: Attributes) -> None:
+    def __init__(self, mountpoint: str, core: Core, handles: OpenHandles, attributes: Attributes) -> None:
         self.device = ""  # of the mount, major:minor, once it is mounted
         self._mountpoint = os.path.abspath(mountpoint)
-        self._metadata, self._files = connection.metadata, connection.files
+        self._metadata, self._files = core.metadata, core.files
         self._handles = handles
         self._attributes = attributes
         self._closing: dict[InodeId, trio.Event] = {}  # files that wait for their turn; at most one for each close

@@ -22,12 +22,12 @@ from shoalfs.fs.handover import requests
 from shoalfs.fs.handover.handles import KeptHandles, Loss
 from shoalfs.fs.handover.journal import Journal
 from shoalfs.fs.handover.records import Records, Table
-from shoalfs.fs.meta.metadata_cache import MetadataCache
+from shoalfs.fs.meta.core import Core
 from shoalfs.mds.messages import Inode, SetAttr
 
 
 class KeptFiles:
-    """What the files share. Call :meth:`attach` before the first write."""
+    """What the files share."""
 
     def __init__(self, records: Records, journal: Journal, ledger: requests.Requests, handles: KeptHandles) -> None:
         self.unsynced = Table[InodeId, Inode](records, "unsynced", InodeId, Inode)  # has all files of the journal, too
@@ -35,29 +35,22 @@ class KeptFiles:
         self.ledger = ledger
         self.handles = handles
 
-    def attach(self, table: FileTable, metadata: MetadataCache) -> None:
-        self._table = table
-        self.metadata = metadata
-
-    def make(self, services: Services, inode: Inode) -> FileData:
-        return KeptFile(services, inode, self)
-
-    def restore(self) -> None:
+    def restore(self, table: FileTable) -> None:
         """Take over the files of the predecessor, with their uncommitted bytes."""
         for inode in self.unsynced.read().values():
-            self.inherited(inode).restore()
+            self.inherited(table, inode).restore()
 
-    def inherited(self, recorded: Inode) -> "KeptFile":
+    def inherited(self, table: FileTable, recorded: Inode) -> "KeptFile":
         """The file of which the predecessor has recorded these attributes, which may be old. They go without set-id
         bits: a write would clear those by setting the whole old mode, and its commit clears them anyway."""
-        file = self._table.file(msgspec.structs.replace(recorded, mode=recorded.mode & ~(stat.S_ISUID | stat.S_ISGID)))
+        file = table.file(msgspec.structs.replace(recorded, mode=recorded.mode & ~(stat.S_ISUID | stat.S_ISGID)))
         assert isinstance(file, KeptFile)
         file.is_outdated = True
         return file
 
-    async def make_room(self) -> None:
+    async def make_room(self, table: FileTable) -> None:
         """Commit the files of the journal. Each records its own failure."""
-        files = [file for ino in self.journal.inodes if (file := self._table.find(ino)) and not file.is_refused]
+        files = [file for ino in self.journal.inodes if (file := table.find(ino)) and not file.is_refused]
         for start in range(0, len(files), FLUSHES_IN_FLIGHT_MAX):
             batch = files[start : start + FLUSHES_IN_FLIGHT_MAX]
             await settle_all([partial(file.flush, durable=False) for file in batch])
@@ -66,9 +59,10 @@ class KeptFiles:
 class KeptFile(FileData):
     """See the module."""
 
-    def __init__(self, services: Services, inode: Inode, kept: KeptFiles) -> None:
+    def __init__(self, services: Services, inode: Inode, kept: KeptFiles, core: Core) -> None:
         super().__init__(services, inode)
         self._kept = kept
+        self._core = core
         self._is_recorded = False  # as unsynced
         self.is_outdated = False  # its attributes may be those of a record, whatever is leased
 
@@ -86,7 +80,7 @@ class KeptFile(FileData):
 
     async def read(self, offset_bytes: int, size_bytes: int) -> Buffer:
         if self.is_outdated:
-            self.refresh(await self._kept.metadata.getattr(self.ino))
+            self.refresh(await self._core.metadata.getattr(self.ino))
             self.is_outdated = False
         return await super().read(offset_bytes, size_bytes)
 
@@ -94,11 +88,11 @@ class KeptFile(FileData):
         """Without the write lease the caller commits the bytes before it replies."""
         count = await super().write(offset_bytes, data)
         kept = self._kept
-        if kept.metadata.write_leases.keeps(self.ino) and not kept.journal.add(
+        if self._core.metadata.has_write_lease(self.ino) and not kept.journal.add(
             self.ino, offset_bytes, data, self._written_ns
         ):
             await self.flush(durable=False)
-            await kept.make_room()
+            await kept.make_room(self._core.files)
         return count
 
     def append_in_memory(self, data: Buffer) -> bool:

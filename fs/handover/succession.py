@@ -25,18 +25,21 @@ from shoalfs.base.errors import SessionGone, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import MIB
 from shoalfs.fs.base.interfaces import Kernel
-from shoalfs.fs.handover.files import KeptFiles, lost_before
+from shoalfs.fs.data.file_data import FileData, Services
+from shoalfs.fs.handover.files import KeptFile, KeptFiles, lost_before
 from shoalfs.fs.handover.handles import KeptHandles, Loss, first_number
 from shoalfs.fs.handover.journal import JOURNAL_BYTES, Journal
 from shoalfs.fs.handover.locks import KeptLocks
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.requests import RESENT, Requests
+from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle
 from shoalfs.fs.native.interface import Tables
-from shoalfs.fs.vfs.connection import Connection
+from shoalfs.fs.native.read_interface import Withdrawals
 from shoalfs.fs.vfs.file_locks import FileLocks
-from shoalfs.fs.vfs.parts import Parts
+from shoalfs.fs.vfs.parts import Handover, Parts
 from shoalfs.mds.client.session import PreviousSession
+from shoalfs.mds.messages import Inode
 from shoalfs.process import system
 
 log = logging.getLogger("shoal.fs.handover")
@@ -81,24 +84,36 @@ class Mounted(NamedTuple):
     no_lock: bool
 
 
-class Succession:
+class Succession(Handover):
     """See the module. ``mounted`` None: this is the first process."""
 
-    def __init__(self, inheritance: Inheritance, native: Tables) -> None:
+    def __init__(self, inheritance: Inheritance, native: Tables, pieces: Withdrawals) -> None:
+        self.last_directory_handle = first_number(inheritance.takeovers)
         self.inheritance = inheritance
         self._records = records = Records(inheritance.memory.records)
         self.requests = Requests(records)
-        self.handles = KeptHandles(native, records, inheritance.memory.opens, inheritance.takeovers)
+        self.handles = KeptHandles(native, pieces, records, inheritance.memory.opens, inheritance.takeovers)
         self.files = KeptFiles(records, Journal(records, inheritance.memory.journal), self.requests, self.handles)
         self._mounts = Table[int, Mounted](records, "mount", int, Mounted)
-        self._closed = Table[InodeId, bool](
-            records, "closed", InodeId, bool
-        )  # files whose close the leader may not know of
+        # Files whose close the leader may not know of. It keeps a removed file until then. Committed with the release.
+        self._closed = Table[InodeId, bool](records, "closed", InodeId, bool)
         self.mounted = self._mounts.read().get(0)
         self._unclaimed: dict[int, Callable[[], None]] = {}  # releases each inherited handle, by its request
         self._is_guarded = self.mounted is not None
         self._inherited: list[InodeId] = []  # each is held once more, until the leader knows that it is open
         self._nursery: trio.Nursery
+
+    def make_file(self, core: Core, services: Services, inode: Inode) -> FileData:
+        return KeptFile(services, inode, self.files, core)
+
+    def applied_before(self, op: int) -> bytes | None:
+        return self.requests.applied_before(op)
+
+    def release_queued(self, ino: InodeId) -> None:
+        self._closed.put(ino, True)
+
+    def release_sent(self, ino: InodeId) -> None:
+        self._closed.remove(ino)
 
     def began(self, mounted: Mounted, device: int) -> None:
         """The first process has mounted. From now on a successor can take over."""
@@ -136,28 +151,27 @@ class Succession:
 
     # --- the takeover ------------------------------------------------------------------------------------------------
 
-    def restore(self, connection: Connection, parts: Parts, kernel: Kernel, nursery: trio.Nursery) -> FileLocks:
+    def restore(self, parts: Parts, nursery: trio.Nursery) -> FileLocks:
         """Step 2; step 4 runs in ``nursery``. Returns the locks of the mount."""
-        self._parts, self._table, self._nursery = parts, connection.files, nursery
-        metadata, handles, journal = connection.metadata, self.handles, self.files.journal
-        self.files.attach(connection.files, metadata)
-        metadata.applied_before = self.requests.applied_before
-        parts.vfs.listings.last_number = first_number(self.inheritance.takeovers)
-        self.files.restore()
-        self._restore_handles(kernel)
+        core, handles, journal = parts.core, self.handles, self.files.journal
+        self._parts, self._table, self._nursery = parts, core.files, nursery
+        self.files.restore(core.files)
+        self._restore_handles(core.kernel)
         self._inherited = list({*handles.open_inodes(), *journal.inodes})
         for ino in self._inherited:
             handles.hold(ino)
         for ino in journal.inodes:
-            metadata.write_leases.inherit(ino)
+            parts.pending.inherit(ino)
         self._restore_losses()
-        locks = KeptLocks(self._records, connection.session.locks, parts.vfs.files)
+        locks = KeptLocks(self._records, core.session.locks, parts.vfs.files)
         locks.restore()
         handles.on_locks_lost = locks.lost
         if self.requests.is_lost:
-            connection.files.lose_all(SessionGone())
-            connection.session.locks.session_lost()
-        self._follow_closes()
+            core.files.lose_all(SessionGone())
+            core.session.locks.session_lost()
+        for ino in self._closed.read():
+            if not handles.holders(ino):
+                core.releases.add(ino, is_counted=False)
         self.requests.restored.set()
         nursery.start_soon(self._miss_holder)
         if self.mounted is not None:
@@ -168,7 +182,7 @@ class Succession:
     def _restore_handles(self, kernel: Kernel) -> None:
         handles, vfs = self.handles, self._parts.vfs
         for number, opened in handles.files.read().items():
-            file = self.files.inherited(opened.inode)
+            file = self.files.inherited(self._table, opened.inode)
             handles.hold(file.ino)
             handles.adopt(number, FileHandle(file, opened.read, opened.write, opened.append, opened.sync))
             self._unclaimed[opened.unique] = partial(self._release_file, number, file.ino)
@@ -191,14 +205,6 @@ class Succession:
                 file.refuse(lost_before())
             else:
                 self.handles.lose((ino,))
-
-    def _follow_closes(self) -> None:
-        """The leader keeps a removed file until the mount reports its close. Records are committed with the release."""
-        releases = self._parts.releases
-        releases.watch(lambda ino: self._closed.put(ino, True), self._closed.remove)
-        for ino in self._closed.read():
-            if not self.handles.holders(ino):
-                releases.add(ino, is_counted=False)
 
     async def _miss_holder(self) -> None:
         await trio.lowlevel.wait_readable(self.inheritance.holder)  # it sends nothing

@@ -1,1 +1,1 @@
-"""The metadata cache: leases, open files, and files that are created locally and committed later."""
+"""The metadata cache: names and inodes under leases, and the tables of open files."""

@@ -69,7 +69,8 @@ class LeaseCache:
     """See the module. Callbacks: ``on_gone`` for each inode that is no longer cached, or was replaced by another
     version, in the same step; ``on_all_gone`` once for all of them. ``on_name_gone`` does the same for names, also for
     those that were known not to exist; None: all names of the directory. ``on_write_gone`` is called for each write
-    lease before it is dropped."""
+    lease before it is dropped, and ``on_trimmed`` for an inode that is dropped to make room: the kernel must not keep
+    what no later invalidation would name. ``share``: of the bounds."""
 
     def __init__(
         self,
@@ -77,10 +78,12 @@ class LeaseCache:
         on_all_gone: Callable[[], None] = lambda: None,
         on_name_gone: Callable[[InodeId, bytes | None], None] = lambda directory, name: None,
         on_write_gone: Callable[[InodeId], None] = lambda ino: None,
+        on_trimmed: Callable[[InodeId], None] = lambda ino: None,
+        share: float = 1.0,
     ) -> None:
-        self.share = 1.0  # of the bounds
-        # Called for an inode that is dropped for room: the kernel must not keep what no later invalidation would name.
-        self.on_trimmed: Callable[[InodeId], None] = lambda ino: None
+        self.share = share
+        self.has_quotas = False  # as the leader has reported with the last write lease
+        self._on_trimmed = on_trimmed
         self._on_gone = on_gone
         self._on_name_gone = on_name_gone
         self._on_all_gone = on_all_gone
@@ -96,7 +99,8 @@ class LeaseCache:
         # Files to which programs may write without a commit each. They are not cached data, so only the leader, a new
         # leader and the end of the session remove them. Bounded by the open files.
         self.writes: set[InodeId] = set()
-        # Directories under a write lease of this mount. All their names are needed (`fs/meta/directory_leases.py`), so
+        # Directories under a write lease of this mount. All their names are needed (`fs/pending/directory_leases.py`),
+        # so
         # they have a bound of their own.
         self.filled: set[InodeId] = set()
 
@@ -311,7 +315,7 @@ class LeaseCache:
         for ino in list(islice((ino for ino in self._inodes if ino not in self.writes), count)):
             if self._inodes.pop(ino, None) is not None:
                 self._on_gone(ino)
-                self.on_trimmed(ino)
+                self._on_trimmed(ino)
 
     def _put_name(
         self, directory: InodeId, names: dict[bytes, InodeId | None], name: bytes, ino: InodeId | None

@@ -12,28 +12,26 @@ attribute only for the time that the clock has left, so a mount whose process is
 
 import logging
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
-from typing import Final, NamedTuple, TypeVar, cast
+from contextlib import AbstractContextManager
+from functools import cached_property
+from typing import Final, NamedTuple, Protocol, TypeVar
 
 import msgspec
 import trio
 
-from shoalfs.base.errors import PosixError, SessionGone, ShoalError, StaleReceipt
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import PosixError, SessionGone, ShoalError, UnknownMethod
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX, WRITE_BACK_TTLS
 from shoalfs.base.method import A, Message, Method, Q
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.meta.lease_table import Asking, LeaseCache, Unknown
 from shoalfs.fs.meta.listings_in_flight import TAKEN_IN_S, ListingsInFlight
-from shoalfs.fs.meta.local_create import LocalCreates
-from shoalfs.fs.meta.local_names import LocalNames
 from shoalfs.fs.meta.op_effects import Effects, doubtful, effects
 from shoalfs.fs.meta.open_handles import OpenHandles
-from shoalfs.fs.meta.partners import Partners
-from shoalfs.fs.meta.write_leases import WriteLeases
 from shoalfs.mds import messages as m
-from shoalfs.mds.client.session import MdsClient, boot_time
+from shoalfs.mds.client.session import MdsClient
 from shoalfs.transport.rpc.server import Reply
-from shoalfs.transport.rpc.service import Call
 
 log = logging.getLogger("shoal.fs.metadata_cache")
 
@@ -53,50 +51,67 @@ class FetchedFile(NamedTuple):
     extents: tuple[m.Extent, ...]
 
 
-class MetadataCache:
-    """See the module. Call :meth:`begin` before anything else; :meth:`run` must be running."""
+class Listener(Protocol):
+    """The changes that this mount has not committed yet (`fs/pending/cache_listener.py`)."""
 
-    def __init__(self, kernel: Kernel, handles: OpenHandles, clock: Callable[[], float] = boot_time) -> None:
-        self.cache = LeaseCache(
-            self._gone, handles.all_gone, handles.withdraw_name, lambda ino: self._native.revoke(ino)
-        )
-        self.cache.on_trimmed = kernel.forget_attributes
+    def view(self, inode: m.Inode, /) -> m.Inode:
+        """The attributes with all those changes."""
+
+    def shown(self, inode: m.Inode, /) -> m.Inode:
+        """As :meth:`view`, but a directory is without the files that are still being created in it."""
+
+    async def settle(self, request: object, /) -> None:
+        """Commit those that matter to the request. Raises ShoalError."""
+
+    async def mutate(self, op: m.Op, request: Message, reply: type[M]) -> M:
+        """Apply the mutation with :meth:`MetadataCache.mutate_together`, after those that must precede it."""
+
+    def changing(self, requests: Sequence[Message]) -> AbstractContextManager[None]:
+        """Encloses mutations while they are on their way."""
+
+    def keep_times(self, inode: m.Inode, /) -> None:
+        """See :class:`~shoalfs.fs.base.interfaces.Metadata`."""
+
+    def revoke(self, directory: InodeId | None, /) -> None:
+        """Leases on the directory (None: on all) are about to end."""
+
+
+class MetadataCache:
+    """See the module. :meth:`run` must be running. ``listener`` returns the listener, which is built on this object.
+    ``looked_up`` gets the directory and the result of each name that had to be requested. ``applied_before`` returns
+    the outcome of an operation that the mount's previous process has applied for the current request, if there is
+    one."""
+
+    def __init__(
+        self,
+        session: MdsClient,
+        cache: LeaseCache,
+        handles: OpenHandles,
+        kernel: Kernel,
+        listener: Callable[[], Listener],
+        looked_up: Callable[[m.Credentials, InodeId, m.Inode | None], None],
+        applied_before: Callable[[int], bytes | None],
+        clock: Callable[[], float],
+    ) -> None:
         self.hits = 0  # requests answered from the cache
-        # The outcome of an operation that the process before this one had applied for the current request.
-        self.applied_before: Callable[[int], bytes | None] = lambda op: None
         self.listings_in_flight = ListingsInFlight(handles.native)
-        self._kernel = kernel
+        self._session = session
+        self._cache = cache
         self._handles = handles
+        self._kernel = kernel
+        self._get_listener = listener
+        self._looked_up = looked_up
+        self._applied_before = applied_before
         self._clock = clock
         self._used: set[InodeId] = set()
         self._valid = False  # Invariant: if False, nothing is kept, here or in the kernel
-        self._begun = trio.Event()
-        self._session: MdsClient
-        self.creates = LocalCreates(self.cache, handles, kernel, self.mutate_together, self._doubt, self.left_s)
-        self.new_files = self.creates.new_files
-        self.steps = self.creates.steps
-        self.names = LocalNames(self.cache, handles, kernel, self.creates, self.drop_everything)
-        self.write_leases = WriteLeases(self.cache, handles, self.creates, self._lease_write, clock)
-        self.attach(Partners())
+        # Until when writes to a contended file are committed without requesting the lease. Bounded by the open files.
+        self._through_until: dict[InodeId, float] = {}
+        self._asking_to_write: dict[InodeId, trio.Event] = {}
 
-    def begin(self, session: MdsClient) -> None:
-        self._session = session
-        self.creates.begin(session)
-        self.write_leases.begin(session)
-        self._begun.set()
-
-    def attach(self, partners: Partners) -> None:
-        """Set the other parts of the mount, before the first request of a program."""
-        self._directories = partners.directories
-        self._native = partners.native
-        self._scans = partners.scans
-        self.creates.attach(partners)
-        self.names.attach(partners)
-        self.write_leases.attach(partners)
-
-    def _gone(self, ino: InodeId) -> None:
-        self._handles.gone(ino)
-        self._native.changed(ino)
+    @cached_property
+    def _listener(self) -> Listener:
+        return self._get_listener()
 
     # --- the lease clock ---------------------------------------------------------------------------------------------
 
@@ -105,17 +120,7 @@ class MetadataCache:
         return max(0.0, self._session.leased_until - self._clock())
 
     async def run(self) -> None:
-        """Check the lease clock, and run commits that outlast the request that started them, until cancelled."""
-        await self._begun.wait()
-        async with trio.open_nursery() as nursery:
-            self.write_leases.start(nursery)
-            nursery.start_soon(self.steps.run)
-            try:
-                await self._watch_clock()
-            finally:
-                self.write_leases.stop()
-
-    async def _watch_clock(self) -> None:
+        """Check the lease clock until cancelled."""
         while True:
             left_s = self.left_s()
             self._handles.native.believe_until(self._session.leased_until)
@@ -147,21 +152,21 @@ class MetadataCache:
         return await self._session.chunk_sequence()
 
     def keep_times(self, inode: m.Inode) -> None:
-        self.creates.keep_times(inode)
+        self._listener.keep_times(inode)
 
     async def read(self, method: Method[Q, A], request: Q) -> Reply[A]:
         """Send a request to the leader, whatever is cached. As :meth:`MdsClient.read`."""
-        await self.creates.settle(request)
+        await self._listener.settle(request)
         return await self._session.read(method, request)
 
     def known(self, ino: InodeId) -> m.Inode | None:
         """The inode, if it is cached and its lease is valid."""
-        inode = self.cache.inode(ino) if self.left_s() else None
+        inode = self._cache.inode(ino) if self.left_s() else None
         if inode is None:
             return None
-        if len(self.cache) > LEASES_MANY and len(self._used) < _USED_MAX:
+        if len(self._cache) > LEASES_MANY and len(self._used) < _USED_MAX:
             self._used.add(ino)
-        return self.creates.view(inode)
+        return self._listener.view(inode)
 
     def take_used(self) -> tuple[InodeId, ...]:
         """Inodes that were used since the last call. The leader decides which leases are old, and does not see uses of
@@ -169,9 +174,21 @@ class MetadataCache:
         used, self._used = self._used, set()
         return tuple(used)
 
+    def view(self, inode: m.Inode) -> m.Inode:
+        """As :meth:`Listener.view`."""
+        return self._listener.view(inode)
+
+    def shown(self, inode: m.Inode) -> m.Inode:
+        """As :meth:`Listener.shown`."""
+        return self._listener.shown(inode)
+
+    def cached_name(self, directory: InodeId, name: bytes) -> InodeId | Unknown | None:
+        """As :meth:`LeaseCache.name`."""
+        return self._cache.name(directory, name)
+
     def keeps_name(self, directory: InodeId, name: bytes, ino: InodeId | None) -> bool:
         """Whether it is cached that the name leads to ``ino`` (None: that it does not exist)."""
-        return self.cache.name(directory, name) == ino
+        return self._cache.name(directory, name) == ino
 
     async def lookup(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode | None:
         """What the name leads to; None if it does not exist. Raises ShoalError.
@@ -179,7 +196,7 @@ class MetadataCache:
         For a cached name the search permission is not checked again: the kernel has checked it with leased attributes.
         """
         if self.left_s():
-            ino = self.cache.name(parent, name)
+            ino = self._cache.name(parent, name)
             if ino is None:
                 self.hits += 1
                 return None
@@ -187,17 +204,31 @@ class MetadataCache:
             if inode is not None:
                 self.hits += 1
                 return inode
-        with self.cache.asking() as asking:
+        with self._cache.asking() as asking:
             request = m.Lookup(who, parent, name, self.session)
             found = (await self._repeated(m.LOOKUP, request)).body
             if found.name_leased:
-                self.cache.learn_name(asking, parent, name, None if found.inode is None else found.inode.ino)
+                self._cache.learn_name(asking, parent, name, None if found.inode is None else found.inode.ino)
             if found.leased and found.inode is not None:
                 self._learn(asking, found.inode)
-        self._scans.looked_up(who, parent, found.inode)
+        self._looked_up(who, parent, found.inode)
         if found.inode is not None and asking.is_overtaken(found.inode):
             return await self.getattr(found.inode.ino)
-        return found.inode if found.inode is None else self.creates.view(found.inode)
+        return found.inode if found.inode is None else self._listener.view(found.inode)
+
+    async def lookup_many(self, request: m.LookupMany) -> tuple[tuple[m.Found, ...], Buffer]:
+        """The answers to the first of the names, as many as fit one reply, and its payload. Raises ShoalError:
+        UnknownMethod if the server is too old for it."""
+        cache = self._cache
+        with cache.asking() as asking:
+            answer, payload = await self.read(m.LOOKUP_MANY, request)
+            if not answer.is_settled:
+                raise UnknownMethod
+            for (parent, name), item in zip(request.items, answer.items, strict=False):
+                if item.name_leased:
+                    cache.learn_name(asking, parent, name, None if item.inode is None else item.inode.ino)
+            cache.learn_inodes(asking, [item.inode for item in answer.items if item.leased and item.inode is not None])
+        return answer.items, payload
 
     async def getattr(self, ino: InodeId) -> m.Inode:
         """The attributes. Raises ShoalError."""
@@ -207,26 +238,26 @@ class MetadataCache:
             if known is not None:
                 self.hits += 1
                 return known
-            with self.cache.asking() as asking:
+            with self._cache.asking() as asking:
                 entry = (await self._repeated(m.GETATTR, m.GetAttr(ino, self.session))).body
                 if entry.leased:
                     self._learn(asking, entry.inode)
             left -= 1
             if not left or not asking.is_overtaken(entry.inode):
-                return self.creates.view(entry.inode)
+                return self._listener.view(entry.inode)
 
     async def readdir(self, request: m.ReadDir) -> m.Listing:
         """A page of a listing, always from the leader; its entries are cached. Raises ShoalError."""
-        with self.cache.asking() as asking:
+        with self._cache.asking() as asking:
             listing = await self._listed(asking, request)
             if not request.cookie and listing.eof and listing.leased and not any(e.damaged for e in listing.entries):
-                self.cache.learn_all(asking, request.ino)
+                self._cache.learn_all(asking, request.ino)
             return listing
 
     async def list_all(self, who: m.Credentials, directory: InodeId, count_max: int) -> AsyncGenerator[m.Listing, None]:
         """The pages of a listing, up to ``count_max`` entries. If that is the whole directory, and it was leased all
         the time, all its names are known afterwards. Raises ShoalError."""
-        with self.cache.asking() as asking:
+        with self._cache.asking() as asking:
             cookie = count = 0
             leased = True
             while count < count_max:
@@ -235,7 +266,7 @@ class MetadataCache:
                 yield listing
                 if listing.eof or not listing.entries:
                     if leased and listing.eof:
-                        self.cache.learn_all(asking, directory)
+                        self._cache.learn_all(asking, directory)
                     return
                 cookie = listing.entries[-1].cookie
                 count += len(listing.entries)
@@ -244,20 +275,20 @@ class MetadataCache:
         listing = (await self._repeated(m.READDIR, msgspec.structs.replace(request, session=self.session))).body
         readable = [entry for entry in listing.entries if not entry.damaged]
         if listing.leased:
-            self.cache.learn_names(asking, request.ino, [(entry.name, entry.inode.ino) for entry in readable])
+            self._cache.learn_names(asking, request.ino, [(entry.name, entry.inode.ino) for entry in readable])
         unleased = set(listing.unleased)
         inodes = [entry.inode for entry in readable if entry.inode.ino not in unleased]
-        self.cache.learn_inodes(asking, [inode for inode in inodes if self._may_keep(inode)])
+        self._cache.learn_inodes(asking, [inode for inode in inodes if self._may_keep(inode)])
         # A program that lists a directory, such as ls(1), requests extended attributes of each entry next.
         self._handles.offer_bare(
-            [inode.ino for inode in inodes if inode.is_bare and self.cache.inode(inode.ino) is inode]
+            [inode.ino for inode in inodes if inode.is_bare and self._cache.inode(inode.ino) is inode]
         )
         return listing
 
     async def fetch_files(self, inos: tuple[InodeId, ...]) -> list[FetchedFile]:
         """The content of those of these files that are leased now, for later opens. May return fewer results: then
         request the rest. Raises ShoalError."""
-        with self.cache.asking() as asking:
+        with self._cache.asking() as asking:
             reply = await self._repeated(m.FETCH_FILES, m.FetchFiles(self.session, inos))
             found, start = [], 0
             for item in reply.body.items:
@@ -272,91 +303,90 @@ class MetadataCache:
 
     async def open(self, request: m.Open) -> Reply[m.Opened]:
         """Open a file at the leader. Raises ShoalError."""
-        with self.cache.asking() as asking:
+        with self._cache.asking() as asking:
             reply = await self._repeated(m.OPEN, request)
             if reply.body.leased:
                 self._learn(asking, reply.body.inode)
             if reply.body.write_leased:
-                self.cache.learn_write(asking, request.ino)
+                self._cache.learn_write(asking, request.ino)
             return reply
 
     def _learn(self, asking: Asking, inode: m.Inode) -> None:
         if self._may_keep(inode):
-            self.cache.learn_inode(asking, inode)
+            self._cache.learn_inode(asking, inode)
 
     def _may_keep(self, inode: m.Inode) -> bool:
         """Whether the inode may be cached. One without a name is removed at its last close, without a recall. So it is
         cached only while it is open here and the leader, which leases it to no other client, knows that."""
-        if inode.nlink and self.steps.shown(inode).nlink:
+        if inode.nlink and self._listener.shown(inode).nlink:
             return True
         return bool(self._handles.holders(inode.ino) and inode.ino in self._handles.registered)
 
     def offer_bare(self, ino: InodeId) -> None:
         """A program has requested an attribute of the inode. If the inode has none, the native extension answers from
         now on."""
-        known = self.cache.inode(ino)
+        known = self._cache.inode(ino)
         if known is not None and known.is_bare:
             self._handles.offer_bare((ino,))
 
     def closed(self, ino: InodeId) -> None:
-        """The last handle on the inode is closed."""
-        known = self.cache.inode(ino)
+        """The last handle on the inode is closed. Steps that have changed it stay covered by its write lease: its
+        RELEASE and a recall wait for them, and a new leader learns of them."""
+        known = self._cache.inode(ino)
         if known is not None and not known.nlink:
-            self.cache.drop(inodes=(ino,))
-        self.write_leases.closed(ino)
-        self.creates.forget(ino)
+            self._cache.drop(inodes=(ino,))
+        self._cache.drop_write(ino)
+        self._through_until.pop(ino, None)
 
     async def _repeated(self, method: Method[Q, A], request: Q) -> Reply[A]:
         """Send a read request. If the session has ended meanwhile, the request is sent again under the new session,
         which does no harm."""
-        await self.creates.settle(request)
+        await self._listener.settle(request)
         try:
             return await self._session.read(method, request)
         except SessionGone:
             return await self._session.read(method, msgspec.structs.replace(request, session=self.session))
 
-    async def _lease_write(self, ino: InodeId) -> m.WriteLeased:
-        return (await self._repeated(m.LEASE_WRITE, m.LeaseWrite(self.session, ino))).body
+    # --- write leases
+    # ---------------------------------------------------------------------------------------------------
+
+    def has_write_lease(self, ino: InodeId) -> bool:
+        """Whether writes to the file need not be committed at once: the leader recalls the lease before others see the
+        file."""
+        return ino in self._cache.writes
+
+    async def request_write_lease(self, ino: InodeId) -> None:
+        """Request the write lease of a file that is open here, unless it was contended a moment ago.
+        :meth:`has_write_lease` says whether it was granted. Raises ShoalError."""
+        while (asked := self._asking_to_write.get(ino)) is not None:
+            await asked.wait()  # another write has requested it; concurrent requests would disturb each other
+        if self.has_write_lease(ino) or self._clock() < self._through_until.get(ino, 0.0):
+            return
+        self._asking_to_write[ino] = answered = trio.Event()
+        try:
+            with self._cache.asking() as asking:
+                answer = (await self._repeated(m.LEASE_WRITE, m.LeaseWrite(self.session, ino))).body
+                self._cache.has_quotas = answer.has_quotas
+                if self._handles.holders(ino):
+                    self._handles.registered.add(ino)
+                if answer.granted:
+                    self._cache.learn_write(asking, ino)
+                elif answer.through_ms:
+                    self._through_until[ino] = self._clock() + answer.through_ms / 1000
+        finally:
+            del self._asking_to_write[ino]
+            answered.set()
 
     # --- changing ----------------------------------------------------------------------------------------------------
 
     async def mutate(self, op: m.Op, request: Message, reply: type[M]) -> M:
         """As :meth:`MdsClient.mutate`. The cache is corrected before this returns or raises."""
-        if (outcome := self.applied_before(op)) is not None:
+        if (outcome := self._applied_before(op)) is not None:
             answer = msgspec.msgpack.decode(outcome, type=reply)
             found = effects(request, answer)  # others may have changed all that since, so nothing of it is cached
-            self.cache.drop(found.names, {*found.stale, *(inode.ino for inode in found.updated)})
+            self._cache.drop(found.names, {*found.stale, *(inode.ino for inode in found.updated)})
             return answer
-        with self.names.at_leader(request):
-            await self.names.before(request)
-            return await self._settled_and_applied(op, request, reply)
-
-    async def _settled_and_applied(self, op: m.Op, request: Message, reply: type[M]) -> M:
-        if self.new_files or self.steps.steps:
-            if isinstance(request, m.CommitInline) and request.ino in self.new_files:
-                committed = await self.creates.commit_with_bytes(request)
-                if committed is not None:
-                    return cast("M", committed)
-            made = self.cache.inode(request.ino) if isinstance(request, m.CommitExtents) else None
-            await self.creates.settle(request)
-            if made is not None and (cached := self.cache.inode(made.ino)) is not None and cached.pool != made.pool:
-                raise StaleReceipt("the file was made in another pool than its directory's, which is being removed")
-        if isinstance(request, m.Allocate | m.CloneRange | m.SetAttr) and _reshapes(request):
-            self.creates.written(request.ino)
-        if isinstance(request, m.CommitInline | m.CommitExtents):
-            request = self.creates.with_kept_time(request)
-        answer = await self._mutate(op, request, reply)
-        if isinstance(request, m.Create) and isinstance(answer, m.Created) and answer.created:
-            self._directories.made(request.parent)
-        elif isinstance(request, m.Mkdir) and isinstance(answer, m.Entry):
-            self._directories.made_directory(answer.inode.ino)
-        return answer
-
-    async def _mutate(self, op: m.Op, request: Message, reply: type[M]) -> M:
-        (answer,) = await self.mutate_together(op, (request,), reply)
-        if isinstance(answer, ShoalError):
-            raise answer
-        return answer
+        return await self._listener.mutate(op, request, reply)
 
     async def mutate_together(self, op: m.Op, requests: Sequence[Message], reply: type[M]) -> list[M | ShoalError]:
         """Apply mutations of different names and inodes in one request, at most CHANGES_TOGETHER_MAX. Returns for each
@@ -365,22 +395,22 @@ class MetadataCache:
 
         def doubt() -> None:
             for request in requests:
-                self._doubt(request)
+                self.invalidate_doubtful(request)
 
-        with self.cache.asking() as asking, self.creates.changing(requests):
+        with self._cache.asking() as asking, self._listener.changing(requests):
             try:
                 answers, directories = await self._session.change(op, requests, reply, doubt)
                 found: list[tuple[Effects, bool]] = []
                 for request, (answer, leased) in zip(requests, answers, strict=True):
                     if isinstance(answer, ShoalError):
-                        self._doubt(request, answer)
+                        self.invalidate_doubtful(request, answer)
                     else:
                         found.append((effects(request, answer), leased))
                 self._learn_effects(asking, found, directories)
                 if op == m.Op.CREATE:
                     for answer, leased in answers:
                         if leased and isinstance(answer, m.Created) and answer.created:
-                            self.cache.learn_write(asking, answer.inode.ino)
+                            self._cache.learn_write(asking, answer.inode.ino)
             except BaseException:
                 doubt()  # also if the replies could not be processed
                 raise
@@ -391,11 +421,11 @@ class MetadataCache:
         newer."""
         stale = {ino for one, _ in found for ino in one.stale}
         names = {name: ino for one, _ in found for name, ino in one.names.items()}
-        self.cache.answered(asking)
-        self.cache.drop(names, stale.union(inode.ino for one, _ in found for inode in one.updated))
+        self._cache.answered(asking)
+        self._cache.drop(names, stale.union(inode.ino for one, _ in found for inode in one.updated))
         for (directory, name), ino in names.items():
             if not isinstance(ino, Unknown):
-                self.cache.moved_name(asking, directory, name, ino)
+                self._cache.moved_name(asking, directory, name, ino)
         for one, leased in found:
             for inode in one.updated:
                 if leased and inode.ino not in stale:
@@ -404,7 +434,7 @@ class MetadataCache:
             if changed.ino in stale:
                 self._learn(asking, changed)
 
-    def _doubt(self, request: Message, error: ShoalError | None = None) -> None:
+    def invalidate_doubtful(self, request: Message, error: ShoalError | None = None) -> None:
         """Invalidate what this mutation may have changed, because it is unknown whether it was applied. From now on it
         will not be applied, or it was applied already, or this is called again. (If no task waits for it any more, it
         may be applied after newer replies were cached.)
@@ -413,9 +443,9 @@ class MetadataCache:
         users who have mounted something below: the kernel detaches a mount from a name that it has to look up again.
         """
         names, inodes = doubtful(request)
-        known = (self.cache.name(*name) for name in names)
+        known = (self._cache.name(*name) for name in names)
         inodes.update(InodeId(ino) for ino in known if isinstance(ino, int))
-        self.cache.drop(names, inodes)
+        self._cache.drop(names, inodes)
         for ino in inodes:
             self._kernel.forget_attributes(ino)
         if names and not isinstance(error, PosixError):
@@ -423,20 +453,20 @@ class MetadataCache:
 
     # --- dropping ----------------------------------------------------------------------------------------------------
 
-    async def handle_invalidate(self, call: Call, request: m.Invalidate, payload: memoryview) -> m.Invalidated:
+    async def handle_invalidate(self, request: m.Invalidate) -> m.Invalidated:
         """The leader recalls leases. Replies when neither this mount nor the kernel uses the named data any more."""
-        if not self._begun.is_set() or request.session != self.session:
+        if request.session != self.session:
             return m.Invalidated()  # nothing of an earlier session is cached
         if request.everything:
             self.drop_everything()
             await self._invalidate_listed_names()
             return m.Invalidated()
         for directory in {*request.directories, *request.inodes, *(parent for parent, _ in request.names)}:
-            self._native.revoke(directory)
+            self._listener.revoke(directory)
         concerned = tuple(ino for ino in request.inodes if self._handles.holders(ino))
         waiting = [ino for ino in concerned if self._handles.has_waiting_write(ino)]
         concerned = tuple(ino for ino in concerned if ino not in waiting)
-        self.cache.drop(request.names, request.inodes, request.directories)
+        self._cache.drop(request.names, request.inodes, request.directories)
         listed = {directory for directory, _ in request.names}.union(request.directories)
         if listed:
             self._kernel.forget_names()
@@ -463,10 +493,10 @@ class MetadataCache:
 
     def drop_everything(self) -> None:
         """The leases have ended, or may have."""
-        self._native.revoke(None)
+        self._listener.revoke(None)
         self._valid = False
-        inodes = self.cache.inodes()
-        self.cache.drop_all()
+        inodes = self._cache.inodes()
+        self._cache.drop_all()
         self._kernel.forget_names()
         for ino in inodes:
             self._kernel.forget_attributes(ino)
@@ -476,18 +506,11 @@ class MetadataCache:
     def session_lost(self) -> None:
         """There is a new session, which has no leases."""
         self.drop_everything()
-        self.write_leases.lost()
-        self.creates.forget_all()
+        self._cache.writes = set()
+        self._through_until.clear()
 
     async def meet_new_leader(self) -> None:
         """The new leader does not know what an earlier one has leased."""
         self.drop_everything()
         await trio.lowlevel.checkpoint()
         await self._invalidate_listed_names()
-        self.write_leases.meet_new_leader()
-        self._handles.registered.update(self._handles.reported())  # the report to the leader contains them
-
-
-def _reshapes(request: m.Allocate | m.CloneRange | m.SetAttr) -> bool:
-    """Whether the request changes the content of a file by a command of its own."""
-    return not isinstance(request, m.SetAttr) or request.size_bytes is not None

@@ -6,6 +6,7 @@ extension, which returns the opens that it has counted. Handles that the extensi
 (OPENED_NATIVELY and up). Such a handle becomes a :class:`FileHandle` when something is done with it.
 """
 
+import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -19,7 +20,7 @@ from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.native.interface import NothingNative, Shown, Tables
 from shoalfs.fs.native.read_interface import NoPieces, Withdrawals
 
-REPORTED_MAX: Final = 65_536  # inodes of nine bytes each; transport.base.limits.CONTROL_BYTES_MAX holds them
+REPORTED_MAX: Final = 65_536  # inodes of nine bytes each; base.limits.CONTROL_BYTES_MAX holds them
 OPENED_NATIVELY: Final = 1 << 63  # the first number of handles that the native extension opens
 
 
@@ -33,7 +34,14 @@ class FileHandle:
     append: bool
     sync: bool  # O_SYNC or O_DSYNC: each write is followed by an fsync
     lost: bool = False  # a lock on the file was lost while this was open: its reads and writes are not protected
-    losses_seen: int = 0  # see `fs/meta/lost_steps.py`
+    losses_seen: int = 0  # see `fs/pending/lost_steps.py`
+
+    @classmethod
+    def opened(cls, file: FileData, flags: int, losses_seen: int) -> "FileHandle":
+        """``flags``: those of open(2)."""
+        access = flags & os.O_ACCMODE
+        is_append, is_sync = bool(flags & os.O_APPEND), bool(flags & (os.O_SYNC | os.O_DSYNC))
+        return cls(file, access != os.O_WRONLY, access != os.O_RDONLY, is_append, is_sync, losses_seen=losses_seen)
 
 
 @dataclass
@@ -53,6 +61,8 @@ class OpenHandles:
     # inode that is not in here is leased, and the leader recalls it before its last name is removed
     # (docs/internals/leases.md).
     registered: set[InodeId] = field(default_factory=set)
+    # Inodes of which this mount is removing a name. Invariant: no zero entries.
+    unlinking: Counter[InodeId] = field(default_factory=Counter)
     # Inodes with a write(2) in progress that waits for the leader. Their pages are locked, and a commit of another
     # client may wait until they are dropped. Invariant: no zero entries.
     _waiting_writes: Counter[InodeId] = field(default_factory=Counter)

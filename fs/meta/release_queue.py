@@ -22,12 +22,17 @@ _DELAY_S = 0.05  # closes within this time are sent together
 
 
 class ReleaseQueue:
-    """The queue of closed inodes. ``run`` must be running."""
+    """The queue of closed inodes. ``run`` must be running. ``on_added`` is called when an inode enters the queue,
+    ``on_sent`` after its RELEASE was sent, whether or not that succeeded."""
 
-    def __init__(self, metadata: Metadata) -> None:
-        self._on_sent: Callable[[InodeId], None] = lambda ino: None
-        self._on_added: Callable[[InodeId], None] = lambda ino: None
-        self._on_over: Callable[[InodeId], None] = lambda ino: None
+    def __init__(
+        self,
+        metadata: Metadata,
+        on_added: Callable[[InodeId], None] = lambda ino: None,
+        on_sent: Callable[[InodeId], None] = lambda ino: None,
+    ) -> None:
+        self._on_added = on_added
+        self._on_sent = on_sent
         self._metadata = metadata
         # Invariant: an inode is in at most one of the two.
         self._pending: dict[InodeId, bool] = {}  # whether the leader is known to count it as open
@@ -42,17 +47,12 @@ class ReleaseQueue:
         self._on_added(ino)
         self._work.set()
 
-    def when_sent(self, on_sent: Callable[[InodeId], None]) -> None:
-        """Call ``on_sent`` for each inode after its RELEASE was sent, whether or not it succeeded."""
-        self._on_sent = on_sent
-
-    def watch(self, on_added: Callable[[InodeId], None], on_over: Callable[[InodeId], None]) -> None:
-        """Call these when an inode enters the queue, and when its RELEASE was sent and no other is queued."""
-        self._on_added, self._on_over = on_added, on_over
-
     def __contains__(self, ino: InodeId) -> bool:
         """Whether a release of the inode is queued or being sent."""
         return ino in self._pending or ino in self._sending
+
+    def is_queued(self, ino: InodeId) -> bool:
+        return ino in self._pending
 
     def take_back(self, ino: InodeId) -> bool | None:
         """Cancel a queued release of ``ino``. Returns whether there was one; None: it is being sent, or the leader may
@@ -96,5 +96,3 @@ class ReleaseQueue:
                 self._sent.set()
             for ino in batch:
                 self._on_sent(ino)
-                if ino not in self._pending:
-                    self._on_over(ino)

@@ -27,11 +27,9 @@ import trio
 from shoalfs.base.errors import NotAllowed, ShoalError, UnknownMethod
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import READS_NOTED_MAX
-from shoalfs.fs.base.interfaces import Kernel
-from shoalfs.fs.data.file_table import FileTable
-from shoalfs.fs.meta.metadata_cache import MetadataCache
-from shoalfs.fs.meta.open_handles import OpenHandles
+from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.interface import Shown
+from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.access_times")
@@ -47,19 +45,14 @@ class AccessTimes:
     """``notes``: whether the reads of this mount are recorded."""
 
     def __init__(
-        self,
-        metadata: MetadataCache,
-        file_table: FileTable,
-        handles: OpenHandles,
-        kernel: Kernel,
-        *,
-        notes: bool,
-        now_ns: Callable[[], int] = time.time_ns,
+        self, core: Core, pending: PendingChanges, *, notes: bool, now_ns: Callable[[], int] = time.time_ns
     ) -> None:
-        self._metadata = metadata
-        self._file_table = file_table
-        self._handles = handles
-        self._kernel = kernel
+        self._cache = core.cache
+        self._metadata = core.metadata
+        self._file_table = core.files
+        self._handles = core.handles
+        self._kernel = core.kernel
+        self._pending = pending
         self._notes = notes
         self._now_ns = now_ns
         # In the order of the reads. The mount shows these times at once.
@@ -120,7 +113,7 @@ class AccessTimes:
     def opened_natively(self) -> None:
         """Record reads of files that the native extension has opened."""
         for node in self._handles.native.just_opened():
-            inode = self._metadata.cache.inode(InodeId(node))
+            inode = self._cache.inode(InodeId(node))
             if inode is not None and self.read(inode):
                 self._kernel.forget_attributes(inode.ino)
 
@@ -165,11 +158,11 @@ class AccessTimes:
 
     def _update_cached(self, reads: Iterable[m.ReadFile]) -> None:
         """The leader has these times: update what is cached here."""
-        with self._metadata.cache.asking() as asking:
+        with self._cache.asking() as asking:
             for read in reads:
-                known = self._metadata.cache.inode(read.ino)
+                known = self._cache.inode(read.ino)
                 if known is not None:
-                    self._metadata.cache.learn_inode(asking, self.shown(known))
+                    self._cache.learn_inode(asking, self.shown(known))
                 file = self._file_table.find(read.ino)
                 if file is not None:
                     file.refresh(self.shown(file.committed_inode))
@@ -191,11 +184,10 @@ class AccessTimes:
 
     def forget_old(self) -> None:
         """Invalidate inodes that, as far as this mount knows, were not read for a day."""
-        cache, before_ns = self._metadata.cache, self._now_ns() - DAY_NS
+        cache, before_ns = self._cache, self._now_ns() - DAY_NS
         old = []
         for ino in cache.inodes():
             inode = cache.inode(ino)
             if inode is not None and inode.is_file and inode.atime_ns < before_ns and ino not in cache.writes:
                 old.append(ino)
-        new_files = self._metadata.new_files
-        cache.drop(inodes=[ino for ino in old if ino not in new_files and not self._handles.is_held(ino)])
+        cache.drop(inodes=[ino for ino in old if ino not in self._pending and not self._handles.is_held(ino)])

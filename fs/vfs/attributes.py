@@ -2,43 +2,30 @@
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Message
-from shoalfs.fs.base.interfaces import Kernel
-from shoalfs.fs.data.file_table import FileTable
-from shoalfs.fs.meta.metadata_cache import MetadataCache
-from shoalfs.fs.meta.open_handles import OpenHandles
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.access_times import AccessTimes
-from shoalfs.fs.vfs.deferred_close import DeferredCloses
 from shoalfs.mds import messages as m
 
 
 class Attributes:
-    """``closing`` has the closed files that are not committed yet. ``access_times`` None: they are not tracked."""
+    """``access_times`` None: they are not tracked."""
 
-    def __init__(
-        self,
-        metadata: MetadataCache,
-        file_table: FileTable,
-        handles: OpenHandles,
-        closing: DeferredCloses,
-        kernel: Kernel,
-        access_times: AccessTimes | None,
-    ) -> None:
-        self._metadata = metadata
-        self._file_table = file_table
-        self._handles = handles
-        self._closing = closing
-        self._kernel = kernel
+    def __init__(self, core: Core, pending: PendingChanges, access_times: AccessTimes | None) -> None:
+        self._cache = core.cache
+        self._metadata = core.metadata
+        self._file_table = core.files
+        self._handles = core.handles
+        self._kernel = core.kernel
+        self._pending = pending
         self.access_times = access_times
 
     async def getattr(self, ino: InodeId) -> m.Inode:
         file = self._file_table.find(ino)
-        if file is not None and file.is_young and ino not in self._metadata.new_files:
+        if file is not None and file.is_young and ino not in self._pending:
             await file.commit_young()
-        if file is not None and ino in self._closing:
-            # The times that a program gets must not change with the commit: it contains them, or comes first.
-            if file.is_solid and self._metadata.creates.settle_times(file.dated_inode):
-                return file.attributes_set(file.dated_inode, mtime=True)
-            await self._closing.settle((ino,))
+        if file is not None and (closed := await self._pending.closed_attributes(file)) is not None:
+            return closed
         return self.seen(await self._metadata.getattr(ino))
 
     async def stat(self, ino: InodeId) -> m.Inode:
@@ -60,10 +47,10 @@ class Attributes:
         now."""
         if request.atime_ns is not None and self.access_times is not None:
             self.access_times.set_by_hand(request.ino)
-        changed = self.set_here(request)
+        changed = self._pending.set_file_attributes(request)
         if changed is not None:
             return changed
-        changed = await self._metadata.names.set_attributes(request)
+        changed = await self._pending.set_attributes(request)
         if changed is not None:
             return self.seen(changed)
         file = self._file_table.find(request.ino)
@@ -72,14 +59,6 @@ class Attributes:
         if file is None:
             return await self.change(m.Op.SETATTR, request)
         return await file.setattr(request)
-
-    def set_here(self, request: m.SetAttr) -> m.Inode | None:
-        """Set attributes of a pending file, which are committed with it. None: the request has to go to the leader."""
-        file = self._file_table.find(request.ino)
-        if file is None or request.ino not in self._metadata.new_files:
-            return None
-        changed = self._metadata.creates.set_attributes(request, file.committed_inode)
-        return changed and file.attributes_set(changed, mtime=request.mtime_ns is not None)
 
     async def change(self, op: m.Op, request: Message) -> m.Inode:
         """Apply a mutation whose reply is the inode that it created or changed."""
@@ -90,7 +69,7 @@ class Attributes:
     def attributes_left_s(self, ino: InodeId) -> float:
         """How long the kernel may cache the attributes that it gets now: while they are leased. It may not cache them
         while this mount has uncommitted bytes, whose times are unknown, or while the kernel may have old pages."""
-        if self._metadata.cache.inode(ino) is None or self._kernel.is_forgetting(ino):
+        if self._cache.inode(ino) is None or self._kernel.is_forgetting(ino):
             return 0.0
         file = self._file_table.find(ino)
         return 0.0 if file is not None and (file.is_dirty or file.is_change_hidden) else self._metadata.left_s()
@@ -125,5 +104,5 @@ class Attributes:
             return inode
         # The kernel needs no invalidation: a recall has caused one, or it may not cache the attributes, and drops
         # outdated pages when it gets these. An invalidation now would make it ignore the reply that is being prepared.
-        file.refresh(self._metadata.steps.shown(inode))  # steps leave its version as it is
+        file.refresh(self._metadata.shown(inode))  # steps leave its version as it is
         return file.inode

@@ -7,8 +7,9 @@ import msgspec
 from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
-from shoalfs.fs.data.file_table import FileTable
-from shoalfs.fs.meta.metadata_cache import MetadataCache
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.pending.changes import PendingChanges
+from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.host.mount_attributes import COMMIT, INODE, PLACES, QUOTA, QUOTA_KINDS, Described
 from shoalfs.mds import messages as m
@@ -20,10 +21,12 @@ class DerivedAttributes:
     """The kernel checks no permission for attributes in ``system.``, so the leader does that for quotas. The others
     need none on the file itself, like stat(2). None names a chunk."""
 
-    def __init__(self, metadata: MetadataCache, file_table: FileTable, files: OpenFiles) -> None:
-        self._metadata = metadata
-        self._file_table = file_table
+    def __init__(self, core: Core, pending: PendingChanges, files: OpenFiles, attributes: Attributes) -> None:
+        self._metadata = core.metadata
+        self._file_table = core.files
+        self._pending = pending
         self._files = files
+        self._attributes = attributes
 
     async def get(self, who: m.Credentials, ino: InodeId, name: bytes) -> bytes | None:
         """None: the name is not one of these. Raises ShoalError."""
@@ -41,7 +44,7 @@ class DerivedAttributes:
         return None
 
     async def _quota(self, who: m.Credentials, account: m.Account) -> m.AccountStatus:
-        await self._metadata.creates.commit_closed()
+        await self._pending.commit_closed()
         return (await self._metadata.read(m.GET_USAGE, m.GetUsage(replace(who, is_checked=False), account))).body
 
     async def _places(self, ino: InodeId) -> dict[str, int]:
@@ -51,4 +54,4 @@ class DerivedAttributes:
 
     async def _committed(self, ino: InodeId) -> m.Inode:
         await self._files.commit(ino)
-        return await self._files.attributes.getattr(ino)
+        return await self._attributes.getattr(ino)

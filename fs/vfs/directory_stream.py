@@ -12,7 +12,6 @@ of the mount is not, because commands list it to learn whether the mount reaches
 
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -20,10 +19,11 @@ from typing import Final, NamedTuple
 import trio
 
 from shoalfs.base.errors import ShoalError
-from shoalfs.base.ids import InodeId
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import READDIR_ENTRIES_MAX
 from shoalfs.fs.base.request_errors import errno_of
-from shoalfs.fs.meta.metadata_cache import MetadataCache
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.mds import messages as m
 
 _AHEAD_MAX: Final = 16  # pages that are being fetched ahead at a time
@@ -52,9 +52,9 @@ class _Whole(NamedTuple):
 class Listing:
     """One opendir(3). Only one task at a time may use it; the kernel ensures that."""
 
-    def __init__(self, listings: "DirectoryStreams", who: m.Credentials, ino: InodeId) -> None:
+    def __init__(self, listings: "DirectoryStreams", who: m.Credentials, ino: InodeId, losses_seen: int) -> None:
         self.ino = ino
-        self.losses_seen = listings.metadata.names.losses.count  # see `fs/meta/lost_steps.py`
+        self.losses_seen = losses_seen  # see `fs/pending/lost_steps.py`
         self._listings = listings
         self.who = who
         self._page = _NOTHING
@@ -91,24 +91,28 @@ class Listing:
 class DirectoryStreams:
     """Fetches pages. Pages are fetched ahead only while :meth:`run` is running."""
 
-    def __init__(self, metadata: MetadataCache, is_root: Callable[[InodeId], bool]) -> None:
-        self.metadata = metadata
-        self._is_root = is_root
+    def __init__(self, core: Core, pending: PendingChanges, last_number: int) -> None:
+        self.metadata = core.metadata
+        self._cache = core.cache
+        self._handles = core.handles
+        self._pending = pending
         self._nursery: trio.Nursery | None = None
         self._fetching = 0  # at most _AHEAD_MAX
         self._open: dict[int, Listing] = {}
         self._wholes: OrderedDict[InodeId, _Whole] = OrderedDict()  # the least recently used first
         self._kept = 0  # as _KEPT_MAX counts them
-        self.last_number = 0  # numbers increase and are never reused, as those of files (fs/meta/open_handles.py)
+        self._last_number = (
+            last_number  # numbers increase and are never reused, as those of files (fs/meta/open_handles.py)
+        )
 
     def open(self, who: m.Credentials, ino: InodeId) -> int:
         """Returns the number of a new handle."""
-        self.last_number += 1
-        self.adopt(self.last_number, who, ino)
-        return self.last_number
+        self._last_number += 1
+        self.adopt(self._last_number, who, ino)
+        return self._last_number
 
     def adopt(self, number: int, who: m.Credentials, ino: InodeId) -> None:
-        self._open[number] = Listing(self, who, ino)
+        self._open[number] = Listing(self, who, ino, self._pending.losses)
 
     def __contains__(self, number: int) -> bool:
         return number in self._open
@@ -123,7 +127,8 @@ class DirectoryStreams:
         """Raises ShoalError."""
         if (listing := self._from_memory(request)) is not None:
             return listing
-        directory = None if self._is_root(request.ino) else self.metadata.cache.inode(request.ino)
+        is_root = self._handles.node_of(request.ino) == ROOT_INODE
+        directory = None if is_root else self._cache.inode(request.ino)
         listing = await self.metadata.readdir(request)
         if directory is not None and listing.eof and not any(entry.damaged for entry in listing.entries):
             entries = tuple([(entry.cookie, entry.name, entry.inode.ino) for entry in listing.entries])
@@ -131,11 +136,11 @@ class DirectoryStreams:
         return listing
 
     def _from_memory(self, request: m.ReadDir) -> m.Listing | None:
-        metadata, cache, ino = self.metadata, self.metadata.cache, request.ino
+        metadata, cache, ino = self.metadata, self._cache, request.ino
         whole = self._wholes.get(ino)
         if whole is None or whole.who != request.who or metadata.known(ino) is None:
             return None
-        if cache.inode(ino) is not whole.directory or ino in metadata.steps or ino in metadata.steps.directories:
+        if cache.inode(ino) is not whole.directory or self._pending.has_changed(ino):
             return None
         entries = [m.DirEntry(at, name, inode) for at, name, one in whole.entries if (inode := cache.inode(one))]
         if len(entries) < len(whole.entries) or not cache.is_complete(ino):
@@ -149,7 +154,7 @@ class DirectoryStreams:
             self._kept -= len(before.entries) + 1
         self._wholes[whole.directory.ino] = whole
         self._kept += len(whole.entries) + 1
-        while self._kept > _KEPT_MAX * self.metadata.cache.share:
+        while self._kept > _KEPT_MAX * self._cache.share:
             self._kept -= len(self._wholes.popitem(last=False)[1].entries) + 1
 
     def fetch_ahead(self, request: m.ReadDir) -> _Ahead | None:

@@ -14,7 +14,7 @@ import trio
 
 from shoalfs.base.limits import MIB
 from shoalfs.fs.data.file_table import FileTable
-from shoalfs.fs.meta.metadata_cache import MetadataCache
+from shoalfs.fs.meta.lease_table import LeaseCache
 from shoalfs.process import heap
 
 log = logging.getLogger("shoal.fs.memory_guard")
@@ -36,10 +36,10 @@ class MemoryGuard:
     """``used`` returns the bytes that count against ``ceiling_bytes``."""
 
     def __init__(
-        self, ceiling_bytes: int, metadata: MetadataCache, files: FileTable, used: Callable[[], int] = resident_bytes
+        self, ceiling_bytes: int, cache: LeaseCache, files: FileTable, used: Callable[[], int] = resident_bytes
     ) -> None:
         self._ceiling_bytes = ceiling_bytes
-        self._metadata = metadata
+        self._cache = cache
         self._files = files
         self._used = used
         self._warn_at = 0.0
@@ -64,7 +64,7 @@ class MemoryGuard:
     def _drop(self) -> None:
         self._files.counters["memory_drops"] += 1
         self._files.drop_cached()
-        self._metadata.cache.shrink()
+        self._cache.shrink()
         heap.give_back()
         if self._is_above(_HIGH) and trio.current_time() >= self._warn_at:
             self._warn_at = trio.current_time() + _WARN_EVERY_S

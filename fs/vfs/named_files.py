@@ -11,7 +11,6 @@ from typing import NamedTuple
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FETCH_BATCH_MAX
 from shoalfs.fs.meta.lease_table import Name
-from shoalfs.fs.meta.lookup_many import lookup_many
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.mds import messages as m
 
@@ -45,14 +44,14 @@ async def _inodes(metadata: MetadataCache, who: m.Credentials, names: Sequence[N
     found: dict[Name, m.Inode | None] = {}
     unknown: list[Name] = []
     for parent, name in dict.fromkeys(names):
-        if name in (b"", b".", b"..") or (ino := metadata.cache.name(parent, name)) is None:
+        if name in (b"", b".", b"..") or (ino := metadata.cached_name(parent, name)) is None:
             continue
         found[parent, name] = metadata.known(ino) if isinstance(ino, int) else None
         if found[parent, name] is None:
             unknown.append((parent, name))
     while unknown:
         request = m.LookupMany(who, tuple(unknown[:FETCH_BATCH_MAX]), session=metadata.session)
-        items, _ = await lookup_many(metadata, request)
+        items, _ = await metadata.lookup_many(request)
         found.update(zip(unknown, [item.inode for item in items], strict=False))
         del unknown[: max(1, len(items))]
     return found

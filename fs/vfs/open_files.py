@@ -8,7 +8,6 @@ Cancelled: every method leaves the mount usable; a mutation may or may not have 
 """
 
 import errno
-import logging
 import os
 import stat
 from collections import Counter
@@ -17,24 +16,16 @@ from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
-from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.data.file_data import FileData
-from shoalfs.fs.data.file_table import FileTable
-from shoalfs.fs.meta.metadata_cache import FetchedFile, MetadataCache
-from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle, OpenHandles
-from shoalfs.fs.meta.release_queue import ReleaseQueue
-from shoalfs.fs.native import protocol as wire
-from shoalfs.fs.native.interface import Made
-from shoalfs.fs.vfs.access_times import AccessTimes
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle
+from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.attributes import Attributes
-from shoalfs.fs.vfs.deferred_close import DeferredCloses
-from shoalfs.fs.vfs.page_versions import PageVersions
+from shoalfs.fs.vfs.native_opens import NativeOpens
 from shoalfs.fs.vfs.scan_prefetch import ScanPrefetch
 from shoalfs.mds import messages as m
-
-log = logging.getLogger("shoal.fs.open_files")
 
 _SET_ID = stat.S_ISUID | stat.S_ISGID
 
@@ -54,57 +45,31 @@ class OpenFiles:
     """The files of one mount."""
 
     def __init__(
-        self,
-        metadata: MetadataCache,
-        file_table: FileTable,
-        handles: OpenHandles,
-        releases: ReleaseQueue,
-        scans: ScanPrefetch,
-        pages: PageVersions,
-        kernel: Kernel,
-        *,
-        durable_close: bool = False,
-        access_times: AccessTimes | None = None,
+        self, core: Core, pending: PendingChanges, attributes: Attributes, scans: ScanPrefetch, native: NativeOpens
     ) -> None:
-        self.closing = DeferredCloses(metadata.creates, self._commit_closed, lambda file: self._unhold(file.ino, file))
-        self.attributes = Attributes(metadata, file_table, handles, self.closing, kernel, access_times)
-        self._metadata = metadata
-        self._file_table = file_table
-        self._handles = handles
-        self._kernel = kernel
-        self._releases = releases
+        self._cache = core.cache
+        self._metadata = core.metadata
+        self._file_table = core.files
+        self._handles = core.handles
+        self._kernel = core.kernel
+        self._releases = core.releases
+        self._pages = core.pages
+        self._pending = pending
+        self._attributes = attributes
         self._scans = scans
-        self._pages = pages
-        self._durable_close = durable_close
+        self._native = native
         self._opening: Counter[InodeId] = Counter()  # opens in progress, which hold the inode already
-        self._unlinking: Counter[InodeId] = Counter()  # inodes of which this mount is removing a name
         self.opens_here = 0  # opens without a request to the leader
-        releases.when_sent(self._offer)
 
     # --- opening and closing -----------------------------------------------------------------------------------------
 
     def made(self, inode: m.Inode, flags: int) -> tuple[m.Inode, int, Caching]:
         """Open a new file, which the leader counts as open here, or will when the file is committed."""
-        self.attributes.seen(inode)
+        self._attributes.seen(inode)
         file = self._file_table.file(inode)
         file.refresh(inode, b"")
         self._handles.hold(file.ino)
         return inode, self._add(file, flags), _caching(flags, keep=False)
-
-    def adopt_made(self, made: Made, inode: m.Inode) -> None:
-        """Take over a file that the native extension has created, as if it had been created, written and perhaps closed
-        here."""
-        file = self._file_table.file(inode)
-        file.refresh(inode, b"")
-        self._handles.hold(file.ino)
-        if made.data:
-            file.fill(made.data, made.written_ns)
-        if made.attributes is not None:
-            file.attributes_set(inode, mtime=made.attributes[4] is not None)
-        if made.is_closed:
-            self.closing.adopt(file)
-        else:
-            self._handles.adopt(made.handle, self._handle(file, made.flags))
 
     async def open(self, who: m.Credentials, ino: InodeId, flags: int) -> tuple[int, Caching]:
         """Open an existing file. Returns the handle, and what the kernel may cache. If the file has changed since the
@@ -133,13 +98,13 @@ class OpenFiles:
                 await file.setattr(m.SetAttr(who, ino, size_bytes=0, by_handle=True))
                 keep = False
         except BaseException:
-            self._unhold(ino, file)
+            self.unhold(ino, file)
             raise
         finally:
             self._opening[ino] -= 1
             if not self._opening[ino]:
                 del self._opening[ino]
-        self.attributes.seen(inode)
+        self._attributes.seen(inode)
         return self._add(file, flags), _caching(flags, keep=keep)
 
     def _open_here(self, ino: InodeId) -> m.Inode | None:
@@ -150,7 +115,7 @@ class OpenFiles:
         The kernel has checked the permission, with leased attributes and access control lists.
         """
         inode = self._metadata.known(ino)
-        if inode is None or ino in self._unlinking or not self._has_bytes(inode):
+        if inode is None or ino in self._handles.unlinking or not self._has_bytes(inode):
             return None
         taken_back = self._releases.take_back(ino)
         if taken_back is None:
@@ -185,18 +150,18 @@ class OpenFiles:
         which recalls nothing from the session that sends the mutation."""
         if self._handles.has_unregistered():
             await self._metadata.lookup(who, parent, name)
-        ino = self._metadata.cache.name(parent, name)
+        ino = self._cache.name(parent, name)
         if not isinstance(ino, int):
             yield  # it is checked afterwards; the leader does not remove the inode so soon
             return
-        self._unlinking[ino] += 1
+        self._handles.unlinking[ino] += 1
         try:
             await self.report_open(ino)
             yield
         finally:
-            self._unlinking[ino] -= 1
-            if not self._unlinking[ino]:
-                del self._unlinking[ino]
+            self._handles.unlinking[ino] -= 1
+            if not self._handles.unlinking[ino]:
+                del self._handles.unlinking[ino]
 
     async def register(self, ino: InodeId) -> None:
         """Make sure that the leader counts the inode as open here, if it is."""
@@ -211,18 +176,7 @@ class OpenFiles:
             self._handles.registered.add(ino)
 
     def _add(self, file: FileData, flags: int) -> int:
-        return self._handles.add_file(self._handle(file, flags))
-
-    def _handle(self, file: FileData, flags: int) -> FileHandle:
-        access = flags & os.O_ACCMODE
-        return FileHandle(
-            file,
-            read=access != os.O_WRONLY,
-            write=access != os.O_RDONLY,
-            append=bool(flags & os.O_APPEND),
-            sync=bool(flags & (os.O_SYNC | os.O_DSYNC)),
-            losses_seen=self._metadata.names.losses.count,
-        )
+        return self._handles.add_file(FileHandle.opened(file, flags, self._pending.losses))
 
     def has_handle(self, number: int) -> bool:
         return self._handles.has(number)
@@ -231,9 +185,9 @@ class OpenFiles:
         """Take over a handle that the native extension has opened, because something is to be done with it. Returns the
         current data of the file."""
         self._handles.withdraw(ino)
-        file = self._file_table.file(await self.attributes.getattr(ino))
+        file = self._file_table.file(await self._attributes.getattr(ino))
         if not self._handles.has(number) or self._handles.file(number).file is not file:
-            self._handles.adopt(number, self._handle(file, os.O_RDONLY))
+            self._handles.adopt(number, FileHandle.opened(file, os.O_RDONLY, self._pending.losses))
         return file
 
     def hold_known(self, ino: InodeId) -> None:
@@ -246,66 +200,8 @@ class OpenFiles:
     def forgotten(self, ino: InodeId) -> None:
         """The kernel has forgotten the file, on a mount for which it reports no opens."""
         self._handles.drop(OPENED_NATIVELY | ino)
-        self._unhold(ino, None)
+        self.unhold(ino, None)
         self._pages.spoiled(ino)
-
-    def _offer(self, ino: InodeId) -> None:
-        """Let the native extension open and close a file that is closed now, if an open needs no request to the leader.
-        The conditions are those of :meth:`open`."""
-        inode = self._metadata.known(ino)
-        file = self._file_table.find(ino)
-        if inode is None or file is None or not inode.is_file or not inode.nlink:
-            return
-        if ino in self._unlinking or self._handles.holders(ino):
-            return
-        if ino in self._releases or ino in self._handles.registered or ino in self._metadata.new_files:
-            return
-        if file.is_dirty or file.is_mixed or not file.is_complete(inode) or not self._pages.still_good(inode):
-            return
-        if not (self._durable_close and file.needs_fsync):
-            self._handles.offer(ino, data=file.inline)
-
-    def offer_fetched(self, fetched: FetchedFile, data: bytes | memoryview, directory: InodeId, name: bytes) -> bool:
-        """As :meth:`_offer`, for a small file that was fetched before its first open, with all its bytes, and for its
-        name: a program can look it up and read it once without any Python code. False: it is opened as usual."""
-        inode = fetched.inode
-        if inode is None or not inode.is_file or not inode.nlink or len(data) != inode.size_bytes:
-            return False
-        ino = inode.ino
-        self._handles.withdraw(ino)  # ends an earlier offer, if there was one
-        known = self._metadata.known(ino)
-        if known is None or known.data_version != inode.data_version or self._file_table.find(ino) is not None:
-            return False
-        if ino in self._unlinking or self._handles.is_held(ino) or ino in self._releases:
-            return False
-        if ino in self._handles.registered or ino in self._metadata.new_files:
-            return False
-        if not self._handles.offer(ino, keep=self._pages.still_good(inode), data=data):
-            return False
-        if self._metadata.keeps_name(directory, name, ino):
-            self._handles.offer_name(directory, name, wire.attributes(self.attributes.view(known)))
-        return True
-
-    def take_back(self, ino: InodeId) -> None:
-        """What was fetched of a file is dropped."""
-        self._handles.withdraw(ino)
-
-    def read_through(self) -> list[InodeId]:
-        """The files that were offered with their bytes and have been read since the last call. They stay offered."""
-        return [InodeId(node) for node in self._handles.native.read_through()]
-
-    def was_read(self, fetched: FetchedFile) -> None:
-        """The kernel has all bytes of this file, as they were fetched."""
-        if fetched.inode is not None:
-            self._pages.valid_at(fetched.inode.ino, fetched.inode.data_version)
-            self._file_table.was_read(fetched.extents)
-
-    def has_all(self, ino: InodeId) -> bool:
-        """Whether the file can be read without a request: its bytes are known here, or the kernel has them."""
-        if self._file_table.is_complete(ino):
-            return True
-        known = self._metadata.known(ino)
-        return known is not None and self._pages.still_good(known)
 
     async def read(self, number: int, offset_bytes: int, size_bytes: int) -> Buffer:
         handle = self._handles.file(number)
@@ -316,7 +212,7 @@ class OpenFiles:
         if self._metadata.known(handle.file.ino) is None:
             # Other clients may have changed it. Until the attributes are known, no cached data is used, here or in the
             # kernel.
-            await self.attributes.getattr(handle.file.ino)
+            await self._attributes.getattr(handle.file.ino)
         return await handle.file.read(offset_bytes, size_bytes)
 
     async def write(self, number: int, offset_bytes: int, data: Buffer) -> int:
@@ -329,49 +225,47 @@ class OpenFiles:
             self.check_lockable(number)
         if handle.file.committed_inode.mode & _SET_ID:
             await self._drop_set_id(handle.file.committed_inode)
-        if handle.file.ino in self._metadata.new_files and handle.file.ino in self._metadata.steps:
-            await self.closing.settle((handle.file.ino,))  # or the steps would set the ctime of this write back
-        self._metadata.creates.written(handle.file.ino)
+        await self._pending.before_write(handle.file.ino)
         if handle.append:
             landed = await self._append(handle, data)
             if landed != offset_bytes or self._handles.holders(handle.file.ino) > 1:
                 self._kernel.forget_pages(handle.file.ino)
             return len(data)
-        if handle.sync or not self._metadata.write_leases.keeps(handle.file.ino):
+        if handle.sync or not self._metadata.has_write_lease(handle.file.ino):
             return await self._write_waiting(handle, offset_bytes, data)
         count = await self._put(handle.file, offset_bytes, data)
-        if not self._metadata.write_leases.keeps(handle.file.ino):
+        if not self._metadata.has_write_lease(handle.file.ino):
             await self._commit_write(handle)  # the lease was recalled while this waited for memory
         return count
 
     async def _append(self, handle: FileHandle, data: Buffer) -> int:
         """Returns where ``data`` lands. It stays in memory if no other client can see or move the end of the file."""
-        file, leases, ino = handle.file, self._metadata.write_leases, handle.file.ino
+        file, ino = handle.file, handle.file.ino
         if data and not handle.sync:
-            if not leases.keeps(ino):
-                await leases.ask_for(ino)
-            if leases.keeps(ino) and self._metadata.known(ino) is None:
+            if not self._metadata.has_write_lease(ino):
+                await self._metadata.request_write_lease(ino)
+            if self._metadata.has_write_lease(ino) and self._metadata.known(ino) is None:
                 await self._metadata.getattr(ino)
-            if leases.keeps(ino) and (known := self._metadata.known(ino)) is not None:
+            if self._metadata.has_write_lease(ino) and (known := self._metadata.known(ino)) is not None:
                 if known.version > file.committed_inode.version:
                     file.refresh(known)
                 if file.append_in_memory(data):
-                    self._metadata.creates.written(ino)
+                    self._pending.written(ino)
                     return file.size_bytes - len(data)
         return await file.append(data, durable=handle.sync)
 
     async def _put(self, file: FileData, offset_bytes: int, data: Buffer) -> int:
         count = await file.write(offset_bytes, data)
-        self._metadata.creates.written(file.ino)  # while this waited for memory, a program may have got older times
+        self._pending.written(file.ino)  # while this waited for memory, a program may have got older times
         return count
 
     async def _write_waiting(self, handle: FileHandle, offset_bytes: int, data: Buffer) -> int:
         """Write without a write lease: request it, and commit the write if it is not granted, or with O_SYNC."""
         with self._handles.waiting_write(handle.file.ino):
             if not handle.sync:
-                await self._metadata.write_leases.ask_for(handle.file.ino)
+                await self._metadata.request_write_lease(handle.file.ino)
             count = await self._put(handle.file, offset_bytes, data)
-            if handle.sync or not self._metadata.write_leases.keeps(handle.file.ino):
+            if handle.sync or not self._metadata.has_write_lease(handle.file.ino):
                 await handle.file.flush(durable=handle.sync)
         return count
 
@@ -384,82 +278,37 @@ class OpenFiles:
         mount (FUSE_HANDLE_KILLPRIV_V2)."""
         mode = inode.mode & ~(_SET_ID if inode.mode & stat.S_IXGRP else stat.S_ISUID)
         if mode != inode.mode:
-            await self.attributes.setattr(
+            await self._attributes.setattr(
                 m.SetAttr(m.ROOT_CREDENTIALS, inode.ino, mode=stat.S_IMODE(mode), by_handle=True)
             )
 
     async def flush(self, number: int) -> None:
-        """close(2), also of a duplicate: commit everything written, or raise the error. The commit may follow if no
-        other client can see the file before (`fs/vfs/deferred_close.py`)."""
+        """close(2), also of a duplicate: commit everything written, or raise the error."""
         if number >= OPENED_NATIVELY and not self._handles.has(number):
             return  # nothing was done with the handle
         handle = self._handles.file(number)
-        if not handle.write:
-            return  # the writers get the errors of their writes
-        file = handle.file
-        try:
-            if not self._durable_close and not file.is_refused and self._is_mine(file.ino) and self.closing.takes(file):
-                await self.closing.add(file)
-                return
-            await self._commit_file(file, durable=self._durable_close)
-        except PosixError:
-            file.mark_refusal_reported()
-            raise
-        self.closing.committed()
-
-    def _is_mine(self, ino: InodeId) -> bool:
-        """Whether the file was created locally, and is recalled before others see it."""
-        file = self._metadata.new_files.get(ino)
-        keeps = self._metadata.write_leases.keeps
-        return file is not None and keeps(file.request.parent) and keeps(ino)
-
-    async def _commit_closed(self, file: FileData) -> None:
-        if file.committed_inode.nlink:
-            await self._commit_file(file, durable=False)
+        if handle.write:  # the writers get the errors of their writes
+            await self._pending.close(handle.file)
 
     async def fsync(self, number: int) -> None:
         handle = self._handles.file(number)
-        await self._commit_file(handle.file, durable=True)
-        await self._metadata.names.sync(handle, handle.file.ino)
-
-    async def _commit_file(self, file: FileData, *, durable: bool) -> None:
-        """Commit what was written to the file, and its creation: for a small new file that is one command."""
-        await file.flush(durable=durable)
-        if file.ino in self._metadata.new_files:
-            await self._metadata.creates.commit(file.ino)
+        await self._pending.commit(handle.file, durable=True)
+        await self._pending.sync(handle, handle.file.ino)
 
     async def release(self, number: int, ino: InodeId | None = None) -> None:
-        """The handle is released, so no error can be returned any more. What was written through a shared mapping after
-        the close is committed now. If that fails it is tried again, and the handle counts as open until then. ``ino``:
-        the inode of the handle; needed if the native extension has opened it."""
+        """The kernel has released the handle. ``ino``: its inode; needed if the native extension has opened it."""
         if number >= OPENED_NATIVELY and not self._handles.has(number):
             assert ino is not None
-            self._unhold(ino, self._file_table.find(ino))  # nothing was done with the handle
-            return
-        file = self._handles.pop_file(number).file
-        if self.closing.take_over(file.ino):
-            return
-        try:
-            if self._handles.holders(file.ino) == 1:
-                self._metadata.creates.closed(file.ino)  # the native extension may have answered the close
-                file.give_up()
-                if file.committed_inode.nlink:
-                    await self._commit_file(file, durable=False)
-        except ShoalError as error:
-            log.error("inode %d: last close with uncommitted writes: %s", file.ino, error)
-            if file.is_dirty and not self.closing.ended:
-                self.closing.failed(file)
-                return
-        except BaseException:
-            self._unhold(file.ino, file)
-            raise
-        self._unhold(file.ino, file)
+            self.unhold(ino, self._file_table.find(ino))  # nothing was done with the handle
+        else:
+            await self._pending.release(self._handles.pop_file(number).file)
 
-    def _unhold(self, ino: InodeId, file: FileData | None) -> None:
-        """``file``: its data; None: it was not opened after all."""
+    def unhold(self, ino: InodeId, file: FileData | None) -> None:
+        """A handle no longer counts as open. ``file``: its data; None: it was not opened after all."""
         if not self._handles.unhold(ino):
             return
         self._metadata.closed(ino)
+        self._pending.forget(ino)
         is_removed = file is not None and not file.committed_inode.nlink
         if is_removed:
             self._forget_removed(ino)
@@ -476,12 +325,12 @@ class OpenFiles:
             self._handles.registered.remove(ino)
             self._releases.add(ino)
         elif not is_removed:
-            self._offer(ino)
+            self._native.offer(ino)
 
     def removed(self, inode: m.Inode) -> None:
         """This mount has removed a name of the inode."""
         if inode.is_dir and not inode.nlink:
-            self._metadata.cache.drop(directories=(inode.ino,))
+            self._cache.drop(directories=(inode.ino,))
         elif not inode.nlink and not self._handles.holders(inode.ino):
             self._forget_removed(inode.ino)
 
@@ -502,12 +351,12 @@ class OpenFiles:
         """Commit what this mount has written to the file."""
         file = self._file_table.find(ino)
         if file is not None:
-            await self._commit_file(file, durable=False)
+            await self._pending.commit(file, durable=False)
 
     async def revalidate(self, ino: InodeId) -> None:
         """Get the current attributes. If other clients have changed the file, the kernel's pages are invalidated."""
         file = self._file_table.find(ino)
         before = file and file.committed_inode.data_version
-        await self.attributes.getattr(ino)
+        await self._attributes.getattr(ino)
         if file is None or file.committed_inode.data_version != before or file.is_mixed:
             await self._kernel.forgotten_pages(ino)

@@ -1,147 +1,194 @@
 """Parts: creates and runs the parts of one mount between the request handlers and the metadata session.
 
-The real mount, tests without a kernel, and the simulation use it.
+They are made from the bottom up. A part that calls one above it gets that call as a function. The real mount, the
+Python client, tests without a kernel, and the simulations use this class.
 """
 
 import logging
+from collections.abc import Callable
+from dataclasses import dataclass, field
 
 import trio
 
-from shoalfs.base.errors import ShoalError
+from shoalfs.base.errors import SessionGone
+from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import SCAN_CHUNK_BYTES_MAX
-from shoalfs.fs.base.interfaces import Kernel
+from shoalfs.fs.base.interfaces import Chunks, Kernel
+from shoalfs.fs.base.memory import Budget
+from shoalfs.fs.chunks.replication import Replication
+from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.data.file_table import FileTable
-from shoalfs.fs.meta.directory_leases import DirectoryLeases
-from shoalfs.fs.meta.entry_leases import EntryLeases
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.lease_table import LeaseCache
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
-from shoalfs.fs.meta.partners import ABSENT, Partners
+from shoalfs.fs.meta.page_versions import PageVersions
 from shoalfs.fs.meta.release_queue import ReleaseQueue
 from shoalfs.fs.native.interface import Creates
+from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.access_times import AccessTimes
-from shoalfs.fs.vfs.native_creates import NativeCreates
+from shoalfs.fs.vfs.attributes import Attributes
+from shoalfs.fs.vfs.directory_stream import DirectoryStreams
+from shoalfs.fs.vfs.native_opens import NativeOpens
 from shoalfs.fs.vfs.open_files import OpenFiles
-from shoalfs.fs.vfs.page_versions import PageVersions
 from shoalfs.fs.vfs.scan_prefetch import ScanPrefetch
 from shoalfs.fs.vfs.vfs import Vfs
+from shoalfs.mds.client.session import MdsClient, boot_time
+from shoalfs.mds.messages import Inode
 
 log = logging.getLogger("shoal.fs.parts")
 
 
+@dataclass(frozen=True, slots=True)
+class PartOptions:
+    budget: Budget = field(default_factory=Budget)
+    replication: Replication = "fanout"
+    durable_close: bool = False
+    ordered_names: bool = False  # changes of names may return before they are on disk, unless closes may not
+    creates_locally: bool = True  # False: the leader creates all files
+    notes_reads: bool | None = None  # whether reads change access times; None: these are not tracked
+    has_page_cache: bool = True  # the kernel caches what programs read
+    reports_opens: bool = True  # the kernel reports when files are opened and closed
+    clock: Callable[[], float] = boot_time  # of leases
+
+
+class Handover:
+    """What the parts record for, and take from, other processes of the mount. Without a holder that is nothing
+    (`fs/handover/succession.py`)."""
+
+    last_directory_handle = 0
+
+    def make_file(self, core: Core, services: Services, inode: Inode) -> FileData:
+        return FileData(services, inode)
+
+    def applied_before(self, op: int) -> bytes | None:
+        """The outcome of this operation, if the previous process has applied it for the current request."""
+        return None
+
+    def release_queued(self, ino: InodeId) -> None:
+        """The leader has yet to learn that the file is closed."""
+
+    def release_sent(self, ino: InodeId) -> None:
+        """It was sent all reports about the file."""
+
+
 class Parts:
-    """``metadata`` must have begun its session. :meth:`run` must be running before the first request. ``notes_reads``:
-    whether reads change access times; None: access times are not tracked. ``ordered_names``: changes of names may
-    return before they are on disk, unless closes may not. ``creates_locally`` False: all files are created by the
-    leader. ``share``: see :class:`~shoalfs.fs.base.memory.Budget`."""
+    """:meth:`run` must be running before the first request. ``native``: the extension, if it may create files."""
 
     def __init__(
         self,
-        metadata: MetadataCache,
-        file_table: FileTable,
+        session: MdsClient,
+        chunks: Chunks,
         handles: OpenHandles,
         kernel: Kernel,
-        *,
-        pages: PageVersions | None = None,
-        durable_close: bool = False,
-        ordered_names: bool = False,
-        creates_locally: bool = True,
+        options: PartOptions,
         native: Creates | None = None,
-        chunk_bytes_max: int = SCAN_CHUNK_BYTES_MAX,
-        notes_reads: bool | None = None,
-        share: float = 1.0,
+        handover: Handover | None = None,
     ) -> None:
-        metadata.cache.share = share
-        self._metadata = metadata
-        self.cache = metadata.cache
-        self._file_table = file_table
-        self.releases = ReleaseQueue(metadata)
-        self._scans = ScanPrefetch(
-            metadata, file_table.fetch_many, file_table.counters, chunk_bytes_max=chunk_bytes_max, share=share
+        self.has_page_cache = options.has_page_cache
+        self._handover = handover or Handover()
+        self.core: Core = self._make_core(session, chunks, handles, kernel, options)
+        core, budget = self.core, options.budget
+        self.pending: PendingChanges = PendingChanges(
+            core,
+            lambda file: self._files.unhold(file.ino, file),
+            native,
+            creates_locally=options.creates_locally,
+            is_ordered=options.ordered_names,
+            durable_close=options.durable_close,
         )
-        pages = PageVersions() if pages is None else pages
-        access_times = None
-        if notes_reads is not None:
-            access_times = AccessTimes(metadata, file_table, handles, kernel, notes=notes_reads)
-        files = OpenFiles(
-            metadata,
-            file_table,
+        notes = options.notes_reads
+        self._access_times = None if notes is None else AccessTimes(core, self.pending, notes=notes)
+        attributes = Attributes(core, self.pending, self._access_times)
+        self._opens = NativeOpens(core, self.pending, attributes, durable_close=options.durable_close)
+        self._scans: ScanPrefetch = ScanPrefetch(
+            core.metadata,
+            core.files.fetch_many,
+            self._opens,
+            core.files.counters,
+            on_page=lambda directory, entries: self.vfs.offer_listed(directory, entries),
+            chunk_bytes_max=min(SCAN_CHUNK_BYTES_MAX, budget.cache_bytes // 2),
+            share=budget.share,
+        )
+        self._files: OpenFiles = OpenFiles(core, self.pending, attributes, self._scans, self._opens)
+        self._listings = DirectoryStreams(core, self.pending, self._handover.last_directory_handle)
+        self.vfs: Vfs = Vfs(core, self.pending, attributes, self._files, self._listings, self._scans)
+
+    def _make_core(
+        self, session: MdsClient, chunks: Chunks, handles: OpenHandles, kernel: Kernel, options: PartOptions
+    ) -> Core:
+        share = options.budget.share
+
+        def gone(ino: InodeId) -> None:
+            handles.gone(ino)
+            self.pending.listener.changed(ino)
+
+        def revoke(ino: InodeId) -> None:
+            self.pending.listener.revoke(ino)
+
+        cache = LeaseCache(gone, handles.all_gone, handles.withdraw_name, revoke, kernel.forget_attributes, share)
+        metadata = MetadataCache(
+            session,
+            cache,
             handles,
-            self.releases,
-            self._scans,
-            pages,
             kernel,
-            durable_close=durable_close,
-            access_times=access_times,
+            listener=lambda: self.pending.listener,
+            looked_up=lambda who, directory, inode: self._scans.looked_up(who, directory, inode),
+            applied_before=self._handover.applied_before,
+            clock=options.clock,
         )
-        self.vfs = Vfs(metadata, file_table, files, handles, self._scans, kernel)
-        self._scans.serve(files)
-        self._native_creates: NativeCreates | None = None
-        if native is None or durable_close or not creates_locally:
-            self._directories = DirectoryLeases(metadata, self.releases)
-        else:
-            self._native_creates = NativeCreates(native, metadata, files, file_table, pages, handles)
-            self._directories = DirectoryLeases(metadata, self.releases, self._native_creates.grant)
-        self._entries = EntryLeases(metadata, handles, self.releases, self._directories)
-        metadata.attach(
-            Partners(
-                files=file_table,
-                closes=files.closing,
-                releases=self.releases,
-                directories=self._directories if creates_locally else ABSENT,
-                entries=self._entries,
-                native=self._native_creates or ABSENT,
-                scans=self._scans,
-                is_ordered=ordered_names and creates_locally and not durable_close,
-            )
+        files = FileTable(
+            metadata,
+            chunks,
+            options.budget,
+            replication=options.replication,
+            is_open=handles.is_held if options.reports_opens else lambda ino: False,
+            make=lambda services, inode: self._handover.make_file(self.core, services, inode),
+            has_page_cache=options.has_page_cache,
         )
+        releases = ReleaseQueue(metadata, self._handover.release_queued, self._release_sent)
+        # Without opens, the recorded version is all that tells whether the pages of a file may be used.
+        without_opens = PageVersions(kernel.forget_pages, handles.pieces.withdraw_pieces)
+        pages = PageVersions(share=share) if options.reports_opens else without_opens
+        return Core(session, cache, metadata, files, handles, releases, pages, kernel)
+
+    def _release_sent(self, ino: InodeId) -> None:
+        self._opens.offer(ino)
+        if not self.core.releases.is_queued(ino):
+            self._handover.release_sent(ino)
 
     async def run(self) -> None:
-        """Run until cancelled, which ends all background commits. Call :meth:`end` afterwards."""
-        parts = (
-            self._metadata,
-            self._file_table,
-            self.releases,
-            self._scans,
-            self._directories,
-            self._entries,
-            self.vfs.files.closing,
-            self.vfs.listings,
-        )
+        """Run until cancelled, which ends all background commits. Call :meth:`commit_all` and
+        :meth:`report_all` before."""
+        core = self.core
         async with trio.open_nursery() as nursery:
-            for part in parts:
+            for part in (core.metadata, core.files, core.releases, self.pending, self._scans, self._listings):
                 nursery.start_soon(part.run)
-            if self._native_creates is not None:
-                nursery.start_soon(self._native_creates.run)
-            if self.vfs.attributes.access_times is not None:
-                nursery.start_soon(self.vfs.attributes.access_times.run)
+            if self._access_times is not None:
+                nursery.start_soon(self._access_times.run)
 
-    def end_native_creates(self) -> None:
-        """Take over all files that the native extension has created. It creates no more."""
-        if self._native_creates is not None:
-            self._native_creates.revoke(None)
+    def session_lost(self) -> None:
+        """Uncommitted changes are lost, as documented. Files without any continue under the new session."""
+        self.core.metadata.session_lost()
+        self.pending.session_lost()
+        self.core.handles.registered.clear()
+        self.core.files.lose_all(SessionGone())
 
-    async def end(self) -> None:
-        """:meth:`commit_all`, then :meth:`report_all`."""
-        await self.commit_all()
-        await self.report_all()
+    async def meet_new_leader(self) -> None:
+        handles = self.core.handles
+        await self.core.metadata.meet_new_leader()
+        self.pending.meet_new_leader()
+        handles.registered.update(handles.reported())  # the report to the leader contains them
 
     async def commit_all(self) -> list[str]:
-        """Commit everything durably, with pending files and steps. Returns what was lost, which is logged too."""
-        lost = [f"uncommitted writes are lost: {error}" for error in await self._file_table.flush_all(durable=True)]
-        try:
-            await self._metadata.creates.commit_these(self._metadata.new_files)
-        except ShoalError as error:
-            lost.append(f"pending creates are lost: {error}")
-        try:
-            await self._metadata.creates.commit_steps()
-        except ShoalError as error:
-            lost.append(f"changes of names are lost: {error}")
+        """Commit everything durably. Returns what was lost, which is logged too."""
+        lost = await self.pending.commit_all()
         for line in lost:
             log.error("%s", line)
         return lost
 
     async def report_all(self) -> None:
         """Report access times and closed files. No data depend on that."""
-        if self.vfs.attributes.access_times is not None:
-            await self.vfs.attributes.access_times.send_all()
-        await self.releases.send_all()
+        if self._access_times is not None:
+            await self._access_times.send_all()
+        await self.core.releases.send_all()

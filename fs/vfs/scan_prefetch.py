@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
 import trio
 
@@ -33,6 +33,7 @@ from shoalfs.base.limits import FETCH_BATCH_MAX, GET_MANY_CHUNK_BYTES_MAX, MIB, 
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.metadata_cache import FetchedFile, MetadataCache
 from shoalfs.fs.vfs.named_files import NamedFile, find_files
+from shoalfs.fs.vfs.native_opens import NativeOpens
 from shoalfs.mds import messages as m
 
 SCAN_BYTES_MAX: Final = 64 * MIB  # small files of one mount that were fetched before a program opened them
@@ -85,32 +86,19 @@ class _Ready:
     chunk_bytes: int  # the size of its chunks that were fetched too
 
 
-class Opens(Protocol):
-    """The part that answers opens: see :class:`~shoalfs.fs.vfs.open_files.OpenFiles`."""
-
-    def offer_fetched(
-        self, fetched: FetchedFile, data: bytes | memoryview, directory: InodeId, name: bytes
-    ) -> bool: ...
-
-    def take_back(self, ino: InodeId) -> None: ...
-
-    def read_through(self) -> list[InodeId]: ...
-
-    def was_read(self, fetched: FetchedFile) -> None: ...
-
-    def has_all(self, ino: InodeId) -> bool: ...
-
-
 class ScanPrefetch:
     """``fetch_many`` fetches chunks into a cache, which keeps ``chunk_bytes_max`` of them for a while, and raises
-    nothing. Call :meth:`serve` before the first event; :meth:`run` must be running."""
+    nothing. ``on_page`` gets each page of a directory that is listed because its names are looked up one by one.
+    :meth:`run` must be running."""
 
     def __init__(
         self,
         metadata: MetadataCache,
         fetch_many: Callable[[list[m.Extent], Callable[[ChunkId, memoryview], None]], Awaitable[None]],
+        opens: NativeOpens,
         counters: Counter[str] | None = None,
         *,
+        on_page: Callable[[InodeId, Sequence[m.DirEntry]], None] = lambda directory, entries: None,
         chunk_bytes_max: int = SCAN_CHUNK_BYTES_MAX,
         share: float = 1.0,
     ) -> None:
@@ -127,15 +115,10 @@ class ScanPrefetch:
         self._coming: dict[InodeId, trio.Event] = {}  # being fetched
         self._names_missed: Counter[InodeId] = Counter()
         self._names_threshold: dict[InodeId, int] = {}  # misses until it is listed; default: _NAMES_MISSED
-        # Called with each page of a directory that is listed because its names are looked up one by one.
-        self.on_page: Callable[[InodeId, Sequence[m.DirEntry]], None] = lambda directory, entries: None
-        self._opens: Opens
+        self._on_page = on_page
+        self._opens = opens
         self._offering = trio.Event()  # something was offered to the native extension
         self._send, self._receive = trio.open_memory_channel[_Work](_QUEUED_MAX)
-
-    def serve(self, opens: Opens) -> None:
-        """Set the part that answers opens."""
-        self._opens = opens
 
     # --- what is seen ------------------------------------------------------------------------------------------------
 
@@ -301,7 +284,7 @@ class ScanPrefetch:
         async with aclosing(self._metadata.list_all(who, directory, int(SCAN_FILES_MAX * self._share) // 4)) as pages:
             async for page in pages:
                 self.listed(directory, page.entries)
-                self.on_page(directory, page.entries)
+                self._on_page(directory, page.entries)
                 self.counters["scanned_pages"] += 1
 
     async def fetch_named(self, who: m.Credentials, directory: InodeId, paths: Iterable[bytes]) -> None:

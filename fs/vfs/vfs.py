@@ -10,15 +10,15 @@ Cancelled: every method leaves the mount usable; a mutation may or may not have 
 import errno
 import os
 from collections.abc import Iterable
+from functools import partial
 
 from shoalfs.base.errors import PosixError
-from shoalfs.base.ids import ROOT_INODE, InodeId
-from shoalfs.fs.base.interfaces import Kernel
-from shoalfs.fs.data.file_table import FileTable
+from shoalfs.base.ids import InodeId
+from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.listings_in_flight import ListingsInFlight
-from shoalfs.fs.meta.metadata_cache import MetadataCache
-from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.native.interface import Shown
+from shoalfs.fs.pending.changes import PendingChanges
+from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.derived_attributes import DerivedAttributes
 from shoalfs.fs.vfs.directory_stream import DirectoryStreams
 from shoalfs.fs.vfs.open_files import Caching, OpenFiles
@@ -34,26 +34,27 @@ class Vfs:
 
     def __init__(
         self,
-        metadata: MetadataCache,
-        file_table: FileTable,
+        core: Core,
+        pending: PendingChanges,
+        attributes: Attributes,
         files: OpenFiles,
-        handles: OpenHandles,
+        listings: DirectoryStreams,
         scans: ScanPrefetch,
-        kernel: Kernel,
     ) -> None:
         self.files = files
-        self.attributes = files.attributes
-        derived = DerivedAttributes(metadata, file_table, files)
-        self.xattrs = Xattrs(metadata, derived, self.attributes.seen, self.attributes.set_here)
-        self.listings = DirectoryStreams(metadata, lambda ino: handles.node_of(ino) == ROOT_INODE)
-        self.repeats = RepeatedAnswers(handles, self.attributes)
+        self.attributes = attributes
+        self.listings = listings
+        derived = DerivedAttributes(core, pending, files, attributes)
+        self.xattrs = Xattrs(core.metadata, pending, derived, attributes.seen)
+        self.repeats = RepeatedAnswers(core.handles, attributes)
         self.fetch_named = scans.fetch_named
-        scans.on_page = self.offer_listed
-        self._metadata = metadata
-        self._file_table = file_table
-        self._handles = handles
+        self._cache = core.cache
+        self._metadata = core.metadata
+        self._file_table = core.files
+        self._handles = core.handles
+        self._kernel = core.kernel
+        self._pending = pending
         self._scans = scans
-        self._kernel = kernel
 
     # --- names -------------------------------------------------------------------------------------------------------
 
@@ -76,23 +77,23 @@ class Vfs:
 
     async def mkdir(self, who: m.Credentials, parent: InodeId, name: bytes, mode: int, *, umask: int = 0) -> m.Inode:
         request = m.Mkdir(who, parent, name, mode, umask)
-        return await self._metadata.names.make(request) or await self.attributes.change(m.Op.MKDIR, request)
+        return await self._pending.change_name(request) or await self.attributes.change(m.Op.MKDIR, request)
 
     async def symlink(self, who: m.Credentials, parent: InodeId, name: bytes, target: bytes) -> m.Inode:
         request = m.Symlink(who, parent, name, target)
-        return await self._metadata.names.make(request) or await self.attributes.change(m.Op.SYMLINK, request)
+        return await self._pending.change_name(request) or await self.attributes.change(m.Op.SYMLINK, request)
 
     async def readlink(self, ino: InodeId) -> bytes:
         return (await self._metadata.read(m.READLINK, m.ReadLink(ino))).body.target
 
     async def link(self, who: m.Credentials, ino: InodeId, new_parent: InodeId, new_name: bytes) -> m.Inode:
         request = m.Link(who, ino, new_parent, new_name)
-        linked = await self._metadata.names.link(request)
+        linked = await self._pending.change_name(request)
         return await self.attributes.change(m.Op.LINK, request) if linked is None else self.attributes.seen(linked)
 
     async def unlink(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode:
         request = m.Unlink(who, parent, name)
-        removed = await self._metadata.names.remove(request)
+        removed = await self._pending.change_name(request)
         if removed is None:
             async with self.files.unlinked_here(who, parent, name):
                 removed = (await self._metadata.mutate(m.Op.UNLINK, request, m.Unlinked)).inode
@@ -103,7 +104,7 @@ class Vfs:
 
     async def rmdir(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode:
         request = m.Rmdir(who, parent, name)
-        removed = await self._metadata.names.remove(request)
+        removed = await self._pending.change_name(request)
         if removed is None:
             removed = (await self._metadata.mutate(m.Op.RMDIR, request, m.Unlinked)).inode
         self.files.removed(removed)
@@ -122,14 +123,10 @@ class Vfs:
         name leads to the old bytes or to the new ones. The exception is a pending file that gets a free name: its
         new name is on disk when the file or the directory is synced, like its creation."""
         request = m.Rename(who, parent, name, new_parent, new_name, flags)
-        if self._metadata.creates.rename(request):
+        renamed = await self._pending.rename(request, partial(self._harden, who, parent, name))
+        if renamed is True:
             return
-        is_pending = self._metadata.cache.name(parent, name) in self._metadata.new_files
-        renamed = await self._metadata.names.rename(request, is_synced=False) if is_pending else None
-        if renamed is None:
-            await self._harden(who, parent, name)
-            renamed = await self._metadata.names.rename(request, is_synced=True)
-        if renamed is None:
+        if renamed is False:
             async with self.files.unlinked_here(who, new_parent, new_name):
                 renamed = await self._metadata.mutate(m.Op.RENAME, request, m.Renamed)
         if not self._metadata.keeps_name(new_parent, new_name, renamed.moved.ino):
@@ -184,7 +181,7 @@ class Vfs:
         """What the kernel gets for these entries of a listing now: for each the results of ``newest``, ``view``,
         ``attributes_left_s`` and ``name_left_s`` of :class:`~shoalfs.fs.vfs.attributes.Attributes`."""
         believed = self.left_s() > 0
-        cache, find, view = self._metadata.cache, self._file_table.find, self._metadata.creates.view
+        cache, find, view = self._cache, self._file_table.find, self._metadata.view
         names = cache.names(directory) if believed else {}
         is_forgetting = self._kernel.is_forgetting
         shown: list[Shown] = []
@@ -234,12 +231,7 @@ class Vfs:
     async def fsyncdir(self, number: int) -> None:
         """Commit the pending files of the directory, and all earlier changes of names."""
         listing = self.listings.get(number)
-        directory, creates = listing.ino, self._metadata.creates
-        failure = await self.files.closing.settle(creates.made_in(directory))
-        if failure is not None:
-            raise failure
-        await creates.commit_these(creates.made_in(directory))
-        await self._metadata.names.sync(listing, directory)
+        await self._pending.sync_directory(listing, listing.ino)
 
     # --- files -------------------------------------------------------------------------------------------------------
 
@@ -248,7 +240,7 @@ class Vfs:
     ) -> tuple[m.Inode, int, Caching]:
         """open(2) with O_CREAT. Returns the inode, the handle, and what the kernel may cache."""
         request = m.Create(who, parent, name, mode, exclusive=bool(flags & os.O_EXCL), umask=umask)
-        made = await self._metadata.creates.make(request)
+        made = await self._pending.create(request)
         if made is not None:
             return self.files.made(made, flags)
         created = await self._metadata.mutate(m.Op.CREATE, request, m.Created)

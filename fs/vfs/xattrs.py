@@ -7,6 +7,7 @@ from collections.abc import Callable
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.metadata_cache import MetadataCache
+from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.derived_attributes import DerivedAttributes
 from shoalfs.mds import messages as m
 
@@ -37,20 +38,19 @@ def _permissions_of(value: bytes) -> int | None:
 
 
 class Xattrs:
-    """``seen`` is called with each inode in a reply. ``set_here`` sets attributes of a pending file, if that is
-    possible without the leader. All methods raise ShoalError."""
+    """``seen`` is called with each inode in a reply. All methods raise ShoalError."""
 
     def __init__(
         self,
         metadata: MetadataCache,
+        pending: PendingChanges,
         derived: DerivedAttributes,
         seen: Callable[[m.Inode], m.Inode],
-        set_here: Callable[[m.SetAttr], m.Inode | None] = lambda request: None,
     ) -> None:
         self._metadata = metadata
+        self._pending = pending
         self._derived = derived
         self._seen = seen
-        self._set_here = set_here
 
     async def get(self, who: m.Credentials, ino: InodeId, name: bytes) -> bytes:
         """As getxattr(2). The cached inode is enough for attributes that it cannot have, and for access control lists,
@@ -64,7 +64,7 @@ class Xattrs:
         if name.startswith(b"system.shoal.") and (value := await self._derived.get(who, ino, name)) is not None:
             return value
         if name == m.USAGE_XATTR:
-            await self._metadata.creates.commit_closed()
+            await self._pending.commit_closed()
         if _may_be_absent(name) and not (await self._metadata.getattr(ino)).xattr_bytes:
             self._metadata.offer_bare(ino)
             raise PosixError(errno.ENODATA)
@@ -85,7 +85,7 @@ class Xattrs:
         `cp -a` gives each new file an access control list that only repeats its permissions.
         """
         permissions = _permissions_of(value) if name == m.ACL_ACCESS and not flags else None
-        if permissions is not None and self._set_here(m.SetAttr(who, ino, mode=permissions)) is not None:
+        if permissions is not None and self._pending.set_file_attributes(m.SetAttr(who, ino, mode=permissions)):
             return
         request = m.SetXattr(who, ino, name, value, flags)
         self._seen((await self._metadata.mutate(m.Op.SETXATTR, request, m.Entry)).inode)

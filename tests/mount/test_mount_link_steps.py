@@ -1,5 +1,5 @@
 """Files that get their names by link and unlink, as git's objects do. Which of the links are steps is tested in
-tests/unit/fs/meta/test_file_steps.py."""
+tests/unit/fs/pending/test_file_steps.py."""
 
 import os
 from pathlib import Path

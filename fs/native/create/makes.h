@@ -1,5 +1,5 @@
 /*
- * Creates files without a request to Python, in directories under a write lease (fs/meta/local_create.py).
+ * Creates files without a request to Python, in directories under a write lease (fs/pending/local_create.py).
  *
  * Python grants such a directory together with every name that exists in it or may exist: any other name does not. So LOOKUP
  * of other names is answered here, and CREATE takes one of the inode numbers that Python has provided. Sequential writes and

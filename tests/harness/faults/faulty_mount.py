@@ -16,9 +16,9 @@ from shoalfs.fs.data.extent_fetcher import ExtentFetcher
 from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.raw_handlers import NativeOps
 from shoalfs.fs.fuse.readdirplus import DirectoryPages
-from shoalfs.fs.vfs.deferred_close import DeferredCloses
+from shoalfs.fs.pending.deferred_close import DeferredCloses
+from shoalfs.fs.pending.native_creates import NativeCreates
 from shoalfs.fs.vfs.directory_stream import Listing
-from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.fs.vfs.vfs import Vfs
 
 PLACES = {
@@ -27,7 +27,7 @@ PLACES = {
     "listing": (DirectoryPages, "after"),  # a handler that the native extension calls
     "taking": (NativeOps, "_who"),  # the same, before anything is asked
     "page": (Listing, "_request"),  # in the background, and in front
-    "adopting": (OpenFiles, "adopt_made"),  # taking over from the native extension
+    "adopting": (NativeCreates, "_adopt_pending"),  # taking over from the native extension
     "noting": (DirtyRanges, "_write_in_window"),  # half-way through keeping track
     "committing": (Committer, "_commit_backlog"),  # by a close, an fsync, or in the background
     "closing": (DeferredCloses, "_commit_small_first"),  # many files at a time

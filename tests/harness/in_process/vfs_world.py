@@ -16,13 +16,10 @@ from shoalfs.base.limits import SESSION_TTL_MS
 from shoalfs.chunkserver.server import ServerOptions
 from shoalfs.chunkserver.server import run as run_chunkserver
 from shoalfs.chunkserver.target.target_manager import TargetOptions
-from shoalfs.fs.data.file_table import FileTable
-from shoalfs.fs.meta.metadata_cache import MetadataCache
+from shoalfs.fs.base.interfaces import Chunks
 from shoalfs.fs.meta.open_handles import OpenHandles
-from shoalfs.fs.meta.release_queue import ReleaseQueue
 from shoalfs.fs.vfs.connection import Cluster, connect
-from shoalfs.fs.vfs.parts import Parts
-from shoalfs.fs.vfs.vfs import Vfs
+from shoalfs.fs.vfs.parts import PartOptions, Parts
 from shoalfs.mds.client.session import MdsClient, SessionStart
 from shoalfs.mds.messages import ROOT_CREDENTIALS
 from shoalfs.mds.server import MdsOptions
@@ -66,19 +63,26 @@ class Kernel:
         self.open_recalled.append(inodes)
 
 
-@dataclass
-class Client:
+class Inside:
+    """The parts of a mount, for tests that look into them."""
+
+    def __init__(self, parts: Parts) -> None:
+        core, pending = parts.core, parts.pending
+        self.parts, self.vfs, self.pending = parts, parts.vfs, pending
+        self.session, self.cache, self.metadata, self.data_path = core.session, core.cache, core.metadata, core.files
+        self.handles, self.releases, self.kernel = core.handles, core.releases, core.kernel
+        self.steps, self.closes, self.commits = pending._steps, pending._closes, pending._commits
+        self.directories, self.entries, self.recalls = pending._directories, pending._entries, pending._recalls
+        self.new_files, self.sender = self.steps.files, self.steps._sender
+
+
+class Client(Inside):
     """One mount without a kernel."""
 
-    vfs: Vfs
-    session: MdsClient
-    data_path: FileTable
-    handles: OpenHandles
-    kernel: "Kernel"
-    metadata: MetadataCache
-    releases: ReleaseQueue
-    compiled: CompiledPart
-    _made: int = 0
+    def __init__(self, parts: Parts, compiled: CompiledPart) -> None:
+        super().__init__(parts)
+        self.compiled = compiled
+        self._made = 0
 
     async def write_file(self, name: bytes, data: bytes, parent: InodeId = ROOT_INODE) -> InodeId:
         inode, number, _ = await self.vfs.create(ROOT_CREDENTIALS, parent, name, 0o644, os.O_WRONLY | os.O_CREAT)
@@ -107,7 +111,7 @@ class Client:
     async def own(self, directory: InodeId) -> None:
         """Fill the directory until this mount has it to itself."""
         with trio.fail_after(10):
-            while not (self.metadata.write_leases.keeps(directory) and self.metadata.cache.is_complete(directory)):
+            while not (self.metadata.has_write_lease(directory) and self.cache.is_complete(directory)):
                 await self.write_file(b"own%d" % self._made, b"", directory)
                 self._made += 1
                 await trio.sleep(0.01)
@@ -153,40 +157,17 @@ class World:
     ) -> AsyncIterator[Client]:
         compiled = CompiledPart()
         handles = OpenHandles(native=compiled)
-        kernel = Kernel()
+        options = PartOptions(durable_close=durable_close, ordered_names=ordered_names, notes_reads=notes_reads)
+
+        def make_parts(session: MdsClient, chunks: Chunks) -> Parts:
+            return Parts(session, chunks, handles, Kernel(), options, compiled)
+
         async with (
-            connect(
-                Cluster((MDS,), b"", self.carriers),
-                "test",
-                "test",
-                kernel,
-                handles,
-                lambda metadata, chunks: FileTable(metadata, chunks, is_open=handles.is_held),
-                SessionStart(),
-            ) as connection,
+            connect(Cluster((MDS,), b"", self.carriers), "test", "test", handles, make_parts, SessionStart()) as made,
             trio.open_nursery() as nursery,
         ):
-            parts = Parts(
-                connection.metadata,
-                connection.files,
-                handles,
-                kernel,
-                native=compiled,
-                durable_close=durable_close,
-                ordered_names=ordered_names,
-                notes_reads=notes_reads,
-            )
-            nursery.start_soon(parts.run)
-            yield Client(
-                parts.vfs,
-                connection.session,
-                connection.files,
-                handles,
-                kernel,
-                connection.metadata,
-                parts.releases,
-                compiled,
-            )
+            nursery.start_soon(made.parts.run)
+            yield Client(made.parts, compiled)
             nursery.cancel_scope.cancel()
 
 

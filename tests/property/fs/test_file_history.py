@@ -24,6 +24,7 @@ from harness.in_process.memory_store import MemoryStore
 from harness.in_process.metadata import bounded
 from shoalfs.base.errors import LayoutConflict, PeerUnreachable, ShoalError, TargetFull, from_wire
 from shoalfs.base.ids import ROOT_INODE, InodeId, PoolId, SessionId, TargetId
+from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.data.merging import compaction_policy
@@ -190,7 +191,7 @@ class History:
         self.b_session = self.session()
         created = self.b_session.now(m.Op.CREATE, m.Create(WHO, ROOT_INODE, b"file", 0o644, True))
         self.ino = created.inode.ino
-        self.b = FileTable(self.b_session, self.cluster.servers, cache_bytes=2 * CHUNK)
+        self.b = FileTable(self.b_session, self.cluster.servers, Budget(cache_bytes=2 * CHUNK))
         self.mount_a()
 
     def session(self) -> Session:
@@ -198,7 +199,7 @@ class History:
         return Session(self.cluster, self.sessions)
 
     def mount_a(self) -> None:
-        self.a = FileTable(self.session(), self.cluster.servers, cache_bytes=2 * CHUNK)
+        self.a = FileTable(self.session(), self.cluster.servers, Budget(cache_bytes=2 * CHUNK))
         self.file = self.opened(self.a)
         self.behind = False
 

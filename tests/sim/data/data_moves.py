@@ -22,6 +22,7 @@ from shoalfs.base.ids import ChunkId, InodeId, PoolId, chunk_pg
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.fs.chunks import chunk_writer, encoding
 from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
+from shoalfs.fs.chunks.block_cache import BlockCache
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.data.extent_mover import Control, ExtentMover
@@ -58,7 +59,7 @@ class Mover:
 
     async def move(self, inodes: Sequence[m.Inode], pool: PoolId) -> None:
         bad, counters = BadReplicaReports(self), Counter()
-        reader = ChunkReader(self, self, bad, counters, cache_bytes=1 << 20)
+        reader = ChunkReader(self, self, bad, counters, BlockCache(1 << 20))
         mover = ExtentMover(self, ChunkWriter(self, self, bad, counters), reader)
         with self.life, patch.object(chunk_writer, "prepare", self.prepare), patch("trio.to_thread.run_sync", _at_once):
             self.outcomes = await mover.move(inodes, pool, Control())

@@ -52,7 +52,7 @@ def pieces_of(data: bytes, pool: m.Pool) -> Pieces:
 class Writer:
     """``state``: idle -> storing -> stored -> idle, or gone for good. ``waiting``: targets that were sent the chunk and
     have not answered. ``undurable``: as in fs/data/committer.py. ``makes``: the file is new, and the metadata service
-    is told of it with the extents (fs/vfs/deferred_close.py)."""
+    is told of it with the extents (fs/pending/deferred_close.py)."""
 
     session: SessionId
     ino: InodeId

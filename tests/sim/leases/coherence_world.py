@@ -24,7 +24,10 @@ from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.op_effects import doubtful
 from shoalfs.fs.meta.open_handles import OpenHandles
+from shoalfs.fs.vfs.connection import Dispatcher
+from shoalfs.fs.vfs.parts import PartOptions, Parts
 from shoalfs.mds import messages as m
+from shoalfs.mds.client.ledger import NoLedger
 from shoalfs.mds.client.session import MdsClient
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.model import dentry
@@ -32,7 +35,7 @@ from shoalfs.mds.query import reads
 from sim.broken import Broken
 from sim.leases.hindered import HeldBack, Hindered
 from sim.leases.lease_group import ADDRESSES, NODES, TTL_MS, Group, end_after, run_history, serve_node
-from sim.leases.lease_network import Line, SimFabric, session_of
+from sim.leases.lease_network import Line, SimFabric, parts_of
 
 NAMES = (b"a", b"b", b"c")
 FILES = 3
@@ -79,11 +82,10 @@ class Mount(Hindered):
         self.world, self.number = world, number
         self.line = Line(random.Random(world.chance.random()))
         self.kernel = Kernel()
-        self.metadata = MetadataCache(self.kernel, OpenHandles(), trio.current_time)
+        self.metadata: MetadataCache
         self.session: MdsClient
         # Mutations that nobody waits for any more, by the identity of their requests.
         self._given_up: dict[int, tuple[Any, _Mutation]] = {}
-        self._doubt, self.metadata._doubt = self.metadata._doubt, self._decided
 
     def _decided(self, request: Any, error: ShoalError | None = None) -> None:
         """Something became of a mutation, and nobody knows what. It is over for us, unless it is only given up now."""
@@ -93,13 +95,20 @@ class Mount(Hindered):
             self.world.finish(mutation)
 
     async def run(self, *, task_status: "trio.TaskStatus[None]") -> None:
-        fabric, name = self.world.fabric, f"mount{self.number}"
-        lost = self.metadata.session_lost
+        handles, options = OpenHandles(), PartOptions(creates_locally=False, clock=trio.current_time)
+
+        def make(session: MdsClient) -> Parts:
+            return Parts(session, None, handles, self.kernel, options)  # no file has chunks
+
+        calls = Dispatcher(handles, NoLedger())
         async with (
-            session_of(fabric, self.line, ADDRESSES, name, self.metadata, on_lost=lost) as self.session,
+            parts_of(self.world.fabric, self.line, ADDRESSES, f"mount{self.number}", calls, make) as parts,
             trio.open_nursery() as nursery,
         ):
+            self.session, self.metadata = parts.core.session, parts.core.metadata
+            self._doubt, self.metadata.invalidate_doubtful = self.metadata.invalidate_doubtful, self._decided
             nursery.start_soon(self.metadata.run)
+            nursery.start_soon(parts.pending.run)
             task_status.started()
             await trio.sleep_forever()
 

@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from harness.in_process.vfs_world import Inside
 from harness.native.compiled_part import CompiledPart, Programs
-from shoalfs.base.errors import SessionGone, ShoalError
+from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.gather import settle_all
-from shoalfs.fs.data.file_table import FileTable
-from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
-from shoalfs.fs.vfs.parts import Parts
-from shoalfs.fs.vfs.vfs import Vfs
+from shoalfs.fs.vfs.connection import Dispatcher
+from shoalfs.fs.vfs.parts import PartOptions, Parts
 from shoalfs.mds import messages as m
+from shoalfs.mds.client.ledger import NoLedger
 from shoalfs.mds.client.session import MdsClient
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from sim.broken import Broken
@@ -27,7 +27,7 @@ from sim.leases.file_histories import LogCall
 from sim.leases.file_kernel import FileKernel
 from sim.leases.hindered import Hindered
 from sim.leases.lease_group import ADDRESSES
-from sim.leases.lease_network import Line, session_of
+from sim.leases.lease_network import Line, parts_of
 
 if TYPE_CHECKING:
     from sim.leases.file_world import FileWorld
@@ -41,7 +41,7 @@ FIRST = b"0-000000"
 _PAGE_BYTES = 1 << 16
 
 
-class FileMount(Hindered):
+class FileMount(Hindered, Inside):
     """One mount with its kernel and its programs, until it is killed."""
 
     def __init__(self, world: "FileWorld", number: int) -> None:
@@ -49,44 +49,36 @@ class FileMount(Hindered):
         self.line = Line(random.Random(world.chance.random()))
         self.kernel = FileKernel()
         self.handles = OpenHandles()
-        self.metadata = MetadataCache(self.kernel, self.handles, trio.current_time)
         self.compiled = CompiledPart(believed=lambda: bool(self.metadata.left_s()))
-        self.session: MdsClient
-        self.vfs: Vfs
         self.programs: Programs
         self.scope = trio.CancelScope()
-        leases = self.metadata.write_leases
-        self._write_back, leases.handle_write_back = leases.handle_write_back, self._noted_write_back
 
-    async def _noted_write_back(self, call: Any, request: m.WriteBack, payload: memoryview) -> m.WrittenBack:
-        answer = await self._write_back(call, request, payload)
+    async def _noted_write_back(self, request: m.WriteBack) -> m.WrittenBack:
+        answer = await self._write_back(request)
         if not answer.done:
             self.world.excuse("could not commit", self.session.session, request.ino)
         return answer
 
     async def run(self, *, task_status: "trio.TaskStatus[None]") -> None:
-        data_paths: list[FileTable] = []
         self.started: list[Running] = []
+        options = PartOptions(ordered_names=self.world.ordered_names, has_page_cache=False, clock=trio.current_time)
+        calls = Dispatcher(self.handles, NoLedger())
+
+        def make(session: MdsClient) -> Parts:
+            return Parts(session, self.world.servers, self.handles, self.kernel, options, self.compiled)
 
         def lost() -> None:
             self.world.heard_of_loss(self.session.session)
-            self.metadata.session_lost()
-            self.handles.registered.clear()
-            for data_path in data_paths:
-                data_path.lose_all(SessionGone())
+            self.parts.session_lost()
 
-        fabric, name = self.world.fabric, f"mount{self.number}"
+        calls.owner.on_lost = lost
         with self.scope:
-            async with session_of(
-                fabric, self.line, ADDRESSES, name, self.metadata, on_lost=lost, opens=self.handles.open_inodes
-            ) as self.session:
-                data_path = FileTable(self.metadata, self.world.servers)
-                data_paths.append(data_path)
-                ordered = self.world.ordered_names
-                parts = Parts(
-                    self.metadata, data_path, self.handles, self.kernel, native=self.compiled, ordered_names=ordered
+            async with parts_of(self.world.fabric, self.line, ADDRESSES, f"mount{self.number}", calls, make) as parts:
+                Inside.__init__(self, parts)
+                self._write_back, self.pending.handle_write_back = (
+                    self.pending.handle_write_back,
+                    self._noted_write_back,
                 )
-                self.vfs = parts.vfs
                 self.programs = Programs(self.vfs, self.compiled)
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(parts.run)

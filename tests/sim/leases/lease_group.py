@@ -18,8 +18,7 @@ from harness.in_process.metadata import CLUSTER, LAYOUT, POOLS
 from harness.native import compiled_part
 from shoalfs.base.errors import NotLeader, PeerUnreachable
 from shoalfs.fs.data import file_data as file_module
-from shoalfs.fs.meta import local_create, local_names
-from shoalfs.fs.vfs import native_creates
+from shoalfs.fs.pending import local_create, local_names, native_creates
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import leader_finder as leader_module
 from shoalfs.mds.client import session as client_module

@@ -10,12 +10,12 @@ from typing import Any
 import trio
 
 from harness.in_process.memory_carrier import MemoryFabric, MemoryLink
-from shoalfs.fs.meta.metadata_cache import MetadataCache
+from shoalfs.fs.vfs.connection import Dispatcher
+from shoalfs.fs.vfs.parts import Parts
 from shoalfs.mds import messages as m
-from shoalfs.mds.client.session import MdsClient, SessionOwner, open_session
+from shoalfs.mds.client.session import MdsClient, open_session
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
-from shoalfs.transport.rpc.service import Service
 from shoalfs.transport.wire.link import LinkInfo
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
 
@@ -118,21 +118,20 @@ class MountFabric:
 
 
 @asynccontextmanager
-async def session_of(
-    fabric: SimFabric, line: Line, addresses: list[str], name: str, metadata: MetadataCache, **how: Callable[..., Any]
-) -> AsyncIterator[MdsClient]:
-    """The session of one mount over its line, with the pushes of the leader going to ``metadata``."""
-    service = Service()
-    service.add(m.INVALIDATE, metadata.handle_invalidate)
-    service.add(m.WRITE_BACK, metadata.write_leases.handle_write_back)
+async def parts_of(
+    fabric: SimFabric,
+    line: Line,
+    addresses: list[str],
+    name: str,
+    calls: Dispatcher,
+    make: Callable[[MdsClient], Parts],
+) -> AsyncIterator[Parts]:
+    """The parts of one mount, with its session over its line."""
     carriers = Carriers(MountFabric(fabric, line))
     hello = Hello(PROTOCOL_VERSION, b"", m.CLIENT, name)
-    owner = SessionOwner(
-        writes=metadata.write_leases.kept, on_new_leader=metadata.meet_new_leader, take_used=metadata.take_used, **how
-    )
     async with (
-        open_network(carriers, hello, service, chance=line.chance.random) as network,
-        open_session(network, addresses, name, owner=owner) as session,
+        open_network(carriers, hello, calls.service, chance=line.chance.random) as network,
+        open_session(network, addresses, name, owner=calls.owner) as session,
     ):
-        metadata.begin(session)
-        yield session
+        calls.parts = make(session)
+        yield calls.parts

@@ -15,9 +15,10 @@ from shoalfs.fs.data.appends import Appends
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.lease_table import Asking
 from shoalfs.fs.meta.metadata_cache import MetadataCache
-from shoalfs.fs.meta.write_leases import WriteLeases
+from shoalfs.fs.meta.page_versions import PageVersions
+from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.fs.vfs.open_files import OpenFiles
-from shoalfs.fs.vfs.page_versions import PageVersions
+from shoalfs.fs.vfs.parts import Parts
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.coherence import Coherence
 from shoalfs.mds.leases.lease_table import LeaseTable
@@ -115,26 +116,26 @@ def a_new_leader_does_not_believe_who_keeps_what(patch: Patch) -> None:
 
 @mistake()
 def a_lease_that_is_called_back_is_used_on(patch: Patch) -> None:
-    real = WriteLeases.handle_write_back
+    real = WriteRecalls.handle_write_back
 
-    async def handle(self: Any, call: Any, request: Any, payload: Any) -> m.WrittenBack:
-        kept = set(self.cache.writes)
-        answer = await real(self, call, request, payload)
-        self.cache.writes |= kept
+    async def handle(self: Any, request: Any) -> m.WrittenBack:
+        kept = set(self._cache.writes)
+        answer = await real(self, request)
+        self._cache.writes |= kept
         return answer
 
-    patch.setattr(WriteLeases, "handle_write_back", handle)
+    patch.setattr(WriteRecalls, "handle_write_back", handle)
 
 
 @mistake()
 def written_back_is_said_before_it_is_done(patch: Patch) -> None:
-    async def handle(self: Any, call: Any, request: Any, payload: Any) -> m.WrittenBack:
-        self.cache.drop_write(request.ino)
+    async def handle(self: Any, request: Any) -> m.WrittenBack:
+        self._cache.drop_write(request.ino)
         self._nursery.start_soon(self._files.write_back, request.ino)
         await trio.lowlevel.checkpoint()
         return m.WrittenBack(done=True)
 
-    patch.setattr(WriteLeases, "handle_write_back", handle)
+    patch.setattr(WriteRecalls, "handle_write_back", handle)
 
 
 @mistake()
@@ -145,29 +146,29 @@ def a_grant_that_comes_late_is_believed(patch: Patch) -> None:
 
 @mistake("leader", "crash")
 def a_new_leader_is_not_told_what_is_kept(patch: Patch) -> None:
-    patch.setattr(WriteLeases, "kept", lambda self: ())
+    patch.setattr(WriteRecalls, "kept", lambda self: ())
 
     async def meet(self: Any) -> None:
-        self.drop_everything()
+        self.core.metadata.drop_everything()
         await trio.lowlevel.checkpoint()
 
-    patch.setattr(MetadataCache, "meet_new_leader", meet)
+    patch.setattr(Parts, "meet_new_leader", meet)
 
 
 @mistake("leader", "crash", "reset")
 def a_commit_that_was_called_back_ends_with_the_connection(patch: Patch) -> None:
     """Found. The commit was cut short, of what was being committed no new leader knew, and it was repeated later."""
 
-    async def handle(self: Any, call: Any, request: Any, payload: Any) -> m.WrittenBack:
+    async def handle(self: Any, request: Any) -> m.WrittenBack:
         if request.session != self._session.session:
             return m.WrittenBack(done=True)
-        self.cache.drop_write(request.ino)
+        self._cache.drop_write(request.ino)
         done = False
         with trio.move_on_after(self._session.ttl_ms * 0.2 / 1000):
             done = await self._files.write_back(request.ino)
         return m.WrittenBack(done)
 
-    patch.setattr(WriteLeases, "handle_write_back", handle)
+    patch.setattr(WriteRecalls, "handle_write_back", handle)
 
 
 @mistake("evict", "cut", "stop")
@@ -184,7 +185,7 @@ def a_close_reports_an_open_that_is_under_way(patch: Patch) -> None:
     real = OpenFiles._ask_open
 
     async def ask(self: Any, who: Any, ino: Any, access: int) -> Any:
-        self._unhold(ino, None)
+        self.unhold(ino, None)
         try:
             return await real(self, who, ino, access)
         finally:

@@ -44,13 +44,13 @@ def test_with_nothing_broken_nothing_fails():
 def acknowledged_before_it_is_dropped(patch: pytest.MonkeyPatch) -> None:
     real = MetadataCache.handle_invalidate
 
-    async def early(self, call, request, payload):
-        trio.lowlevel.spawn_system_task(late, self, call, request, payload)
-        return type(await real(self, call, type(request)(request.session), payload))()
+    async def early(self, request):
+        trio.lowlevel.spawn_system_task(late, self, request)
+        return type(await real(self, type(request)(request.session)))()
 
-    async def late(self, call, request, payload):
+    async def late(self, request):
         await trio.sleep(0.05)
-        await real(self, call, request, payload)
+        await real(self, request)
 
     patch.setattr(MetadataCache, "handle_invalidate", early)
 

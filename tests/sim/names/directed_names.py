@@ -77,7 +77,7 @@ async def files_are_made_where_names_are_not_all_known(world: NameWorld) -> None
     maker = await _granted(world)
     await maker.make("a", may_close=False)
     await maker.mount.programs.fsyncdir(world.directory)
-    maker.mount.metadata.cache.drop(names=[(world.directory, b"a")])  # as after a mutation that has failed
+    maker.mount.cache.drop(names=[(world.directory, b"a")])  # as after a mutation that has failed
     await maker.make("a", may_close=False)
 
 
@@ -89,7 +89,7 @@ async def the_lease_is_given_beside_those_who_know_the_names(world: NameWorld) -
     for number in range(8):  # enough for the lease, and too few for a recall of all names
         await maker.make(f"other{number}", may_close=False)
     await trio.sleep(0.3)
-    assert maker.mount.metadata.write_leases.keeps(world.directory)
+    assert maker.mount.metadata.has_write_lease(world.directory)
     await maker.make("a", may_close=False)
     await trio.sleep(0.001)
     await looker.see("a")

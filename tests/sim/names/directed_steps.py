@@ -41,18 +41,18 @@ async def _take(changer: Changer, directory: Node) -> None:
         await changer.mkdir(directory, b"busy")
         await changer.remove(directory, b"busy")
     await changer.sync()
-    assert changer.mount.metadata.write_leases.keeps(directory.ino)
+    assert changer.mount.metadata.has_write_lease(directory.ino)
 
 
 def _has_steps(changer: Changer, count: int) -> None:
-    assert changer.mount.metadata.steps.steps == count
+    assert changer.mount.steps.steps == count
 
 
 async def _file_as_step(changer: Changer, directory: Node, name: bytes) -> Node:
     await trio.sleep(0.3)  # until the native extension has the directory, and inode numbers
     file = await changer.create(directory, name, b"data")
     changer.mount.compiled.give()
-    assert file.ino in changer.mount.metadata.steps
+    assert file.ino in changer.mount.steps
     return file
 
 
@@ -340,7 +340,7 @@ async def the_leader_changes_after_a_close_has_dropped_the_lease_of_a_step(world
     await changer.chmod(file)
     await changer.mount.close(await changer.mount.open(file.ino, os.O_RDONLY))
     _has_steps(changer, 1)
-    assert not changer.mount.metadata.write_leases.keeps(file.ino)
+    assert not changer.mount.metadata.has_write_lease(file.ino)
     await world.replace_leader()
     await looker.stat(changer.tree, file)
 

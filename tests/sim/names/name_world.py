@@ -168,7 +168,7 @@ class NameProgram(Running):
                 return
         draw = self.chance.random()
         name = self.chance.choice(NAMES)
-        is_own = self.mount.metadata.write_leases.keeps(self.world.directory)
+        is_own = self.mount.metadata.has_write_lease(self.world.directory)
         if draw < (0.05 if is_own else 0.30):
             await self.fill()
         elif draw < 0.40:

@@ -8,11 +8,14 @@ from harness.native.compiled_part import CompiledPart
 from shoalfs.base.ids import SessionId
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.data.pending_writes import NOTHING
-from shoalfs.fs.meta.directory_leases import DirectoryLeases
 from shoalfs.fs.meta.lease_table import UNKNOWN, LeaseCache
-from shoalfs.fs.meta.local_create import LocalCreates
 from shoalfs.fs.meta.metadata_cache import MetadataCache
-from shoalfs.fs.meta.write_leases import WriteLeases
+from shoalfs.fs.pending.changes import PendingChanges
+from shoalfs.fs.pending.commits import Commits
+from shoalfs.fs.pending.directory_leases import DirectoryLeases
+from shoalfs.fs.pending.leased_view import LeasedView
+from shoalfs.fs.pending.local_create import LocalCreates
+from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds import messages as m
@@ -60,30 +63,30 @@ def what_was_made_is_not_told_when_it_is_called_back(patch: Patch) -> None:
     async def tell_nothing(self: Any, directory: Any) -> bool:
         return True
 
-    patch.setattr(LocalCreates, "commit_all_in", tell_nothing)
+    patch.setattr(Commits, "commit_all_in", tell_nothing)
 
 
 @mistake
 def files_are_made_where_names_are_not_all_known(patch: Patch) -> None:
-    real = LocalCreates._may_make
+    real = LeasedView.may_make
 
     def may_make(self: Any, request: Any) -> bool:
         if self._cache.name(request.parent, request.name) is not UNKNOWN:
             return real(self, request)
         return request.parent in self._cache.writes and self._cache.inode(request.parent) is not None
 
-    patch.setattr(LocalCreates, "_may_make", may_make)
+    patch.setattr(LeasedView, "may_make", may_make)
 
 
 @mistake
 def files_are_made_after_it_was_called_back(patch: Patch) -> None:
-    real = LocalCreates._may_make
+    real = LeasedView.may_make
 
     def may_make(self: Any, request: Any) -> bool:
         self._cache.writes.add(request.parent)
         return real(self, request)
 
-    patch.setattr(LocalCreates, "_may_make", may_make)
+    patch.setattr(LeasedView, "may_make", may_make)
 
 
 @mistake
@@ -96,11 +99,10 @@ def a_sync_of_the_directory_does_not_tell(patch: Patch) -> None:
 
 @mistake
 def a_sync_of_the_directory_leaves_bytes_out(patch: Patch) -> None:
-    async def fsyncdir(self: Any, number: int) -> None:
-        creates = self._metadata.creates
-        await creates.commit_these(creates.made_in(self.listings.get(number).ino))
+    async def sync_directory(self: Any, handle: Any, directory: Any) -> None:
+        await self._commits.commit_these(self._steps.made_in(directory))
 
-    patch.setattr(Vfs, "fsyncdir", fsyncdir)
+    patch.setattr(PendingChanges, "sync_directory", sync_directory)
 
 
 @mistake
@@ -126,7 +128,7 @@ def mutations_overtake_what_was_made(patch: Patch) -> None:
     async def settle(self: Any, request: Any) -> None:
         return None
 
-    patch.setattr(LocalCreates, "settle", settle)
+    patch.setattr(Commits, "settle", settle)
 
 
 # --- the native extension
@@ -147,26 +149,26 @@ def the_compiled_part_goes_on_after_the_lease_was_called_back(patch: Patch) -> N
 @mistake
 def a_new_leader_is_not_told_of_what_the_compiled_part_made(patch: Patch) -> None:
     def unwritten(self: Any) -> Any:
-        dirty = (ino for ino in self.cache.writes | self._owed if self._files.is_dirty(ino))
-        return (*dirty, *self.creates.steps.directories)
+        dirty = (ino for ino in self._cache.writes | self._owed if self._files.is_dirty(ino))
+        return (*dirty, *self._steps.directories)
 
-    patch.setattr(WriteLeases, "_unwritten", unwritten)
+    patch.setattr(WriteRecalls, "_unwritten", unwritten)
     patch.setattr(MetadataCache, "drop_everything", _drops_without_revoking(MetadataCache.drop_everything))
 
 
 def _drops_without_revoking(real: Any) -> Any:
     def drop_everything(self: Any) -> None:
-        native = self._native
-        self._native = SimpleNamespace(take=native.take, revoke=lambda directory: None, changed=native.changed)
+        listener = self._listener
+        self._listener = SimpleNamespace(revoke=lambda directory: None)
         real(self)
-        self._native = native
+        self._listener = listener
 
     return drop_everything
 
 
 @mistake
 def the_compiled_part_is_not_told_of_names_that_are_there(patch: Patch) -> None:
-    patch.setattr(LocalCreates, "names_in", lambda self, directory: [])
+    patch.setattr(LeasedView, "names_in", lambda self, directory: [])
 
 
 @mistake

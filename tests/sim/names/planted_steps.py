@@ -4,12 +4,13 @@ history of directed_steps.py must find it."""
 from collections.abc import Callable
 from typing import Any
 
-from shoalfs.fs.meta.local_create import LocalCreates
-from shoalfs.fs.meta.local_names import LocalNames
-from shoalfs.fs.meta.lost_steps import LostSteps
-from shoalfs.fs.meta.new_file import NewFile
-from shoalfs.fs.meta.step_list import StepList
-from shoalfs.fs.meta.write_leases import WriteLeases
+from shoalfs.fs.pending.commits import Commits
+from shoalfs.fs.pending.leased_view import LeasedView
+from shoalfs.fs.pending.local_names import LocalNames
+from shoalfs.fs.pending.lost_steps import LostSteps
+from shoalfs.fs.pending.new_file import NewFile
+from shoalfs.fs.pending.step_list import Sender, StepList
+from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.coherence import Coherence
 from shoalfs.mds.ops.namespace import steps
@@ -66,21 +67,21 @@ def steps_are_applied_after_one_was_refused(patch: Patch) -> None:
 @found_by(histories.a_recall_in_the_middle_of_a_list)
 def a_recall_does_not_wait_for_steps(patch: Patch) -> None:
     async def commit_all_in(self: Any, ino: Any) -> bool:
-        await self.commit_these(self.made_in(ino))
+        await self.commit_these(self._steps.made_in(ino))
         return True
 
-    patch.setattr(LocalCreates, "commit_all_in", commit_all_in)
+    patch.setattr(Commits, "commit_all_in", commit_all_in)
 
 
 @found_by(histories.a_file_that_another_mount_has_cached_is_removed)
 def the_lease_of_the_directory_is_enough(patch: Patch) -> None:
-    real = LocalCreates.under_lease
+    real = LeasedView.under_lease
 
     def under_lease(self: Any, ino: Any) -> Any:
         inode = self._cache.inode(ino)
         return inode if inode is not None and inode.is_file else real(self, ino)
 
-    patch.setattr(LocalCreates, "under_lease", under_lease)
+    patch.setattr(LeasedView, "under_lease", under_lease)
 
 
 @found_by(histories.a_file_that_another_mount_has_cached_is_linked)
@@ -109,13 +110,13 @@ def a_recall_of_a_file_does_not_wait_for_steps(patch: Patch) -> None:
 
 @found_by(histories.a_lease_falls_idle_while_its_steps_are_on_their_way)
 def a_release_overtakes_steps(patch: Patch) -> None:
-    real = LocalCreates._read_by
-    patch.setattr(LocalCreates, "_read_by", lambda self, what: () if isinstance(what, m.Release) else real(self, what))
+    real = Commits._read_by
+    patch.setattr(Commits, "_read_by", lambda self, what: () if isinstance(what, m.Release) else real(self, what))
 
 
 @found_by(histories.steps_between_closed_files)
 def steps_overtake_closed_files(patch: Patch) -> None:
-    patch.setattr(LocalCreates, "closed", lambda self, ino: None)
+    patch.setattr(StepList, "place", lambda self, ino: None)
 
 
 @found_by(histories.a_file_is_renamed_to_a_name_that_a_later_step_has_freed)
@@ -164,18 +165,18 @@ def a_batch_is_repeated_under_a_new_number(patch: Patch) -> None:
 
 @found_by(histories.the_leader_changes_amid_steps)
 def a_new_leader_is_not_told_of_steps(patch: Patch) -> None:
-    patch.setattr(WriteLeases, "kept", WriteLeases._unwritten)
+    patch.setattr(WriteRecalls, "kept", WriteRecalls._unwritten)
 
 
 @found_by(histories.the_leader_changes_after_a_close_has_dropped_the_lease_of_a_step)
 def a_new_leader_is_told_only_of_leases_that_the_mount_still_uses(patch: Patch) -> None:
-    real = WriteLeases.kept
-    patch.setattr(WriteLeases, "kept", lambda self: tuple(filter(self.keeps, real(self))))
+    real = WriteRecalls.kept
+    patch.setattr(WriteRecalls, "kept", lambda self: tuple(filter(self._cache.writes.__contains__, real(self))))
 
 
 @found_by(histories.steps_come_after_a_recall_has_waited_in_vain)
 def what_was_refused_stays_cached(patch: Patch) -> None:
-    patch.setattr(LocalNames, "lost", lambda self, inodes, count, error: self.losses.add(inodes))
+    patch.setattr(Sender, "lost", lambda self, inodes, count, error: self._losses.add(inodes))
 
 
 @found_by(histories.steps_come_after_a_recall_has_waited_in_vain)

@@ -64,7 +64,7 @@ class StepWorld(FileWorld):
         """Wait a little for a mount that has steps in its list: that lasts only milliseconds."""
         for _ in range(100):
             for mount in self.mounts:
-                if mount.metadata.steps.steps and not mount.line.cuts:
+                if mount.steps.steps and not mount.line.cuts:
                     return mount
             await trio.sleep(0.004)
         return None
@@ -105,7 +105,7 @@ class StepWorld(FileWorld):
                 raise Broken(f"{tree.states[tree.returned].call} was never committed")
         for _, _, opens, _ in self.group.states[self.group.leader].sessions.describe(0):
             self.counts["held in the end"] += opens
-        self.counts["steps"] = sum(mount.metadata.names.made for mount in self._changing)
+        self.counts["steps"] = sum(mount.pending.counts.steps_made for mount in self._changing)
 
     def check(self) -> None:
         with self.group.store.read() as txn:

@@ -6,7 +6,7 @@ import stat
 import pytest
 import trio
 
-from shoalfs.fs.meta import step_list
+from shoalfs.fs.pending import step_list
 from sim.broken import Broken
 from sim.leases.file_world import CAUSES, play
 from sim.names.directed_steps import DIRECTED, PAUSE_S
@@ -40,8 +40,8 @@ def test_without_faults_nothing_fails_and_many_calls_are_steps():
 def test_a_slow_program_has_few_batches_and_all_is_committed_soon_without_fsync():
     async def script(world: StepWorld) -> None:
         changer = Changer(world.mounts[0])
-        top, steps = await changer.plant(), changer.mount.metadata.steps
-        await changer.mount.metadata._directories._ask_now(top.ino)
+        top, steps = await changer.plant(), changer.mount.steps
+        await changer.mount.directories._ask_now(top.ino)
         for number in range(50):
             await changer.create(await changer.mkdir(top, b"%d" % number), b"f", LARGE if number % 3 else b"data")
             await trio.sleep(0.02)

@@ -23,14 +23,14 @@ async def client(tmp_path):
         directory = (await client.stat("/d")).ino
         for round_ in range(100):
             await client.write_many((f"/d/first{round_}-{n}", b"") for n in range(20))
-            if client.shared.metadata.write_leases.keeps(directory):
+            if client.shared.metadata.has_write_lease(directory):
                 break
-        assert client.shared.metadata.write_leases.keeps(directory)
+        assert client.shared.metadata.has_write_lease(directory)
         yield client
 
 
 def uncommitted(client):
-    return list(client.shared.metadata.new_files), client.shared.metadata.steps.steps, client.shared.files.dirty_bytes
+    return list(client.shared.pending._steps.files), client.shared.pending.counts.steps, client.shared.files.dirty_bytes
 
 
 @pytest.mark.parametrize("size", [0, 100, 30_000])

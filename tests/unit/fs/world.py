@@ -32,6 +32,7 @@ from shoalfs.base.ids import ChunkId, InodeId, PgId, PoolId, SessionId, TargetId
 from shoalfs.base.limits import EXTENTS_PER_COMMIT_MAX
 from shoalfs.base.method import Nothing
 from shoalfs.chunkserver.client.messages import ChainLink, PutChain
+from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.mds import messages as m
 
@@ -455,7 +456,8 @@ class World:
     def mount(self, **options: Any) -> FileTable:
         """A client without its background tasks."""
         self.clients.append(Client(self.service, len(self.clients) + 1))
-        return FileTable(self.clients[-1], self.servers, **options)
+        budget = Budget(**{name: options.pop(name) for name in ("dirty_bytes", "cache_bytes") if name in options})
+        return FileTable(self.clients[-1], self.servers, budget, **options)
 
     @asynccontextmanager
     async def running(self, **options: Any) -> AsyncIterator[FileTable]:

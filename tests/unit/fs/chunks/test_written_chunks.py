@@ -10,9 +10,7 @@ CACHE = 16 * SIZE
 
 
 def mount_of(world, **options):
-    mount = world.mount(**options)
-    mount.reads_into_page_cache()
-    return mount
+    return world.mount(has_page_cache=True, **options)
 
 
 async def written(world, mount, data, piece_bytes=MIB):

@@ -11,7 +11,7 @@ from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds.messages import GETATTR, CommitInline, Committed, GetAttr, Op, Patch, SetAttr
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from unit.fs.meta.test_directory_leases import TTL_MS, alone
+from unit.fs.pending.test_directory_leases import TTL_MS, alone
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ async def sync(one, ino, number):
 
 
 async def tell(one, ino, number):
-    await one.metadata.creates.commit(ino)
+    await one.commits.commit(ino)
     await one.close(number)
 
 
@@ -49,7 +49,7 @@ async def test_a_new_file_keeps_the_times_that_were_told(cluster, data, commit):
         await trio.sleep(0.02)
         await commit(one, ino, number)
         await trio.sleep(0.02)
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         found = [await client.vfs.lookup(ROOT, directory, b"f") for client in (one, two)]
         assert [times(inode) for inode in found] == [times(told)] * 2
         if commit is close:
@@ -60,12 +60,12 @@ async def test_a_new_file_keeps_the_times_that_were_told(cluster, data, commit):
 async def test_a_file_of_which_the_leader_knows_keeps_all_times(cluster, data):
     async with cluster.client() as one:
         ino, number = await one.make(b"f", ROOT_INODE)
-        await one.metadata.creates.commit(ino)
+        await one.commits.commit(ino)
         await one.vfs.files.write(number, 0, data)
         told = one.vfs.attributes.view(await one.vfs.attributes.getattr(ino))
         await trio.sleep(0.02)
         await one.close(number)
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         found = await one.vfs.attributes.getattr(ino)
         assert (*times(found), found.ctime_ns) == (*times(told), told.ctime_ns)
 
@@ -133,7 +133,7 @@ async def test_files_are_in_the_order_in_which_they_were_written(cluster):
             await one.close(number)
             await trio.sleep(0.002)
             inos.append(ino)
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         times_ns = [(await one.session.read(GETATTR, GetAttr(ino))).body.inode.mtime_ns for ino in inos]
         assert times_ns == sorted(set(times_ns))
 
@@ -143,7 +143,7 @@ async def test_the_time_of_a_slow_write_does_not_hide_a_later_one(cluster):
     async with cluster.client() as one, cluster.client() as two:
         ino = await one.write_file(b"f", b"first")
         early = time.time_ns()
-        one.metadata.creates.keep_times(replace(await one.vfs.attributes.getattr(ino), mtime_ns=early, size_bytes=5))
+        one.metadata.keep_times(replace(await one.vfs.attributes.getattr(ino), mtime_ns=early, size_bytes=5))
         await trio.sleep(0.02)
         await two.write_file(b"f", b"other")
         later = (await two.vfs.attributes.getattr(ino)).mtime_ns

@@ -9,8 +9,8 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.meta.open_handles import REPORTED_MAX, OpenHandles
+from shoalfs.fs.meta.page_versions import PageVersions
 from shoalfs.fs.meta.release_queue import _DELAY_S
-from shoalfs.fs.vfs.page_versions import PageVersions
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.messages import SetAttr
 from unit.fs.meta.test_metadata_cache import live_sessions
@@ -24,7 +24,7 @@ async def cluster(tmp_path):
 
 def known_files(client: Client) -> KnownFiles:
     client.vfs.files._pages = PageVersions(client.kernel.forget_pages)
-    return KnownFiles(client.vfs.files, client.handles, client.vfs.files._pages, client.kernel)
+    return KnownFiles(client.vfs.files, client.vfs.attributes, client.handles, client.vfs.files._pages, client.kernel)
 
 
 async def look_up(client: Client, known: KnownFiles, name: bytes) -> InodeId:
@@ -68,9 +68,9 @@ async def test_what_is_not_leased_is_open_for_the_leader(cluster):
         known = known_files(two)
         await one.write_file(b"f", b"bytes")
         ino = await look_up(two, known, b"f")
-        two.metadata.cache.drop(inodes=[ino])
+        two.cache.drop(inodes=[ino])
         two.handles.registered.clear()
-        two.metadata.cache.learn_inode = lambda asking, inode: None
+        two.cache.learn_inode = lambda asking, inode: None
         await known.before_open(await two.vfs.attributes.getattr(ino))
         assert ino in two.handles.registered
         await one.vfs.unlink(ROOT, ROOT_INODE, b"f")
@@ -183,7 +183,7 @@ async def test_nobody_is_told_while_pages_are_being_dropped(cluster):
 
 
 async def test_pages_of_which_the_version_is_forgotten_are_dropped(cluster, monkeypatch):
-    monkeypatch.setattr("shoalfs.fs.vfs.page_versions._ENTRIES_MAX", 2)
+    monkeypatch.setattr("shoalfs.fs.meta.page_versions._ENTRIES_MAX", 2)
     async with cluster.client() as one:
         known = known_files(one)
         inodes = [await one.write_file(b"f%d" % n, b"bytes") for n in range(3)]

@@ -54,7 +54,7 @@ async def filled(client, count=40):
     names = [b"n" * (1 + number % 9) + b"%03d" % number for number in range(count)]
     for name in names:
         await client.write_file(name, b"")
-    await client.vfs.files.closing.settle()
+    await client.closes.settle()
     return names
 
 
@@ -95,7 +95,7 @@ async def test_what_is_leased_may_be_kept_and_nothing_else(cluster):
         assert (part.entry_s, part.attr_s) == (0.0, 0.25), "this kernel may cache no name"
         assert one.compiled.lookup(ROOT_INODE, name) == wire.attributes(by_name(part)[name][0]), "so others repeat it"
         ino = by_name(part)[name][0].ino
-        one.metadata.cache.drop(inodes=[ino])
+        one.cache.drop(inodes=[ino])
         part = await pages_of(one).after(handle, 2, PLENTY)
         assert by_name(part)[name][1:] == (True, True), "asked for anew"
         shown = one.vfs.shown(ROOT_INODE, [DirEntry(3, name, replace(INODE, ino=999))])

@@ -12,11 +12,11 @@ from harness.in_process.vfs_world import MDS, Kernel, world
 from harness.native.compiled_part import CompiledPart
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.fuse.takeover import can_resend
 from shoalfs.fs.handover.succession import Inheritance, Memory, Succession
+from shoalfs.fs.native.read_interface import NoPieces
 from shoalfs.fs.vfs.connection import Cluster, connect
-from shoalfs.fs.vfs.parts import Parts
+from shoalfs.fs.vfs.parts import PartOptions, Parts
 from shoalfs.mds.client.session import MdsClient, NoPreviousSession, SessionStart
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 
@@ -29,23 +29,22 @@ async def process(tmp_path, monkeypatch):
 
     @asynccontextmanager
     async def start():
-        held = Succession(Inheritance(memory, None, theirs, NoPreviousSession(), len(started)), CompiledPart())
+        held = Succession(
+            Inheritance(memory, None, theirs, NoPreviousSession(), len(started)), CompiledPart(), NoPieces()
+        )
         started.append(held)
 
-        def make_files(metadata, chunks):
-            return FileTable(metadata, chunks, is_open=held.handles.is_held, make=held.files.make)
+        def make_parts(session, chunks):
+            return Parts(session, chunks, held.handles, Kernel(), PartOptions(creates_locally=False), handover=held)
 
-        kernel, where = Kernel(), Cluster((MDS,), b"", cluster.carriers)
+        where = Cluster((MDS,), b"", cluster.carriers)
         async with (
-            connect(
-                where, "test", "test", kernel, held.handles, make_files, SessionStart(60_000, ledger=held.requests)
-            ) as to,
+            connect(where, "test", "test", held.handles, make_parts, SessionStart(ledger=held.requests)) as to,
             trio.open_nursery() as nursery,
         ):
-            parts = Parts(to.metadata, to.files, held.handles, kernel, creates_locally=False)
-            nursery.start_soon(parts.run)
-            held.restore(to, parts, kernel, nursery)
-            yield held, parts.vfs, to.files
+            nursery.start_soon(to.parts.run)
+            held.restore(to.parts, nursery)
+            yield held, to.parts.vfs, to.parts.core.files
             nursery.cancel_scope.cancel()
         held._records.close()
 

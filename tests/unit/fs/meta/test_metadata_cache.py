@@ -211,7 +211,7 @@ async def test_mount_that_is_cut_off_uses_no_cache_after_its_lease(cluster):
         assert one.metadata.known(ino) is None
         assert one.vfs.attributes.attributes_left_s(ino) == 0
         assert one.vfs.attributes.name_left_s(ROOT_INODE, b"f", ino) == 0
-        assert one.metadata.cache.inode(ino) is None
+        assert one.cache.inode(ino) is None
         assert ino in one.kernel.attributes
         with trio.move_on_after(0.3) as asking:
             await names(one)
@@ -227,7 +227,7 @@ async def test_new_leader_changes_nothing_until_holders_have_reported(cluster):
         ino = await one.write_file(b"f", b"data")
         await names(two)
         reports = trio.Event()
-        meet = two.metadata.meet_new_leader
+        meet = two.parts.meet_new_leader
 
         async def late():
             await reports.wait()
@@ -352,7 +352,7 @@ async def test_filling_a_directory_requests_neither_names_nor_times(cluster):
 
         first = 0
         with trio.fail_after(5):
-            while not one.metadata.cache.is_complete(made.ino):
+            while not one.cache.is_complete(made.ino):
                 await fill([first])  # a listing while a file is made there is not leased, and another one follows
                 first += 1
                 await trio.sleep(0.01)

@@ -57,7 +57,7 @@ async def test_absent_attribute_is_answered_natively_afterwards(cluster):
     async with cluster.client() as one:
         await leased(one)
         inos = [await one.write_file(b"%d" % number, b"") for number in range(4)]
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         assert one.compiled.bare == set()
         assert await refused(one, inos[0], b"security.selinux") == errno.ENODATA
         assert await refused(one, inos[1], ACL_ACCESS) == errno.ENODATA
@@ -88,7 +88,7 @@ async def test_what_is_not_leased_is_not_offered(cluster):
         await leased(one, two)
         ino, number = await one.make(b"f")
         await one.vfs.files.write(number, 0, b"kept")
-        assert one.metadata.write_leases.keeps(ino)
+        assert one.metadata.has_write_lease(ino)
         await listed(two)  # while the other has the write lease
         assert ino not in two.compiled.bare
         assert await refused(two, ino, b"user.a") == errno.ENODATA

@@ -180,7 +180,7 @@ async def by_a_rename(client, number):
 
 async def by_another_in_its_place(client, number):
     await client.write_file(b"new", b"x")
-    await client.vfs.files.closing.settle()
+    await client.closes.settle()
     await client.vfs.rename(ROOT, ROOT_INODE, b"new", ROOT_INODE, b"f%d" % number, 0)
 
 
@@ -219,14 +219,14 @@ async def test_late_chunk_does_not_bring_back_an_old_mode(cluster, has_chunk):
         fetched = two.vfs._scans._ready[ino].file
         await one.vfs.attributes.setattr(SetAttr(ROOT, ino, mode=0o600))
         name, told = b"f%d" % number, await two.vfs.lookup(ROOT, ROOT_INODE, b"f%d" % number)
-        assert two.vfs.files.offer_fetched(fetched, content(number), ROOT_INODE, name)
+        assert two.parts._opens.offer_fetched(fetched, content(number), ROOT_INODE, name)
         assert two.compiled.lookup(ROOT_INODE, name) == wire.attributes(told)
 
 
 async def test_name_without_a_lease_is_not_looked_up_natively(cluster):
     async with cluster.client() as one, cluster.client() as two:
         number, ino = await scanned(one, two)
-        two.metadata.cache.drop(directories=(ROOT_INODE,))
+        two.cache.drop(directories=(ROOT_INODE,))
         assert two.metadata.known(ino) is not None, "its inode is"
         assert looked_up(two, number) is None
 

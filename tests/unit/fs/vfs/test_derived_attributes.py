@@ -9,8 +9,8 @@ from shoalfs.base.errors import PosixError
 from shoalfs.host import mount_attributes as attributes
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from unit.fs.meta.test_local_names import cluster  # noqa: F401
-from unit.fs.meta.test_pending_steps import LARGE, at_leader, mount  # noqa: F401
+from unit.fs.pending.test_local_names import cluster  # noqa: F401
+from unit.fs.pending.test_pending_steps import LARGE, at_leader, mount  # noqa: F401
 
 USER = m.Credentials(1000, 100, (7,), is_checked=True)  # as from the kernel
 
@@ -19,7 +19,7 @@ USER = m.Credentials(1000, 100, (7,), is_checked=True)  # as from the kernel
 async def test_reading_the_commit_attribute_commits_a_closed_file(mount, data):  # noqa: F811
     one, top = mount
     ino = await one.write_file(b"f", data, top)
-    assert ino in one.metadata.new_files
+    assert ino in one.new_files
     assert await one.vfs.xattrs.get(USER, ino, attributes.COMMIT) == b""
     assert (await at_leader(one, ino)).size_bytes == len(data)
 

@@ -8,13 +8,13 @@ import trio
 from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PeerUnreachable, PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.fs.meta import directory_leases, step_list
+from shoalfs.fs.pending import directory_leases, step_list
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from unit.fs.meta.test_local_names import alone, at_rest, sync
 from unit.fs.meta.test_metadata_cache import leased
-from unit.fs.meta.test_write_leases import counted
-from unit.fs.vfs.test_native_creates import granted, make
+from unit.fs.pending.test_local_names import alone, at_rest, sync
+from unit.fs.pending.test_native_creates import granted, make
+from unit.fs.pending.test_write_leases import counted
 
 PAGE = 10
 
@@ -35,7 +35,7 @@ async def full(cluster):
         names = [b"%02d" % number for number in range(35)]
         for name in names:
             await one.write_file(name, b"", directory)
-            await one.vfs.files.closing.settle()  # in this order
+            await one.closes.settle()  # in this order
         asked, readdir = [], one.metadata.readdir
 
         async def counted(request):
@@ -187,7 +187,7 @@ async def test_a_new_name_is_listed(cluster, listed, how):
     one, directory, names = listed
     if how == "a step":
         await one.vfs.mkdir(ROOT, directory, b"g", 0o755)
-        assert directory in one.metadata.steps
+        assert directory in one.steps
     elif how == "a pending file":
         await one.make(b"g", directory)
     elif how == "the extension":

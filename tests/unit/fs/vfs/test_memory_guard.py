@@ -39,10 +39,10 @@ def test_the_resident_memory_is_that_of_this_process():
 
 async def test_inodes_beyond_the_share_are_dropped_in_the_kernel_too(client):
     """A new leader has those invalidated that are cached, so the kernel must keep no others."""
-    client.metadata.cache.share = 8 / 262_144
+    client.cache.share = 8 / 262_144
     made = [(await client.vfs.mkdir(ROOT, ROOT_INODE, b"%d" % number, 0o755)).ino for number in range(20)]
-    assert len(client.metadata.cache) <= 8
-    assert set(made) <= {*client.metadata.cache.inodes(), *client.kernel.attributes}
+    assert len(client.cache) <= 8
+    assert set(made) <= {*client.cache.inodes(), *client.kernel.attributes}
 
 
 async def test_near_the_ceiling_caches_are_dropped_and_readers_wait_but_nothing_is_lost(client):
@@ -58,7 +58,7 @@ async def test_near_the_ceiling_caches_are_dropped_and_readers_wait_but_nothing_
             await trio.sleep(0.01)
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(MemoryGuard(100, client.metadata, client.data_path, lambda: used[0]).run)
+        nursery.start_soon(MemoryGuard(100, client.cache, client.data_path, lambda: used[0]).run)
         used[0] = 90
         await until(lambda: client.data_path.counters["memory_drops"])
         assert (reader.cache.size_bytes, reader._slots.total_tokens) == (0, 1)

@@ -37,7 +37,7 @@ async def list_root(client):
 
 
 async def closed(client):
-    await client.vfs.files.closing.settle()
+    await client.closes.settle()
     await client.releases.send_all()
 
 
@@ -95,8 +95,8 @@ async def test_names_that_are_gone_are_not_kept_where_all_are_known(cluster):
             await one.write_file(b"%d" % number, b"")
             await one.vfs.unlink(ROOT, ROOT_INODE, b"%d" % number)
             assert await one.vfs.lookup_or_none(ROOT, ROOT_INODE, b"%d" % number) is None
-        assert one.metadata.cache.is_complete(ROOT_INODE)
-        assert list(one.metadata.cache.names(ROOT_INODE)) == [b"stays"]
+        assert one.cache.is_complete(ROOT_INODE)
+        assert list(one.cache.names(ROOT_INODE)) == [b"stays"]
 
 
 async def test_removed_files_are_not_remembered_for_scans(cluster):
@@ -124,7 +124,7 @@ async def test_a_removed_directory_leaves_no_names(cluster):
             made = await one.vfs.mkdir(ROOT, ROOT_INODE, b"%d" % number, 0o755)
             await one.vfs.lookup_or_none(ROOT, made.ino, b"absent")
             await one.vfs.rmdir(ROOT, ROOT_INODE, b"%d" % number)
-        assert len(one.metadata.cache._names) <= 1
+        assert len(one.cache._names) <= 1
 
 
 async def test_file_removed_elsewhere_is_forgotten_without_a_warning(cluster, monkeypatch, caplog):

@@ -106,7 +106,7 @@ async def test_new_access_time_is_repeated(cluster):
         ino = await one.write_file(b"f", b"bytes")
         await one.vfs.attributes.setattr(SetAttr(ROOT, ino, atime_ns=1))
         await repeated(one, ROOT_INODE, b"f")
-        inode = one.metadata.cache.inode(ino)
+        inode = one.cache.inode(ino)
         assert one.vfs.attributes.access_times.read(inode)
         assert one.compiled.lookup(ROOT_INODE, b"f") is None
         assert await repeated(one, ROOT_INODE, b"f") == await ask(one, ROOT_INODE, b"f")
@@ -189,13 +189,13 @@ async def test_rejected_create_is_not_repeated_with_its_directory(cluster):
         inner = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"inner", 0o755)).ino
         await one.own(inner)
         ino, _ = await one.make(b"new", inner)
-        assert ino in one.metadata.new_files
+        assert ino in one.new_files
         await repeated(one, ROOT_INODE, b"inner")
 
         async def rejected(op, requests, reply):
             return [PosixError(errno.EPERM)]
 
-        one.metadata.creates._mutate = rejected
-        await one.metadata.creates.commit_these([ino])
+        one.sender._mutate = rejected
+        await one.commits.commit_these([ino])
         found = one.compiled.lookup(ROOT_INODE, b"inner")
         assert found in (None, await ask(one, ROOT_INODE, b"inner"))

@@ -35,7 +35,7 @@ async def filled(client):
     made = []
     for number in range(FILES):
         made.append(await client.write_file(b"f%d" % number, content(number)))
-    await client.vfs.files.closing.settle()
+    await client.closes.settle()
     await client.releases.send_all()  # until the leader knows that they are closed, nobody else is leased them
     for ino in made:
         await client.releases.settle(ino)
@@ -186,9 +186,7 @@ class FakeOpens:
 
 
 def scans(fake, known=(), **options):
-    made = ScanPrefetch(fake, fake.fetch_many, **options)
-    made.serve(FakeOpens(known))
-    return made
+    return ScanPrefetch(fake, fake.fetch_many, FakeOpens(known), **options)
 
 
 class Fake:

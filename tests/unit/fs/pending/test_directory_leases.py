@@ -12,12 +12,11 @@ from harness.in_process.clients import administer
 from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PeerUnreachable, PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.fs.meta import directory_leases
-from shoalfs.fs.vfs import native_creates
+from shoalfs.fs.pending import directory_leases, native_creates
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.meta.test_metadata_cache import leased, live_sessions
-from unit.fs.meta.test_write_leases import counted
+from unit.fs.pending.test_write_leases import counted
 
 TTL_MS = 2_000
 
@@ -35,7 +34,7 @@ async def alone(cluster):
         await leased(one)
         directory = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o755)).ino
         await one.own(directory)
-        while one.metadata._directories._asking:
+        while one.directories._asking:
             await trio.sleep(0.01)
         yield one, directory
 
@@ -60,7 +59,7 @@ async def test_a_small_file_is_one_command(cluster):
         sent = counted(one)
         for number in range(5):
             await one.write_file(b"f%d" % number, b"data", directory)
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         assert changes(sent) == [m.Op.CREATE] * 5
         assert "mds.lookup" not in sent
 
@@ -73,7 +72,7 @@ async def test_it_is_told_when_it_is_closed_and_not_before(cluster):
         await one.vfs.files.write(number, 6, b"more")
         assert not changes(sent)
         await one.close(number)
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         assert changes(sent) == [m.Op.CREATE]
         async with cluster.client() as two:
             await leased(two)
@@ -84,7 +83,7 @@ async def test_an_empty_file_is_told_when_it_is_closed(cluster):
     async with alone(cluster) as (one, directory):
         sent = counted(one)
         await one.write_file(b"f", b"", directory)
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         assert changes(sent) == [m.Op.CREATE]
 
 
@@ -92,7 +91,7 @@ async def test_a_large_file_is_told_with_its_close(cluster):
     async with alone(cluster) as (one, directory), cluster.client() as two:
         sent = counted(one)
         await one.write_file(b"f", b"x" * 100_000, directory)
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         assert changes(sent) == [m.Op.CREATE]
         assert await two.read_file(b"f", directory) == b"x" * 100_000
 
@@ -115,7 +114,7 @@ async def test_what_it_is_like_is_what_the_leader_would_have_made(cluster):
         here, number, _ = await one.vfs.create(who, directory, b"f", 0o664, os.O_RDWR | os.O_CREAT, umask=0o22)
         assert not changes(sent)
         await one.close(number)
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         there = (await one.session.read(m.GETATTR, m.GetAttr(here.ino))).body.inode
         times = dict.fromkeys(("atime_ns", "mtime_ns", "ctime_ns", "btime_ns", "version"), 0)
         assert msgspec.structs.replace(here, **times) == msgspec.structs.replace(there, **times)
@@ -166,10 +165,10 @@ async def test_directory_read_during_a_commit_counts_each_file_once(cluster):
         await told.wait()
         seen = []
         for _ in range(2):
-            one.metadata.cache.drop(inodes=(directory,))
+            one.cache.drop(inodes=(directory,))
             seen.append(await one.vfs.attributes.getattr(directory))
         let_go.set()
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         seen.append(await one.vfs.attributes.getattr(directory))
         assert [each.size_bytes for each in seen] == [before.size_bytes + 1] * 3
 
@@ -188,8 +187,8 @@ async def test_a_create_that_overtakes_the_first_listing_is_counted(cluster):
             return reply
 
         one.session.read = overtaken
-        await one.metadata._directories._ask(directory)
-        assert one.metadata.cache.count_in(directory) == 1
+        await one.directories._ask(directory)
+        assert one.cache.count_in(directory) == 1
 
 
 @pytest.mark.parametrize("ask", ["getattr", "lookup"])
@@ -204,16 +203,16 @@ async def test_answer_older_than_a_commit_is_not_cached(cluster, ask):
                 return reply  # of what was done before
             one.session.read = read
             await one.close(number)
-            await one.vfs.files.closing.settle()
+            await one.closes.settle()
             return reply
 
-        one.metadata.cache.drop([(ROOT_INODE, b"d")], [directory])
+        one.cache.drop([(ROOT_INODE, b"d")], [directory])
         one.session.read = tell_meanwhile
         if ask == "getattr":
             after = await one.vfs.attributes.getattr(directory)
         else:
             after = await one.vfs.lookup(ROOT, ROOT_INODE, b"d")
-        assert len(one.metadata.new_files) == 0
+        assert len(one.new_files) == 0
         assert after.size_bytes == before.size_bytes
         assert after.mtime_ns >= before.mtime_ns
 
@@ -341,9 +340,9 @@ async def test_rights_of_the_directory_change_after_what_was_made(cluster):
         await one.own(directory)
         who = m.Credentials(1000, 1000)
         inode, number, _ = await one.vfs.create(who, directory, b"f", 0o644, os.O_RDWR | os.O_CREAT)
-        assert inode.ino in one.metadata.new_files
+        assert inode.ino in one.new_files
         await one.vfs.attributes.setattr(m.SetAttr(ROOT, directory, mode=0o700))
-        assert inode.ino not in one.metadata.new_files
+        assert inode.ino not in one.new_files
         await one.vfs.files.write(number, 0, b"data")
         await one.close(number)
         assert await one.read_file(b"f", directory) == b"data"
@@ -356,7 +355,7 @@ async def test_fsync_of_the_directory_tells_all_of_it(cluster):
         sent = counted(one)
         await one.vfs.fsyncdir(one.vfs.opendir(ROOT, directory))
         assert changes(sent) == [m.Op.CREATE] * 3
-        assert not len(one.metadata.new_files)
+        assert not len(one.new_files)
 
 
 async def test_a_new_leader_is_told_what_was_made(cluster):
@@ -384,10 +383,10 @@ async def test_who_does_not_tell_in_time_has_lost_what_it_made(cluster):
         await leased(two)
         ino, number = await one.make(b"f", directory)
         await one.vfs.files.write(number, 0, b"data")
-        one.metadata.creates._mutate = late
+        one.sender._mutate = late
         with trio.fail_after(30):
             await two.write_file(b"f", b"theirs", directory)
-            one.metadata.creates._mutate = one.metadata.mutate_together
+            one.sender._mutate = one.metadata.mutate_together
             with pytest.raises(PosixError):
                 await one.close(number)
             assert await one.read_file(b"f", directory) == b"theirs"
@@ -396,11 +395,11 @@ async def test_who_does_not_tell_in_time_has_lost_what_it_made(cluster):
 
 
 async def test_it_is_given_back_when_nothing_is_made_any_more(cluster, monkeypatch):
-    monkeypatch.setattr("shoalfs.fs.meta.directory_leases._IDLE_S", 0.3)
+    monkeypatch.setattr("shoalfs.fs.pending.directory_leases._IDLE_S", 0.3)
     async with alone(cluster) as (one, directory), cluster.client() as two:
         await leased(two)
         with trio.fail_after(5):
-            while one.metadata.write_leases.keeps(directory):
+            while one.metadata.has_write_lease(directory):
                 await trio.sleep(0.05)
         await trio.sleep(0.2)  # the release is on its way
         sent = counted(two)
@@ -412,7 +411,7 @@ async def test_it_is_given_back_when_nothing_is_made_any_more(cluster, monkeypat
 
 async def test_large_unknown_directory_is_neither_listed_nor_leased(cluster, monkeypatch):
     """It was listed to the bound, taken, and given back for not being known, again with every eighth file."""
-    monkeypatch.setattr("shoalfs.fs.meta.directory_leases._LISTED_MAX", 20)
+    monkeypatch.setattr("shoalfs.fs.pending.directory_leases._LISTED_MAX", 20)
     async with alone(cluster) as (one, directory), cluster.client() as two:
         await leased(two)
         for number in range(40):
@@ -455,7 +454,7 @@ async def test_a_pool_that_is_being_removed_takes_no_new_file(cluster, known, si
         if known:
             await one.session.refresh_map()
         ino = await one.write_file(b"f", b"x" * size, directory)
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         root = await one.vfs.attributes.getattr(ROOT_INODE)
         assert (await one.vfs.attributes.getattr(ino)).pool == root.pool
         assert await one.read_file(b"f", directory) == b"x" * size
@@ -485,7 +484,7 @@ async def test_new_directories_of_a_tree_are_leased_from_their_first_file(cluste
         await two.write_file(b"theirs", b"first", made[0])
         for directory in made:
             ino, _ = await one.make(b"f", directory)
-            assert ino in one.metadata.new_files
+            assert ino in one.new_files
             assert directory in one.compiled.granted
             assert len(one.compiled.granted) <= 2
         with pytest.raises(PosixError) as raised:
@@ -500,7 +499,7 @@ async def test_a_few_files_in_a_new_directory_are_made_by_the_leader(cluster):
         await leased(one)
         directory = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o755)).ino
         await one.make(b"f", directory)
-        assert not one.metadata.write_leases.keeps(directory)
+        assert not one.metadata.has_write_lease(directory)
         await one.own(ROOT_INODE)
         await one.make(b"g", directory)
-        assert not one.metadata.write_leases.keeps(directory), "however busy the mount is elsewhere later"
+        assert not one.metadata.has_write_lease(directory), "however busy the mount is elsewhere later"

@@ -7,13 +7,13 @@ import pytest
 import trio
 
 from shoalfs.base.limits import INLINE_BYTES_DEFAULT
-from shoalfs.fs.meta import step_list
+from shoalfs.fs.pending import step_list
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from unit.fs.meta.test_directory_leases import changes, opens_are
-from unit.fs.meta.test_local_names import alone, cluster, sync  # noqa: F401
-from unit.fs.meta.test_write_leases import counted
-from unit.fs.vfs.test_native_creates import granted, make
+from unit.fs.pending.test_directory_leases import changes, opens_are
+from unit.fs.pending.test_local_names import alone, cluster, sync  # noqa: F401
+from unit.fs.pending.test_native_creates import granted, make
+from unit.fs.pending.test_write_leases import counted
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ async def test_programs_have_seen_what_the_leader_then_has(mount, data, attribut
     one, top = mount
     sent = counted(one)
     ino = taken(one, top, b"f", data, attributes)
-    assert ino not in one.metadata.new_files
+    assert ino not in one.new_files
     here = [await one.vfs.attributes.getattr(each) for each in (ino, top)]
     await sync(one)
     assert changes(sent) == [m.Op.STEPS]
@@ -90,8 +90,8 @@ async def test_further_calls_on_it_are_steps_and_its_lease_is_given_back(cluster
     assert not changes(sent)
     await sync(one)
     assert await one.read_file(b"f", top) == b"data"
-    monkeypatch.setattr("shoalfs.fs.meta.directory_leases._IDLE_S", 0.0)
-    entries = one.metadata.names._entries
+    monkeypatch.setattr("shoalfs.fs.pending.directory_leases._IDLE_S", 0.0)
+    entries = one.entries
     entries._until_s.update(dict.fromkeys(entries._until_s, 0.0))
     await opens_are(cluster, one, 0)
 
@@ -99,13 +99,13 @@ async def test_further_calls_on_it_are_steps_and_its_lease_is_given_back(cluster
 @pytest.mark.parametrize("why", ["too long", "quotas", "an older leader", "many files", "many bytes"])
 async def test_others_become_pending_files(cluster, mount, why, monkeypatch):  # noqa: F811
     one, top = mount
-    assert taken(one, top, b"first") in one.metadata.steps
+    assert taken(one, top, b"first") in one.steps
     data = bytes(INLINE_BYTES_DEFAULT + (why == "too long"))
-    one.metadata.creates.has_quotas = why == "quotas"
+    one.cache.has_quotas = why == "quotas"
     one.session.takes_steps = why != "an older leader"
     if why.startswith("many"):
         monkeypatch.setattr(step_list, "FILE_STEPS_MAX" if why == "many files" else "FILE_STEPS_BYTES_MAX", 1)
-    assert taken(one, top, b"f", data) in one.metadata.new_files
+    assert taken(one, top, b"f", data) in one.new_files
     async with cluster.client() as two:
         assert await two.read_file(b"f", top) == data
 
@@ -122,12 +122,12 @@ async def test_it_overtakes_a_file_whose_chunks_hang_and_leaves_that_whole(mount
 
     writer.store = late
     slow, small = taken(one, top, b"slow", bytes(100_000)), taken(one, top, b"small")
-    one.metadata.steps._hurry.set()
+    one.steps._hurry.set()
     with trio.fail_after(30):
-        while small in one.metadata.steps:
+        while small in one.steps:
             await trio.sleep(0.01)
-    assert slow in one.metadata.new_files
-    assert one.metadata.creates.can_fill(slow), "it was not created empty"
+    assert slow in one.new_files
+    assert one.steps.can_fill(slow), "it was not created empty"
     stored.set()
 
 
@@ -136,7 +136,7 @@ async def test_its_number_is_used_before_the_leader_forgets_the_range(mount):
     taken(one, top, b"f")
     for _ in range(3):
         one.session.take_inode_numbers(1 << 20)
-        await one.metadata.creates.prepare()
+        await one.commits.prepare()
     await sync(one)
     assert await one.read_file(b"f", top) == b"data"
 
@@ -178,11 +178,11 @@ async def test_other_links_go_to_the_leader(mount, why):
         await one.vfs.link(ROOT, ino, top, b"second")
     elif why == "an older number":
         one.session.take_inode_numbers(1 << 20)
-        await one.metadata.creates.prepare()
+        await one.commits.prepare()
     elif why == "open":
         await one.vfs.files.open(ROOT, ino, os.O_RDWR)
     await sync(one)
-    one.metadata.creates.has_quotas = why == "quotas"
+    one.cache.has_quotas = why == "quotas"
     one.session.takes_links = why != "an older cluster"
     sent = counted(one)
     await one.vfs.link(ROOT, ino, top, b"g")
@@ -194,8 +194,8 @@ async def test_a_link_is_applied_before_the_leader_forgets_the_range_of_its_file
     ino = taken(one, top, b"f")
     await sync(one)
     await one.vfs.link(ROOT, ino, top, b"g")
-    assert ino in one.metadata.steps
+    assert ino in one.steps
     for _ in range(2):
         one.session.take_inode_numbers(1 << 20)
-        await one.metadata.creates.prepare()
-    assert ino not in one.metadata.steps
+        await one.commits.prepare()
+    assert ino not in one.steps

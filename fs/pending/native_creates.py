@@ -3,19 +3,19 @@ them over.
 
 In a directory under a write lease of this mount, programs create, write and close files without any Python code. The
 mount takes over such files CLOSE_MS after their close, many at a time. Each becomes a step, if it can
-(`fs/meta/local_names.py`), or else a pending file (`fs/meta/new_file.py`).
+(`fs/pending/local_names.py`), or else a pending file (`fs/pending/new_file.py`).
 
-**Code that reads what was created here, or changes who may create files, must first call** :meth:`NativeCreates.take`
-**or** :meth:`NativeCreates.revoke`. For requests of the kernel the native extension does so, as it knows what they
-concern. For recalls, a new leader and a new session `fs/meta/metadata_cache.py` does, and for the end of the mount
-`fs/fuse/raw_handlers.py`.
+**Code of this package that reads what was created here, or changes who may create files, must first call**
+:meth:`NativeCreates.take` **or** :meth:`NativeCreates.revoke`. For requests of the kernel the native extension does so,
+as it knows what they concern. For recalls, a new leader and a new session `fs/pending/cache_listener.py` does.
 """
 
 import logging
 import stat
 import sys
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, cast
 
 import trio
 
@@ -23,17 +23,15 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CLOSE_MS, NEW_FILE_MS
 from shoalfs.fs.base.request_errors import errno_of
-from shoalfs.fs.data.file_table import FileTable
-from shoalfs.fs.meta.metadata_cache import MetadataCache
-from shoalfs.fs.meta.new_file import can_be_made
-from shoalfs.fs.meta.open_handles import OpenHandles
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.open_handles import FileHandle
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import Creates, Made
-from shoalfs.fs.vfs.open_files import OpenFiles
-from shoalfs.fs.vfs.page_versions import PageVersions
-
-if TYPE_CHECKING:
-    from shoalfs.mds import messages as m
+from shoalfs.fs.pending.deferred_close import DeferredCloses
+from shoalfs.fs.pending.leased_view import LeasedView
+from shoalfs.fs.pending.new_file import can_be_made
+from shoalfs.fs.pending.step_list import StepList
+from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.native_creates")
 
@@ -48,31 +46,40 @@ _NO_USER: Final = 0xFFFF_FFFF  # (uid_t) -1, which means "no change" to chown(2)
 
 
 class NativeCreates:
-    """:meth:`run` must be running. The native extension bounds the number of directories and files."""
+    """:meth:`run` must be running. The native extension bounds the number of directories and files. ``native`` None:
+    it creates none. ``prepare``, ``make_step`` and ``make_pending`` are :meth:`Commits.prepare`,
+    :meth:`LocalNames.make_closed` and :meth:`LocalCreates.adopt`."""
 
     def __init__(
         self,
-        native: Creates,
-        metadata: MetadataCache,
-        files: OpenFiles,
-        file_table: FileTable,
-        pages: PageVersions,
-        handles: OpenHandles,
+        native: Creates | None,
+        core: Core,
+        closes: DeferredCloses,
+        steps: StepList,
+        view: LeasedView,
+        prepare: Callable[[], Awaitable[None]],
+        make_step: Callable[[m.Create], m.Inode | None],
+        make_pending: Callable[[m.Inode, Made], m.Inode],
     ) -> None:
-        self._native = native
-        self._creates = metadata.creates
-        self._names = metadata.names
-        self._files = files
-        self._file_table = file_table
-        self._pages = pages
-        self._session = metadata.creates.session
-        self._handles = handles
+        self._is_enabled = native is not None
+        self._native = cast("Creates", native)  # otherwise no directory is granted, and it is never called
+        self._session = core.session
+        self._files = core.files
+        self._handles = core.handles
+        self._pages = core.pages
+        self._closes = closes
+        self._steps = steps
+        self._view = view
+        self._prepare = prepare
+        self._make_step = make_step
+        self._make_pending = make_pending
         # By node: directories in which the native extension creates files, as they were when that began. Invariant: all
         # its files are in these directories.
         self._granted: dict[int, m.Inode] = {}
         self._range = 0  # the end of the range of reserved numbers from which it last got some
         self._work = trio.Event()
-        native.on_made(self._taken)
+        if native is not None:
+            native.on_made(self._taken)
 
     async def run(self) -> None:
         """Take over new files until cancelled."""
@@ -82,14 +89,14 @@ class NativeCreates:
             while self._granted:
                 await trio.sleep(_TICK_S)
                 await self._give_numbers()
-                if self._files.closing.is_failing:
+                if self._closes.is_failing:
                     self.revoke(None)  # a close has to return the error
                 else:
                     self._take_due()
 
     def _take_due(self) -> None:
         """Commit closed files, as far as earlier ones have left room, and take over those that stay open."""
-        closing, steps = self._files.closing, self._creates.steps
+        closing, steps = self._closes, self._steps
         if due := self._native.take_closed(0 if steps.has_many_files else closing.room, time.time_ns() - _OPEN_NS):
             self._adopt(due)
             if not closing.can_wait:
@@ -97,21 +104,23 @@ class NativeCreates:
 
     # --- where -------------------------------------------------------------------------------------------------------
 
-    def grant(self, directory: InodeId, is_new: bool) -> None:
+    def grant(self, directory: InodeId, *, is_new: bool) -> None:
         """Let the native extension create files in the directory, under the conditions of :meth:`LocalCreates.make`,
         except for the name. Only root and the directory's owner may create them, so that the leader, which gets the
         files later, need not know the groups of the creator. If there is no room, a directory whose lease ``is_new``
         takes the place of the one that was not used for longest."""
+        if not self._is_enabled:
+            return
         node = self._handles.node_of(directory)
         is_full = len(self._granted) == _GRANTS_MAX
-        if node in self._granted or (is_full and not is_new) or self._files.closing.is_failing:
+        if node in self._granted or (is_full and not is_new) or self._closes.is_failing:
             return
-        inode = self._creates.may_make_in(directory)
+        inode = self._view.may_make_in(directory)
         if inode is None or inode.size_bytes > _ENTRIES_MAX or not can_be_made(inode, 0, self._session.map):
             return
         if is_full:
             self.revoke(next(iter(self._granted.values())).ino)
-        names = self._creates.names_in(directory)
+        names = self._view.names_in(directory)
         owner = inode.uid if inode.mode & _OWNER_MAKES == _OWNER_MAKES else _NO_USER
         if names is not None and self._native.make_in(node, names, owner):
             self._granted[node] = inode
@@ -127,13 +136,15 @@ class NativeCreates:
     def revoke(self, directory: InodeId | None) -> None:
         """Stop the native extension from creating files in the directory (None: anywhere), and take over those that it
         has created there."""
+        if not self._granted:
+            return
         nodes = list(self._granted) if directory is None else [self._handles.node_of(directory)]
         for node in nodes:
             if node in self._granted:
                 self._take_node(node)
                 self._native.make_no_more(node)
                 del self._granted[node]
-        if nodes and not self._granted:
+        if not self._granted:
             self._native.give_numbers(0, 0)
             self._range = 0
 
@@ -144,7 +155,7 @@ class NativeCreates:
         if self._native.numbers_left() >= _NUMBERS_LEFT and self._range == session.inode_range:
             return
         try:
-            await self._creates.prepare()
+            await self._prepare()
         except ShoalError as error:
             log.debug("there are no inode numbers for new files: %s", error)
             return
@@ -161,12 +172,21 @@ class NativeCreates:
             self._granted[node] = self._granted.pop(node)
             self._take_node(node)
 
-    def describe(self, directory: "m.Inode") -> None:
+    def view(self, inode: m.Inode) -> m.Inode:
+        """The attributes with the effects of steps and, in a directory, of the files that were created locally."""
+        if not inode.is_dir:
+            return self._steps.shown(inode)
+        self.take(inode.ino)
+        if (leased := self._view.under_lease(inode.ino)) is not None:
+            self.describe(leased)
+        return self._view.with_own_changes(inode)
+
+    def describe(self, directory: m.Inode) -> None:
         """The directory is leased with these attributes, and :meth:`take` was called. The native extension uses them,
         with the pending files, until :meth:`changed`."""
         node = self._handles.node_of(directory.ino)
         if node in self._granted:
-            self._native.describe(node, wire.attributes(self._creates.with_own_changes(directory)))
+            self._native.describe(node, wire.attributes(self._view.with_own_changes(directory)))
 
     def take_closed(self) -> None:
         """Take over the files that are closed, wherever they are."""
@@ -205,10 +225,24 @@ class NativeCreates:
                 errno_of("taking over a new file", f"inode {made.ino}", error)
                 log.error("inode %d, created in directory %d, is lost", made.ino, made.parent_node)
 
-    def _adopt_one(self, made: Made, directory: "m.Inode", *, is_done: bool) -> None:
-        inode = self._names.make_closed(made.whole_request(directory.ino)) if is_done else None
+    def _adopt_one(self, made: Made, directory: m.Inode, *, is_done: bool) -> None:
+        inode = self._make_step(made.whole_request(directory.ino)) if is_done else None
         if inode is None:
-            self._files.adopt_made(made, self._creates.adopt(directory, made))
+            self._adopt_pending(made, self._make_pending(directory, made))
         else:
-            self._file_table.file(inode).refresh(inode, made.data)  # programs often read what they have just written
+            self._files.file(inode).refresh(inode, made.data)  # programs often read what they have just written
             self._pages.valid_at(inode.ino, inode.data_version)
+
+    def _adopt_pending(self, made: Made, inode: m.Inode) -> None:
+        """Go on as if the file had been created, written and perhaps closed in Python."""
+        file = self._files.file(inode)
+        file.refresh(inode, b"")
+        self._handles.hold(file.ino)
+        if made.data:
+            file.fill(made.data, made.written_ns)
+        if made.attributes is not None:
+            file.attributes_set(inode, mtime=made.attributes[4] is not None)
+        if made.is_closed:
+            self._closes.adopt(file)
+        else:
+            self._handles.adopt(made.handle, FileHandle.opened(file, made.flags, self._steps.losses.count))

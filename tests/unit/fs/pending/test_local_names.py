@@ -12,12 +12,12 @@ import trio
 from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.fs.meta import directory_leases, entry_leases, step_list
+from shoalfs.fs.pending import directory_leases, entry_leases, step_list
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from unit.fs.meta.test_directory_leases import changes, listed, opens_are
 from unit.fs.meta.test_metadata_cache import leased
-from unit.fs.meta.test_write_leases import counted
+from unit.fs.pending.test_directory_leases import changes, listed, opens_are
+from unit.fs.pending.test_write_leases import counted
 
 USER = m.Credentials(1000, 1001, is_checked=True)
 
@@ -40,7 +40,7 @@ async def alone(cluster, **options):
         await leased(one)
         directory = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o777)).ino
         await one.own(directory)
-        while one.metadata._directories._asking:
+        while one.directories._asking:
             await trio.sleep(0.01)
         await sync(one)
         yield one, directory
@@ -53,7 +53,7 @@ async def sync(client):
 async def at_rest(client, name, directory, data=b"data"):
     """A file that is committed, closed and released."""
     ino = await client.write_file(name, data, directory)
-    await client.vfs.files.closing.settle()
+    await client.closes.settle()
     await client.releases.send_all()
     return ino
 
@@ -88,11 +88,11 @@ async def test_programs_have_seen_what_the_leader_then_has(cluster):
 
 async def test_a_time_that_is_set_on_a_directory_outlasts_the_commit_of_its_files(cluster, monkeypatch):
     async with alone(cluster) as (one, top):
-        monkeypatch.setattr("shoalfs.fs.vfs.deferred_close._PAUSE_S", 3600.0)
+        monkeypatch.setattr("shoalfs.fs.pending.deferred_close._PAUSE_S", 3600.0)
         inner = (await one.vfs.mkdir(ROOT, top, b"inner", 0o755)).ino
         await one.write_file(b"f", b"data", inner)
         assert (await one.vfs.attributes.setattr(m.SetAttr(ROOT, inner, mtime_ns=9))).mtime_ns == 9
-        assert one.metadata.steps.steps == 2
+        assert one.steps.steps == 2
         await sync(one)
         after = await one.vfs.attributes.getattr(inner)
         assert (after.mtime_ns, after.size_bytes) == (9, 1)
@@ -104,7 +104,7 @@ async def test_a_listing_from_before_a_step_does_not_undo_it(cluster):
         old = await one.vfs.attributes.getattr(ino)
         await one.vfs.rename(ROOT, top, b"f", top, b"g", 0)
         await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, mode=0o600))
-        assert one.metadata.steps.steps == 2
+        assert one.steps.steps == 2
         assert one.vfs.attributes.seen(old).mode & 0o777 == 0o600
         await sync(one)
         assert one.vfs.attributes.seen(old).mode & 0o777 == 0o600
@@ -123,7 +123,7 @@ async def test_the_reply_to_a_batch_does_not_undo_a_later_step(cluster):
         await one.vfs.rename(ROOT, top, b"f", top, b"g", 0)
         one.session.take_steps = with_a_step_meanwhile
         await sync(one)
-        assert one.metadata.steps.steps == 2
+        assert one.steps.steps == 2
         assert (await one.vfs.attributes.getattr(ino)).mode & 0o777 == 0o600
         assert (await one.vfs.attributes.getattr(top)).nlink == 3
 
@@ -205,7 +205,7 @@ async def test_attributes_of_many_files_are_set_with_one_request_for_their_lease
         await leased(two)
         await two.vfs.attributes.getattr(files[-1])
         await listed(one, top)
-        one.metadata._directories.changes_per_s = lambda: 100.0
+        one.directories.changes_per_s = lambda: 100.0
         sent = counted(one)
         for ino in files:
             await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, mode=0o600))
@@ -237,7 +237,7 @@ async def test_chunks_are_on_disk_before_a_rename_replaces_a_file(cluster):
         new = await at_rest(one, b"new", top, b"x" * 100_000)
         assert one.data_path.find(new).needs_fsync
         await one.vfs.rename(ROOT, top, b"new", top, b"old", 0)
-        assert one.metadata.steps.steps == 1
+        assert one.steps.steps == 1
         assert not one.data_path.find(new).needs_fsync
 
 
@@ -257,9 +257,9 @@ async def test_a_file_whose_chunks_hang_holds_up_steps_only_for_a_while(cluster,
         await one.vfs.mkdir(ROOT, top, b"after", 0o755)
         await one.write_file(b"small", b"data", top)
         with trio.fail_after(10):
-            await one.metadata.creates.commit_steps()
+            await one.commits.commit_steps()
         stored.set()
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         async with cluster.client() as two:
             assert await two.read_file(b"slow", top) == b"x" * 100_000
 
@@ -269,7 +269,7 @@ async def test_a_full_list_makes_calls_wait(cluster, monkeypatch):
     async with alone(cluster) as (one, top):
         for number in range(10):
             await one.vfs.mkdir(ROOT, top, b"new%d" % number, 0o755)
-            assert one.metadata.steps.steps <= 3
+            assert one.steps.steps <= 3
         assert len([name for name in await listed(one, top) if name.startswith(b"new")]) == 10
 
 
@@ -279,7 +279,7 @@ async def test_numbers_are_used_before_the_leader_forgets_their_range(cluster):
         _, number = await one.make(b"open", top)
         for _ in range(3):
             one.session.take_inode_numbers(1 << 20)
-            await one.metadata.creates.prepare()
+            await one.commits.prepare()
         await one.close(number)
         await sync(one)
         assert {b"first", b"open"} <= set(await listed(one, top))
@@ -292,27 +292,27 @@ async def test_leases_of_many_new_directories_are_bounded_and_all_are_given_back
         for number in range(12):
             inner = (await one.vfs.mkdir(ROOT, top, b"new%d" % number, 0o755)).ino
             await one.vfs.symlink(ROOT, inner, b"link", b"x")
-            assert len(one.metadata._directories._own) <= 4
+            assert len(one.directories._own) <= 4
         await one.vfs.unlink(ROOT, top, b"own0")
         await sync(one)
         monkeypatch.setattr(directory_leases, "_IDLE_S", 0.0)
         await opens_are(cluster, one, 0)
-        assert not one.metadata.cache.writes
+        assert not one.cache.writes
 
 
 @pytest.mark.parametrize("ordered_names", [False, True], ids=["durable", "ordered"])
 async def test_closed_files_are_not_created_empty_when_their_directory_is_released(cluster, monkeypatch, ordered_names):
     async with alone(cluster, ordered_names=ordered_names) as (one, top), cluster.client() as two:
-        monkeypatch.setattr("shoalfs.fs.vfs.deferred_close._PAUSE_S", 3600.0)
-        await one.vfs.files.closing.settle()
+        monkeypatch.setattr("shoalfs.fs.pending.deferred_close._PAUSE_S", 3600.0)
+        await one.closes.settle()
         sent = counted(one)
         for number in range(5):
             await one.write_file(b"f%d" % number, b"data", top)
         monkeypatch.setattr(directory_leases, "_IDLE_S", 0.0)
         with trio.fail_after(30):
-            while one.metadata.write_leases.keeps(top):
+            while one.metadata.has_write_lease(top):
                 await trio.sleep(0.01)
             assert await two.read_file(b"f4", top) == b"data"
-            while one.metadata._directories.owns(top):
+            while one.directories.owns(top):
                 await trio.sleep(0.01)
         assert changes(sent) == [m.Op.CREATE] * 5

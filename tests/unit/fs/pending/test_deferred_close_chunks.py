@@ -1,5 +1,5 @@
 """Closes of new files that do not fit into their inodes: their chunks are stored together, and then one request tells
-of all of them with their extents (fs/vfs/deferred_close.py)."""
+of all of them with their extents (fs/pending/deferred_close.py)."""
 
 import msgspec
 import pytest
@@ -10,9 +10,9 @@ from harness.in_process.vfs_world import world
 from shoalfs.base.errors import DeadlineExceeded, StaleReceipt, TargetDown
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from unit.fs.meta.test_directory_leases import TTL_MS, alone, changes
-from unit.fs.meta.test_write_leases import counted
-from unit.fs.vfs.test_deferred_close import requests, wait_until
+from unit.fs.pending.test_deferred_close import requests, wait_until
+from unit.fs.pending.test_directory_leases import TTL_MS, alone, changes
+from unit.fs.pending.test_write_leases import counted
 
 LARGE = b"0123456789" * 10_000
 
@@ -26,7 +26,7 @@ async def cluster(tmp_path):
 @pytest.fixture(autouse=True)
 def nothing_by_itself(monkeypatch):
     """Nothing is committed before somebody looks."""
-    monkeypatch.setattr("shoalfs.fs.vfs.deferred_close._PAUSE_S", 3600.0)
+    monkeypatch.setattr("shoalfs.fs.pending.deferred_close._PAUSE_S", 3600.0)
 
 
 @pytest.fixture
@@ -34,13 +34,13 @@ async def mount(cluster):
     """A mount that has a directory to itself, and chunk numbers."""
     async with alone(cluster) as (one, directory):
         await one.write_file(b"first", LARGE, directory)
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         yield one, directory
 
 
 def telling(one, monkeypatch, change):
     """Let ``change(mutate, requests)`` answer what is told of files, each time."""
-    creates, mutate = one.metadata.creates, one.metadata.creates._mutate
+    creates, mutate = one.sender, one.sender._mutate
 
     async def changed(op, told, reply):
         return await change(lambda those: mutate(op, those, reply), told)
@@ -60,7 +60,7 @@ async def test_chunks_are_stored_and_then_one_request_tells_of_all(cluster, moun
     files = {b"f%d" % number: LARGE + b"%d" % number for number in range(30)}
     for name, data in files.items():
         await one.write_file(name, data, directory)
-    await one.vfs.files.closing.settle()
+    await one.closes.settle()
     assert sent == [30]
     for name, data in files.items():
         assert await one.read_file(name, directory) == data
@@ -73,7 +73,7 @@ async def test_small_ones_among_them_travel_by_themselves(cluster, mount):
     files = {b"f%d" % number: LARGE if number % 3 else b"small" for number in range(30)}
     for name, data in files.items():
         await one.write_file(name, data, directory)
-    await one.vfs.files.closing.settle()
+    await one.closes.settle()
     assert sorted(sent) == [10, 20]
     await is_there(cluster, directory, files)
 
@@ -85,7 +85,7 @@ async def test_a_file_with_a_hole_and_one_in_pieces(cluster, mount):
     for at in range(10):
         await one.vfs.files.write(number, at * 50_000, b"piece%d" % at)
     await one.close(number)
-    await one.vfs.files.closing.settle()
+    await one.closes.settle()
     assert changes(sent) == [m.Op.CREATE]
     expected = bytearray(450_006)
     for at in range(10):
@@ -100,7 +100,7 @@ async def test_one_in_very_many_pieces_is_committed_alone(cluster, mount):
     for at in range(100):
         await one.vfs.files.write(number, at * 1_000, b"p")
     await one.close(number)
-    await one.vfs.files.closing.settle()
+    await one.closes.settle()
     assert changes(sent) == [m.Op.CREATE, m.Op.COMMIT_EXTENTS]
     await is_there(cluster, directory, {b"f": (b"p" + bytes(999)) * 99 + b"p"})
 
@@ -109,7 +109,7 @@ async def test_what_it_wrote_is_synced_by_a_later_fsync(cluster, mount):
     """The receipts were of pages in memory: who fsyncs has to know of these chunks."""
     one, directory = mount
     ino = await one.write_file(b"f", LARGE, directory)
-    await one.vfs.files.closing.settle()
+    await one.closes.settle()
     assert one.data_path.find(ino).needs_fsync
     number, _ = await one.vfs.files.open(ROOT, ino, 0)
     await one.vfs.files.fsync(number)
@@ -137,7 +137,7 @@ async def test_refused_receipts_have_it_stored_again(cluster, mount, monkeypatch
     files = {b"f%d" % number: LARGE for number in range(3)}
     for name, data in files.items():
         await one.write_file(name, data, directory)
-    assert await one.vfs.files.closing.settle() is None
+    assert await one.closes.settle() is None
     assert spoiled == [b"f0"]
     await is_there(cluster, directory, files)
 
@@ -153,9 +153,9 @@ async def test_what_cannot_be_stored_is_not_told_and_is_tried_again(cluster, mou
         patch.setattr(writer, "store", away)
         ino = await one.write_file(b"f", LARGE, directory)
         small = await one.write_file(b"small", b"data", directory)
-        assert isinstance(await one.vfs.files.closing.settle(), TargetDown)
-        assert ino in one.metadata.new_files
-        assert small not in one.metadata.new_files, "it waits for no chunkserver"
+        assert isinstance(await one.closes.settle(), TargetDown)
+        assert ino in one.new_files
+        assert small not in one.new_files, "it waits for no chunkserver"
         assert one.handles.holders(ino) == 1
     await is_there(cluster, directory, {b"f": LARGE})
     await wait_until(lambda: not one.handles.holders(ino))
@@ -180,11 +180,11 @@ async def test_writes_after_a_lost_answer_are_committed(cluster, mount, monkeypa
     ino, number = await one.make(b"f", directory)
     await one.vfs.files.write(number, 0, first)
     await one.vfs.files.flush(number)
-    assert isinstance(await one.vfs.files.closing.settle(), DeadlineExceeded)
-    assert ino in one.metadata.new_files
+    assert isinstance(await one.closes.settle(), DeadlineExceeded)
+    assert ino in one.new_files
     await one.vfs.files.write(number, 1, b"XYZ")
     await one.close(number)
-    assert await one.vfs.files.closing.settle() is None
+    assert await one.closes.settle() is None
     expected = first[:1] + b"XYZ" + first[4:]
     assert await one.read_file(b"f", directory) == expected
     await is_there(cluster, directory, {b"f": expected})
@@ -203,9 +203,9 @@ async def test_file_committed_while_its_chunks_are_stored_goes_alone(cluster, mo
     sent = counted(one)
     ino = await one.write_file(b"f", LARGE, directory)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(one.vfs.files.closing.settle)
+        nursery.start_soon(one.closes.settle)
         await trio.testing.wait_all_tasks_blocked()
-        await one.metadata.creates.commit(ino)
+        await one.commits.commit(ino)
         gate.set()
     assert changes(sent) == [m.Op.CREATE, m.Op.COMMIT_EXTENTS]
     await is_there(cluster, directory, {b"f": LARGE})
@@ -228,7 +228,7 @@ async def test_a_window_that_is_full_while_the_file_is_told_of_stays(cluster, mo
     await one.vfs.files.flush(number)
     window = b"w" * one.data_path.find(ino).committed_inode.chunk_bytes
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(one.vfs.files.closing.settle)
+        nursery.start_soon(one.closes.settle)
         await trio.testing.wait_all_tasks_blocked()
         for start in range(0, len(window), 1 << 20):
             await one.vfs.files.write(number, len(window) + start, window[start : start + (1 << 20)])
@@ -236,24 +236,24 @@ async def test_a_window_that_is_full_while_the_file_is_told_of_stays(cluster, mo
         await trio.sleep(0.1)
         gate.set()
     await one.close(number)
-    await one.vfs.files.closing.settle()
+    await one.closes.settle()
     whole = first + bytes(len(window) - len(first)) + window
     await is_there(cluster, directory, {b"f": whole})
 
 
 async def test_closes_wait_when_many_bytes_do(cluster, mount, monkeypatch):
     one, directory = mount
-    monkeypatch.setattr("shoalfs.fs.vfs.deferred_close.CLOSED_WAITING_BYTES_MAX", 3 * len(LARGE))
+    monkeypatch.setattr("shoalfs.fs.pending.deferred_close.CLOSED_WAITING_BYTES_MAX", 3 * len(LARGE))
     files = {b"f%d" % number: LARGE for number in range(4)}
     for name, data in list(files.items())[:3]:
-        assert await one.write_file(name, data, directory) in one.metadata.new_files
-    assert await one.write_file(b"f3", LARGE, directory) not in one.metadata.new_files
+        assert await one.write_file(name, data, directory) in one.new_files
+    assert await one.write_file(b"f3", LARGE, directory) not in one.new_files
     await is_there(cluster, directory, files)
 
 
 async def test_a_close_that_waits_with_the_others_tells_the_error(cluster, mount, monkeypatch):
     one, directory = mount
-    monkeypatch.setattr("shoalfs.fs.vfs.deferred_close.CLOSED_WAITING_BYTES_MAX", len(LARGE))
+    monkeypatch.setattr("shoalfs.fs.pending.deferred_close.CLOSED_WAITING_BYTES_MAX", len(LARGE))
 
     async def away(*_, **__):
         raise TargetDown("nobody is there")
@@ -274,6 +274,6 @@ async def test_file_due_for_commit_is_not_committed_for_its_age(cluster, mount):
     one, directory = mount
     closed = await one.write_file(b"closed", LARGE, directory)
     still_open, number = await one.make(b"open", directory)
-    await wait_until(lambda: still_open not in one.metadata.new_files)
-    assert closed in one.metadata.new_files
+    await wait_until(lambda: still_open not in one.new_files)
+    assert closed in one.new_files
     await one.close(number)

@@ -1,17 +1,16 @@
 """DirectoryLeases: requests and releases write leases on directories in which this mount creates many files.
 
 The mount requests the lease after several creates within a second, and from then on creates files there locally
-(`fs/meta/local_create.py`). It releases the lease when no file was created for a while, or when not all names of the
+(`fs/pending/local_create.py`). It releases the lease when no file was created for a while, or when not all names of the
 directory are known any more. The leader recalls it when another client accesses the directory.
 
 Most directories of a tree are too small to pay for that start. So a mount that is busy creating files requests the
 lease of a directory that it has made itself before the first file there. A directory that a step makes
-(`fs/meta/local_names.py`) is born with its lease. Where steps are made, other changes of names count as creates do.
+(`fs/pending/local_names.py`) is born with its lease. Where steps are made, other changes of names count as creates do.
 """
 
 import logging
 from collections import OrderedDict, deque
-from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import islice
 from typing import Final
@@ -20,8 +19,10 @@ import trio
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
-from shoalfs.fs.meta.metadata_cache import MetadataCache
-from shoalfs.fs.meta.release_queue import ReleaseQueue
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.pending.commits import Commits
+from shoalfs.fs.pending.native_creates import NativeCreates
+from shoalfs.fs.pending.step_list import StepList
 from shoalfs.mds import messages as m
 
 DIRECTORIES_WRITTEN_MAX: Final = 1_024  # directories of one mount with a write lease
@@ -46,20 +47,15 @@ class _Candidate:
 
 
 class DirectoryLeases:
-    """``on_own`` is called for each directory under a write lease of this mount, repeatedly while it has the lease,
-    with whether the lease is new. :meth:`run` must be running.
+    """:meth:`run` must be running. Bounds: DIRECTORIES_WRITTEN_MAX leases, and as many candidates."""
 
-    Bounds: DIRECTORIES_WRITTEN_MAX leases, and as many candidates."""
-
-    def __init__(
-        self,
-        metadata: MetadataCache,
-        releases: ReleaseQueue,
-        on_own: Callable[[InodeId, bool], None] = lambda directory, is_new: None,
-    ) -> None:
-        self._on_own = on_own
-        self._metadata = metadata
-        self._releases = releases
+    def __init__(self, core: Core, steps: StepList, native: NativeCreates, commits: Commits) -> None:
+        self._cache = core.cache
+        self._metadata = core.metadata
+        self._releases = core.releases
+        self._steps = steps
+        self._native = native
+        self._commits = commits
         self._candidates: OrderedDict[InodeId, _Candidate] = OrderedDict()
         # The time of the last create in each leased directory, the longest ago first.
         self._own: OrderedDict[InodeId, float] = OrderedDict()
@@ -79,7 +75,7 @@ class DirectoryLeases:
 
     async def before_create(self, directory: InodeId) -> None:
         """A file is about to be created in the directory: get its lease first, if a tree is being filled."""
-        if self._metadata.creates.is_ordered:
+        if self._steps.is_ordered:
             await self.before_change(directory)
         if directory not in self._new or len(self._own) + len(self._asking) >= DIRECTORIES_WRITTEN_MAX:
             return
@@ -124,7 +120,7 @@ class DirectoryLeases:
 
     def stepped_in(self, directory: InodeId) -> None:
         """A step has changed names in the directory, so this mount has its write lease."""
-        if not self.owns(directory) and self._metadata.cache.is_complete(directory):
+        if not self.owns(directory) and self._cache.is_complete(directory):
             self._adopt(directory)
         self.made(directory)
 
@@ -132,8 +128,8 @@ class DirectoryLeases:
         """Keep a lease that was not requested here. It takes the place of the one that was not used for longest."""
         self._keep_at_most(DIRECTORIES_WRITTEN_MAX - 1)
         self._own[directory] = trio.current_time()
-        self._metadata.cache.filled.add(directory)
-        self._on_own(directory, True)
+        self._cache.filled.add(directory)
+        self._native.grant(directory, is_new=True)
         if self._is_idle:
             self._work.set()
 
@@ -184,28 +180,27 @@ class DirectoryLeases:
                 self._work.set()
 
     async def _ask(self, directory: InodeId) -> None:
-        metadata = self._metadata
         if directory in self._own or directory in self._asking:
             return
         self._new.pop(directory, None)
         self._asking[directory] = trio.Event()
         try:
-            if not metadata.cache.is_complete(directory) and await self._entries(directory) > _LISTED_MAX:
+            if not self._cache.is_complete(directory) and await self._entries(directory) > _LISTED_MAX:
                 self._not_soon(directory)
                 return
-            await metadata.creates.prepare()
+            await self._commits.prepare()
             await self._releases.settle(directory)
-            await metadata.write_leases.ask_for(directory)
-            if not metadata.write_leases.keeps(directory):
+            await self._metadata.request_write_lease(directory)
+            if not self._metadata.has_write_lease(directory):
                 self._not_soon(directory)
-                metadata.cache.drop_write(directory)
+                self._cache.drop_write(directory)
                 self._releases.add(directory)  # the request has opened it at the leader
                 return
             self._own[directory] = trio.current_time()
-            metadata.cache.filled.add(directory)
-            if not metadata.cache.is_complete(directory):
+            self._cache.filled.add(directory)
+            if not self._cache.is_complete(directory):
                 await self._list(directory)
-            self._on_own(directory, True)
+            self._native.grant(directory, is_new=True)
         except ShoalError as error:
             log.debug("directory %d is not leased for writing: %s", directory, error)
         finally:
@@ -214,7 +209,7 @@ class DirectoryLeases:
     async def _list(self, directory: InodeId) -> None:
         """Learn all names. Those that this mount changed during the listing are looked up: the directory's size is the
         number of known names. Raises ShoalError."""
-        cache = self._metadata.cache
+        cache = self._cache
         async for _ in self._metadata.list_all(m.ROOT_CREDENTIALS, directory, _LISTED_MAX):
             pass
         for name in sorted((cache.names_in(directory) or ()) - cache.names(directory).keys()):
@@ -230,18 +225,17 @@ class DirectoryLeases:
             candidate.not_before = trio.current_time() + _AGAIN_S
 
     def _look_at(self, directory: InodeId, used: float) -> None:
-        metadata = self._metadata
-        is_of_use = trio.current_time() - used <= _IDLE_S and metadata.cache.is_complete(directory)
-        if is_of_use and metadata.write_leases.keeps(directory):
-            self._on_own(directory, False)
+        is_of_use = trio.current_time() - used <= _IDLE_S and self._cache.is_complete(directory)
+        if is_of_use and self._metadata.has_write_lease(directory):
+            self._native.grant(directory, is_new=False)
         else:
             self._give_back(directory)
 
     def _give_back(self, directory: InodeId) -> None:
         """Stop creating files locally in the directory, and release the lease unless it has pending files: then a later
         check does. They are committed when they are due, so that closed ones are created with their content."""
-        self._metadata.cache.drop_write(directory)
-        if directory not in self._metadata.steps.directories:
+        self._cache.drop_write(directory)
+        if directory not in self._steps.directories:
             self._own.pop(directory, None)
-            self._metadata.cache.filled.discard(directory)
+            self._cache.filled.discard(directory)
             self._releases.add(directory)

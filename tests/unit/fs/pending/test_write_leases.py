@@ -132,12 +132,12 @@ async def test_write_that_cannot_be_committed_delays_others_briefly(cluster):
         await leased(one, two)
         inode, number, _ = await one.vfs.create(ROOT, ROOT_INODE, b"f", 0o644, os.O_RDWR)
         await one.vfs.files.write(number, 0, b"kept")
-        one.metadata.write_leases._files = type("Stuck", (), {"write_back": for_ever, "is_dirty": lambda *_: True})()
+        one.recalls._files = type("Stuck", (), {"write_back": for_ever, "is_dirty": lambda *_: True})()
         with trio.fail_after(TTL_MS / 1000):
             assert (await two.vfs.attributes.getattr(inode.ino)).size_bytes == 0
-        assert not one.metadata.write_leases.keeps(inode.ino)
+        assert not one.metadata.has_write_lease(inode.ino)
         assert one.session.session in await live_sessions(cluster)
-        one.metadata.write_leases._files = one.data_path
+        one.recalls._files = one.data_path
         await one.close(number)
         assert await two.read_file(b"f") == b"kept"
 
@@ -148,7 +148,7 @@ async def test_a_mount_that_has_ended_its_work_answers_a_recall(cluster):
         await leased(one)
         ino = await one.write_file(b"f", b"committed")
     request = m.WriteBack(session=one.session.session, ino=ino)
-    assert (await one.metadata.write_leases.handle_write_back(None, request, memoryview(b""))).done
+    assert (await one.pending.handle_write_back(request)).done
 
 
 async def test_dead_writer_is_waited_for_until_its_session_ends(cluster):
@@ -157,7 +157,7 @@ async def test_dead_writer_is_waited_for_until_its_session_ends(cluster):
         inode, number, _ = await one.vfs.create(ROOT, ROOT_INODE, b"f", 0o644, os.O_RDWR)
         await one.vfs.files.write(number, 0, b"lost")
         session = one.session.session
-        one.metadata.write_leases._files = type("Stuck", (), {"write_back": for_ever, "is_dirty": lambda *_: True})()
+        one.recalls._files = type("Stuck", (), {"write_back": for_ever, "is_dirty": lambda *_: True})()
         one.session.ttl_ms = 1_000_000  # it does not even say that it cannot
         one.session._leader.call = for_ever  # as a process that is stopped
         began = trio.current_time()
@@ -173,7 +173,7 @@ async def test_a_new_leader_knows_who_keeps_what_before_it_answers(cluster):
         inode, number, _ = await one.vfs.create(ROOT, ROOT_INODE, b"f", 0o644, os.O_RDWR)
         _, clean, _ = await one.vfs.create(ROOT, ROOT_INODE, b"g", 0o644, os.O_RDWR)
         await one.vfs.files.write(number, 0, b"kept")
-        reports, meet = trio.Event(), one.metadata.meet_new_leader
+        reports, meet = trio.Event(), one.parts.meet_new_leader
 
         async def late():
             await reports.wait()
@@ -191,11 +191,11 @@ async def test_a_new_leader_knows_who_keeps_what_before_it_answers(cluster):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(ask)
                 await trio.sleep(0.1)
-                assert one.metadata.write_leases.keeps(inode.ino)
+                assert one.metadata.has_write_lease(inode.ino)
                 reports.set()
         assert sizes == [4]
         ino = one.handles.file(clean).file.ino
-        assert not one.metadata.write_leases.keeps(ino), "it keeps nothing, so it has no claim"
+        assert not one.metadata.has_write_lease(ino), "it keeps nothing, so it has no claim"
         await one.vfs.files.write(clean, 0, b"again")
         assert await two.read_file(b"g") == b"again"
 
@@ -204,7 +204,7 @@ async def test_the_write_lease_ends_with_the_last_close(cluster):
     async with cluster.client() as one, cluster.client() as two:
         await leased(one, two)
         ino = await one.write_file(b"f", b"data")
-        assert not one.metadata.write_leases.keeps(ino)
+        assert not one.metadata.has_write_lease(ino)
         await trio.sleep(0.2)
         sent = counted(one)
         assert (await two.vfs.attributes.getattr(ino)).size_bytes == 4
@@ -235,7 +235,7 @@ async def test_close_during_another_open_does_not_close_for_both(cluster):
             return reply
 
         one.session._leader.call = late
-        one.metadata.cache.drop(inodes=(ino,))
+        one.cache.drop(inodes=(ino,))
         numbers = []
 
         async def open_again():
@@ -291,7 +291,7 @@ async def test_new_leader_knows_of_write_backs_to_the_old_one(cluster):
                 await cluster.stop_mds()
                 await cluster.start_mds()
                 await reported.wait()
-                assert one.metadata.write_leases.keeps(inode.ino)
+                assert one.metadata.has_write_lease(inode.ino)
                 go_on.set()
         assert sizes == [4]
         assert len(commits) == 1, "it goes on, and is not repeated as another one"

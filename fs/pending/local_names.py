@@ -1,75 +1,70 @@
 """LocalNames: mkdir, symlink, link, unlink, rmdir, rename, changes of attributes and small files without a request.
 
-A call becomes a step (`fs/meta/step_list.py`) if this mount holds all that decides its outcome, and no other client can
-see its effect without a recall: the write lease and the attributes of each inode that it changes, and where its names
-lead. Each method returns None for all other calls, and for all that would fail; the leader decides these, after the
-steps before them. So it does for a file that is open here, or has uncommitted bytes; but a pending file that is closed
-gets and loses names by steps behind its place, as long as it keeps one and replaces nothing.
+A call becomes a step (`fs/pending/step_list.py`) if this mount holds all that decides its outcome, and no other client
+can see its effect without a recall: the write lease and the attributes of each inode that it changes, and where its
+names lead. Each method returns None for all other calls, and for all that would fail; the leader decides these, after
+the steps before them. So it does for a file that is open here, or has uncommitted bytes; but a pending file that is
+closed gets and loses names by steps behind its place, as long as it keeps one and replaces nothing.
 
 A method may wait for leases or inode numbers first. From the first check after that until the step is in the list it
 does not wait.
 """
 
-import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final
 
-from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import INLINE_BYTES_MAX, LINK_COUNT_MAX
 from shoalfs.base.method import Message
-from shoalfs.fs.base.interfaces import Kernel
-from shoalfs.fs.meta import step_effects as effects
-from shoalfs.fs.meta.lease_table import LeaseCache, Name
-from shoalfs.fs.meta.local_create import LocalCreates
-from shoalfs.fs.meta.lost_steps import Handle, LostSteps
-from shoalfs.fs.meta.new_file import can_be_made
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.lease_table import Name
 from shoalfs.fs.meta.op_effects import CHANGES_ATTRIBUTES, CHANGES_NAMES, doubtful
-from shoalfs.fs.meta.open_handles import OpenHandles
-from shoalfs.fs.meta.partners import Partners
-from shoalfs.fs.meta.step_list import step_of
+from shoalfs.fs.pending import step_effects as effects
+from shoalfs.fs.pending.commits import Commits
+from shoalfs.fs.pending.directory_leases import DirectoryLeases
+from shoalfs.fs.pending.entry_leases import EntryLeases
+from shoalfs.fs.pending.leased_view import LeasedView
+from shoalfs.fs.pending.lost_steps import Handle
+from shoalfs.fs.pending.native_creates import NativeCreates
+from shoalfs.fs.pending.new_file import can_be_made
+from shoalfs.fs.pending.step_list import StepList, step_of
 from shoalfs.mds import messages as m
-
-log = logging.getLogger("shoal.fs.local_names")
 
 _MAY_BE_STEPS: Final = frozenset({m.Mkdir, m.Symlink, m.Link, m.Unlink, m.Rmdir, m.Rename})
 
 
 class LocalNames:
-    """``drop_everything`` invalidates all that is cached, here and in the kernel. All methods that wait raise
-    ShoalError."""
+    """All methods that wait raise ShoalError."""
 
     def __init__(
         self,
-        cache: LeaseCache,
-        handles: OpenHandles,
-        kernel: Kernel,
-        creates: LocalCreates,
-        drop_everything: Callable[[], None],
+        core: Core,
+        steps: StepList,
+        view: LeasedView,
+        native: NativeCreates,
+        commits: Commits,
+        directories: DirectoryLeases,
+        entries: EntryLeases,
     ) -> None:
-        self.losses = LostSteps()
         self.made = 0  # steps, without new files
-        self._cache = cache
-        self._handles = handles
-        self._kernel = kernel
-        self._creates = creates
-        self._steps = creates.steps
-        self._drop_everything = drop_everything
+        self._session = core.session
+        self._cache = core.cache
+        self._handles = core.handles
+        self._files = core.files
+        self._steps = steps
+        self._losses = steps.losses
+        self._view = view
+        self._native = native
+        self._commits = commits
+        self._directories = directories
+        self._entries = entries
         self._at_leader: Counter[InodeId] = Counter()  # that requests of this mount are changing; no zero entries
-        self._steps.attach(self)
-
-    def attach(self, partners: Partners) -> None:
-        """Set the other parts of the mount, before the first request of a program."""
-        self._files = partners.files
-        self._directories = partners.directories
-        self._entries = partners.entries
-        self._native = partners.native
 
     def _takes(self, who: m.Credentials) -> bool:
-        return self._creates.is_ordered and self._creates.session.takes_steps and effects.is_allowed(who)
+        return self._steps.is_ordered and self._session.takes_steps and effects.is_allowed(who)
 
     # --- making ------------------------------------------------------------------------------------------------------
 
@@ -82,14 +77,14 @@ class LocalNames:
         await self._directories.before_create(request.parent)
         if request.parent not in self._cache.writes:
             return None
-        await self._creates.prepare()
+        await self._commits.prepare()
         parent = self._held(request.parent)
         name = (request.parent, request.name)
         if parent is None or not parent.is_dir or self._cache.name(*name) is not None or not self._entries.has_room:
             return None
-        if parent.nlink >= LINK_COUNT_MAX or not can_be_made(parent, 0, self._creates.session.map):
+        if parent.nlink >= LINK_COUNT_MAX or not can_be_made(parent, 0, self._session.map):
             return None
-        ino, at_ns = self._creates.number(), _now_ns(parent)
+        ino, at_ns = self._commits.number(), _now_ns(parent)
         if isinstance(request, m.Mkdir):
             op, inode = m.Op.MKDIR, effects.new_directory(parent, request, ino, at_ns)
         else:
@@ -106,8 +101,8 @@ class LocalNames:
     def make_closed(self, request: m.Create) -> m.Inode | None:
         """A file that the native extension has created, and that was closed there, with its number, bytes and times.
         None: it has to become a pending file, whose commit may be refused for a while and repeated."""
-        creates, cache, ino = self._creates, self._cache, request.ino
-        if not (creates.is_ordered and creates.session.takes_steps) or creates.has_quotas:
+        cache, ino = self._cache, request.ino
+        if not (self._steps.is_ordered and self._session.takes_steps) or self._cache.has_quotas:
             return None
         parent = self._changeable(request.parent)
         if parent is None or not self._steps.has_room_for_files or not self._entries.has_room:
@@ -127,16 +122,16 @@ class LocalNames:
     async def link(self, request: m.Link) -> m.Inode | None:
         """The inode with its second name. It must have a number of this mount, because a full metadata store refuses
         other links (`mds/ops/namespace/steps.py`)."""
-        creates, ino, name = self._creates, request.ino, (request.new_parent, request.new_name)
-        if not (self._takes(request.who) and creates.session.takes_links and effects.is_name(request.new_name)):
+        ino, name = request.ino, (request.new_parent, request.new_name)
+        if not (self._takes(request.who) and self._session.takes_links and effects.is_name(request.new_name)):
             return None
         await self._directories.before_change(request.new_parent)
         parent, inode = self._held(request.new_parent), self._held(ino, or_pending=True)
         if parent is None or inode is None or not parent.is_dir or self._cache.name(*name) is not None:
             return None
-        if inode.is_dir or inode.nlink > 1 or not creates.has_new_number(ino):
+        if inode.is_dir or inode.nlink > 1 or not self._commits.has_new_number(ino):
             return None
-        if creates.has_quotas or inode.realm != parent.realm:
+        if self._cache.has_quotas or inode.realm != parent.realm:
             return None  # only the leader knows whether it fits; or it says EXDEV
         at_ns = _now_ns(parent, inode)
         linked = effects.linked(inode, at_ns)
@@ -178,7 +173,7 @@ class LocalNames:
         target = source if request.new_parent == request.parent else self._held(request.new_parent)
         if source is None or target is None or moved is None or not target.is_dir:
             return None
-        if (moved.is_dir or self._creates.has_quotas) and source.ino != target.ino:
+        if (moved.is_dir or self._cache.has_quotas) and source.ino != target.ino:
             return None
         if source.realm != target.realm:
             return None  # the leader says EXDEV
@@ -236,15 +231,15 @@ class LocalNames:
         changed = effects.with_attributes(inode, request, at_ns)
         if changed is None:
             return None
-        if self._creates.has_quotas and (changed.uid, changed.gid) != (inode.uid, inode.gid):
+        if self._cache.has_quotas and (changed.uid, changed.gid) != (inode.uid, inode.gid):
             return None  # only the leader knows whether it fits
         self._add(step_of(m.Op.SETATTR, request, ino, at_ns), (changed,), {})
-        return self._creates.view(changed)
+        return self._native.view(changed)
 
     # --- what all steps share ----------------------------------------------------------------------------------------
 
     def _is_at_rest(self, ino: InodeId) -> bool:
-        return not (ino in self._creates.new_files or self._handles.holders(ino) or self._files.is_dirty(ino))
+        return not (ino in self._steps.files or self._handles.holders(ino) or self._files.is_dirty(ino))
 
     def _held(self, ino: InodeId, *, or_pending: bool = False) -> m.Inode | None:
         """The inode as the steps so far have left it, if another step may change it. The size of a directory is without
@@ -254,7 +249,7 @@ class LocalNames:
 
     def _changeable(self, ino: InodeId, *, or_pending: bool = False) -> m.Inode | None:
         """As :meth:`_held`, without what the native extension has created in it."""
-        inode = self._creates.under_lease(ino)
+        inode = self._view.under_lease(ino)
         if inode is None or ino in self._at_leader or not self._steps.has_room:
             return None
         if not inode.nlink or not effects.is_small(inode):
@@ -293,7 +288,7 @@ class LocalNames:
     @contextmanager
     def at_leader(self, request: Message) -> Iterator[None]:
         """While the block has the leader carry out the request, no step builds on what that may change."""
-        if not self._creates.is_ordered:
+        if not self._steps.is_ordered:
             yield
             return
         names, inodes = doubtful(request)
@@ -313,52 +308,21 @@ class LocalNames:
     async def before(self, request: Message) -> None:
         """A change of names or attributes follows all steps and closed files before it, and fails if they are lost
         meanwhile."""
-        if not self._creates.is_ordered:
+        if not self._steps.is_ordered:
             return
-        losses = self.losses.count
+        losses = self._losses.count
         if isinstance(request, CHANGES_ATTRIBUTES):
-            if request.ino in self._creates.new_files:
-                await self._creates.settle(request)  # the caller may have the lock that its close would wait for
+            if request.ino in self._steps.files:
+                await self._commits.settle(request)  # the caller may have the lock that its close would wait for
         elif type(request) not in CHANGES_NAMES:
             return
-        await self._creates.commit_steps()
-        self.losses.check_since(losses)
+        await self._commits.commit_steps()
+        self._losses.check_since(losses)
 
     async def sync(self, handle: Handle, ino: InodeId) -> None:
         """The part of fsync(2) that concerns names: all earlier steps and closed files are on disk, or it fails."""
-        await self._creates.commit_steps()
-        self.losses.report(handle, ino)
-
-    # --- for the list ------------------------------------------------------------------------------------------------
-
-    async def send(self, number: int, steps: Sequence[m.Step]) -> m.Stepped | ShoalError:
-        with self._cache.asking() as asking:
-            answer, is_granted, leased = await self._creates.session.take_steps(number, steps)
-        if isinstance(answer, ShoalError):
-            return answer
-        self._cache.drop(inodes=(*answer.changed, *answer.removed))
-        self._cache.learn_inodes(asking, [one for one in leased if one.nlink and self._steps.shown(one).nlink])
-        for ino in answer.changed:
-            if self._cache.inode(ino) is None:
-                self._kernel.forget_attributes(ino)  # no recall would
-        new_files = self._creates.new_files
-        for inode in leased:
-            if inode.is_file and inode.ino not in new_files:
-                self._files.created(self._steps.shown(inode))  # so that a reply from before the steps counts as older
-        if not is_granted:
-            for ino, _ in answer.made:
-                self._cache.drop_write(ino)
-            self._cache.drop(directories=[ino for ino, is_dir in answer.made if is_dir])
-            self._kernel.forget_names()
-        return answer
-
-    def lost(self, inodes: Collection[InodeId], count: int, error: ShoalError) -> None:
-        log.error("%d changes of names or attributes are lost, the next fsync fails with EIO: %s", count, error)
-        self.losses.add(inodes)
-        self._drop_everything()
-        for ino in inodes:
-            self._cache.drop_write(ino)
-            self._kernel.forget_attributes(ino)
+        await self._commits.commit_steps()
+        self._losses.report(handle, ino)
 
 
 def _now_ns(*changed: m.Inode) -> int:

@@ -13,9 +13,9 @@ from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.native import protocol as wire
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from unit.fs.meta.test_directory_leases import changes, listed
 from unit.fs.meta.test_metadata_cache import leased
-from unit.fs.meta.test_write_leases import counted
+from unit.fs.pending.test_directory_leases import changes, listed
+from unit.fs.pending.test_write_leases import counted
 
 TTL_MS = 2_000
 
@@ -33,7 +33,7 @@ async def granted(client, directory):
         while directory not in client.compiled.granted or not client.compiled.inodes:
             await client.own(directory)
             await trio.sleep(0.01)
-    await client.vfs.files.closing.settle()
+    await client.closes.settle()
 
 
 @asynccontextmanager
@@ -67,7 +67,7 @@ async def test_it_is_one_command_soon_after_its_close(cluster):
         for number in range(5):
             make(one, directory, b"f%d" % number)
         await is_taken(one)
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         assert changes(sent) == [m.Op.CREATE] * 5
         async with cluster.client() as two:
             await leased(two)
@@ -131,7 +131,7 @@ async def test_more_than_wait_at_a_time_are_all_there(cluster):
                 one.compiled.close(made.node)
         assert one.compiled.made_count == natively + 700
         await is_taken(one)
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         assert set(names) <= set(await listed(one, directory))
         assert await one.read_file(b"many699", directory) == b"many699"
 
@@ -237,7 +237,7 @@ async def test_without_leases_nothing_is_made_and_what_was_is_kept(cluster):
 async def test_a_lost_session_takes_its_files_with_it(cluster):
     async with alone(cluster) as (one, directory):
         made = make(one, directory, b"f", close=False)
-        one.metadata.session_lost()
+        one.parts.session_lost()
         one.handles.registered.clear()
         one.data_path.lose_all(PosixError(errno.ESTALE))
         assert not one.compiled.granted
@@ -251,13 +251,13 @@ async def test_while_commits_fail_closes_wait_for_theirs(cluster):
         _, number = await one.make(b"by Python", directory)
         await one.vfs.files.write(number, 0, b"data")
         make(one, directory, b"f")
-        one.vfs.files.closing.failed(one.handles.file(number).file)
+        one.closes.failed(one.handles.file(number).file)
         with trio.fail_after(5):
             while one.compiled.granted:
                 await trio.sleep(0.005)
         assert not one.compiled.made
         with trio.fail_after(10):
-            while one.vfs.files.closing.is_failing:
+            while one.closes.is_failing:
                 await trio.sleep(0.05)
         assert await one.read_file(b"f", directory) == b"data"
         await granted(one, directory)

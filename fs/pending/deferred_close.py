@@ -1,6 +1,6 @@
 """DeferredCloses: commits new files a moment after their close, many at a time.
 
-In a directory under a write lease (`fs/meta/local_create.py`) other clients cannot see a file before the lease is
+In a directory under a write lease (`fs/pending/local_create.py`) other clients cannot see a file before the lease is
 recalled. So close(2) of a new file need not wait for its commit. The commits of all files that are closed meanwhile are
 sent in one request and become one log entry. Files that do not fit into their inodes are stored on the chunkservers
 first, all at the same time, and are committed with their extents. If another client accesses a file, it is committed
@@ -16,7 +16,7 @@ Steps of a batch, and what remains if this mount dies before the next step:
    is then created without content, and its chunks are stored again and committed separately.*
 3. Release the bytes. *Nothing is left to do.*
 
-`fs/meta/new_file.py` says what is repeated when a reply is lost. Batches follow one another in the order of the
+`fs/pending/new_file.py` says what is repeated when a reply is lost. Batches follow one another in the order of the
 closes. So after a crash of this mount a directory has the files that were closed first, except for those of one batch
 that wait for chunkservers. Lost files were closed at most CLOSE_MS (where names are ordered, STEPS_MS) and the time of
 two batches before the crash.
@@ -38,8 +38,7 @@ from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.committer import WholeFile
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.data.pending_writes import Held
-from shoalfs.fs.meta.local_create import LocalCreates
-from shoalfs.fs.meta.step_list import STEPS_MS
+from shoalfs.fs.pending.step_list import STEPS_MS, StepList
 from shoalfs.mds.messages import Created
 
 CLOSED_FILES_MAX: Final = 256  # of one mount, closed and not committed; further closes wait for the commit
@@ -73,11 +72,11 @@ class DeferredCloses:
 
     def __init__(
         self,
-        creates: LocalCreates,
+        steps: StepList,
         commit: Callable[[FileData], Awaitable[None]],
         released: Callable[[FileData], None],
     ) -> None:
-        self._creates = creates
+        self._steps = steps
         self._commit = commit
         self._released = released
         # In the order of the closes. Invariant: a file is in at most one of the two.
@@ -116,7 +115,7 @@ class DeferredCloses:
     def can_wait(self) -> bool:
         """Whether the waiting files are too few to be worth a batch before their time is over. One that fits into its
         inode does not wait, or later files that are steps would overtake it, and be listed before it."""
-        if not self._creates.is_ordered or len(self._waiting) >= _ENOUGH_FILES or self._waiting_bytes >= _ENOUGH_BYTES:
+        if not self._steps.is_ordered or len(self._waiting) >= _ENOUGH_FILES or self._waiting_bytes >= _ENOUGH_BYTES:
             return False
         return not any(closed.file.fits_inode for closed in self._waiting.values())
 
@@ -146,7 +145,7 @@ class DeferredCloses:
         if file.ino not in self._waiting:
             self._waiting[file.ino] = _Closed(file)
             self._waiting_bytes += file.size_bytes
-            self._creates.closed(file.ino)
+            self._steps.place(file.ino)
         self._work.set()
 
     def take_over(self, ino: InodeId) -> bool:
@@ -256,7 +255,7 @@ class DeferredCloses:
         return failures
 
     async def _store_ahead(self, files: Sequence[FileData]) -> None:
-        can_fill = self._creates.can_fill
+        can_fill = self._steps.can_fill
         await all_of([file.store_closed for file in files if can_fill(file.ino) and not file.fits_inode])
 
     async def _commit_group(self, files: Sequence[FileData], failures: list[tuple[FileData, ShoalError]]) -> None:
@@ -265,7 +264,7 @@ class DeferredCloses:
         wholes = {
             file: whole
             for file in files
-            if self._creates.can_fill(file.ino) and (whole := file.begin_whole()) is not None
+            if self._steps.can_fill(file.ino) and (whole := file.begin_whole()) is not None
         }
         async with trio.open_nursery() as nursery:
             for file in files:
@@ -279,7 +278,8 @@ class DeferredCloses:
 
     async def _commit_alone(self, file: FileData, failures: list[tuple[FileData, ShoalError]]) -> None:
         try:
-            await self._commit(file)
+            if file.committed_inode.nlink:
+                await self._commit(file)
         except ShoalError as error:
             failures.append((file, error))
         except Exception as error:
@@ -315,7 +315,7 @@ class DeferredCloses:
             if large:
                 nursery.start_soon(commit_large)
             if small:
-                results.update(await self._creates.steps.create(small))
+                results.update(await self._steps.create(small))
 
     async def _store_and_commit(self, wholes: Mapping[FileData, WholeFile]) -> dict[InodeId, Created | ShoalError]:
         """Store the chunks of all files, then commit the files with one request. Returns the results, without files
@@ -326,6 +326,6 @@ class DeferredCloses:
         for file, one in zip(wholes, stored, strict=True):
             if isinstance(one, ShoalError):
                 results[file.ino] = one
-            elif self._creates.can_fill(file.ino):
+            elif self._steps.can_fill(file.ino):
                 held[file.ino] = one
-        return results | await self._creates.steps.create(held) if held else results
+        return results | await self._steps.create(held) if held else results

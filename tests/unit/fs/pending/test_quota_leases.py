@@ -38,7 +38,7 @@ async def cluster(tmp_path):
 async def directory(client, name, parent=ROOT_INODE):
     """Known to the leader when this returns."""
     made = await client.vfs.mkdir(ROOT, parent, name, 0o777)
-    await client.metadata.creates.commit_closed()
+    await client.commits.commit_closed()
     return made.ino
 
 
@@ -75,7 +75,7 @@ async def test_directory_far_from_its_limit_is_leased_and_one_near_it_is_not(clu
         await one.own(far)
         below = await directory(one, b"below", near)
         assert len(await fill(one, below)) == 39
-        assert not one.metadata.write_leases.keeps(below)
+        assert not one.metadata.has_write_lease(below)
 
 
 @pytest.mark.parametrize("ordered", [False, True])
@@ -86,17 +86,17 @@ async def test_files_on_their_way_when_the_limit_is_reached_are_kept(cluster, mo
         await leased(one)
         parent = await directory(one, b"d")
         await one.own(parent)
-        await one.metadata.creates.commit_closed()
+        await one.commits.commit_closed()
         await cluster.quotas.set(b"/", m.Limits(files=1_000_000))
         await one.own(parent)
         limit = (await cluster.quotas.get(b"/d")).usage.inodes + 200
         await cluster.quotas.set(b"/d", m.Limits(files=limit))
         await one.own(parent)
         names = await fill(one, parent)
-        await one.metadata.creates.commit_closed()
+        await one.commits.commit_closed()
         status = await cluster.quotas.get(b"/d")
         assert status.usage.inodes - limit == status.quota.overdraft_files > 0
-        assert not one.metadata.names.losses.count
+        assert not one.pending.losses
     await assert_all_there(cluster, parent, names)
 
 
@@ -107,7 +107,7 @@ async def test_quota_that_is_set_takes_the_leases_below_it(cluster):
         parent = await directory(one, b"d")
         await one.own(parent)
         await cluster.quotas.set(b"/d", m.Limits(files=1))
-        assert not one.metadata.write_leases.keeps(parent)
+        assert not one.metadata.has_write_lease(parent)
         assert await fill(one, parent) == []
 
 
@@ -119,13 +119,13 @@ async def test_quota_that_is_set_takes_a_lease_that_came_without_names(cluster):
         async with cluster.client() as other:
             parent = await directory(other, b"d")
         await one.vfs.lookup(ROOT, ROOT_INODE, b"d")
-        with one.metadata.cache.asking() as asking:
+        with one.cache.asking() as asking:
             reply = await one.metadata.read(m.LEASE_FREE, m.LeaseFree(one.metadata.session, (parent,), ()))
             assert reply.body.granted == (parent,)
-            one.metadata.cache.learn_write(asking, parent)
-        assert one.metadata.write_leases.keeps(parent)
+            one.cache.learn_write(asking, parent)
+        assert one.metadata.has_write_lease(parent)
         await cluster.quotas.set(b"/d", m.Limits(files=1))
-        assert not one.metadata.write_leases.keeps(parent)
+        assert not one.metadata.has_write_lease(parent)
 
 
 async def test_user_near_the_limit_loses_a_lease_that_another_has_earned(cluster):
@@ -135,10 +135,10 @@ async def test_user_near_the_limit_loses_a_lease_that_another_has_earned(cluster
         parent = await directory(one, b"d")
         await one.own(parent)
         names = await fill(one, parent, ALICE)
-        await one.metadata.creates.commit_closed()
+        await one.commits.commit_closed()
         assert (await cluster.quotas.get(OF_ALICE)).usage.files == len(names) >= 3
-        await one.metadata.write_leases.ask_for(parent)
-        assert not one.metadata.write_leases.keeps(parent)
+        await one.metadata.request_write_lease(parent)
+        assert not one.metadata.has_write_lease(parent)
         await cluster.quotas.remove(OF_ALICE)
         await one.own(parent)
     await assert_all_there(cluster, parent, names)
@@ -157,7 +157,7 @@ async def test_rename_and_chown_under_leases_are_refused_at_the_call(cluster):
             await cluster.quotas.set(OF_ALICE, m.Limits(size_bytes=MIB))
             await one.own(source)
             await one.own(target)
-            await one.metadata.write_leases.ask_for(ino)
+            await one.metadata.request_write_lease(ino)
             with pytest.raises(PosixError, match="quota on the size of user 1000"):
                 await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, uid=ALICE.uid))
             with pytest.raises(PosixError, match="quota on the size of directory"):
@@ -197,16 +197,16 @@ async def test_quota_that_gets_tight_takes_a_lease_that_came_without_names(clust
         async with cluster.client() as other:
             beside = await directory(other, b"beside", parent)
         await one.vfs.lookup(ROOT, parent, b"beside")
-        with one.metadata.cache.asking() as asking:
+        with one.cache.asking() as asking:
             reply = await one.metadata.read(m.LEASE_FREE, m.LeaseFree(one.metadata.session, (beside,), ()))
             assert reply.body.granted == (beside,)
-            one.metadata.cache.learn_write(asking, beside)
+            one.cache.learn_write(asking, beside)
         await one.own(parent)
         monkeypatch.setattr(quota_leases, "TIGHT_FILES", 1_000_000)
         await one.write_file(b"last", b"", parent)
-        await one.metadata.creates.commit_closed()
+        await one.commits.commit_closed()
         with trio.fail_after(10):
-            while one.metadata.write_leases.keeps(beside):
+            while one.metadata.has_write_lease(beside):
                 await trio.sleep(0.01)
 
 
@@ -215,12 +215,12 @@ async def test_directories_that_are_born_one_in_another_do_not_outrun_the_recall
     async with cluster.client(ordered_names=True) as one:
         parent = await far_from_its_limit(cluster, one)
         await one.own(parent)
-        await one.metadata.creates.commit_closed()
+        await one.commits.commit_closed()
         monkeypatch.setattr(quota_leases, "TIGHT_FILES", 1_000_000)
         for _ in range(200):
-            steps = one.metadata.names.made
+            steps = one.pending.counts.steps_made
             parent = (await one.vfs.mkdir(ROOT, parent, b"deeper", 0o777)).ino
-            if one.metadata.names.made == steps:
+            if one.pending.counts.steps_made == steps:
                 return
             await trio.sleep(0.002)
         raise AssertionError("the leader was never asked")
@@ -239,11 +239,11 @@ async def test_write_that_does_not_fit_a_full_quota_fails_itself(cluster, accoun
             await one.vfs.files.write(handle, 10, b"x")
         assert refusal.value.errno == errno.EDQUOT
         second, _ = await one.vfs.files.open(ALICE, made.ino, os.O_WRONLY)
-        assert not one.metadata.write_leases.keeps(made.ino)
+        assert not one.metadata.has_write_lease(made.ino)
         await cluster.quotas.set(account, m.Limits(size_bytes=1 << 30, files=1))
         await one.close(second)
         await one.close(handle)
         handle, _ = await one.vfs.files.open(ALICE, made.ino, os.O_WRONLY)
         await one.vfs.files.write(handle, 10, b"x")
-        assert one.metadata.write_leases.keeps(made.ino), "a limit on files does not slow writes down"
+        assert one.metadata.has_write_lease(made.ino), "a limit on files does not slow writes down"
         await one.close(handle)

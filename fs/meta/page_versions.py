@@ -16,12 +16,17 @@ _ENTRIES_MAX = 262_144  # about 30 MiB; inodes beyond are only read again
 
 class PageVersions:
     """The data version of the pages that the kernel may have of each inode. ``on_fallen_out`` is called for each inode
-    whose entry is dropped because there are too many."""
+    whose entry is dropped because there are too many, ``on_spoiled`` by :meth:`spoiled`."""
 
-    def __init__(self, on_fallen_out: Callable[[InodeId], None] = lambda ino: None, share: float = 1.0) -> None:
+    def __init__(
+        self,
+        on_fallen_out: Callable[[InodeId], None] = lambda ino: None,
+        on_spoiled: Callable[[InodeId], None] = lambda ino: None,
+        share: float = 1.0,
+    ) -> None:
         self._share = share  # of the bound
         self._on_fallen_out = on_fallen_out
-        self.on_spoiled: Callable[[InodeId], None] = lambda ino: None
+        self._on_spoiled = on_spoiled
         self._versions: OrderedDict[InodeId, int] = OrderedDict()
 
     def still_good(self, inode: Inode) -> bool:
@@ -46,4 +51,4 @@ class PageVersions:
     def spoiled(self, ino: InodeId) -> None:
         """Another client changed the file while it was open here: the pages are of different versions."""
         self._versions.pop(ino, None)
-        self.on_spoiled(ino)
+        self._on_spoiled(ino)

@@ -9,13 +9,13 @@ import trio
 import trio.testing
 
 from shoalfs.base.errors import PeerUnreachable, PosixError
-from shoalfs.fs.meta import step_list
+from shoalfs.fs.pending import step_list
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from unit.fs.meta.test_directory_leases import changes
-from unit.fs.meta.test_local_names import alone, cluster, sync  # noqa: F401
-from unit.fs.meta.test_write_leases import counted
-from unit.fs.vfs.test_deferred_close import shown
+from unit.fs.pending.test_deferred_close import shown
+from unit.fs.pending.test_directory_leases import changes
+from unit.fs.pending.test_local_names import alone, cluster, sync  # noqa: F401
+from unit.fs.pending.test_write_leases import counted
 
 LARGE = b"0123456789" * 10_000
 
@@ -23,7 +23,7 @@ LARGE = b"0123456789" * 10_000
 @pytest.fixture
 async def mount(cluster, monkeypatch):  # noqa: F811
     """No timer sends a file, with or without its content."""
-    monkeypatch.setattr("shoalfs.fs.vfs.deferred_close._PAUSE_S", 3600.0)
+    monkeypatch.setattr("shoalfs.fs.pending.deferred_close._PAUSE_S", 3600.0)
     monkeypatch.setattr(step_list, "_HELD_UP_S", 3600.0)
     monkeypatch.setattr(step_list, "_OPEN_S", 3600.0)
     async with alone(cluster) as (one, top):
@@ -80,11 +80,11 @@ async def test_it_keeps_its_content_while_its_steps_wait_behind_another_file(mou
     one, top = mount
     ino = await one.write_file(b"f", b"data", top)
     slow, number = await one.make(b"slow", top)
-    one.metadata.creates.closed(slow)
+    one.steps.place(slow)
     await one.vfs.link(ROOT, ino, top, b"g")
-    await one.vfs.files.closing.settle()
-    assert ino not in one.metadata.new_files
-    assert ino in one.metadata.steps
+    await one.closes.settle()
+    assert ino not in one.new_files
+    assert ino in one.steps
     seen = await one.vfs.attributes.getattr(ino)
     assert (seen.size_bytes, seen.nlink) == (4, 2)
     assert await one.read_file(b"g", top) == b"data"
@@ -125,7 +125,7 @@ async def test_its_content_follows_its_steps_if_its_chunks_are_refused(cluster, 
     sent = counted(one)
     await linked(one, top)
     with trio.fail_after(60):
-        assert await one.vfs.files.closing.settle() is None
+        assert await one.closes.settle() is None
     assert changes(sent) == [m.Op.STEPS, m.Op.STEPS, m.Op.COMMIT_EXTENTS]
     async with cluster.client() as two:
         assert await two.read_file(b"f", top) == LARGE
@@ -143,19 +143,19 @@ async def test_it_outlives_its_last_name_while_it_is_open(mount):
 async def test_an_open_file_that_finds_no_room_fails_no_other_call(mount, monkeypatch):
     one, top = mount
     (stuck, _), (other, _) = await one.make(b"stuck", top), await one.make(b"other", top)
-    creates, mutate = one.metadata.creates, one.metadata.creates._mutate
+    creates, mutate = one.sender, one.sender._mutate
 
     async def full(op, requests, reply):
         return [PosixError(errno.EDQUOT)] if requests[0].ino == stuck else await mutate(op, requests, reply)
 
     monkeypatch.setattr(creates, "_mutate", full)
     with pytest.raises(PosixError):
-        await creates.commit(stuck)
-    await creates.commit(other)
+        await one.commits.commit(stuck)
+    await one.commits.commit(other)
     await one.vfs.mkdir(ROOT, top, b"after", 0o755)
     with trio.fail_after(60):
         await sync(one)
-    assert list(one.metadata.new_files) == [stuck]
+    assert list(one.new_files) == [stuck]
 
 
 async def test_who_waits_behind_a_batch_that_reaches_no_leader_fails_with_it(mount, monkeypatch):
@@ -169,9 +169,9 @@ async def test_who_waits_behind_a_batch_that_reaches_no_leader_fails_with_it(mou
 
     async def fails(ino):
         with pytest.raises(PeerUnreachable):
-            await one.metadata.creates.commit(ino)
+            await one.commits.commit(ino)
 
-    monkeypatch.setattr(one.metadata.creates, "_mutate", away)
+    monkeypatch.setattr(one.sender, "_mutate", away)
     with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
             for ino in inos:

@@ -38,7 +38,7 @@ def is_small(inode: m.Inode) -> bool:
 
 
 def new_directory(parent: m.Inode, request: m.Mkdir, ino: InodeId, at_ns: int) -> m.Inode:
-    """:func:`~shoalfs.fs.meta.new_file.can_be_made` must hold for ``parent``; likewise for a symlink."""
+    """:func:`~shoalfs.fs.pending.new_file.can_be_made` must hold for ``parent``; likewise for a symlink."""
     mode = stat.S_IFDIR | request.mode & (0o777 & ~request.umask | stat.S_ISVTX)
     inode = _new(parent, request.who, ino, mode, at_ns)
     return replace(inode, nlink=2, next_cookie=_FIRST_COOKIE)

@@ -1,9 +1,9 @@
 """StepList: what this mount has changed under write leases and the leader has yet to apply, in the order of the calls.
 
 A **step** is a create, mkdir, symlink, link, unlink, rmdir, rename or change of attributes whose call has returned.
-Most are complete when they are made (`fs/meta/local_names.py`). That of a pending file (`fs/meta/new_file.py`) is not
-sent before a task commits the file, or NEW_FILE_MS have passed. Where names are ordered it has its **place** from the
-close on; until then it holds up nothing, and moves to the end of the list when it is sent.
+Most are complete when they are made (`fs/pending/local_names.py`). That of a pending file (`fs/pending/new_file.py`) is
+not sent before a task commits the file, or NEW_FILE_MS have passed. Where names are ordered it has its **place** from
+the close on; until then it holds up nothing, and moves to the end of the list when it is sent.
 
 The list is sent from its beginning, one batch at a time, STEPS_MS after the one before, or as soon as a batch is full
 or a task waits.
@@ -25,7 +25,7 @@ import math
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import ClassVar, Final, Protocol
+from typing import ClassVar, Final, NamedTuple
 
 import msgspec
 import trio
@@ -48,8 +48,11 @@ from shoalfs.base.limits import (
     NEW_FILE_MS,
 )
 from shoalfs.base.method import Message
+from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.pending_writes import NOTHING, Held
-from shoalfs.fs.meta.new_file import Attempt, NewFile, is_final
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.pending.lost_steps import LostSteps
+from shoalfs.fs.pending.new_file import Attempt, NewFile, is_final
 from shoalfs.mds import messages as m
 
 STEPS_MS: Final = 50  # steps and closed files of this time are sent together, unless a batch is full sooner
@@ -69,32 +72,6 @@ _created: Final = msgspec.msgpack.Decoder(m.Created).decode
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
-class StepSender(Protocol):
-    """What the list needs of the rest of the mount."""
-
-    async def send(self, number: int, steps: Sequence[m.Step]) -> m.Stepped | ShoalError:
-        """As :meth:`MdsClient.take_steps`, and correct what is cached."""
-
-    def lost(self, inodes: Collection[InodeId], count: int, error: ShoalError) -> None:
-        """This many steps or new files, which had changed these inodes, will never be applied."""
-
-
-class Maker(Protocol):
-    """What it needs for pending files."""
-
-    async def send(self, requests: Sequence[m.Create]) -> Sequence[m.Created | ShoalError]:
-        """Send each as a command of its own, and correct what is cached."""
-
-    def is_coming(self, ino: InodeId) -> bool:
-        """Whether a task is about to commit the file with its content."""
-
-    def created(self, request: m.Create, inode: m.Inode, *, has_waiter: bool) -> None:
-        """The leader has the file. ``has_waiter``: it was sent with content, whose task waits for the reply."""
-
-    def refused(self, request: m.Create, error: ShoalError) -> None:
-        """The leader will never have the file."""
-
-
 @dataclass(slots=True, eq=False)
 class _Step:
     step: m.Step
@@ -110,12 +87,24 @@ def step_of(op: m.Op, request: Message, ino: InodeId, at_ns: int | None = None, 
     return m.Step(op, msgspec.Raw(_encode(request)), ino, InodeId(replaced), at_ns)
 
 
+class Hooks(NamedTuple):
+    """Calls to the parts that are built on the list. ``is_coming``: whether a task is about to commit the file with its
+    content."""
+
+    is_coming: Callable[[InodeId], bool]
+    created_empty: Callable[[m.Create], None]
+    revoke_native: Callable[[], None]
+
+
 class StepList:
     """:meth:`run` must be running while anything is in the list. Bounds: STEPS_MAX complete steps, and NEW_FILES_MAX
-    pending files."""
+    pending files. ``is_ordered`` False: it has only pending files, and none gets a place."""
 
-    def __init__(self, maker: Maker) -> None:
-        self._maker = maker
+    def __init__(self, core: Core, hooks: Hooks, *, is_ordered: bool) -> None:
+        self.is_ordered = is_ordered
+        self.losses = LostSteps()
+        self._sender = Sender(core, self, self.losses, hooks)
+        self._is_coming = hooks.is_coming
         self._entries: OrderedDict[int, _Entry] = OrderedDict()  # by numbers that rise
         self._last = self._last_step = 0  # of these numbers; the second is not that of a file
         # The pending files among them, by directory (none is empty), and the newest that is created with each name.
@@ -231,6 +220,14 @@ class StepList:
         """Those that are created there. Valid until the list changes."""
         return self._in.get(directory, {})
 
+    def made_in(self, directory: InodeId) -> list[InodeId]:
+        """Its pending files."""
+        return list(self.files_in(directory))
+
+    def can_fill(self, ino: InodeId) -> bool:
+        """Whether the file is pending, and can be committed with its content at once."""
+        return (file := self.files.get(ino)) is not None and file.can_fill
+
     def with_files(self, directory: m.Inode, size_bytes: int) -> m.Inode:
         """The directory with this size, and with the times that its pending files give it."""
         dated_ns = self._dated_ns.get(directory.ino)
@@ -268,9 +265,9 @@ class StepList:
         """Whether steps that may not overtake it came after the place of the file."""
         return file.has_place and file.number < self._last_step
 
-    def place(self, file: NewFile) -> None:
-        """No later step is applied before the file exists."""
-        if not file.has_place:
+    def place(self, ino: InodeId) -> None:
+        """A program has closed the file. If it is pending, no later step is applied before it exists."""
+        if self.is_ordered and (file := self.files.get(ino)) is not None and not file.has_place:
             self._append(file)
             file.has_place, file.due_s = True, trio.current_time() + _HELD_UP_S
             self.places += 1
@@ -339,10 +336,6 @@ class StepList:
 
     # --- sending -----------------------------------------------------------------------------------------------------
 
-    def attach(self, sender: StepSender) -> None:
-        """Call before anything is in the list."""
-        self._sender = sender
-
     async def run(self) -> None:
         """Send batches until cancelled."""
         try:
@@ -379,12 +372,12 @@ class StepList:
 
     def _goes_empty(self, file: NewFile) -> bool:
         is_in_the_way = file.has_place and file.number <= max(self._last_step, self._awaited)
-        return is_in_the_way or not self._maker.is_coming(file.request.ino)
+        return is_in_the_way or not self._is_coming(file.request.ino)
 
     async def _send_files(self) -> None:
         if batch := list(self._ready(CHANGES_TOGETHER_MAX)):
             self._batch = batch
-            self._take_in(batch, await self._maker.send([_request_of(entry) for entry in batch]))
+            self._take_in(batch, await self._sender.send_files([_request_of(entry) for entry in batch]))
 
     async def _send_steps(self) -> None:
         """Send all that fits into one command. Returns when that has a reply, or the session is lost."""
@@ -406,7 +399,7 @@ class StepList:
         self.batches += 1
         while self._batch is batch:
             try:
-                answer = await self._sender.send(self.batches, steps)
+                answer = await self._sender.send_steps(self.batches, steps)
             except ShoalError as error:
                 if not (is_final(error) or isinstance(error, NotAllowed)):
                     log.warning("cannot commit changes of names yet: %s", error)
@@ -450,12 +443,12 @@ class StepList:
             self._remove(file)
             if (shown := self._shown.get(request.parent)) is not None:  # later steps build on a size with the file
                 self._shown[request.parent] = msgspec.structs.replace(shown, size_bytes=shown.size_bytes + 1)
-            self._maker.created(request, result.inode, has_waiter=attempt.has_content and attempt.is_awaited)
+            self._sender.created(request, result.inode, has_waiter=attempt.has_content and attempt.is_awaited)
         elif is_final(result):
             self._remove(file)
             if file.has_place:
                 self._lose_steps(file.number, result)
-            self._maker.refused(request, result)
+            self._sender.refused(request, result)
         else:
             log.warning("inode %d: cannot commit its create yet: %s", request.ino, result)
             file.due_s = -math.inf if attempt.has_content else trio.current_time() + _AGAIN_S
@@ -477,6 +470,8 @@ class StepList:
 
     def lose_all(self, error: ShoalError) -> None:
         """The session has ended: nothing here can be applied any more. A batch without a reply may have been."""
+        if self.files:
+            log.error("%d pending creates are lost: the session has ended", len(self.files))
         self._batch = None
         if count := self.steps + self.places:
             self._sender.lost({*self._shown, *self._in}, count, error)
@@ -485,6 +480,86 @@ class StepList:
                 entry.attempt.result = error
             self._remove(entry)
         self._wake()
+
+
+class Sender:
+    """Sends the batches of ``steps``, and corrects the caches after each result."""
+
+    def __init__(self, core: Core, steps: StepList, losses: LostSteps, hooks: Hooks) -> None:
+        self._session = core.session
+        self._cache = core.cache
+        self._metadata = core.metadata
+        self._mutate = core.metadata.mutate_together
+        self._files = core.files
+        self._handles = core.handles
+        self._releases = core.releases
+        self._kernel = core.kernel
+        self._steps = steps
+        self._losses = losses
+        self._hooks = hooks
+
+    async def send_steps(self, number: int, steps: Sequence[m.Step]) -> m.Stepped | ShoalError:
+        """As :meth:`MdsClient.take_steps`."""
+        with self._cache.asking() as asking:
+            answer, is_granted, leased = await self._session.take_steps(number, steps)
+        if isinstance(answer, ShoalError):
+            return answer
+        self._cache.drop(inodes=(*answer.changed, *answer.removed))
+        self._cache.learn_inodes(asking, [one for one in leased if one.nlink and self._steps.shown(one).nlink])
+        for ino in answer.changed:
+            if self._cache.inode(ino) is None:
+                self._kernel.forget_attributes(ino)  # no recall would
+        for inode in leased:
+            if inode.is_file and inode.ino not in self._steps.files:
+                self._files.created(self._steps.shown(inode))  # so that a reply from before the steps counts as older
+        if not is_granted:
+            for ino, _ in answer.made:
+                self._cache.drop_write(ino)
+            self._cache.drop(directories=[ino for ino, is_dir in answer.made if is_dir])
+            self._kernel.forget_names()
+        return answer
+
+    def lost(self, inodes: Collection[InodeId], count: int, error: ShoalError) -> None:
+        """This many steps or new files, which had changed these inodes, will never be applied."""
+        log.error("%d changes of names or attributes are lost, the next fsync fails with EIO: %s", count, error)
+        self._losses.add(inodes)
+        self._metadata.drop_everything()
+        for ino in inodes:
+            self._cache.drop_write(ino)
+            self._kernel.forget_attributes(ino)
+
+    async def send_files(self, requests: Sequence[m.Create]) -> Sequence[m.Created | ShoalError]:
+        """Send each as a command of its own."""
+        try:
+            return await self._mutate(m.Op.CREATE, requests, m.Created)
+        except Exception as fault:  # it would end the list, and the mount with it
+            number = errno_of("committing new files", f"{len(requests)} inodes", fault)
+            return [PosixError(number, "a bug in shoalfs: see the mount's log")] * len(requests)
+
+    def created(self, request: m.Create, inode: m.Inode, *, has_waiter: bool) -> None:
+        """The leader has the file. ``has_waiter``: it was sent with content, whose task waits for the reply."""
+        ino = request.ino
+        if not has_waiter:
+            self._files.created(inode)
+            self._hooks.created_empty(request)
+        if not self._handles.holders(ino):
+            self._cache.drop_write(ino)
+            self._releases.add(ino)
+            return
+        self._handles.registered.add(ino)
+        if self._cache.inode(ino) is None:
+            self._cache.drop_write(ino)  # the leader has not leased the inode, so there is no write lease either
+
+    def refused(self, request: m.Create, error: ShoalError) -> None:
+        """The leader will never have the file."""
+        ino = request.ino
+        log.error("inode %d: the metadata service rejected its local create, its programs get EIO: %s", ino, error)
+        self._metadata.invalidate_doubtful(request, error)
+        self._cache.drop_write(ino)
+        self._hooks.revoke_native()  # the native extension may have attributes that include this file
+        self._handles.native.withdraw_all_names()
+        self._kernel.forget_names()
+        self._files.refuse(ino, PosixError(errno.EIO, str(error)))
 
 
 def _request_of(entry: _Entry) -> m.Create:

@@ -1,4 +1,4 @@
-"""Closes of new files: committed a moment later, many at a time, and nobody can tell (fs/vfs/deferred_close.py)."""
+"""Closes of new files: committed a moment later, many at a time, and nobody can tell (fs/pending/deferred_close.py)."""
 
 import errno
 import os
@@ -11,11 +11,11 @@ from harness.in_process.vfs_world import world
 from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter
-from shoalfs.fs.vfs.deferred_close import CLOSED_BYTES_MAX
+from shoalfs.fs.pending.deferred_close import CLOSED_BYTES_MAX
 from shoalfs.mds import messages as m
-from unit.fs.meta.test_directory_leases import ROOT, TTL_MS, alone, changes, listed
 from unit.fs.meta.test_metadata_cache import leased
-from unit.fs.meta.test_write_leases import counted
+from unit.fs.pending.test_directory_leases import ROOT, TTL_MS, alone, changes, listed
+from unit.fs.pending.test_write_leases import counted
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ async def cluster(tmp_path):
 @pytest.fixture
 def nothing_by_itself(monkeypatch):
     """Nothing is committed before somebody looks."""
-    monkeypatch.setattr("shoalfs.fs.vfs.deferred_close._PAUSE_S", 3600.0)
+    monkeypatch.setattr("shoalfs.fs.pending.deferred_close._PAUSE_S", 3600.0)
 
 
 def requests(client):
@@ -47,9 +47,9 @@ def requests(client):
 async def test_a_close_is_committed_by_itself(cluster):
     async with alone(cluster) as (one, directory):
         ino = await one.write_file(b"f", b"data", directory)
-        assert ino in one.metadata.new_files
+        assert ino in one.new_files
         with trio.fail_after(5):
-            while ino in one.metadata.new_files:
+            while ino in one.new_files:
                 await trio.sleep(0.005)
         assert (await one.session.read(m.GETATTR, m.GetAttr(ino))).body.inode.size_bytes == 4
 
@@ -59,7 +59,7 @@ async def test_what_is_closed_at_one_time_travels_together(cluster, nothing_by_i
         sent = requests(one)
         for number in range(40):
             await one.write_file(b"f%d" % number, b"data%d" % number, directory)
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         assert sent == [40]
         async with cluster.client() as two:
             for number in range(40):
@@ -80,7 +80,7 @@ async def test_it_does_not_change_after_a_close(cluster, nothing_by_itself, data
         seen = shown(await one.vfs.attributes.getattr(ino))
         assert not changes(sent), "it need not be committed for that"
         await trio.sleep(0.05)
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         assert changes(sent) == [m.Op.CREATE]
         assert shown(await one.vfs.attributes.getattr(ino)) == seen
         assert shown((await one.session.read(m.GETATTR, m.GetAttr(ino))).body.inode) == seen
@@ -94,7 +94,7 @@ async def test_a_change_after_a_look_is_seen(cluster, nothing_by_itself):
         changed = await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, mode=0o600))
         assert changed.ctime_ns > seen.ctime_ns
         assert changed.mtime_ns == seen.mtime_ns
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         assert shown(await one.vfs.attributes.getattr(ino)) == shown(changed)
         number, _ = await one.vfs.files.open(ROOT, ino, os.O_RDWR)
         await one.vfs.files.write(number, 4, b"more")
@@ -112,7 +112,7 @@ async def test_file_written_again_after_a_stat_has_new_times(cluster, nothing_by
         await trio.sleep(0.01)
         await one.vfs.files.write(number, 4, b"more")
         await one.close(number)
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         after = await one.vfs.attributes.getattr(ino)
         assert after.mtime_ns > seen.mtime_ns
         assert after.ctime_ns > seen.ctime_ns
@@ -168,7 +168,7 @@ async def test_it_is_open_until_it_is_committed(cluster, nothing_by_itself):
     async with alone(cluster) as (one, directory):
         ino = await one.write_file(b"f", b"data", directory)
         assert one.handles.holders(ino) == 1
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         with trio.fail_after(5):
             while one.handles.holders(ino):
                 await trio.sleep(0.005)
@@ -206,7 +206,7 @@ async def truncate(one, directory, ino):
 
 async def set_times(one, directory, ino):
     await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, mtime_ns=10**18))
-    await one.vfs.files.closing.settle()
+    await one.closes.settle()
     assert (await one.vfs.attributes.getattr(ino)).mtime_ns == 10**18
 
 
@@ -228,12 +228,12 @@ async def link(one, directory, ino):
 )
 @pytest.mark.parametrize("waits", [True, False], ids=["nothing is committed", "it may be under way"])
 async def test_what_comes_after_the_close_comes_after_it(cluster, change, waits, monkeypatch):
-    monkeypatch.setattr("shoalfs.fs.vfs.deferred_close._PAUSE_S", 3600.0 if waits else 0.0)
+    monkeypatch.setattr("shoalfs.fs.pending.deferred_close._PAUSE_S", 3600.0 if waits else 0.0)
     async with alone(cluster) as (one, directory):
         ino = await one.write_file(b"f", b"data", directory)
         await change(one, directory, ino)
-        await one.vfs.files.closing.settle()
-        assert not len(one.metadata.new_files)
+        await one.closes.settle()
+        assert not len(one.new_files)
 
 
 async def test_pages_written_between_close_and_release_are_committed(cluster, nothing_by_itself):
@@ -243,26 +243,26 @@ async def test_pages_written_between_close_and_release_are_committed(cluster, no
         await one.vfs.files.flush(number)
         await one.vfs.files.write(number, 0, b"mapped")
         await one.vfs.files.release(number)
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         assert (await one.session.read(m.GETATTR, m.GetAttr(ino))).body.inode.size_bytes == 6
 
 
 async def test_a_large_file_is_committed_before_its_close_returns(cluster, nothing_by_itself):
     async with alone(cluster) as (one, directory):
         ino = await one.write_file(b"f", bytes(CLOSED_BYTES_MAX + 1), directory)
-        assert ino not in one.metadata.new_files
+        assert ino not in one.new_files
 
 
 async def test_so_many_wait_and_no_more(cluster, nothing_by_itself, monkeypatch):
     async with alone(cluster) as (one, directory):
-        monkeypatch.setattr("shoalfs.fs.vfs.deferred_close.CLOSED_FILES_MAX", 5)
-        mutate, gate = one.metadata.creates._mutate, trio.Event()
+        monkeypatch.setattr("shoalfs.fs.pending.deferred_close.CLOSED_FILES_MAX", 5)
+        mutate, gate = one.sender._mutate, trio.Event()
 
         async def held(op, requests, reply):
             await gate.wait()
             return await mutate(op, requests, reply)
 
-        monkeypatch.setattr(one.metadata.creates, "_mutate", held)
+        monkeypatch.setattr(one.sender, "_mutate", held)
         for number in range(10):  # five are under way, and five wait
             await one.write_file(b"f%d" % number, b"x", directory)
             await trio.testing.wait_all_tasks_blocked()
@@ -270,15 +270,15 @@ async def test_so_many_wait_and_no_more(cluster, nothing_by_itself, monkeypatch)
             await one.write_file(b"more", b"x", directory)
         assert scope.cancelled_caught, "its close waits for its commit"
         gate.set()
-        await one.vfs.files.closing.settle()
+        await one.closes.settle()
         assert await listed(one, directory)
 
 
 async def test_with_durable_closes_each_waits(cluster, nothing_by_itself):
     async with alone(cluster) as (one, directory):
-        one.vfs.files._durable_close = True
+        one.pending._durable_close = True
         ino = await one.write_file(b"f", b"data", directory)
-        assert ino not in one.metadata.new_files
+        assert ino not in one.new_files
 
 
 async def test_outside_of_own_directories_each_waits(cluster, nothing_by_itself):
@@ -294,8 +294,8 @@ FULL = PosixError(errno.ENOSPC, "the metadata service is full")
 async def failing(cluster, monkeypatch):
     """A mount, its own directory, and a switch: while it is on, the metadata service is full, or has another error."""
     async with alone(cluster) as (one, directory):
-        await one.vfs.files.closing.settle()
-        mutate, creates, metadata, is_full = one.metadata.creates._mutate, one.metadata.creates, one.metadata, [FULL]
+        await one.closes.settle()
+        mutate, creates, metadata, is_full = one.sender._mutate, one.sender, one.metadata, [FULL]
         mutate_one = metadata.mutate
 
         async def full(op, requests, reply):
@@ -316,7 +316,7 @@ async def failing(cluster, monkeypatch):
 async def test_after_a_commit_that_failed_a_close_tells_the_error(cluster, failing, monkeypatch):
     one, directory, is_full = failing
     await one.write_file(b"first", b"data", directory)
-    await one.vfs.files.closing.settle()
+    await one.closes.settle()
     with pytest.raises(PosixError) as error:
         await one.write_file(b"second", b"data", directory)
     assert error.value.errno == errno.ENOSPC
@@ -326,8 +326,8 @@ async def test_after_a_commit_that_failed_a_close_tells_the_error(cluster, faili
         assert await two.read_file(b"third", directory) == b"data"
         assert await two.read_file(b"first", directory) == b"data", "what failed is tried again, and not lost"
     await one.own(directory)
-    await one.vfs.files.closing.settle()
-    monkeypatch.setattr("shoalfs.fs.vfs.deferred_close._PAUSE_S", 3600.0)
+    await one.closes.settle()
+    monkeypatch.setattr("shoalfs.fs.pending.deferred_close._PAUSE_S", 3600.0)
     sent = requests(one)
     for number in range(5):
         await one.write_file(b"f%d" % number, b"data", directory)
@@ -336,10 +336,10 @@ async def test_after_a_commit_that_failed_a_close_tells_the_error(cluster, faili
 
 async def test_what_failed_is_open_and_written_to_until_it_succeeds(cluster, failing, monkeypatch):
     """So that somebody else who looks at it has it committed first, however long after the failure."""
-    monkeypatch.setattr("shoalfs.fs.vfs.deferred_close._AGAIN_S", 3600.0)
+    monkeypatch.setattr("shoalfs.fs.pending.deferred_close._AGAIN_S", 3600.0)
     one, directory, is_full = failing
     first = await one.write_file(b"first", b"data", directory)
-    await one.vfs.files.closing.settle()
+    await one.closes.settle()
     assert one.handles.holders(first) == 1
     is_full[0] = False
     with trio.fail_after(10):
@@ -349,21 +349,21 @@ async def test_what_failed_is_open_and_written_to_until_it_succeeds(cluster, fai
 
 
 async def test_what_failed_is_tried_again_by_itself(failing, monkeypatch):
-    monkeypatch.setattr("shoalfs.fs.vfs.deferred_close._AGAIN_S", 0.05)
+    monkeypatch.setattr("shoalfs.fs.pending.deferred_close._AGAIN_S", 0.05)
     one, directory, is_full = failing
     first = await one.write_file(b"first", b"data", directory)
-    await one.vfs.files.closing.settle()
+    await one.closes.settle()
     is_full[0] = False
     await wait_until(lambda: not one.handles.holders(first))
     assert (await one.session.read(m.GETATTR, m.GetAttr(first))).body.inode.size_bytes == 4
 
 
 async def test_close_that_returned_an_error_leaves_the_file_open(cluster, failing, monkeypatch):
-    monkeypatch.setattr("shoalfs.fs.vfs.deferred_close._AGAIN_S", 3600.0)
+    monkeypatch.setattr("shoalfs.fs.pending.deferred_close._AGAIN_S", 3600.0)
     one, directory, is_full = failing
     is_full[0] = DeadlineExceeded()
     await one.write_file(b"first", b"data", directory)
-    await one.vfs.files.closing.settle()
+    await one.closes.settle()
     ino, number = await one.make(b"second", directory)
     await one.vfs.files.write(number, 0, b"data")
     with pytest.raises(DeadlineExceeded):
@@ -400,7 +400,7 @@ async def test_release_that_fails_during_a_commit_is_counted_with_it(failing):
     ino, number = await one.make(b"f", directory)
     await one.vfs.files.write(number, 0, b"data")
     file = one.data_path.find(ino)
-    closing = one.vfs.files.closing
+    closing = one.closes
     closing.failed(file)
     closing._under_way, closing._waiting = closing._waiting, {}
     closing.failed(file)
@@ -410,21 +410,21 @@ async def test_release_that_fails_during_a_commit_is_counted_with_it(failing):
 
 
 async def test_a_success_has_what_failed_tried_at_once(failing, monkeypatch):
-    monkeypatch.setattr("shoalfs.fs.vfs.deferred_close._AGAIN_S", 3600.0)
+    monkeypatch.setattr("shoalfs.fs.pending.deferred_close._AGAIN_S", 3600.0)
     one, directory, is_full = failing
     first = await one.write_file(b"first", b"data", directory)
-    await one.vfs.files.closing.settle()
+    await one.closes.settle()
     is_full[0] = False
     await one.write_file(b"second", b"data", directory)
     await wait_until(lambda: not one.handles.holders(first))
 
 
 async def test_what_failed_and_is_unlinked_is_dropped(failing, monkeypatch):
-    monkeypatch.setattr("shoalfs.fs.vfs.deferred_close._AGAIN_S", 0.01)
+    monkeypatch.setattr("shoalfs.fs.pending.deferred_close._AGAIN_S", 0.01)
     one, directory, is_full = failing
     ino, number = await one.make(b"f", directory)
     is_full[0] = False
-    await one.metadata.creates.commit(ino)
+    await one.commits.commit(ino)
     is_full[0] = FULL
     await one.vfs.files.write(number, 0, b"data")
     with pytest.raises(PosixError):
@@ -448,10 +448,10 @@ async def test_a_leader_that_cannot_be_reached_loses_nothing(cluster, monkeypatc
             return [PeerUnreachable("no leader") for _ in requests]
 
         with monkeypatch.context() as patch:
-            patch.setattr(one.metadata.creates, "_mutate", away)
+            patch.setattr(one.sender, "_mutate", away)
             ino = await one.write_file(b"f", b"data", directory)
-            await one.vfs.files.closing.settle()
-            assert ino in one.metadata.new_files
+            await one.closes.settle()
+            assert ino in one.new_files
         async with cluster.client() as two:
             assert await two.read_file(b"f", directory) == b"data"
 
@@ -460,9 +460,8 @@ async def test_when_nobody_commits_any_more_nobody_waits(cluster, nothing_by_its
     """The end of a mount that is told to end by a signal: its tasks are cancelled, and requests are still answered."""
     async with alone(cluster) as (one, directory):
         ended, number = trio.CancelScope(), 0
-        one.vfs.files.closing = closing = type(one.vfs.files.closing)(
-            one.metadata.creates, one.vfs.files._commit_closed, lambda file: one.vfs.files._unhold(file.ino, file)
-        )
+        closing = one.pending._closes = type(one.closes)(one.steps, one.closes._commit, one.closes._released)
+        one.commits._closes = closing
 
         async def run():
             with ended:
@@ -481,18 +480,18 @@ async def test_when_nobody_commits_any_more_nobody_waits(cluster, nothing_by_its
         with trio.fail_after(5):
             await one.vfs.attributes.getattr(ino)
             await one.vfs.files.release(number)
-            assert await one.write_file(b"g", b"data", directory) not in one.metadata.new_files
+            assert await one.write_file(b"g", b"data", directory) not in one.new_files
         assert not await one.data_path.flush_all(durable=True)
-        await one.metadata.creates.commit_these(one.metadata.new_files)
+        await one.commits.commit_these(one.new_files)
         assert (await one.session.read(m.GETATTR, m.GetAttr(ino))).body.inode.size_bytes == 4
 
 
 async def test_the_next_group_is_stored_while_one_is_committed(cluster, nothing_by_itself, monkeypatch):
-    monkeypatch.setattr("shoalfs.fs.vfs.deferred_close.CHANGES_TOGETHER_MAX", 2)
+    monkeypatch.setattr("shoalfs.fs.pending.deferred_close.CHANGES_TOGETHER_MAX", 2)
     async with alone(cluster) as (one, directory):
         contents = {b"f%d" % number: bytes([number]) * 30_000 for number in range(4)}
         stored, all_stored = [], trio.Event()
-        store, commit = ChunkWriter.store, one.metadata.steps.create
+        store, commit = ChunkWriter.store, one.steps.create
 
         async def noted_store(*arguments, **options):
             stored.append(chunk := await store(*arguments, **options))
@@ -505,11 +504,11 @@ async def test_the_next_group_is_stored_while_one_is_committed(cluster, nothing_
             return await commit(files)
 
         monkeypatch.setattr(ChunkWriter, "store", noted_store)
-        monkeypatch.setattr(one.metadata.steps, "create", held_commit)
+        monkeypatch.setattr(one.steps, "create", held_commit)
         for name, data in contents.items():
             await one.write_file(name, data, directory)
         with trio.fail_after(60):
-            assert await one.vfs.files.closing.settle() is None
+            assert await one.closes.settle() is None
         assert len(stored) == len(contents), "nothing is stored twice"
         async with cluster.client() as two:
             assert {name: await two.read_file(name, directory) for name in contents} == contents

@@ -17,10 +17,9 @@ import trio
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LEASES_PER_SESSION_MAX
-from shoalfs.fs.meta.directory_leases import DirectoryLeases
-from shoalfs.fs.meta.metadata_cache import MetadataCache
-from shoalfs.fs.meta.open_handles import OpenHandles
-from shoalfs.fs.meta.release_queue import ReleaseQueue
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.pending.directory_leases import DirectoryLeases
+from shoalfs.fs.pending.step_list import StepList
 from shoalfs.mds import messages as m
 
 ENTRIES_LEASED_MAX: Final = LEASES_PER_SESSION_MAX // 2  # the rest is for open files and directories
@@ -34,12 +33,12 @@ _LOOK_S: Final = 0.25
 class EntryLeases:
     """:meth:`run` must be running."""
 
-    def __init__(
-        self, metadata: MetadataCache, handles: OpenHandles, releases: ReleaseQueue, directories: DirectoryLeases
-    ) -> None:
-        self._metadata = metadata
-        self._handles = handles
-        self._releases = releases
+    def __init__(self, core: Core, steps: StepList, directories: DirectoryLeases) -> None:
+        self._cache = core.cache
+        self._metadata = core.metadata
+        self._handles = core.handles
+        self._releases = core.releases
+        self._steps = steps
         self._directories = directories
         # When to release each inode that was requested, the earliest first. Until then it is not requested again, also
         # if the lease was refused or recalled.
@@ -64,7 +63,7 @@ class EntryLeases:
             await self._releases.settle(ino)
         if any(ino in self._releases for ino in needed):
             return  # the release would arrive after the request
-        cache = self._metadata.cache
+        cache = self._cache
         others = (ino for ino in cache.names(directory).values() if ino is not None and self._is_worth(ino))
         wanted = tuple(islice(others, count))
         self._keep(wanted)
@@ -74,7 +73,7 @@ class EntryLeases:
             except ShoalError as error:
                 log.debug("entries of directory %d are not leased for writing: %s", directory, error)
                 return
-            self._metadata.creates.has_quotas = reply.body.has_quotas
+            cache.has_quotas = reply.body.has_quotas
             self._keep(reply.body.granted)
             for ino in reply.body.granted:
                 cache.learn_write(asking, ino)
@@ -83,11 +82,11 @@ class EntryLeases:
         return ino not in self._until_s and not self._is_in_use(ino)
 
     def _is_worth(self, ino: InodeId) -> bool:
-        return ino not in self._metadata.cache.writes and self._may_ask(ino) and ino not in self._releases
+        return ino not in self._cache.writes and self._may_ask(ino) and ino not in self._releases
 
     def _is_in_use(self, ino: InodeId) -> bool:
         """Whether another part of the mount relies on the lease, or releases it."""
-        steps = self._metadata.steps
+        steps = self._steps
         if ino in steps or ino in steps.files or ino in steps.directories:
             return True
         return self._handles.is_held(ino) or self._directories.owns(ino)
@@ -118,5 +117,5 @@ class EntryLeases:
                 self._keep((ino,))
             else:
                 del self._until_s[ino]
-                self._metadata.cache.drop_write(ino)
+                self._cache.drop_write(ino)
                 self._releases.add(ino, is_counted=False)

@@ -1,8 +1,8 @@
 """NewFile: the step that creates a **pending file**, one that a program has created locally and may still be writing.
 Pure.
 
-Other steps (`fs/meta/step_list.py`) are complete when they are made. This one takes in attributes and another name in
-the same directory until it is sent, and gets the file's content last, with the attempt to send it.
+Other steps (`fs/pending/step_list.py`) are complete when they are made. This one takes in attributes and another name
+in the same directory until it is sent, and gets the file's content last, with the attempt to send it.
 
 An attempt may fail for a while, or end without a reply. Creating the same file again sets its attributes again and
 changes nothing else (`mds/ops/namespace/create.py`). But the file may have been written to since, and the leader would

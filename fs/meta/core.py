@@ -1,0 +1,26 @@
+"""Core: the objects of one mount that all its upper parts work on."""
+
+from dataclasses import dataclass
+
+from shoalfs.fs.base.interfaces import Kernel
+from shoalfs.fs.data.file_table import FileTable
+from shoalfs.fs.meta.lease_table import LeaseCache
+from shoalfs.fs.meta.metadata_cache import MetadataCache
+from shoalfs.fs.meta.open_handles import OpenHandles
+from shoalfs.fs.meta.page_versions import PageVersions
+from shoalfs.fs.meta.release_queue import ReleaseQueue
+from shoalfs.mds.client.session import MdsClient
+
+
+@dataclass(frozen=True, slots=True)
+class Core:
+    """``metadata`` sends requests through ``session``, and keeps what is leased in ``cache``."""
+
+    session: MdsClient
+    cache: LeaseCache
+    metadata: MetadataCache
+    files: FileTable
+    handles: OpenHandles
+    releases: ReleaseQueue
+    pages: PageVersions
+    kernel: Kernel

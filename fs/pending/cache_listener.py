@@ -1,0 +1,103 @@
+"""CacheListener: keeps the requests of the metadata cache in order with the changes that are not committed yet."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import TypeVar, cast
+
+from shoalfs.base.errors import ShoalError, StaleReceipt
+from shoalfs.base.method import Message
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.op_effects import CHANGES_ATTRIBUTES, names_of
+from shoalfs.fs.pending.commits import Commits
+from shoalfs.fs.pending.directory_leases import DirectoryLeases
+from shoalfs.fs.pending.leased_view import LeasedView
+from shoalfs.fs.pending.local_create import LocalCreates
+from shoalfs.fs.pending.local_names import LocalNames
+from shoalfs.fs.pending.native_creates import NativeCreates
+from shoalfs.fs.pending.step_list import StepList
+from shoalfs.mds import messages as m
+
+M = TypeVar("M", bound=Message)
+
+
+class CacheListener:
+    """See :class:`~shoalfs.fs.meta.metadata_cache.Listener`. ``directories`` None: no directory is ever leased for
+    writing."""
+
+    def __init__(
+        self,
+        core: Core,
+        steps: StepList,
+        view: LeasedView,
+        native: NativeCreates,
+        commits: Commits,
+        directories: DirectoryLeases | None,
+        creates: LocalCreates,
+        names: LocalNames,
+    ) -> None:
+        self.view = native.view
+        self.revoke = native.revoke
+        self.changed = native.changed
+        self.shown = steps.shown
+        self.settle = commits.settle
+        self.keep_times = creates.keep_times
+        self._cache = core.cache
+        self._metadata = core.metadata
+        self._steps = steps
+        self._view = view
+        self._native = native
+        self._commits = commits
+        self._directories = directories
+        self._creates = creates
+        self._names = names
+
+    async def mutate(self, op: m.Op, request: Message, reply: type[M]) -> M:
+        with self._names.at_leader(request):
+            await self._names.before(request)
+            if (committed := await self._commit_earlier(request)) is not None:
+                return cast("M", committed)
+            if isinstance(request, m.Allocate | m.CloneRange | m.SetAttr) and _reshapes(request):
+                self._creates.written(request.ino)
+            if isinstance(request, m.CommitInline | m.CommitExtents):
+                request = self._creates.with_kept_time(request)
+            (answer,) = await self._metadata.mutate_together(op, (request,), reply)
+            if isinstance(answer, ShoalError):
+                raise answer
+            if self._directories is not None:
+                if isinstance(request, m.Create) and isinstance(answer, m.Created) and answer.created:
+                    self._directories.made(request.parent)
+                elif isinstance(request, m.Mkdir) and isinstance(answer, m.Entry):
+                    self._directories.made_directory(answer.inode.ino)
+            return answer
+
+    async def _commit_earlier(self, request: Message) -> m.Committed | None:
+        """Commit what matters to the request. Returns its reply if it was sent with the creation of its file."""
+        if not (self._steps.files or self._steps.steps):
+            return None
+        if isinstance(request, m.CommitInline) and request.ino in self._steps.files:
+            committed = await self._commits.commit_with_bytes(request)
+            if committed is not None:
+                return committed
+        made = self._cache.inode(request.ino) if isinstance(request, m.CommitExtents) else None
+        await self._commits.settle(request)
+        if made is not None and (cached := self._cache.inode(made.ino)) is not None and cached.pool != made.pool:
+            raise StaleReceipt("the file was made in another pool than its directory's, which is being removed")
+        return None
+
+    @contextmanager
+    def changing(self, requests: Sequence[Message]) -> Iterator[None]:
+        names = [name for request in requests for name in names_of(request)]
+        with self._view.changing(names):
+            for name in names:
+                self._native.may_exist(*name)
+            try:
+                yield
+            finally:
+                for request in requests:
+                    if isinstance(request, CHANGES_ATTRIBUTES):
+                        self.revoke(request.ino)  # a directory may have been granted with its old ones meanwhile
+
+
+def _reshapes(request: m.Allocate | m.CloneRange | m.SetAttr) -> bool:
+    """Whether the request changes the content of a file by a command of its own."""
+    return not isinstance(request, m.SetAttr) or request.size_bytes is not None

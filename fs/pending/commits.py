@@ -1,0 +1,172 @@
+"""Commits: decides which uncommitted changes a request must follow, and waits until they are committed.
+
+It also hands out inode numbers, because an old number has to be committed before a new range is reserved.
+"""
+
+import logging
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Final
+
+import trio
+
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import INODE_RANGE_MAX
+from shoalfs.fs.base.request_errors import errno_of
+from shoalfs.fs.data.pending_writes import NOTHING, Held
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.lease_table import UNKNOWN
+from shoalfs.fs.meta.op_effects import names_of
+from shoalfs.fs.pending.deferred_close import DeferredCloses
+from shoalfs.fs.pending.native_creates import NativeCreates
+from shoalfs.fs.pending.new_file import bytes_of, is_final
+from shoalfs.fs.pending.step_list import StepList
+from shoalfs.mds import messages as m
+
+log = logging.getLogger("shoal.fs.commits")
+
+_INODE_FIELDS: Final = ("ino", "source", "parent", "new_parent")
+_CHANGES_DIRECTORY: Final = m.SetAttr | m.SetXattr | m.RemoveXattr | m.ReadDir
+"""Requests that affect who may create files in a directory, or with which attributes, or that list it."""
+
+
+class Commits:
+    def __init__(self, core: Core, steps: StepList, closes: DeferredCloses, native: NativeCreates) -> None:
+        self._session = core.session
+        self._cache = core.cache
+        self._steps = steps
+        self._new_files = steps.files
+        self._closes = closes
+        self._native = native
+        self._reserving = trio.Lock()
+
+    async def settle(self, request: Any) -> None:
+        """Commit all steps and pending files that matter to the request. Raises ShoalError."""
+        ino: Any = getattr(request, "ino", None)
+        if ino in self._steps and (ino in self._new_files or isinstance(request, m.CommitInline | m.CommitExtents)):
+            # The caller may have the lock of the file. Its close waits for that, and the places of later ones for it.
+            await self.commit_these([ino])
+            self._hurry_closes()
+            await self._steps.wait_committed_for(ino)
+        if self._steps.steps and any(ino in self._steps for ino in self._read_by(request)):
+            await self.commit_steps()
+        if self._new_files:
+            if isinstance(request, m.ReadDir):
+                await self._closes.settle(self._steps.made_in(request.ino))  # together, in order, with their bytes
+            await self.commit_these(self._files_for(request))
+
+    def _files_for(self, request: Any) -> Iterator[InodeId]:
+        """The pending files that matter to the request."""
+        for ino in (getattr(request, "ino", None), getattr(request, "source", None)):
+            if ino in self._new_files:
+                yield ino
+            elif ino is not None and isinstance(request, _CHANGES_DIRECTORY):
+                yield from self._steps.made_in(ino)
+        names = list(names_of(request))
+        yield from (self._steps.named[name] for name in names if name in self._steps.named)
+        if isinstance(request, m.Rmdir | m.Rename):  # the last name may be that of a directory, which has to be empty
+            removed = self._cache.name(*names[-1])
+            if removed is UNKNOWN:
+                yield from self._new_files
+            elif isinstance(removed, int):
+                yield from self._steps.made_in(InodeId(removed))
+
+    def _read_by(self, request: Any) -> Iterable[InodeId | None]:
+        """The inodes whose state at the leader matters to the request."""
+        if isinstance(request, m.Lookup) and isinstance(ino := self._cache.name(request.parent, request.name), int):
+            return (InodeId(ino),)  # a step that made the name lead there has changed that inode
+        if isinstance(request, m.LookupMany):
+            return (directory for directory, _ in request.items)
+        return (*(getattr(request, field, None) for field in _INODE_FIELDS), *getattr(request, "inos", ()))
+
+    async def commit_steps(self) -> None:
+        """As :meth:`StepList.wait_committed`, with the files that were closed in the native extension."""
+        if self._steps.is_ordered:
+            self._native.take_closed()
+            self._hurry_closes()
+            await self._steps.wait_committed()
+
+    async def commit_closed(self) -> None:
+        """Commit all steps and closed files, wherever they are. Raises ShoalError."""
+        self._native.take_closed()
+        await self._closes.settle(tuple(self._new_files))
+        await self.commit_steps()
+
+    def _hurry_closes(self) -> None:
+        if self._steps.places:
+            self._closes.hurry()
+
+    async def commit_with_bytes(self, request: m.CommitInline) -> m.Committed | None:
+        """Commit a pending file together with the first bytes that are committed to it. None: that is not possible.
+        Raises ShoalError."""
+        held = bytes_of(request)
+        created = None if held is None else await self.commit(request.ino, held)
+        if created is None:
+            return None
+        return m.Committed(created.inode, request.patches[0].offset_bytes, previous_data_version=1)
+
+    async def commit_all_in(self, ino: InodeId) -> bool:
+        """Commit every step that has changed the inode before this call, and every file that was created in it. Returns
+        whether that succeeded."""
+        try:
+            if ino in self._steps:
+                await self.commit_steps()
+            await self._closes.settle(self._steps.made_in(ino))
+            await self.commit_these(self._steps.made_in(ino))
+        except ShoalError as error:
+            log.warning("cannot commit pending changes of inode %d: %s", ino, error)
+            return False
+        except Exception as error:
+            errno_of("committing pending changes", f"inode {ino}", error)
+            return False
+        return True
+
+    async def commit(self, ino: InodeId, held: Held = NOTHING) -> m.Created | None:
+        """Commit a pending file with the content ``held``. None: it is committed already, or that is not possible with
+        content. Raises ShoalError."""
+        result = (await self._create({ino: held})).get(ino)
+        if isinstance(result, ShoalError):
+            raise result
+        return result
+
+    async def commit_these(self, inos: Iterable[InodeId]) -> None:
+        """Commit pending files together, without content. A file that the leader rejects for good is lost, and calls
+        on it fail. Raises the first of the other errors."""
+        if contents := dict.fromkeys(inos, NOTHING):
+            for result in (await self._create(contents)).values():
+                if isinstance(result, ShoalError) and not is_final(result):
+                    raise result
+
+    async def _create(self, contents: Mapping[InodeId, Held]) -> dict[InodeId, m.Created | ShoalError]:
+        if self._steps.steps:
+            self._hurry_closes()  # a step before these files may wait for one
+        return await self._steps.create(contents)
+
+    # --- inode numbers
+    # --------------------------------------------------------------------------------------------------
+
+    async def prepare(self) -> None:
+        """Make sure that :meth:`number` has an inode number. The leader takes only those of the last two ranges, so all
+        that has an older one is committed first. Raises ShoalError."""
+        while not self._session.has_inode_numbers:
+            async with self._reserving:
+                if not self._session.has_inode_numbers:
+                    await self._commit_below(self._session.inode_range - INODE_RANGE_MAX)
+                    await self._session.reserve_inodes()
+
+    async def _commit_below(self, first: int) -> None:
+        if self._steps.needs_number_below(first):
+            await self.commit_steps()
+        if old := [ino for ino in self._new_files if ino < first]:
+            await self._closes.settle(old)
+            await self.commit_these(old)
+
+    def has_new_number(self, ino: InodeId) -> bool:
+        """Whether the number is of the newest range, which the leader takes for a step that is made now."""
+        return 0 < self._session.inode_range - ino <= INODE_RANGE_MAX
+
+    def number(self) -> InodeId:
+        """A number for a new inode. Call :meth:`prepare` first, and do not wait in between."""
+        first, count = self._session.take_inode_numbers(1)
+        assert count == 1
+        return InodeId(first)

@@ -1,0 +1,73 @@
+"""LeasedView: the directories and files under a write lease of this mount, as its uncommitted changes have left them.
+
+It decides where a file may be created without a request. Files that the native extension has created count once they
+are taken over (`fs/pending/native_creates.py`).
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import NEW_FILES_MAX
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.lease_table import Name
+from shoalfs.fs.pending.new_file import can_be_made
+from shoalfs.fs.pending.step_list import StepList
+from shoalfs.mds import messages as m
+
+
+class LeasedView:
+    def __init__(self, core: Core, steps: StepList) -> None:
+        self._cache = core.cache
+        self._metadata = core.metadata
+        self._steps = steps
+        # Names that mutations of this mount are changing. Invariant: no zero entries.
+        self._changing: Counter[Name] = Counter()
+
+    def may_make(self, request: m.Create) -> bool:
+        """Whether this mount has the write lease of the directory, and knows that the name does not exist."""
+        directory = self.may_make_in(request.parent)
+        name = (request.parent, request.name)
+        is_free = self._cache.name(*name) is None and name not in self._changing
+        return directory is not None and is_free and can_be_made(directory, request.mode, self._metadata.map)
+
+    def may_make_in(self, ino: InodeId) -> m.Inode | None:
+        """The directory, if this mount may create files in it locally."""
+        return self.under_lease(ino) if len(self._steps.files) < NEW_FILES_MAX else None
+
+    def under_lease(self, ino: InodeId) -> m.Inode | None:
+        """The inode as steps have left it, if it is cached and this mount has its write lease."""
+        inode = self._cache.inode(ino) if ino in self._cache.writes and self._metadata.left_s() else None
+        return None if inode is None else self._steps.shown(inode)
+
+    def names_in(self, directory: InodeId) -> list[bytes] | None:
+        """All names that are or may be in the directory; None if they are not all known."""
+        names = self._cache.names_in(directory)
+        if names is not None:
+            names += [name for parent, name in self._changing if parent == directory]
+        return names
+
+    def with_own_changes(self, directory: m.Inode) -> m.Inode:
+        """The attributes with the effects of steps, and of the pending files in it."""
+        shown = self._steps.shown(directory)
+        if not (files := self._steps.files_in(shown.ino)):
+            return shown
+        # Without the lease, other clients may add unknown names. ``shown`` may have files that are being committed.
+        count = self._cache.count_in(shown.ino) if shown.ino in self._cache.writes else None
+        return self._steps.with_files(shown, shown.size_bytes + len(files) if count is None else count)
+
+    def is_changing(self, name: Name) -> bool:
+        return name in self._changing
+
+    @contextmanager
+    def changing(self, names: Sequence[Name]) -> Iterator[None]:
+        """While the leader changes these names, it is unknown here where they lead."""
+        self._changing.update(names)
+        try:
+            yield
+        finally:
+            for name in names:
+                self._changing[name] -= 1
+                if not self._changing[name]:
+                    del self._changing[name]

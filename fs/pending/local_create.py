@@ -1,0 +1,156 @@
+"""LocalCreates: creates files without a request to the leader, in directories under a write lease of this mount.
+
+Other clients cannot observe the difference (docs/internals/leases.md). Until such a **pending file** is committed it is
+in the list (`fs/pending/step_list.py`), and its attributes and its name are changed here.
+"""
+
+import time
+
+import msgspec
+
+from shoalfs.base.ids import InodeId
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.native.interface import Made
+from shoalfs.fs.pending.commits import Commits
+from shoalfs.fs.pending.directory_leases import DirectoryLeases
+from shoalfs.fs.pending.leased_view import LeasedView
+from shoalfs.fs.pending.native_creates import NativeCreates
+from shoalfs.fs.pending.new_file import empty_file, with_attributes
+from shoalfs.fs.pending.step_list import StepList
+from shoalfs.mds import messages as m
+
+
+class LocalCreates:
+    def __init__(
+        self,
+        core: Core,
+        steps: StepList,
+        view: LeasedView,
+        native: NativeCreates,
+        commits: Commits,
+        directories: DirectoryLeases,
+    ) -> None:
+        self._cache = core.cache
+        self._files = core.files
+        self._steps = steps
+        self._view = view
+        self._native = native
+        self._commits = commits
+        self._directories = directories
+        # The mtime of files with uncommitted bytes, if it must not change with the commit. Bounded by the open files.
+        self._kept_times_ns: dict[InodeId, int] = {}
+
+    async def make(self, request: m.Create) -> m.Inode | None:
+        """Create a file locally, if no other client can observe the difference. None: the leader has to create it.
+        Raises ShoalError."""
+        await self._directories.before_create(request.parent)
+        if not self._view.may_make(request):
+            return None
+        await self._steps.few_files()
+        await self._commits.prepare()
+        self._native.take(request.parent)  # keeps the order in which files were created
+        if not self._view.may_make(request):
+            return None  # the directory changed while this waited for a number
+        directory = self._cache.inode(request.parent)
+        assert directory is not None
+        self._native.changed(request.parent)
+        self._native.may_exist(request.parent, request.name)
+        return self._make(directory, request, self._commits.number(), time.time_ns())
+
+    def set_attributes(self, request: m.SetAttr, inode: m.Inode) -> m.Inode | None:
+        """Set attributes of a pending file. Returns ``inode`` with them. None: the leader has to set them."""
+        file = self._steps.files.get(request.ino)
+        if file is None or self._steps.has_steps_behind(file):
+            return None  # they would be set before these steps
+        now_ns = time.time_ns()
+        asked = file.set_attributes(request, now_ns)
+        if asked is None:
+            return None
+        changed = with_attributes(inode, asked, now_ns)
+        self._relearn(changed)
+        return changed
+
+    def settle_times(self, inode: m.Inode) -> bool:
+        """A program gets these times of a closed, pending file, so they are committed with it. False: the leader sets
+        them."""
+        if not self._sends_times(inode):
+            return False
+        self._relearn(inode)
+        return True
+
+    def keep_times(self, inode: m.Inode) -> None:
+        """Keep these times of a file that is empty or has uncommitted bytes: it still has them after its commit. If the
+        leader knows the file already, only the mtime is kept, because the leader sets the ctime."""
+        if not self._sends_times(inode) and inode.size_bytes:
+            self._kept_times_ns.setdefault(inode.ino, inode.mtime_ns)
+
+    def _sends_times(self, inode: m.Inode) -> bool:
+        return (file := self._steps.files.get(inode.ino)) is not None and file.settle_times(inode)
+
+    def _relearn(self, changed: m.Inode) -> None:
+        if self._cache.inode(changed.ino) is not None:
+            asking = self._cache.ask()
+            self._cache.learn_inode(asking, changed)
+            self._cache.answered(asking)
+
+    def written(self, ino: InodeId) -> None:
+        """A program writes to the file or changes its size: an mtime that was set before is no longer valid."""
+        if (file := self._steps.files.get(ino)) is not None:
+            file.written()
+        self._kept_times_ns.pop(ino, None)
+
+    def rename(self, request: m.Rename) -> bool:
+        """Rename a pending file within its directory, if no other client can observe the difference. False: the leader
+        has to rename it."""
+        old, new = (request.parent, request.name), (request.new_parent, request.new_name)
+        if request.parent != request.new_parent or request.flags & ~m.RenameFlags.NOREPLACE:
+            return False
+        if self._view.may_make_in(request.parent) is None or self._view.is_changing(old) or self._view.is_changing(new):
+            return False
+        ino = self._cache.name(*old)
+        if not isinstance(ino, int) or self._cache.name(*new) is not None or request.new_name in (b".", b".."):
+            return False
+        if not self._steps.rename_file(InodeId(ino), request.new_name, time.time_ns()):
+            return False
+        asking = self._cache.ask()
+        self._cache.moved_name(asking, *old, None)
+        self._cache.moved_name(asking, *new, InodeId(ino))
+        self._cache.answered(asking)
+        self._native.changed(request.parent)
+        self._native.may_exist(*new)
+        self._directories.made(request.parent)
+        return True
+
+    def with_kept_time(self, request: m.CommitInline | m.CommitExtents) -> m.CommitInline | m.CommitExtents:
+        """Add the mtime that the file has to keep to its commit."""
+        written_ns = self._kept_times_ns.get(request.ino)
+        return request if written_ns is None else msgspec.structs.replace(request, written_ns=written_ns)
+
+    def forget(self, ino: InodeId) -> None:
+        """The last handle is closed, and all bytes of the file are committed."""
+        self._kept_times_ns.pop(ino, None)
+
+    def created_empty(self, request: m.Create) -> None:
+        """The leader has the file without its content. An mtime that a program has set is kept for that commit."""
+        given = request.attributes
+        if given is not None and given.mtime_ns is not None and self._files.is_dirty(request.ino):
+            self._kept_times_ns[request.ino] = given.mtime_ns
+
+    def session_lost(self) -> None:
+        self._kept_times_ns.clear()
+
+    def adopt(self, directory: m.Inode, made: Made) -> m.Inode:
+        """Take over a file that the native extension has created in this directory."""
+        return self._make(directory, made.request(directory.ino), InodeId(made.ino), made.made_ns)
+
+    def _make(self, directory: m.Inode, request: m.Create, ino: InodeId, made_ns: int) -> m.Inode:
+        request = msgspec.structs.replace(request, ino=ino)
+        inode = empty_file(directory, request, made_ns)
+        self._steps.add_file(request, made_ns, age_s=max(0, time.time_ns() - made_ns) / 1e9)
+        asking = self._cache.ask()
+        self._cache.moved_name(asking, request.parent, request.name, ino)
+        self._cache.learn_inode(asking, inode)
+        self._cache.learn_write(asking, ino)
+        self._cache.answered(asking)
+        self._directories.made(request.parent)
+        return inode
