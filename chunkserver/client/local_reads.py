@@ -33,7 +33,7 @@ from shoalfs.base.limits import (
 from shoalfs.base.method import A, Method, Q
 from shoalfs.chunkserver.client.local_messages import LOCATE, OPEN_SEGMENT, LocateChunks, Location, OpenSegment
 from shoalfs.chunkserver.client.messages import Wanted
-from shoalfs.chunkserver.client.shared_segments import Borrower, Read, Segment, SegmentId, SharedSegments
+from shoalfs.chunkserver.client.shared_segments import Read, Segment, SegmentId, SegmentReader, SharedSegments
 from shoalfs.mds.messages import OBJECT_STORE, Target
 from shoalfs.transport.carriers.descriptors import Taker
 from shoalfs.transport.rpc.server import Reply
@@ -152,9 +152,9 @@ class LocalReads:
             return [None] * len(wanted)
         return [None if blocks is None else self._verified(blocks) for blocks in each]
 
-    def lend_to(self, borrower: Borrower | None) -> None:
-        """As :meth:`SharedSegments.lend_to`."""
-        self._segments.lend_to(borrower)
+    def share_with(self, reader: SegmentReader | None) -> None:
+        """As :meth:`SharedSegments.share_with`."""
+        self._segments.share_with(reader)
 
     async def places(self, target: Target, wanted: Sequence[Wanted]) -> list[tuple[SegmentId, Location]] | None:
         """Where these chunks lie, at most GET_MANY_CHUNKS_MAX, in segments that were just opened. None: not all of them

@@ -34,10 +34,10 @@ class SegmentId(NamedTuple):
         return hash(self) % (1 << 63) + 1
 
 
-class Borrower(Protocol):
+class SegmentReader(Protocol):
     """Reads segments by itself, from duplicates of the descriptors."""
 
-    def lend_segment(self, key: int, fd: int, /) -> None: ...
+    def add_segment(self, key: int, fd: int, /) -> None: ...
 
     def recall_segments(self) -> None: ...
 
@@ -80,18 +80,18 @@ class SharedSegments:
         self._kept: dict[SegmentId, Segment] = {}
         self._open: set[Segment] = set()  # also those that are only open for their readers
         self._reads = 0
-        self._borrower: Borrower | None = None
+        self._reader: SegmentReader | None = None
         self._came = trio.Event()
         _all.add(self)
 
-    def lend_to(self, borrower: Borrower | None) -> None:
-        """Share all segments with ``borrower`` for as long as they are kept here. None: stop sharing them."""
-        if self._borrower is not None:
-            self._borrower.recall_segments()
-        self._borrower = borrower
-        if borrower is not None:
+    def share_with(self, reader: SegmentReader | None) -> None:
+        """Share all segments with ``reader`` for as long as they are kept here. None: stop sharing them."""
+        if self._reader is not None:
+            self._reader.recall_segments()
+        self._reader = reader
+        if reader is not None:
             for which, segment in self._kept.items():
-                borrower.lend_segment(which.key, segment.fd)
+                reader.add_segment(which.key, segment.fd)
 
     def find(self, which: SegmentId) -> Segment | None:
         return self._kept.get(which)
@@ -108,8 +108,8 @@ class SharedSegments:
         assert which not in self._kept
         segment = self._kept[which] = Segment(fd, which.direct)
         self._open.add(segment)
-        if self._borrower is not None:
-            self._borrower.lend_segment(which.key, fd)
+        if self._reader is not None:
+            self._reader.add_segment(which.key, fd)
         self._came.set()
 
     async def read(self, reads: Sequence[Read]) -> None:
@@ -147,8 +147,8 @@ class SharedSegments:
             self._give_up()
 
     def _give_up(self) -> None:
-        if self._borrower is not None:
-            self._borrower.recall_segments()  # first: only the last close of a file can wait for the disk
+        if self._reader is not None:
+            self._reader.recall_segments()  # first: only the last close of a file can wait for the disk
         for segment in self._kept.values():
             segment.is_kept = False
         self._kept.clear()

@@ -133,30 +133,8 @@ def mount_options(config: Config, point: str, session_file_path: str = "", wait_
     from shoalfs.fs.fuse.mount import MountOptions
 
     table = config.mount
-    return MountOptions(
-        mountpoint=point,
-        metadata=tuple(map(str, table.mds)),
-        cluster_id=config.cluster.id_bytes,
-        entry_timeout_ms=table.entry_timeout_ms,
-        attr_timeout_ms=table.attr_timeout_ms,
-        dirty_bytes=int(table.dirty_bytes),
-        cache_bytes=int(table.cache_bytes),
-        replication=table.replication,
-        durable_close=table.close == "durable",
-        ordered_names=table.names == "ordered",
-        allow_other=os.geteuid() == 0 if table.allow_other is None else table.allow_other,
-        read_only=table.read_only,
-        no_exec=table.no_exec,
-        no_atime=table.no_atime,
-        no_symfollow=table.no_symfollow,
-        sync=table.sync,
-        no_lock=table.no_lock,
-        subdir=table.subdir,
-        session_file_path=session_file_path,
-        start_ms=round(wait_s * 1000),
-        memory_bytes=int(table.memory or 0),
-        is_held=table.holder or is_upgrade(),
-    )
+    is_held = table.holder or is_upgrade()
+    return MountOptions(point, table, config.cluster.id_bytes, session_file_path, round(wait_s * 1000), is_held)
 
 
 def _serve(

@@ -18,9 +18,9 @@ from shoalfs.base.limits import TIME_NS_MAX, TIME_NS_MIN
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
-from shoalfs.fs.fuse.errands import TOUCH_ATIME_NS
 from shoalfs.fs.fuse.kernel_cache import Reading
 from shoalfs.fs.fuse.no_open import KnownFiles
+from shoalfs.fs.fuse.page_helper import TOUCH_ATIME_NS
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
 from shoalfs.fs.fuse.root_inode import Root
 from shoalfs.fs.fuse.written_pages import WrittenPages

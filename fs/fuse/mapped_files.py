@@ -4,7 +4,7 @@ A loader of a model goes from tensor to tensor. The kernel reads a MiB around ea
 so disks and network stand still most of the time. Such faults show as large READs that do not continue one another;
 read(2) of a few KiB at random makes small ones.
 
-Another process does the reading (`fs/fuse/errands.py`), as any program would. So its pages are as coherent as all
+Another process does the reading (`fs/fuse/page_helper.py`), as any program would. So its pages are as coherent as all
 others, and no thread of the mount waits for a page (`fs/fuse/kernel_cache.py` says why none may).
 """
 
@@ -20,7 +20,7 @@ import trio
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import KIB, MIB
-from shoalfs.fs.fuse import errands
+from shoalfs.fs.fuse import page_helper as page_helper
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.native.read_interface import Seen
@@ -95,10 +95,10 @@ class MappedFiles:
             return
         finally:
             self._loading.remove(ino)
-        self._counters["mapped_files_loaded" if outcome == errands.DONE else "mapped_files_left"] += 1
-        if outcome == errands.DONE:
+        self._counters["mapped_files_loaded" if outcome == page_helper.DONE else "mapped_files_left"] += 1
+        if outcome == page_helper.DONE:
             self._faults.pop(ino, None)
-        elif outcome == errands.NOT_ALLOWED:
+        elif outcome == page_helper.NOT_ALLOWED:
             log.info("mapped files are not loaded ahead: that takes CAP_SYS_ADMIN and CAP_DAC_READ_SEARCH")
             self._is_able = False
 
@@ -106,7 +106,7 @@ class MappedFiles:
         """The exit code. Cancelled: the process is not waited for, because it may wait for this mount."""
         mounted = mountinfo.mounted_at(self._mountpoint, mountinfo.mounts())
         device = "0:0" if mounted is None else mounted.device
-        command = errands.command("load", self._mountpoint, device, ino, pid)
+        command = page_helper.command("load", self._mountpoint, device, ino, pid)
         process = await trio.lowlevel.open_process(command, stdin=subprocess.DEVNULL, cwd="/")
         try:
             return await process.wait()

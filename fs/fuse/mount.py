@@ -16,17 +16,15 @@ import os
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
 import trio
 
 from shoalfs.base.errors import ShoalError, UserError
-from shoalfs.base.limits import DIRTY_BYTES_DEFAULT, READ_CACHE_BYTES_DEFAULT
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.fs.base.memory import Budget
-from shoalfs.fs.chunks.replication import Replication
 from shoalfs.fs.fuse import metrics, request_loop, takeover
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
@@ -55,6 +53,7 @@ from shoalfs.host import mountinfo, shutdown_order, unmounting
 from shoalfs.host.previous_session import session_file
 from shoalfs.mds.client.ledger import NoLedger
 from shoalfs.mds.client.session import NoPreviousSession, SessionStart
+from shoalfs.process.config import MountTable
 from shoalfs.transport.carriers.addresses import Carriers
 
 log = logging.getLogger("shoal.fs.mount")
@@ -72,35 +71,28 @@ _READ_AHEAD_KIB = 1024
 
 @dataclass(frozen=True, slots=True)
 class MountOptions:
-    """How to mount. ``metadata``: addresses of metadata nodes, at least one. ``cluster_id``: 16 bytes, or empty to
-    accept any cluster at these addresses."""
+    """How to mount. ``table`` must name a metadata node. ``cluster_id``: 16 bytes, or empty to accept any cluster at
+    its addresses."""
 
     mountpoint: str
-    metadata: tuple[str, ...]
+    table: MountTable
     cluster_id: bytes = b""
-    entry_timeout_ms: int = 300_000
-    attr_timeout_ms: int = 300_000
-    dirty_bytes: int = DIRTY_BYTES_DEFAULT
-    cache_bytes: int = READ_CACHE_BYTES_DEFAULT
-    replication: Replication = "fanout"
-    durable_close: bool = False
-    ordered_names: bool = False  # changes of names may return before they are on disk
-    allow_other: bool = field(default_factory=lambda: os.geteuid() == 0)
-    read_only: bool = False
-    no_exec: bool = False
-    no_atime: bool = False  # reads do not change access times
-    no_symfollow: bool = False  # the kernel follows no symlink of the mount
-    sync: bool = False  # as if all files were opened with O_SYNC
-    no_lock: bool = False  # locks are local to this machine
-    subdir: str = ""  # the directory of the cluster that becomes the root of the mount; empty: the cluster's root
     session_file_path: str = ""  # see host/previous_session.py; empty: the next mount cannot close this session
     start_ms: int = START_MS
     is_held: bool = False  # a successor must be able to take over: nothing is acknowledged that only this process knows
-    memory_bytes: int = 0  # the ceiling; 0: none
+
+    @property
+    def metadata(self) -> tuple[str, ...]:
+        return tuple(map(str, self.table.mds))
+
+    @property
+    def memory_bytes(self) -> int:
+        """The ceiling; 0: none."""
+        return int(self.table.memory or 0)
 
     @property
     def budget(self) -> Budget:
-        budget = Budget(self.dirty_bytes, self.cache_bytes)
+        budget = Budget(int(self.table.dirty_bytes), int(self.table.cache_bytes))
         outside_bytes = HELD_BYTES if self.is_held else 0
         return budget.under(self.memory_bytes, outside_bytes=outside_bytes) if self.memory_bytes else budget
 
@@ -108,11 +100,11 @@ class MountOptions:
     def of_parts(self) -> PartOptions:
         return PartOptions(
             self.budget,
-            self.replication,
-            durable_close=self.durable_close or self.sync,
-            ordered_names=self.ordered_names,
+            self.table.replication,
+            durable_close=self.table.close == "durable" or self.table.sync,
+            ordered_names=self.table.names == "ordered",
             creates_locally=not self.is_held,
-            notes_reads=not (self.no_atime or self.read_only),
+            notes_reads=not (self.table.no_atime or self.table.read_only),
             reports_opens=not self.no_open,
         )
 
@@ -120,7 +112,12 @@ class MountOptions:
     def no_open(self) -> bool:
         """Whether the kernel reports no opens. Nothing is written or locked then, so nothing depends on them. The
         mount then keeps a record of each file that the kernel knows, which has no bound and dies with the process."""
-        return self.read_only and self.no_lock and loader.shim is not None and not (self.is_held or self.memory_bytes)
+        return (
+            self.table.read_only
+            and self.table.no_lock
+            and loader.shim is not None
+            and not (self.is_held or self.memory_bytes)
+        )
 
 
 def fuse_options(options: MountOptions) -> set[str]:
@@ -129,20 +126,20 @@ def fuse_options(options: MountOptions) -> set[str]:
     users can mount."""
     chosen = set(pyfuse3.default_options)
     source = ",".join(options.metadata)
-    if options.subdir.strip("/"):
-        source += f",subdir=/{options.subdir.strip('/')}"  # `shoal info` and others read it from there
+    if options.table.subdir.strip("/"):
+        source += f",subdir=/{options.table.subdir.strip('/')}"  # `shoal info` and others read it from there
     source = source.replace("\\", "\\\\").replace(",", "\\,")  # libfuse splits at commas that are not escaped
     # pyfuse3 takes ASCII only, and libfuse reads octal.
     source = "".join(chr(byte) if byte < 128 else f"\\{byte:o}" for byte in os.fsencode(source))
     chosen |= {f"fsname={FSTYPE}:{source}", f"subtype={FSTYPE}"}
     chosen |= {"default_permissions", "nosuid", "nodev"}
-    if options.no_atime:
+    if options.table.no_atime:
         chosen.add("noatime")  # access times are kept by this process; this is for the mount table
-    if options.allow_other:
+    if options.table.allow_other or (options.table.allow_other is None and os.geteuid() == 0):
         chosen.add("allow_other")
-    if options.read_only:
+    if options.table.read_only:
         chosen.add("ro")
-    if options.no_exec:
+    if options.table.no_exec:
         chosen.add("noexec")
     return chosen
 
@@ -273,9 +270,9 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
                 if held is None:
                     locks = FileLocks(core.session.locks, vfs.files)
                 else:
-                    takeover.attach(held, kernel, keeps_names=bool(options.entry_timeout_ms))
+                    takeover.attach(held, kernel, keeps_names=bool(options.table.entry_timeout_ms))
                     locks = held.restore(parts, nursery)
-                root = await find_root(vfs, options.subdir) if mount.before is None else Root(mount.before.root)
+                root = await find_root(vfs, options.table.subdir) if mount.before is None else Root(mount.before.root)
                 operations, native = _handlers(mount, parts, root, locks, known, written)
                 Profiler(operations, {} if native is None else native.handlers, root, core.cache, handles).offer()
                 async with _reading_natively(mount, connection, pages):
@@ -323,8 +320,8 @@ def _handlers(
     """The handlers for pyfuse3, and for the native extension if it is there."""
     options, kernel, vfs = mount.options, mount.kernel, parts.vfs
     credentials = CredentialsCache(pyfuse3.get_sup_groups, trio.current_time)
-    always = os.O_SYNC if options.sync else 0
-    timeouts = Timeouts(options.entry_timeout_ms / 1000, options.attr_timeout_ms / 1000)
+    always = os.O_SYNC if options.table.sync else 0
+    timeouts = Timeouts(options.table.entry_timeout_ms / 1000, options.table.attr_timeout_ms / 1000)
     pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts, known)
     operations = Operations(
         vfs,
@@ -344,7 +341,7 @@ def _handlers(
         return operations, None
     if known is not None:
         loader.shim.refuse_opens()
-    shared = None if (mount.before or options).no_lock else locks
+    shared = None if (mount.before or options.table).no_lock else locks
     ranges = FileRanges(mount.handles, vfs.statfs, vfs.attributes.getattr)
     last = parts.pending.end_native_creates
     native = (metrics.TimedNativeOps if REGISTRY.is_timing else NativeOps)(
@@ -380,7 +377,7 @@ async def _answer_kernel(
                 return
             await _complete_mount(options)
             if held is not None:
-                takeover.began(held, Mounted(operations.init_body, ours, root.ino, options.no_lock), descriptor)
+                takeover.began(held, Mounted(operations.init_body, ours, root.ino, options.table.no_lock), descriptor)
             log.info("%s is mounted", options.mountpoint)
 
         async with mount.guarding():
@@ -427,7 +424,7 @@ async def _complete_mount(options: MountOptions) -> None:
     """What follows the kernel's INIT. Raises UserError."""
     _set_read_ahead(options.mountpoint)
     _warn_of_missing_features(options.mountpoint)
-    if options.no_symfollow:
+    if options.table.no_symfollow:
         await _forbid_symlinks(options)
     if options.session_file_path:
         unmounting.note_loss(options.session_file_path, "")  # of the previous mount here
@@ -474,8 +471,8 @@ async def _unmount(mountpoint: str, *options: str) -> None:
 async def _forbid_symlinks(options: MountOptions) -> None:
     """Remount with ``nosymfollow``, which libfuse does not know: it is an option of the mount point, not of the
     filesystem. Raises UserError, because the user relies on the option."""
-    flags = ["remount", "bind", "nosuid", "nodev", "nosymfollow", *(["ro"] if options.read_only else [])]
-    flags += ["noexec"] if options.no_exec else []
+    flags = ["remount", "bind", "nosuid", "nodev", "nosymfollow", *(["ro"] if options.table.read_only else [])]
+    flags += ["noexec"] if options.table.no_exec else []
     command = ["mount", "-i", "-o", ",".join(flags), options.mountpoint]
     done = await trio.run_process(command, check=False, capture_stderr=True)
     if done.returncode:
@@ -503,11 +500,11 @@ def _warn_of_missing_features(mountpoint: str) -> None:
 
 
 def _allow_caching(options: MountOptions, kernel: KernelCache) -> None:
-    if options.entry_timeout_ms:  # otherwise names are never invalidated, which would detach mounts inside
+    if options.table.entry_timeout_ms:  # otherwise names are never invalidated, which would detach mounts inside
         kernel.allow_names()
     if loader.shim is not None:
-        entry_timeout_ms = options.entry_timeout_ms if kernel.keeps_names else 0
-        loader.shim.keep_names(entry_timeout_ms / 1000, options.attr_timeout_ms / 1000)
+        entry_timeout_ms = options.table.entry_timeout_ms if kernel.keeps_names else 0
+        loader.shim.keep_names(entry_timeout_ms / 1000, options.table.attr_timeout_ms / 1000)
 
 
 def _set_read_ahead(mountpoint: str) -> None:

@@ -1,4 +1,4 @@
-"""NativeLines: dials chunkservers for the threads of the native extension, and lends them the connections.
+"""NativeLines: dials chunkservers for the threads of the native extension, and hands them the connections.
 
 Such a connection is a *line* (fs/native/remote/line.h). It is dialled and greeted as any other, so certificates, users
 and versions are checked in one place. No READ waits for a dial: Python serves it until the line is there. An address
@@ -26,18 +26,18 @@ from shoalfs.transport.wire.link import Link
 log = logging.getLogger("shoal.fs.native_lines")
 
 LINES_MAX: Final = 256  # one to a chunkserver, which so has at most two connections of a mount
-PATIENCE_MS: Final = 2_000  # of a GET; threads that wait for one server are missing for all others
+GET_TIMEOUT_MS: Final = 2_000  # of a GET; threads that wait for one server are missing for all others
 IDLE_S: Final = 30.0
 REST_S: Final = 5.0  # after a dial has failed, or a line was closed
 SLOW_REST_S: Final = 30.0  # after a line was late or garbled: a server whose disk hangs still greets
-UNFIT_REST_S: Final = 600.0  # after a connection could not be lent
+UNFIT_REST_S: Final = 600.0  # after a connection could not be handed over
 
 _DIALS_AT_ONCE: Final = 8
 _LOOK_S: Final = 1.0
 
 
 @dataclass(slots=True)
-class _Lent:
+class _Line:
     """``tls`` is kept because newer Pythons shut a session down when they drop it."""
 
     tls: ssl.SSLObject | None
@@ -58,7 +58,7 @@ class NativeLines:
         self._dial = dial
         self._counters = counters
         self._lines_max = 0
-        self._lent: dict[str, _Lent] = {}
+        self._lines: dict[str, _Line] = {}
         self._dialling: set[str] = set()
         self._rests_until_s: dict[str, float] = {}
         self._came = trio.Event()
@@ -67,12 +67,12 @@ class NativeLines:
 
     def want(self, address: str) -> bool:
         """Whether there is a line to this address, or is about to be."""
-        if address in self._lent:
+        if address in self._lines:
             self._look_at(address)
-        if address in self._lent or address in self._dialling:
+        if address in self._lines or address in self._dialling:
             return True
         is_resting = trio.current_time() < self._rests_until_s.get(address, 0.0)
-        if is_resting or len(self._lent) + len(self._dialling) >= self._lines_max:
+        if is_resting or len(self._lines) + len(self._dialling) >= self._lines_max:
             return False
         self._dialling.add(address)
         self._wanted.send_nowait(address)
@@ -91,13 +91,13 @@ class NativeLines:
                     nursery.start_soon(self._open, await self._to_dial.receive())
         finally:
             self._lines_max = 0
-            for address in [*self._lent]:
+            for address in [*self._lines]:
                 self._recall(address)
 
     async def _open(self, address: str) -> None:
         try:
             async with self._dials:
-                self._lend(address, await self._dial(address))
+                self._hand_over(address, await self._dial(address))
         except (ShoalError, UserError) as error:
             log.debug("no line to %s: %s", address, error)
             self._rest(address, REST_S)
@@ -110,22 +110,22 @@ class NativeLines:
     async def _watch(self) -> Never:
         while True:
             await self._came.wait()
-            while self._lent:
+            while self._lines:
                 await trio.sleep(_LOOK_S)
-                for address in [*self._lent]:
+                for address in [*self._lines]:
                     self._look_at(address)
             self._came = trio.Event()
 
-    def _lend(self, address: str, link: Link) -> None:
+    def _hand_over(self, address: str, link: Link) -> None:
         with closing(link):
             parts, key = bare(link), key_of(address)
             finished = b"" if parts is None or parts.tls is None else parts.tls.get_channel_binding("tls-unique")
             if (
                 parts
                 and finished is not None
-                and self._native.lend_line(key, parts.sock.fileno(), finished, PATIENCE_MS)
+                and self._native.add_line(key, parts.sock.fileno(), finished, GET_TIMEOUT_MS)
             ):
-                self._lent[address] = _Lent(parts.tls, trio.current_time())
+                self._lines[address] = _Line(parts.tls, trio.current_time())
                 self._counters["native_lines_opened"] += 1
                 self._came.set()
             else:
@@ -134,21 +134,21 @@ class NativeLines:
 
     def _look_at(self, address: str) -> None:
         """Close its line if that has failed, or is idle."""
-        lent, now_s = self._lent[address], trio.current_time()
+        line, now_s = self._lines[address], trio.current_time()
         state, replies = self._native.line_status(key_of(address))
-        if replies > lent.replies:
-            self._counters["native_gets"] += replies - lent.replies
-            lent.replies, lent.used_s = replies, now_s
+        if replies > line.replies:
+            self._counters["native_gets"] += replies - line.replies
+            line.replies, line.used_s = replies, now_s
         if state != LineState.OPEN:
             log.info("the line to %s has ended (%s): reading without it", address, LineState(state).name.lower())
             self._counters["native_lines_lost"] += 1
             self._rest(address, REST_S if state == LineState.CLOSED else SLOW_REST_S)
-        if state != LineState.OPEN or now_s >= lent.used_s + IDLE_S:
+        if state != LineState.OPEN or now_s >= line.used_s + IDLE_S:
             self._recall(address)
 
     def _recall(self, address: str) -> None:
         self._native.recall_line(key_of(address))
-        del self._lent[address]
+        del self._lines[address]
 
     def _rest(self, address: str, rest_s: float) -> None:
         now_s = trio.current_time()

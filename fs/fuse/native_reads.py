@@ -6,9 +6,9 @@ see only some reads. Otherwise, once the part has had several small READs, it is
 (`fs/fuse/native_lines.py`); there the extension takes only scattered READs. Nothing is remembered of an offer. What the
 extension lacks shows as another READ that it leaves.
 
-An offer holds while the inode is leased and nobody on this mount can write to it. :class:`OpenHandles` withdraws it in
-the step in which that ends. A READ that was taken before is answered with the bytes of before, as by Python; its pages
-are locked until then, and are dropped afterwards (`fs/fuse/kernel_cache.py`).
+An offer holds while the inode is leased and no handle on this mount can write to it. :class:`OpenHandles` withdraws it
+in the step in which that ends. A READ that was taken before is answered with the bytes of before, as by Python; its
+pages are locked until then, and are dropped afterwards (`fs/fuse/kernel_cache.py`).
 """
 
 import logging
@@ -103,7 +103,7 @@ class NativeReads:
         can_verify = self._native.begin_reads(os.fsencode(library), threads, pieces, cache_blocks, returned, seen)
         if not can_verify:
             log.info("%s does not export xxHash: large files are read by Python, which is slower", library)
-        self._local.lend_to(self._native)
+        self._local.share_with(self._native)
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._watch_seen, seen, nursery, can_verify, mapped)
@@ -113,7 +113,7 @@ class NativeReads:
                 yield
                 nursery.cancel_scope.cancel()
         finally:
-            self._local.lend_to(None)
+            self._local.share_with(None)
             self._native.end_reads()
             os.close(returned)
             os.close(seen)
@@ -202,7 +202,7 @@ class NativeReads:
         inode = self._unchanging(ino)
         if not pieces or inode is None or inode.data_version != version:
             return False
-        self._native.believe_until(self._session.leased_until)  # nobody else says so on a mount without opens
+        self._native.believe_until(self._session.leased_until)  # no other part sets it on a mount without opens
         if self._native.offer_pieces(ino, inode.size_bytes, start, end, pieces):
             return True
         if trio.current_time() >= self._emptied_s + _FULL_S:  # most may be of files that are no longer read

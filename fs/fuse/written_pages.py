@@ -2,7 +2,7 @@
 
 The kernel has cached what was written, but still knows the mtime of before. It drops all pages when a GETATTR or LOOKUP
 shows another one, and keeps them when the reply to a SETATTR does. So while close(2) waits, another process touches the
-file (`fs/fuse/errands.py`), and the mount answers that with the present attributes and changes nothing
+file (`fs/fuse/page_helper.py`), and the mount answers that with the present attributes and changes nothing
 (docs/decisions/0050-written-pages.md).
 
 The main rule: that answer hides a change from the kernel, so it is given only if this mount has made all changes since
@@ -20,7 +20,7 @@ import trio
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CLOSED_BYTES_MAX
-from shoalfs.fs.fuse import errands
+from shoalfs.fs.fuse import page_helper as page_helper
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.vfs.attributes import Attributes
@@ -91,12 +91,12 @@ class WrittenPages:
 
     async def _run_process(self) -> None:
         """Returns if it lacks the privilege. Cancelled: it is not waited for, because it may wait for this mount."""
-        command = errands.command("touch", self._mountpoint, self.device)
+        command = page_helper.command("touch", self._mountpoint, self.device)
         pipe = subprocess.PIPE
         process = await trio.lowlevel.open_process(command, stdin=pipe, stdout=pipe, cwd="/", start_new_session=True)
         try:
-            while (outcome := await self._touch_next(process)) != errands.NOT_ALLOWED:
-                self._files.counters["written_files_kept" if outcome == errands.DONE else "written_files_left"] += 1
+            while (outcome := await self._touch_next(process)) != page_helper.NOT_ALLOWED:
+                self._files.counters["written_files_kept" if outcome == page_helper.DONE else "written_files_left"] += 1
         finally:
             process.kill()
 

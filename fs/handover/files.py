@@ -2,7 +2,7 @@
 
 It records the written bytes (`fs/handover/journal.py`); whether committed bytes may not be on disk yet, so that the
 next fsync has to sync them; and whether bytes were lost, which has to be reported to the file's programs. Appends are
-committed before they return: they have no offset, so a successor could not tell whether a commit of several had landed.
+committed before they return: they have no offset, so a successor could not know whether a commit of several had landed.
 """
 
 import errno

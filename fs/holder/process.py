@@ -8,7 +8,8 @@ begins within milliseconds, shares those pages with it, and is of the same relea
 configuration and compares the format of the records. Then it executes it, with its descriptors open. The server works
 all that time; it gives way when the new holder is ready to fork.
 
-**Giving up** (`fs/holder/patience.py`) closes /dev/fuse: programs get ENOTCONN, as from any mount that was killed.
+**Giving up** (`fs/holder/restart_policy.py`) closes /dev/fuse: programs get ENOTCONN, as from any mount that was
+killed.
 """
 
 import gc
@@ -34,7 +35,7 @@ from shoalfs.fs.handover.journal import Journal
 from shoalfs.fs.handover.records import FORMAT, Records
 from shoalfs.fs.handover.succession import Inheritance, Memory
 from shoalfs.fs.holder import status
-from shoalfs.fs.holder.patience import Patience
+from shoalfs.fs.holder.restart_policy import RestartPolicy
 from shoalfs.fs.holder.server import GAVE_WAY, GIVE_WAY, Server
 from shoalfs.host import processes
 from shoalfs.host.previous_session import SessionFile, locked_session_file
@@ -98,7 +99,7 @@ class _Holder:
         self._session_file_path = session_file_path
         self._readiness = readiness
         self._log_file = LogFile()
-        self._patience = Patience()
+        self._restarts = RestartPolicy()
         self._device: int | None = None
         self._server: Server
         self._lingering: list[Server] = []  # ended, and not reaped yet
@@ -226,10 +227,10 @@ class _Holder:
         if not ended.is_reaped():
             self._lingering.append(ended)
         if not was_asked:
-            if why := self._patience.ended(time.monotonic(), has_served=ended.is_serving):
+            if why := self._restarts.ended(time.monotonic(), has_served=ended.is_serving):
                 self._give_up(f"{why}; the last one {ended.end}")
             log.error("process %d %s: a successor takes over %s", ended.pid, ended.end, self._point)
-            time.sleep(self._patience.pause_s)
+            time.sleep(self._restarts.pause_s)
         self._takeovers += 1
         return self._fork()
 

@@ -1,4 +1,4 @@
-"""What Python and ``reads.c`` and ``lines.c`` say to each other. The docstrings of the functions are there. Pure."""
+"""The interface between Python and ``reads.c`` and ``lines.c``. The docstrings of the functions are there. Pure."""
 
 from enum import IntEnum
 from typing import NamedTuple, Protocol
@@ -6,7 +6,7 @@ from typing import NamedTuple, Protocol
 
 class Piece(NamedTuple):
     """An extent, and where its chunk is: in a record of a segment, or at a target that a line leads to. ``segment`` and
-    ``line`` are the keys under which these are lent; one of them is 0."""
+    ``line`` are the keys under which these were added; one of them is 0."""
 
     offset_bytes: int
     length_bytes: int
@@ -50,7 +50,7 @@ class Withdrawals(Protocol):
 class Lines(Protocol):
     def use_tls(self, library: bytes, /) -> bool: ...
 
-    def lend_line(self, key: int, fd: int, finished: bytes, patience_ms: int, /) -> bool: ...
+    def add_line(self, key: int, fd: int, finished: bytes, timeout_ms: int, /) -> bool: ...
 
     def recall_line(self, key: int, /) -> None: ...
 
@@ -68,7 +68,7 @@ class Reads(Withdrawals, Lines, Protocol):
 
     def offer_pieces(self, node: int, size_bytes: int, start: int, end: int, pieces: list[Piece], /) -> bool: ...
 
-    def lend_segment(self, key: int, fd: int, /) -> None: ...
+    def add_segment(self, key: int, fd: int, /) -> None: ...
 
     def recall_segments(self) -> None: ...
 

@@ -147,7 +147,7 @@ class Parts:
             has_page_cache=options.has_page_cache,
         )
         releases = ReleaseQueue(metadata, self._handover.release_queued, self._release_sent)
-        # Without opens, the recorded version is all that tells whether the pages of a file may be used.
+        # Without opens, the recorded version alone decides whether the pages of a file may be used.
         without_opens = PageVersions(kernel.forget_pages, handles.pieces.withdraw_pieces)
         pages = PageVersions(share=share) if options.reports_opens else without_opens
         return Core(session, cache, metadata, files, handles, releases, pages, kernel)

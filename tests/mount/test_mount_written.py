@@ -14,7 +14,7 @@ from harness.daemons.scraping import MOUNT_METRICS, value
 from harness.refusals import failing
 from shoalfs.base.limits import KIB, MIB
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
-from shoalfs.fs.fuse.errands import TOUCH_ATIME_NS
+from shoalfs.fs.fuse.page_helper import TOUCH_ATIME_NS
 from shoalfs.host import processes
 from shoalfs.host.connection import Operator, call, locate
 

@@ -9,8 +9,19 @@ SERVICES = sorted(link.name for link in (ROOT / "src/shoalfs").iterdir() if link
 MODULES = sorted(path for service in SERVICES for path in (ROOT / service).rglob("*.py"))
 MODULE_LINES_MAX = 800
 FUNCTION_LINES_MAX = 60
+PARAMETERS_MAX = 8  # of a constructor
+METHODS_MAX = 30
+# Classes beyond these limits, with what they have. A number here may only go down.
+MORE_PARAMETERS = {"ChunkStore": 10, "NativeOps": 11, "ObjectStore": 9, "Operations": 12}
+MORE_METHODS = {
+    # Their methods are those of an interface: FUSE, fsspec, the Python API, the leader's requests.
+    **{"Operations": 42, "ShoalFileSystem": 39, "AsyncClient": 50, "Client": 44, "MountClient": 44, "MdsService": 36},
+    **{"FileData": 78, "LeaseCache": 31, "MetadataCache": 41, "OpenHandles": 32, "StepList": 38},
+    **{"Coherence": 34, "Journal": 38, "LeaseTable": 32, "RaftMember": 64, "RaftNode": 36},
+    **{"ChunkStore": 33, "Connection": 33, "ObjectStore": 36, "Segments": 40, "Target": 45},
+}
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
-CHECKED = (ast.Module, *FUNCTIONS, ast.ExceptHandler, ast.Call, ast.Import, ast.ImportFrom)
+CHECKED = (ast.Module, ast.ClassDef, *FUNCTIONS, ast.ExceptHandler, ast.Call, ast.Import, ast.ImportFrom)
 RETIRED_WORDS = {
     "told": "reported, committed, notified or invalidated",
     "untold": "uncommitted or unreported",
@@ -24,10 +35,13 @@ RETIRED_WORDS = {
     "somebody": "another client, or the caller",
     "nobody": "no client, or no caller",
     "anew": "again",
+    "tells": "reports, logs, prints or shows",
+    "lent": "shared or handed over",
+    "lend": "share or hand over",
+    "errand": "task",
+    "patience": "timeout",
 }
 NOT_RETIRED = re.compile(r'"recalls_told"|NOBODY|_or_nobody')  # a key of `shoal status -o json`; the user 65534
-PLAIN_FOLDERS = ("base", "chunkserver", "host", "mds", "process", "transport")
-PLAIN_FOLDERS += tuple(f"fs/{part}" for part in ("base", "chunks", "data", "handover", "holder", "meta", "vfs"))
 
 
 def name(path: Path) -> str:
@@ -53,6 +67,8 @@ def untidy(node: ast.AST) -> str:
         return "no module docstring"
     if isinstance(node, FUNCTIONS) and (lines := node.end_lineno - node.lineno + 1) > FUNCTION_LINES_MAX:
         return f"{node.name} has {lines} lines"
+    if isinstance(node, ast.ClassDef):
+        return too_large(node)
     if isinstance(node, ast.ExceptHandler):
         if node.type is None:
             return "a bare except"
@@ -68,12 +84,19 @@ def untidy(node: ast.AST) -> str:
     return ""
 
 
+def too_large(node: ast.ClassDef) -> str:
+    methods = [one for one in node.body if isinstance(one, FUNCTIONS)]
+    if len(methods) > MORE_METHODS.get(node.name, METHODS_MAX):
+        return f"{node.name} has {len(methods)} methods"
+    count = sum(len(one.args.args) + len(one.args.kwonlyargs) - 1 for one in methods if one.name == "__init__")
+    return f"{node.name} takes {count} parameters" if count > MORE_PARAMETERS.get(node.name, PARAMETERS_MAX) else ""
+
+
 def test_source_uses_no_retired_word():
     """In names, messages and comments. Names are split at underscores and capitals."""
     faults = [
         f"{name(path)}:{number}: {word}: write {RETIRED_WORDS[word.lower()]}"
-        for folder in PLAIN_FOLDERS
-        for path in sorted((ROOT / folder).rglob("*.py"))
+        for path in MODULES
         for number, line in enumerate(path.read_text().splitlines(), 1)
         for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", NOT_RETIRED.sub("", line))
         if word.lower() in RETIRED_WORDS

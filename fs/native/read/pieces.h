@@ -20,7 +20,7 @@ struct place {
     uint64_t offset, length; /* in the file */
     uint64_t chunk_offset, chunk_bytes;
     unsigned char chunk_hash[CHUNK_HASH_BYTES];
-    uint64_t segment;                    /* its key, as given to lend_segment() */
+    uint64_t segment;                    /* its key, as given to add_segment() */
     uint64_t position;                   /* of the chunk's record in the segment */
     uint64_t hashes_offset, data_offset; /* in the record */
     uint64_t line;                       /* its key; 0: the piece is in a segment. Otherwise only ``copy`` locates it */

@@ -295,10 +295,10 @@ static PyObject *withdraw_all_pieces(PyObject *self, PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char lend_segment_doc[] = "lend_segment(key, fd)\n\n"
+static const char add_segment_doc[] = "add_segment(key, fd)\n\n"
     "Pieces with this key, which is not 0, are read from a duplicate of the descriptor, if there is room.";
 
-static PyObject *lend_segment(PyObject *self, PyObject *args)
+static PyObject *add_segment(PyObject *self, PyObject *args)
 {
     unsigned long long key;
     int fd;
@@ -379,7 +379,7 @@ PyMethodDef reads_methods[] = {
     {"offer_pieces", offer_pieces, METH_VARARGS, offer_pieces_doc},
     {"withdraw_pieces", withdraw_pieces, METH_VARARGS, withdraw_pieces_doc},
     {"withdraw_all_pieces", withdraw_all_pieces, METH_NOARGS, withdraw_all_pieces_doc},
-    {"lend_segment", lend_segment, METH_VARARGS, lend_segment_doc},
+    {"add_segment", add_segment, METH_VARARGS, add_segment_doc},
     {"recall_segments", recall_segments, METH_NOARGS, recall_segments_doc},
     {"is_reading", is_reading, METH_VARARGS, is_reading_doc},
     {"give_up_reads", give_up_reads, METH_VARARGS, give_up_reads_doc},

@@ -35,7 +35,7 @@ void lines_end(void)
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
 static const char use_tls_doc[] = "use_tls(library) -> bool\n\n"
-    "Allow lend_line() for TLS sessions that this thread creates from now on. library: that of the module _ssl. False "
+    "Allow add_line() for TLS sessions that this thread creates from now on. library: that of the module _ssl. False "
     "if OpenSSL cannot be found through it.";
 
 static PyObject *use_tls(PyObject *self, PyObject *args)
@@ -46,12 +46,12 @@ static PyObject *use_tls(PyObject *self, PyObject *args)
     return PyArg_ParseTuple(args, "y", &library) ? PyBool_FromLong(tls_with(library)) : NULL;
 }
 
-static const char lend_line_doc[] = "lend_line(key, fd, finished, timeout_ms) -> bool\n\n"
+static const char add_line_doc[] = "add_line(key, fd, finished, timeout_ms) -> bool\n\n"
     "Fetch pieces with this key, which must be unused and not 0, over a duplicate of the socket. finished identifies "
     "its TLS session, which Python must keep and not use until recall_line(); empty: no TLS. A GET that takes longer "
     "than timeout_ms ends the line. False if the table is full, or there is no such session.";
 
-static PyObject *lend_line(PyObject *self, PyObject *args)
+static PyObject *add_line(PyObject *self, PyObject *args)
 {
     unsigned long long key;
     const char *finished;
@@ -106,7 +106,7 @@ static PyObject *line_status(PyObject *self, PyObject *args)
 
 PyMethodDef lines_methods[] = {
     {"use_tls", use_tls, METH_VARARGS, use_tls_doc},
-    {"lend_line", lend_line, METH_VARARGS, lend_line_doc},
+    {"add_line", add_line, METH_VARARGS, add_line_doc},
     {"recall_line", recall_line, METH_VARARGS, recall_line_doc},
     {"line_status", line_status, METH_VARARGS, line_status_doc},
     {NULL, NULL, 0, NULL},

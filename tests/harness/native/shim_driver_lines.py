@@ -102,7 +102,7 @@ class RemoteRig(Rig):
             self.server.sock.close()
         self.server = Server(self.tls)
         with self.server.client as client:
-            assert self.shim.lend_line(LINE, client.fileno(), self.server.finished, patience_ms)
+            assert self.shim.add_line(LINE, client.fileno(), self.server.finished, patience_ms)
         self.afresh()
 
     def afresh(self) -> None:
@@ -254,7 +254,7 @@ def check_sessions(rig: RemoteRig) -> None:
         (2, third.finished, False),
         (2, second.finished, True),
     ):
-        assert rig.shim.lend_line(key, first.client.fileno(), finished, NEVER_MS) == is_lent
+        assert rig.shim.add_line(key, first.client.fileno(), finished, NEVER_MS) == is_lent
 
 
 def check_what_python_keeps(rig: RemoteRig) -> None:

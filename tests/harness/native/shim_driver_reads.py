@@ -51,7 +51,7 @@ class Rig:
         assert not self.shim.begin_reads(b"libc.so.6", 4, PIECES_MAX, 0, self.returned, self.seen)
         assert not self.offer(), "nothing could be verified"
         assert self.shim.begin_reads(bytes(self.gate.library), 4, PIECES_MAX, 0, self.returned, self.seen)
-        self.shim.lend_segment(SEGMENT, self.fd)
+        self.shim.add_segment(SEGMENT, self.fd)
 
     def _store(self, data: bytes) -> None:
         hashes, position, skipped = block_hashes([data]), os.lseek(self.fd, 0, os.SEEK_END), len(data) // 7
@@ -117,7 +117,7 @@ def check_conditions(rig: Rig) -> None:
         (lambda: shim.believe_until(0.0), lambda: shim.believe_until(FOREVER_S)),
         (lambda: shim.withdraw_pieces(NODE), rig.offer),
         (shim.withdraw_all_pieces, rig.offer),
-        (shim.recall_segments, lambda: shim.lend_segment(SEGMENT, rig.fd)),
+        (shim.recall_segments, lambda: shim.add_segment(SEGMENT, rig.fd)),
     ):
         end()
         assert rig.read(0) is None
@@ -176,7 +176,7 @@ def check_in_flight(rig: Rig) -> None:
         assert not shim.is_reading(NODE + 1)
     assert rig.end() == rig.content[:4096]
     until(lambda: not shim.is_reading(NODE))
-    shim.lend_segment(SEGMENT, rig.fd)
+    shim.add_segment(SEGMENT, rig.fd)
     rig.offer()
     with rig.gate.closed():
         rig.begin(0)

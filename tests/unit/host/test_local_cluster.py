@@ -76,8 +76,8 @@ def test_options_hold_plain_values_only(tmp_path):
     )
     node = mds_options(config)
     msgspec.json.encode((node.listen, node.pool, node.layout, founders_of(node)))
-    for options in (chunkserver_options(config), mount_options(config, "/m")):
-        msgspec.json.encode(options)
+    mount = mount_options(config, "/m")
+    msgspec.json.encode((chunkserver_options(config), mount.metadata, mount.cluster_id, mount.budget))
     for daemon in local_cluster.servers(StateDir("/s"), ClusterRecord(ID, 3, 2, 2, 1 << 30)):
         msgspec.json.encode(daemon)
 
@@ -140,8 +140,9 @@ def test_options_of_mount_8():
         "mount.close": "durable",
     }
     options = mount_options(load(None, {**settings, "mount.mds": ["tcp:a:1"]}), "/mnt")
-    assert (options.read_only, options.no_exec, options.attr_timeout_ms, options.durable_close) == (True, True, 5, True)
-    assert (options.cache_bytes, options.subdir) == (1 << 30, "/a/b")
+    table = options.table
+    assert (table.read_only, table.no_exec, table.attr_timeout_ms, table.subdir) == (True, True, 5, "/a/b")
+    assert (options.budget.cache_bytes, options.of_parts.durable_close) == (1 << 30, True)
 
 
 def test_options_that_every_filesystem_has():

@@ -12,6 +12,7 @@ from shoalfs.fs.fuse import mount
 from shoalfs.host import mountinfo, mountpoint, unmounting
 from shoalfs.host.previous_session import locked_session_file
 from shoalfs.host.state_dir import StateDir
+from shoalfs.process.config import MountTable
 
 MOUNTED = mountinfo.Mount("0:0", "/", "/mnt/gone", "fuse.shoalfs", "shoalfs:tcp:a:1")
 
@@ -24,7 +25,7 @@ def state(tmp_path):
 
 
 async def commit_last(state, commit_all, report_all=trio.lowlevel.checkpoint):
-    options = mount.MountOptions(MOUNTED.point, MOUNTED.mds, session_file_path=state.session_file(MOUNTED.point))
+    options = mount.MountOptions(MOUNTED.point, MountTable(), session_file_path=state.session_file(MOUNTED.point))
     await mount._commit_last(SimpleNamespace(commit_all=commit_all, report_all=report_all), options)
 
 

@@ -6,33 +6,33 @@ import subprocess
 import sys
 
 from harness.cluster import wait_until
-from shoalfs.fs.holder.patience import ENDS_MAX, FAILED_STARTS_MAX, Patience
+from shoalfs.fs.holder.restart_policy import ENDS_MAX, FAILED_STARTS_MAX, RestartPolicy
 from shoalfs.fs.holder.server import Server
 
 
 def test_servers_that_serve_for_a_while_are_replaced_for_ever():
-    patience = Patience()
-    assert not any(patience.ended(4.0 * number, has_served=number % 3 == 0) for number in range(10_000))
+    policy = RestartPolicy()
+    assert not any(policy.ended(4.0 * number, has_served=number % 3 == 0) for number in range(10_000))
 
 
-def test_successors_that_never_serve_end_the_patience():
-    patience = Patience()
-    assert not patience.ended(0.0, has_served=True)
-    assert not any(patience.ended(1.0, has_served=False) for _ in range(FAILED_STARTS_MAX - 1))
-    assert "in a row" in patience.ended(1.0, has_served=False)
+def test_successors_that_never_serve_end_the_restarts():
+    policy = RestartPolicy()
+    assert not policy.ended(0.0, has_served=True)
+    assert not any(policy.ended(1.0, has_served=False) for _ in range(FAILED_STARTS_MAX - 1))
+    assert "in a row" in policy.ended(1.0, has_served=False)
 
 
-def test_successors_that_wait_in_vain_end_the_patience():
-    patience = Patience()
-    assert not patience.ended(1_000.0, has_served=True)
-    assert not patience.ended(1_299.0, has_served=False)
-    assert "for 300 s" in patience.ended(1_300.0, has_served=False)
+def test_successors_that_wait_in_vain_end_the_restarts():
+    policy = RestartPolicy()
+    assert not policy.ended(1_000.0, has_served=True)
+    assert not policy.ended(1_299.0, has_served=False)
+    assert "for 300 s" in policy.ended(1_300.0, has_served=False)
 
 
-def test_a_request_that_kills_each_server_ends_the_patience():
-    patience = Patience()
-    assert not any(patience.ended(0.1 * number, has_served=True) for number in range(ENDS_MAX - 1))
-    assert "100 of its processes" in patience.ended(10.0, has_served=True)
+def test_a_request_that_kills_each_server_ends_the_restarts():
+    policy = RestartPolicy()
+    assert not any(policy.ended(0.1 * number, has_served=True) for number in range(ENDS_MAX - 1))
+    assert "100 of its processes" in policy.ended(10.0, has_served=True)
 
 
 def test_a_server_without_its_main_thread_counts_as_ended_before_it_can_be_reaped():

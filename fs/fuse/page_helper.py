@@ -1,12 +1,12 @@
 """A program that uses files of a mount on behalf of the mount's process, of which no thread may do that itself.
 
-    python errands.py load MOUNTPOINT MAJOR:MINOR INODE THREAD
+    python page_helper.py load MOUNTPOINT MAJOR:MINOR INODE THREAD
 
 reads one file into the page cache, in order, for `fs/fuse/mapped_files.py`. It ends early when the process of that
 thread does not map the file, or the file changes. It uses a clone of the mount that is attached nowhere, so the mount
 can be unmounted meanwhile.
 
-    python errands.py touch MOUNTPOINT MAJOR:MINOR
+    python page_helper.py touch MOUNTPOINT MAJOR:MINOR
 
 reads lines with the number of an inode, makes the kernel send a SETATTR for each, and writes the outcome as one byte,
 for `fs/fuse/written_pages.py`. In between it holds nothing of the mount.
@@ -32,9 +32,9 @@ _AT_EMPTY_PATH, _UTIME_OMIT = 0x1000, (1 << 30) - 2  # utimensat(2)
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def command(errand: str, mountpoint: str, device: str, *numbers: int) -> list[str]:
+def command(action: str, mountpoint: str, device: str, *numbers: int) -> list[str]:
     """The command line that runs this program."""
-    return [sys.executable, "-I", "-S", __file__, errand, mountpoint, device, *map(str, numbers)]
+    return [sys.executable, "-I", "-S", __file__, action, mountpoint, device, *map(str, numbers)]
 
 
 def _checked(result: int) -> int:
@@ -121,20 +121,20 @@ def touch(mountpoint: str, device: int, ino: int) -> int:
     return DONE
 
 
-def _outcome(errand: str, mountpoint: str, device: str, *numbers: str) -> int:
+def _outcome(action: str, mountpoint: str, device: str, *numbers: str) -> int:
     try:
         where = mountpoint, os.makedev(*map(int, device.split(":")))
-        return load(*where, int(numbers[0]), int(numbers[1])) if errand == "load" else touch(*where, int(numbers[0]))
+        return load(*where, int(numbers[0]), int(numbers[1])) if action == "load" else touch(*where, int(numbers[0]))
     except OSError as error:  # if it is of the file, the program that uses it meets it too, and the mount logs it
         return NOT_ALLOWED if error.errno in (errno.EPERM, errno.ENOSYS) else FAILED
 
 
-def main(errand: str, *arguments: str) -> int:
-    if errand == "load":
-        return _outcome(errand, *arguments)
+def main(action: str, *arguments: str) -> int:
+    if action == "load":
+        return _outcome(action, *arguments)
     for line in sys.stdin:
         try:
-            os.write(sys.stdout.fileno(), bytes([_outcome(errand, *arguments, line)]))
+            os.write(sys.stdout.fileno(), bytes([_outcome(action, *arguments, line)]))
         except BrokenPipeError:
             break  # the mount's process was killed
     return DONE

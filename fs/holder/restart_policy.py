@@ -1,4 +1,4 @@
-"""Patience: when a holder starts the next successor, and when it gives up. Pure: the caller passes the time."""
+"""RestartPolicy: when a holder starts the next successor, and when it gives up. Pure: the caller passes the time."""
 
 from collections import deque
 from typing import Final
@@ -10,7 +10,7 @@ ENDS_WITHIN_S: Final = 300.0
 _PAUSE_S: Final = 0.05  # for each failed start in a row
 
 
-class Patience:
+class RestartPolicy:
     """The restart policy of one holder."""
 
     def __init__(self) -> None:
