@@ -50,6 +50,7 @@ class FileMount(Hindered, Inside):
         self.kernel = FileKernel()
         self.handles = OpenHandles()
         self.compiled = CompiledPart(believed=lambda: bool(self.metadata.left_s()))
+        self.parts: Parts | None = None  # until its session is open
         self.programs: Programs
         self.scope = trio.CancelScope()
 

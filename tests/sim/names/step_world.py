@@ -64,7 +64,7 @@ class StepWorld(FileWorld):
         """Wait a little for a mount that has steps in its list: that lasts only milliseconds."""
         for _ in range(100):
             for mount in self.mounts:
-                if mount.steps.steps and not mount.line.cuts:
+                if mount.parts and mount.steps.steps and not mount.line.cuts:
                     return mount
             await trio.sleep(0.004)
         return None
