@@ -76,7 +76,7 @@ install_debian() {
 # install_python EXTRAS: EXTRAS is "", "[dev]" or "[dev,clients]". A stamp holds what was installed, so that a second run is
 # quick.
 install_python() {
-    local extras=$1 log="$WORK/pip.log" wanted stamp="$VENV/installed"
+    local extras=$1 log="$WORK/pip.log" wanted compile=--no-compile stamp="$VENV/installed"
     find_python
     # With PYTHONDONTWRITEBYTECODE each of thousands of processes would compile the source again. A module with a
     # syntax error is reported by whatever imports it.
@@ -88,7 +88,9 @@ install_python() {
     say "installing Python packages into .venv"
     [ -x "$VENV/bin/python" ] || "$PYTHON" -m venv "$VENV" >"$log" 2>&1 ||
         fail "venv: cannot be made: read $log"
-    "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check --no-input \
+    # Compiling all of PyTorch and TensorFlow takes minutes, and the tests import a small part.
+    [[ $extras == *clients* ]] || compile=--compile
+    "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check --no-input "$compile" \
         -e "$ROOT$extras" >"$log" 2>&1 </dev/null || fail "pip: failed: read $log"
     grep -qxF "$wanted " "$stamp" 2>/dev/null || printf '%s \n' "$wanted" >"$stamp"
     [ -z "$extras" ] || printf '%s %s\n' "$wanted" "$extras" "$wanted" "[dev]" >>"$stamp"

@@ -37,7 +37,7 @@ class Run:
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
-                preexec_fn=_yield_processor if step.yields else None,
+                preexec_fn=lambda: _set_priority(step),
             )
 
     def _pytest(self, scratch: Path) -> list[str]:
@@ -78,13 +78,16 @@ class Run:
         return result
 
 
-def _yield_processor() -> None:
-    """Linux may share the processors out by sessions first, so the session gets the lowest priority, too."""
-    os.nice(19)
+def _set_priority(step: Step) -> None:
+    """Linux may share the processors out by sessions first, so the session gets the priority, too."""
+    if not step.yields and not (step.is_urgent and os.geteuid() == 0):
+        return
+    niceness = 19 if step.yields else -12
+    os.nice(niceness)
     group = Path("/proc/self/autogroup")
     for _ in range(20 if group.exists() else 0):
         try:
-            group.write_text("19")
+            group.write_text(str(niceness))
             return
         except BlockingIOError:  # users other than root may do it ten times a second
             time.sleep(0.1)

@@ -15,13 +15,15 @@ WITH_MOUNTS = ("mount", "access", "chaos")
 @dataclass(frozen=True)
 class Step:
     """``command`` None: pytest, on the tier of this name and the tests that ``markers`` choose. ``workers``: processes
-    that work at once. ``yields``: it has no real time limits, so it runs at the lowest priority beside the others."""
+    that work at once. ``yields``: it has no real time limits, so it runs at the lowest priority beside the others.
+    ``is_urgent``: it misses its time limits unless it has a core to itself."""
 
     name: str
     command: tuple[str, ...] | None = None
     markers: str = ""
     workers: int = 1
     yields: bool = False
+    is_urgent: bool = False
     needs_fuse: bool = False
 
 
@@ -33,7 +35,7 @@ STATIC = (
     Step("types", (f"{BIN}/mypy",), yields=True),
 )
 ONLY_IN_ALL = {
-    "rdma": Step("rdma", ("tests/rdma/run",)),
+    "rdma": Step("rdma", ("tests/rdma/run",), is_urgent=True),
     "package": Step("package", ("tests/package/all", sys.executable), needs_fuse=True),
     "clients": Step("clients", workers=2, needs_fuse=True),
     "system": Step("system", workers=2, needs_fuse=True),
