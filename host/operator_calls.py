@@ -1,15 +1,41 @@
 """What several commands ask the leader for, or have it change, with the rights of an operator."""
 
-from shoalfs.base.errors import UnknownMethod, UserError
-from shoalfs.base.method import Message, Nothing
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final, TypeVar
+
+import trio
+from msgspec import Struct
+
+from shoalfs.base.errors import ShoalError, UnknownMethod, UserError
+from shoalfs.base.method import Message, Method, Nothing
 from shoalfs.host.connection import Operator
 from shoalfs.mds.messages import MUTATE, STATUS, GetStatus, MdsStatus, without_session
 from shoalfs.mds.messages.roster import GET_ROSTER
+
+K = TypeVar("K")
+Q = TypeVar("Q", bound=Struct)
+A = TypeVar("A", bound=Struct)
+_ASK_MS: Final = 2_000
 
 
 async def ask_status(operator: Operator) -> MdsStatus:
     """The leader's status."""
     return (await operator.leader.call(STATUS, GetStatus())).body
+
+
+async def ask_all(operator: Operator, addresses: Mapping[K, str], method: Method[Q, A], request: Q) -> dict[K, A]:
+    """The replies of these servers, in their order. Those that fail or do not answer in time are left out."""
+    replies: dict[K, A] = {}
+
+    async def ask(key: K) -> None:
+        with suppress(ShoalError):
+            replies[key] = (await operator.network.call(addresses[key], method, request, timeout_ms=_ASK_MS)).body
+
+    async with trio.open_nursery() as nursery:
+        for key in addresses:
+            nursery.start_soon(ask, key)
+    return {key: replies[key] for key in addresses if key in replies}
 
 
 async def mutate(operator: Operator, op: int, request: Message) -> None:

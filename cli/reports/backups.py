@@ -3,32 +3,18 @@
 from collections.abc import Mapping
 from typing import Any, Final
 
-import trio
-
-from shoalfs.base.errors import ShoalError
 from shoalfs.base.method import Nothing
 from shoalfs.cli.readable import date
 from shoalfs.host.connection import Operator
+from shoalfs.host.operator_calls import ask_all
 from shoalfs.mds.messages.backups import GET_BACKUP, BackupStatus
 
 REMEDY: Final = "check that its disk has free space, and that the node's user owns the directory (`chown shoalfs: DIR`)"
-_ASK_MS: Final = 2_000
 
 
 async def ask(operator: Operator, nodes: Mapping[int, str]) -> dict[int, BackupStatus]:
     """``nodes``: their addresses. Those that do not answer, or are of an older release, are left out."""
-    found: dict[int, BackupStatus] = {}
-
-    async def one(node: int) -> None:
-        try:
-            found[node] = (await operator.network.call(nodes[node], GET_BACKUP, Nothing(), timeout_ms=_ASK_MS)).body
-        except ShoalError:
-            return  # other lines report a node that is down
-
-    async with trio.open_nursery() as nursery:
-        for node in nodes:
-            nursery.start_soon(one, node)
-    return dict(sorted(found.items()))
+    return await ask_all(operator, dict(sorted(nodes.items())), GET_BACKUP, Nothing())
 
 
 def failures(found: Mapping[int, BackupStatus]) -> list[str]:

@@ -5,16 +5,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-import trio
-
-from shoalfs.base.errors import ShoalError
 from shoalfs.cli.output import print_line, print_table
 from shoalfs.cli.readable import size
 from shoalfs.host.connection import Operator
+from shoalfs.host.operator_calls import ask_all
 from shoalfs.mds.messages import MdsStatus, TargetState
 from shoalfs.transport.wire.link_status import LINKS, GetLinks, Links, LinkStatus
 
-_ASK_MS: Final = 2_000
 _CARRIERS: Final = {"tcp": "TCP", "tls": "TLS", "unix": "Unix sockets", "verbs": "RDMA"}
 _SHOWN_MAX: Final = 40  # on the screen; the JSON output has all that the servers report
 
@@ -39,18 +36,7 @@ def servers(found: MdsStatus, members: Mapping[int, bool] | None = None) -> list
 
 async def ask(operator: Operator, asked: Sequence[Server]) -> dict[Server, Links]:
     """The connections that each server reports, without servers that do not respond."""
-    replies: dict[Server, Links] = {}
-
-    async def one(server: Server) -> None:
-        try:
-            replies[server] = (await operator.network.call(server.address, LINKS, GetLinks(), timeout_ms=_ASK_MS)).body
-        except ShoalError:
-            return  # the `mds` and `target` lines on the same screen show whether the server is up
-
-    async with trio.open_nursery() as nursery:
-        for server in asked:
-            nursery.start_soon(one, server)
-    return {server: replies[server] for server in asked if server in replies}
+    return await ask_all(operator, {server: server.address for server in asked}, LINKS, GetLinks())
 
 
 def as_rows(replies: Mapping[Server, Links], own_name: str) -> list[dict[str, Any]]:
