@@ -72,8 +72,8 @@ class Walker:
         return Walker(self._vfs, self._core, self._watch, self.root, self._mounts, confines=True)
 
     def leased(self, who: Credentials, path: Path) -> InodeId | None:
-        """What the path leads to, if it has no symlink and no dots, and all of it is cached. None: :meth:`find` has to
-        tell. Raises as that. Only kinds and permissions count here, so sizes and times are not brought up to date."""
+        """What the path leads to, if it has no symlink and no dots, and all of it is cached. None: call :meth:`find`.
+        Raises as that. Only kinds and permissions count here, so sizes and times are not brought up to date."""
         cache, shown = self._core.cache, self._core.metadata.shown
         inode = cache.inode(self.root) if self._core.metadata.left_s() else None
         for name in split(path):
