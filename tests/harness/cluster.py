@@ -21,7 +21,7 @@ from typing import Any
 
 import pytest
 
-from harness.commands import run_command
+from harness.commands import run_command, start_server
 from harness.kept_logs import keep_logs
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
@@ -107,19 +107,13 @@ class Cluster:
         self.run("up", self.point, "--state", self.state, "--mkdir", "-d", *self._options)
 
     def mount(self, name: str, options: str = "", program: Sequence[object] = ("-m", "shoalfs")) -> Path:
-        """One more mount of the same cluster, at a directory of this name. Its process is a child of ours; the
-        interpreter runs ``program``."""
+        """One more mount of the same cluster, at a directory of this name. The interpreter runs ``program``."""
         point = self.root / name
         point.mkdir(exist_ok=True)
-        with open(self.state / "log" / f"{name}.log", "ab") as log:
-            self._mounts[name] = subprocess.Popen(
-                [sys.executable, *program, "mount", point, "--state", self.state, "-o", options],
-                cwd="/",
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
+        # A fork would have other memory than a mount has, and not the command line that a holder repeats.
+        may_fork = "memory" not in options and "holder" not in options
+        command = [sys.executable, *program, "mount", point, "--state", self.state, "-o", options]
+        self._mounts[name] = start_server(command, self.state / "log" / f"{name}.log", may_fork=may_fork)
         mountpoint.wait_answers(str(point), COMMAND_S)
         return point
 

@@ -18,6 +18,7 @@ import json
 import logging
 import os
 import pkgutil
+import select
 import selectors
 import signal
 import socket
@@ -26,7 +27,8 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from pathlib import Path
 from types import SimpleNamespace
 
 import typer.main
@@ -57,18 +59,75 @@ class Commands:
     ) -> subprocess.CompletedProcess[str]:
         """Run `shoal` with ``arguments`` in ``/``, in the ``namespaces`` at these paths; returns its exit code and
         what it printed. Raises TimeoutExpired, after it was killed, if it has not ended in time."""
-        mask = os.umask(0)
-        os.umask(mask)
-        request = {"arguments": list(arguments), "env": env, "namespaces": namespaces, "umask": mask}
         pipes = [os.pipe() for _ in range(3)]  # stdout, stderr, and what became of it
         try:
-            theirs = array.array("i", [writing for _, writing in pipes])
-            self._socket.sendmsg([json.dumps(request).encode()], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, theirs)])
+            self._send({"arguments": list(arguments), "env": env, "namespaces": namespaces}, [fd for _, fd in pipes])
         finally:
             for _, writing in pipes:
                 os.close(writing)
-        out, err, told = _read_all([reading for reading, _ in pipes], timeout_s, arguments)
-        return subprocess.CompletedProcess(list(arguments), int(told), out.decode(), err.decode())
+        out, err, outcome = _read_all([reading for reading, _ in pipes], timeout_s, arguments)
+        return subprocess.CompletedProcess(list(arguments), int(outcome), out.decode(), err.decode())
+
+    def start(self, arguments: Sequence[str], log: int, env: dict[str, str], namespaces: Sequence[str]) -> "Server":
+        """As :meth:`run`, in a session of its own and writing to ``log``. Returns once it is in the namespaces."""
+        reading, writing = os.pipe()
+        try:
+            request = {"arguments": list(arguments), "env": env, "namespaces": namespaces, "is_server": True}
+            self._send(request, [log, log, writing])
+        finally:
+            os.close(writing)
+        return Server(arguments, reading)
+
+    def _send(self, request: dict, descriptors: list[int]) -> None:
+        mask = os.umask(0)
+        os.umask(mask)
+        rights = (socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))
+        self._socket.sendmsg([json.dumps(request | {"umask": mask}).encode()], [rights])
+
+
+class Server:
+    """A command that keeps running, with the methods of subprocess.Popen that tests use."""
+
+    def __init__(self, arguments: Sequence[str], outcome: int) -> None:
+        self.args = list(arguments)
+        self.returncode: int | None = None
+        self._outcome = outcome
+        self.pid = _read_pid(outcome)
+
+    def wait(self, timeout: float | None = None) -> int:
+        if self.returncode is None:
+            waiting = select.poll()
+            waiting.register(self._outcome)
+            if not waiting.poll(None if timeout is None else timeout * 1000):
+                raise subprocess.TimeoutExpired(self.args, timeout)
+            self.returncode = int(os.read(self._outcome, 100))
+            os.close(self._outcome)
+        return self.returncode
+
+    def poll(self) -> int | None:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self.wait(0)
+        return self.returncode
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+
+def _read_pid(descriptor: int) -> int:
+    line = b""
+    while not line.endswith(b"\n"):
+        received = os.read(descriptor, 1)
+        assert received, "the command was not started"
+        line += received
+    return int(line)
 
 
 def _read_all(descriptors: list[int], timeout_s: float, arguments: Sequence[str]) -> list[bytes]:
@@ -77,18 +136,14 @@ def _read_all(descriptors: list[int], timeout_s: float, arguments: Sequence[str]
     parts: dict[int, bytes] = dict.fromkeys(descriptors, b"")
     give_up = time.monotonic() + timeout_s
     try:
-        pid = b""
-        while not pid.endswith(b"\n"):
-            received = os.read(descriptors[-1], 1)
-            assert received, "the command was not started"
-            pid += received
+        pid = _read_pid(descriptors[-1])
         with selectors.DefaultSelector() as selector:
             for descriptor in descriptors:
                 selector.register(descriptor, selectors.EVENT_READ)
             while selector.get_map():
                 ready = selector.select(give_up - time.monotonic())
                 if not ready and time.monotonic() >= give_up:
-                    os.kill(int(pid), signal.SIGKILL)
+                    os.kill(pid, signal.SIGKILL)
                     while os.read(descriptors[-1], 100):
                         pass  # until it has ended
                     raise subprocess.TimeoutExpired(list(arguments), timeout_s, *list(parts.values())[:2])
@@ -120,11 +175,45 @@ def run_command(
     in the network ``netns``, or enters the ``namespaces`` at these paths in their order; a ``cgroup.procs`` among them
     is a cgroup to join."""
     namespaces = [f"/run/netns/{netns}"] if netns else list(namespaces)
+    env = {**env, "PYTHONPATH": release} if release else env  # for the processes that it starts
+    return _of(release).run([*map(str, arguments)], env=env, namespaces=namespaces, timeout_s=timeout_s)
+
+
+def _of(release: str) -> Commands:
     with _making:
         if release not in _commands or _commands[release].pid != os.getpid():
             _commands[release] = Commands(release)
-    env = {**env, "PYTHONPATH": release} if release else env  # for the processes that it starts
-    return _commands[release].run([*map(str, arguments)], env=env, namespaces=namespaces, timeout_s=timeout_s)
+        return _commands[release]
+
+
+def _read_at_start(env: Mapping[str, str]) -> dict[str, str]:
+    """The variables that the loader, the interpreter or an import may read."""
+    return {name: value for name, value in env.items() if name.startswith(("LD_", "PYTHON", "SHOAL_", "MALLOC_"))}
+
+
+_AT_START = _read_at_start(os.environ)
+
+
+def can_fork(command: Sequence[object], env: Mapping[str, str]) -> bool:
+    """Whether a fork behaves as this command would."""
+    return [*command[:3]] == [sys.executable, "-m", "shoalfs"] and _read_at_start(env).items() <= _AT_START.items()
+
+
+def start_server(
+    command: Sequence[object],
+    log: Path,
+    *,
+    env: Mapping[str, str] = os.environ,
+    namespaces: Sequence[str] = (),
+    may_fork: bool = True,
+) -> "Server | subprocess.Popen[bytes]":
+    """Start ``command`` in ``/``, in a session of its own: as a fork if it can be. Only a fork takes ``namespaces``."""
+    with open(log, "ab") as file:
+        if may_fork and can_fork(command, env):
+            return _of("").start([*map(str, command[3:])], file.fileno(), dict(env), namespaces)
+        assert not namespaces
+        pipes = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
+        return subprocess.Popen([*map(str, command)], cwd="/", env=env, start_new_session=True, **pipes)
 
 
 # --- the process that forks ------------------------------------------------------------------------------------------
@@ -138,33 +227,33 @@ def serve(asked: socket.socket) -> None:
         if not message:
             return
         (_, _, data) = ancillary[0]
-        out, err, told = descriptors = array.array("i", data)
+        out, err, outcome = descriptors = array.array("i", data)
         if os.fork() == 0:
             asked.close()
-            _watch(json.loads(message), out, err, told)
+            _watch(json.loads(message), out, err, outcome)
         for descriptor in descriptors:
             os.close(descriptor)
 
 
-def _watch(request: dict, out: int, err: int, told: int) -> None:
-    """Tell the process id of the command and how it ended."""
+def _watch(request: dict, out: int, err: int, outcome: int) -> None:
+    """Report the process id of the command and how it ended."""
     try:
         if request["namespaces"] and request["namespaces"][0].endswith("/pid"):  # it applies to children only
             _enter(request["namespaces"].pop(0))
         pid = os.fork()
         if pid == 0:
-            os.close(told)
-            _become(request, out, err)
+            _become(request, out, err, outcome)
         os.close(out)
         os.close(err)
-        os.write(told, b"%d\n" % pid)
+        if "is_server" not in request:
+            os.write(outcome, b"%d\n" % pid)
         code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-        os.write(told, b"%d" % code)
+        os.write(outcome, b"%d" % code)
     finally:
         os._exit(0)
 
 
-def _become(request: dict, out: int, err: int) -> None:
+def _become(request: dict, out: int, err: int, outcome: int) -> None:
     """Be the command, and end."""
     code = 1
     try:
@@ -178,9 +267,17 @@ def _become(request: dict, out: int, err: int) -> None:
         os.environ.update(request["env"])
         for namespace in request["namespaces"]:
             _enter(namespace)
+        if "is_server" in request:
+            os.setsid()
+            _forget_the_command()
+            os.write(outcome, b"%d\n" % os.getpid())
+        os.close(outcome)
         from shoalfs.__main__ import main
 
         code = main(request["arguments"])
+        if "is_server" in request:
+            threading._shutdown()
+            atexit._run_exitfuncs()
         sys.stdout.flush()
     except BaseException:
         traceback.print_exc()
@@ -223,8 +320,8 @@ class _Forked(subprocess.Popen):
 
 def _popen(arguments, **options) -> subprocess.Popen:
     is_plain = options.keys() == {"stdin", "stdout", "stderr", "cwd", "env", "pass_fds"}
-    can_fork = is_plain and arguments[:4] == [sys.executable, "-P", "-m", "shoalfs"] and threading.active_count() == 1
-    return (_Forked if can_fork else subprocess.Popen)(arguments, **options)
+    may_fork = is_plain and arguments[:4] == [sys.executable, "-P", "-m", "shoalfs"] and threading.active_count() == 1
+    return (_Forked if may_fork else subprocess.Popen)(arguments, **options)
 
 
 def _close_all_but(kept: set[int]) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import shoalfs
 from harness.cluster import COMMAND_S, shoal, wait_until
+from harness.commands import start_server
 from harness.daemons.scraping import own_host
 from harness.kept_logs import keep_logs
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
@@ -128,15 +129,9 @@ class Certified:
 
     def _spawn(self, name, *arguments, program=(sys.executable, "-m", "shoalfs")):
         env = {key: value for key, value in os.environ.items() if not key.startswith("SHOAL_")}
-        with open(self.root / f"{name}.log", "ab") as log:
-            self._processes[name] = subprocess.Popen(
-                [*map(str, (*program, *arguments))],
-                cwd="/",
-                env=env,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-            )
+        may_fork = not any("holder" in str(word) for word in arguments)  # which repeats its command line
+        log = self.root / f"{name}.log"
+        self._processes[name] = start_server([*program, *arguments], log, env=env, may_fork=may_fork)
 
     def start(self, name):
         self._spawn(name, "mds" if name == "mds" else "chunkserver", "run", "--config", self.config(name))

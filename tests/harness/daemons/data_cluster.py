@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from harness.cluster import shoal, wait_until
+from harness.commands import start_server
 from harness.daemons import server_counters
 from harness.machine.hosts import Host, Hosts, run
 from shoalfs.host import mountpoint
@@ -90,12 +91,8 @@ class DataCluster:
         return point
 
     def _mount_at(self, host: Host, point: Path, name: str) -> subprocess.Popen[bytes]:
-        network = ("nsenter", f"--net=/run/netns/{host.netns}")
-        command = [*network, sys.executable, "-m", "shoalfs", "mount", point, "--config", self.config(name)]
-        with open(self.root / f"{name}.log", "ab") as log:
-            process = subprocess.Popen(
-                [*map(str, command)], cwd="/", stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
-            )
+        command = [sys.executable, "-m", "shoalfs", "mount", point, "--config", self.config(name)]
+        process = start_server(command, self.root / f"{name}.log", namespaces=[f"/run/netns/{host.netns}"])
         mountpoint.wait_answers(str(point), READY_S)
         return process
 

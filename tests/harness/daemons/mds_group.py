@@ -272,7 +272,6 @@ class Nemesis:
 
     def pause_leader(self) -> None:
         """For longer than its lease and any election; it must not answer from what it knew before."""
-        # `ip netns exec` and `sh` replace themselves by what they start, so this is the node.
         process = self.group.processes[self.group.leader()]
         process.send_signal(signal.SIGSTOP)
         try:

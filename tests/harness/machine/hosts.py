@@ -27,6 +27,7 @@ from pathlib import Path
 import pytest
 import trustme
 
+from harness.commands import can_fork, start_server
 from harness.kept_logs import keep_logs
 from harness.machine.loops import mount_image, why_no_loops
 
@@ -157,16 +158,18 @@ class Host:
     # --- its processes -----------------------------------------------------------------------------------------------
     def start(self, command: Sequence[object], log: Path, env: dict[str, str] | None = None) -> subprocess.Popen[bytes]:
         """Run a command here, in its network and with its boot id."""
-        inside = ("ip", "netns", "exec", self.netns, "sh", "-c", _INSIDE, "sh")
-        with open(log, "ab") as file:
-            process = subprocess.Popen(
-                [*map(str, (*inside, self.boot_id, self.root, _REPOSITORY, *command))],
-                stdin=subprocess.DEVNULL,
-                stdout=file,
-                stderr=file,
-                env=os.environ | (env or {}),
-                cwd="/",
-            )
+        inside = ("ip", "netns", "exec", self.netns, "sh", "-c", _INSIDE, "sh", self.boot_id, self.root, _REPOSITORY)
+        env = os.environ | (env or {})
+        if can_fork(command, env):
+            # A shell makes the namespaces, and lasts until the fork has entered them.
+            shell = [*map(str, inside), "sh", "-c", "echo; read -r _"]
+            with subprocess.Popen(shell, stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd="/") as first:
+                assert first.stdout.readline() == b"\n", f"{self.name}: its namespaces cannot be made"
+                namespaces = [f"/proc/{first.pid}/ns/{kind}" for kind in ("net", "mnt")]
+                process = start_server(command, log, env=env, namespaces=namespaces)
+                first.stdin.write(b"\n")
+        else:
+            process = start_server([*inside, *command], log, env=env)
         self.processes.append(process)
         return process
 

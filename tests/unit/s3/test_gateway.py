@@ -176,7 +176,7 @@ async def test_swapping_the_gateways_directory_changes_nothing(server):
     for headers in ({}, {"If-Match": "*"}):
         assert (await server.send("PUT", "data/a", b"1", headers, key)).status == 200
     assert (await server.files.stat(f"/moved/uploads/{BEN}")).uid == int(BEN)
-    with pytest.raises(UserError, match="root's alone"):
+    with pytest.raises(UserError, match="only root can write"):
         await server.keys.list()
 
 
