@@ -54,7 +54,7 @@ def bench(*arguments: object) -> bool:
 def cluster(root: Path, shoal: str) -> Iterator[str]:
     """One metadata node, one chunkserver, and a mount at ``root``/mnt. Yields a command that restarts the mount."""
     state, point = ("--state", str(root / "state")), str(root / "mnt")
-    up = [shoal, "up", point, *state, "--mkdir", "-d", "--chunkservers", "1", "--replicas", "1"]
+    up = [shoal, "up", point, *state, "--mkdir", "-d", "--nodes", "1", "--replicas", "1"]
     root.mkdir()
     try:
         subprocess.run(up, check=True, stdout=subprocess.DEVNULL)

@@ -347,8 +347,7 @@ class MetadataCache:
         except SessionGone:
             return await self._session.read(method, msgspec.structs.replace(request, session=self.session))
 
-    # --- write leases
-    # ---------------------------------------------------------------------------------------------------
+    # --- write leases -------------------------------------------------------------------------------------------------
 
     def has_write_lease(self, ino: InodeId) -> bool:
         """Whether writes to the file need not be committed at once: the leader recalls the lease before others see the

@@ -142,8 +142,7 @@ class Commits:
             self._hurry_closes()  # a step before these files may wait for one
         return await self._steps.create(contents)
 
-    # --- inode numbers
-    # --------------------------------------------------------------------------------------------------
+    # --- inode numbers ------------------------------------------------------------------------------------------------
 
     async def prepare(self) -> None:
         """Make sure that :meth:`number` has an inode number. The leader takes only those of the last two ranges, so all

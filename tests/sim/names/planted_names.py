@@ -131,8 +131,7 @@ def mutations_overtake_what_was_made(patch: Patch) -> None:
     patch.setattr(Commits, "settle", settle)
 
 
-# --- the native extension
-# -----------------------------------------------------------------------------------------------
+# --- the native extension ---------------------------------------------------------------------------------------------
 
 
 @mistake

@@ -198,8 +198,7 @@ async def test_who_may_not_read_is_told(cluster):
             await pages_of(one).after(one.vfs.opendir(other, directory.ino), 0, PLENTY)
 
 
-# --- the native extension
-# ------------------------------------------------------------------------------------------------
+# --- the native extension ---------------------------------------------------------------------------------------------
 
 
 def unpacked(body):
