@@ -19,17 +19,18 @@ since() { # seconds since $1, with one decimal
     awk -v start="$1" -v end="$(now)" 'BEGIN { printf "%.1f", end - start }'
 }
 
-# find_python: sets PYTHON to the first interpreter that is new enough.
+# is_usable PYTHON: it is new enough, and can make a virtual environment and compile extensions.
+is_usable() {
+    "$1" -c 'import ensurepip, os, sysconfig, sys
+sys.exit(sys.version_info < (3, 11) or not os.path.exists(sysconfig.get_path("include") + "/Python.h"))' 2>/dev/null
+}
+
+# find_python: sets PYTHON to the first usable interpreter, or fails. The distribution's comes first: it is built with
+# optimisations that pyenv leaves out, and runs the tests in two thirds of the time. For another, make .venv yourself.
 find_python() {
-    local candidate
-    for candidate in python3 python3.14 python3.13 python3.12 python3.11; do
-        if command -v "$candidate" >/dev/null &&
-            "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))'; then
-            PYTHON=$candidate
-            return
-        fi
+    for PYTHON in "$VENV/bin/python" /usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11; do
+        is_usable "$PYTHON" && return
     done
-    fail "python: no Python 3.11 or newer on PATH: install python3 (Debian 12 has 3.11)"
 }
 
 # What the packages are needed for is tested, not whether dpkg knows them: that also works on other systems.
@@ -43,8 +44,7 @@ something_is_missing() {
     done
     ! pkg-config --exists fuse3 ||
         ! python3 -c 'import ctypes; ctypes.CDLL("libisal.so.2")' 2>/dev/null ||
-        ! python3 -c 'import ensurepip, os, sysconfig, sys
-sys.exit(not os.path.exists(os.path.join(sysconfig.get_path("include"), "Python.h")))' 2>/dev/null
+        ! find_python
 }
 
 # apt_patiently LOG ARGUMENT...: apt-get, which waits up to ten minutes while another one runs, as after a boot. Its own
@@ -77,7 +77,7 @@ install_debian() {
 # quick.
 install_python() {
     local extras=$1 log="$WORK/pip.log" wanted compile=--no-compile stamp="$VENV/installed"
-    find_python
+    find_python || fail "python: no Python 3.11 or newer with venv and headers: install python3-venv and python3-dev"
     # With PYTHONDONTWRITEBYTECODE each of thousands of processes would compile the source again. A module with a
     # syntax error is reported by whatever imports it.
     "$PYTHON" -m compileall -qq "$ROOT"/src/shoalfs/{,*/} || true
