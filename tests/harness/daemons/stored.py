@@ -25,7 +25,8 @@ def releases() -> list[str]:
 def unpack(release: str, parent: Path) -> dict[str, Any]:
     """Have the state in the directory ``state`` of ``parent``; returns the manifest."""
     with tarfile.open(COMPAT / release / STATE) as archive:
-        archive.extractall(parent, filter="tar")
+        archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # from Python 3.11.4 on
+        archive.extractall(parent)
     manifest: dict[str, Any] = json.loads((COMPAT / release / MANIFEST).read_text())
     return manifest
 
