@@ -16,8 +16,7 @@ import trustme
 from shoalfs.__main__ import main
 from shoalfs.base.limits import GARBAGE_GRACE_MS_DEFAULT, KIB, MIB
 from shoalfs.cli.commands import fsck, status
-from shoalfs.cli.reports import connections
-from shoalfs.host import mountpoint, processes
+from shoalfs.host import mountpoint, operator_calls, processes
 from shoalfs.host.connection import call, locate
 from shoalfs.process.config import render
 
@@ -97,8 +96,8 @@ class Cluster:
         return status.as_json(*self._status())
 
     def _status(self):
-        found, members, told = self.ask(status._ask_all)
-        return found, members, status.assess(found, members), told
+        found, members, links, _ = self.ask(partial(status._ask_all, locate(None, self.config("mount"), None)))
+        return found, members, status.assess(found, members), links
 
     def links(self) -> dict[tuple[str, str], dict[str, object]]:
         """What `shoal status` says of the connections, by server and role of the peer."""
@@ -152,7 +151,7 @@ def python(tmp_path, monkeypatch):
     wrapper.write_text(IN_A_GUEST.format(python=sys.executable, small_maps=small_maps))
     wrapper.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(wrapper))
-    for command in (connections, status):
+    for command in (operator_calls, status):
         monkeypatch.setattr(command, "_ASK_MS", 60_000)
 
 
