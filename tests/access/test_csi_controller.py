@@ -269,13 +269,13 @@ def test_directories_of_others_are_volumes_but_never_taken_over_or_deleted(site,
         site.files(volume_id).mkdir()
     for volume_id in (inner, foreign, site.root, "/"):
         assert csi(m.VALIDATE, volume_id, {}, (SHARED,)).confirmed
-        with refused("FAILED_PRECONDITION", "has not made it"):
+        with refused("FAILED_PRECONDITION", "not created by this controller"):
             csi(m.DELETE, volume_id)
-        with refused("INVALID_ARGUMENT", "has not made it"):
+        with refused("INVALID_ARGUMENT", "not created by this controller"):
             csi(m.EXPAND, volume_id, m.CapacityRange(GIB))
         assert site.files(volume_id).is_dir()
         assert volume_id not in csi.listed()
-    with refused("ALREADY_EXISTS", "has not made it"):
+    with refused("ALREADY_EXISTS", "not created by the driver"):
         csi.create(name)
 
 

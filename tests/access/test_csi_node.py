@@ -228,7 +228,7 @@ def test_stage_refuses_what_does_not_fit_the_staged_volume(site, staged, csi, vo
     for wanted in (capability(m.Mode.MULTI_NODE_READER_ONLY), capability(5, "noatime")):
         with refused("ALREADY_EXISTS"):
             csi.stage(*staged, wanted)
-    with refused("ALREADY_EXISTS", "something else"):
+    with refused("ALREADY_EXISTS", "another filesystem is mounted there"):
         csi.stage(volume, staged[1])
     with refused("FAILED_PRECONDITION", "is staged at"):
         csi.stage(staged[0], site.staging())

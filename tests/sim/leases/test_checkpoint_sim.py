@@ -7,7 +7,7 @@ import pytest
 
 from harness.in_process.metadata import bounded
 from shoalfs.fs.data.file_data import FileData
-from shoalfs.fs.vfs.open_files import OpenFiles
+from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.ops import invalidation
 from sim.broken import Broken
@@ -78,7 +78,7 @@ def nothing_is_committed_before_the_rename(patch: Patch) -> None:
     async def nothing(self: Any, *arguments: Any, **options: Any) -> None:
         """Neither an fsync nor a close nor a rename has it done."""
 
-    patch.setattr(OpenFiles, "_commit_file", nothing)
+    patch.setattr(PendingChanges, "commit", nothing)
     patch.setattr(Vfs, "_harden", nothing)
 
 

@@ -33,8 +33,11 @@ def grow(cluster):
 
 @pytest.fixture(scope="module")
 def large():
+    """The first entry reads the whole map, as on a node that has just started; the tests count later ones."""
     disks = targets(2_400, racks=10)
-    return InventedCluster(disks, groups(disks)), targets(2_402, racks=10)[-2:]
+    cluster, (first, spare) = InventedCluster(disks, groups(disks)), targets(2_402, racks=10)[-2:]
+    register(cluster, [first])
+    return cluster, spare
 
 
 @pytest.mark.long
@@ -51,8 +54,7 @@ def test_servers_that_come_one_by_one_share_the_groups_and_settle():
 
 
 def test_registering_and_opening_a_session_read_no_whole_map(large):
-    cluster, (one, other) = large
-    register(cluster, [one])
+    cluster, other = large
     with Steps() as new:
         register(cluster, [other])
     with Steps() as again:
