@@ -1,7 +1,7 @@
-"""Builds the one native extension, fs/native/*/*.c, when the package is installed (editable too).
+"""Builds the native extensions when the package is installed (editable too).
 
-Where it cannot be built the installation ends and says what is missing: pyfuse3 is compiled with the same tools, and
-without this part a mount's locks hold on its own machine only. ``SHOAL_WITHOUT_NATIVE=1`` in the environment leaves it
+Where one cannot be built the installation ends and says what is missing: pyfuse3 is compiled with the same tools, and
+without them a mount's locks hold on its own machine only. ``SHOAL_WITHOUT_NATIVE=1`` in the environment leaves them
 out.
 """
 
@@ -23,25 +23,28 @@ class ShimHook(BuildHookInterface[Any]):
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         if self.target_name != "wheel" or os.environ.get(WITHOUT):
             return
-        sources = Path(self.root, "src", "shoalfs", "fs", "native")
-        place = sources
+        sources = Path(self.root, "src", "shoalfs")
+        extensions = runpy.run_path(str(sources / "transport/native/compile.py"))["EXTENSIONS"]
+        place = None
         if version == "standard":  # the sources may be somebody else's: nothing is written beside them
             self._made = TemporaryDirectory(prefix="shoalfs-")
             place = Path(self._made.name)
         try:
-            made = runpy.run_path(str(sources / "compile.py"))["compile_shim"](place)
+            made = {extension.compile(place): extension.folder for extension in extensions}
         except (OSError, subprocess.CalledProcessError) as error:
-            packages = runpy.run_path(str(sources / "packages.py"))
-            command = packages["install_command"](packages["compiler"](), packages["this_system"]())
+            packages = runpy.run_path(str(sources / "fs/native/packages.py"))
+            errors = str(getattr(error, "stderr", "") or error)
+            command = packages["install_command"](packages["lacking"](errors), packages["this_system"]())
             self.app.abort(
-                f"{getattr(error, 'stderr', '') or error}\n"
-                f"shoalfs: the native extension of the mount cannot be built: {command}; then install shoalfs again\n"
-                f"shoalfs: with {WITHOUT}=1 it is left out: then locks hold on one machine only"
+                f"{errors}\n"
+                f"shoalfs: the native extensions cannot be built: {command}; then install shoalfs again\n"
+                f"shoalfs: with {WITHOUT}=1 they are left out: then locks hold on one machine only"
             )
         build_data["pure_python"] = False
         build_data["infer_tag"] = True
         if version == "standard":
-            build_data["force_include"][str(made)] = f"shoalfs/fs/native/{made.name}"
+            for path, folder in made.items():
+                build_data["force_include"][str(path)] = f"shoalfs/{folder}/{path.name}"
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
         if self._made is not None:

@@ -42,7 +42,7 @@ something_is_missing() {
     for file in "${FILES[@]}"; do
         [ -e "$file" ] || return 0
     done
-    ! pkg-config --exists fuse3 ||
+    ! pkg-config --exists fuse3 libssl libxxhash ||
         ! python3 -c 'import ctypes; ctypes.CDLL("libisal.so.2")' 2>/dev/null ||
         ! find_python
 }
@@ -81,7 +81,7 @@ install_python() {
     # With PYTHONDONTWRITEBYTECODE each of thousands of processes would compile the source again. A module with a
     # syntax error is reported by whatever imports it.
     "$PYTHON" -m compileall -qq "$ROOT"/src/shoalfs/{,*/} || true
-    wanted="$(cat "$ROOT"/{pyproject.toml,hatch_build.py,fs/native/*.py,fs/native/*/*.[ch]} | sha256sum | cut -c -64) $ROOT"
+    wanted="$(cat "$ROOT"/{pyproject.toml,hatch_build.py,*/native/*.py,*/native/*.[ch],fs/native/*/*.[ch]} | sha256sum | cut -c -64) $ROOT"
     if [ -x "$VENV/bin/shoal" ] && grep -qxF "$wanted $extras" "$stamp" 2>/dev/null; then
         return 0
     fi
@@ -98,5 +98,5 @@ install_python() {
 
 COMMANDS=(gcc pkg-config fusermount3 python3)
 FILES=()
-PACKAGES=(python3-venv python3-dev gcc libc6-dev pkg-config libfuse3-dev fuse3 libisal2)
+PACKAGES=(python3-venv python3-dev gcc libc6-dev pkg-config libfuse3-dev libssl-dev libxxhash-dev fuse3 libisal2)
 mkdir -p "$WORK"

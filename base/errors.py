@@ -210,6 +210,13 @@ class TargetRemoved(ShoalError):
     code = 3006
 
 
+class Declined(ShoalError):
+    """A connection for reads only does not serve this request: send it over an ordinary one."""
+
+    code = 3007
+    retry = Retry.OTHER
+
+
 class StorageFailed(Exception):
     """This node's own disk is full, failing or damaged. The text is one line for the operator. The process ends."""
 
@@ -235,7 +242,7 @@ _BY_CODE: Final[dict[int, type[ShoalError]]] = {
         PeerUnreachable, DeadlineExceeded, ProtocolViolation, WrongCluster, VersionMismatch, Overloaded, UnknownMethod,
         BadMessage, NotAllowed, NotLeader, SessionGone, StaleOperation, StaleReceipt, LayoutConflict, DamagedRecord,
         ChunkNotReserved, ChunkMissing, ChunkCorrupt, ChunkConflict, TargetFull, TargetDown,
-        TargetRemoved,
+        TargetRemoved, Declined,
     )
 }  # fmt: skip
 

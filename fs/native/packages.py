@@ -21,6 +21,10 @@ class Packages:
 
 FUSE = Packages("fuse3", "fuse3")
 ERASURE = Packages("libisal2", "isa-l")
+_BY_HEADER = {
+    "openssl/": Packages("libssl-dev", "openssl-devel"),
+    "xxhash.h": Packages("libxxhash-dev", "xxhash-devel"),
+}
 
 AGAIN = "then install shoalfs again, with pip's --force-reinstall --no-cache-dir"
 """pip keeps what it has compiled, also for a libfuse that is gone."""
@@ -28,11 +32,22 @@ AGAIN = "then install shoalfs again, with pip's --force-reinstall --no-cache-dir
 
 def compiler() -> Packages:
     """What the native extension is built with. Python's headers are named where this interpreter lacks them."""
-    packages = Packages("gcc libc6-dev pkg-config libfuse3-dev", "gcc pkgconf-pkg-config fuse3-devel")
+    packages = Packages(
+        "gcc libc6-dev pkg-config libfuse3-dev libssl-dev libxxhash-dev",
+        "gcc pkgconf-pkg-config fuse3-devel openssl-devel xxhash-devel",
+    )
     if os.path.exists(os.path.join(sysconfig.get_path("include"), "Python.h")):
         return packages
     python = f"python{sys.version_info.major}.{sys.version_info.minor}"
     return Packages(f"{packages.debian} {python}-dev", f"{packages.rhel} {python}-devel")
+
+
+def lacking(errors: str) -> Packages:
+    """What to install after a build has failed with these messages."""
+    libraries = [packages for header, packages in _BY_HEADER.items() if f"error: {header}" in errors]
+    if not libraries or "Python.h" in errors:
+        return compiler()
+    return Packages(" ".join(one.debian for one in libraries), " ".join(one.rhel for one in libraries))
 
 
 def this_system() -> Mapping[str, str]:
@@ -49,6 +64,7 @@ def install_command(packages: Packages, system: Mapping[str, str]) -> str:
     if "debian" in family:
         return f"apt install {packages.debian}"
     if family & {"rhel", "fedora"}:
-        is_apart = "fuse3-devel" in packages.rhel and system.get("ID") != "fedora"
-        return f"dnf install {packages.rhel}{' (fuse3-devel is in the repository CRB)' if is_apart else ''}"
+        is_apart = "xxhash-devel" in packages.rhel and system.get("ID") != "fedora"
+        hint = " (fuse3-devel and xxhash-devel are in the repository CRB)" if is_apart else ""
+        return f"dnf install {packages.rhel}{hint}"
     return f"install the like of {packages.debian}"

@@ -1,4 +1,4 @@
-"""Takes a link apart, for code outside of Python that goes on with its connection."""
+"""Takes a link apart, for native code that goes on with its connection (transport/native/stream.h)."""
 
 import socket
 import ssl
@@ -6,23 +6,30 @@ from typing import NamedTuple
 
 from shoalfs.transport.carriers.socket_link import SocketLink
 from shoalfs.transport.carriers.tls import TlsLink
-from shoalfs.transport.rdma.negotiation import Dialled
+from shoalfs.transport.rdma.negotiation import Accepted, Dialled
 from shoalfs.transport.wire.link import Link
 
 
 class Bare(NamedTuple):
-    """``sock`` does not block, and is closed with its link."""
+    """``sock`` does not block, and is closed with its link. ``binding`` names the TLS session; it is empty without TLS.
+
+    Keep this object until the stream is closed: newer Pythons shut a session down when they drop ``tls``.
+    """
 
     sock: socket.socket
     tls: ssl.SSLObject | None
+    binding: bytes
 
 
 def bare(link: Link) -> Bare | None:
-    """What a link that this side has dialled is made of. None: its bytes do not go through a socket. Nothing may be on
-    its way in either direction, and from now on the link may only be closed."""
-    if isinstance(link, Dialled):
+    """What a link is made of. None: its bytes do not go through a socket, or it holds some that it has received.
+    Nothing may be left to send. Once a stream has adopted it, the link may only be closed."""
+    if isinstance(link, Dialled | Accepted):
         link = link._path
-    tls = None
+    tls, binding = None, b""
     if isinstance(link, TlsLink):
-        tls, link = link._tls, link._below
-    return Bare(link._sock, tls) if isinstance(link, SocketLink) else None
+        tls, binding = link._tls, link._tls.get_channel_binding("tls-unique") or b""
+        if not binding or link._in.pending or tls.pending():
+            return None
+        link = link._below
+    return Bare(link._sock, tls, binding) if isinstance(link, SocketLink) else None

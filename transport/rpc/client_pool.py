@@ -7,10 +7,11 @@ with the error of that dial. The caller decides whether to try another peer.
 
 import secrets
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from math import inf
 from typing import Final
 
+import msgspec
 import trio
 
 from shoalfs.base.buffers import Payload
@@ -24,9 +25,11 @@ from shoalfs.base.limits import (
 )
 from shoalfs.base.method import A, Method, Q
 from shoalfs.transport.carriers.addresses import Carriers
+from shoalfs.transport.carriers.bare_link import Bare, bare
 from shoalfs.transport.rpc.connection import Connection, Reply
 from shoalfs.transport.rpc.payload_budget import PayloadBudget
 from shoalfs.transport.rpc.service import Service
+from shoalfs.transport.wire.link import Link
 from shoalfs.transport.wire.session import Hello
 
 REDIAL_MS_MIN: Final = 50  # backoff after the first failed dial; it doubles up to REDIAL_MS_MAX
@@ -106,6 +109,14 @@ class Network:
         assert peer.connection is not None
         return peer.connection.peer
 
+    @asynccontextmanager
+    async def dial_for_reads(self, address: str) -> AsyncIterator[Bare | None]:
+        """A new connection to a chunkserver, for a native stream to adopt inside the ``with`` block. None: only Python
+        can use it, as over RDMA. Raises ShoalError, or UserError if the address can never work. There is no backoff."""
+        _, link = await self._connect(address, msgspec.structs.replace(self._hello, reads_only=True))
+        with closing(link):
+            yield bare(link)
+
     async def notify(self, address: str, method: Method[Q, A], request: Q, payload: Payload = b"") -> None:
         """Send a one-way message if ``address`` is connected and not backlogged. Otherwise drop and count it, and dial
         if there is no connection.
@@ -172,7 +183,7 @@ class Network:
         assert peer.dialling is not None
         with peer.scope:
             try:
-                peer.connection = await self._connect(peer.address)
+                peer.connection, _ = await self._connect(peer.address, self._hello)
             except (ShoalError, UserError) as error:
                 self.counters["dials_failed"] += 1
                 peer.failure = error
@@ -190,16 +201,16 @@ class Network:
                 peer.connection = None
                 peer.broken.set()
 
-    async def _connect(self, address: str) -> Connection:
+    async def _connect(self, address: str, hello: Hello) -> tuple[Connection, Link]:
         self.counters["dials"] += 1
         try:
             with trio.fail_after(DIAL_TIMEOUT_MS / 1000):
                 link = await self._carriers.dial(address)
-                connection = Connection(link, self._hello, self._service, self._room, dialler=True)
+                connection = Connection(link, hello, self._service, self._room, dialler=True)
                 await connection.greet()
         except trio.TooSlowError:
             raise PeerUnreachable(f"{address}: no connection within {DIAL_TIMEOUT_MS} ms") from None
-        return connection
+        return connection, link
 
 
 @asynccontextmanager

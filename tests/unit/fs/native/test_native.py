@@ -12,13 +12,14 @@ import pytest
 from harness.native import shim_driver, shim_driver_lines, shim_driver_reads, shim_fuzz
 from harness.native import shim_driver_makes as kernel
 from shoalfs.fs.native import loader
-from shoalfs.fs.native.compile import SOURCES, compile_shim
+from shoalfs.transport.native.compile import EXTENSIONS, MOUNT
 
 FILE_LINES_MAX = 400
+SOURCES = sorted({source for extension in EXTENSIONS for source in extension.sources})
 
 
 def build(directory: Path, *extra: str) -> Path:
-    return compile_shim(directory, ("-Werror", *extra))
+    return MOUNT.compile(directory, ("-Werror", *extra))
 
 
 def drive(driver: ModuleType, *arguments: object, **environment: str) -> str:
@@ -35,7 +36,7 @@ def drive(driver: ModuleType, *arguments: object, **environment: str) -> str:
 
 
 def test_it_is_built_here():
-    assert loader.shim is not None, "gcc, pkg-config, libfuse3-dev: then install the package again"
+    assert loader.shim is not None, loader.how_to_get_it()
 
 
 def test_requests_and_replies():

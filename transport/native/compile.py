@@ -1,0 +1,49 @@
+"""Compiles the native extensions. Run by hatch_build.py when the package is installed, and by the tests.
+
+Imports nothing of the package, which may not be installed yet.
+"""
+
+import os
+import shlex
+import subprocess
+import sysconfig
+from pathlib import Path
+from typing import NamedTuple
+
+ROOT = Path(__file__).parents[2]
+_FLAGS = ("-O2", "-g", "-Wall", "-Wextra", "-fPIC", "-shared", "-pthread", "-fvisibility=hidden", "-std=c11")
+_LIBRARIES = ("-lssl", "-lcrypto", "-lxxhash", "-ldl")
+
+
+class Extension(NamedTuple):
+    """The C files below ``folder``, and those beside this file. ``package``: a further library, for pkg-config."""
+
+    folder: str
+    module: str
+    package: str = ""
+
+    @property
+    def sources(self) -> list[Path]:
+        return sorted([*(ROOT / self.folder).rglob("*.c"), *Path(__file__).parent.glob("*.c")])
+
+    def compile(self, directory: Path | None = None, extra: tuple[str, ...] = ()) -> Path:
+        """Compile it into ``directory``, by default into its folder. Raises CalledProcessError or OSError.
+
+        Written beside its place and moved there, so that a running process keeps the file that it has mapped.
+        """
+        found = shlex.split(_run("pkg-config", "--cflags", "--libs", self.package)) if self.package else []
+        target = (directory or ROOT / self.folder) / f"{self.module}{sysconfig.get_config_var('EXT_SUFFIX')}"
+        made = target.with_suffix(f".{os.getpid()}")
+        include = [f"-I{sysconfig.get_path('include')}", f"-I{ROOT / self.folder}", f"-I{ROOT}"]
+        # libfuse must be a dependency even where no symbol asks for it: RTLD_NEXT looks there.
+        _run("gcc", *_FLAGS, *extra, *include, *self.sources, "-o", made, "-Wl,--no-as-needed", *found, *_LIBRARIES)
+        os.replace(made, target)
+        return target
+
+
+def _run(*command: str | Path) -> str:
+    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
+
+
+MOUNT = Extension("fs/native", "_fuse_shim", "fuse3")
+EXTENSIONS = (MOUNT,)

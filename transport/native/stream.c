@@ -1,0 +1,267 @@
+/*
+ * OpenSSL reads and writes one record of 16 KiB at a time. A BIO of our own puts a buffer in between, so that one system call
+ * moves many records. That for output belongs to the thread, so that idle connections stay small.
+ */
+#define _GNU_SOURCE
+#include "transport/native/stream.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <limits.h>
+#include <openssl/err.h>
+#include <openssl/ssl.h>
+#include <poll.h>
+#include <pthread.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/param.h>
+#include <sys/socket.h>
+#include <time.h>
+#include <unistd.h>
+
+#include "transport/native/tls_sessions.h"
+
+#define BULK_BYTES (144u << 10) /* eight records and a frame's head; it stays in the processor's cache */
+#define SMALL_BYTES 4096        /* for requests, and for the heads of replies without TLS */
+
+struct stream {
+    int fd;
+    SSL *tls;
+    bool expects_wait; /* a request was sent, and nothing received since */
+    bool is_server;
+    /* Of the call under way: */
+    int64_t deadline_ms;
+    int error;
+    unsigned char *output; /* NULL while it receives */
+    size_t output_bytes;
+    /* input[start..end) came from the socket and is not consumed. */
+    size_t start, end, capacity;
+    unsigned char input[];
+};
+
+static BIO_METHOD *buffered_socket;
+static pthread_key_t output_key;
+
+int64_t stream_now_ms(void)
+{
+    struct timespec now;
+
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return (int64_t)now.tv_sec * 1000 + now.tv_nsec / 1000000;
+}
+
+static bool fail(struct stream *stream, int error)
+{
+    if (!stream->error)
+        stream->error = error;
+    return false;
+}
+
+/* True may be early. */
+static bool wait_for(struct stream *stream, short event)
+{
+    int64_t left_ms = stream->deadline_ms - stream_now_ms();
+    int ready = poll(&(struct pollfd){.fd = stream->fd, .events = event}, 1, (int)MAX(0, MIN(left_ms, INT_MAX)));
+
+    return ready > 0 || (ready < 0 && errno == EINTR) || fail(stream, ready ? errno : ETIMEDOUT);
+}
+
+static bool may_retry(struct stream *stream, short event)
+{
+    return errno == EAGAIN || errno == EINTR ? wait_for(stream, event) : fail(stream, errno == EPIPE ? ECONNRESET : errno);
+}
+
+static bool send_raw(struct stream *stream, struct iovec *parts, size_t count)
+{
+    while (count) {
+        ssize_t sent = sendmsg(stream->fd, &(struct msghdr){.msg_iov = parts, .msg_iovlen = count}, MSG_DONTWAIT | MSG_NOSIGNAL);
+
+        if (sent < 0) {
+            if (!may_retry(stream, POLLOUT))
+                return false;
+            continue;
+        }
+        for (; count && (size_t)sent >= parts->iov_len; parts++, count--)
+            sent -= parts->iov_len;
+        if (count)
+            *parts = (struct iovec){(char *)parts->iov_base + sent, parts->iov_len - sent};
+    }
+    return true;
+}
+
+/* Up to ``size`` bytes; 0 on failure. What the socket has beyond them goes into the input buffer, in the same system call. */
+static size_t receive_raw(struct stream *stream, void *buffer, size_t size)
+{
+    struct iovec parts[] = {{buffer, size}, {stream->input, stream->capacity}};
+    ssize_t count;
+
+    if (stream->start < stream->end) {
+        size = MIN(size, stream->end - stream->start);
+        memcpy(buffer, stream->input + stream->start, size);
+        stream->start += size;
+        return size;
+    }
+    if (stream->expects_wait && !wait_for(stream, POLLIN))
+        return 0;
+    stream->expects_wait = false;
+    while ((count = recvmsg(stream->fd, &(struct msghdr){.msg_iov = parts, .msg_iovlen = 2}, MSG_DONTWAIT)) < 0)
+        if (!may_retry(stream, POLLIN))
+            return 0;
+    if (!count)
+        return fail(stream, ECONNRESET);
+    size = MIN(size, (size_t)count);
+    stream->start = 0;
+    stream->end = count - size;
+    return size;
+}
+
+static bool flush(struct stream *stream)
+{
+    struct iovec part = {stream->output, stream->output_bytes};
+
+    stream->output_bytes = 0;
+    return !part.iov_len || send_raw(stream, &part, 1);
+}
+
+static int bio_read(BIO *bio, char *buffer, size_t size, size_t *count)
+{
+    return (*count = receive_raw(BIO_get_data(bio), buffer, size)) > 0;
+}
+
+static int bio_write(BIO *bio, const char *bytes, size_t size, size_t *count)
+{
+    struct stream *stream = BIO_get_data(bio);
+
+    *count = size;
+    if (stream->error || (size > BULK_BYTES - stream->output_bytes && !flush(stream)))
+        return false;
+    if (!stream->output || size > BULK_BYTES)
+        return send_raw(stream, &(struct iovec){(void *)bytes, size}, 1);
+    memcpy(stream->output + stream->output_bytes, bytes, size);
+    stream->output_bytes += size;
+    return true;
+}
+
+static long bio_control(BIO *bio, int command, long number, void *pointer)
+{
+    (void)bio, (void)number, (void)pointer;
+    return command == BIO_CTRL_FLUSH; /* stream_send() flushes at its end */
+}
+
+static void prepare_tls(void)
+{
+    if (pthread_key_create(&output_key, free) || !(buffered_socket = BIO_meth_new(BIO_TYPE_SOURCE_SINK, "shoalfs stream")))
+        return;
+    BIO_meth_set_read_ex(buffered_socket, bio_read);
+    BIO_meth_set_write_ex(buffered_socket, bio_write);
+    BIO_meth_set_ctrl(buffered_socket, bio_control);
+}
+
+static int adopt_tls(struct stream *stream, const void *binding, size_t size)
+{
+    static pthread_once_t once = PTHREAD_ONCE_INIT;
+    BIO *bio;
+
+    pthread_once(&once, prepare_tls);
+    if (!buffered_socket || !(bio = BIO_new(buffered_socket)))
+        return ENOMEM;
+    if (!(stream->tls = tls_sessions_take(binding, size, stream->is_server))) {
+        BIO_free(bio);
+        return ENOTSUP;
+    }
+    BIO_set_data(bio, stream);
+    BIO_set_init(bio, true);
+    SSL_set_bio(stream->tls, bio, bio);
+    /* With Python's modes OpenSSL would return, and free its buffer, after each record. A server has many idle sessions. */
+    SSL_clear_mode(stream->tls, SSL_MODE_ENABLE_PARTIAL_WRITE | (stream->is_server ? 0 : SSL_MODE_RELEASE_BUFFERS));
+    return 0;
+}
+
+struct stream *stream_adopt(int fd, const void *binding, size_t binding_bytes, bool is_server)
+{
+    size_t capacity = binding_bytes && !is_server ? BULK_BYTES : SMALL_BYTES;
+    struct stream *stream = malloc(sizeof *stream + capacity);
+    int error;
+
+    if (!stream)
+        return NULL;
+    *stream = (struct stream){.fd = fcntl(fd, F_DUPFD_CLOEXEC, 0), .is_server = is_server, .capacity = capacity};
+    if (!(error = stream->fd < 0 ? errno : binding_bytes ? adopt_tls(stream, binding, binding_bytes) : 0))
+        return stream;
+    stream_close(stream);
+    errno = error;
+    return NULL;
+}
+
+void stream_close(struct stream *stream)
+{
+    if (stream->tls) {
+        SSL_set_bio(stream->tls, NULL, NULL); /* Python's reference to the session may outlive the stream */
+        SSL_free(stream->tls);
+    }
+    if (stream->fd >= 0)
+        close(stream->fd);
+    free(stream);
+}
+
+void stream_interrupt(struct stream *stream)
+{
+    shutdown(stream->fd, SHUT_RDWR);
+}
+
+static void fail_tls(struct stream *stream)
+{
+    fail(stream, SSL_get_shutdown(stream->tls) & SSL_RECEIVED_SHUTDOWN ? ECONNRESET : EPROTO);
+    ERR_clear_error(); /* or this thread's next call would seem to fail, on whatever session */
+}
+
+/* NULL: there is no memory, and each record is sent by itself. */
+static unsigned char *output_of_thread(void)
+{
+    unsigned char *output = pthread_getspecific(output_key);
+
+    if (!output && (output = malloc(BULK_BYTES)) && pthread_setspecific(output_key, output)) {
+        free(output);
+        return NULL;
+    }
+    return output;
+}
+
+int stream_send(struct stream *stream, struct iovec *parts, size_t count, int64_t deadline_ms)
+{
+    stream->deadline_ms = deadline_ms;
+    stream->expects_wait = !stream->is_server;
+    if (!stream->tls) {
+        send_raw(stream, parts, count);
+        return stream->error;
+    }
+    stream->output = count == 1 && parts->iov_len <= SSL3_RT_MAX_PLAIN_LENGTH ? NULL : output_of_thread();
+    for (size_t written; count && !stream->error; parts++, count--)
+        if (parts->iov_len && !SSL_write_ex(stream->tls, parts->iov_base, parts->iov_len, &written))
+            fail_tls(stream);
+    flush(stream);
+    stream->output = NULL;
+    return stream->error;
+}
+
+int stream_receive(struct stream *stream, void *buffer, size_t size, int64_t deadline_ms)
+{
+    stream->deadline_ms = deadline_ms;
+    for (size_t at = 0, count = 0; at < size && !stream->error; at += count) {
+        if (!stream->tls)
+            count = receive_raw(stream, (char *)buffer + at, size - at);
+        else if (!SSL_read_ex(stream->tls, (char *)buffer + at, size - at, &count))
+            fail_tls(stream);
+    }
+    return stream->error;
+}
+
+int stream_fd(const struct stream *stream)
+{
+    return stream->fd;
+}
+
+bool stream_has_input(const struct stream *stream)
+{
+    return stream->start < stream->end || (stream->tls && SSL_pending(stream->tls));
+}

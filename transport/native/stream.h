@@ -1,0 +1,39 @@
+/*
+ * A connection, with or without TLS, on which Python has done the handshake, the checks of the peer and the hello
+ * (`Bare` in transport/carriers/bare_link.py). One thread at a time uses a stream, and needs no interpreter's lock.
+ *
+ * Sending and receiving return 0 or an errno: ETIMEDOUT at the deadline, ECONNRESET if the peer has closed, EPROTO if TLS fails.
+ * After any of them the stream can only be closed. Deadlines are on the clock of stream_now_ms().
+ */
+#pragma once
+
+#include <stdbool.h>
+#include <stddef.h>
+#include <stdint.h>
+#include <sys/uio.h>
+
+struct stream;
+
+/* Continues the connection on a duplicate of ``fd``. ``binding`` is empty without TLS. Call it with the interpreter's lock, in the
+ * thread that made the connection; tls_sessions_observe() must have run before that was made. NULL, with errno: Python's
+ * connection is unchanged. ENOTSUP says that this Python has another OpenSSL. */
+struct stream *stream_adopt(int fd, const void *binding, size_t binding_bytes, bool is_server);
+
+/* Sends nothing, so a forked child may close the idle streams of its parent. */
+void stream_close(struct stream *stream);
+
+/* Ends the connection, and so makes a call fail that waits in another thread. The caller excludes stream_close(). */
+void stream_interrupt(struct stream *stream);
+
+/* Sends all parts, of which there are at most IOV_MAX, and changes ``parts``. Over TLS each part begins a record. */
+int stream_send(struct stream *stream, struct iovec *parts, size_t count, int64_t deadline_ms);
+
+/* Receives exactly ``size`` bytes. Small amounts come from a buffer, so it is cheap to receive a frame piece by piece. */
+int stream_receive(struct stream *stream, void *buffer, size_t size, int64_t deadline_ms);
+
+/* For poll(2) and epoll(7), which do not see the input that is in the stream's buffers already. */
+int stream_fd(const struct stream *stream);
+bool stream_has_input(const struct stream *stream);
+
+/* CLOCK_MONOTONIC. */
+int64_t stream_now_ms(void);
