@@ -83,7 +83,9 @@ def test_no_request_ends_the_node_or_breaks_the_namespace(commands):
     for seq, (op, body, within) in enumerate(commands, 1000):
         raw = msgspec.Raw(msgspec.msgpack.encode(body))
         md.entry([(session if within else 0, m.Command(3, seq, int(op), raw))])
-    assert md.findings() == []
+    # No bounded command can check an operator's claim that a whole tree is marked; fsck does.
+    claims_marked = any(op is Op.MARK_REALM and body[2] for op, body, _ in commands)
+    assert [one for one in md.findings() if not (claims_marked and one.kind == "wrong-realm")] == []
 
 
 _READS = [
