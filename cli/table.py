@@ -44,6 +44,7 @@ SECTIONS: Final = {
         "node": ("targets:node_app", "Manage chunkservers, each with all its targets."),
         "pool": ("pool:app", "Manage pools: replication and erasure coding."),
         "quota": ("quotas.quota:app", "Manage the quotas of directories, users and groups."),
+        "scratch": ("quotas.scratch:app", "Manage scratch directories and bounded caches."),
         "rebalance": ("targets:rebalance_app", "Control the rebalancing of data between targets."),
         "gc": ("gc:app", "Control the deletion of chunks that no file uses."),
     },

@@ -26,7 +26,7 @@ from shoalfs.cli.cluster import operating, upgrading
 from shoalfs.cli.cluster.join_token import JoinToken
 from shoalfs.cli.commands import client as grants_cli
 from shoalfs.cli.commands import doctor, fsck, gc, info, pool, raft, repair, s3, scrub, session, status, targets, trash
-from shoalfs.cli.commands.quotas import du, quota
+from shoalfs.cli.commands.quotas import du, quota, scratch
 from shoalfs.cli.commands.tiers import policy as policy_cli
 from shoalfs.cli.commands.tiers import tier
 from shoalfs.cli.help import SECTIONS
@@ -306,6 +306,7 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
         lambda: grants_cli.change_as_json(_of(GrantListing), _of(GrantsChanged)),
     ),
     "shoal du": lambda: [du.as_json("path", b"size_bytes=1 files=1 directories=1")],
+    "shoal scratch get": lambda: scratch.as_json("text", _of(AccountStatus)),
     "shoal quota get": lambda: quota.as_json("text", _of(AccountStatus), 0),
     "shoal quota list": lambda: [quota.as_json("text", _of(AccountStatus), 0)],
     "shoal doctor": lambda: [doctor.as_json(Line(Mark.OK, "topic", "text", "next"))],

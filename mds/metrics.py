@@ -64,6 +64,7 @@ def _of_cluster(status: MdsStatus) -> Iterator[Family]:
     yield counter("recalls", "Messages of this leader that recalled leases.", status.counters["recalls_sent"])
     yield gauge("garbage_chunks", "Chunks that wait to be deleted.", status.garbage_chunks)
     yield gauge("deletion_held", "1 if the deletion of chunks is suspended.", bool(status.upkeep.deletions_held))
+    yield gauge("deletion_delayed", "1 if the mass-deletion limit delays deletion.", bool(status.deletions_delayed))
     unreadable = len(unreadable_groups(status.map))
     yield gauge("groups_unreadable", "Placement groups with too few targets that are up.", unreadable)
     crowded = {entry.pool for entry in status.nearly_full}

@@ -6,7 +6,7 @@ from typing import Annotated, Any
 import typer
 
 from shoalfs.base.errors import ShoalError, UserError
-from shoalfs.base.limits import BRAKE_PERCENT_DEFAULT, REQUEST_TIMEOUT_MS_MAX
+from shoalfs.base.limits import BRAKE_PERCENT_DEFAULT, DELAY_YIELDS_PERCENT, DELETION_DELAY_MS, REQUEST_TIMEOUT_MS_MAX
 from shoalfs.chunkserver.client.bucket_messages import SURVEY_BUCKET, SurveyBucket
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
@@ -22,17 +22,20 @@ app = typer.Typer(rich_markup_mode=None)
 def status(
     output: OutputOption = Format.TABLE, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None
 ) -> None:
-    """Show how many chunks wait for deletion, and whether deletion is suspended. Exit code 1 if it is."""
+    """Show how many chunks wait for deletion, and whether that is delayed or suspended. Exit code 1 if suspended."""
     found = describe(call(locate(mds, config, state), ask_status))
     if output is Format.JSON:
         print_json(found)
     else:
-        held = f"suspended: {found['reason']}" if found["held"] else "running"
-        print_line(f"deletion is {held}")
+        delay = f"delayed by {DELETION_DELAY_MS // 3_600_000} hours, or until a target is {DELAY_YIELDS_PERCENT} % full"
+        how = "suspended" if found["held"] else delay if found["delayed"] else ""
+        print_line(f"deletion is {how}: {found['reason']}" if how else "deletion is running")
         print_line(f"{found['garbage_chunks']} chunks are waiting for deletion")
         print_line(f"mass-deletion limit: {found['brake_percent']} % of all chunks")
         if found["held"]:
             print_line("to delete them: `shoal gc release`")
+        elif found["delayed"]:
+            print_line("to delete them sooner: `shoal gc release`; to keep them: `shoal gc hold`")
     if found["held"]:
         raise typer.Exit(1)
 
@@ -92,8 +95,8 @@ def brake(
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
-    """Set the mass-deletion limit. If a larger share of all chunks waits for deletion, deletion is suspended until
-    `shoal gc release`."""
+    """Set the mass-deletion limit. If a larger share of all chunks waits for deletion, they are kept for a day, unless
+    space is short."""
     request = Upkeep(brake_percent=percent)
     call(locate(mds, config, state), lambda operator: mutate(operator, Op.SET_UPKEEP, request))
     say(f"mass-deletion limit: {percent} % of all chunks")
@@ -104,7 +107,8 @@ def describe(found: MdsStatus) -> dict[str, Any]:
     upkeep = found.upkeep
     return {
         "held": bool(upkeep.deletions_held),
-        "reason": upkeep.held_reason or "",
+        "reason": upkeep.held_reason or found.deletions_delayed,
+        "delayed": bool(found.deletions_delayed) and not upkeep.deletions_held,
         "garbage_chunks": found.garbage_chunks,
         "brake_percent": BRAKE_PERCENT_DEFAULT if upkeep.brake_percent is None else upkeep.brake_percent,
         "released_ns": upkeep.deletions_released_ns or 0,

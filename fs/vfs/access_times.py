@@ -12,6 +12,8 @@ every hour the mount invalidates inodes that, as far as it knows, were not read 
 
 **Counts.** Policies bring a cold file back after some reads. So where there are several pools, the mount reports every
 second which files with chunks were opened. That is a hint, which the leader only passes on.
+
+**Cache directories** evict by access time. Every read of their files is sent within seconds, on any mount.
 """
 
 import logging
@@ -26,7 +28,7 @@ import trio
 
 from shoalfs.base.errors import NotAllowed, ShoalError, UnknownMethod
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import READS_NOTED_MAX
+from shoalfs.base.limits import READS_NOTED_MAX, TIME_NS_MAX
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.interface import Shown
 from shoalfs.fs.pending.changes import PendingChanges
@@ -59,6 +61,7 @@ class AccessTimes:
         self._unsent: dict[InodeId, m.ReadFile] = {}
         self._uncounted: set[InodeId] = set()
         self._counts = notes
+        self._cache_hits: set[InodeId] = set()
 
     def opened(self, inode: m.Inode, flags: int, *, keeps_pages: bool) -> None:
         """A program has opened the file. ``keeps_pages``: the kernel may read without a request. Then it does not
@@ -70,6 +73,9 @@ class AccessTimes:
         """The file is read. Returns whether that was recorded."""
         if inode.extents and self._counts and len(self._uncounted) < m.INODES_LISTED_MAX:
             self._uncounted.add(inode.ino)
+        if inode.in_cache and len(self._cache_hits) < _UNSENT_MAX:
+            self._cache_hits.add(inode.ino)
+            return False
         now_ns = self._now_ns()
         if not self._notes or now_ns - inode.atime_ns <= DAY_NS or len(self._unsent) >= _UNSENT_MAX:
             return False
@@ -121,6 +127,17 @@ class AccessTimes:
         while True:
             await trio.sleep(ASK_S)
             await self._send_counts()
+            await self._send_cache_hits()
+
+    async def _send_cache_hits(self) -> None:
+        """The leader replaces the time with its own, so that the clocks of clients do not decide what is evicted."""
+        reads, self._cache_hits = tuple(m.ReadFile(ino, 0, TIME_NS_MAX) for ino in self._cache_hits), set()
+        try:
+            for at in range(0, len(reads), READS_NOTED_MAX):
+                request = m.NoteReads(self._metadata.session, reads[at : at + READS_NOTED_MAX])
+                await self._metadata.read(m.NOTE_READS, request)
+        except ShoalError as error:
+            log.info("reads of %d files in cache directories are not recorded: %s", len(reads), error)
 
     async def _send_counts(self) -> None:
         inos, self._uncounted = tuple(self._uncounted), set()
@@ -144,6 +161,7 @@ class AccessTimes:
         self.opened_natively()
         with trio.move_on_after(ASK_S):  # a mount that ends does not wait long for a hint
             await self._send_counts()
+            await self._send_cache_hits()
         try:
             while self._unsent:
                 reads = tuple(islice(self._unsent.values(), READS_NOTED_MAX))

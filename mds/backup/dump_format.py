@@ -148,7 +148,7 @@ def _line(kind: _Kind, key: bytes, value: bytes) -> bytes:
     shown: Any = value
     if kind.codec is not None:
         record = kind.codec.decode(key, value)
-        shown = {name: getattr(record, name) for name in record.__struct_fields__}
+        shown = dict(zip(record.__struct_fields__, kind.codec.values(record), strict=False))
         if isinstance(record, Extent) and not record.is_inline:
             del shown["data"]  # until an upgrade is finished, the release before must be able to load the dump
     return _encode({"row": kind.name, "key": parts, "value": shown}) + b"\n"

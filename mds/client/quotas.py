@@ -4,6 +4,7 @@ import errno
 from collections.abc import AsyncIterator
 
 from shoalfs.base.errors import PosixError, from_wire
+from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Message
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
@@ -36,6 +37,11 @@ class QuotaClient:
     async def remove(self, which: m.Account | bytes) -> None:
         """It need not have a quota."""
         await self._mutate(m.Op.REMOVE_QUOTA, m.RemoveQuota(await self.account(which)))
+
+    async def set_scratch(self, which: m.Account | bytes, *, is_scratch: bool, evict_above_bytes: int = 0) -> None:
+        """Raises NotAllowed while the cluster's version is too old."""
+        ino = InodeId((await self.account(which)).id)
+        await self._mutate(m.Op.SET_SCRATCH, m.SetScratch(ino, is_scratch, evict_above_bytes))
 
     async def all(self) -> AsyncIterator[m.AccountStatus]:
         """The accounts with a quota: directories, then users, then groups."""

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, Protocol, TypeAlias
 import msgspec
 
 from shoalfs.base.ids import ChunkId, InodeId
-from shoalfs.base.limits import TRASH_LIST_MAX
+from shoalfs.base.limits import DELETION_DELAY_MS, TRASH_LIST_MAX
 from shoalfs.base.method import Message
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store, new_groups
@@ -328,21 +328,30 @@ class BackgroundPlan:
         garbage, strays = self._state.garbage, self._state.strays
         with self._store.read() as txn:
             if not strays and not scans.counts(txn).garbage_chunks:
+                garbage.delay_reason = ""
                 return
-        if (yield from self._hold_deletion()):
-            strays.clear()
-            return
+            index, targets = self._state.map_index(txn), self._state.targets
+            if deletion_guard.is_held(txn) or not deletion_guard.all_heard(index, targets):
+                strays.clear()
+                return
+            needs_space = deletion_guard.is_space_short(index, targets) or self._is_full()
+            gone = garbage.early(self._clock.now_ms() - self._grace_ms)
+            reason = "" if needs_space else deletion_guard.reason_to_delay(txn, index, targets, gone)
+        was_delayed, garbage.delay_reason = garbage.delay_reason, reason
+        if reason and not was_delayed:
+            yield PAUSE._replace(text=f"deletion is delayed: {reason}: see `shoal gc status`", level=logging.WARNING)
         if strays:
             found = tuple(ChunkId(chunk) for chunk in islice(strays, _CHUNKS_PER_COMMAND))
             text = f"{len(found)} chunks belong to no file and no live session: added to the garbage"
             yield Proposal(m.Op.ADD_GARBAGE, [m.ChunkList(found)], text)
             strays.difference_update(found)
-        yield from self._order_deletions()
+        yield from self._order_deletions(needs_space=needs_space)
         while done := garbage.take_done(_CHUNKS_PER_COMMAND):
             yield Proposal(m.Op.DROP_GARBAGE, [m.ChunkList(done)])
 
-    def _order_deletions(self) -> Steps:
+    def _order_deletions(self, *, needs_space: bool) -> Steps:
         garbage = self._state.garbage
+        grace_ms = max(self._grace_ms, DELETION_DELAY_MS if garbage.delay_reason else 0)
         garbage.rewind(self._clock.now_ms())
         for _ in range(_GARBAGE_READS):
             with self._store.read() as txn:
@@ -351,38 +360,28 @@ class BackgroundPlan:
                 if (count := min(garbage.room(), _GARBAGE_ROWS)) <= 0:
                     return
                 now_ns, ordered_ns = self._clock.now_ns(), map_store.load_upkeep(txn).deletions_due_ns or 0
-                before_ns = max(now_ns - self._grace_ms * 1_000_000, ordered_ns + 1)
+                before_ns = max(now_ns - grace_ms * 1_000_000, ordered_ns + 1)
                 due = scans.garbage_before(txn, before_ns, count, garbage.due_through)
                 garbage.add((chunk for _, chunk in due), index)
                 garbage.due_through = due[-1] if due else garbage.due_through
                 if len(due) < count:
-                    self._order_early(txn, index, before_ns, now_ns)
+                    self._order_early(txn, index, before_ns, now_ns, needs_space=needs_space)
                     return
             yield PAUSE
 
-    def _order_early(self, txn: ReadTxn, index: MapIndex, after_ns: int, now_ns: int) -> None:
-        """Delete some chunks of removed files at once, to free space: at most half of what may become garbage within
-        the mass-deletion limit. So after a mistake most of them still exist when deletion is suspended."""
+    def _order_early(self, txn: ReadTxn, index: MapIndex, after_ns: int, now_ns: int, *, needs_space: bool) -> None:
+        """Delete chunks of removed files within seconds: all those of scratch directories, and all if space is short.
+        Otherwise at most half of what the mass-deletion limit allows, so that most of a mistaken removal remains."""
         garbage, now_ms = self._state.garbage, self._clock.now_ms()
+        before_ns = now_ns - _REMOVED_GRACE_MS * 1_000_000
+        after = max(garbage.scratch_through, (after_ns, 0))
+        scratch, garbage.scratch_through = scans.removed_garbage(
+            txn, after, before_ns, _GARBAGE_ROWS, garbage.room(), scratch=True
+        )
+        garbage.add(scratch, index)
         may_go = deletion_guard.room(txn, index, self._state.targets) // 2 - garbage.early(now_ms - self._grace_ms)
-        if (count := min(garbage.room(), may_go)) > 0:
+        if (count := garbage.room() if needs_space else min(garbage.room(), may_go)) > 0:
             after = max(garbage.looked_through, (after_ns, 0))
-            before_ns = now_ns - _REMOVED_GRACE_MS * 1_000_000
             removed, garbage.looked_through = scans.removed_garbage(txn, after, before_ns, _GARBAGE_ROWS, count)
             garbage.add(removed, index)
-            garbage.note_early(now_ms, len(removed))
-
-    def _hold_deletion(self) -> Generator[Proposal, Sequence[m.Outcome], bool]:
-        """Whether no chunk may be deleted now, which is also so until this leader can judge. If it finds too much
-        garbage, it suspends deletion until an operator releases it (:mod:`shoalfs.mds.redundancy.deletion_guard`)."""
-        with self._store.read() as txn:
-            index = self._state.map_index(txn)
-            if deletion_guard.is_held(txn) or not deletion_guard.all_heard(index, self._state.targets):
-                return True
-            gone = self._state.garbage.early(self._clock.now_ms() - self._grace_ms)
-            reason = deletion_guard.reason_to_hold(txn, index, self._state.targets, gone)
-        if reason:
-            hold = m.Upkeep(deletions_held=True, held_reason=reason)
-            text = f"deletion is suspended until an operator releases it: {reason}"
-            yield Proposal(m.Op.SET_UPKEEP, [hold], text, logging.ERROR)
-        return bool(reason)
+            garbage.note_early(now_ms, 0 if needs_space else len(removed))

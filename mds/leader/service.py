@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -23,6 +24,7 @@ from shoalfs.base.method import Method, Nothing
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.leader import peer_pace
+from shoalfs.mds.leader.cache_eviction import CacheEviction
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.heartbeats import Beside, Heartbeats
 from shoalfs.mds.leader.quota_leases import FULL_THROUGH_MS, QuotaLeases
@@ -68,6 +70,12 @@ def _settled_before(request: Any) -> tuple[SessionId, Collection[InodeId]]:
     return (request.session, (request.ino,)) if type(request) in _SETTLING else (SessionId(0), ())
 
 
+def _find(store: LmdbStore, ino: InodeId) -> m.Inode | None:
+    with store.read() as txn, suppress(PosixError):
+        return inodes.load(txn, ino)
+    return None
+
+
 class MdsService:
     def __init__(
         self,
@@ -89,6 +97,7 @@ class MdsService:
         self._late_heartbeats = trio.Semaphore(LATE_READS_PER_TURN)
         self._heartbeats = Heartbeats(state, now_ms, beside)
         self._quotas = QuotaLeases(store.read, state, now_ms)
+        self._caches = CacheEviction(store, state, self._apply)
         self.counters: Counter[str] = Counter()
 
     def install(self, service: Service) -> None:
@@ -123,16 +132,18 @@ class MdsService:
         for method, function in answers:
             service.add(method, self._reader(function), self._prompt_reader(function))
         service.add(m.MUTATE, self._mutate, self._prompt_mutate)
-        LockService(self._state.locks, self._lead, self._hear, self._now_ms, self._find).install(service)
+        LockService(self._state.locks, self._lead, self._hear, self._now_ms, partial(_find, self._store)).install(
+            service
+        )
         TierService(self._store, self._state, self._lead, self._hear, self._now_ms).install(service)
         service.add(m.LEASE_WRITE, self._lease_write)
         service.add(m.NOTE_READS, self._note_reads)
         service.add(m.EVICT, self._evict)
 
     async def run(self) -> None:
-        """Send invalidations and recalls to clients, until cancelled. Must be running."""
+        """Send invalidations and recalls to clients, and evict from caches, until cancelled. Must be running."""
         async with trio.open_nursery() as self._pushes:
-            await trio.sleep_forever()
+            await self._caches.run()
 
     # --- answering with and without waiting --------------------------------------------------------------------------
 
@@ -236,6 +247,7 @@ class MdsService:
                     self._pushes, self._state.sessions, lambda: self._log.term_as_leader() == term, self._now_ms
                 )
                 self._state.lead(txn, term, self._now_ms(), coherence)
+            self._caches.changed.set()
 
     # --- reads under leases ------------------------------------------------------------------------------------------
 
@@ -358,6 +370,9 @@ class MdsService:
         request = authorised(request, call.peer.role, call.connection.proved)
         await self._lead()
         self._check_owner(call, request)
+        return await self._apply(request)
+
+    async def _apply(self, request: m.Mutate) -> StoredMutated:
         admission = await self._coherence.admit(request.session, request.commands, self._store.read)
         answered = trio.Event()
         answer: StoredMutated | ShoalError = SessionGone()
@@ -384,11 +399,6 @@ class MdsService:
             return False
         self._submit(request, admission, done)
         return True
-
-    def _find(self, ino: InodeId) -> m.Inode | None:
-        with self._store.read() as txn, suppress(PosixError):
-            return inodes.load(txn, ino)
-        return None
 
     def _check_owner(self, call: Call, request: m.Mutate) -> None:
         """Raises SessionGone, and NotAllowed if the session or the target belongs to another peer."""
@@ -453,6 +463,8 @@ class MdsService:
         elif command.op == m.Op.REGISTER_TARGET:
             target = msgspec.msgpack.decode(outcome.body, type=m.TargetRegistered).target
             self._state.targets.registered(target.id, self._now_ms())
+        elif command.op == m.Op.SET_SCRATCH:
+            self._caches.changed.set()
         elif command.op == m.Op.END_SESSION:
             self._state.session_ended(msgspec.msgpack.decode(command.body, type=m.EndSession).session)
 
@@ -519,4 +531,5 @@ class MdsService:
             nearly_full=self._state.nearly_full,
             trashed_bytes=self._state.trash_tally.total_bytes,
             store=self._store.room(),
+            deletions_delayed=self._state.garbage.delay_reason,
         )

@@ -124,6 +124,7 @@ class MdsStatus(Message, frozen=True):
     nearly_full: tuple[NearlyFull, ...] = ()
     trashed_bytes: int | None = None  # their size, one copy of each; None: not added up yet
     store: StoreRoom = StoreRoom()
+    deletions_delayed: str = ""  # why the mass-deletion limit delays deletion; empty: it does not
 
 
 class ListPoolUsers(Message, frozen=True):

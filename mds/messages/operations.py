@@ -61,6 +61,8 @@ class Op(enum.IntEnum):
     REMOVE_QUOTA = 71
     COUNT_OPEN = 72
     DISCARD_CHUNKS = 73
+    SET_SCRATCH = 74
+    EVICT_FILE = 75
     CHANGE_GRANTS = 80
     MARK_REALM = 81
 

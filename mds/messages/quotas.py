@@ -54,13 +54,15 @@ class Limits(Message, frozen=True):
 class Quota(Message, frozen=True):
     """``size_over_ns``, ``files_over_ns``: since when the usage is beyond the soft limit; None exactly if it is not.
     ``overdraft_bytes``, ``overdraft_files``: what was accepted beyond the limits since the usage was last within them,
-    because programs had seen it succeed (`mds/model/quota.py`)."""
+    because programs had seen it succeed (`mds/model/quota.py`). ``evict_above_bytes``: the directory is a cache of
+    this size (`mds/leader/cache_eviction.py`); 0: it is none."""
 
     limits: Limits
     size_over_ns: int | None = None
     files_over_ns: int | None = None
     overdraft_bytes: int = 0
     overdraft_files: int = 0
+    evict_above_bytes: int = 0
 
 
 class AccountStatus(Message, frozen=True):
@@ -80,6 +82,24 @@ class RemoveQuota(Message, frozen=True):
     """It need not have one."""
 
     account: Account
+
+
+class SetScratch(Message, frozen=True):
+    """Make a directory the top of a scratch tree, or an ordinary one again. ``evict_above_bytes``: it is also a cache
+    of this size; 0: it is none."""
+
+    ino: InodeId
+    is_scratch: bool
+    evict_above_bytes: int = 0
+
+
+class EvictFile(Message, frozen=True):
+    """Remove a name below the directory ``cache``, unless its file was used after ``used_ns``."""
+
+    cache: InodeId
+    parent: InodeId
+    name: bytes
+    used_ns: int
 
 
 class CountOpen(Message, frozen=True):

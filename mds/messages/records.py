@@ -68,6 +68,8 @@ class Inode(Message, frozen=True, gc=False):
         0
     )  # the nearest directory above, or this one, that can be granted: mds/model/access/realm.py
     is_marked: bool = False  # the root of a realm only: all below it has its realm
+    is_scratch: bool = False  # the top of a scratch tree, or a file that was removed from one: mds/model/scratch.py
+    in_cache: bool = False  # created in a cache directory, so every read sets the access time; inherited
 
     @property
     def is_dir(self) -> bool:
@@ -133,6 +135,7 @@ def new_inode(
         acl=acl,
         default_acl=default_acl,
         realm=directory.realm,
+        in_cache=directory.in_cache,
     )
 
 

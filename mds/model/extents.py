@@ -48,9 +48,9 @@ class ChunkDelta:
             self._extents[extent.chunk] += change
             self._chunks[extent.chunk] = (extent.chunk_bytes, extent.chunk_hash, extent.fragments)
 
-    def settle(self, txn: Txn, now_ns: int, *, merged: bool, removed: bool) -> None:
-        """Update the chunks' reference counts. A chunk without extents becomes garbage as of now. ``merged``: its bytes
-        are in another chunk; ``removed``: the file is being removed.
+    def settle(self, txn: Txn, now_ns: int, *, merged: bool, removed: bool, scratch: bool) -> None:
+        """Update the chunks' reference counts. A chunk without extents becomes garbage as of now, with these fields
+        of a GarbageRow.
 
         If more extents were dropped than were counted, the chunk's row is lost or wrong, which fsck repairs. Then it is
         unknown whether an extent is left, so the row is removed and the chunk does not become garbage. If it is
@@ -68,12 +68,14 @@ class ChunkDelta:
             elif use is None or extents != use.extents:
                 row = ChunkUse(extents, *self._chunks[chunk])
                 records.CHUNK_USE.store(txn, keys.chunk_use(chunk), row)
-        add_garbage(txn, unused, now_ns, merged=merged, removed=removed)
+        add_garbage(txn, unused, now_ns, merged=merged, removed=removed, scratch=scratch)
 
 
-def add_garbage(txn: Txn, chunks: list[ChunkId], now_ns: int, *, merged: bool = False, removed: bool = False) -> None:
+def add_garbage(
+    txn: Txn, chunks: list[ChunkId], now_ns: int, *, merged: bool = False, removed: bool = False, scratch: bool = False
+) -> None:
     """Record chunks as garbage that no extent uses, and that are not garbage yet."""
-    row = GarbageRow(now_ns, merged, removed)
+    row = GarbageRow(now_ns, merged, removed, scratch)
     for chunk in chunks:
         records.GARBAGE.store(txn, keys.garbage(chunk), row)
         txn.put(keys.garbage_by_time(now_ns, chunk), b"")
@@ -245,7 +247,8 @@ class Edit:
     def settle(self, now_ns: int, *, merged: bool = False, removed: bool = False) -> dict[str, int]:
         """Update the chunks and row ``C``. Returns the changed fields of the inode. ``merged``: the bytes of the
         dropped extents are in the added ones; ``removed``: the file is being removed."""
-        self._delta.settle(self._txn, now_ns, merged=merged, removed=removed)
+        scratch = removed and self._inode.is_scratch
+        self._delta.settle(self._txn, now_ns, merged=merged, removed=removed and not scratch, scratch=scratch)
         if (self.cut_off_bytes == NOT_CUT_OFF) != (self._inode.cut_off_bytes == NOT_CUT_OFF):
             key = keys.cut_off(self._inode.ino)
             if self.cut_off_bytes == NOT_CUT_OFF:

@@ -12,7 +12,7 @@ import msgspec
 from shoalfs.base.errors import BadMessage, PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId, PoolId
 from shoalfs.mds.messages import Credentials, Inode, new_inode
-from shoalfs.mds.model import links, trash, usage
+from shoalfs.mds.model import links, scratch, trash, usage
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
@@ -136,8 +136,11 @@ def unlinked(txn: Txn, inode: Inode, now_ns: int, parent: InodeId, name: bytes) 
     nlink = 0 if inode.is_dir else inode.nlink - 1
     inode = changed(inode, now_ns, nlink=nlink, parent=links.move(txn, inode, lost=parent))
     assert inode.nlink >= 0, inode.ino
+    is_scratch = inode.nlink == 0 and scratch.covers(txn, parent)
+    if is_scratch:
+        inode = msgspec.structs.replace(inode, is_scratch=True)
     store(txn, inode)
-    if inode.nlink == 0 and not trash.keep(txn, inode, now_ns, parent, name):
+    if inode.nlink == 0 and (is_scratch or not trash.keep(txn, inode, now_ns, parent, name)):
         add_orphan(txn, inode)
     return inode
 

@@ -13,6 +13,7 @@ An entry is a version byte, then msgpack. Each version adds something to the one
        names that a mount has made already (STEPS)
 8      quotas; grants and realms; the roster has room of its own
 9      inline extents; a step may be a link
+10     scratch and cache directories
 ====== ====================================================================================================
 
 Version 8 is written in a cluster of the first version (:mod:`shoalfs.base.versions`). Each later

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from shoalfs.base.method import Message, Nothing
-from shoalfs.base.versions import Feature
+from shoalfs.base.versions import SCRATCH, Feature
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import ChangeGrants, MarkRealm
 from shoalfs.mds.ops.access.change_grants import change_grants
@@ -34,6 +34,7 @@ from shoalfs.mds.ops.data.merge_extents import merge_extents
 from shoalfs.mds.ops.data.trim import trim
 from shoalfs.mds.ops.namespace.apply_repair import apply_repair
 from shoalfs.mds.ops.namespace.create import create
+from shoalfs.mds.ops.namespace.evict_file import evict_file
 from shoalfs.mds.ops.namespace.link import link
 from shoalfs.mds.ops.namespace.mkdir import mkdir
 from shoalfs.mds.ops.namespace.mknod import mknod
@@ -53,6 +54,7 @@ from shoalfs.mds.ops.namespace.unlink import unlink
 from shoalfs.mds.ops.quota.count_open import count_open
 from shoalfs.mds.ops.quota.remove_quota import remove_quota
 from shoalfs.mds.ops.quota.set_quota import set_quota
+from shoalfs.mds.ops.quota.set_scratch import set_scratch
 from shoalfs.mds.ops.session.end_session import end_session
 from shoalfs.mds.ops.session.open_session import open_session
 from shoalfs.mds.ops.session.reserve_chunks import reserve_chunks
@@ -136,4 +138,6 @@ OPERATIONS: Final[dict[m.Op, Row]] = {
     m.Op.SET_QUOTA: Row(m.SetQuota, Nothing, set_quota, m.OPERATORS, NEVER),
     m.Op.REMOVE_QUOTA: Row(m.RemoveQuota, Nothing, remove_quota, m.OPERATORS, NEVER),
     m.Op.COUNT_OPEN: Row(m.CountOpen, Nothing, count_open, LEADER_ONLY, NEVER),
+    m.Op.SET_SCRATCH: Row(m.SetScratch, Nothing, set_scratch, m.OPERATORS, NEVER, SCRATCH),
+    m.Op.EVICT_FILE: Row(m.EvictFile, Nothing, evict_file, LEADER_ONLY, NEVER, SCRATCH),
 }

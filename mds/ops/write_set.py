@@ -120,6 +120,14 @@ def mark_realm(txn: ReadTxn, request: MarkRealm, found: WriteSet) -> None:
         _add(found, _child(txn, parent, name))
 
 
+def set_scratch(_: ReadTxn, request: m.SetScratch, found: WriteSet) -> None:
+    found.inodes.add(request.ino)
+
+
+def evict_file(txn: ReadTxn, request: m.EvictFile, found: WriteSet) -> None:
+    by_footprint(txn, m.Unlink(m.ROOT_CREDENTIALS, request.parent, request.name), found)
+
+
 COLLECTORS: Final[dict[type[Message], Callable[[ReadTxn, Any, WriteSet], None]]] = {
     **{footprint.request: by_footprint for footprint in m.FOOTPRINTS.values() if footprint.effect is not m.Effect.NONE},
     m.Create: create,
@@ -127,6 +135,8 @@ COLLECTORS: Final[dict[type[Message], Callable[[ReadTxn, Any, WriteSet], None]]]
     m.RestoreTrash: restore,
     m.ApplyRepair: apply_repair,
     MarkRealm: mark_realm,
+    m.SetScratch: set_scratch,
+    m.EvictFile: evict_file,
 }
 """For each type of request, the function that adds its changes to a write set. All others change nothing that a client
 may cache under a lease. Of those that change inodes:

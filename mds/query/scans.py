@@ -65,10 +65,11 @@ def garbage_before(
 
 
 def removed_garbage(
-    txn: ReadTxn, after: tuple[int, int], before_ns: int, rows_max: int, count: int
+    txn: ReadTxn, after: tuple[int, int], before_ns: int, rows_max: int, count: int, *, scratch: bool = False
 ) -> tuple[list[ChunkId], tuple[int, int]]:
     """Up to ``count`` chunks of removed files that became garbage after ``after`` (time, chunk) and before
-    ``before_ns``, and where to continue. Reads at most ``rows_max`` rows."""
+    ``before_ns``, and where to continue. Reads at most ``rows_max`` rows. ``scratch``: those of scratch directories
+    instead of the others."""
     found: list[ChunkId] = []
     first = keys.garbage_by_time(after[0], ChunkId(after[1])) + b"\0"
     for key, _ in islice(txn.range(first, keys.garbage_by_time(max(0, before_ns), ChunkId(0))), rows_max):
@@ -80,7 +81,7 @@ def removed_garbage(
             row = records.GARBAGE.load(txn, keys.garbage(chunk))
         except DamagedRecord:
             continue  # fsck reports it; the chunk is deleted when its grace period is over
-        if row is not None and row.removed:
+        if row is not None and (row.scratch if scratch else row.removed):
             found.append(chunk)
     return found, after
 

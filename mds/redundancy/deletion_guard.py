@@ -1,20 +1,18 @@
-"""Whether chunks may be deleted now, or deletion is suspended: by an operator, a restore, or the mass-deletion limit.
-Pure.
+"""Whether chunks may be deleted now, or deletion is suspended or delayed. Pure.
 
-After a mistake (a script that removes the wrong tree, metadata restored from an old dump), an unusual share of all
-chunks becomes garbage at once. Then the leader suspends deletion until an operator releases it. This is replicated
-state (``Upkeep.deletions_held``), so it outlives the leader. Garbage from before the release
-(``deletions_released_ns``) does not count again. Nor do chunks whose bytes were overwritten, truncated or merged into
-other chunks: no file was removed, and a database leaves very many of them. Operations keep the number
-(``Counters.removed_garbage``), so the decision takes no time.
+**Suspended**, by an operator or a restore of the metadata, until `shoal gc release` (``Upkeep.deletions_held``). No
+chunk is deleted anywhere, and unreferenced chunks do not become garbage: they may be all that is left of newer files.
 
-Meanwhile no chunk is deleted anywhere, and unreferenced chunks do not become garbage: after a restore of the metadata,
-they may be all that is left of newer files.
+**Delayed**, while more chunks of removed files wait than the mass-deletion limit allows, as after a script has removed
+the wrong tree. Garbage is then kept for DELETION_DELAY_MS, unless space is short. Operations keep the number
+(``Counters.removed_garbage``), so the decision takes no time, and a new leader makes the same one. These chunks do not
+count: those from before a release (``deletions_released_ns``), those of scratch directories, and those that were
+overwritten, truncated or merged, of which a database leaves very many.
 """
 
 from typing import Final
 
-from shoalfs.base.limits import BRAKE_PERCENT_DEFAULT
+from shoalfs.base.limits import BRAKE_PERCENT_DEFAULT, DELAY_YIELDS_PERCENT
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.messages import TargetState, Upkeep
@@ -36,8 +34,14 @@ def all_heard(index: MapIndex, targets: TargetTable) -> bool:
     return all(targets.usage(t) is not None for t, target in index.targets.items() if target.state not in silent)
 
 
-def reason_to_hold(txn: ReadTxn, index: MapIndex, targets: TargetTable, gone: int = 0) -> str:
-    """Why deletion has to be suspended now; empty: it need not be. ``gone``: chunks of removed files that would still
+def is_space_short(index: MapIndex, targets: TargetTable) -> bool:
+    """Whether a target that takes new chunks is so full that the mass-deletion limit must not keep garbage."""
+    usages = (targets.usage(t) for t, target in index.targets.items() if target.state is TargetState.UP)
+    return any(100 * one.used_bytes >= DELAY_YIELDS_PERCENT * one.capacity_bytes > 0 for one in usages if one)
+
+
+def reason_to_delay(txn: ReadTxn, index: MapIndex, targets: TargetTable, gone: int = 0) -> str:
+    """Why deletion has to be delayed now; empty: it need not be. ``gone``: chunks of removed files that would still
     be garbage if they had not been deleted early."""
     upkeep = map_store.load_upkeep(txn)
     stored, percent = _stored_chunks(index, targets), _percent(upkeep)

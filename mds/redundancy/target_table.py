@@ -159,11 +159,14 @@ class GarbageWindow:
         self._early: deque[tuple[int, int]] = deque()  # (when, how many)
         self.looked_through = 0, 0  # (time, chunk) of the last garbage that was considered for early deletion
         self.due_through = 0, 0  # the same for garbage whose grace period is over
+        self.scratch_through = 0, 0  # the same for garbage of scratch directories
+        self.delay_reason = ""  # why the mass-deletion limit delays deletion; empty: it does not
         self._rewind_at_ms = 0
 
     def clear(self) -> None:
         self._early.clear()
-        self.looked_through = self.due_through = 0, 0
+        self.looked_through = self.due_through = self.scratch_through = 0, 0
+        self.delay_reason = ""
         self._waiting.clear()
         self._by_target.clear()
         self._done.clear()

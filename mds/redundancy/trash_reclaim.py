@@ -4,8 +4,7 @@ Users do not expect a filesystem to refuse writes while it keeps removed files, 
 there is space (docs/decisions/0022-the-trash-yields.md). The space of purged files is free after a grace period. So
 purging begins some percent before writes are refused, and counts garbage as deleted already.
 
-Nothing is purged while deletion is suspended. Each step stays within the mass-deletion limit; a file with more chunks
-than that stays in the trash, for operators to purge.
+Nothing is purged while deletion is suspended.
 """
 
 from collections.abc import Iterator
@@ -61,7 +60,7 @@ def next_step(
     """The oldest removed files with chunks after ``after``, as many as it takes to bring the targets to
     TRASH_YIELDED_PERCENT; if the metadata store is full, as many entries of all kinds as may go at a time. Call this
     only in one of these cases. Empty while deletion is suspended."""
-    if deletion_guard.is_held(txn):
+    if deletion_guard.is_held(txn) or not deletion_guard.all_heard(index, targets):
         return Step((), 0, (0, 0))
     usages = [usage for _, usage in _usages(index, targets)]
     wanted = sum(max(0, u.used_bytes - u.capacity_bytes * TRASH_YIELDED_PERCENT // 100) for u in usages)
@@ -72,7 +71,6 @@ def next_step(
     counts = scans.counts(txn)
     waiting = (counts.garbage_chunks - counts.merged_garbage) * members // max(1, groups)
     wanted -= waiting * sum(usage.used_bytes for usage in usages) // max(1, copies)
-    chunks = deletion_guard.room(txn, index, targets) // 2
     inos: list[InodeId] = []
     freed = looked_at = 0
     for looked_at, (place, inode) in enumerate(_from(txn, after), start=1):
@@ -80,13 +78,12 @@ def next_step(
         if has_freed_enough or len(inos) == TRASH_LIST_MAX or looked_at > _LOOKED_AT_MAX:
             break
         after = place
-        if (inode.extents or is_store_full) and inode.extents <= chunks:
+        if inode.extents or is_store_full:
             pool = index.pools[inode.pool]
             inos.append(inode.ino)
             freed += inode.used_bytes * pool.replicas // pool.data
-            chunks -= inode.extents
     else:
-        after = 0, 0  # all were looked at: those that exceeded the deletion limit may fit now
+        after = 0, 0
     return Step(tuple(inos), freed, after)
 
 

@@ -4,8 +4,8 @@ All are msgpack arrays of their fields, as on the wire, so fields are only ever 
 value whose checksum matches but that does not decode was written by another program: DamagedRecord.
 """
 
-from collections.abc import Sequence
-from typing import Final, Generic, TypeVar
+from collections.abc import Callable, Sequence
+from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
@@ -60,11 +60,13 @@ class TrashRow(Message, frozen=True):
 
 
 class GarbageRow(Message, frozen=True):
-    """``merged``: another chunk has the same bytes. ``removed``: the file was removed, or is unknown."""
+    """``merged``: another chunk has the same bytes. ``removed``: the file was removed, or is unknown. ``scratch``:
+    it was removed from a scratch directory, and ``removed`` is not set."""
 
     since_ns: int
     merged: bool = False
     removed: bool = False
+    scratch: bool = False
 
     def counts_as_removed(self, released_ns: int | None) -> bool:
         """Whether the chunk counts towards the mass-deletion limit. ``released_ns``: when an operator last released the
@@ -133,11 +135,23 @@ class Applied(Message, frozen=True):
 
 
 class Codec(Generic[T]):
-    """Encoder and decoder of one record type."""
+    """Encoder and decoder of one record type.
 
-    def __init__(self, record: type[T]) -> None:
-        self.encode = msgspec.msgpack.Encoder().encode
+    The fields from ``optional_from`` on are stored only if one of them is set. So until their feature is on, all
+    releases store the same bytes, which MEND compares, and the older release can load a dump.
+    """
+
+    def __init__(self, record: type[T], *, optional_from: str = "") -> None:
+        fields, encode = msgspec.structs.fields(record), msgspec.msgpack.Encoder().encode
+        self._required = record.__struct_fields__.index(optional_from) if optional_from else len(fields)
+        self._unset = tuple(field.default for field in fields[self._required :])
+        self.encode: Callable[[Any], bytes] = (lambda one: encode(self.values(one))) if optional_from else encode
         self._decode = msgspec.msgpack.Decoder(record).decode
+
+    def values(self, record: T) -> tuple[object, ...]:
+        """The fields that are stored."""
+        values = msgspec.structs.astuple(record)
+        return values[: self._required] if values[self._required :] == self._unset else values
 
     def decode(self, key: bytes, value: bytes) -> T:
         """Raises DamagedRecord if ``value`` is not such a record."""
@@ -178,7 +192,7 @@ class Codec(Generic[T]):
         return record
 
 
-INODE: Final = Codec(Inode)
+INODE: Final = Codec(Inode, optional_from="is_scratch")
 EXTENT: Final = Codec(Extent)
 TARGET: Final = Codec(Target)
 POOL: Final = Codec(Pool)
@@ -187,9 +201,9 @@ DENTRY: Final = Codec(Dentry)
 LISTING: Final = Codec(ListingRow)
 LINKS: Final = Codec(Links)
 USAGE: Final = Codec(Usage)
-QUOTA: Final = Codec(Quota)
+QUOTA: Final = Codec(Quota, optional_from="evict_above_bytes")
 CHUNK_USE: Final = Codec(ChunkUse)
-GARBAGE: Final = Codec(GarbageRow)
+GARBAGE: Final = Codec(GarbageRow, optional_from="scratch")
 TRASH: Final = Codec(TrashRow)
 RANGE: Final = Codec(RangeRow)
 SESSION: Final = Codec(SessionRow)

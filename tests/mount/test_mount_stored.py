@@ -2,12 +2,13 @@
 
 import errno
 import json
+import os
 import shutil
 import stat
 
 import pytest
 
-from harness.cluster import Cluster
+from harness.cluster import Cluster, wait_until
 from harness.daemons import stored
 
 
@@ -66,6 +67,17 @@ def test_stored_inline_extents_are_still_inline(fresh: Cluster):
     fresh.up()
     with fresh.unhung():
         assert json.loads(fresh.run("info", fresh.point / "single/log", "-o", "json"))["places"]["metadata"]
+    fresh.down()
+
+
+def test_stored_cache_still_evicts(fresh: Cluster):
+    stored.unpack("store-4-log-10", fresh.root)
+    fresh.up()
+    with fresh.unhung():
+        files = len(os.listdir(fresh.point / "cache"))
+        (fresh.point / "cache/new").write_bytes(bytes(150_000))
+        wait_until(lambda: len(os.listdir(fresh.point / "cache")) < files, "files are evicted")
+        assert "scratch directory /scratch" in fresh.run("scratch", "get", fresh.point / "scratch")
     fresh.down()
 
 

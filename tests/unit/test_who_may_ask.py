@@ -54,6 +54,7 @@ def test_what_only_the_leader_proposes():
         m.Op.SETTLE_GROUP,
         m.Op.CHANGE_GRANTS,
         m.Op.COUNT_OPEN,
+        m.Op.EVICT_FILE,
     }
 
 

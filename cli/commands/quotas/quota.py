@@ -267,4 +267,5 @@ def as_json(name: str, status: AccountStatus, now_ns: int) -> dict[str, Any]:
         "grace_ms": None if quota is None else limits.grace_ms,
         "grace_ends_ns": ends_ns,
         "state": state,
+        "evict_above_bytes": (quota.evict_above_bytes or None) if quota else None,
     }

@@ -1,8 +1,4 @@
-"""SET_UPKEEP: change the maintenance settings: pause rebalancing, request a scrub, suspend deletion.
-
-The leader also suspends deletion, when the mass-deletion limit is exceeded
-(:mod:`shoalfs.mds.redundancy.deletion_guard`).
-"""
+"""SET_UPKEEP: change the maintenance settings: pause rebalancing, request a scrub, suspend deletion."""
 
 from typing import Final
 

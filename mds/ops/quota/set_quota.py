@@ -18,7 +18,10 @@ def set_quota(txn: Txn, context: Context, request: SetQuota) -> Nothing:
     _check(request.limits)
     key = quotas.key_of(txn, request.account)
     before = usage.quota_of(txn, key) or Quota(request.limits)
-    usage.put_quota(txn, key, Quota(request.limits, before.size_over_ns, before.files_over_ns), context.now_ns)
+    if request.limits.size_bytes is not None and request.limits.size_bytes < before.evict_above_bytes:
+        raise PosixError(errno.EINVAL, "the limit of a cache directory cannot be below the size at which it evicts")
+    after = msgspec.structs.replace(before, limits=request.limits, overdraft_bytes=0, overdraft_files=0)
+    usage.put_quota(txn, key, after, context.now_ns)
     return Nothing()
 
 

@@ -4,6 +4,7 @@ import pytest
 
 from harness.in_process.metadata import ROOT, Metadata
 from shoalfs.base.ids import ROOT_INODE, chunk_id
+from shoalfs.base.limits import DELAY_YIELDS_PERCENT, DELETION_DELAY_MS
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.background_plan import BackgroundPlan, Clock
 from shoalfs.mds.leader.state import LeaderState
@@ -118,7 +119,7 @@ def test_most_of_what_pulls_the_brake_is_there_when_it_is_pulled(desk, monkeypat
     monkeypatch.setattr("shoalfs.mds.redundancy.deletion_guard.BRAKE_CHUNKS_MIN", 20)
     assert BRAKE_CHUNKS_MIN > 20
     removed = deleted = 0
-    while not desk.md.read(lambda txn, _: deletion_guard.is_held(txn), None):
+    while not desk.state.garbage.delay_reason:
         name = b"file %d" % removed
         desk.remove(name, desk.file(name, 1))
         removed += 1
@@ -126,3 +127,49 @@ def test_most_of_what_pulls_the_brake_is_there_when_it_is_pulled(desk, monkeypat
         assert removed < 50
     assert removed <= 21
     assert 0 < deleted <= 10
+
+
+@pytest.fixture
+def delayed(desk, monkeypatch):
+    """With 30 chunks of a mass deletion, whose usual grace period is over."""
+    monkeypatch.setattr(deletion_guard, "BRAKE_CHUNKS_MIN", 20)
+    desk.remove(b"gone", desk.file(b"gone", 30))
+    assert desk.deleted(2 * GRACE_MS // 1000) == 0
+    assert "more than 20" in desk.state.garbage.delay_reason
+    return desk
+
+
+def fill_one_target(desk):
+    target = desk.md.map().targets[0]
+    desk.state.targets.report(m.TargetReport(target.id, target.epoch, 100, DELAY_YIELDS_PERCENT, 0), 0)
+
+
+def test_mass_deletion_is_freed_after_the_delay_without_an_operator(delayed):
+    assert delayed.deleted(DELETION_DELAY_MS // 1000 - 3_600) == 0
+    assert delayed.deleted(3_600) == 30
+    assert not delayed.state.garbage.delay_reason
+
+
+def test_mass_deletion_is_freed_within_seconds_when_a_target_fills_up(delayed):
+    delayed.remove(b"next", delayed.file(b"next", 30))
+    fill_one_target(delayed)
+    assert delayed.deleted(6) == 60
+
+
+def test_release_ends_the_delay(delayed):
+    delayed.md.do(m.Upkeep(deletions_held=False, deletions_released_ns=m.NOW), session=0)
+    assert delayed.deleted(0) == 30
+
+
+def test_hold_outlasts_the_delay_and_full_targets(delayed):
+    delayed.md.do(m.Upkeep(deletions_held=True), session=0)
+    fill_one_target(delayed)
+    assert delayed.deleted(2 * DELETION_DELAY_MS // 1000) == 0
+
+
+def test_scratch_garbage_neither_waits_nor_counts(delayed):
+    delayed.md.do(m.SetScratch(ROOT_INODE, True), session=0)
+    delayed.remove(b"scratch", delayed.file(b"scratch", 25))
+    assert delayed.md.read(lambda txn, _: scans.counts(txn).removed_garbage, None) == 30
+    assert delayed.md.findings() == []
+    assert delayed.deleted(6) == 25

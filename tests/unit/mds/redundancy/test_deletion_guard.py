@@ -48,7 +48,7 @@ def make_garbage(md, first, count, since_ns, *, removed=True):
 
 
 def reason(md, table):
-    return md.read(lambda txn, _: deletion_guard.reason_to_hold(txn, MapIndex(md.map()), table), None)
+    return md.read(lambda txn, _: deletion_guard.reason_to_delay(txn, MapIndex(md.map()), table), None)
 
 
 def upkeep(md, **fields):

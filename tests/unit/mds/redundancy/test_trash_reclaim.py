@@ -12,7 +12,6 @@ from shoalfs.mds.leader.background_plan import TRASH_YIELD_MS, BackgroundPlan, C
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.session_table import SessionTable
 from shoalfs.mds.query import scans, trash
-from shoalfs.mds.redundancy.deletion_guard import BRAKE_CHUNKS_MIN
 from shoalfs.mds.redundancy.trash_reclaim import Tally, nearly_full
 
 CAPACITY = 100_000
@@ -149,16 +148,12 @@ def test_nothing_goes_before_every_target_was_heard(desk):
     assert desk.round() == []
 
 
-def test_it_cannot_pull_the_brake(desk, monkeypatch):
+def test_file_beyond_the_mass_deletion_limit_is_purged_too(desk, monkeypatch):
     desk.removed(b"many chunks", 5000)
-    desk.removed(b"few chunks", 5000)
-    monkeypatch.setattr("shoalfs.mds.redundancy.deletion_guard.BRAKE_CHUNKS_MIN", 1)
-    desk.fill(99, 99, 99, chunks=0)  # half of one chunk may go: none
-    assert desk.round() == []
-    monkeypatch.setattr("shoalfs.mds.redundancy.deletion_guard.BRAKE_CHUNKS_MIN", 2)
-    assert len(desk.round()) == 1
-    assert desk.kept() == [b"few chunks"], "one chunk is half of what the brake allows"
-    assert BRAKE_CHUNKS_MIN > 2
+    monkeypatch.setattr("shoalfs.mds.redundancy.deletion_guard.BRAKE_CHUNKS_MIN", 0)
+    desk.fill(99, 99, 99, chunks=0)
+    desk.round()
+    assert desk.kept() == []
 
 
 def test_tally_proceeds_in_steps_and_restarts_when_files_change(desk):

@@ -1,0 +1,126 @@
+"""`shoal scratch`: directories whose removed files are freed at once, and caches that evict by themselves."""
+
+import errno
+from collections.abc import Awaitable, Callable
+from typing import Annotated, Any, Final
+
+import typer
+
+from shoalfs.base.errors import NotAllowed, PosixError, UserError
+from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.cli import readable
+from shoalfs.cli.commands.quotas.accounts import Names, Subject, at_path
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.output import Format, OutputOption, print_json, print_line
+from shoalfs.host.connection import Operator, Reach, call, locate
+from shoalfs.mds.client.quotas import QuotaClient
+from shoalfs.mds.messages import GETATTR, LIMIT_MAX, Account, AccountKind, AccountStatus, GetAttr
+from shoalfs.process.config import ByteSize
+from shoalfs.process.progress import say
+
+app = typer.Typer(rich_markup_mode=None)
+
+PathArgument = Annotated[
+    str,
+    typer.Argument(
+        metavar="PATH", help="A directory inside a mount, or its path from the root of the filesystem, such as /a/b."
+    ),
+]
+_REMEDIES: Final = {errno.ENOTEMPTY: "name a new directory", errno.EINVAL: "give another --evict-above"}
+
+
+@app.command("set")
+def set_(
+    path: PathArgument,
+    evict_above: Annotated[
+        str | None,
+        typer.Option(
+            metavar="SIZE",
+            help="Make an empty directory a cache of this size, such as 2TiB, or resize a cache. Above it, the files "
+            "that were unused for longest are removed.",
+        ),
+    ] = None,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Make a directory a scratch directory. Files that are removed below it skip the trash and the mass-deletion limit,
+    and their space is free within seconds."""
+    try:
+        size_bytes = 0 if evict_above is None else min(max(1, int(ByteSize.parse(evict_above))), LIMIT_MAX)
+    except ValueError as error:
+        raise UserError(f"scratch set: --evict-above: {error}") from error
+    subject = at_path(path)
+
+    async def change(quotas: QuotaClient) -> None:
+        before = await quotas.get(subject.which)
+        kept_bytes = before.quota.evict_above_bytes if before.quota else 0
+        await quotas.set_scratch(before.account, is_scratch=True, evict_above_bytes=size_bytes or kept_bytes)
+
+    say(_as_text(path, _ask(locate(mds, config, state, subject.mount), subject, change)))
+
+
+@app.command()
+def unset(path: PathArgument, mds: MdsOption = None, config: ConfigOption = None, state: StateOption = None) -> None:
+    """Make a scratch directory or a cache an ordinary directory again. Its files stay."""
+    subject = at_path(path)
+    reach = locate(mds, config, state, subject.mount)
+    say(_as_text(path, _ask(reach, subject, lambda quotas: quotas.set_scratch(subject.which, is_scratch=False))))
+
+
+@app.command()
+def get(
+    path: PathArgument,
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Show whether a directory is in a scratch directory or a cache, and how full that cache is."""
+    subject = at_path(path)
+    found = _ask(locate(mds, config, state, subject.mount), subject)
+    if output is Format.JSON:
+        print_json(found)
+    else:
+        print_line(_as_text(path, found))
+
+
+def _ask(
+    reach: Reach, subject: Subject, change: Callable[[QuotaClient], Awaitable[None]] | None = None
+) -> dict[str, Any]:
+    """The state after the change."""
+
+    async def asked(operator: Operator) -> dict[str, Any]:
+        quotas = QuotaClient(operator.leader)
+        try:
+            status = await quotas.get(subject.which)
+            if change is not None:
+                await change(quotas)
+        except PosixError as error:
+            remedy = _REMEDIES.get(error.errno, "name a directory in shoalfs")
+            raise UserError(f"scratch: {subject.name}: {error}: {remedy}") from error
+        except NotAllowed as error:
+            remedy = "run it as an operator, after `shoal cluster upgrade finish`"
+            raise UserError(f"scratch: {subject.name}: the cluster refuses ({error}): {remedy}") from error
+        ino = InodeId(status.account.id)
+        while not (inode := (await operator.leader.call(GETATTR, GetAttr(ino))).body.inode).is_scratch:
+            if ino == ROOT_INODE:
+                return as_json(None, await quotas.get(status.account))
+            ino = inode.parent
+        top = Account(AccountKind.DIRECTORY, ino)
+        return as_json(await Names(operator).of(top), await quotas.get(top))
+
+    return call(reach, asked)
+
+
+def as_json(top: str | None, status: AccountStatus) -> dict[str, Any]:
+    """``top``: the nearest scratch directory at or above the path."""
+    size_bytes = status.quota.evict_above_bytes if status.quota else 0
+    return {"scratch_directory": top, "used_bytes": status.usage.size_bytes, "evict_above_bytes": size_bytes or None}
+
+
+def _as_text(path: str, found: dict[str, Any]) -> str:
+    top, size_bytes = found["scratch_directory"], found["evict_above_bytes"]
+    if size_bytes:
+        return f"{path}: cache {top}, {readable.size(found['used_bytes'])} of {readable.size(size_bytes)} in use"
+    return f"{path}: scratch directory {top}" if top else f"{path}: ordinary directory"

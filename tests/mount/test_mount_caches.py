@@ -1,0 +1,71 @@
+"""A cache directory under the calls with which vLLM stores and loads blocks."""
+
+import errno
+import hashlib
+import json
+import os
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from harness.cluster import Cluster, shoal, wait_until
+from shoalfs.base.limits import KIB, MIB
+
+SIZE, BLOCK = 8 * MIB, 256 * KIB
+FIT = SIZE // BLOCK
+
+
+def block(cache: Path, number: int) -> tuple[Path, bytes]:
+    name = hashlib.sha256(b"%d" % number).hexdigest()
+    return cache / name[:3] / name[3:5] / f"{name}.bin", name.encode() * (BLOCK // len(name))
+
+
+def used_bytes(cache: Path) -> int:
+    return int(os.getxattr(cache, "system.shoal.usage").split()[0].removeprefix(b"size_bytes="))
+
+
+def try_store(path: Path, data: bytes) -> bool:
+    if not path.exists():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        temporary = path.with_suffix(".tmp")
+        try:
+            temporary.write_bytes(data)
+            temporary.replace(path)
+        except OSError as error:
+            if error.errno not in (errno.EDQUOT, errno.ENOENT):  # eviction is behind, or has overtaken this writer
+                raise
+            temporary.unlink(missing_ok=True)
+            return False
+    return True
+
+
+def store(cache: Path, numbers: range) -> None:
+    for number in numbers:
+        wait_until(lambda number=number: try_store(*block(cache, number)), "eviction makes room")
+        assert used_bytes(cache) <= SIZE * 11 // 10
+
+
+def test_cache_takes_ten_times_its_size_and_keeps_what_was_read(fresh: Cluster):
+    fresh.up()
+    here, there = fresh.point / "kv", fresh.mount("other", "noatime") / "kv"
+    with fresh.unhung():
+        here.mkdir()
+        fresh.run("trash", "retention", "1d", "--state", fresh.state)
+        assert "only an empty directory" in shoal("scratch", "set", fresh.point, "--evict-above", SIZE).stderr
+        fresh.run("scratch", "set", here, "--evict-above", SIZE)
+        store(here, range(FIT - 2))
+        hot, data = block(there, 0)
+        assert hot.read_bytes() == data
+        fresh.umount("other")
+        fresh.kill("mds")
+        fresh.up()
+        store(here, range(FIT - 2, FIT + 8))
+        assert not block(here, 1)[0].exists()
+        fresh.mount("other")
+        with hot.open("rb") as opened, ThreadPoolExecutor() as writers:
+            list(writers.map(store, (here, there), (range(100, 100 + 5 * FIT), range(500, 500 + 5 * FIT))))
+            assert not hot.exists()
+            assert opened.read() == data
+        assert used_bytes(here) > SIZE * 3 // 4
+        assert json.loads(fresh.run("scratch", "get", hot.parent, "-o", "json"))["evict_above_bytes"] == SIZE
+        assert json.loads(fresh.run("trash", "list", "--state", fresh.state, "-o", "json")) == []
+        fresh.fsck()
