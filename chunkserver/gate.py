@@ -10,7 +10,7 @@ server of a chain checks for the others.
 """
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from itertools import zip_longest
 from typing import Any, Final
@@ -55,9 +55,11 @@ _WRITING: Final = frozenset({PUT, PUT_CHAIN, PUT_MANY})
 
 
 class Gate:
-    """Create it when ``service`` has all its methods. :meth:`run` must be running."""
+    """Create it when ``service`` has all its methods. :meth:`run` must be running. ``on_change`` is called
+    when there are new rules, before they are confirmed."""
 
     def __init__(self, leader: LeaderFinder, service: Service) -> None:
+        self.on_change: Callable[[], None] = lambda: None
         self._leader = leader
         self._service = service
         self._rules: ChunkRules | None = None
@@ -91,22 +93,33 @@ class Gate:
 
     async def _ask(self) -> None:
         request = GetChunkRules() if self._rules is None else GetChunkRules(self._rules.policy.changes)
+        before = self._rules
         try:
             if (changed := (await self._leader.call(GET_CHUNK_RULES, request)).body.rules) is not None:
                 self._rules = changed
                 self._is_wanted.set()
         except UnknownMethod:  # a leader of a release without grants
             self._rules = self._rules or ChunkRules(GrantPolicy())
+        if self._rules is not before:
+            self.on_change()
         self._service.require_roles(self._rules is not None and self._rules.policy.is_enforced)
 
-    def _allows(self, method: AnyMethod, name: str, request: Any) -> bool:
+    def restriction(self, name: str) -> tuple[bytes, Mapping[int, bool]] | None:
+        """The key and the serials with which the permits of this client are checked. None: it needs no permits."""
         rules = self._rules
         if rules is None:
+            return b"", {}
+        if name not in rules.restricted and (not rules.policy.is_enforced or name in rules.unlimited):
+            return None
+        return rules.policy.key, rules.restricted.get(name, {})
+
+    def _allows(self, method: AnyMethod, name: str, request: Any) -> bool:
+        if (restriction := self.restriction(name)) is None:
+            return True
+        key, serials = restriction
+        if not serials:
             return False
-        serials = rules.restricted.get(name)
-        if serials is None:
-            return not rules.policy.is_enforced or name in rules.unlimited
-        allows = partial(permit.allows, rules.policy.key, name, serials, writes=method in _WRITING)
+        allows = partial(permit.allows, key, name, serials, writes=method in _WRITING)
         return method in SHOWN and all(allows(shown, chunk) for chunk, shown in SHOWN[method](request))
 
     async def _handle(

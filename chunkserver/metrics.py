@@ -6,12 +6,14 @@ from typing import Final
 from shoalfs.base.metrics.families import Family, counter, gauge, histogram
 from shoalfs.base.metrics.timings import Timing
 from shoalfs.chunkserver.target.target_manager import TargetSet
+from shoalfs.transport.rpc.service import Service
 
 _SHOWN_CALLS: Final = ("read", "write", "fdatasync")  # each takes 15 series for each target
 
 
-def disk_timings(targets: TargetSet) -> list[Timing]:
+def disk_timings(service: Service, targets: TargetSet) -> list[Timing]:
     """The timings of the reads, writes and syncs of all targets."""
+    service.collect()
     timings = [target.watch.timings for target in targets.living.values()]
     return [of[call] for of in timings for call in _SHOWN_CALLS if call in of]
 

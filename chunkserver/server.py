@@ -25,6 +25,7 @@ from shoalfs.chunkserver.client.messages import ADD_TARGET
 from shoalfs.chunkserver.forwarder import Addresses, Forwarder
 from shoalfs.chunkserver.gate import Gate
 from shoalfs.chunkserver.heartbeat.agent import HeartbeatLoop, report_absent_targets
+from shoalfs.chunkserver.native_reads import serving_natively
 from shoalfs.chunkserver.service import ChunkService
 from shoalfs.chunkserver.store.disk import RealDisk
 from shoalfs.chunkserver.store.io_watchdog import Watch, in_time
@@ -105,11 +106,12 @@ async def run(
             options.node, manager.targets, Forwarder(network, Addresses(leader)), options.local_reads
         )
         service.rpc.add(ADD_TARGET, manager.answer_add)
-        service.rpc.add(DISK_TIME, partial(disk_time, partial(metrics.disk_timings, manager.targets)))
-        async with trio.open_nursery() as nursery:
+        service.rpc.add(DISK_TIME, partial(disk_time, partial(metrics.disk_timings, service.rpc, manager.targets)))
+        gate = Gate(leader, service.rpc) if options.listen.startswith("tcp:") else None  # else there is no certificate
+        async with serving_natively(service.rpc, manager.targets, gate), trio.open_nursery() as nursery:
             nursery.start_soon(leader.learn)
-            if options.listen.startswith("tcp:"):  # only there a client has a certificate
-                nursery.start_soon(Gate(leader, service.rpc).run)
+            if gate is not None:
+                nursery.start_soon(gate.run)
             if options.machine is not None:
                 await nursery.start(follow_revocations, options.machine, leader, service.rpc)
             address = await nursery.start(serve, carriers, options.listen, service.rpc, hello)

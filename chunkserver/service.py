@@ -239,6 +239,7 @@ class ChunkService:
                 nursery.start_soon(ask, target)
         living = [statuses[target.uuid] for target in targets if target.uuid in statuses]
         dead = [TargetStatus(TargetId(0), b"", path, 0, 0, 0, 0, 0, 0, reason) for path, reason in left_out.items()]
+        self.rpc.collect()
         counters = self.rpc.counters + self._forwarder.counters
         for target in targets:
             counters.update(target.counters)

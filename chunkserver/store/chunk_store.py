@@ -38,11 +38,12 @@ from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import CHUNK_BYTES_MAX, DIRECT_BYTES_MIN, DISK_CALL_MS_MAX, MIB, TARGET_FULL_PERCENT
 from shoalfs.chunkserver.store import faults, record, segment_scan
 from shoalfs.chunkserver.store.dead_records import DeadRecords
-from shoalfs.chunkserver.store.disk import Disk, Space
+from shoalfs.chunkserver.store.disk import Disk, RealDisk, Space
 from shoalfs.chunkserver.store.faults import Meaning, SyncFailed
 from shoalfs.chunkserver.store.index import IndexDamaged, IndexFull, Row, row_of
 from shoalfs.chunkserver.store.io_watchdog import Watch, WatchedDisk
 from shoalfs.chunkserver.store.moving import MOVING_ROOM_BYTES, Mover
+from shoalfs.chunkserver.store.native_disk import open_native
 from shoalfs.chunkserver.store.reader import Reader
 from shoalfs.chunkserver.store.recovery import open_index
 from shoalfs.chunkserver.store.saved_rows import SavedRows
@@ -87,7 +88,7 @@ class ChunkStore:
         TargetDown if it was marked failed, OSError and IndexDamaged.
         """
         watch = watch or Watch(DISK_CALL_MS_MAX)
-        disk = WatchedDisk(disk, watch)
+        is_real, disk = isinstance(disk, RealDisk) and index_path is None, WatchedDisk(disk, watch)
         self.failed = ""
         self.given_up = ""
         self.counters: Counter[str] = Counter()
@@ -123,6 +124,7 @@ class ChunkStore:
         self.reader: Final = Reader(disk, cluster_id, self._index, self._segments, self.counters)
         self._mover: Final = Mover(disk, cluster_id, self._index, self._segments, self._saved, self._mark_dead)
         self._dead: Final = DeadRecords(disk, cluster_id, self._index, self._segments, self._mover.lock)
+        self.native: Final = open_native(self._directory, cluster_id, watch) if is_real else None
 
     @property
     def path(self) -> str:
@@ -506,6 +508,8 @@ class ChunkStore:
 
     def abandon(self) -> None:
         """Release everything at once, as a crash would."""
+        if self.native is not None:
+            self.native.close()
         self._index.abandon()
         self._segments.close()
         self._saved.close()

@@ -63,6 +63,7 @@ class Watch:
         self.limit_s: Final = limit_ms / 1000
         self.clock_s: Final = clock_s
         self.under_way: dict[int, tuple[str, float]] = {}
+        self.native_longest_s: Callable[[], float] = lambda: 0.0  # of the calls of native threads
         self.timings = Timings(Timing)  # of the calls that have returned, while the process times them
 
     @property
@@ -78,17 +79,20 @@ class Watch:
     @property
     def longest_s(self) -> float:
         """How long the oldest call has lasted; 0 if there is none."""
+        return self._oldest()[0]
+
+    def _oldest(self) -> tuple[float, str]:
         now_s = self.clock_s()
-        return now_s - min([began_s for _, began_s in list(self.under_way.values())], default=now_s)
+        calls = [(now_s - began_s, name) for name, began_s in list(self.under_way.values())]
+        return max([*calls, (self.native_longest_s(), "read")])
 
     @property
     def late(self) -> str:
         """One line about the call that lasts for too long; empty if none does."""
-        now_s = self.clock_s()
-        name, began_s = min(list(self.under_way.values()), key=lambda call: call[1], default=("", now_s))
-        if now_s - began_s <= self.limit_s:
+        lasted_s, name = self._oldest()
+        if lasted_s <= self.limit_s:
             return ""
-        return f"its disk does not answer: {name} has not returned for {now_s - began_s:.0f} s"
+        return f"its disk does not answer: {name} has not returned for {lasted_s:.0f} s"
 
 
 async def in_time(watch: Watch, what: str, work: Callable[[], _T]) -> _T:

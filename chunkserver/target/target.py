@@ -94,6 +94,7 @@ class Target:
         self.last_usage = Usage(0, 0, 0, 0, 0)  # the last known one
         self.sharing = Sharing(store, self._in_thread) if isinstance(store, ChunkStore) else None
         self.joined = JoinedReads(store, self._in_thread) if isinstance(store, ObjectStore) else None
+        self.native = store.native if isinstance(store, ChunkStore) else None
         self._store = store
         self._watch = watch
         self._waiting: set[trio.CancelScope] = set()  # of the requests that wait for a thread
@@ -158,6 +159,8 @@ class Target:
         """Set the number and epoch that the metadata service gave. Receipts carry them from now on."""
         self.id = target
         self.epoch = epoch
+        if self.native is not None:
+            self.native.serve_as(target)
         self.enrolled.set()
 
     def refuse(self, error: ShoalError) -> None:
@@ -169,6 +172,8 @@ class Target:
         """Begin no more work. Returns when the work under way is done, or the disk hangs. Requests that wait get
         TargetDown."""
         self._stopped = True
+        if self.native is not None:
+            self.native.withdraw()
         error = TargetDown(f"{self.path} is no longer in service")
         self._small_puts.refuse(error)
         self._fail_rounds(self._next_rounds, error)
@@ -360,6 +365,8 @@ class Target:
             if not late:
                 continue
             self._store.give_up(late)
+            if self.native is not None:
+                self.native.withdraw()
             error = TargetDown(f"{self.path} is out of service: {late}")
             self._small_puts.abandon(error)
             self._fail_rounds(self._next_rounds, error)

@@ -244,6 +244,7 @@ class TlsLink:
 
     def close(self) -> None:
         self._below.close()
+        self._cipher = memoryview(bytearray())  # a connection that native code serves keeps its closed link
 
     def _encrypt(self) -> bool:
         """Encrypt and pass on portions while the link below takes them. True: all was taken."""

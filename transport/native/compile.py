@@ -46,4 +46,5 @@ def _run(*command: str | Path) -> str:
 
 
 MOUNT = Extension("fs/native", "_fuse_shim", "fuse3")
-EXTENSIONS = (MOUNT,)
+CHUNKSERVER = Extension("chunkserver/native", "_chunk_reads")
+EXTENSIONS = (MOUNT, CHUNKSERVER)

@@ -1,10 +1,12 @@
 """What a server reports to `shoal top` and `shoal profile`: running totals, of which the commands take differences."""
 
+import heapq
 import os
 import time
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Final
 
+from shoalfs.base.limits import CONNECTIONS_MAX
 from shoalfs.base.method import Nothing
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.base.metrics.timings import Timing
@@ -18,18 +20,19 @@ _RUN: Final = os.urandom(8)  # a process id is the same after each start in a co
 _NAME_CHARS_MAX: Final = 100  # so that CONNECTIONS_MAX peers fit one frame
 
 
-def report(asking: "Connection", accepted: Collection["Connection"]) -> Activity:
+def report(asking: "Connection", accepted: Collection["Connection"], adopted_in_flight: int = 0) -> Activity:
     """The process times its requests from now on, until the connection ``asking`` ends."""
     REGISTRY.time_for(asking)
     connections = [connection for connection in accepted if connection is not asking]
+    busiest = heapq.nlargest(CONNECTIONS_MAX, connections, key=lambda one: one.served.total_s)
     return Activity(
         run=_RUN,
         clock_s=time.monotonic(),
         cpu_s=time.process_time(),
         memory_bytes=_resident_bytes(),
-        in_flight=sum(connection.in_flight for connection in connections),
+        in_flight=adopted_in_flight + sum(connection.in_flight for connection in connections),
         total=_traffic([timing for method, timing in REGISTRY.served.items() if method != ACTIVITY.name]),
-        peers={one.number: (one.peer.name[:_NAME_CHARS_MAX], _traffic([one.served])) for one in connections},
+        peers={one.number: (one.peer.name[:_NAME_CHARS_MAX], _traffic([one.served])) for one in busiest},
     )
 
 

@@ -9,6 +9,7 @@ handler that raises anything but a ShoalError has a bug: the exception leaves :m
 
 import itertools
 import logging
+from collections.abc import Callable
 from functools import partial
 from math import inf
 from typing import Any, Final, Generic, NamedTuple
@@ -37,6 +38,7 @@ from shoalfs.base.limits import (
 from shoalfs.base.method import A, AnyMethod, Method, Q
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.base.metrics.timings import Timing
+from shoalfs.transport.carriers.bare_link import Bare, bare
 from shoalfs.transport.carriers.local_peer import Stranger
 from shoalfs.transport.rpc.outbox import Outbox
 from shoalfs.transport.rpc.payload_budget import PayloadBudget
@@ -80,6 +82,7 @@ class Connection:
         self._session = Session(hello, service.methods, dialler=dialler)
         self._decoder = Decoder(self._session.admit)
         self._scope = trio.CancelScope()
+        self._interrupt: Callable[[], None] = self._scope.cancel
         self._ended: str | None = None  # why it ended; set once
         self.heard_at = trio.current_time()  # when the peer last sent anything
         self.proved = ""  # the identity of the peer, see LinkInfo; known after `greet`
@@ -157,7 +160,9 @@ class Connection:
         deadline = trio.current_time() + timeout_ms / 1000
         await trio.lowlevel.checkpoint_if_cancelled()
         if not self._session.may_request:
-            await self._wait_credit(deadline)
+            with trio.move_on_at(deadline):
+                while not self._session.may_request and self._ended is None:
+                    await self._want_credit.park()
         request_id = self._ask(method, request, payload, deadline)
         answer = await self._waiters.answer_to(request_id, deadline)
         if REGISTRY.is_timing:
@@ -193,13 +198,8 @@ class Connection:
         self._waiters.end(PeerUnreachable(self._ended))
         self._want_credit.unpark_all()
         self._outbox.release()
-        self._scope.cancel()
-
-    async def _wait_credit(self, deadline: float) -> None:
-        """Wait until the session has credit, the connection has ended, or the deadline has passed."""
-        with trio.move_on_at(deadline):
-            while not self._session.may_request and self._ended is None:
-                await self._want_credit.park()
+        self._interrupt()
+        self._interrupt = self._scope.cancel
 
     def _ask(self, method: AnyMethod, request: msgspec.Struct, payload: Payload, deadline: float) -> int:
         """Send a request; returns its id. Raises as :meth:`call`."""
@@ -281,6 +281,16 @@ class Connection:
             REGISTRY.release(self)
             self._room.give_back(self._reserved_bytes)
             self._link.close()
+
+    def hand_over(self, take: Callable[[Bare], Callable[[], None]]) -> bool:
+        """In place of :meth:`run`: ``take`` gives the parts of the link to native code, and returns what :meth:`close`
+        has to call. If it raises, or this returns False, the connection is unchanged."""
+        if self._ended or self._decoder.inside_frame or (parts := bare(self._link)) is None:
+            return False
+        self._interrupt = take(parts)
+        self._link.close()
+        del self._decoder  # with its buffer
+        return True
 
     async def _first_event(self) -> Event:
         while (frame := self._decoder.next_frame()) is None:

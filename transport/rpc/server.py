@@ -83,6 +83,8 @@ async def _serve_connection(connection: Connection, name: str, service: Service)
         log.warning("closing %s: %s", name, error)
     else:
         service.take_in(connection)
+        if service.adopter is not None and service.adopter.adopt(connection):
+            return
         try:
             await connection.run()
         finally:

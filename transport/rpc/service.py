@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from shoalfs.base.buffers import Payload
 from shoalfs.base.errors import ShoalError
@@ -47,6 +47,18 @@ Prompt = Callable[[Call, Q, memoryview, Done[A]], bool]
 method's handler has to do it. A ShoalError that it raises is the answer."""
 
 
+class Adopter(Protocol):
+    """Serves some of the accepted connections outside of Python."""
+
+    in_flight: int  # their requests without an answer, as of the last :meth:`collect`
+
+    def adopt(self, connection: "Connection") -> bool:
+        """True: it has taken the connection over, and will take it out of ``accepted`` when that has ended."""
+
+    def collect(self) -> None:
+        """Bring the counters and timings up to date."""
+
+
 class Service:
     """The methods that this side answers; LINKS and ACTIVITY always. ``counters`` are for operators: connections,
     requests, frames_bad and others. ``accepted`` are the open connections that peers have dialled. ``revoked``:
@@ -59,6 +71,7 @@ class Service:
         self.revoked: frozenset[str] = frozenset()
         self.needs_roles = False
         self.gate: CrowdGate | None = None  # of a server that has timers to keep
+        self.adopter: Adopter | None = None
         self._handlers: dict[int, Handler[Any, Any]] = {}
         self._prompts: dict[int, Prompt[Any, Any]] = {}
         self._methods: dict[int, AnyMethod] = {}
@@ -128,9 +141,16 @@ class Service:
     def handler(self, method: AnyMethod) -> Handler[Any, Any]:
         return self._handlers[method.number]
 
+    def collect(self) -> int:
+        """Count what was served outside of Python. Returns how many requests are in flight there."""
+        if self.adopter is None:
+            return 0
+        self.adopter.collect()
+        return self.adopter.in_flight
+
     def metrics(self) -> Iterator[Family]:
+        waiting = self.collect() + sum(connection.in_flight for connection in self.accepted)
         yield gauge("rpc_connections", "Open connections that peers have dialled.", len(self.accepted))
-        waiting = sum(connection.in_flight for connection in self.accepted)
         yield gauge("rpc_requests_in_flight", "Requests on these connections without an answer yet.", waiting)
         yield counter("rpc_events", "Connections and requests: accepted, refused, malformed.", self.counters, "event")
 
@@ -139,4 +159,4 @@ class Service:
         return Links(statuses, len(self.accepted) - len(statuses))
 
     async def _activity(self, call: Call, request: GetActivity, payload: memoryview) -> Activity:
-        return activity.report(call.connection, self.accepted)
+        return activity.report(call.connection, self.accepted, self.collect())

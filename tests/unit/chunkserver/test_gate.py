@@ -1,22 +1,17 @@
 """The gate of a chunkserver, with real certificates and a scripted leader: over TLS, and over simulated verbs."""
 
-import time
 from contextlib import asynccontextmanager
-from types import SimpleNamespace
 
 import pytest
 
+from harness.in_process.gated_server import Leader, certified
 from harness.in_process.verbs import SimulatedDevices, be_patient
 from shoalfs.base import permit
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, TargetDown, UnknownMethod
 from shoalfs.chunkserver.client.messages import GET, ChunkRead, GetChunk
 from shoalfs.chunkserver.gate import Gate
 from shoalfs.mds.client.roster import single_error
-from shoalfs.mds.messages.grants import ChunkRules, ChunkRulesReply, GrantPolicy
-from shoalfs.transport.carriers import signing
-from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.carriers.tcp import TcpCarrier
-from shoalfs.transport.carriers.tls import TlsPaths
+from shoalfs.mds.messages.grants import ChunkRules, GrantPolicy
 from shoalfs.transport.rdma import negotiation
 from shoalfs.transport.rdma.negotiation import Choice, Transport
 from shoalfs.transport.rdma.port_table import DevicePort, Gid, gid_of
@@ -30,20 +25,6 @@ RULES = ChunkRules(GrantPolicy(KEY, 1), {"gpu": {1: False}})
 PERMIT = permit.of_chunk(KEY, "gpu", 1, 7)
 
 
-class Leader:
-    """``answer``: the rules, or an error."""
-
-    def __init__(self, answer):
-        self.answer = answer
-
-    async def call(self, method, request):
-        if isinstance(self.answer, Exception):
-            raise self.answer
-        return SimpleNamespace(
-            body=ChunkRulesReply(None if request.known == self.answer.policy.changes else self.answer)
-        )
-
-
 @pytest.fixture(params=[("tcp", "tls"), ("rdma", "verbs")], ids=["tls", "verbs"])
 async def gated(request, nursery, tmp_path, monkeypatch):
     """Gives a function that reads a chunk as the client "gpu"."""
@@ -52,16 +33,7 @@ async def gated(request, nursery, tmp_path, monkeypatch):
     transport, carrier = request.param
     port = DevicePort("rxe0", 1, "active", False, 5, 0, (Gid(0, gid_of("127.0.0.1"), True),))
     choice = Choice(Transport(transport), SimulatedDevices(nursery, [port]))
-    authority_key, now_s = signing.new_key(), int(time.time())
-    authority = signing.new_authority(authority_key, "shoal", "00", now_s)
-
-    def carriers(name, role):
-        key = signing.new_key()
-        holder = signing.Holder(name, role, "127.0.0.1", signing.public_of(key))
-        texts = {"ca": authority, "pem": signing.issue(authority, authority_key, holder, now_s, 3_600), "key": key}
-        for kind, text in texts.items():
-            (tmp_path / f"{name}.{kind}").write_bytes(text)
-        return Carriers(TcpCarrier(TlsPaths(*(str(tmp_path / f"{name}.{kind}") for kind in texts)), choice))
+    carriers = certified(tmp_path, choice)
 
     async def served(call, request, payload):
         assert call.connection.status.carrier == carrier

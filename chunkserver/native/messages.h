@@ -1,0 +1,34 @@
+/*
+ * The requests GET and GET_MANY, and their answers (chunkserver/client/messages.py). No I/O.
+ */
+#pragma once
+
+#include <sys/uio.h>
+
+#include "records.h"
+#include "transport/native/frame.h"
+
+enum { METHOD_GET = 201, METHOD_GET_MANY = 208 };
+
+struct request {
+    struct frame frame;
+    uint64_t target;
+    size_t count;
+    struct blocks reads[GET_MANY_CHUNKS_MAX];
+    const unsigned char *permits[GET_MANY_CHUNKS_MAX]; /* in ``control``; NULL: it is missing, or of another size */
+    unsigned char control[FRAME_CONTROL_BYTES_MAX];
+};
+
+struct answer {
+    struct frame frame;
+    size_t count;
+    struct iovec parts[1 + GET_MANY_CHUNKS_MAX];
+    unsigned char head[16384]; /* one record of TLS: header, control bytes, and the payload if that fits */
+};
+
+/* Fills the other fields from ``frame`` and ``control``. DECLINED: it is another method. */
+enum code request_decode(struct request *request);
+
+/* For a request that was carried out. */
+void answer_reply(struct answer *answer, const struct request *request);
+void answer_error(struct answer *answer, uint64_t request_id, enum code code);

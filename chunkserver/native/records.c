@@ -1,0 +1,262 @@
+#define _GNU_SOURCE
+#include "records.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/param.h>
+#include <sys/uio.h>
+#include <unistd.h>
+
+#define MAGIC "SHOALCHK"
+#define FORMAT 1
+
+enum { LIVE = 1, DEAD = 2 };
+
+/* chunkserver/store/record.py. Little-endian, as is each machine on which index_find() finds a row. */
+struct __attribute__((packed)) header {
+    char magic[8];
+    uint16_t format;
+    uint8_t state, unused;
+    uint32_t segment;
+    uint64_t position;
+    unsigned char cluster_id[CLUSTER_ID_BYTES];
+    uint64_t chunk, ino, file_offset;
+    uint32_t chunk_bytes;
+    unsigned char chunk_hash[CHUNK_HASH_BYTES];
+    uint64_t stored_ns, checksum;
+};
+
+_Static_assert((GET_MANY_BYTES_MAX / BLOCK_BYTES + GET_MANY_CHUNKS_MAX) * BLOCK_HASH_BYTES <= HASHES_BYTES_MAX, "hashes fit");
+
+struct visit {
+    struct disk *disk;
+    int place;
+    struct index_view index;
+    int fd; /* of ``segment``; -1: none is open */
+    uint32_t segment;
+    unsigned char *head;
+    unsigned gets;
+};
+
+static bool begin(struct visit *visit, struct disk *disk, struct record_buffers *buffers)
+{
+    *visit = (struct visit){.disk = disk, .place = disk_enter(disk), .index.fd = disk->index_fd, .fd = -1, .head = buffers->head};
+    return visit->place >= 0;
+}
+
+static int64_t note_progress(struct visit *visit)
+{
+    return visit->disk->progress_ns[visit->place] = now_ns();
+}
+
+static void close_segment(struct visit *visit)
+{
+    if (visit->fd >= 0)
+        close(visit->fd);
+    visit->fd = -1;
+}
+
+static bool open_segment(struct visit *visit, uint32_t segment)
+{
+    if (visit->fd < 0 || visit->segment != segment) {
+        close_segment(visit);
+        visit->fd = disk_open_segment(visit->disk, segment, 0);
+        visit->segment = segment;
+    }
+    return visit->fd >= 0;
+}
+
+static void end(struct visit *visit)
+{
+    close_segment(visit);
+    disk_leave(visit->disk, visit->place, visit->gets);
+}
+
+static size_t head_bytes(const struct row *row)
+{
+    return roundup(sizeof(struct header) + checksum_hashes_bytes(row->chunk_bytes), RECORD_ALIGN_BYTES);
+}
+
+static enum code look_up(struct visit *visit, uint64_t chunk, struct row *row)
+{
+    enum lookup result = index_find(&visit->index, chunk, row);
+
+    note_progress(visit);
+    if (result == ABSENT)
+        return CHUNK_MISSING;
+    return result == FOUND && row->chunk_bytes && row->chunk_bytes <= CHUNK_BYTES_MAX ? OK : DECLINED;
+}
+
+/* Fills all parts, and changes ``parts``. Python judges what other errors than EIO say about a disk (store/faults.py). */
+static enum code read_fully(struct visit *visit, struct iovec *parts, int count, uint64_t position)
+{
+    while (count) {
+        int64_t began_ns = note_progress(visit);
+        ssize_t got = preadv(visit->fd, parts, count, (off_t)position);
+        bool is_broken = got < 0 && errno == EIO;
+
+        disk_note_read(visit->disk, note_progress(visit) - began_ns, is_broken);
+        if (got <= 0)
+            return !got || is_broken ? CHUNK_CORRUPT : DECLINED;
+        for (position += got; count && (size_t)got >= parts->iov_len; parts++, count--)
+            got -= parts->iov_len;
+        if (count)
+            *parts = (struct iovec){(char *)parts->iov_base + got, parts->iov_len - got};
+    }
+    return OK;
+}
+
+static enum code fill(struct visit *visit, const struct blocks *read)
+{
+    size_t head = head_bytes(&read->row);
+    struct iovec parts[] = {{visit->head, head}, {read->data, read->size}};
+    uint64_t position = read->row.position;
+    enum code code;
+    bool has_head;
+
+    if (!open_segment(visit, read->row.segment))
+        return DECLINED;
+    if (!read->start)
+        return read_fully(visit, parts, 2, position);
+    /* Linux begins to fetch what this does not find, so the disk works on both at once. */
+    has_head = preadv2(visit->fd, parts, 1, (off_t)position, RWF_NOWAIT) == (ssize_t)head;
+    code = read_fully(visit, parts + 1, 1, position + head + read->start);
+    return code || has_head ? code : read_fully(visit, parts, 1, position);
+}
+
+static bool is_header_of(const struct header *header, const struct blocks *read, const struct disk *disk)
+{
+    const struct row *row = &read->row;
+
+    return !memcmp(header->magic, MAGIC, sizeof header->magic) && header->format == FORMAT &&
+           header->checksum == checksum_of(header, offsetof(struct header, checksum)) &&
+           !memcmp(header->cluster_id, disk->cluster_id, CLUSTER_ID_BYTES) && header->chunk == read->range.chunk &&
+           header->segment == row->segment && header->position == row->position && header->chunk_bytes == row->chunk_bytes &&
+           header->stored_ns == row->stored_ns && !memcmp(header->chunk_hash, row->chunk_hash, CHUNK_HASH_BYTES);
+}
+
+static enum code read_verified(struct visit *visit, struct blocks *read)
+{
+    size_t hashes_bytes = checksum_hashes_bytes(read->row.chunk_bytes);
+    enum code code = fill(visit, read);
+    struct header header;
+
+    if (code)
+        return code;
+    memcpy(&header, visit->head, sizeof header);
+    memcpy(read->hashes, visit->head + sizeof header, hashes_bytes);
+    if (!is_header_of(&header, read, visit->disk))
+        return CHUNK_CORRUPT;
+    if (header.state == DEAD)
+        return CHUNK_MISSING;
+    if (header.state != LIVE || !checksum_hashes_fit(read->hashes, hashes_bytes, read->row.chunk_hash) ||
+        !checksum_blocks_fit(read->data, read->size, read->hashes + read->start / BLOCK_BYTES * BLOCK_HASH_BYTES))
+        return CHUNK_CORRUPT;
+    read->ino = header.ino;
+    read->file_offset = header.file_offset;
+    visit->gets++;
+    return OK;
+}
+
+/* A record that is deleted or moved while it is read looks damaged. Then a second read finds its header dead, or its row has changed. */
+static enum code read_record(struct visit *visit, struct blocks *read)
+{
+    enum code code = read_verified(visit, read), now;
+    struct row row;
+
+    if (!code)
+        return OK;
+    close_segment(visit);
+    if (!(code = read_verified(visit, read)))
+        return OK;
+    visit->index.has_snapshot = false;
+    if ((now = look_up(visit, read->range.chunk, &row)) || memcmp(&row, &read->row, sizeof row))
+        return now ? now : DECLINED;
+    if (code != CHUNK_MISSING)
+        disk_note_suspect(visit->disk, read->range);
+    return code;
+}
+
+static enum code get(struct visit *visit, struct blocks *read)
+{
+    const struct range *range = &read->range;
+    enum code code = look_up(visit, range->chunk, &read->row);
+
+    if (code)
+        return code;
+    if (!range->length || range->offset > read->row.chunk_bytes || range->length > read->row.chunk_bytes - range->offset)
+        return BAD_MESSAGE;
+    read->start = range->offset / BLOCK_BYTES * BLOCK_BYTES;
+    read->size = MIN(roundup(range->offset + range->length, BLOCK_BYTES), read->row.chunk_bytes) - read->start;
+    return range->length > GET_BYTES_MAX ? DECLINED : read_record(visit, read);
+}
+
+bool records_get(struct disk *disk, struct blocks *read, struct record_buffers *buffers)
+{
+    struct visit visit;
+
+    if (!begin(&visit, disk, buffers))
+        return false;
+    read->data = buffers->data;
+    read->hashes = buffers->hashes;
+    read->code = get(&visit, read);
+    end(&visit);
+    return true;
+}
+
+static int by_place(const void *one, const void *other)
+{
+    const struct row *a = &(*(struct blocks *const *)one)->row, *b = &(*(struct blocks *const *)other)->row;
+
+    if (a->segment != b->segment)
+        return a->segment < b->segment ? -1 : 1;
+    return (a->position > b->position) - (a->position < b->position);
+}
+
+/* Lets the disk work on all at once, and on neighbours in one piece. */
+static void announce(struct visit *visit, struct blocks *const *sorted, size_t count)
+{
+    for (size_t at = 0; at < count;) {
+        const struct row *first = &sorted[at]->row;
+        uint64_t stop = first->position;
+
+        for (; at < count && sorted[at]->row.segment == first->segment && sorted[at]->row.position == stop; at++)
+            stop += head_bytes(&sorted[at]->row) + roundup(sorted[at]->size, RECORD_ALIGN_BYTES);
+        if (open_segment(visit, first->segment))
+            posix_fadvise(visit->fd, (off_t)first->position, (off_t)(stop - first->position), POSIX_FADV_WILLNEED);
+        note_progress(visit);
+    }
+}
+
+bool records_get_many(struct disk *disk, struct blocks *reads, size_t count, struct record_buffers *buffers)
+{
+    struct blocks *sorted[GET_MANY_CHUNKS_MAX];
+    size_t found = 0, data_bytes = 0, hashes_bytes = 0;
+    struct visit visit;
+
+    if (!begin(&visit, disk, buffers))
+        return false;
+    for (struct blocks *read = reads; read < reads + count; read++) {
+        read->code = look_up(&visit, read->range.chunk, &read->row);
+        if (!read->code && read->row.chunk_bytes > MIN(GET_MANY_CHUNK_BYTES_MAX, GET_MANY_BYTES_MAX - data_bytes))
+            read->code = BAD_MESSAGE;
+        if (read->code)
+            continue;
+        read->start = read->range.offset = 0;
+        read->size = read->range.length = read->row.chunk_bytes;
+        read->data = buffers->data + data_bytes;
+        read->hashes = buffers->hashes + hashes_bytes;
+        data_bytes += read->size;
+        hashes_bytes += checksum_hashes_bytes(read->size);
+        sorted[found++] = read;
+    }
+    qsort(sorted, found, sizeof *sorted, by_place);
+    if (found > 1)
+        announce(&visit, sorted, found);
+    for (size_t at = 0; at < found; at++)
+        sorted[at]->code = read_record(&visit, sorted[at]);
+    end(&visit);
+    return true;
+}

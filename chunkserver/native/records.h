@@ -1,0 +1,41 @@
+/*
+ * Reads records, with the checks of chunkserver/store/reader.py: each byte is verified against the chunk's hash in the index.
+ * Nothing is kept from one request to the next, so deletions, moves and seals need not tell this code.
+ */
+#pragma once
+
+#include "disk.h"
+#include "index_file.h"
+
+#define RECORD_ALIGN_BYTES 4096
+#define GET_BYTES_MAX (8u << 20) /* a larger GET is declined */
+#define GET_MANY_BYTES_MAX (2u << 20)
+#define GET_MANY_CHUNKS_MAX 256
+#define GET_MANY_CHUNK_BYTES_MAX (512u << 10)
+
+/* The wire codes of base/errors.py. */
+enum code {
+    OK = 0, DEADLINE_EXCEEDED = 1002, PROTOCOL_VIOLATION = 1003, BAD_MESSAGE = 1008, CHUNK_MISSING = 3001, CHUNK_CORRUPT = 3002,
+    DECLINED = 3007,
+};
+
+/* One read. The caller sets ``range``; the fields after ``code`` hold if that is OK. */
+struct blocks {
+    struct range range;
+    enum code code;
+    struct row row;
+    uint64_t start, size; /* of the blocks around the range */
+    uint64_t ino, file_offset;
+    unsigned char *data, *hashes; /* in the buffers; the hashes are those of the whole chunk */
+};
+
+struct record_buffers {
+    _Alignas(RECORD_ALIGN_BYTES) unsigned char data[GET_BYTES_MAX + 2 * BLOCK_BYTES];
+    unsigned char head[RECORD_ALIGN_BYTES + HASHES_BYTES_MAX];
+    unsigned char hashes[HASHES_BYTES_MAX];
+};
+
+/* Both return false if the disk admits no visit. */
+bool records_get(struct disk *disk, struct blocks *read, struct record_buffers *buffers);
+/* Whole chunks: of ``range`` only the chunk counts. Their data lie in their order, with gaps only where one has failed. */
+bool records_get_many(struct disk *disk, struct blocks *reads, size_t count, struct record_buffers *buffers);

@@ -1,0 +1,307 @@
+#define _GNU_SOURCE
+#include "server.h"
+
+#include <errno.h>
+#include <signal.h>
+#include <stdlib.h>
+#include <sys/epoll.h>
+#include <sys/eventfd.h>
+#include <sys/mman.h>
+#include <unistd.h>
+
+#include "messages.h"
+
+#define STALL_TIMEOUT_MS 30000 /* for the rest of a request, and for the peer to take an answer */
+#define IDLE_MS 10000
+#define STOP_MS 1000
+
+struct server {
+    int epoll_fd, stop_fd, ended_fd;
+    pthread_mutex_t mutex; /* for the rest */
+    size_t threads, idle_threads, disk_count;
+    struct disk *disks[DISKS_MAX];
+};
+
+/* The memory of a thread. It is mapped, so only the pages count that its requests have needed. */
+struct worker {
+    struct record_buffers buffers;
+    struct server *server;
+    struct answer answer;
+    struct request request;
+};
+
+/* --- one request --- */
+
+static bool is_allowed(struct connection *connection, const struct request *request)
+{
+    bool allowed = true;
+
+    pthread_mutex_lock(&connection->mutex);
+    for (size_t at = 0; !connection->is_unlimited && allowed && at < request->count; at++)
+        allowed = permits_allow(connection->permits, request->permits[at], request->reads[at].range.chunk);
+    pthread_mutex_unlock(&connection->mutex);
+    return allowed;
+}
+
+static struct disk *take_disk(struct server *server, uint64_t target)
+{
+    struct disk *disk = NULL;
+
+    pthread_mutex_lock(&server->mutex);
+    for (size_t at = 0; target && !disk && at < server->disk_count; at++)
+        if (server->disks[at]->target == target)
+            (disk = server->disks[at])->references++;
+    pthread_mutex_unlock(&server->mutex);
+    return disk;
+}
+
+static enum code carry_out(struct worker *worker, struct connection *connection)
+{
+    struct request *request = &worker->request;
+    struct disk *disk;
+    enum code code;
+
+    if (!request->frame.deadline_ms)
+        return DEADLINE_EXCEEDED;
+    if (!is_allowed(connection, request) || !(disk = take_disk(worker->server, request->target)))
+        return DECLINED;
+    if (request->frame.method == METHOD_GET)
+        code = records_get(disk, request->reads, &worker->buffers) ? request->reads->code : DECLINED;
+    else
+        code = records_get_many(disk, request->reads, request->count, &worker->buffers) ? OK : DECLINED;
+    disk_release(disk);
+    return code;
+}
+
+/* It is counted before it is sent, so a client that has its answer finds it in the counters. */
+static void make_answer(struct worker *worker, struct connection *connection)
+{
+    struct connection_report *report = &connection->report;
+    struct request *request = &worker->request;
+    int64_t began_ns = now_ns();
+    enum code decoded = request_decode(request), code = decoded ? decoded : carry_out(worker, connection);
+    bool is_late = !decoded && now_ns() - began_ns > request->frame.deadline_ms * NS_PER_MS;
+
+    if (is_late)
+        code = DEADLINE_EXCEEDED;
+    if (code)
+        answer_error(&worker->answer, request->frame.request_id, code);
+    else
+        answer_reply(&worker->answer, request);
+    pthread_mutex_lock(&connection->mutex);
+    if (code == DECLINED) {
+        report->declined++;
+    } else if (decoded) {
+        report->malformed++;
+    } else {
+        report->requests++;
+        report->expired += is_late;
+        timing_add(request->frame.method == METHOD_GET ? &report->get : &report->get_many, now_ns() - began_ns, code,
+                   worker->answer.frame.payload_bytes);
+    }
+    pthread_mutex_unlock(&connection->mutex);
+}
+
+/* Returns the deadline. */
+static int64_t begin_waiting_on_peer(struct connection *connection)
+{
+    return (connection->on_peer_since_ms = stream_now_ms()) + STALL_TIMEOUT_MS;
+}
+
+/* Returns the errno with which the connection ends, or 0. */
+static int serve_request(struct worker *worker, struct connection *connection)
+{
+    int64_t deadline_ms = begin_waiting_on_peer(connection);
+    struct frame *frame = &worker->request.frame;
+    struct answer *answer = &worker->answer;
+    unsigned char header[FRAME_HEADER_BYTES];
+    int error;
+
+    if ((error = stream_receive(connection->stream, header, sizeof header, deadline_ms)))
+        return error;
+    if (!frame_decode(header, frame) || frame->kind != FRAME_REQUEST || !frame->request_id || frame->payload_bytes) {
+        answer_error(answer, 0, PROTOCOL_VIOLATION);
+        stream_send(connection->stream, answer->parts, answer->count, 0);
+        return EBADMSG;
+    }
+    if ((error = stream_receive(connection->stream, worker->request.control, frame->control_bytes, deadline_ms)))
+        return error;
+    connection->on_peer_since_ms = 0;
+    make_answer(worker, connection);
+    return stream_send(connection->stream, answer->parts, answer->count, begin_waiting_on_peer(connection));
+}
+
+/* --- connections --- */
+
+/* Gives it to the epoll, or after an error to Python. The caller must not touch it afterwards. */
+static void hand_on(struct server *server, struct connection *connection, int operation, int error)
+{
+    /* Input in the stream's buffers causes no event, but room for the answer does. */
+    struct epoll_event event = {EPOLLONESHOT | (stream_has_input(connection->stream) ? EPOLLOUT : EPOLLIN), {.ptr = connection}};
+    int fd = stream_fd(connection->stream);
+
+    pthread_mutex_lock(&connection->mutex);
+    connection->on_peer_since_ms = 0;
+    connection->is_busy = false;
+    if (!error && epoll_ctl(server->epoll_fd, operation, fd, &event))
+        error = errno;
+    if (error)
+        epoll_ctl(server->epoll_fd, EPOLL_CTL_DEL, fd, NULL);
+    connection->report.error = error;
+    pthread_mutex_unlock(&connection->mutex);
+    if (error)
+        eventfd_write(server->ended_fd, 1);
+}
+
+static void serve(struct worker *worker, struct connection *connection)
+{
+    atomic_exchange(&connection->is_busy, true); /* and so this thread sees what the one before it did */
+    hand_on(worker->server, connection, EPOLL_CTL_MOD, serve_request(worker, connection));
+}
+
+/* --- threads --- */
+
+static void *work(void *argument);
+
+/* Starts a thread if none is idle, and the limit allows it. With the mutex. If that fails, the others do the work. */
+static void ensure_idle_thread(struct server *server)
+{
+    struct worker *worker;
+    sigset_t all, before;
+    pthread_t thread;
+
+    if (server->idle_threads || server->threads >= SPARE_THREADS + server->disk_count * DISK_VISITS_MAX)
+        return;
+    if ((worker = mmap(NULL, sizeof *worker, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0)) == MAP_FAILED)
+        return;
+    worker->server = server;
+    sigfillset(&all);
+    pthread_sigmask(SIG_SETMASK, &all, &before);
+    if (pthread_create(&thread, NULL, work, worker)) {
+        munmap(worker, sizeof *worker);
+    } else {
+        pthread_detach(thread);
+        server->threads++;
+        server->idle_threads++;
+    }
+    pthread_sigmask(SIG_SETMASK, &before, NULL);
+}
+
+/* NULL: the thread has to end, and must not touch the server any more. */
+static struct connection *wait_for_work(struct server *server)
+{
+    struct epoll_event event = {0};
+
+    for (int timeout_ms = IDLE_MS;;) {
+        int ready = epoll_wait(server->epoll_fd, &event, 1, timeout_ms);
+
+        pthread_mutex_lock(&server->mutex);
+        if (ready > 0 || server->idle_threads > 1)
+            break;
+        pthread_mutex_unlock(&server->mutex);
+        timeout_ms = -1;
+    }
+    server->idle_threads--;
+    if (event.data.ptr)
+        ensure_idle_thread(server);
+    else
+        server->threads--;
+    pthread_mutex_unlock(&server->mutex);
+    return event.data.ptr;
+}
+
+static void *work(void *argument)
+{
+    struct worker *worker = argument;
+    struct server *server = worker->server;
+
+    pthread_setname_np(pthread_self(), "shoal-get");
+    for (struct connection *connection; (connection = wait_for_work(server));) {
+        serve(worker, connection);
+        pthread_mutex_lock(&server->mutex);
+        server->idle_threads++;
+        pthread_mutex_unlock(&server->mutex);
+    }
+    munmap(worker, sizeof *worker);
+    return NULL;
+}
+
+/* --- for Python --- */
+
+static void destroy(struct server *server)
+{
+    int error = errno, fds[] = {server->epoll_fd, server->stop_fd, server->ended_fd};
+
+    for (size_t at = 0; at < sizeof fds / sizeof *fds; at++)
+        if (fds[at] >= 0)
+            close(fds[at]);
+    pthread_mutex_destroy(&server->mutex);
+    free(server);
+    errno = error;
+}
+
+struct server *server_new(int *ended_fd)
+{
+    struct server *server = calloc(1, sizeof *server);
+
+    if (!server)
+        return NULL;
+    pthread_mutex_init(&server->mutex, NULL);
+    server->epoll_fd = epoll_create1(EPOLL_CLOEXEC);
+    server->stop_fd = eventfd(0, EFD_CLOEXEC);
+    *ended_fd = server->ended_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
+    if (server->epoll_fd >= 0 && server->stop_fd >= 0 && server->ended_fd >= 0 &&
+        !epoll_ctl(server->epoll_fd, EPOLL_CTL_ADD, server->stop_fd, &(struct epoll_event){.events = EPOLLIN}))
+        return server;
+    destroy(server);
+    return NULL;
+}
+
+static bool has_threads(struct server *server)
+{
+    size_t threads;
+
+    pthread_mutex_lock(&server->mutex);
+    threads = server->threads;
+    pthread_mutex_unlock(&server->mutex);
+    return threads;
+}
+
+bool server_stop(struct server *server)
+{
+    server_set_disks(server, NULL, 0);
+    eventfd_write(server->stop_fd, 1);
+    for (int64_t until_ms = stream_now_ms() + STOP_MS; has_threads(server); usleep(1000))
+        if (stream_now_ms() > until_ms)
+            return false;
+    destroy(server);
+    return true;
+}
+
+void server_set_disks(struct server *server, struct disk *const *disks, size_t count)
+{
+    pthread_mutex_lock(&server->mutex);
+    while (server->disk_count)
+        disk_release(server->disks[--server->disk_count]);
+    for (; server->disk_count < count; server->disk_count++)
+        (server->disks[server->disk_count] = disks[server->disk_count])->references++;
+    pthread_mutex_unlock(&server->mutex);
+}
+
+void server_add(struct server *server, struct connection *connection)
+{
+    pthread_mutex_lock(&server->mutex);
+    ensure_idle_thread(server);
+    pthread_mutex_unlock(&server->mutex);
+    hand_on(server, connection, EPOLL_CTL_ADD, has_threads(server) ? 0 : EAGAIN);
+}
+
+bool server_is_exhausted(struct server *server)
+{
+    bool is_exhausted;
+
+    pthread_mutex_lock(&server->mutex);
+    is_exhausted = !server->idle_threads;
+    pthread_mutex_unlock(&server->mutex);
+    return is_exhausted;
+}

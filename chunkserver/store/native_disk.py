@@ -1,0 +1,62 @@
+"""Lets the native threads read a store (chunkserver/native/disk.h), and books what they do as the store's own."""
+
+import logging
+import os
+import struct
+from collections import Counter
+from functools import partial
+from typing import Final
+
+from shoalfs.base.ids import ChunkId
+from shoalfs.base.metrics.registry import REGISTRY
+from shoalfs.chunkserver.native.interface import Extension, add_timing, extension
+from shoalfs.chunkserver.store.index_checkpoint import INDEX_FILE
+from shoalfs.chunkserver.store.io_watchdog import Watch
+from shoalfs.chunkserver.store.target_dir import TargetDirectory
+
+_log: Final = logging.getLogger("shoal.chunkserver.native")
+_RANGE: Final = struct.Struct("=QQQ")
+
+
+class NativeDisk:
+    """Opening and closing wait for the disk, and nothing else does. Raises OSError."""
+
+    def __init__(self, native: Extension, directory: TargetDirectory, cluster_id: bytes, watch: Watch) -> None:
+        self._native = native
+        self._watch = watch
+        self._is_withdrawn = False
+        with watch.call("open"):
+            index_file = os.fsencode(f"{directory.index_path}/{INDEX_FILE}")
+            self.handle: Final = native.open_disk(index_file, os.fsencode(directory.segments_path), cluster_id)
+        watch.native_longest_s = partial(native.longest_s, self.handle)
+
+    def serve_as(self, target: int) -> None:
+        if not self._is_withdrawn:
+            self._native.set_target(self.handle, target)
+
+    def withdraw(self) -> None:
+        """Leave all later requests to Python."""
+        self._is_withdrawn = True
+        self._native.set_target(self.handle, 0)
+
+    def close(self) -> None:
+        with self._watch.call("close"):
+            self._native.close_disk(self.handle)
+
+    def collect(self, counters: Counter[str]) -> list[tuple[ChunkId, int, int]]:
+        """Count the reads since the last call. Returns chunk, offset and length of the first few that failed."""
+        gets, timing, failed = self._native.disk_report(self.handle)
+        if gets:
+            counters.update(gets=gets, native_gets=gets)
+        if timing and REGISTRY.is_timing:
+            add_timing(self._watch.timings["read"], timing)
+        return list(_RANGE.iter_unpack(failed))
+
+
+def open_native(directory: TargetDirectory, cluster_id: bytes, watch: Watch) -> NativeDisk | None:
+    """None: Python serves all reads of this store."""
+    try:
+        return None if (native := extension()) is None else NativeDisk(native, directory, cluster_id, watch)
+    except OSError as error:
+        _log.warning("%s: Python serves its reads, on one core, until the next start: %s", directory.path, error)
+        return None

@@ -1,0 +1,371 @@
+"""The native threads of a chunkserver, mostly compared with Python. test_sanitized.py runs this file once more."""
+
+import os
+import random
+import re
+import shutil
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+import pytest
+import trio
+
+from chunkserver_support import CLUSTER, content
+from harness.in_process.gated_server import gated_server, receive, until
+from harness.in_process.verbs import be_patient
+from shoalfs.base import errors, limits, permit
+from shoalfs.base.errors import (
+    BadMessage,
+    ChunkCorrupt,
+    ChunkMissing,
+    Declined,
+    NotAllowed,
+    PeerUnreachable,
+    TargetDown,
+)
+from shoalfs.base.limits import KIB, MIB
+from shoalfs.base.metrics.timings import BOUNDS_S
+from shoalfs.chunkserver import native_reads
+from shoalfs.chunkserver.client.messages import GET, GET_MANY, SYNC, GetChunk, GetChunks, SyncChunks
+from shoalfs.chunkserver.native import interface
+from shoalfs.chunkserver.store import record
+from shoalfs.chunkserver.store.index import Row
+from shoalfs.mds.messages.grants import ChunkRules, GrantPolicy
+from shoalfs.transport.wire.frame import Kind, encode_head
+from shoalfs.transport.wire.link_status import ACTIVITY, GetActivity
+
+ROUNDS = int(os.environ.get("SHOAL_FUZZ_ROUNDS", "2000"))
+KEY = bytes(range(32))
+FIRST_BYTE = GetChunk(1, 7, 0, 1)
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch):
+    be_patient(monkeypatch)
+
+
+def frame(request, method=GET, **fields):
+    control = request if isinstance(request, bytes) else msgspec.msgpack.encode(request)
+    return encode_head(
+        Kind.REQUEST, control, method=method.number, **{"request_id": 1, "deadline_ms": 600_000, **fields}
+    )
+
+
+def exchange(sock, request, method=GET, **fields):
+    sock.sendall(frame(request, method, **fields))
+    return receive(sock)
+
+
+def native_threads():
+    names = []
+    for path in Path("/proc/self/task").glob("*/comm"):
+        with suppress(OSError):
+            names.append(path.read_text())
+    return names.count("shoal-get\n")
+
+
+def flip(path, position, bits=0xFF):
+    with open(path, "r+b", buffering=0) as file:
+        os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, position)[0] ^ bits]), position)
+
+
+def add_rows(store, chunks):
+    """Makes the index deep, without records."""
+    with store._index.write() as changes:
+        for chunk in chunks:
+            changes.put(chunk, Row(99, 0, 1, 0, bytes(16)))
+
+
+def test_constants_are_those_of_python():
+    text = "".join(path.read_text() for path in Path(interface.__file__).parent.glob("*.[ch]"))
+    defined = re.findall(r"#define (\w+) \(?(\d+)(?:u << (\d+))?", text)
+    shared = {name: int(number) << int(shift or 0) for name, number, shift in defined if hasattr(limits, name)}
+    assert len(shared) >= 6
+    assert shared == {name: getattr(limits, name) for name in shared}
+    for name, code in re.findall(r"([A-Z_]+) = (\d{4})\b", text):
+        assert getattr(errors, name.title().replace("_", "")).code == int(code)
+    assert ", ".join(str(round(bound * 1e6)) for bound in BOUNDS_S) in text
+
+
+@pytest.mark.parametrize("carrier", ["unix", "tcp", "tls"])
+async def test_answers(tmp_path, carrier):
+    rng = random.Random(1)
+    async with gated_server(tmp_path, carrier, segment_bytes_max=MIB) as server:
+        sizes = dict(enumerate([1, 4096, 16_300, 65_536, 65_537, 110 * KIB, 512 * KIB, 3 * MIB + 5], 1 << 62))
+        for chunk, size in sizes.items():
+            data = server.put(chunk, size)
+            assert (await server.both(GET, GetChunk(1, chunk, 0, size)))[1] == data
+        assert server.count("native_gets") == len(sizes) == server.count("gets") / 2
+        server.store.sync_round()  # seals
+        for chunk, size in [*sizes.items()] * 4:
+            offset = rng.randrange(size)
+            await server.both(GET, GetChunk(1, chunk, offset, rng.randint(1, size - offset)))
+        for offset, length in [(0, 0), (0, 2), (1, 1), (-1, 1), (1, 2**64 - 1), (2**64 - 1, 2)]:
+            assert await server.both(GET, GetChunk(1, 1 << 62, offset, length)) is BadMessage
+        assert await server.both(GET, FIRST_BYTE) is ChunkMissing
+        assert await server.both(GET, GetChunk(2, 7, 0, 1)) is ChunkMissing
+        for count in (0, 1, 2, 5, 16, 256, 257):
+            await server.both(GET_MANY, GetChunks(1, tuple(rng.choices([7, *sizes], k=count))))
+
+
+@pytest.mark.long
+async def test_largest_chunk_is_read_in_parts(tmp_path):
+    async with gated_server(tmp_path, "tls") as server:
+        server.put(7, 64 * MIB)
+        assert len((await server.both(GET, GetChunk(1, 7, 56 * MIB - 1, 8 * MIB)))[1]) > 8 * MIB
+        assert await server.ask(GET, GetChunk(1, 7, 0, 8 * MIB + 1)) is Declined
+
+
+async def test_reads_need_no_python_and_are_counted(tmp_path):
+    async with gated_server(tmp_path) as server:
+        chunks = {chunk: server.put(chunk, 100) for chunk in range(0, 20_000, 400)}
+        add_rows(server.store, range(1, 20_000, 2))
+        sock, admin = await server.socket(), await server.connect(role="admin")
+        before, _ = await server.ask(ACTIVITY, GetActivity(), admin)
+        for chunk, data in chunks.items():  # this blocks the event loop
+            assert exchange(sock, GetChunk(1, chunk, 0, 100))[2] == data
+            assert exchange(sock, GetChunk(1, chunk + 2, 0, 100))[0].status == ChunkMissing.code
+        after, _ = await server.ask(ACTIVITY, GetActivity(), admin)
+        ((name, traffic),) = after.peers.values()
+        assert (name, traffic.requests, traffic.errors, traffic.sent_bytes) == ("gpu", 100, 50, 5_000)
+        assert after.total.sent_bytes - before.total.sent_bytes == 5_000
+        assert sum(server.targets[1].watch.timings["read"].counts) == server.count("gets") == 50
+
+
+async def test_unusual_requests_are_declined(tmp_path):
+    async with gated_server(tmp_path) as server:
+        server.put(7, 1)
+        await server.targets[2].stop()
+        for target in (0, 2, 3):
+            assert await server.ask(GET, GetChunk(target, 7, 0, 1)) is Declined
+        assert await server.ask(SYNC, SyncChunks(1, (7,))) is Declined
+        assert server.count("native_requests_declined") == 4
+        assert exchange(await server.socket(), FIRST_BYTE, deadline_ms=0)[0].status == errors.DeadlineExceeded.code
+        assert await server.ask(GET, FIRST_BYTE, await server.connect(role="mds", reads_only=True)) is NotAllowed
+
+
+async def test_python_serves_a_session_of_another_openssl(tmp_path, monkeypatch, caplog):
+    native = interface.extension()
+    adopt = native.adopt
+    monkeypatch.setattr(native, "adopt", lambda fd, binding: adopt(fd, bytes(len(binding))))
+    async with gated_server(tmp_path, "tls") as server:
+        assert server.put(7, 1) == (await server.ask(GET, FIRST_BYTE))[1]
+        assert server.count("native_gets") == 0
+    assert "an OpenSSL of its own" in caplog.text
+
+
+async def test_damage_is_never_sent_and_is_logged(tmp_path, caplog):
+    async with gated_server(tmp_path) as server:
+        server.put(7, 100_000)
+        server.put(8, 20_000)
+        segment, whole = tmp_path / "1/segments/00000001.open", GetChunk(1, 7, 0, 100_000)
+        flip(segment, 100_000)
+        assert await server.ask(GET, whole) is ChunkCorrupt
+        await until(lambda: server.count("chunks_corrupt") == 1 and "block 1 does not match" in caplog.text)
+        assert len((await server.both(GET, FIRST_BYTE))[1]) == 64 * KIB
+        assert len((await server.both(GET_MANY, GetChunks(1, (8, 7, 8))))[1]) == 40_000
+        flip(segment, 100_000)
+        for position in range(record.HEADER_BYTES + 16):
+            flip(segment, position)
+            assert await server.both(GET, whole) is ChunkCorrupt
+            flip(segment, position)
+        server.store._mark_dead(8, server.store._index.get(8))
+        assert await server.both(GET, GetChunk(1, 8, 0, 1)) is ChunkMissing
+        os.truncate(segment, 50_000)
+        assert await server.both(GET, whole) is ChunkCorrupt
+
+
+async def test_permits_follow_the_rules_on_an_open_connection(tmp_path):
+    async with gated_server(tmp_path, "tls") as server:
+
+        async def rule(changes, restricted, **policy):
+            server.leader.answer = ChunkRules(GrantPolicy(KEY, changes, **policy), restricted)
+            await server.gate._ask()
+
+        async def passes(shown, chunk=7):
+            return await server.ask(GET, GetChunk(1, chunk, 0, 1, shown)) is not Declined
+
+        good, ranged = permit.of_chunk(KEY, "gpu", 3, 7), permit.of_range(KEY, "gpu", 7, 2)
+        assert await passes(b"")
+        await rule(1, {"gpu": {1: False, 3: False}})
+        assert await passes(good)
+        assert [await passes(ranged, 5 << 48 | number) for number in (6, 7, 8, 9)] == [False, True, True, False]
+        others = [(KEY, "gpu", 3, 8), (KEY, "gpu", 2, 7), (KEY, "cpu", 3, 7), (bytes(32), "gpu", 3, 7)]
+        changed = [one[:at] + bytes([one[at] ^ 1]) + one[at + 1 :] for one in (good, ranged) for at in range(len(good))]
+        for bad in (b"", good[:-1], good + b"x", *changed, *(permit.of_chunk(*other) for other in others)):
+            assert not await passes(bad)
+        assert await server.both(GET_MANY, GetChunks(1, (7, 8), (good, ranged, b"")))
+        for shown in ((), (good,), (good, good)):
+            assert await server.ask(GET_MANY, GetChunks(1, (7, 8), shown)) is Declined
+        await rule(2, {"gpu": {1: False}})
+        assert [await passes(good), await passes(ranged)] == [False, True]
+        await rule(3, {"gpu": {}})
+        assert not await passes(ranged)
+        await rule(4, {}, is_enforced=True)
+        assert not await passes(ranged)
+        assert server.count("connections") == 2
+
+
+async def test_revocation_ends_an_open_connection(tmp_path):
+    async with gated_server(tmp_path, "tls") as server:
+        assert server.put(7, 1) == (await server.ask(GET, FIRST_BYTE))[1]
+        (connection,) = server.service.accepted
+        assert connection.status.carrier == "tls"
+        server.service.revoke(frozenset({connection.proved}))
+        assert await server.ask(GET, FIRST_BYTE) in (PeerUnreachable, NotAllowed)
+        await until(lambda: not server.service.accepted)
+        assert await server.ask(GET, FIRST_BYTE, await server.connect(reads_only=True)) is NotAllowed
+
+
+async def test_idle_connections_are_bounded_and_have_no_thread(tmp_path, monkeypatch):
+    monkeypatch.setattr(native_reads, "READ_CONNECTIONS_MAX", 100)
+    monkeypatch.setattr("shoalfs.transport.rpc.server.CONNECTIONS_MAX", 5)
+    threads = native_threads()
+    async with gated_server(tmp_path) as server:
+        *socks, refused = [await server.socket() for _ in range(101)]
+        assert await trio.to_thread.run_sync(refused.recv, 1) == b""
+        assert native_threads() <= threads + 1
+        assert await server.ask(GET, FIRST_BYTE, server.ordinary) is ChunkMissing
+        for sock in socks:
+            sock.sendall(frame(FIRST_BYTE) * 3)
+        assert {receive(sock)[0].status for sock in socks * 3} == {ChunkMissing.code}
+        for sock in socks:
+            sock.close()
+        await until(lambda: len(server.service.accepted) == 1)
+    await until(lambda: native_threads() <= threads)
+
+
+async def test_stalled_peers_lose_the_threads_that_others_need(tmp_path, monkeypatch):
+    async with gated_server(tmp_path) as server:
+        for _ in range(96):
+            (await server.socket()).sendall(frame(FIRST_BYTE)[:-1])
+        monkeypatch.setattr(native_reads, "SLOW_READER_MS", 100)
+        await until(lambda: server.count("slow_readers_closed"))
+        monkeypatch.setattr(native_reads, "SLOW_READER_MS", 600_000)
+        assert await server.ask(GET, FIRST_BYTE) is ChunkMissing
+
+
+@pytest.mark.long
+async def test_a_hanging_disk_fails_alone(tmp_path, steady_watch):
+    async with gated_server(tmp_path, call_ms_max=2_000) as server:
+        data, _ = server.put(7, 1), server.put(7, 1, target=2)
+        socks = [await server.socket() for _ in range(30)]
+        os.mkfifo(pipe := tmp_path / "1/segments/00000001.seg")  # open(2) waits for a writer
+        try:
+            for sock in socks:
+                sock.sendall(frame(FIRST_BYTE))
+            await until(lambda: server.targets[1].failed and server.count("native_requests_declined") >= 30 - 16)
+            assert "read has not returned" in server.targets[1].failed
+            assert await server.ask(GET, FIRST_BYTE) is Declined
+            assert await server.ask(GET_MANY, GetChunks(1, (7,)), server.ordinary) is TargetDown
+            assert (await server.ask(GET, GetChunk(2, 7, 0, 1)))[1] == data
+        finally:
+            server.stack.callback(os.close, os.open(pipe, os.O_RDWR))
+            pipe.unlink()
+        await until(lambda: not server.targets[1].watch.late)
+        assert (await server.ask(GET_MANY, GetChunks(1, (7,)), server.ordinary))[1] == data
+
+
+async def test_reads_beside_puts_seals_and_deletions(tmp_path):
+    async with gated_server(tmp_path, "tls", segment_bytes_max=200 * KIB) as server:
+        stored, deleting, deleted, seen, last = 0, 0, 0, Counter(), ROUNDS // 10
+
+        def change():
+            nonlocal stored, deleting, deleted
+            for chunk in range(1, last + 1):
+                server.put(chunk, 5_000)
+                stored = chunk
+                if chunk % 50 == 0:
+                    server.store.sync_round()
+                    deleting = chunk - 20
+                    server.store.delete(range(deleted + 1, deleting + 1))
+                    deleted = deleting
+
+        async def read(network):
+            while stored < last or not seen[0]:
+                was_deleted, chunks = deleted, range(max(1, deleted - 2), stored + 1)
+                if (answer := await server.ask(GET_MANY, GetChunks(1, tuple(chunks)), network)) in (
+                    BadMessage,
+                    Declined,
+                ):
+                    continue
+                codes = {chunk: found.code for chunk, found in zip(chunks, answer[0].chunks, strict=True)}
+                assert answer[1] == b"".join(content(chunk, 5_000) for chunk in chunks if not codes[chunk])
+                for chunk, code in codes.items():
+                    assert {0: chunk > was_deleted, ChunkMissing.code: chunk <= deleting, Declined.code: True}[code]
+                seen.update(codes.values())
+
+        networks = [await server.connect(reads_only=True) for _ in range(3)]
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(trio.to_thread.run_sync, change)
+            for network in networks:
+                nursery.start_soon(read, network)
+        assert seen[0] > 10 * seen[Declined.code]
+
+
+def mutated(rng, data):
+    data = bytearray(data)
+    for _ in range(rng.randrange(3)):
+        at = rng.randrange(len(data) + 1)
+        data[at : at + rng.choice([0, 1, 1, 1, 9])] = rng.choice([rng.randbytes(1), [rng.randrange(0xC0, 0xE0)], b""])
+    return bytes(data)
+
+
+async def test_fuzzed_requests(tmp_path):
+    rng, seen = random.Random(2), Counter()
+    later = [None, -1, -(2**40), 0.5, "x" * 40, {"a": [1, {}]}, [[]] * 20, msgspec.msgpack.Ext(1, b"abc"), bytes(300)]
+    async with gated_server(tmp_path) as server:
+        data, sock = server.put(7, 300), await server.socket()
+        for _ in range(ROUNDS):
+            method, fields = rng.choice([(GET, [1, 7, 0, 300, bytes(28), False]), (GET_MANY, [1, [7, 2**60], [b"p"]])])
+            intact = msgspec.msgpack.encode(fields + rng.choices(later, k=rng.randrange(3)))
+            header, _, payload = exchange(sock, control := mutated(rng, intact), method)
+            assert payload == data * (1 if control == intact else len(payload) // len(data))
+            if header.status != BadMessage.code:
+                msgspec.msgpack.decode(control, type=msgspec.Raw)  # it is one whole value
+            seen[header.status] += 1
+        assert seen.keys() >= {0, BadMessage.code, Declined.code}
+        for deep in (b"\x91" * (MIB - 9), b"\xdf\xff\xff\xff\xff" * 9):
+            assert exchange(sock, b"\x96\1\7\0\1\xc4\0" + deep)[0].status == BadMessage.code
+
+
+async def test_a_bad_frame_ends_its_connection(tmp_path):
+    good = frame(FIRST_BYTE)
+    frames = [good[:at] + bytes([good[at] ^ 0x40]) + good[at + 1 :] for at in range(36)]
+    frames += [
+        frame(FIRST_BYTE, request_id=0),
+        frame(FIRST_BYTE, payload_bytes=1),
+        encode_head(Kind.REPLY, request_id=1),
+    ]
+    async with gated_server(tmp_path) as server:
+        for bad in frames:
+            (sock := await server.socket()).sendall(bad)
+            assert receive(sock)[0].status == errors.ProtocolViolation.code
+        await until(lambda: server.count("frames_bad") == len(frames) and not server.service.accepted)
+
+
+async def test_fuzzed_index(tmp_path):
+    rng, seen, native = random.Random(3), Counter(), interface.extension()
+    async with gated_server(tmp_path) as server:
+        data, sock = server.put(700, 300), await server.socket()
+        add_rows(server.store, range(1, 1_000, 4))
+        index = shutil.copy(f"{server.store._directory.index_path}/data.mdb", tmp_path)
+        disk = native.open_disk(os.fsencode(index), os.fsencode(tmp_path / "1/segments"), CLUSTER)
+        server.stack.callback(native.close_disk, disk)
+        native.set_target(disk, 1)
+        native.set_disks(server.service.adopter._server, [disk])
+        page_bytes = server.store._index._env.stat()["psize"]
+        pages = range(0, os.stat(index).st_size, page_bytes)
+        for _ in range(ROUNDS // 2):  # pages have their offsets at the start, and their nodes at the end
+            places = [rng.choice(pages) + rng.randrange(-250, 150) // rng.choice([1, 6]) % page_bytes for _ in range(8)]
+            flips = [(place, rng.randrange(1, 256)) for place in places]
+            for one in flips:
+                flip(index, *one)
+            header, _, payload = exchange(sock, GetChunk(1, 700, 0, 300))
+            assert header.status or payload == data
+            seen[header.status] += 1
+            for one in flips:
+                flip(index, *one)
+        assert seen.keys() >= {0, ChunkMissing.code, Declined.code}
