@@ -1,0 +1,1 @@
+"""shoalfs beside MooseFS and a local disk, as a training node sees them."""

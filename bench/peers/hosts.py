@@ -1,0 +1,125 @@
+"""Hosts as network namespaces, which nothing outside can reach, and the processor time of what runs on them."""
+
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+NETWORK = "192.0.2"  # TEST-NET-1 of RFC 5737
+NATIVE_THREADS = "shoal-"  # how the names of threads begin that never run Python
+_TICK_S = 1 / os.sysconf("SC_CLK_TCK")
+
+
+class Failed(Exception):
+    """The benchmark cannot go on."""
+
+
+def run(*command: object) -> str:
+    words = [*map(str, command)]
+    done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=600, cwd="/")
+    if done.returncode:
+        raise Failed(f"{' '.join(words)}: {(done.stderr or done.stdout).strip()}")
+    return done.stdout
+
+
+def wait_for(what: str, condition: Callable[[], object]) -> None:
+    give_up_s = time.monotonic() + 60
+    while not condition():
+        if time.monotonic() > give_up_s:
+            raise Failed(f"waited a minute for {what}")
+        time.sleep(0.05)
+
+
+class Host:
+    def __init__(self, root: Path, number: int) -> None:
+        self.name = f"host{number}"
+        self.address = f"{NETWORK}.{number}"
+        self.namespace = f"shoal-peers-{os.getpid()}-{number}"
+        self.home = root / self.name
+        self.disk = self.home / "disk"
+        self.disk.mkdir(parents=True)
+        settings = [f"SHOAL_CONFIG_DIR={self.home}/conf", f"SHOAL_STATE={self.home}/state"]
+        # Before a command that is to run here. It must find neither this checkout nor a cluster of this machine.
+        self.prefix = [
+            "nsenter",
+            f"--net=/run/netns/{self.namespace}",
+            "env",
+            "-uPYTHONPATH",
+            "-uSHOAL_CONFIG",
+            *settings,
+        ]
+
+    def run(self, *command: object) -> str:
+        return run(*self.prefix, *command)
+
+    def ip(self, arguments: str) -> None:
+        run("ip", "-n", self.namespace, *arguments.split())
+
+    def pids(self) -> list[int]:
+        return [*map(int, run("ip", "netns", "pids", self.namespace).split())]
+
+    def remove(self) -> None:
+        wait_for(f"the processes of {self.name} to end", lambda: not self._kill())
+        run("ip", "netns", "del", self.namespace)
+
+    def _kill(self) -> list[int]:
+        for pid in (pids := self.pids()):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        return pids
+
+
+@contextmanager
+def open_hosts(root: Path, count: int) -> Iterator[list[Host]]:
+    """Each is connected to a bridge on the first."""
+    first, *others = hosts = [Host(root, number) for number in range(1, count + 1)]
+    with ExitStack() as stack:
+        for host in hosts:
+            run("ip", "netns", "add", host.namespace)
+            stack.callback(host.remove)
+            host.ip("link set lo up")
+        first.ip("link add eth0 address 02:00:00:00:00:01 type bridge")
+        for host in others:
+            first.ip(f"link add {host.name} type veth peer name eth0 netns {host.namespace}")
+            first.ip(f"link set {host.name} master eth0 up")
+        for host in hosts:
+            host.ip(f"addr add {host.address}/24 dev eth0")
+            host.ip("link set eth0 up")
+        yield hosts
+
+
+class Clock(NamedTuple):
+    """The processor time of a process with its ended children, or of one of its threads that may run Python."""
+
+    process: str
+    kind: str  # "cpu" or "python"
+    id: int
+
+
+def read_clocks(hosts: list[Host]) -> dict[Clock, float]:
+    clocks = {}
+    for pid in (pid for host in hosts for pid in host.pids()):
+        process = Path(f"/proc/{pid}")
+        with suppress(OSError):  # it has ended
+            words = (process / "cmdline").read_text().split("\0")
+            own_s = time.clock_gettime(~pid << 3 | 2)  # the clock that clock_getcpuclockid(3) gives
+            children = (process / "stat").read_text().rpartition(")")[2].split()[13:15]
+            clocks[Clock(_name_of(words), "cpu", pid)] = own_s + sum(map(int, children)) * _TICK_S
+            for thread in (process / "task").iterdir() if "python" in words[0] else ():
+                with suppress(FileNotFoundError, ProcessLookupError):
+                    if not (thread / "comm").read_text().startswith(NATIVE_THREADS):
+                        ran_ns = int((thread / "schedstat").read_text().split()[0])
+                        clocks[Clock(_name_of(words), "python", int(thread.name))] = ran_ns / 1e9
+    return clocks
+
+
+def _name_of(words: list[str]) -> str:
+    if any(word.endswith("peers/programs.py") for word in words):
+        return "program"
+    if "python" in words[0]:
+        return next((word for word in words if word in ("mount", "chunkserver", "mds")), "other")
+    return os.path.basename(words[0].partition(" ")[0])
