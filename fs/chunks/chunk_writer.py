@@ -27,7 +27,7 @@ from shoalfs.fs.chunks.encoding import Pieces, prepare
 from shoalfs.fs.chunks.failed_targets import FailedTargets
 from shoalfs.fs.chunks.placement import Placement
 from shoalfs.fs.chunks.replication import Copies, Replication, Replicator
-from shoalfs.mds.messages import Inode, PlacementGroup, Receipt
+from shoalfs.mds.messages import Inode, PlacementGroup, Receipt, TargetState
 
 STORE_ATTEMPTS_MAX: Final = 32  # groups tried for one chunk, with pauses if targets do not answer
 PUTS_IN_FLIGHT_MAX: Final = 16  # chunks that one mount stores at one time; 64 MiB of default chunks fill 10 Gbit/s
@@ -150,6 +150,24 @@ class ChunkWriter:
             {chunk: unsynced.need for chunk, unsynced in held.items()},
         )
         return {chunk for chunk, unsynced in held.items() if len(receipts[chunk]) >= unsynced.need}
+
+    async def sync_foreign(self, chunks: Collection[ChunkId]) -> set[ChunkId]:
+        """Sync chunks that other clients stored, on all targets that are not down. Returns those that cannot be read
+        from disks afterwards. Fewer copies than ``min_ack`` are no error: the chunks may be years old, and one failed
+        disk must not fail the fsync of every file that it has a part of."""
+        if any(self._current().pool_of(chunk) is None for chunk in chunks):
+            await self._metadata.refresh_map()
+        placement = self._current()
+        hot = {chunk for chunk in chunks if placement.cold_target(chunk) is None}  # moves store them durably
+        pools = {chunk: pool for chunk in hot if (pool := placement.pool_of(chunk)) is not None}
+        silent = (TargetState.DOWN, TargetState.OUT)
+        held = {chunk: [t.id for t in placement.replicas(chunk, 0, ()) if t.state not in silent] for chunk in pools}
+        receipts = await self.sync(held, {chunk: pool.min_ack for chunk, pool in pools.items()})
+        short = {chunk: pool.data for chunk, pool in pools.items() if len(receipts[chunk]) < pool.data}
+        if short:  # this client's map may be behind
+            await self._metadata.refresh_map()
+            receipts |= await self.sync({chunk: self.holders(chunk) for chunk in short}, short)
+        return hot - {chunk for chunk, pool in pools.items() if len(receipts[chunk]) >= pool.data}
 
     async def _sync_once(
         self, held: Mapping[ChunkId, Collection[TargetId]], receipts: dict[ChunkId, tuple[Receipt, ...]]

@@ -29,6 +29,8 @@ class CommittedState:
         self.mixed = False
         # The file was empty, and each change since was made by this mount, unless it is ``mixed``.
         self.is_own = not inode.size_bytes
+        # How often other clients were seen to have changed the bytes, including before this mount knew the file.
+        self.foreign_changes = int(inode.extents > 0)
         # The inode before another client changed the bytes and left size and mtime as they were, which is all that the
         # kernel compares.
         self.before_hidden_change: Inode | None = None
@@ -122,6 +124,7 @@ class CommittedState:
         was_own = self.is_own
         if inode.data_version != self.inode.data_version:
             self.mixed = self.mixed or inode.data_version != self.inode.data_version + 1
+            self.foreign_changes += inode.data_version != self.inode.data_version + 1
             self.forget()
             if inode.size_bytes == 0:
                 self.inline = b""
@@ -150,6 +153,7 @@ class CommittedState:
         """A write that is committed after a later one keeps that one's mtime, and a program may set the old one."""
         if inode.size_bytes and _looks_same(self.inode, inode):
             self.before_hidden_change = self.inode
+        self.foreign_changes += 1
         self.forget()
 
     def _follows(self, reply: Committed) -> bool:

@@ -40,6 +40,7 @@ from shoalfs.fs.data.committer import Committer, WholeFile
 from shoalfs.fs.data.dirty_ranges import DirtyRanges
 from shoalfs.fs.data.dirty_throttle import DirtyThrottle, Share
 from shoalfs.fs.data.extent_fetcher import GONE, ExtentFetcher
+from shoalfs.fs.data.foreign_writes import ForeignWrites
 from shoalfs.fs.data.merging.merger import Merger
 from shoalfs.fs.data.pending_writes import Backlog, Held, Unit
 from shoalfs.fs.data.read_merge import gaps_in, join
@@ -94,6 +95,7 @@ class FileData:
         watch = partial(services.watch_tail, self)
         self.merger = Merger(services.metadata, services.writer, services.reader, contents, self._fetcher, watch)
         self._committer = Committer(services.metadata, services.writer, contents, backlog, self._fetcher, self.merger)
+        self.foreign_writes = ForeignWrites(services.writer, contents, self._fetcher)
         self._contents = contents
         self._dirty = DirtyRanges(inode.chunk_bytes)
         self._backlog = backlog

@@ -292,8 +292,12 @@ class OpenFiles:
 
     async def fsync(self, number: int) -> None:
         handle = self._handles.file(number)
+        was_dirty = handle.file.is_dirty
         await self._pending.commit(handle.file, durable=True)
         await self._pending.sync(handle, handle.file.ino)
+        if not was_dirty:  # otherwise the commit has shown what other clients have written
+            await self._attributes.getattr(handle.file.ino)
+        await handle.file.foreign_writes.sync()
 
     async def release(self, number: int, ino: InodeId | None = None) -> None:
         """The kernel has released the handle. ``ino``: its inode; needed if the native extension has opened it."""
