@@ -29,6 +29,7 @@ nav:
       - Training on a mount: guide/mount.md
       - Python and fsspec: guide/python.md
       - PyTorch and TensorFlow: guide/pytorch.md
+      - Checkpoints: guide/checkpoints.md
       - Caches for inference: guide/caches.md
       - S3: guide/s3.md
       - Hot and cold data: guide/tiers.md

@@ -17,6 +17,9 @@ SECTIONS: Final = {
         "handover": ("handover:handover", "Upgrade a mount without unmounting it."),
         "install-mount-helper": ("install_helper:install_mount_helper", "Install helpers for mount(8) and fstab."),
     },
+    "Copy and publish": {
+        "publish": ("publish:publish", "Make a directory a checkpoint, whole or absent."),
+    },
     "Machines and access": {
         "cluster": ("cluster:app", "Create a cluster, and add or remove machines."),
         "client": ("client:app", "Restrict what client machines may access."),

@@ -22,8 +22,9 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import READDIR_ENTRIES_MAX
 from shoalfs.client import many
-from shoalfs.client.errors import os_errors
+from shoalfs.client.errors import do_each, os_errors
 from shoalfs.client.file import AsyncFile
+from shoalfs.client.find_many import AT_A_TIME
 from shoalfs.client.paths import Path, ResolvedPath
 from shoalfs.client.read_many import hand_over, held, prefetch, read_many
 from shoalfs.client.shared import Shared
@@ -362,7 +363,7 @@ class AsyncClient:
             async for directory, entries in tree:
                 directories.append(directory)
                 files = [directory + b"/" + entry.raw_name for entry in entries if not entry.status.is_dir]
-                await many.unlink_many(self, files)
+                await do_each(self.unlink, files, AT_A_TIME)
         for directory in reversed(directories):
             await self.rmdir(directory)
 

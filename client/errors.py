@@ -1,15 +1,18 @@
 """Turns errors of the filesystem into those that Python programs know: OSError and its subclasses."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
 from typing import TypeVar
 
 import trio
 
 from shoalfs.base.errors import ShoalError, leaves
 from shoalfs.client.paths import Path
+from shoalfs.fs.base.gather import all_of
 
 T = TypeVar("T")
+A = TypeVar("A")
 
 
 def as_os_error(error: ShoalError, path: Path | None = None, second: Path | None = None) -> OSError:
@@ -34,6 +37,29 @@ class os_errors:  # noqa: N801 - used like contextlib.suppress; as a generator i
     def __exit__(self, kind: object, error: BaseException | None, at: object) -> None:
         if isinstance(error, ShoalError):
             raise as_os_error(error, self._path, self._second) from error
+
+
+async def try_each(call: Callable[[A], Awaitable[T]], items: Iterable[A], at_a_time: int = 32) -> list[T | OSError]:
+    """Call concurrently for all items. Returns the result or the error of each, in their order."""
+
+    async def one(item: A) -> T | OSError:
+        try:
+            with os_errors():
+                return await call(item)
+        except OSError as error:
+            return error
+
+    return await all_of([partial(one, item) for item in items], at_a_time)
+
+
+async def do_each(call: Callable[[A], Awaitable[T]], items: Iterable[A], at_a_time: int = 32) -> list[T]:
+    """As :func:`try_each`, but raises the first error, once all calls have ended."""
+    results: list[T] = []
+    for result in await try_each(call, items, at_a_time):
+        if isinstance(result, OSError):
+            raise result
+        results.append(result)
+    return results
 
 
 @asynccontextmanager

@@ -78,21 +78,6 @@ async def read_ranges(
     return await all_of([partial(read_alone, client, *one) for one in ranges], AT_A_TIME)
 
 
-async def unlink_many(client: "AsyncClient", paths: Sequence[Path]) -> None:
-    """As :meth:`AsyncClient.unlink` for each, many at a time. Raises the first error, once all have ended."""
-
-    async def unlink(path: Path) -> OSError | None:
-        try:
-            await client.unlink(path)
-        except OSError as error:
-            return error
-        return None
-
-    for error in await all_of([partial(unlink, path) for path in paths], AT_A_TIME):
-        if error is not None:
-            raise error
-
-
 async def read_alone(
     client: "AsyncClient", path: Path, start: int | None = None, end: int | None = None
 ) -> bytes | OSError:

@@ -264,6 +264,12 @@ def connect(
     return Client(_Connect(target, {"root": root, "config": config, "state": state, "budget": budget}))
 
 
+def run_with(client: Client, work: Callable[[AsyncClient], Awaitable[T]]) -> T:
+    """Run a function that is written for trio on the client's connection."""
+    loop = client._running()
+    return loop.call(work, loop.client)
+
+
 def _disconnect_all() -> None:
     for client in list(_clients):
         if client._loop is not None and not client._loop.is_inherited:

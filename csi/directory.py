@@ -9,9 +9,8 @@ import errno
 import os
 from contextlib import suppress
 
-from shoalfs.client import many
 from shoalfs.client.client import AsyncClient, rooted
-from shoalfs.client.errors import os_errors
+from shoalfs.client.errors import do_each, os_errors
 from shoalfs.client.status import FileStatus
 from shoalfs.mds.messages import RenameFlags
 
@@ -59,7 +58,7 @@ class Directory:
             parent, name = unlisted.pop()
             directory = await parent.child(name)
             entries = await directory.files.scandir("/")
-            await many.unlink_many(directory.files, [f"/{entry.name}" for entry in entries if not entry.status.is_dir])
+            await do_each(directory.files.unlink, [f"/{entry.name}" for entry in entries if not entry.status.is_dir])
             unlisted += [(directory, entry.name) for entry in entries if entry.status.is_dir]
             listed.append((parent, name))
         for parent, name in reversed(listed):

@@ -35,6 +35,7 @@ from shoalfs.cli.reports import config_check, origins, profile, rates
 from shoalfs.cli.reports.connections import Server
 from shoalfs.cli.reports.fsck_findings import Finding
 from shoalfs.cli.reports.host_checks import Line, Mark
+from shoalfs.client.checkpoints import Published
 from shoalfs.fs.base.profile import Profile, Spent
 from shoalfs.host.mountinfo import Mount
 from shoalfs.mds.messages import AccountStatus, ClusterMap, Extent, Inode, MdsStatus, Trashed
@@ -306,6 +307,7 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
         lambda: grants_cli.change_as_json(_of(GrantListing), _of(GrantsChanged)),
     ),
     "shoal du": lambda: [du.as_json("path", b"size_bytes=1 files=1 directories=1")],
+    "shoal publish": lambda: Published(0, 0, ["text"])._asdict(),
     "shoal scratch get": lambda: scratch.as_json("text", _of(AccountStatus)),
     "shoal quota get": lambda: quota.as_json("text", _of(AccountStatus), 0),
     "shoal quota list": lambda: [quota.as_json("text", _of(AccountStatus), 0)],

@@ -22,6 +22,7 @@ COMMIT: Final = b"system.shoal.commit"  # empty; reading it waits until the moun
 INODE: Final = b"system.shoal.inode"  # Described
 PLACES: Final = b"system.shoal.places"  # dict[str, int]: the bytes of a file by pool, or in "metadata"
 QUOTA: Final = b"system.shoal.quota"  # AccountStatus of a directory; see also :func:`quota_of`
+WRITTEN: Final = b"system.shoal.written"  # bool: whether any client has the file open for writing, or may have
 QUOTA_KINDS: Final = {b"user": AccountKind.USER, b"group": AccountKind.GROUP}
 
 

@@ -11,7 +11,7 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.open_files import OpenFiles
-from shoalfs.host.mount_attributes import COMMIT, INODE, PLACES, QUOTA, QUOTA_KINDS, Described
+from shoalfs.host.mount_attributes import COMMIT, INODE, PLACES, QUOTA, QUOTA_KINDS, WRITTEN, Described
 from shoalfs.mds import messages as m
 
 _OF_ACCOUNT: Final = re.compile(re.escape(QUOTA) + rb"\.(user|group)\.([0-9]{1,10})")
@@ -37,6 +37,9 @@ class DerivedAttributes:
             return msgspec.json.encode(Described.of(await self._committed(ino), self._metadata.map))
         if name == PLACES:
             return msgspec.json.encode(await self._places(ino))
+        if name == WRITTEN:
+            await self._files.commit(ino)
+            return msgspec.json.encode(bool((await self._metadata.read(m.FIND_WRITTEN, m.InodeList((ino,)))).body.inos))
         if name == QUOTA:
             return msgspec.json.encode(await self._quota(who, m.Account(m.AccountKind.DIRECTORY, ino)))
         if found := _OF_ACCOUNT.fullmatch(name):

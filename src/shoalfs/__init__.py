@@ -14,10 +14,11 @@ from shoalfs.version import __version__
 if TYPE_CHECKING:
     from shoalfs.client.client import AsyncClient
     from shoalfs.client.connect import connect_async
+    from shoalfs.client.publishing import latest_checkpoint, publish
     from shoalfs.client.shared import Budget
     from shoalfs.client.sync_client import Client, connect
 
-__all__ = ["AsyncClient", "Budget", "Client", "__version__", "connect", "connect_async"]
+__all__ = ["AsyncClient", "Budget", "Client", "__version__", "connect", "connect_async", "latest_checkpoint", "publish"]
 
 _MODULES: Final = {
     "AsyncClient": "client",
@@ -25,6 +26,8 @@ _MODULES: Final = {
     "Client": "sync_client",
     "connect": "sync_client",
     "connect_async": "connect",
+    "latest_checkpoint": "publishing",
+    "publish": "publishing",
 }
 
 sys.meta_path.insert(0, MovedModules())

@@ -15,6 +15,7 @@ USER = 41_000
 RUN = "import runpy, sys\nfor page in sys.argv[1:]: runpy.run_path(page, run_name='__main__')"
 AFTERWARDS = {
     "python.md": "assert type(client._running().client).__name__ == os.environ['EXPECTED_CLIENT']",
+    "checkpoints.md": "assert sorted(os.listdir(run))[1:] == ['latest', 'step-300', 'step-400', 'step-500']",
     "mount.md": """
 assert [sample for batch in loader for sample in batch] == [b"1"]
 save({"step": 1}, "/mnt/shoal/last.pt")
@@ -66,4 +67,4 @@ def test_all_examples_run_as_an_ordinary_user(there):
     if not all(above.stat().st_mode & 0o001 for path in needed for above in path.parents):
         # The interpreter is in root's home. This lets the user read it, but neither write nor connect as root.
         become += ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]
-    run_examples(["python.md", "mount.md", "pytorch.md"], there, "MountClient", *become)
+    run_examples(["python.md", "mount.md", "checkpoints.md", "pytorch.md"], there, "MountClient", *become)

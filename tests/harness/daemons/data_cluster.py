@@ -90,6 +90,14 @@ class DataCluster:
         self.others[point] = self._mount_at(host, point, name)
         return point
 
+    def mount_again(self, name: str) -> Path:
+        """One more mount on the clients' host."""
+        point = self.root / name
+        point.mkdir()
+        self._write(self.hosts.client, name, {"mount": self._mount})
+        self.others[point] = self._mount_at(self.hosts.client, point, name)
+        return point
+
     def _mount_at(self, host: Host, point: Path, name: str) -> subprocess.Popen[bytes]:
         command = [sys.executable, "-m", "shoalfs", "mount", point, "--config", self.config(name)]
         process = start_server(command, self.root / f"{name}.log", namespaces=[f"/run/netns/{host.netns}"])

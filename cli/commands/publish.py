@@ -1,0 +1,55 @@
+"""`shoal publish`: makes a directory that many processes have written a checkpoint."""
+
+from contextlib import nullcontext
+from typing import Annotated
+
+import typer
+
+from shoalfs.base.errors import UserError
+from shoalfs.cli import readable
+from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.output import Format, OutputOption, print_json
+from shoalfs.client import publishing
+from shoalfs.client.adapters.clients import client_path
+from shoalfs.client.checkpoints import WAIT_S
+from shoalfs.client.sync_client import connect
+from shoalfs.process import umask
+from shoalfs.process.progress import say
+
+
+def publish(
+    staged: Annotated[
+        str, typer.Argument(metavar="STAGED", help="The directory that was written: in a mount, or shoal://PATH.")
+    ],
+    final: Annotated[str, typer.Argument(metavar="FINAL", help="Its new name, which must be free.")],
+    keep: Annotated[
+        int | None,
+        typer.Option(min=1, metavar="COUNT", help="Remove all but the last COUNT that were published beside FINAL."),
+    ] = None,
+    expect_files: Annotated[
+        int | None, typer.Option(min=1, metavar="COUNT", help="Refuse a directory with another number of files.")
+    ] = None,
+    wait: Annotated[
+        int, typer.Option(min=0, max=86_400, metavar="SECONDS", help="Wait so long for files that are being written.")
+    ] = int(WAIT_S),
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Make a directory durable, whichever machines wrote it, rename it, and point the symlink `latest` at it. Readers
+    see all of it or nothing. After a failure the command may be repeated."""
+    is_url = staged.startswith("shoal://")
+    if is_url != final.startswith("shoal://"):
+        raise UserError(f"publish: {staged}, {final}: name both in a mount, or both as shoal://PATH")
+    with umask.for_others(), connect(mds or None, config=config, state=state) if is_url else nullcontext() as client:
+        paths = client_path(staged), client_path(final)
+        try:
+            done = publishing.publish(*paths, keep=keep, expect_files=expect_files, wait_s=wait, client=client)
+        except ValueError as error:
+            raise UserError(f"publish: {error}") from error
+    if output is Format.JSON:
+        print_json(done._asdict())
+    else:
+        removed = f"; removed {', '.join(done.removed)}" if done.removed else ""
+        say(f"published {final}: {done.files} files, {readable.size(done.size_bytes)}{removed}")
