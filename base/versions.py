@@ -41,7 +41,8 @@ FIRST_VERSION: Final = 5  # of every store and dump that names none
 INLINE_EXTENTS: Final = Feature("inline-extents", 6)
 LINK_STEPS: Final = Feature("link-steps", 6)
 SCRATCH: Final = Feature("scratch", 7)
-FEATURES: Final[tuple[Feature, ...]] = (INLINE_EXTENTS, LINK_STEPS, SCRATCH)  # of the versions after the first
+SEALED_FILES: Final = Feature("sealed-files", 7)
+FEATURES: Final[tuple[Feature, ...]] = (INLINE_EXTENTS, LINK_STEPS, SCRATCH, SEALED_FILES)  # after the first version
 
 OLDEST_VERSION: Final = FIRST_VERSION
 NEWEST_VERSION: Final = max((feature.version for feature in FEATURES), default=OLDEST_VERSION)

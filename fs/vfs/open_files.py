@@ -88,6 +88,8 @@ class OpenFiles:
                 self._scans.missed(ino)
                 inode, inline = await self._ask_open(who, ino, flags & os.O_ACCMODE)
             file = self._file_table.file(inode)
+            if inode.is_sealed and flags & os.O_ACCMODE != os.O_RDONLY:
+                raise PosixError(errno.EPERM, "the file is sealed")
             coherent = not file.changed_elsewhere(inode) and not file.is_mixed
             is_open = self._handles.holders(ino) > self._opening[ino]
             keep = coherent and (is_open or self._pages.still_good(inode))

@@ -23,6 +23,7 @@ class Storage(enum.IntEnum):
 
 
 NOT_CUT_OFF: Final = -1
+SEAL_XATTR: Final = b"system.shoal.seal"  # setting it, to no value, seals a file that has had no name yet
 
 
 class Inode(Message, frozen=True, gc=False):
@@ -70,6 +71,7 @@ class Inode(Message, frozen=True, gc=False):
     is_marked: bool = False  # the root of a realm only: all below it has its realm
     is_scratch: bool = False  # the top of a scratch tree, or a file that was removed from one: mds/model/scratch.py
     in_cache: bool = False  # created in a cache directory, so every read sets the access time; inherited
+    is_sealed: bool = False  # a regular file whose bytes and size can never change again
 
     @property
     def is_dir(self) -> bool:

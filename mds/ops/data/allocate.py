@@ -13,7 +13,7 @@ from shoalfs.mds.messages import Allocate, AllocateMode, Committed
 from shoalfs.mds.model import extents, holes, killpriv
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.data.commit_extents import check_quotas
-from shoalfs.mds.ops.data.commit_inline import load_file
+from shoalfs.mds.ops.data.commit_inline import load_writable
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
 
@@ -28,7 +28,7 @@ _MODES = (
 
 
 def allocate(txn: Txn, context: Context, request: Allocate) -> Committed:
-    inode = load_file(txn, request.ino)
+    inode = load_writable(txn, request.ino)
     first, end = request.offset_bytes, request.offset_bytes + request.length_bytes
     if request.mode not in _MODES:
         raise PosixError(errno.EOPNOTSUPP)

@@ -20,13 +20,13 @@ from shoalfs.mds.messages import Cloned, CloneRange, Extent, Inode, Storage
 from shoalfs.mds.model import extents, holes, inline, killpriv, quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.data.commit_extents import check_quotas
-from shoalfs.mds.ops.data.commit_inline import load_file
+from shoalfs.mds.ops.data.commit_inline import load_file, load_writable
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
 
 def clone_range(txn: Txn, context: Context, request: CloneRange) -> Cloned:
-    source, target = load_file(txn, request.source), load_file(txn, request.ino)
+    source, target = load_file(txn, request.source), load_writable(txn, request.ino)
     length = _length(request, source)
     if length == 0:
         return Cloned(target, 0)

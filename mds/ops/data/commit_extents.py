@@ -33,7 +33,7 @@ from shoalfs.mds.messages import CommitExtents, Committed, Extent, Inode, Pool, 
 from shoalfs.mds.model import extents, inline, killpriv, quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.chunk_ranges import reserved_by
-from shoalfs.mds.ops.data.commit_inline import load_file
+from shoalfs.mds.ops.data.commit_inline import load_writable
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import Bounds
 from shoalfs.mds.store.context import Context
@@ -44,7 +44,7 @@ Range = tuple[int, int]
 
 
 def commit_extents(txn: Txn, context: Context, request: CommitExtents) -> Committed:
-    inode = load_file(txn, request.ino)
+    inode = load_writable(txn, request.ino)
     inline_bytes = _check_layout(txn, inode, request)
     base_bytes = inode.size_bytes if request.append else 0
     placed = [msgspec.structs.replace(e, offset_bytes=e.offset_bytes + base_bytes) for e in request.extents]

@@ -17,7 +17,7 @@ from shoalfs.mds.store.txn import ReadTxn, Txn
 
 
 def commit_inline(txn: Txn, context: Context, request: CommitInline) -> Committed:
-    inode = load_file(txn, request.ino)
+    inode = load_writable(txn, request.ino)
     if inode.storage is not Storage.INLINE:
         raise LayoutConflict("the file has moved to chunks")
     before = inline.load(txn, inode.ino)
@@ -38,8 +38,16 @@ def commit_inline(txn: Txn, context: Context, request: CommitInline) -> Committe
     return Committed(written, first_bytes, inode.data_version)
 
 
+def load_writable(txn: ReadTxn, ino: InodeId) -> Inode:
+    """As :func:`load_file`, to change its bytes. Raises EPERM, too."""
+    inode = load_file(txn, ino)
+    if inode.is_sealed:
+        raise PosixError(errno.EPERM, "the file is sealed")
+    return inode
+
+
 def load_file(txn: ReadTxn, ino: InodeId) -> Inode:
-    """The regular file to write to. Raises ESTALE, EISDIR, EINVAL."""
+    """A regular file. Raises ESTALE, EISDIR, EINVAL."""
     inode = inodes.load(txn, ino)
     if not inode.is_file:
         raise PosixError(errno.EISDIR if inode.is_dir else errno.EINVAL)

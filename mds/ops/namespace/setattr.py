@@ -109,6 +109,8 @@ def _check_size(request: SetAttr, inode: Inode) -> None:
         raise PosixError(errno.EISDIR)
     if not inode.is_file or request.size_bytes < 0:
         raise PosixError(errno.EINVAL)
+    if inode.is_sealed:
+        raise PosixError(errno.EPERM, "the file is sealed")
     if not request.by_handle:
         permission.check(request.who, inode, permission.WRITE)
     if request.size_bytes > FILE_SIZE_BYTES_MAX:

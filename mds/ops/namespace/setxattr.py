@@ -6,9 +6,10 @@ from typing import Final
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import KIB, XATTR_VALUE_BYTES_MAX
+from shoalfs.base.versions import SEALED_FILES
 from shoalfs.mds.cluster import map_store
-from shoalfs.mds.messages import ACL_NAMES, Entry, Inode, SetXattr, XattrFlags
-from shoalfs.mds.model import acl_xattr, layout, xattr
+from shoalfs.mds.messages import ACL_NAMES, SEAL_XATTR, Entry, Inode, SetXattr, XattrFlags
+from shoalfs.mds.model import acl_xattr, layout, permission, xattr
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.access import roster
 from shoalfs.mds.store import keys
@@ -22,6 +23,8 @@ def setxattr(txn: Txn, context: Context, request: SetXattr) -> Entry:
     own_flags = XattrFlags.KEEP_CTIME if layout.is_layout(request.name) else XattrFlags.ANY
     if request.flags & ~int(XattrFlags.CREATE | XattrFlags.REPLACE | own_flags):
         raise PosixError(errno.EINVAL)
+    if request.name == SEAL_XATTR and SEALED_FILES.is_in(context.cluster_version):
+        return _seal(txn, context, request)
     xattr.check_name(request.name)
     if len(request.value) > XATTR_VALUE_BYTES_MAX:
         raise PosixError(errno.E2BIG)
@@ -50,6 +53,15 @@ def setxattr(txn: Txn, context: Context, request: SetXattr) -> Entry:
         context.check_growth()
     txn.put(key, request.value)
     return Entry(inodes.store_changed(txn, inode, context.now_ns, xattr_bytes=xattr_bytes))
+
+
+def _seal(txn: Txn, context: Context, request: SetXattr) -> Entry:
+    """Only before the first name: then no other client has the file open for writing."""
+    inode = inodes.load(txn, request.ino)
+    permission.check_owner(request.who, inode)
+    if request.value or not (inode.linkable or inode.is_sealed):
+        raise PosixError(errno.EINVAL, "only a file from O_TMPFILE can be sealed, before it is linked")
+    return Entry(inodes.store_if_changed(txn, inode, context.now_ns, is_sealed=True))
 
 
 def _fits_apart(txn: Txn, context: Context, inode: Inode, name: bytes, xattr_bytes: int) -> bool:
