@@ -160,7 +160,7 @@ def find_cluster(target: Target, root: str, config: str | None, state: str | Non
         config = config or (None if nodes or mount or state else os.environ.get("SHOAL_CONFIG"))
         reach = locate(nodes, config, state or os.environ.get("SHOAL_STATE"), mount)
         known = reach.mds
-        return Cluster(reach.mds, reach.cluster_id, reach.carriers()), root
+        return Cluster(reach.mds, reach.cluster_id, reach.carriers(), os.environ.get("SHOAL_CACHE", reach.cache)), root
     except (UserError, PermissionError) as error:
         raise _NotAdmitted(str(error), known) from error
 

@@ -39,6 +39,7 @@ class Reach:
     transport: str = "tcp"
     machine: MachineFiles | None = None  # if this machine has joined it
     fabric: Fabric = ANY_FABRIC
+    cache: str = ""  # mount.cache
 
     def carriers(self) -> "Carriers":
         """The carriers that may be used. Raises UserError if a TLS file is missing or invalid."""
@@ -75,7 +76,15 @@ def locate(mds: list[str] | None, config: str | None, state: str | None, mount: 
         nodes = tuple(map(str, known or (file.mds.listen,)))
     else:
         return _of_state(StateDir(state))
-    return Reach(nodes, file.cluster.id_bytes, file.tls, file.net.transport, file.cluster.files, file.net.fabric)
+    return Reach(
+        nodes,
+        file.cluster.id_bytes,
+        file.tls,
+        file.net.transport,
+        file.cluster.files,
+        file.net.fabric,
+        file.mount.cache,
+    )
 
 
 def call(reach: Reach, work: "Callable[[Operator], Awaitable[T]]") -> T:

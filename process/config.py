@@ -236,6 +236,15 @@ class MountTable(_Table, frozen=True, kw_only=True):
     """Memory for written data that is not stored yet. Writers block when it is full."""
     cache_bytes: ByteSize = ByteSize(READ_CACHE_BYTES_DEFAULT)
     """Memory for the read cache and read-ahead. Small files that were just written use at most a quarter of it."""
+    cache: str = ""
+    """Directory on a local disk for a cache of chunks, which outlasts restarts and is shared by the clients that name
+    it (docs/guide/node_cache.md). Empty: none."""
+    cache_size: ByteSize | None = None
+    """Disk space for `cache`. Required with it."""
+    cache_idle_ms: Annotated[int, Meta(ge=1_200_000)] = 21_600_000
+    """A full `cache` replaces only chunks that were not read for this long. Make it longer than two epochs."""
+    cache_group: str = ""
+    """File from `shoal cache group`. The caches that have it fetch each chunk once for all of them."""
     memory: ByteSize | None = None
     """Limit for the total memory of the mount, at least 256MiB. It lowers `dirty_bytes`, `cache_bytes` and the sizes of
     all internal tables (docs/operations/holder.md). Not set: no limit."""
@@ -278,6 +287,14 @@ class MountTable(_Table, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         if self.memory is not None and self.memory < MOUNT_MEMORY_BYTES_MIN:
             raise ValueError("memory: expected 256MiB or more")
+        if (self.cache or self.cache_size or self.cache_group) and not (self.cache and self.cache_size):
+            raise ValueError("cache and cache_size are needed together")
+        if self.cache and not (
+            self.cache.startswith("/") and len(self.cache.encode(errors="replace")) <= 80
+        ):  # it has a socket
+            raise ValueError("cache: expected an absolute path of at most 80 bytes")
+        if self.cache_group and not self.cache_group.startswith("/"):
+            raise ValueError("cache_group: expected an absolute path")
 
 
 class TlsTable(_Table, frozen=True, kw_only=True):

@@ -76,6 +76,9 @@ class GetChunk(Message, frozen=True):
     length_bytes: int
     permit: bytes = b""
     may_be_unverified: bool = False
+    chunk_bytes: int = 0  # this and the hash: for a cache, which has no other way to know them
+    chunk_hash: bytes = b""
+    relay: str = ""  # between caches: the address of the one that asks
 
 
 class ChunkRead(Message, frozen=True):
@@ -104,6 +107,7 @@ class GetChunks(Message, frozen=True):
     target: TargetId
     chunks: tuple[ChunkId, ...]
     permits: tuple[bytes, ...] = ()  # of a restricted client, one for each chunk
+    wanted: tuple[Wanted, ...] = ()  # for a cache: the same chunks
 
 
 class FoundChunk(Message, frozen=True):

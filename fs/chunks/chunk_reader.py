@@ -12,7 +12,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import repeat, takewhile
-from typing import Final, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 import trio
 
@@ -39,6 +39,9 @@ from shoalfs.fs.chunks.failed_targets import ANSWERS, FailedTargets
 from shoalfs.fs.chunks.placement import Placement
 from shoalfs.mds.messages import OBJECT_STORE, Extent, Target
 
+if TYPE_CHECKING:
+    from shoalfs.chunkserver.client.node_cache import NodeCache
+
 GET_BYTES_MAX: Final = CHUNK_BYTES_DEFAULT  # a request costs as much as moving a MiB; a mount reads less at a time
 _BATCHES_IN_FLIGHT: Final = 3  # to one target: its disk reads one while it sends another, and a third is verified here
 
@@ -61,6 +64,7 @@ class ChunkReader:
         self, metadata: Metadata, chunks: Chunks, bad: BadReplicaReports, counters: Counter[str], cache: BlockCache
     ) -> None:
         self.cache = cache
+        self.node_cache: NodeCache | None = None  # on this machine's disk: asked before any target
         self.cold = ColdReads(cache.limit_bytes)
         self._bad = bad
         self._metadata = metadata
@@ -156,6 +160,16 @@ class ChunkReader:
         flight.landed.set()
 
     async def _get_many(self, target: TargetId, pieces: list[Piece]) -> list[memoryview | ShoalError]:
+        if self.node_cache is None:
+            return await self._ask_many(target, pieces)
+        async with self._slots:
+            found = await self.node_cache.get_many(target, [Wanted(piece.chunk, *piece[2:]) for piece in pieces])
+        self._counters["node_cache_bytes"] += sum(len(data) for data in found if data is not None)
+        rest = [piece for piece, data in zip(pieces, found, strict=True) if data is None]
+        asked = iter(await self._ask_many(target, rest) if rest else ())
+        return [next(asked) if data is None else data for data in found]
+
+    async def _ask_many(self, target: TargetId, pieces: list[Piece]) -> list[memoryview | ShoalError]:
         """Send one GET_MANY request. An error of a single chunk is recorded as an error of a GET would be."""
         found = self._current().target(target)
         if found is None:
@@ -303,6 +317,11 @@ class ChunkReader:
     async def _ask(self, target: Target, piece: Piece, offset: int, length: int) -> memoryview:
         """Fetch a range of a piece from one target. Raises its error, which is recorded."""
         async with self._slots_of(target):
+            if self.node_cache is not None:
+                cached = await self.node_cache.get(target.id, Wanted(piece.chunk, *piece[2:]), offset, length)
+                if cached is not None:
+                    self._counters["node_cache_bytes"] += length
+                    return cached
             try:
                 data = await self._chunks.get(
                     target,

@@ -68,10 +68,11 @@ class FileTable:
         self._crowded = trio.Event()
         self._cache = BlockCache(budget.cache_bytes, SPENT_RUNS_MAX if has_page_cache else None)
         written = self._cache if has_page_cache else None
+        self.reader = ChunkReader(metadata, chunks, self._bad_replicas, self.counters, self._cache)
         self._services = Services(
             metadata=metadata,
             writer=ChunkWriter(metadata, chunks, self._bad_replicas, self.counters, replication, written),
-            reader=ChunkReader(metadata, chunks, self._bad_replicas, self.counters, self._cache),
+            reader=self.reader,
             budget=self._write_back.budget,
             counters=self.counters,
             wrote=self._wrote,

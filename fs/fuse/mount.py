@@ -173,7 +173,7 @@ async def run(
             end.defer()  # what the predecessor has left is committed first
         with place as previous:
             async with connect(
-                Cluster(options.metadata, options.cluster_id, carriers),
+                Cluster(options.metadata, options.cluster_id, carriers, options.table.cache),
                 name,
                 f"{name}:{options.mountpoint[-_LABEL_CHARS:]}",
                 handles,

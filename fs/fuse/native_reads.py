@@ -197,7 +197,7 @@ class NativeReads:
         if self._placement.epoch != self._metadata.map.epoch:
             self._placement = Placement(self._metadata.map)
         pieces = await self._locate(extents)
-        if pieces is None and may_be_remote:
+        if pieces is None and may_be_remote and self._files.reader.node_cache is None:
             pieces = [piece for piece in map(self._at_server, extents) if piece is not None]
         inode = self._unchanging(ino)
         if not pieces or inode is None or inode.data_version != version:

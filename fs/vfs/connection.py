@@ -15,6 +15,7 @@ from shoalfs.base.errors import PeerUnreachable
 from shoalfs.base.limits import DIAL_TIMEOUT_MS
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.local_reads import LocalReads
+from shoalfs.chunkserver.client.node_cache import CachePaths, NodeCache
 from shoalfs.fs.base.interfaces import Chunks
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.vfs.parts import Parts
@@ -47,6 +48,7 @@ class Cluster:
     nodes: tuple[str, ...]
     id: bytes
     carriers: Carriers
+    cache: str = ""  # the directory of this machine's cache of chunks
 
 
 class Dispatcher:
@@ -107,6 +109,8 @@ async def connect(
     ):
         chunks = ChunkClient(network, session.permits)
         calls.parts = parts = make_parts(session, chunks)
+        if cluster.cache:
+            parts.core.files.reader.node_cache = NodeCache(CachePaths(cluster.cache), network, session.permits)
         async with chunks.reading_locally(parts.core.files.counters, has_page_cache=parts.has_page_cache) as local:
             yield Connection(parts, local, partial(_greeted, cluster.carriers, hello, calls.service))
 

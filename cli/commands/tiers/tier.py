@@ -15,9 +15,9 @@ from shoalfs.cli.options import ConfigOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_line, print_name, print_rows
 from shoalfs.cli.readable import size
 from shoalfs.client.tiers import Tiers
-from shoalfs.host import mountinfo, usable_mounts
+from shoalfs.host import cache_warmup, mountinfo, usable_mounts
 from shoalfs.host.mount_attributes import places_below
-from shoalfs.process.progress import Meter, say
+from shoalfs.process.progress import BYTES, Meter, say
 from shoalfs.tiers.cluster import ConnectedCluster, with_cluster
 from shoalfs.tiers.movement import Movement, MoveResult, places, warm_pool
 from shoalfs.tiers.path_list import read_paths
@@ -114,6 +114,9 @@ def warmup(
     check: Annotated[
         bool, typer.Option("--check", help="Only show how much data is still cold, with exit code 1 if any is.")
     ] = False,
+    cache: Annotated[
+        bool, typer.Option("--cache", help="Fill the mount's cache on this machine's disk instead.")
+    ] = False,
     rate: RateOption = "0",
     wait: WaitOption = "10m",
     config: ConfigOption = None,
@@ -124,6 +127,13 @@ def warmup(
     named = [*(paths or ()), *(() if listed is None else read_paths(listed))]
     if not named:
         raise UserError("warmup: name a PATH, or a list of them with --from")
+    if cache:
+        if check or size_of(rate):
+            raise UserError("warmup: --cache takes neither --check nor --rate: see `shoal cache status`")
+        with Meter("reading", BYTES) as meter:
+            cache_warmup.warm(named, meter.advance)
+        print_line(f"read {size(meter.done)}; `shoal cache status DIR` shows what the cache has kept")
+        return
     work = partial(_move, pool=None, bytes_per_s=size_of(rate), retry_s=seconds(wait))
     if not check:
         print_result(with_cluster(named, config, state, work), "brought back")

@@ -1,0 +1,293 @@
+"""CacheService: answers GET and GET_MANY from the disk, from the responsible cache of the group, or from a chunkserver.
+
+A miss fetches the whole chunk, once however many wait for it. A request of a peer is never passed on to a third cache,
+so no requests wait for each other in a circle.
+
+A request must have the hash of its chunk, which only the leader gives out, to clients that may read the file. No cache
+uses its machine's rights for another: if it lacks what a peer wants, it has that peer fetch the chunk (RELAY).
+"""
+
+import logging
+import math
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import filterfalse, islice, takewhile
+from typing import Final
+
+import trio
+from msgspec.structs import replace
+
+from shoalfs.base.buffers import Payload
+from shoalfs.base.checksum import CHUNK_HASH_BYTES
+from shoalfs.base.errors import (
+    BadMessage,
+    ChunkCorrupt,
+    ChunkMissing,
+    ShoalError,
+    TargetFull,
+    UserError,
+    wire_code,
+)
+from shoalfs.base.limits import CHUNK_BYTES_MAX, COLD_GET_TIMEOUT_MS, GET_MANY_BYTES_MAX, GET_MANY_CHUNKS_MAX
+from shoalfs.base.method import Method, Nothing
+from shoalfs.chunkserver.cache.peers import ranked, seed_of
+from shoalfs.chunkserver.cache.store import CacheStore
+from shoalfs.chunkserver.client.cache_messages import CACHE_CLEAR, CACHE_STATUS, RELAY, CacheStatus
+from shoalfs.chunkserver.client.messages import (
+    GET,
+    GET_MANY,
+    ChunkRead,
+    ChunksRead,
+    FoundChunk,
+    GetChunk,
+    GetChunks,
+    Wanted,
+)
+from shoalfs.chunkserver.client.node_cache import Blocks, blocks_around, cut_many
+from shoalfs.chunkserver.forwarder import Addresses
+from shoalfs.transport.rpc.client_pool import Network
+from shoalfs.transport.rpc.service import Call, Service
+
+log: Final = logging.getLogger("shoal.cache.service")
+
+_FILLS_MAX: Final = 16  # at a time from peers, and as many from chunkservers
+_OTHERS_SHARE: Final = 0.5  # a cache that is fuller keeps only the chunks that it is responsible for
+_PEER_MS: Final = 6_000
+_PEERS_TRIED: Final = 2  # for one chunk
+_ABSENT_S: Final = 2.0  # a peer that refused is left out this long: it may be starting
+_SILENT_S: Final = 60.0  # likewise, one that took a second or more to fail
+
+
+@dataclass(slots=True)
+class _Fill:
+    ended: trio.Event = field(default_factory=trio.Event)
+    whole: Blocks | None = None
+    is_admitted: bool = False
+
+
+class CacheService:
+    """``local`` serves this machine, ``remote`` the group. Fills run in ``background``, and outlast their requests."""
+
+    def __init__(self, store: CacheStore, cluster: Network, targets: Addresses, background: trio.Nursery) -> None:
+        self._store = store
+        self._cluster = self._group = cluster
+        self._targets = targets
+        self._background = background
+        self._own = ""
+        self._full_until = -math.inf
+        self._seeds: dict[str, int] = {}
+        self._avoided: dict[str, float] = {}
+        self._fills: dict[Wanted, _Fill] = {}
+        self._asked: list[GetChunk] = []  # of peers, now
+        self._peer_slots, self._origin_slots = trio.CapacityLimiter(_FILLS_MAX), trio.CapacityLimiter(_FILLS_MAX)
+        self._counts: Counter[str] = Counter()
+        self.local, self.remote = Service(), Service()
+        self.local.add(GET, partial(self._answer, is_peer=False))
+        self.local.add(GET_MANY, self._answer_many)
+        self.local.add(CACHE_STATUS, self._status)
+        self.local.add(CACHE_CLEAR, self._clear)
+        self.remote.add(GET, partial(self._answer, is_peer=True))
+        self.remote.add(RELAY, self._relay)
+
+    def join(self, network: Network, own: str, addresses: Sequence[str]) -> None:
+        self._group, self._own, self._seeds = network, own, {address: seed_of(address) for address in addresses}
+
+    # --- requests ----------------------------------------------------------------------------------------------------
+
+    async def _answer(
+        self, call: Call, request: GetChunk, payload: memoryview, *, is_peer: bool
+    ) -> tuple[ChunkRead, Payload]:
+        _check(request)
+        if request.relay not in (self._seeds if is_peer else [""]):
+            raise BadMessage("the request names no cache of this group")
+        blocks = await self._get(request, [] if is_peer else self._peers_for(request))
+        self._counts["to_peers"] += len(blocks.data) if is_peer else 0
+        return ChunkRead(blocks_around(request)[1], request.chunk_bytes, blocks.hashes), blocks.data
+
+    async def _answer_many(self, call: Call, request: GetChunks, payload: memoryview) -> tuple[ChunksRead, Payload]:
+        wanted = request.wanted
+        if len(wanted) > GET_MANY_CHUNKS_MAX or sum(one.chunk_bytes for one in wanted) > GET_MANY_BYTES_MAX:
+            raise BadMessage("too many chunks or bytes for one request")
+        if tuple(one.chunk for one in wanted) != request.chunks or len(request.permits) not in (0, len(wanted)):
+            raise BadMessage("a cache needs the size and the hash of each chunk")
+        gets = [
+            _check(GetChunk(request.target, one.chunk, 0, one.chunk_bytes, permit, False, *one[1:]))
+            for one, permit in zip(wanted, request.permits or [b""] * len(wanted), strict=True)
+        ]
+        found = await (self._get_each(gets) if self._seeds else self._fill_together(request))
+        missing = FoundChunk(code=wire_code(ChunkMissing()))
+        results = tuple(missing if one is None else FoundChunk(len(one.data), one.hashes) for one in found)
+        return ChunksRead(results), [one.data for one in found if one is not None]
+
+    async def _relay(self, call: Call, request: GetChunk, payload: memoryview) -> tuple[ChunkRead, Payload]:
+        own = next((one for one in self._asked if blocks_around(one)[0] == blocks_around(request)[0]), None)
+        whole = None if own is None else await self._from_chunkserver(_whole(own))
+        if whole is None:
+            raise ChunkMissing(f"this cache did not ask for chunk {request.chunk:#x}, or did not get it")
+        self._counts["to_peers"] += len(whole.data)
+        return ChunkRead(0, request.chunk_bytes, whole.hashes), whole.data
+
+    async def _status(self, call: Call, request: Nothing, payload: memoryview) -> CacheStatus:
+        counts = (self._counts[name] for name in ("from_chunkservers", "from_peers", "to_peers"))
+        return CacheStatus(self._store.used_bytes, self._store.limit_bytes, max(0, len(self._seeds) - 1), *counts)
+
+    async def _clear(self, call: Call, request: Nothing, payload: memoryview) -> CacheStatus:
+        await trio.to_thread.run_sync(self._store.clear)
+        return await self._status(call, request, payload)
+
+    # --- filling -----------------------------------------------------------------------------------------------------
+
+    async def _get(self, request: GetChunk, peers: list[str]) -> Blocks:
+        """Raises TargetFull if asking for other chunks is of no use either, else ChunkMissing."""
+        wanted, start, stop = blocks_around(request)
+        fill = self._fills.get(wanted)
+        if fill is None:
+            if blocks := await trio.to_thread.run_sync(self._store.read, wanted, start, stop):
+                return blocks
+            if wanted not in self._fills:
+                self._fills[wanted] = _Fill()
+                self._background.start_soon(self._fill, _whole(request), peers)
+            fill = self._fills[wanted]
+        await fill.ended.wait()
+        if fill.whole is not None:
+            return Blocks(fill.whole.data[start:stop], fill.whole.hashes)
+        if not fill.is_admitted and (blocks := await self._from_peers(request, peers)):
+            return blocks
+        if fill.is_admitted or self._seeds:
+            raise ChunkMissing(f"the cache did not get chunk {request.chunk:#x}")
+        raise TargetFull("the cache is full")
+
+    async def _fill(self, request: GetChunk, peers: list[str]) -> None:
+        wanted = blocks_around(request)[0]
+        fill = self._fills[wanted]
+
+        def prepare() -> None:
+            fill.whole = self._store.read(*blocks_around(request))  # another fill may have ended since the miss
+            fill.is_admitted = fill.whole is None and self._store.reserve(wanted, _OTHERS_SHARE if peers else 1)
+
+        async with self._peer_slots if peers else self._origin_slots:
+            await trio.to_thread.run_sync(prepare)
+            if fill.is_admitted:
+                if request.relay:
+                    fill.whole = await self._from_peer(request.relay, RELAY, request)
+                else:
+                    fill.whole = await self._from_peers(request, peers) or await self._from_chunkserver(request)
+                await trio.to_thread.run_sync(self._store.settle, wanted, fill.whole)
+        del self._fills[wanted]
+        fill.ended.set()
+
+    async def _get_each(self, requests: list[GetChunk]) -> list[Blocks | None]:
+        found: list[Blocks | None] = [None] * len(requests)
+
+        async def get(index: int) -> None:
+            with suppress(ChunkMissing):
+                found[index] = await self._get(requests[index], self._peers_for(requests[index]))
+
+        async with trio.open_nursery() as nursery:
+            for index in range(len(requests)):
+                nursery.start_soon(get, index)
+        return found
+
+    async def _fill_together(self, request: GetChunks) -> list[Blocks | None]:
+        """The client has looked on the disk, and small chunks are cheaper to fetch twice than one by one."""
+        store, wanted = self._store, request.wanted
+
+        def keep(found: list[Blocks | None]) -> bool:
+            for one, whole in zip(wanted, found, strict=True):
+                if whole is not None and store.read(one, 0, one.chunk_bytes) is None:
+                    if not store.reserve(one, 1):
+                        return False
+                    store.settle(one, whole)
+            return True
+
+        if trio.current_time() < self._full_until:
+            raise TargetFull("the cache is full")
+        async with self._origin_slots:
+            try:
+                address = await self._targets.of(request.target)
+                found = cut_many(wanted, *await self._cluster.call(address, GET_MANY, replace(request, wanted=())))
+            except (ShoalError, UserError) as error:
+                self._targets.doubt(request.target)
+                raise ChunkMissing(str(error)) from None
+            self._counts["from_chunkservers"] += sum(len(one.data) for one in found if one)
+            if not await trio.to_thread.run_sync(keep, found):
+                self._full_until = trio.current_time() + _ABSENT_S
+        return found
+
+    # --- fetching ----------------------------------------------------------------------------------------------------
+
+    def _peers_for(self, request: GetChunk) -> list[str]:
+        """Those that rank before this cache."""
+        before = takewhile(lambda peer: peer != self._own, ranked(request.chunk, self._seeds))
+        return list(islice(filterfalse(self._is_avoided, before), _PEERS_TRIED))
+
+    def _is_avoided(self, peer: str) -> bool:
+        return trio.current_time() < self._avoided.get(peer, -math.inf)
+
+    async def _from_peers(self, request: GetChunk, peers: list[str]) -> Blocks | None:
+        passed = replace(request, permit=b"", relay=self._own)
+        self._asked.append(request)
+        try:
+            for peer in filterfalse(self._is_avoided, peers):
+                if (blocks := await self._from_peer(peer, GET, passed)) or not self._is_avoided(peer):
+                    return blocks
+            return None
+        finally:
+            self._asked.remove(request)
+
+    async def _from_peer(self, peer: str, method: Method[GetChunk, ChunkRead], request: GetChunk) -> Blocks | None:
+        began = trio.current_time()
+        try:
+            blocks = _verified(request, *await self._group.call(peer, method, request, timeout_ms=_PEER_MS))
+        except ChunkMissing:
+            return None
+        except (ShoalError, UserError) as error:
+            if peer not in self._avoided:
+                log.warning("the cache at %s is left out until it answers: %s", peer, error)
+            now = trio.current_time()
+            self._avoided[peer] = now + (_ABSENT_S if now - began < 1 else _SILENT_S)
+            return None
+        self._avoided.pop(peer, None)
+        self._counts["from_peers"] += len(blocks.data)
+        return blocks
+
+    async def _from_chunkserver(self, request: GetChunk) -> Blocks | None:
+        """None: the client asks the target itself, and reports what is wrong with it."""
+        plain = GetChunk(request.target, request.chunk, 0, request.chunk_bytes, request.permit)
+        try:
+            address = await self._targets.of(request.target)
+            blocks = _verified(request, *await self._cluster.call(address, GET, plain, timeout_ms=COLD_GET_TIMEOUT_MS))
+        except (ShoalError, UserError) as error:
+            log.debug("chunk %#x did not come from target %d: %s", request.chunk, request.target, error)
+            self._targets.doubt(request.target)
+            return None
+        self._counts["from_chunkservers"] += len(blocks.data)
+        return blocks
+
+
+def _check(request: GetChunk) -> GetChunk:
+    if len(request.chunk_hash) != CHUNK_HASH_BYTES or not 0 <= request.chunk < 1 << 64:
+        raise BadMessage("a cache needs the number and the hash of the chunk")
+    if (
+        not 0
+        <= request.offset_bytes
+        < request.offset_bytes + request.length_bytes
+        <= request.chunk_bytes
+        <= CHUNK_BYTES_MAX
+    ):
+        raise BadMessage("the range is not in the chunk")
+    return request
+
+
+def _whole(request: GetChunk) -> GetChunk:
+    return replace(request, offset_bytes=0, length_bytes=request.chunk_bytes)
+
+
+def _verified(request: GetChunk, reply: ChunkRead, payload: memoryview) -> Blocks:
+    blocks = Blocks(payload, reply.block_hashes)
+    if not blocks.are_of(*blocks_around(request)):
+        raise ChunkCorrupt(f"chunk {request.chunk:#x} came damaged")
+    return blocks

@@ -1,0 +1,179 @@
+"""NodeCache: a client's side of the cache on its machine's disk.
+
+A chunk is one file: its bytes, then its block checksums. Clients read these files themselves, and ask the cache server
+for what is missing. Nothing is believed before it matches the hash in the extent, and no failure of the cache is an
+error: the caller asks the chunkserver instead.
+"""
+
+import logging
+import math
+import os
+import stat
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import trio
+
+from shoalfs.base.checksum import BLOCK_HASH_BYTES, block_count, damaged_block, hashes_fit
+from shoalfs.base.errors import ChunkMissing, DeadlineExceeded, ShoalError, TargetFull, UserError
+from shoalfs.base.ids import TargetId
+from shoalfs.base.limits import BLOCK_BYTES
+from shoalfs.chunkserver.client.messages import GET, GET_MANY, ChunksRead, GetChunk, GetChunks, Wanted
+from shoalfs.mds.client.permits import Permits
+from shoalfs.transport.rpc.client_pool import Network
+
+log: Final = logging.getLogger("shoal.node_cache")
+
+TOUCH_S: Final = 600  # a reader sets the time of a file that is older: the server evicts by it
+_ANSWER_MS: Final = 15_000
+_PAUSE_S: Final = 1.0  # without requests, after the server was full or absent
+_HUNG_PAUSE_S: Final = 120.0  # after it or its disk did not answer
+
+
+class CachePaths:
+    """What lies in the directory that the option ``cache`` names."""
+
+    def __init__(self, directory: str) -> None:
+        self.top = os.path.join(directory, "shoal-cache")
+        self.chunks = f"{self.top}/chunks"
+        self.address = f"unix:{self.top}/socket"
+        self.server_lock = f"{self.top}/server.lock"
+        self.mounts_lock = f"{self.top}/mounts.lock"
+        self.log = f"{self.top}/server.log"
+
+    def file_of(self, wanted: Wanted) -> str:
+        """The hash keeps the fragments of a chunk apart, and chunks of other clusters."""
+        return f"{self.chunks}/{wanted.chunk_hash[0]:02x}/{wanted.chunk:016x}-{wanted.chunk_hash.hex()}"
+
+    def is_private(self) -> bool:
+        """Checksums find accidents only, so the files and the socket of another user are not used."""
+        try:
+            found = os.lstat(self.top)
+        except OSError:
+            return False
+        return found.st_uid == os.geteuid() and stat.S_ISDIR(found.st_mode) and not found.st_mode & 0o077
+
+    def prepare(self) -> None:
+        """Make the directory. Raises OSError, and UserError if another user could put chunks there or read them."""
+        os.makedirs(self.top, 0o700, exist_ok=True)
+        if not self.is_private():
+            raise UserError(f"cache: {self.top}: not a directory of this user alone: remove it, or name another cache")
+
+
+class Blocks(NamedTuple):
+    """Whole blocks of a chunk, and the checksums of all its blocks."""
+
+    data: memoryview
+    hashes: bytes
+
+    def are_of(self, wanted: Wanted, start: int, stop: int) -> bool:
+        return (
+            len(self.data) == stop - start
+            and hashes_fit(self.hashes, wanted.chunk_bytes, wanted.chunk_hash)
+            and damaged_block(self.data, self.hashes, start // BLOCK_BYTES) is None
+        )
+
+
+def blocks_around(request: GetChunk) -> tuple[Wanted, int, int]:
+    """The chunk of a request to a cache, and where its answer begins and ends."""
+    start, end = request.offset_bytes // BLOCK_BYTES * BLOCK_BYTES, request.offset_bytes + request.length_bytes
+    wanted = Wanted(request.chunk, request.chunk_bytes, request.chunk_hash)
+    return wanted, start, min(block_count(end) * BLOCK_BYTES, request.chunk_bytes)
+
+
+def read_file(paths: CachePaths, wanted: Wanted, start: int, stop: int) -> Blocks | None:
+    """None: the file is missing, unreadable or damaged. Blocks the thread."""
+    try:
+        with open(paths.file_of(wanted), "rb", buffering=0) as file:
+            hashes = os.pread(file.fileno(), block_count(wanted.chunk_bytes) * BLOCK_HASH_BYTES, wanted.chunk_bytes)
+            blocks = Blocks(memoryview(os.pread(file.fileno(), stop - start, start)), hashes)
+            with suppress(OSError):  # a disk that has become read-only still serves
+                if abs(time.time() - os.fstat(file.fileno()).st_mtime) > TOUCH_S:
+                    os.utime(file.fileno())
+    except OSError:
+        return None
+    return blocks if blocks.are_of(wanted, start, stop) else None
+
+
+def cut_many(wanted: Sequence[Wanted], reply: ChunksRead, payload: memoryview) -> list[Blocks | None]:
+    """The verified chunks of an answer to GET_MANY, each in memory of its own."""
+    found: list[Blocks | None] = [None] * len(wanted)
+    start = 0
+    for index, (one, result) in enumerate(zip(wanted, reply.chunks, strict=False)):
+        if not result.code:
+            blocks = Blocks(memoryview(bytes(payload[start : start + result.chunk_bytes])), result.block_hashes)
+            found[index] = blocks if blocks.are_of(one, 0, one.chunk_bytes) else None
+            start += result.chunk_bytes
+    return found
+
+
+class NodeCache:
+    def __init__(self, paths: CachePaths, network: Network, permits: Permits) -> None:
+        self.chunks, self.address = paths.chunks, paths.address
+        self._paths = paths
+        self._network = network
+        self._permits = permits
+        self._asks_at = self._reads_at = -math.inf
+        self._last_failure = ""
+        self._threads = trio.CapacityLimiter(16)  # its own: those at a hanging disk never return
+
+    @property
+    def takes_misses(self) -> bool:
+        """Whether the server is worth asking now."""
+        return trio.current_time() >= self._asks_at
+
+    async def get(self, target: TargetId, wanted: Wanted, offset_bytes: int, length_bytes: int) -> memoryview | None:
+        """Exactly this range of a chunk that ``target`` has."""
+        permit = self._permits.of(wanted.chunk)
+        request = GetChunk(target, wanted.chunk, offset_bytes, length_bytes, permit, False, *wanted[1:])
+        _, start, stop = blocks_around(request)
+        (blocks,) = await self._read([(wanted, start, stop)])
+        if blocks is None and self.takes_misses:
+            try:
+                body, payload = await self._network.call(self.address, GET, request, timeout_ms=_ANSWER_MS)
+            except (ShoalError, UserError) as error:
+                self._failed(error)
+            else:
+                came = Blocks(payload, body.block_hashes)
+                blocks = came if came.are_of(wanted, start, stop) else None
+        return None if blocks is None else blocks.data[offset_bytes - start :][:length_bytes].toreadonly()
+
+    async def get_many(self, target: TargetId, wanted: Sequence[Wanted]) -> list[memoryview | None]:
+        """Whole chunks, within the limits of GET_MANY."""
+        found = await self._read([(one, 0, one.chunk_bytes) for one in wanted])
+        missing = tuple(one for one, blocks in zip(wanted, found, strict=True) if blocks is None)
+        if missing and self.takes_misses:
+            chunks = tuple(one.chunk for one in missing)
+            request = GetChunks(target, chunks, self._permits.of_all(chunks), missing)
+            try:
+                reply = await self._network.call(self.address, GET_MANY, request, timeout_ms=_ANSWER_MS)
+            except (ShoalError, UserError) as error:
+                self._failed(error)
+            else:
+                came = iter(cut_many(missing, *reply))
+                found = [blocks or next(came) for blocks in found]
+        return [None if blocks is None else blocks.data for blocks in found]
+
+    async def _read(self, ranges: list[tuple[Wanted, int, int]]) -> list[Blocks | None]:
+        def read() -> list[Blocks | None]:
+            return [read_file(self._paths, *one) for one in ranges] if self._paths.is_private() else []
+
+        if trio.current_time() >= self._reads_at:
+            with trio.move_on_after(_ANSWER_MS / 1000):
+                found = await trio.to_thread.run_sync(read, abandon_on_cancel=True, limiter=self._threads)
+                if not found:
+                    self._failed(UserError("missing, or not of this user alone"))
+                return found or [None] * len(ranges)
+            self._failed(DeadlineExceeded("its disk does not answer"))
+            self._reads_at = self._asks_at
+        return [None] * len(ranges)
+
+    def _failed(self, error: Exception) -> None:
+        if isinstance(error, ChunkMissing):  # the target's fault, which the caller will meet itself
+            return
+        self._asks_at = trio.current_time() + (_HUNG_PAUSE_S if isinstance(error, DeadlineExceeded) else _PAUSE_S)
+        if not isinstance(error, TargetFull) and str(error) != self._last_failure:
+            self._last_failure = str(error)
+            log.warning("cache %s: %s: reading from the chunkservers meanwhile", self._paths.top, error)
