@@ -7,7 +7,7 @@ import weakref
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import IO, TYPE_CHECKING, Any, Final
+from typing import IO, TYPE_CHECKING, Any, Final, TypeVar
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import MIB
@@ -17,6 +17,8 @@ from shoalfs.client.loop_thread import ClientClosed, LoopThread
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
+
+T = TypeVar("T")
 
 BUFFER_BYTES: Final = MIB
 WRITE_BUFFER_BYTES: Final = 8 * MIB  # each flush of it is a commit
@@ -73,6 +75,12 @@ class PythonFile(io.RawIOBase):
             loop = self._running()
             self._file, self._loop = loop.call(self._file.reopen, loop.client), loop
         return self._loop.call(function, *args)
+
+    def run_with(self, work: Callable[[AsyncFile], Awaitable[T]]) -> T:
+        """Run ``work`` in the client's loop."""
+        self._check()
+        result: T = self._call(lambda: work(self._file))
+        return result
 
     async def _size(self) -> int:
         return (await self._file.status()).size_bytes

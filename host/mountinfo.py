@@ -43,6 +43,12 @@ class Mount:
         return self.fstype.startswith("fuse") and self.source.startswith(SOURCE_PREFIX)
 
     @property
+    def dataset(self) -> tuple[str, str] | None:
+        """Of a mounted version of a data set: its directory in the cluster, and its digest."""
+        directory, _, digest = self.source.removeprefix(SOURCE_PREFIX).rpartition("@")
+        return (directory, digest) if self.fstype == "erofs" and self.source.startswith(SOURCE_PREFIX) else None
+
+    @property
     def is_on_demand(self) -> bool:
         """Whether this is only a place where a filesystem is mounted at the first access: systemd.automount(5),
         autofs(5)."""

@@ -36,6 +36,16 @@ def registration(mounted: mountinfo.Mount) -> list[str]:
     return ["mount", *options, "--", mounted.source, mounted.point]
 
 
+def register(point: str) -> None:
+    """Run the :func:`registration` of the mount at ``point``."""
+    mounted = mountinfo.mounted_at(point, mountinfo.mounts())
+    try:
+        if mounted is not None and (command := registration(mounted)):
+            _output(*command)
+    except (OSError, subprocess.SubprocessError) as error:
+        say(f"{point}: systemd takes this mount for local: unmount it before a shutdown: {error}")
+
+
 def scope_for(point: str) -> list[str]:
     """The words to put before the command that serves ``point``; systemd-run executes it in the same process. Empty
     without systemd, and if this command is itself that of a unit, which expects the process among its own."""

@@ -52,13 +52,17 @@ class Share:
 
 class Batch(list[int]):
     """The numbers of the files of a batch. ``coming``: further batches that the same worker will get, after those that
-    were announced before. ``is_first``: earlier announcements are void."""
+    were announced before. ``is_first``: earlier announcements are void. ``by_groups``: the order is that of
+    `client/datasets/order.py`."""
 
     coming: Sequence[list[int]] = ()
     is_first: bool = False
+    by_groups: bool = False
 
 
-def announced(batches: Iterable[list[int]], workers: int, batch_size: int) -> Iterator[Batch]:
+def announced(
+    batches: Iterable[list[int]], workers: int, batch_size: int, *, by_groups: bool = False
+) -> Iterator[Batch]:
     """The same batches, with what each worker gets later. ``workers`` get them in turn."""
     depth = max(1, _FILES_ANNOUNCED // batch_size)
     source = iter(batches)
@@ -70,7 +74,7 @@ def announced(batches: Iterable[list[int]], workers: int, batch_size: int) -> It
         if not window:
             return
         result = Batch(window.popleft())
-        result.is_first = number < workers
+        result.is_first, result.by_groups = number < workers, by_groups
         # window[n] comes n + 1 batches after this one.
         if result.is_first:
             result.coming = list(window)[workers - 1 :: workers]

@@ -4,14 +4,19 @@ import atexit
 import os
 import random
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import chain, count
 from typing import Any, Final, TypeVar
 
 from shoalfs.client.adapters.clients import client_path, explained, missing, shared_client
 from shoalfs.client.adapters.epoch import Share, announced
+from shoalfs.client.adapters.frozen_batches import FrozenBatches, groups_for
 from shoalfs.client.adapters.read_ahead import AHEAD_BYTES_DEFAULT, ReadAhead
 from shoalfs.client.connect import Target
+from shoalfs.client.datasets.order import Shuffle
+from shoalfs.client.datasets.version import Files
+from shoalfs.client.sync_client import Client
 
 try:
     import tensorflow as tf
@@ -70,6 +75,7 @@ def file_dataset(
     config: str | None = None,
     state: str | None = None,
     ahead_bytes: int = AHEAD_BYTES_DEFAULT,
+    window_bytes: int = 0,
 ) -> Any:
     """A tf.data.Dataset of pairs: the path and the bytes of each file, both as string tensors.
 
@@ -78,42 +84,68 @@ def file_dataset(
     of the epoch, since any may iterate more often than the others. ``read_together``: files that are read with one
     call. ``target``, ``root``, ``config`` and ``state`` are those of :func:`shoalfs.connect`. A file that cannot be
     read raises tf.errors.InvalidArgumentError with its path, and the iteration can continue with the next one.
+    ``paths`` may be the ``files()`` of :func:`shoalfs.open_dataset`; then ``window_bytes`` is as for EpochLoader.
     """
-    client = shared_client(target, root=root, config=config, state=state, ahead_bytes=ahead_bytes)
     share = Share(len(paths), read_together, rank, ranks)
-    epochs = count(epoch)
-
-    def shuffled(numbers: Iterable[int], epoch: int) -> list[int]:
-        order = list(numbers)
-        if shuffle:
-            random.Random(f"{seed} {epoch}").shuffle(order)  # noqa: S311 - no secret
-        return order
-
-    def read(named: Sequence[str]) -> tuple[list[bytes], list[bytes], list[bytes]]:
-        """The paths, the bytes and the errors. An exception would end the generator as if the epoch were complete."""
-        found: Sequence[bytes | OSError]
-        try:
-            found = client.read_many([client_path(path) for path in named])
-        except OSError as error:
-            found = [error] * len(named)
-        errors = [_error_text(path, data) for path, data in zip(named, found, strict=True)]
-        return list(map(os.fsencode, named)), [b"" if isinstance(data, OSError) else data for data in found], errors
+    groups, epochs = groups_for(paths, window_bytes, shuffle=shuffle), count(epoch)
+    new_reader: Callable[[], FrozenBatches | _LiveBatches]
+    if isinstance(paths, Files):
+        new_reader = partial(FrozenBatches, paths, by_groups=groups is not None)
+    else:
+        client = shared_client(target, root=root, config=config, state=state, ahead_bytes=ahead_bytes)
+        new_reader = partial(_LiveBatches, client, paths)
 
     def batches() -> Iterator[tuple[list[bytes], list[bytes], list[bytes]]]:
-        own: Iterable[int] = range(len(paths))
-        if ranks > 1:
-            own = chain.from_iterable(share.batches(shuffled(own, -1)))
-        order = shuffled(own, next(epochs))
-        ahead = ReadAhead(lambda numbers: client.prefetch([client_path(paths[n]) for n in numbers]), ahead_bytes)
-        for batch in announced(Share(len(order), read_together).batches(order), 1, read_together):
+        to_ranks, in_rank = (random.Random(f"{seed} {one}").shuffle for one in (-1, next(epochs)))  # noqa: S311 - no secret
+        if groups is not None:
+            order = groups.batches(groups.share(to_ranks, rank, share.size), in_rank, window_bytes, read_together, 1)
+        else:
+            order = _batches(share, to_ranks, in_rank) if shuffle else share.batches(range(len(paths)))
+        reader = new_reader()
+        ahead = ReadAhead(reader.fetch, ahead_bytes)
+        for batch in announced(order, 1, read_together):
             ahead.reading(batch)
-            found = read([paths[number] for number in batch])
+            found = _read(reader, batch, [paths[number] for number in batch])
             ahead.expect(batch.coming)
             yield found
 
     strings = tf.TensorSpec([None], tf.string)
     source = tf.data.Dataset.from_generator(lambda: _exit_guard.guarded(batches()), output_signature=(strings,) * 3)
     return source.unbatch().apply(tf.data.experimental.assert_cardinality(share.size)).map(_checked)
+
+
+def _batches(share: Share, to_ranks: Shuffle, in_rank: Shuffle) -> Iterator[list[int]]:
+    order = list(range(share.files))
+    if share.ranks > 1:
+        to_ranks(order)
+        order = list(chain.from_iterable(share.batches(order)))
+    in_rank(order)
+    return Share(len(order), share.batch_size).batches(order)
+
+
+class _LiveBatches:
+    def __init__(self, client: Client, paths: Sequence[str]) -> None:
+        self._client = client
+        self._paths = paths
+
+    def fetch(self, numbers: Sequence[int]) -> int:
+        return self._client.prefetch([client_path(self._paths[number]) for number in numbers])
+
+    def read(self, numbers: Sequence[int]) -> list[bytes | OSError]:
+        return self._client.read_many([client_path(self._paths[number]) for number in numbers])
+
+
+def _read(
+    reader: FrozenBatches | _LiveBatches, numbers: Sequence[int], named: Sequence[str]
+) -> tuple[list[bytes], list[bytes], list[bytes]]:
+    """The paths, the bytes and the errors. An exception would end the generator as if the epoch were complete."""
+    found: Sequence[bytes | OSError]
+    try:
+        found = reader.read(numbers)
+    except OSError as error:
+        found = [error] * len(named)
+    errors = [_error_text(path, data) for path, data in zip(named, found, strict=True)]
+    return list(map(os.fsencode, named)), [b"" if isinstance(data, OSError) else data for data in found], errors
 
 
 def _error_text(path: str, found: bytes | OSError) -> bytes:

@@ -7,9 +7,11 @@ from typing import Any
 
 from shoalfs.client.adapters.clients import client_path, explained, missing, shared_client
 from shoalfs.client.adapters.epoch import Batch
+from shoalfs.client.adapters.frozen_batches import FrozenBatches
 from shoalfs.client.adapters.mounted_files import fetch_in_mount, read_into_kernel
 from shoalfs.client.adapters.read_ahead import AHEAD_BYTES_DEFAULT, ReadAhead
 from shoalfs.client.connect import Target
+from shoalfs.client.datasets.version import Files
 
 try:
     from torch.utils.data import Dataset
@@ -50,8 +52,8 @@ class _ReadAheadDataset(Dataset):
 class FileDataset(_ReadAheadDataset):
     """Files of a cluster, read without a mount. Item n is ``load(paths[n], data)``, by default the bytes of the file.
 
-    Paths are those of a client, or ``shoal://`` URLs. ``target``, ``root``, ``config`` and ``state`` are those of
-    :func:`shoalfs.connect`. Each worker has a client of its own.
+    Paths are those of a client, or ``shoal://`` URLs, or the ``files()`` of :func:`shoalfs.open_dataset`. ``target``,
+    ``root``, ``config`` and ``state`` are those of :func:`shoalfs.connect`. Each worker has a client of its own.
     Reading raises OSError with the path; an error of ``load`` has a note with the path.
     """
 
@@ -69,6 +71,7 @@ class FileDataset(_ReadAheadDataset):
         super().__init__(ahead_bytes)
         self.paths = paths
         self.load = load
+        self._frozen: FrozenBatches | None = None  # of the current epoch
         self._client = partial(shared_client, target, root=root, config=config, state=state, ahead_bytes=ahead_bytes)
 
     def __len__(self) -> int:
@@ -80,9 +83,22 @@ class FileDataset(_ReadAheadDataset):
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
         paths = [self.paths[index] for index in indices]
         self._reading(indices)
-        found = self._client().read_many([client_path(path) for path in paths])
+        if isinstance(self.paths, Files):
+            found = self._read_frozen(self.paths, indices)
+        else:
+            found = self._client().read_many([client_path(path) for path in paths])
         self._go_on(indices)
         return [self._item(path, data) for path, data in zip(paths, found, strict=True)]
+
+    def _read_frozen(self, files: Files, indices: Sequence[int]) -> list[bytes | OSError]:
+        if not isinstance(indices, Batch):
+            return files.read(indices)
+        if indices.is_first or self._frozen is None:
+            self._frozen = FrozenBatches(files, by_groups=indices.by_groups)
+        return self._frozen.read(indices)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**super().__getstate__(), "_frozen": None}
 
     def _item(self, path: str, data: bytes | OSError) -> Any:
         if isinstance(data, OSError):
@@ -96,6 +112,8 @@ class FileDataset(_ReadAheadDataset):
             raise
 
     def _fetch(self, indices: Sequence[int]) -> int:
+        if self._frozen is not None:
+            return self._frozen.fetch(indices)
         return self._client().prefetch([client_path(self.paths[index]) for index in indices])
 
 

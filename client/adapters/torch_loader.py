@@ -3,14 +3,22 @@ mid-epoch."""
 
 import hashlib
 import os
+import random
 import warnings
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import Any, Final, NoReturn
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from shoalfs.client.adapters.clients import missing
 from shoalfs.client.adapters.epoch import Batch, Position, Share, announced
+from shoalfs.client.adapters.frozen_batches import groups_for
 from shoalfs.client.adapters.torch_datasets import FileDataset, MountedDataset
+from shoalfs.client.datasets.version import Files
+from shoalfs.host import mountinfo
+
+if TYPE_CHECKING:
+    from shoalfs.client.datasets.order import Groups
 
 try:
     import torch
@@ -23,6 +31,7 @@ _REBUILT: Final = (
     "another loader was built from an EpochLoader, as accelerator.prepare and skip_first_batches do, and would get the "
     "wrong samples: iterate the EpochLoader itself, or give the library a plain DataLoader of the same dataset"
 )
+_OF_VERSION: Final = " of version "
 _OWN_ORDER: Final = (
     "EpochLoader takes no sampler or batch_sampler, because it makes the order itself: use a plain DataLoader of the "
     "same dataset, also for Lightning's predict"
@@ -38,6 +47,8 @@ class _Order:
     ) -> None:
         self.seed = seed
         self.shuffle = shuffle
+        self.groups: Groups | None = None  # shuffle by these, within ``window_bytes``
+        self.window_bytes = 0
         self.begin = Position(0, 0)  # of the current iteration
         self.reached = self.begin  # after the batch that the program got last
         self.next = self.begin  # where the next iteration begins
@@ -62,6 +73,11 @@ class _Order:
     def __iter__(self) -> Iterator[Batch]:
         """DataLoader calls this more than once for an epoch."""
         share, (epoch, first) = self.share, self.begin
+        if self.groups is not None:
+            shuffle = random.Random(f"{self.seed} {epoch}").shuffle  # noqa: S311 - no secret
+            own = self.groups.share(shuffle, share.rank, share.size)
+            batches = self.groups.batches(own, shuffle, self.window_bytes, share.batch_size, self._workers)
+            return announced(islice(batches, first, None), self._workers, share.batch_size, by_groups=True)
         files = range(share.files)
         if self.shuffle:
             files = torch.randperm(share.files, generator=torch.Generator().manual_seed(self.seed + epoch))
@@ -155,6 +171,9 @@ class EpochLoader(DataLoader):
 
     Each iteration is an epoch of its own, shuffled by ``seed`` and the number of the epoch. Each of ``ranks`` gets its
     part, and as many batches as the others; by default they are those of torch.distributed, once it is initialized.
+
+    The option ``window_bytes``, for files of :func:`shoalfs.open_dataset`, shuffles chunks, and then the files within
+    this many bytes of chunks. So each chunk is fetched once in an epoch, by one worker of one rank.
     """
 
     def __init__(
@@ -176,6 +195,8 @@ class EpochLoader(DataLoader):
             raise ValueError(_OWN_ORDER)
         whole = Share(len(dataset), batch_size, drop_last=drop_last)
         self._order = _Order(whole, rank, ranks, seed, num_workers, shuffle=shuffle)
+        self._order.window_bytes = options.pop("window_bytes", 0)
+        self._order.groups = groups_for(self._paths_of(dataset), self._order.window_bytes, shuffle=shuffle)
         len(self._order)  # raises ValueError for a wrong rank
         self._hashed: tuple[Sequence[Any], str] | None = None
         options.setdefault("persistent_workers", num_workers > 0)  # they keep their clients and caches
@@ -203,7 +224,14 @@ class EpochLoader(DataLoader):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue after the batch that was the last one. Raises ValueError if that is impossible: in the middle of an
         epoch the paths and their order, ``shuffle``, the seed, the batch size and the number of ranks must be the
-        same. If ``state["files"]`` is a number, as release 0.2.0 saved it, only the number of paths is compared."""
+        same. If ``state["files"]`` is a number, as release 0.2.0 saved it, only the number of paths is compared.
+        The version of a frozen data set must be the same between epochs, too."""
+        saved, version = str(state["files"]).partition(_OF_VERSION)[2], self._version()
+        if saved and saved != version:
+            raise ValueError(
+                f"the state is of version {saved}, and the data of {version or 'no version'}: open NAME@{saved}, or "
+                "call set_epoch instead to go on with other data"
+            )
         identity = self._identity()
         if isinstance(state["files"], int):
             identity["files"] = self._order.share.files
@@ -219,10 +247,31 @@ class EpochLoader(DataLoader):
         """A further key would make torch.distributed.checkpoint refuse older checkpoints, which lack it."""
         share = self._order.share
         files = f"{share.files} paths with hash {self._paths_hash()} and shuffle={bool(self._order.shuffle)}"
+        if (groups := self._order.groups) is not None:
+            layout = hashlib.blake2b(groups.group_of, digest_size=8).hexdigest()
+            files += f", window_bytes={self._order.window_bytes}, num_workers={self.num_workers}, layout {layout}"
+        if version := self._version():
+            files += _OF_VERSION + version
         return {"files": files, "seed": self._order.seed, "batch_size": share.batch_size, "ranks": share.ranks}
 
+    @staticmethod
+    def _paths_of(dataset: Any) -> Sequence[Any]:
+        return dataset.paths if isinstance(dataset, FileDataset | MountedDataset) else ()
+
+    def _version(self) -> str:
+        """The digest of the frozen data set that has the first file; empty if none has."""
+        paths = self._paths_of(self.dataset)
+        if isinstance(paths, Files):
+            return paths.version.digest
+        if not isinstance(self.dataset, MountedDataset) or not len(paths):
+            return ""
+        mount = mountinfo.mount_of(os.path.realpath(os.fsdecode(paths[0])), mountinfo.mounts())
+        return mount.dataset[1] if mount and mount.dataset else ""
+
     def _paths_hash(self) -> str:
-        paths = self.dataset.paths if isinstance(self.dataset, FileDataset | MountedDataset) else ()
+        paths = self._paths_of(self.dataset)
+        if isinstance(paths, Files):
+            return paths.selection_hash
         if self._hashed is None or self._hashed[0] is not paths:
             digest = hashlib.blake2b(digest_size=8)
             for path in paths:

@@ -14,11 +14,22 @@ from shoalfs.version import __version__
 if TYPE_CHECKING:
     from shoalfs.client.client import AsyncClient
     from shoalfs.client.connect import connect_async
+    from shoalfs.client.datasets.version import open_dataset
     from shoalfs.client.publishing import latest_checkpoint, publish
     from shoalfs.client.shared import Budget
     from shoalfs.client.sync_client import Client, connect
 
-__all__ = ["AsyncClient", "Budget", "Client", "__version__", "connect", "connect_async", "latest_checkpoint", "publish"]
+__all__ = [
+    "AsyncClient",
+    "Budget",
+    "Client",
+    "__version__",
+    "connect",
+    "connect_async",
+    "latest_checkpoint",
+    "open_dataset",
+    "publish",
+]
 
 _MODULES: Final = {
     "AsyncClient": "client",
@@ -27,6 +38,7 @@ _MODULES: Final = {
     "connect": "sync_client",
     "connect_async": "connect",
     "latest_checkpoint": "publishing",
+    "open_dataset": "datasets.version",
     "publish": "publishing",
 }
 

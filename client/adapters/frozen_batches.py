@@ -1,0 +1,51 @@
+"""FrozenBatches: the files of a frozen data set that one worker has fetched for an epoch, and not read yet."""
+
+import threading
+from collections.abc import Sequence
+
+from shoalfs.client.datasets.order import Groups
+from shoalfs.client.datasets.version import Files
+
+
+def groups_for(paths: object, window_bytes: int, *, shuffle: bool) -> Groups | None:
+    """The groups to shuffle by; None: there is no window. Raises ValueError if there can be none."""
+    if not window_bytes:
+        return None
+    if window_bytes < 0 or not shuffle or not isinstance(paths, Files):
+        raise ValueError("window_bytes: needs a size above 0, shuffle=True, and files of shoalfs.open_dataset")
+    return paths.groups
+
+
+class FrozenBatches:
+    """``by_groups``: with each file all of its group are fetched, because the order of the epoch gives them to this
+    worker within one window. A file is dropped when it is read. Safe to use from several threads."""
+
+    def __init__(self, files: Files, *, by_groups: bool) -> None:
+        self._files = files
+        self._by_groups = by_groups
+        self._held: dict[int, bytes] = {}
+        self._fetched: set[int] = set()  # groups
+        self._fetching = threading.Lock()
+
+    def fetch(self, indices: Sequence[int]) -> int:
+        """Returns the size of these files. One that fails is left to :meth:`read`."""
+        if not self._by_groups:
+            self._hold(indices)
+        elif not all(index in self._held for index in indices):
+            with self._fetching:
+                groups = {self._files.groups.group_of[index] for index in indices} - self._fetched
+                self._hold([index for group in groups for index in self._files.groups.members[group]])
+                self._fetched |= groups
+        return sum(len(self._held.get(index, b"")) for index in indices)
+
+    def _hold(self, indices: Sequence[int]) -> None:
+        found = zip(indices, self._files.read(indices), strict=True)
+        self._held.update({index: data for index, data in found if isinstance(data, bytes)})
+
+    def read(self, indices: Sequence[int]) -> list[bytes | OSError]:
+        if self._by_groups:
+            self.fetch(indices)
+        held = [self._held.pop(index, None) for index in indices]
+        missing = [index for index, data in zip(indices, held, strict=True) if data is None]
+        rest = iter(self._files.read(missing) if missing else ())
+        return [next(rest) if data is None else data for data in held]

@@ -1,0 +1,69 @@
+"""Writes the files of a version into a directory or a tar archive. Everything here raises OSError."""
+
+import os
+import stat
+import tarfile
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from functools import partial
+from itertools import chain
+from typing import BinaryIO, Final
+
+import trio
+
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.limits import MIB
+from shoalfs.client.datasets.image import Image
+from shoalfs.client.datasets.manifest import DIRECTORY, SYMLINK
+from shoalfs.client.mounted.system_calls import in_thread
+
+_TAR_TYPES: Final = {DIRECTORY: tarfile.DIRTYPE, SYMLINK: tarfile.SYMTYPE}
+
+
+async def _members(image: Image) -> AsyncGenerator[tuple[tarfile.TarInfo, AsyncGenerator[Buffer, None]], None]:
+    """Each directory comes before what is in it."""
+    manifest, groups = image.manifest, await image.groups()
+    directories = ([number] for number in manifest.numbers[1:] if manifest.row(number).mode == DIRECTORY)
+    others = ([number for number in group if manifest.row(number).mode != DIRECTORY] for group in groups)
+    for group in chain(directories, others):
+        for number, pieces in await image.contents(group):
+            row, member = manifest.row(number), tarfile.TarInfo(os.fsdecode(manifest.path(number)))
+            member.mode, member.mtime = stat.S_IMODE(row.mode) | stat.S_IWUSR, manifest.header.created_s
+            member.type = _TAR_TYPES.get(row.mode, tarfile.REGTYPE)
+            if row.mode == SYMLINK:
+                member.linkname = os.fsdecode(b"".join([piece async for piece in pieces]).partition(b"\0")[0])
+            else:
+                member.size = row.size_bytes
+            async with aclosing(pieces):
+                yield member, pieces
+
+
+async def to_tar(image: Image, out: BinaryIO, advance: Callable[[int], None]) -> None:
+    """Writes are made in a thread: a pipe may block for longer than the session lasts."""
+    buffer = bytearray()
+    async with aclosing(_members(image)) as members:
+        async for member, pieces in members:
+            buffer += member.tobuf(tarfile.PAX_FORMAT)
+            async for piece in pieces:
+                if len(buffer) >= MIB:  # the last piece of a file waits until the file is verified
+                    await in_thread(partial(out.write, buffer))
+                    buffer = bytearray()
+                buffer += piece
+                advance(len(piece))
+            buffer += bytes(-member.size % tarfile.BLOCKSIZE)
+    await in_thread(partial(out.write, buffer + bytes(2 * tarfile.BLOCKSIZE)))
+
+
+async def to_directory(image: Image, directory: str, advance: Callable[[int], None]) -> None:
+    """``directory`` must be empty, and closed to other users."""
+    async with aclosing(_members(image)) as members:
+        async for member, pieces in members:
+            path = os.path.join(directory, member.name)
+            if member.isdir():
+                await in_thread(partial(os.mkdir, path))
+            elif member.issym():
+                await in_thread(partial(os.symlink, member.linkname, path))
+            else:
+                async with await trio.open_file(path, "xb", opener=partial(os.open, mode=member.mode)) as file:
+                    async for piece in pieces:
+                        advance(await file.write(piece))

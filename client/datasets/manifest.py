@@ -1,0 +1,238 @@
+"""The header and the manifest of an image: which files a version has, and where their bytes are. Pure.
+
+docs/reference/formats.md has the layout. Entries are numbered in the order of their keys, and have rows of a fixed
+size, so a manifest is searched where it lies. Any user can write an image: every function here raises BadImage for
+bytes that the writer would not have produced.
+"""
+
+import errno
+import hashlib
+import mmap
+import os
+import stat
+import struct
+from array import array
+from bisect import bisect_left
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple, Self
+
+from shoalfs.base.limits import NAME_BYTES_MAX, PATH_BYTES_MAX
+
+BLOCK: Final = 4096
+BLOCKS_MAX: Final = (1 << 32) - 1  # EROFS has block numbers of 32 bits
+ENTRIES_MAX: Final = 100_000_000
+
+DIRECTORY: Final = stat.S_IFDIR | 0o555
+FILE: Final = stat.S_IFREG | 0o444
+PROGRAM: Final = stat.S_IFREG | 0o555
+SYMLINK: Final = stat.S_IFLNK | 0o777
+NO_BYTES: Final = hashlib.sha256().digest()
+
+CONTENT: Final = struct.Struct("<QHQ32s")  # end of the key, mode, size, SHA-256
+PLACE: Final = struct.Struct("<Iq")  # first block, stamp
+_KEY_END: Final = struct.Struct("<Q")
+_HEADER: Final = struct.Struct("<8s32s32s8Q")
+_MAGIC: Final = b"shoalds1"
+_SYMLINKS_MAX: Final = 40  # MAXSYMLINKS of Linux
+
+
+class BadImage(OSError):
+    def __init__(self, problem: str) -> None:
+        super().__init__(errno.EUCLEAN, problem)
+
+    def __reduce__(self) -> tuple[type[OSError], tuple[object, ...]]:
+        return OSError, (self.errno, self.strerror, self.filename)
+
+
+def blocks_of(size_bytes: int) -> int:
+    return -(-size_bytes // BLOCK)
+
+
+def key_of(path: bytes) -> bytes:
+    """Directory, NUL, name: so the entries of a directory are neighbours. The root's path and key are empty."""
+    directory, _, name = path.rpartition(b"/")
+    return directory + b"\0" + name if path else b""
+
+
+def path_of(key: bytes) -> bytes:
+    return key.removeprefix(b"\0").replace(b"\0", b"/")
+
+
+def is_path(path: bytes) -> bool:
+    """Whether it leads down from the root, and is the only spelling of that."""
+    return len(path) <= PATH_BYTES_MAX and all(map(_is_name, path.split(b"/")))
+
+
+def _is_name(name: bytes) -> bool:
+    return 0 < len(name) <= NAME_BYTES_MAX and name not in (b".", b"..") and 0 not in name and 0x2F not in name
+
+
+class Header(NamedTuple):
+    """``digest`` names the version. ``files`` and ``size_bytes`` count regular files. ``live_blocks``: those before
+    ``manifest_block`` that a file uses."""
+
+    digest: bytes
+    places_hash: bytes
+    entries: int
+    keys_bytes: int
+    manifest_block: int
+    live_blocks: int
+    files: int
+    size_bytes: int
+    new_bytes: int  # stored for this version, and not shared with the one before
+    created_s: int
+
+    @classmethod
+    def decode(cls, data: bytes, image_bytes: int) -> Self:
+        if len(data) < _HEADER.size or not data.startswith(_MAGIC):
+            raise BadImage("not the image of a data set, or that of a newer release")
+        header = cls(*_HEADER.unpack_from(data)[1:])
+        if not (
+            0 < header.entries <= ENTRIES_MAX
+            and header.keys_bytes <= header.entries * (PATH_BYTES_MAX + 1)
+            and header.manifest_block > 0
+            and header.index_block * BLOCK < image_bytes <= BLOCKS_MAX * BLOCK
+            and header.created_s < 1 << 33
+        ):
+            raise BadImage("the header of the image is out of range")
+        return header
+
+    def encode(self) -> bytes:
+        return _HEADER.pack(_MAGIC, *self)
+
+    @property
+    def manifest_bytes(self) -> int:
+        return self.entries * (CONTENT.size + PLACE.size) + self.keys_bytes
+
+    @property
+    def index_block(self) -> int:
+        return self.manifest_block + blocks_of(self.manifest_bytes)
+
+
+class Row(NamedTuple):
+    """An entry without its name. ``stamp`` identified the source's file and its state; 0: nothing did."""
+
+    mode: int
+    size_bytes: int
+    sha256: bytes
+    block: int
+    stamp: int
+
+
+def hashes_of(data: bytes | mmap.mmap, entries: int) -> tuple[bytes, bytes]:
+    """The digest of a manifest, which covers contents and keys, and the hash of its places."""
+    with memoryview(data) as view:
+        cut = len(view) - entries * PLACE.size
+        digest = hashlib.sha256(_KEY_END.pack(entries))
+        digest.update(view[:cut])
+        return digest.digest(), hashlib.sha256(view[cut:]).digest()
+
+
+class Manifest:
+    def __init__(self, header: Header, data: bytes | mmap.mmap) -> None:
+        if len(data) != header.manifest_bytes or hashes_of(data, header.entries) != header[:2]:
+            raise BadImage("the list of files does not match the digest of the image")
+        self.header = header
+        self.numbers = range(header.entries)
+        self._data = data
+        self._keys_at = header.entries * CONTENT.size
+        self._places_at = self._keys_at + header.keys_bytes
+
+    def key(self, number: int) -> bytes:
+        start = _KEY_END.unpack_from(self._data, (number - 1) * CONTENT.size)[0] if number else 0
+        (end,) = _KEY_END.unpack_from(self._data, number * CONTENT.size)
+        if not start <= end <= self.header.keys_bytes or end - start > PATH_BYTES_MAX + 1:
+            raise BadImage(f"the name of entry {number} of the image is out of range")
+        return self._data[self._keys_at + start : self._keys_at + end]
+
+    def path(self, number: int) -> bytes:
+        return path_of(self.key(number))
+
+    def row(self, number: int) -> Row:
+        _, mode, size_bytes, sha256 = CONTENT.unpack_from(self._data, number * CONTENT.size)
+        block, stamp = PLACE.unpack_from(self._data, self._places_at + number * PLACE.size)
+        if size_bytes:
+            is_valid = mode in (FILE, PROGRAM) or (mode == SYMLINK and size_bytes <= PATH_BYTES_MAX)
+            is_valid &= block > 0 and size_bytes <= (self.header.manifest_block - block) * BLOCK
+        else:
+            is_valid = mode in (FILE, PROGRAM, DIRECTORY) and not block and sha256 == NO_BYTES
+        if not is_valid:
+            raise BadImage(f"the mode, size or place of entry {number} of the image is out of range")
+        return Row(mode, size_bytes, sha256, block, stamp)
+
+    def find(self, path: bytes) -> int | None:
+        """The entry with exactly this path."""
+        key = key_of(path)
+        number = bisect_left(self.numbers, key, key=self.key)
+        return number if number in self.numbers and self.key(number) == key else None
+
+    def children(self, number: int) -> range:
+        """The entries of a directory, in the order of their names."""
+        path = self.path(number)
+        first = bisect_left(self.numbers, path + b"\0", key=self.key)
+        return range(first, bisect_left(self.numbers, path + b"\1", first, key=self.key))
+
+    def check(self) -> "array[int]":
+        """Raises BadImage unless the entries are a tree. Returns the number of each entry's directory."""
+        if self.key(0) or self.row(0).mode != DIRECTORY:
+            raise BadImage("the image has no root")
+        parents, before, directory, parent = array("I", [0]), b"", b"", 0
+        for number in self.numbers[1:]:
+            key = self.key(number)
+            above, _, name = key.partition(b"\0")
+            if key <= before or not _is_name(name):
+                raise BadImage(f"the name of entry {number} of the image is invalid or out of order")
+            if above != directory:
+                found = self.find(above) if is_path(above) else None
+                if found is None or self.row(found).mode != DIRECTORY:
+                    raise BadImage(f"entry {number} of the image is in no directory")
+                directory, parent = above, found
+            parents.append(parent)
+            before = key
+        return parents
+
+    def resolve(self, path: bytes, target_of: Callable[[Row], bytes], *, follow: bool = True) -> int:
+        """The entry that a path leads to, as in the mounted image. A symlink that leaves the image leads nowhere.
+        ``target_of`` reads a symlink. Raises OSError."""
+        number = self.find(path.lstrip(b"/"))
+        if number is not None and not (follow and self.row(number).mode == SYMLINK):
+            return number
+        left, number, links = path.split(b"/")[::-1], 0, 0
+        while left:
+            name, here = left.pop(), self.path(number)
+            if self.row(number).mode != DIRECTORY:
+                raise error_of(errno.ENOTDIR, path)
+            if name in (b"", b"."):
+                continue
+            found = self.find(os.path.dirname(here) if name == b".." else os.path.join(here, name))
+            if found is None or (name == b".." and not number):
+                raise error_of(errno.ENOENT, path)
+            if (row := self.row(found)).mode != SYMLINK or not (left or follow):
+                number = found
+            elif (links := links + 1) > _SYMLINKS_MAX:
+                raise error_of(errno.ELOOP, path)
+            elif (target := target_of(row)).startswith(b"/"):
+                raise error_of(errno.ENOENT, path)
+            else:
+                left += target.split(b"/")[::-1]
+        return number
+
+
+def error_of(code: int, path: bytes | str) -> OSError:
+    return OSError(code, os.strerror(code), os.fsdecode(path))
+
+
+def differences(old: Manifest, new: Manifest) -> Iterator[tuple[str, bytes]]:
+    """Each path that was "added", "removed" or "changed"."""
+    one = other = 0
+    while one in old.numbers or other in new.numbers:
+        if other not in new.numbers or (one in old.numbers and old.key(one) < new.key(other)):
+            yield "removed", old.path(one)
+            one += 1
+        elif one not in old.numbers or new.key(other) < old.key(one):
+            yield "added", new.path(other)
+            other += 1
+        else:
+            if old.row(one)[:3] != new.row(other)[:3]:
+                yield "changed", new.path(other)
+            one, other = one + 1, other + 1

@@ -1,0 +1,126 @@
+"""Adds the files of a source to a new version. Everything here raises OSError."""
+
+import errno
+import os
+import stat
+from collections.abc import Callable
+from contextlib import aclosing
+from functools import partial
+from typing import Final
+
+import xxhash
+
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.limits import MIB
+from shoalfs.client.client import AsyncClient
+from shoalfs.client.datasets.entries import DIRECTORY_ROW
+from shoalfs.client.datasets.image import LARGE_BYTES
+from shoalfs.client.datasets.manifest import DIRECTORY, FILE, PROGRAM, SYMLINK
+from shoalfs.client.datasets.writer import Writer
+from shoalfs.client.mounted.system_calls import in_thread
+from shoalfs.client.status import FileStatus
+from shoalfs.host import mount_attributes, mountinfo
+
+_BATCH_FILES: Final = 1024
+_BATCH_BYTES: Final = 32 * MIB
+
+
+async def add(client: AsyncClient, writer: Writer, place: str, advance: Callable[[int], None]) -> None:
+    """``advance`` is called with the number of entries added."""
+    inside = await in_thread(partial(_path_in_cluster, place, await client.filesystem_id()))
+    if inside is not None:
+        await ClusterTree(client, inside, writer, advance).add_all((await client.stat(writer.dataset.directory)).ino)
+    else:
+        raise OSError(errno.EINVAL, "not a directory in a mount of this cluster", place)
+
+
+def _path_in_cluster(place: str, filesystem_id: str) -> str | None:
+    """The client's path for a directory in a mount of its cluster."""
+    path = os.path.realpath(place)
+    mount = mountinfo.mount_of(path, mountinfo.mounts())
+    if mount is None or not mount.is_shoal or not os.path.isdir(path):
+        return None
+    cluster_id = mount_attributes.read(path, mount_attributes.INODE, mount_attributes.Described).cluster_id
+    return mountinfo.path_inside(path, mount) if filesystem_id == f"{cluster_id.hex()}-{ROOT_INODE}" else None
+
+
+def _admit(writer: Writer, path: bytes, mode: int) -> int:
+    """The mode in the image. All who may read an image may read all its files, so one private file makes it private."""
+    if stat.S_ISLNK(mode):
+        return SYMLINK
+    needed = stat.S_IROTH | (stat.S_IXOTH if stat.S_ISDIR(mode) else 0)
+    writer.is_private |= mode & needed != needed
+    if stat.S_ISDIR(mode):
+        return DIRECTORY
+    if not stat.S_ISREG(mode):
+        raise OSError(errno.EINVAL, "a data set has no devices, sockets or pipes: remove it", os.fsdecode(path))
+    return PROGRAM if mode & stat.S_IXUSR else FILE
+
+
+def _stamp(*state: object) -> int:
+    return xxhash.xxh3_64_intdigest(repr(state).encode()) >> 1 or 1
+
+
+def _state(status: FileStatus) -> tuple[int, ...]:
+    return status.ino, status.data_version, status.size_bytes, status.mtime_ns
+
+
+class ClusterTree:
+    """A directory of the cluster that has the data set. Large files share their chunks with the image."""
+
+    def __init__(self, client: AsyncClient, top: str, writer: Writer, advance: Callable[[int], None]) -> None:
+        self._client = client
+        self._top = os.fsencode(top).rstrip(b"/") + b"/"
+        self._writer = writer
+        self._advance = advance
+        self._batch: list[tuple[bytes, int, FileStatus]] = []
+        self._batch_bytes = 0
+
+    async def add_all(self, skipped: int) -> None:
+        """``skipped``: the inode of the data set's own directory."""
+        _admit(self._writer, b"", (await self._client.stat(self._top)).mode)
+        left = [b""]
+        while left:
+            directory = left.pop()
+            async with aclosing(self._client.scan(self._top + directory)) as entries:
+                async for name, status in entries:
+                    if status.ino != skipped:
+                        left += [directory + name + b"/"] if status.is_dir else []
+                        await self._add(directory + name, status)
+                        self._advance(1)
+        await self._add_batch()
+
+    async def _add(self, path: bytes, status: FileStatus) -> None:
+        writer, mode, stamp = self._writer, _admit(self._writer, path, status.mode), _stamp(path, _state(status))
+        if mode == DIRECTORY:
+            writer.put(path, DIRECTORY_ROW)
+        elif row := writer.entries.unchanged(path, stamp):
+            writer.put(path, row._replace(mode=mode))
+        elif mode == SYMLINK:
+            await writer.add(path, mode, await self._client.readlink(self._top + path), stamp)
+        elif status.size_bytes > LARGE_BYTES:
+            async with await self._client.open(self._top + path, os.O_RDONLY | os.O_NOFOLLOW) as file:
+                await writer.add_clone(path, mode, file, status.size_bytes, stamp)
+                self._check_same(path, status, await file.status())
+        else:
+            self._batch.append((path, mode, status))
+            self._batch_bytes += status.size_bytes
+            if len(self._batch) == _BATCH_FILES or self._batch_bytes >= _BATCH_BYTES:
+                await self._add_batch()
+
+    async def _add_batch(self) -> None:
+        batch, self._batch, self._batch_bytes = self._batch, [], 0
+        paths = [self._top + path for path, _, _ in batch]
+        contents = await self._client.read_many(paths)
+        afterwards = await self._client.stat_many(paths, follow_symlinks=False)
+        for (path, mode, status), data, after in zip(batch, contents, afterwards, strict=True):
+            if isinstance(data, OSError):
+                raise data
+            self._check_same(path, status, after)
+            await self._writer.add(path, mode, data, _stamp(path, _state(status)))
+
+    def _check_same(self, path: bytes, before: FileStatus, after: FileStatus | OSError) -> None:
+        if isinstance(after, OSError):
+            raise after
+        if _state(before) != _state(after):
+            raise OSError(errno.EBUSY, "a file changed while it was read: stop its writer", self._top + path)

@@ -1,0 +1,229 @@
+"""Writer: packs files into the image of a new version. Everything here raises OSError.
+
+The image has no name until it is complete, synced and sealed, so a crash leaves an orphan that the leader removes.
+Contents that the version before, the *base*, has stay at their blocks: the new image shares those ranges with it, and
+appends the rest. Equal contents are stored once.
+"""
+
+import errno
+import hashlib
+import re
+import stat
+import time
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from functools import partial
+from typing import NamedTuple
+
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.versions import SEALED_FILES
+from shoalfs.client.client import AsyncClient
+from shoalfs.client.datasets import catalog
+from shoalfs.client.datasets.catalog import Reference
+from shoalfs.client.datasets.entries import Entries, open_entries
+from shoalfs.client.datasets.erofs import kernel_parts
+from shoalfs.client.datasets.image import Image, hash_range, open_image
+from shoalfs.client.datasets.manifest import BLOCK, BLOCKS_MAX, Header, Manifest, Row, blocks_of
+from shoalfs.client.datasets.order import GROUP_BLOCKS, GROUP_BYTES
+from shoalfs.client.file import AsyncFile
+from shoalfs.client.mounted.system_calls import in_thread
+from shoalfs.mds.messages import SEAL_XATTR
+
+
+class Written(NamedTuple):
+    """``is_new`` False: the data set had this version already."""
+
+    version: Reference
+    header: Header
+    is_new: bool
+    is_private: bool
+
+
+@asynccontextmanager
+async def open_writer(
+    client: AsyncClient, dataset: Reference, base: Reference | None = None, *, full: bool = False
+) -> AsyncIterator["Writer"]:
+    """``base`` None: the user's newest version of the data set. ``full``: there is no base."""
+    try:
+        await client.makedirs(dataset.directory)
+        probe = await client.open_unnamed(dataset.directory)
+    except PermissionError as error:
+        remedy = "have it made for you, or use a directory of your own as the name, such as /home/me/images:v1"
+        raise PermissionError(error.errno, f"{dataset.directory}: cannot write there: {remedy}") from None
+    async with probe:
+        await _seal(probe)  # a cluster that cannot do it says so before the work
+        owner = (await probe.status()).uid
+    if base is None and not full:
+        # Not one of another user: the hashes of a base are believed.
+        own = [one for one in await catalog.versions(client, dataset) if one.uid == owner and not one.problem]
+        base = dataset.at(own[-1].digest) if own else None
+    async with AsyncExitStack() as stack:
+        entries = stack.enter_context(open_entries())
+        image = None if base is None else await stack.enter_async_context(open_image(client, base))
+        if image is not None and await _is_worth_sharing(image):
+            await in_thread(partial(entries.build_on, image.manifest))
+        else:
+            image = None
+        file = await stack.enter_async_context(await client.open_unnamed(dataset.directory))
+        yield Writer(client, dataset, file, entries, image)
+
+
+async def _is_worth_sharing(base: Image) -> bool:
+    """Not if most of its bytes, or half of all block numbers, belong to files that it no longer has."""
+    header, status = base.manifest.header, await base.file.status()
+    data_bytes = status.used_bytes - (status.size_bytes - header.manifest_block * BLOCK)
+    is_dense = data_bytes <= 2 * header.live_blocks * BLOCK + GROUP_BYTES
+    return is_dense and header.manifest_block - header.live_blocks < BLOCKS_MAX // 2
+
+
+async def _seal(file: AsyncFile) -> None:
+    try:
+        await file.set_xattr(SEAL_XATTR.decode(), b"")
+    except OSError as error:
+        if error.errno != errno.EOPNOTSUPP:
+            raise
+        remedy = "upgrade all machines, and run `shoal cluster upgrade finish`"
+        raise OSError(error.errno, f"data sets need cluster version {SEALED_FILES.version}: {remedy}") from None
+
+
+class Writer:
+    """One task at a time may use it. ``is_private``: only the owner may read the image."""
+
+    def __init__(
+        self, client: AsyncClient, dataset: Reference, file: AsyncFile, entries: Entries, base: Image | None
+    ) -> None:
+        self.file = file
+        self.entries = entries
+        self.is_private = False
+        self._client = client
+        self.dataset = dataset
+        self._base = base
+        base_groups = 0 if base is None else -(-base.manifest.header.manifest_block // GROUP_BLOCKS)
+        self._shared = bytearray(base_groups)  # 1 for each GROUP_BYTES of the base that an entry uses
+        self.first_bytes = base_groups * GROUP_BYTES or BLOCK  # where new contents begin
+        self.written_bytes = self.first_bytes  # where the buffer begins
+        self._buffer = bytearray()
+
+    @property
+    def _end_bytes(self) -> int:
+        return self.written_bytes + len(self._buffer)
+
+    def put(self, path: bytes, row: Row) -> None:
+        """Add an entry whose content is stored."""
+        self.entries.add(path, row)
+        if row.size_bytes and row.block * BLOCK < self.first_bytes:
+            first, last = row.block // GROUP_BLOCKS, (row.block * BLOCK + row.size_bytes - 1) // GROUP_BYTES
+            self._shared[first : last + 1] = b"\1" * (last + 1 - first)
+
+    async def add(self, path: bytes, mode: int, data: Buffer, stamp: int = 0) -> None:
+        sha256 = hashlib.sha256(data).digest()
+        block = self.entries.block_of(sha256)
+        if block is None:
+            block = self._end_bytes // BLOCK
+            self.entries.stored(sha256, block)
+            await self._append(data)
+            self._pad()
+        self.put(path, Row(mode, len(data), sha256, block, stamp))
+
+    async def add_stream(self, path: bytes, mode: int, pieces: AsyncGenerator[Buffer, None], stamp: int = 0) -> None:
+        start, hasher = self._end_bytes, hashlib.sha256()
+        async with aclosing(pieces):
+            async for piece in pieces:
+                hasher.update(piece)
+                await self._append(piece)
+        await self._keep(path, Row(mode, self._end_bytes - start, hasher.digest(), start // BLOCK, stamp))
+
+    async def add_clone(self, path: bytes, mode: int, source: AsyncFile, size_bytes: int, stamp: int) -> None:
+        """Share the chunks of a file of the same client."""
+        await self.flush()
+        start = self.written_bytes
+        copied = await self.file.copy_range(source, 0, start, size_bytes)
+        self.written_bytes += copied
+        await self._keep(path, Row(mode, copied, await hash_range(self.file, start, copied), start // BLOCK, stamp))
+
+    def add_present(self, path: bytes, row: Row) -> None:
+        """Add an entry whose content the caller has put at ``written_bytes``. Only before any other content."""
+        assert not self._buffer
+        self.entries.stored(row.sha256, self.written_bytes // BLOCK)
+        self.put(path, row._replace(block=self.written_bytes // BLOCK))
+        self.written_bytes += blocks_of(row.size_bytes) * BLOCK
+
+    async def _keep(self, path: bytes, row: Row) -> None:
+        """Add the entry of what was appended last, and take that back if it is stored already."""
+        block, start = self.entries.block_of(row.sha256), row.block * BLOCK
+        if block is None:
+            self.entries.stored(row.sha256, row.block)
+            self._pad()
+        else:
+            if start < self.written_bytes:
+                await self.file.truncate(start)
+                self.written_bytes = start
+            del self._buffer[start - self.written_bytes :]
+        self.put(path, row if block is None else row._replace(block=block))
+
+    def _pad(self) -> None:
+        self._buffer += bytes(-self._end_bytes % BLOCK)
+
+    async def _append(self, data: Buffer) -> None:
+        """Writes end where chunks do, so that a group of files is one chunk."""
+        self._buffer += data
+        if self._end_bytes > BLOCKS_MAX * BLOCK:
+            raise OSError(errno.EFBIG, "an image holds at most 16 TiB: divide the files among several data sets")
+        await self._flush(len(self._buffer) - self._end_bytes % GROUP_BYTES)
+
+    async def flush(self) -> None:
+        await self._flush(len(self._buffer))
+
+    async def _flush(self, size_bytes: int) -> None:
+        if size_bytes > 0:
+            await self.file.write_at(self.written_bytes, memoryview(self._buffer)[:size_bytes])
+            self._buffer = self._buffer[size_bytes:]
+            self.written_bytes += size_bytes
+
+    async def finish(self, created_s: int | None = None) -> Written:
+        """Write the index, and give the image its name."""
+        end, created_s = self._end_bytes, int(time.time()) if created_s is None else created_s
+        header, data = await in_thread(partial(self.entries.manifest, end // BLOCK, end - self.first_bytes, created_s))
+        version = self.dataset.at(header.digest.hex())
+        with data:
+            is_new = not await self._client.exists(version.image_path)
+            if is_new:
+                for start in range(0, len(data), GROUP_BYTES):
+                    await self._append(data[start : start + GROUP_BYTES])
+                self._pad()
+                await self._write_index(await in_thread(partial(Manifest, header, data)))
+                await self._share_base()
+                is_new = await self._publish(version)
+        if not is_new:
+            async with open_image(self._client, version) as present:
+                header = present.manifest.header
+        return Written(version, header, is_new, not (await self._client.stat(version.image_path)).mode & stat.S_IROTH)
+
+    async def _write_index(self, manifest: Manifest) -> None:
+        parts = kernel_parts(manifest)
+        while (part := await in_thread(partial(next, parts)))[0]:
+            assert part[0] == self._end_bytes
+            await self._append(part[1])
+        await self.flush()
+        await self.file.write_at(*part)
+
+    async def _share_base(self) -> None:
+        if self._base is None or not any(self._shared):
+            return
+        # Between the files that are kept lie bytes of others.
+        self.is_private |= not (await self._base.file.status()).mode & stat.S_IROTH
+        for run in re.finditer(b"\1+", self._shared):
+            start = max(BLOCK, run.start() * GROUP_BYTES)
+            end = min(run.end() * GROUP_BYTES, self._base.manifest.header.manifest_block * BLOCK)
+            await self.file.copy_range(self._base.file, start, start, end - start)
+
+    async def _publish(self, version: Reference) -> bool:
+        """False: another writer was quicker with the same version."""
+        await self.file.sync()
+        await self.file.chmod((await self.file.status()).mode & (0o400 if self.is_private else 0o444))
+        await _seal(self.file)
+        try:
+            await self.file.link(version.image_path)
+        except FileExistsError:
+            return False
+        return True

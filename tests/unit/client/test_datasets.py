@@ -1,0 +1,207 @@
+"""Versions of data sets in a cluster in this process: what they share, what a failure leaves, and mirrors."""
+
+import os
+import random
+
+import pytest
+
+from harness.in_process.clients import connected
+from harness.in_process.vfs_world import world
+from shoalfs.base.limits import MIB
+from shoalfs.client.datasets import catalog, mirror
+from shoalfs.client.datasets.catalog import Reference
+from shoalfs.client.datasets.image import open_image
+from shoalfs.client.datasets.manifest import BLOCK, FILE
+from shoalfs.client.datasets.sources import ClusterTree
+from shoalfs.client.datasets.writer import open_writer
+from shoalfs.mds.model import store_format
+
+SET = Reference.parse("set")
+FILES = {b"d%d/%d" % (n % 3, n): random.Random(n).randbytes(100 * BLOCK) for n in range(30)}
+SMALL = {b"a": b"one", b"b": b"two"}
+
+
+@pytest.fixture
+async def client(tmp_path):
+    async with world(tmp_path, chunkservers=1, replicas=1) as cluster, connected(cluster) as client:
+        yield client
+
+
+@pytest.fixture
+async def site(tmp_path_factory):
+    async with world(tmp_path_factory.mktemp("site"), chunkservers=1, replicas=1) as far, connected(far) as client:
+        yield client
+
+
+async def create(client, files, tag="v1"):
+    async with open_writer(client, SET) as writer:
+        for path, data in files.items():
+            await writer.add(path, FILE, data)
+        written = await writer.finish()
+    await catalog.set_tag(client, written.version, tag, move=True)
+    return written
+
+
+async def freeze(client):
+    async with open_writer(client, SET) as writer:
+        await ClusterTree(client, "/tree", writer, lambda count: None).add_all(0)
+        return await writer.finish()
+
+
+async def files_of(client, version):
+    async with open_image(client, version) as image:
+        await image.check_index()
+        return {
+            image.manifest.path(number): b"".join([piece async for piece in pieces])
+            for number, pieces in await image.contents(image.manifest.numbers)
+            if image.manifest.row(number).mode == FILE
+        }
+
+
+async def chunks_of(client, path):
+    async with await client.open(path) as file:
+        extents = await client.shared.files.find(file.ino).committed.extents(0, 1 << 40)
+    return {(extent.chunk, extent.chunk_bytes) for extent in extents}
+
+
+async def test_new_version_stores_what_differs_and_outlasts_its_base(client):
+    first = await create(client, FILES)
+    changed = FILES | {b"d0/3": b"changed", b"copy": FILES[b"d1/1"], b"empty": b""}
+    second = await create(client, changed, "v2")
+    added = await chunks_of(client, second.version.image_path) - await chunks_of(client, first.version.image_path)
+    assert sum(size for _, size in added) <= 10 * BLOCK
+    assert await catalog.remove(client, Reference.parse("set:v1"))
+    assert await files_of(client, Reference.parse("set:v2")) == changed
+
+
+async def test_base_of_mostly_removed_files_is_not_shared(client):
+    await create(client, FILES)
+    few = dict(list(FILES.items())[::10])
+    assert (await create(client, few)).header.new_bytes == 0
+    assert (await create(client, few | {b"x": b"x"})).header.new_bytes == 301 * BLOCK
+
+
+async def test_tree_is_read_only_where_it_changed(client, monkeypatch):
+    large = b"".join(FILES.values())[: 5 * MIB + 1]
+    files = {b"large": large, b"twin": large, **SMALL}
+    await client.mkdir("/tree")
+    await client.write_many((b"/tree/" + path, data) for path, data in files.items())
+    first = await freeze(client)
+    assert first.header.new_bytes == 5 * MIB + 3 * BLOCK
+    sources = await chunks_of(client, "/tree/large") | await chunks_of(client, "/tree/twin")
+    assert sum(size for _, size in await chunks_of(client, first.version.image_path) - sources) < MIB
+    before = await client.stat("/tree/a")
+    await client.write("/tree/a", b"ONE")
+    await client.utime("/tree/a", mtime_ns=before.mtime_ns)
+    asked, read_many = [], client.read_many
+    monkeypatch.setattr(client, "read_many", lambda paths: asked.extend(paths) or read_many(paths))
+    assert await files_of(client, (await freeze(client)).version) == files | {b"a": b"ONE"}
+    assert asked == [b"/tree/a"]
+
+
+async def test_file_that_changes_meanwhile_fails_and_leaves_no_name(client, monkeypatch):
+    await client.mkdir("/tree")
+    await client.write("/tree/a", b"old")
+
+    async def racing(paths, read_many=client.read_many):
+        await client.write("/tree/a", b"new")
+        return await read_many(paths)
+
+    monkeypatch.setattr(client, "read_many", racing)
+    with pytest.raises(OSError, match="changed while it was read"):
+        await freeze(client)
+    assert await client.scandir(SET.directory) == []
+
+
+async def test_equal_content_is_one_version_with_several_tags(client):
+    first, again = await create(client, SMALL), await create(client, dict(reversed(SMALL.items())), "same")
+    assert (again.version, again.is_new) == (first.version, False)
+    other = await create(client, {b"a": b""}, "v2")
+    with pytest.raises(FileExistsError, match="--move"):
+        await catalog.set_tag(client, other.version, "v1", move=False)
+    assert [(one.tags, one.files) for one in await catalog.all_versions(client)] == [(("same", "v1"), 2), (("v2",), 1)]
+    assert not await catalog.remove(client, Reference.parse("set:same"))
+    assert await catalog.remove(client, Reference.parse(f"set@{first.version.digest[:8]}"))
+    assert list(await catalog.tags(client, SET)) == ["v2"]
+
+
+@pytest.mark.parametrize("size", [10, MIB])
+@pytest.mark.parametrize("change", ["write", "truncate", "clone", "punch"])
+async def test_leader_refuses_every_change_of_a_sealed_file(client, size, change):
+    await client.write("/other", b"y" * size)
+    with pytest.raises(OSError, match="O_TMPFILE"):
+        await client.set_xattr("/other", "system.shoal.seal", b"")
+    file = await client.open_unnamed("/")
+    await file.write_at(0, b"x" * size)
+    await file.sync()
+    await file.set_xattr("system.shoal.seal", b"")
+    await file.link("/sealed")
+    with pytest.raises(PermissionError):
+        await client.open("/sealed", os.O_WRONLY)
+    with pytest.raises(Exception, match="sealed"):
+        if change == "write":
+            await file.write_at(0, b"y" * size)
+            await file.sync()
+        elif change == "truncate":
+            await file.truncate(1)
+        elif change == "clone":
+            await file.copy_range(await client.open("/other"), 0, 0, size)
+        else:
+            await client.shared.ranges.allocate(file._number, 0, 5, 3)
+
+
+async def test_cluster_of_version_6_refuses_before_any_work(tmp_path, monkeypatch):
+    monkeypatch.setattr(store_format, "NEWEST_VERSION", 6)
+    async with world(tmp_path) as cluster, connected(cluster) as client:
+        with pytest.raises(OSError, match="upgrade finish"):
+            await open_writer(client, SET).__aenter__()
+
+
+async def test_forged_images_are_refused(client):
+    version = (await create(client, SMALL)).version
+    good = await client.read(version.image_path)
+    cases = {None: "not sealed", 9: "its name", 1030: "index", BLOCK: "SHA-256", 3 * BLOCK: "digest", -1: "index"}
+    for offset, why in cases.items():
+        await client.unlink(version.image_path)
+        forged = bytearray(good)
+        forged[offset or 0] ^= offset is not None
+        async with await client.open_unnamed("/") as file:
+            await file.write_at(0, forged)
+            await file.sync()
+            if offset is not None:
+                await file.set_xattr("system.shoal.seal", b"")
+            await file.link(version.image_path)
+        with pytest.raises(OSError, match=why):
+            await files_of(client, version)
+
+
+async def sent(client, site, advance=lambda count: None):
+    return [one.sent_bytes async for one in mirror.mirror(client, site, SET, advance)]
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+async def test_mirror_resumes_and_moves_the_tag_last(client, site, monkeypatch, is_damaged):
+    monkeypatch.setattr(mirror, "STEP_BYTES", MIB)
+    tag, counts = Reference.parse("set:v1"), []
+    await create(client, SMALL)
+    assert await sent(client, site) == [6]
+    await create(client, SMALL | FILES)
+
+    def cut(count):
+        counts.append(count)
+        if len(counts) == 25:
+            raise ConnectionError
+
+    with pytest.raises(ConnectionError):
+        await sent(client, site, cut)
+    assert await files_of(site, tag) == SMALL
+    if is_damaged:
+        async with await site.open("/frozen/set/.partial", os.O_WRONLY) as partial:
+            await partial.write_at(4 * MIB + 500 * BLOCK, b"damage")
+    assert await sent(client, site) == [(25 if is_damaged else 9) * 100 * BLOCK]
+    assert await files_of(site, tag) == SMALL | FILES
+    assert await sent(client, site) == []
+    await create(client, FILES | {b"d0/0": b"changed"})
+    assert await sent(client, site) == [7]
+    assert await catalog.tags(site, SET) == await catalog.tags(client, SET)
+    assert not await site.exists("/frozen/set/.partial")
