@@ -30,6 +30,8 @@ nav:
       - Python and fsspec: guide/python.md
       - PyTorch and TensorFlow: guide/pytorch.md
       - Checkpoints: guide/checkpoints.md
+      - Frozen data sets: guide/datasets.md
+      - A cache on the node's disk: guide/node_cache.md
       - Caches for inference: guide/caches.md
       - S3: guide/s3.md
       - Hot and cold data: guide/tiers.md

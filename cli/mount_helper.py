@@ -5,7 +5,7 @@
 SOURCE is a cluster that this machine has joined ("NAME:", "NAME:/directory"), the addresses of metadata nodes
 ("tcp:a:7400,tcp:b:7400", "unix:/path"), or the absolute path of a configuration file. `shoal mount -d` does the work;
 this module only translates the arguments and exit codes of mount(8) (0 done, 1 wrong use, 32 not mounted). The option
-``wait=S`` is its ``--wait``.
+``wait=S`` is its ``--wait``. With ``dataset=NAME:TAG`` it is `shoal dataset mount`.
 
 A remount changes what the kernel enforces for the mount point: ``ro``, ``noexec``, ``nosymfollow``. The mount's process
 keeps its options; they are noted beside its session's file, so that a remount with others can be refused.
@@ -65,13 +65,34 @@ def command(request: MountRequest) -> list[str]:
     """The arguments of ``shoal`` for this mount. Raises UserError for an unknown option."""
     given = request.options.split(",")
     waits = [f"--{option}" for option in given if option.startswith("wait=")]
-    options = ",".join(option for option in given if not option.startswith("wait="))
+    options = ",".join(option for option in given if not option.startswith(("wait=", "dataset=")))
     options = known_options(options) if request.sloppy else options
     parse_options(options)
-    words = ["mount", "-d", *waits[-1:], *(["-o", options] if options else [])]
+    words = [*waits[-1:], *(["-o", options] if options else [])]
+    if (version := _dataset(request)) is not None:
+        cluster = "--config" if request.source.startswith("/") else "--source"
+        return ["dataset", "mount", *words, cluster, request.source, "--", version, request.target]
+    words = ["mount", "-d", *words]
     if request.source.startswith("/"):
         return [*words, "--config", request.source, request.target]
     return [*words, request.source, request.target]
+
+
+def _dataset(request: MountRequest) -> str | None:
+    named = [option.removeprefix("dataset=") for option in request.options.split(",") if option.startswith("dataset=")]
+    return named[-1] if named else None
+
+
+def _is_version(mounted: mountinfo.Mount, version: str) -> bool:
+    """A tag counts as any version of its data set: it may have moved since."""
+    from shoalfs.client.datasets.catalog import Reference
+
+    try:
+        wanted = Reference.parse(version)
+    except ValueError as error:
+        raise UserError(f"mount: -o dataset: {error}") from None
+    directory, digest = mounted.dataset or ("", "")
+    return directory == wanted.directory and digest.startswith(wanted.digest)
 
 
 def is_mounted(request: MountRequest) -> bool:
@@ -79,6 +100,8 @@ def is_mounted(request: MountRequest) -> bool:
     source has another name than in fstab."""
     point = mountpoint.absolute(request.target)
     mounted = mountinfo.mounted_at(point, mountinfo.mounts())
+    if mounted is not None and (version := _dataset(request)) is not None:
+        return _is_version(mounted, version)
     if mounted is None or not mounted.is_shoal:
         return False
     config, subdir = _config_and_subdir(request.source)
@@ -112,6 +135,8 @@ def _note_options(request: MountRequest) -> None:
 def remount_flags(request: MountRequest) -> list[str]:
     """The flags that the mount point is to have. Raises UserError if anything else would have to change."""
     command(request)
+    if _dataset(request) is not None:
+        raise UserError(f"remount: {request.target}: a data set keeps its version and options: {_MOUNT_AGAIN}")
     if not is_mounted(request):
         raise UserError(
             f"remount: {request.target}: {request.source} is not mounted there, or does not answer: mount it"

@@ -20,6 +20,10 @@ SECTIONS: Final = {
     "Copy and publish": {
         "publish": ("publish:publish", "Make a directory a checkpoint, whole or absent."),
     },
+    "Data sets": {
+        "dataset": ("dataset:app", "Freeze, mount and mirror versions of data sets."),
+        "cache": ("cache:app", "Manage the cache of chunks on this machine's disk."),
+    },
     "Machines and access": {
         "cluster": ("cluster:app", "Create a cluster, and add or remove machines."),
         "client": ("client:app", "Restrict what client machines may access."),

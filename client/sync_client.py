@@ -241,12 +241,6 @@ class Client:
         self._call(AsyncClient.remove_xattr, path, name)
 
 
-def run_with(client: Client, work: Callable[[AsyncClient], Awaitable[T]]) -> T:
-    """Run ``work`` in the client's loop."""
-    loop = client._running()
-    return loop.call(work, loop.client)
-
-
 class _Connect:
     """Opens the connection of a client, here and in processes that get the client by pickle."""
 

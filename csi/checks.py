@@ -7,6 +7,7 @@ from typing import Final
 
 from shoalfs.base.errors import UserError
 from shoalfs.base.limits import PATH_BYTES_MAX
+from shoalfs.client.datasets.catalog import Reference
 from shoalfs.csi import messages as m
 from shoalfs.csi import volume_ids
 from shoalfs.csi.refusal import Code, Refusal, invalid
@@ -18,8 +19,8 @@ DEFAULT_BYTES: Final = 1 << 30  # of a volume for which no size is asked
 NO_HOLDER: Final = "noholder"  # the one option that is for the mounter, and not for `shoal mount`
 _FLAGS_BYTES_MAX: Final = 4096
 _FS_TYPES: Final = ("", "shoalfs", "shoal", "fuse.shoalfs")
-_OURS: Final = ("mount.mds", "mount.subdir", "mount.allow_other", "mount.metrics", "tls.")
-"""Settings that no claim may choose: with them it would get other files, or use the node's keys and ports."""
+_OURS: Final = ("mount.mds", "mount.subdir", "mount.allow_other", "mount.metrics", "mount.cache_group", "tls.")
+"""Settings that no claim may choose: with them it would get other files, or use the node's keys, ports and disks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +100,7 @@ def mount_options(flags: tuple[str, ...]) -> tuple[tuple[str, ...], MountTable]:
         name = option.partition("=")[0][:50]
         try:
             settings = parse_options(option)
-            if any(key.startswith(_OURS) for key in settings):
+            if any(key.startswith(_OURS) or key == "mount.cache" for key in settings):
                 raise invalid(f"mountOptions: {name}: the driver sets this option: remove it")
             load(None, settings)
         except UserError:
@@ -132,6 +133,19 @@ def sub_path(volume_context: Mapping[str, str]) -> str:
     if path and not volume_ids.is_relative(path):
         raise invalid(f"subPath {path[:50]!r}: expected a path down from the volume's root, such as a/b")
     return path
+
+
+def version(volume_id: str, volume_context: Mapping[str, str]) -> str:
+    """The version that pods see, if the volume is the directory of a frozen data set; else empty."""
+    named = "".join(
+        mark + volume_context[key] for key, mark in (("tag", ":"), ("digest", "@")) if key in volume_context
+    )
+    if named and sub_path(volume_context):
+        raise invalid("subPath: not with a tag or a digest: set it in the pod's volumeMounts")
+    try:
+        return named and str(Reference.parse(volume_id + named))
+    except ValueError as error:
+        raise invalid(f"tag or digest: {error}") from None
 
 
 def shortened(text: str) -> str:

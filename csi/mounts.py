@@ -21,6 +21,8 @@ def at(point: str) -> mountinfo.Mount | None:
 def of_volume(volume_id: str, point: str) -> mountinfo.Mount | None:
     """The mount at ``point``, if it shows this volume or a part of it."""
     mount = at(point)
+    if mount is not None and mount.dataset is not None:
+        return mount if mount.dataset[0] == volume_id else None
     return mount if mount is not None and mount.is_shoal and (mount.subdir or "/") == volume_id else None
 
 

@@ -9,6 +9,9 @@ import os
 from contextlib import suppress
 from typing import Final
 
+from shoalfs.client.datasets import mounting
+from shoalfs.client.datasets.catalog import Reference
+from shoalfs.client.mounted.system_calls import closed_after
 from shoalfs.csi import bind_mounts, checks, mounts, volume_ids
 from shoalfs.csi import messages as m
 from shoalfs.csi.mounter import MounterService
@@ -66,9 +69,9 @@ class Node:
             elif not mounts.is_dead(point):
                 if before not in (None, wanted):
                     raise Refusal(Code.ALREADY_EXISTS, f"{volume_id} is staged with another access mode or options")
-                self._records.write(volume_id, NodeRecord(wanted, record.published))
+                self._records.write(volume_id, NodeRecord(wanted, record.published, record.images))
                 return m.Empty()
-            self._records.write(volume_id, NodeRecord(wanted, record.published))
+            self._records.write(volume_id, NodeRecord(wanted, record.published, record.images))
             return self._mounter.mount(m.Mount(volume_id, point, wanted.options))
 
     def unstage(self, request: m.VolumeAt) -> m.Empty:
@@ -94,24 +97,34 @@ class Node:
         if point == target:
             raise invalid("target_path: same as the staging path: use a different path")
         volume_id = volume_ids.checked(request.volume_id)
-        wanted = Published(use.mode, use.options, request.readonly or use.is_read_only, below)
+        version = checks.version(volume_id, request.volume_context)
+        wanted = Published(use.mode, use.options, request.readonly or use.is_read_only, below, version)
         with self._locks.hold(volume_id):
             record = self._records.read(volume_id)
             source = self._source(volume_id, point, record)
             if (found := _mounted(volume_id, target)) is not None:
                 if record.published.get(target, wanted) != wanted:
                     raise Refusal(Code.ALREADY_EXISTS, f"{volume_id} is published at {target} with other arguments")
-                if found.device == source.device:
-                    return m.Empty()
-                bind_mounts.bind(point, below, target, read_only=wanted.read_only, replaces=True)  # its mount has ended
+                if found.dataset is None:
+                    if found.device != source.device:  # its mount has ended
+                        bind_mounts.bind(point, below, target, read_only=wanted.read_only, replaces=True)
+                elif record.images.get(target) != source.device:
+                    _mount_version(source, Reference(volume_id).at(found.dataset[1]), target, replaces=True)
+                    record.images[target] = source.device
+                    self._records.write(volume_id, record)
                 return m.Empty()
             _check_shared(volume_id, wanted, record)
             record.published[target] = wanted
+            if version:
+                record.images[target] = source.device
             self._records.write(volume_id, record)
             with suppress(FileExistsError):
                 os.mkdir(target, 0o750)
             try:
-                bind_mounts.bind(point, below, target, read_only=wanted.read_only)
+                if version:
+                    _mount_version(source, Reference.parse(version), target)
+                else:
+                    bind_mounts.bind(point, below, target, read_only=wanted.read_only)
             except (Refusal, OSError):
                 self._forget(volume_id, target)
                 raise
@@ -147,6 +160,7 @@ class Node:
             with suppress(FileNotFoundError):
                 os.rmdir(target)
         record = self._records.read(volume_id)
+        record.images.pop(target, None)
         if record.published.pop(target, None) is not None:
             self._records.write(volume_id, record)
 
@@ -168,6 +182,19 @@ class Node:
             m.Usage(found.f_favail, found.f_files, found.f_files - found.f_ffree, m.Unit.INODES),
         )
         return m.VolumeStats(usage, m.Condition(False, "mounted and responding"))
+
+
+def _mount_version(source: Mount, reference: Reference, target: str, *, replaces: bool = False) -> None:
+    if not source.is_read_only:
+        raise invalid(f"{reference}: a version of a data set needs the access mode ReadOnlyMany")
+    try:
+        version, image = mounting.open_checked(source, reference)
+    except FileNotFoundError:
+        raise Refusal(Code.NOT_FOUND, f"{reference}: no such version: see `shoal dataset list`") from None
+    with closed_after(image):
+        if replaces:
+            bind_mounts.unmount(target, lazy=True)
+        mounting.mount_image(image, version, target, source)
 
 
 def _mounted(volume_id: str, point: str) -> Mount | None:

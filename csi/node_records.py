@@ -27,6 +27,7 @@ class Published(msgspec.Struct, frozen=True):
     options: tuple[str, ...]
     read_only: bool
     sub_path: str
+    version: str = ""  # of the data set that the volume is, as it was requested
 
 
 class NodeRecord(msgspec.Struct):
@@ -34,6 +35,7 @@ class NodeRecord(msgspec.Struct):
 
     staged: Staged | None = None
     published: dict[str, Published] = {}
+    images: dict[str, str] = {}  # by the target path of a version: the device of the mount that has its image
 
 
 class NodeRecords:

@@ -7,6 +7,7 @@ text below each of them in process/config.py.
 """
 
 import ast
+import dataclasses
 import enum
 import inspect
 import re
@@ -22,6 +23,7 @@ from shoalfs.__main__ import app
 from shoalfs.base.ids import ChunkId, InodeId, PgId, TargetId, chunk_id
 from shoalfs.base.versions import Feature
 from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed
+from shoalfs.chunkserver.client.cache_messages import CacheStatus
 from shoalfs.cli.cluster import operating, upgrading
 from shoalfs.cli.cluster.join_token import JoinToken
 from shoalfs.cli.commands import client as grants_cli
@@ -36,6 +38,7 @@ from shoalfs.cli.reports.connections import Server
 from shoalfs.cli.reports.fsck_findings import Finding
 from shoalfs.cli.reports.host_checks import Line, Mark
 from shoalfs.client.checkpoints import Published
+from shoalfs.client.datasets.catalog import Listed
 from shoalfs.fs.base.profile import Profile, Spent
 from shoalfs.host.mountinfo import Mount
 from shoalfs.mds.messages import AccountStatus, ClusterMap, Extent, Inode, MdsStatus, Trashed
@@ -286,9 +289,14 @@ def _info() -> object:
     return info.as_json("path", info.StoredFile(inode, (_of(Extent),), _of(ClusterMap)))
 
 
+_VERSION: Final = Listed("text", "text", ("text",), 1, 1, 1, 1, 1, "text")
 JSON: Final[Mapping[str, Callable[[], object]]] = {
     "shoal status": _status,
     "shoal info": _info,
+    "shoal dataset list": lambda: [dataclasses.asdict(_VERSION)],
+    "shoal dataset show": lambda: dataclasses.asdict(_VERSION) | {"image": "text"},
+    "shoal dataset diff": lambda: [{"change": "text", "path": "text"}],
+    "shoal cache status": lambda: [msgspec.structs.asdict(_of(CacheStatus))],
     "shoal top": _top,
     "shoal profile": _profile,
     "shoal config show": lambda: origins.describe(None, {}),

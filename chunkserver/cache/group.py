@@ -5,15 +5,17 @@ which signs one certificate for all members and is then discarded. It gives no r
 """
 
 import re
-import ssl
 import time
 from collections.abc import Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from shoalfs.base.errors import UserError
 from shoalfs.base.limits import MIB
 from shoalfs.process.config import Address
 from shoalfs.transport.carriers.tls import TlsContexts, TlsPaths, everybody_reads
+
+if TYPE_CHECKING:
+    import ssl
 
 PEERS_MAX: Final = 1024
 _NAME: Final = "cache-group"

@@ -7,17 +7,17 @@ import fcntl
 import logging
 import os
 import struct
-import subprocess
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final
-
-import trio
+from typing import TYPE_CHECKING, Final
 
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.chunkserver.client.node_cache import CachePaths
+
+if TYPE_CHECKING:
+    import subprocess
 
 log: Final = logging.getLogger("shoal.node_cache")
 

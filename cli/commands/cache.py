@@ -1,10 +1,9 @@
 """`shoal cache`: the cache of chunks on the disk of a client machine."""
 
 import os
-import subprocess
 import threading
 from functools import partial
-from typing import Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 import typer
@@ -25,6 +24,9 @@ from shoalfs.host.state_dir import StateDir
 from shoalfs.process import daemon
 from shoalfs.process.config import MountTable, load
 from shoalfs.process.progress import say
+
+if TYPE_CHECKING:
+    import subprocess
 
 app = typer.Typer(rich_markup_mode=None)
 

@@ -27,6 +27,10 @@ if TYPE_CHECKING:
 _EXIT_S: Final = 10.0
 _MARGIN_S: Final = 15.0  # extra time, so that a mount which finds no cluster can report the cause itself
 
+WaitOption = Annotated[
+    float, typer.Option("--wait", metavar="S", min=0, max=86_400, help="Seconds to wait for the cluster.")
+]
+
 
 def mount(
     context: typer.Context,
@@ -40,9 +44,7 @@ def mount(
     background: Annotated[
         bool, typer.Option("-d", "--daemon", help="Run in the background, and return once the filesystem is mounted.")
     ] = False,
-    wait_s: Annotated[
-        float, typer.Option("--wait", metavar="S", min=0, max=86_400, help="Seconds to wait for the cluster.")
-    ] = 30.0,
+    wait_s: WaitOption = 30.0,
     options: Annotated[
         str,
         typer.Option(
@@ -111,6 +113,9 @@ def umount(
     mounted = mountinfo.mounted_at(point, mountinfo.mounts())
     if mounted is None:
         raise UserError(f"umount: {point}: nothing is mounted there: `findmnt -t fuse.shoalfs` lists the mounts")
+    if mounted.dataset is not None:
+        mountpoint.unmount(point, lazy=lazy)
+        return
     if not mounted.is_shoal:
         raise UserError(f"umount: {point}: not a mount of shoalfs: use umount")
     found = mountpoint.condition(point)
@@ -147,6 +152,11 @@ def _serve(
     config = settings.config
     options = mount_options(config, point, state.session_file(point), wait_s)
     reuse_large_buffers(min(KEPT_BYTES, options.memory_bytes // 32 or KEPT_BYTES))
+    if config.mount.cache:
+        from shoalfs.cli.commands import cache
+
+        if not is_upgrade():
+            cache.check_settings(config.mount)
     inheritance = None
     if options.is_held:
         from shoalfs.fs.holder.process import hold
@@ -157,6 +167,8 @@ def _serve(
         inheritance = outcome
         if inheritance.takeovers:
             options = dataclasses.replace(options, start_ms=mounting.START_MS)
+    if config.mount.cache:
+        cache.start_for_mount(config.mount, arguments[arguments.index(point) + 1 :])
     serve = partial(mounting.run, options, carriers_of(config), readiness.waiting, inheritance)
     daemon.run(with_upkeep(serve, config.cluster.files), readiness, settings)
 

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from harness.cluster import COMMAND_S, wait_until
+from harness.frozen import freeze, require_erofs
 from harness.kubernetes.csi import BLOCK, SHARED, capability, refused, site_of
 from shoalfs.csi import bind_mounts
 from shoalfs.csi import messages as m
@@ -428,3 +429,25 @@ def test_a_mount_that_hangs_is_abnormal_and_holds_up_nothing_else(site, csi, vol
             os.kill(process.pid, signal.SIGCONT)
     assert not csi(m.STATS, volume, str(point)).volume_condition.abnormal
     csi.unstage(volume, point)
+
+
+def test_version_of_a_data_set_is_published_as_erofs(site, csi, cluster, mnt):
+    require_erofs()
+    (mnt / "file").write_text("frozen")
+    volume, point, target = freeze(cluster, mnt).removesuffix(":v1"), site.staging(), site.target()
+    readers = capability(m.Mode.MULTI_NODE_READER_ONLY)
+    csi.stage(volume, point, readers)
+    with refused("NOT_FOUND", "no such version"):
+        csi.publish(volume, point, target, readers, tag="v2")
+    with refused("INVALID_ARGUMENT"):
+        csi.publish(volume, point, target, readers, tag="../v1")
+    for _ in range(2):
+        csi.publish(volume, point, target, readers, tag="v1")
+    assert site.mounted(target) == [str(target)]
+    assert (target / "file").read_text() == "frozen"
+    assert_read_only(target)
+    with refused("FAILED_PRECONDITION", "unpublish"):
+        csi.unstage(volume, point)
+    csi.unpublish(volume, target)
+    csi.unstage(volume, point)
+    assert not target.exists()

@@ -15,6 +15,9 @@ from multiprocessing.reduction import ForkingPickler
 import fsspec
 import pytest
 
+from harness.frozen import freeze
+from shoalfs.fsspec import FrozenFileSystem
+
 
 @pytest.fixture
 def fs(cluster):
@@ -257,3 +260,20 @@ def test_error_in_a_subdirectory_is_raised(fs, here, monkeypatch):
         with pytest.raises(OSError, match="no answer"):
             LOOKS[name](fs, here)
     assert fs.find(here, on_error="omit") == [f"{here}/a"]
+
+
+def test_frozen_version_is_a_read_only_filesystem(cluster, there):
+    (there / "train").mkdir()
+    (there / "train/a:b.csv").write_text("x,y\n1,2\n")
+    (there / "train/up").symlink_to("..")
+    name, frozen = freeze(cluster, there), FrozenFileSystem(state=str(cluster.state))
+    path = f"{name}/train/a:b.csv"
+    assert frozen.glob(f"shoal-dataset://{name}/**/*.csv") == [path]
+    with frozen.open(path, "r") as file:
+        assert list(file) == ["x,y\n", "1,2\n"]
+    assert frozen.cat_file(path, -4) == b"1,2\n"
+    assert not frozen.exists(f"{name}/test")
+    with pytest.raises(OSError, match="never changes"):
+        frozen.rm(path)
+    with pytest.raises(FileNotFoundError, match="no such version"):
+        frozen.find(f"{name}0/train")

@@ -10,6 +10,9 @@ from collections import Counter
 
 import pytest
 
+import shoalfs
+from harness.frozen import freeze
+
 
 @pytest.fixture(scope="module")
 def file_dataset():
@@ -100,3 +103,12 @@ def test_without_tensorflow_the_message_says_what_to_install():
     program = "import sys; sys.modules['tensorflow'] = None; import shoalfs.tensorflow"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.stderr.splitlines()[-1] == "ImportError: tensorflow is not installed: pip install tensorflow-cpu"
+
+
+def test_ranks_read_each_file_of_a_frozen_version(file_dataset, cluster, there, data):
+    files = shoalfs.open_dataset(freeze(cluster, there), state=str(cluster.state)).files()
+    for window_bytes in (0, 1 << 22):
+        ranks = [file_dataset(files, rank=rank, ranks=2, read_together=8, window_bytes=window_bytes) for rank in (0, 1)]
+        assert sorted(epoch_of(ranks[0]) + epoch_of(ranks[1])) == sorted(
+            (os.path.basename(p), d) for p, d in data.items()
+        )

@@ -12,7 +12,9 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torch.utils.data import DataLoader
 
+import shoalfs
 from harness.cluster import wait_until
+from harness.frozen import freeze
 from shoalfs.client.sync_client import Client
 from shoalfs.torch import EpochLoader, FileDataset, MountedDataset
 
@@ -266,3 +268,23 @@ def test_without_torch_the_message_says_what_to_install():
     program = "import sys; sys.modules['torch'] = None; import shoalfs.torch"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.stderr.splitlines()[-1] == "ImportError: torch is not installed: pip install 'shoalfs[torch]'"
+
+
+@pytest.mark.parametrize("window_bytes", [0, 1 << 22])
+def test_frozen_epoch_resumes_only_on_the_same_version(cluster, there, data, window_bytes):
+    def loader(name, **options):
+        files = shoalfs.open_dataset(name, state=str(cluster.state)).files()
+        return EpochLoader(FileDataset(files), BATCH, window_bytes=window_bytes, **options)
+
+    name = freeze(cluster, there)
+    whole = loader(name, num_workers=2)
+    epoch = [(batch, whole.state_dict()) for batch in whole]
+    assert sorted(item for batch, _ in epoch for item in batch) == sorted(data)
+    whole.load_state_dict(epoch[4][1])
+    assert list(whole) == [batch for batch, _ in epoch[5:]]
+    assert next(iter(whole)) != epoch[0][0]
+    shares = [item for rank in range(2) for batch in loader(name, rank=rank, ranks=2) for item in batch]
+    assert sorted(shares) == sorted(data)
+    (there / "0").write_bytes(b"other")
+    with pytest.raises(ValueError, match="the state is of version"):
+        loader(freeze(cluster, there, "v2")).load_state_dict(epoch[-1][1])

@@ -1,0 +1,365 @@
+"""`shoal dataset`: frozen versions of data sets."""
+
+import dataclasses
+import os
+import stat
+import sys
+import tempfile
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import aclosing
+from functools import partial
+from typing import Annotated, Any, Final, TypeVar
+
+import trio
+import typer
+
+from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.cli.commands import mount as mount_command
+from shoalfs.cli.options import ConfigOption, StateOption
+from shoalfs.cli.output import Format, OutputOption, print_json, print_line, print_rows
+from shoalfs.cli.readable import cell, size
+from shoalfs.client.client import AsyncClient
+from shoalfs.client.connect import Target, connect_async
+from shoalfs.client.datasets import catalog, export, mounting, sources
+from shoalfs.client.datasets.catalog import SHORT, Reference
+from shoalfs.client.datasets.image import Image, open_image
+from shoalfs.client.datasets.manifest import Manifest, differences
+from shoalfs.client.datasets.mirror import mirror
+from shoalfs.client.datasets.writer import Written, open_writer
+from shoalfs.client.mounted.system_calls import closed_after
+from shoalfs.host import mountinfo, mountpoint, shutdown_order
+from shoalfs.host.usable_mounts import MOUNT_ENV
+from shoalfs.process import umask
+from shoalfs.process.progress import BYTES, Meter, say
+from shoalfs.tiers.policy import seconds
+
+T = TypeVar("T")
+
+app = typer.Typer(rich_markup_mode=None)
+
+VersionArgument = Annotated[str, typer.Argument(metavar="VERSION", help="NAME:TAG or NAME@DIGEST.")]
+MoveOption = Annotated[bool, typer.Option("--move", help="Take the tag from another version that has it.")]
+
+_TITLES: Final = {
+    "name": "name",
+    "tags": "tags",
+    "digest": "digest",
+    "files": "files",
+    "size_bytes": "size",
+    "new_bytes": "new",
+    "created_ns": "created",
+}
+
+
+def _parse(text: str) -> Reference:
+    try:
+        return Reference.parse(text)
+    except ValueError as error:
+        raise UserError(f"dataset: {error}") from None
+
+
+def _run(
+    config: str | None, state: str | None, work: Callable[[AsyncClient], Awaitable[T]], target: Target = None
+) -> T:
+    async def connected() -> T:
+        async with connect_async(target, config=config, state=state, label="dataset") as client:
+            return await work(client)
+
+    with umask.for_others():
+        return trio.run(connected)
+
+
+def _with_image(version: str, config: str | None, state: str | None, work: Callable[[Image], Awaitable[T]]) -> T:
+    reference = _parse(version)
+
+    async def opened(client: AsyncClient) -> T:
+        async with open_image(client, reference) as image:
+            return await work(image)
+
+    return _run(config, state, opened)
+
+
+@app.command("create")
+def create(
+    version: Annotated[str, typer.Argument(metavar="NAME:TAG", help="The data set, and a tag for the new version.")],
+    places: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="SOURCE...", help='Directories, tar archives ("-": standard input), or s3://, gs:// or az:// URLs.'
+        ),
+    ],
+    base: Annotated[
+        str | None,
+        typer.Option(
+            "--from", metavar="VERSION", help="Share unchanged files with this version; default: your newest."
+        ),
+    ] = None,
+    full: Annotated[bool, typer.Option("--full", help="Read every file, and share nothing with a version.")] = False,
+    move: MoveOption = False,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Freeze files as a version that can never change, and print its NAME@DIGEST. Several sources are merged."""
+    reference, older = _parse(version), None if base is None else _parse(base)
+    if not reference.tag:
+        raise UserError(f"dataset create: {version}: no tag: write {reference.name}:v1, for example")
+    if full and base:
+        raise UserError("dataset create: --full and --from exclude each other: leave one out")
+
+    async def work(client: AsyncClient) -> Written:
+        async with open_writer(client, reference, older, full=full) as writer:
+            with Meter("freezing", "files") as meter:
+                for place in places:
+                    await sources.add(client, writer, place, meter.advance)
+            if not meter.done:
+                raise UserError(f"dataset create: {places[0]}: no files there: check the source")
+            written = await writer.finish()
+        await catalog.set_tag(client, written.version, reference.tag, move=move)
+        return written
+
+    mounted = mountinfo.mount_of(os.path.realpath(places[0]), mountinfo.mounts()) if os.path.isdir(places[0]) else None
+    is_named = config or state or os.environ.get(MOUNT_ENV)
+    written = _run(config, state, work, mounted.mds if mounted and mounted.is_shoal and not is_named else None)
+    stored = f"{size(written.header.new_bytes)} new" if written.is_new else "this version existed already"
+    say(f"{reference}: {written.header.files} files, {size(written.header.size_bytes)}; {stored}")
+    if written.is_private:
+        say(f"other users cannot read it; to let them, in a mount: chmod a+r .{written.version.image_path}")
+    print_line(str(written.version))
+
+
+@app.command("list")
+def list_versions(
+    name: Annotated[str | None, typer.Argument(metavar="[NAME]", help="A data set; default: all in /frozen.")] = None,
+    output: OutputOption = Format.TABLE,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """List versions, the oldest first. "new" is what a version does not share with the one before."""
+    listed = _run(config, state, partial(catalog.versions, dataset=_parse(name)) if name else catalog.all_versions)
+    rows = [dataclasses.asdict(one) for one in listed]
+    if output is Format.TABLE:
+        rows = [row | {"tags": ", ".join(row["tags"]), "digest": f"@{row['digest'][:SHORT]}"} for row in rows]
+    print_rows(output, rows, _TITLES | ({"problem": "problem"} if any(one.problem for one in listed) else {}))
+
+
+@app.command("show")
+def show(
+    version: VersionArgument,
+    files: Annotated[bool, typer.Option("--files", help="Print the SHA-256 and path of each file instead.")] = False,
+    output: OutputOption = Format.TABLE,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Show a version's digest, tags and size."""
+
+    async def describe(client: AsyncClient) -> dict[str, Any]:
+        found = await catalog.resolve(client, _parse(version))
+        for one in await catalog.versions(client, found):
+            if one.digest == found.digest:
+                return dataclasses.asdict(one) | {"image": found.image_path}
+        raise UserError(f"dataset show: {version}: its image was removed: see `shoal trash list`")
+
+    if files:
+        manifest = _with_image(version, config, state, _manifest)
+        regular = (number for number in manifest.numbers if stat.S_ISREG(manifest.row(number).mode))
+        _print_paths(output, "sha256", ((manifest.row(one).sha256.hex(), manifest.path(one)) for one in regular))
+    elif output is Format.JSON:
+        print_json(_run(config, state, describe))
+    else:
+        for key, value in _run(config, state, describe).items():
+            if value != "":
+                print_line(f"{_TITLES.get(key, key):8} {cell(key, ', '.join(value) if key == 'tags' else value)}")
+
+
+async def _manifest(image: Image) -> Manifest:
+    return image.manifest
+
+
+def _print_paths(output: Format, key: str, rows: Iterable[tuple[str, bytes]]) -> None:
+    if output is Format.JSON:
+        print_json([{key: value, "path": os.fsdecode(path)} for value, path in rows])
+    else:
+        for value, path in rows:
+            print_line(f"{value:7}  {os.fsdecode(path)}")
+
+
+@app.command("diff")
+def diff(
+    old: Annotated[str, typer.Argument(metavar="OLD", help="NAME:TAG or NAME@DIGEST.")],
+    new: Annotated[str, typer.Argument(metavar="NEW", help="The version to compare it with.")],
+    output: OutputOption = Format.TABLE,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """List the paths that were added, removed or changed, with exit code 1 if there are any."""
+    before, after = (_with_image(version, config, state, _manifest) for version in (old, new))
+    _print_paths(output, "change", differences(before, after))
+    if before.header.digest != after.header.digest:
+        raise typer.Exit(1)
+
+
+@app.command("tag")
+def tag_version(
+    version: VersionArgument,
+    tag: Annotated[str, typer.Argument(metavar="TAG", help="The new tag, such as stable.")],
+    move: MoveOption = False,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Give a version another tag. Programs that have opened or mounted a version keep it."""
+    reference = _parse(version)
+    tagged = _parse(f"{reference.name}:{tag}")
+
+    async def work(client: AsyncClient) -> None:
+        found = await catalog.resolve(client, reference)
+        await catalog.set_tag(client, found, tagged.tag, move=move)
+        say(f"{tagged} is {found}")
+
+    _run(config, state, work)
+
+
+@app.command("verify")
+def verify(version: VersionArgument, config: ConfigOption = None, state: StateOption = None) -> None:
+    """Read a version, and compare every file with its SHA-256. Prints the damaged ones, with exit code 1."""
+    count = 0
+
+    def damaged(path: bytes, error: OSError) -> None:
+        nonlocal count
+        count += 1
+        print_line(f"{os.fsdecode(path)}: {error.strerror}")
+
+    async def work(image: Image) -> int:
+        with Meter("verifying", BYTES, image.manifest.header.size_bytes) as meter:
+            await image.verify(meter.advance, damaged)
+        return image.manifest.header.files
+
+    files = _with_image(version, config, state, work)
+    if count:
+        raise ShoalError(
+            f"{version}: {count} files are damaged: run `shoal fsck`, or remove it and create it with --full"
+        )
+    say(f"{version}: all {files} files are intact")
+
+
+@app.command("export")
+def export_version(
+    version: VersionArgument,
+    target: Annotated[
+        str,
+        typer.Argument(metavar="TARGET", help='A new directory, a new FILE.tar, or "-" for tar on standard output.'),
+    ],
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Copy the files of a version out, and verify them. TARGET appears when it is complete."""
+    if target != "-" and os.path.lexists(target):
+        raise UserError(f"dataset export: {target}: exists: name a new directory or archive")
+
+    async def work(staged: str, image: Image) -> None:
+        if not (await image.file.status()).mode & stat.S_IROTH:
+            umask.keep_private()
+        with Meter("exporting", BYTES, image.manifest.header.size_bytes) as meter:
+            if not staged:
+                await export.to_tar(image, sys.stdout.buffer, meter.advance)
+            elif target.endswith(".tar"):
+                async with await trio.open_file(staged, "xb") as archive:
+                    await export.to_tar(image, archive.wrapped, meter.advance)
+            else:
+                await trio.Path(staged).mkdir()
+                await export.to_directory(image, staged, meter.advance)
+
+    if target == "-":
+        _with_image(version, config, state, partial(work, ""))
+        return
+    with tempfile.TemporaryDirectory(prefix=".export-", dir=os.path.dirname(os.path.abspath(target))) as hidden:
+        _with_image(version, config, state, partial(work, f"{hidden}/new"))
+        os.rename(f"{hidden}/new", target)
+
+
+@app.command("remove")
+def remove(version: VersionArgument, config: ConfigOption = None, state: StateOption = None) -> None:
+    """Remove a tag, and its version unless that has another; or, by digest, a version with all its tags."""
+    is_gone = _run(config, state, partial(catalog.remove, reference=_parse(version)))
+    say(f"removed {version}" if is_gone else f"removed the tag {version}; the version has other tags")
+
+
+@app.command("mount")
+def mount(
+    context: typer.Context,
+    version: VersionArgument,
+    mnt: Annotated[str, typer.Argument(metavar="MNT", help="An empty directory outside of any shoalfs mount.")],
+    source: Annotated[
+        str | None, typer.Option("--source", metavar="SOURCE", help="The cluster, as for `shoal mount`.")
+    ] = None,
+    options: Annotated[
+        str, typer.Option("-o", metavar="OPTIONS", help="Mount options, such as cache=DIR,cache_size=SIZE.")
+    ] = "",
+    wait_s: mount_command.WaitOption = 30.0,
+    mkdir: Annotated[bool, typer.Option("--mkdir", help="Create MNT if it is missing.")] = False,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Mount a version read-only; the kernel answers lookups and opens itself. Needs root. umount(8) ends it."""
+    reference, point = _parse(version), mountpoint.absolute(mnt)
+    if os.geteuid():
+        raise UserError("dataset mount: only root can mount EROFS: use sudo, or shoalfs.open_dataset in Python")
+    if (above := mountinfo.mount_of(point, mountinfo.mounts())) is not None and above.is_shoal:
+        raise UserError(f"dataset mount: {point}: in a shoalfs mount, which would detach it: name another directory")
+    # The cluster is mounted there until the image is open. Detached, that mount lasts as long as the image is in use.
+    options = f"{options},ro,subdir=".lstrip(",")
+    mount_command.mount(context, [*filter(None, [source]), point], True, wait_s, options, config, state, mkdir)
+    try:
+        cluster = mountinfo.mounted_at(point, mountinfo.mounts())
+        assert cluster is not None
+        found, image = mounting.open_checked(cluster, reference, for_all=mounting.is_open_to_all(point))
+    finally:
+        mountpoint.unmount(point, lazy=True)
+    with closed_after(image):
+        mounting.mount_image(image, found, point, cluster)
+    shutdown_order.register(point)
+    say(f"{point} is {found}")
+
+
+@app.command("mirror")
+def mirror_versions(
+    names: Annotated[
+        list[str], typer.Argument(metavar="NAME...", help="Data sets with all their tags, or single versions.")
+    ],
+    source: Annotated[
+        str,
+        typer.Option(
+            "--from", metavar="CLUSTER", help="The cluster that has them: its name, configuration file or address."
+        ),
+    ],
+    every: Annotated[
+        str | None, typer.Option("--every", metavar="TIME", help="Keep running, and look again this often, such as 1m.")
+    ] = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Copy versions from another cluster to this one. Only files that differ are sent, an interrupted copy goes on, and
+    a tag moves when its version is complete. Nothing is removed."""
+    references, pause_s = list(map(_parse, names)), None if every is None else max(1, seconds(every))
+    home = {"config": source} if os.path.isfile(source) else {"target": source.removesuffix(":")}
+
+    async def work(reference: Reference, target: AsyncClient) -> None:
+        async with connect_async(home.get("target"), config=home.get("config"), label="mirror") as client:
+            if await client.filesystem_id() == await target.filesystem_id():
+                raise UserError(f"dataset mirror: {source} is also the target: name the target with --config")
+            with Meter(f"mirroring {reference}", BYTES) as meter:
+                async with aclosing(mirror(client, target, reference, meter.advance)) as changes:
+                    async for found, tags, sent_bytes in changes:
+                        print_line(f"{found}: {size(sent_bytes)} sent; tags: {', '.join(tags) or 'none'}")
+
+    while True:
+        for reference in references:
+            try:
+                _run(config, state, partial(work, reference))
+            except OSError as error:
+                if pause_s is None:
+                    raise
+                say(f"{reference}: {error}: trying again in {pause_s} s")
+        if pause_s is None:
+            return
+        time.sleep(pause_s)

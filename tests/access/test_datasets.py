@@ -1,0 +1,156 @@
+"""Frozen data sets through the command line, the kernel and Python, on a real cluster."""
+
+import errno
+import json
+import os
+import pickle  # noqa: TID251 - workers get a data set in this way
+import random
+import signal
+import subprocess
+
+import pytest
+
+import shoalfs
+from harness.cluster import shoal
+from harness.frozen import freeze, require_erofs, tree_of
+from harness.users import NOBODY, run_as
+from shoalfs.__main__ import main
+from shoalfs.cli import mount_helper
+from shoalfs.client.datasets import mounting
+from shoalfs.host import mountinfo
+
+
+def fill(top):
+    for number in range(40):
+        (top / f"class {number % 4}").mkdir(exist_ok=True)
+        (top / f"class {number % 4}/{number}.jpg").write_bytes(random.Random(number).randbytes(number * 1500))
+    (top / "model").write_bytes(random.Random(0).randbytes(5_000_001))
+    (top / "model").chmod(0o755)
+    (top / "link").symlink_to("class 1/1.jpg")
+    os.link(top / "class 2/2.jpg", top / "twin")
+    (top / "empty").mkdir()
+    return tree_of(top)
+
+
+@pytest.fixture
+def tree(mnt):
+    return fill(mnt)
+
+
+@pytest.fixture
+def dataset(cluster):
+    return lambda *words: shoal("dataset", *words, "--state", cluster.state)
+
+
+@pytest.fixture
+def point(cluster, mnt):
+    require_erofs()
+    path = cluster.root / f"frozen-{mnt.name}"
+    path.mkdir()
+    yield path
+    subprocess.run(["umount", "-l", path], capture_output=True)
+
+
+@pytest.mark.essential
+def test_mounted_version_is_the_tree_until_it_is_unmounted(cluster, mnt, tree, dataset, point):
+    version = freeze(cluster, mnt)
+    subprocess.run(["fsck.erofs", "--extract", mnt / "set/v1"], check=True)
+    with pytest.raises(PermissionError):
+        (mnt / "set/v1").write_bytes(b"")
+    cluster.run("dataset", "mount", version, point, "--state", cluster.state)
+    assert {"ro", "nosuid", "nodev"} <= set(mountinfo.mounted_at(str(point), mountinfo.mounts()).options)
+    assert dataset("remove", version).returncode == 0
+    assert run_as(lambda: tree_of(point) == tree)
+    cluster.run("umount", point)
+    assert os.listdir(point) == []
+
+
+def test_line_of_fstab_mounts_once_and_a_holder_keeps_it(cluster, mnt, tree, point):
+    source = ",".join(mountinfo.mounted_at(str(cluster.point), mountinfo.mounts()).mds)
+    line = [source, str(point), "-o", f"rw,dataset={freeze(cluster, mnt)},holder,noexec,_netdev"]
+    for _ in range(2):
+        assert not mount_helper.mount(
+            line, lambda words: len(cluster.run(*words[:2], "--state", cluster.state, *words[2:]))
+        )
+    (mounted,) = [one for one in mountinfo.mounts() if one.point == str(point)]
+    assert "noexec" in mounted.options
+    os.kill(cluster.process_at(point).pid, signal.SIGKILL)
+    assert tree_of(point) == tree
+
+
+def test_kernel_that_mounts_only_devices_gets_a_loop_device(cluster, mnt, tree, point, monkeypatch):
+    def older(descriptor, *rest, mount=mounting._mount):
+        if rest[-1]:
+            return errno.EINVAL
+        return errno.ENOTBLK if os.path.isfile(descriptor) else mount(descriptor, *rest)
+
+    monkeypatch.setattr(mounting, "_mount", older)
+    words = ["dataset", "mount", freeze(cluster, mnt), str(point), "--state", str(cluster.state)]
+    assert run_as(lambda: main(words), 0, 0) == 0
+    assert os.major(point.stat().st_dev) == 7
+    assert run_as(lambda: tree_of(point) == tree)
+
+
+def test_private_files_are_not_mounted_for_all(cluster, mnt, tree, dataset, point):
+    (mnt / "model").chmod(0o600)
+    version = freeze(cluster, mnt)
+    with pytest.raises(PermissionError):
+        run_as((mnt / "set/v1").read_bytes)
+    assert "not all users may read it" in dataset("mount", version, point).stderr
+    assert not os.path.ismount(point)
+    point.chmod(0o700)
+    assert dataset("mount", version, point / "mine", "--mkdir").returncode == 0
+    cluster.run("umount", point / "mine")
+
+
+def test_commands_list_compare_verify_and_export(cluster, mnt, tree, dataset, tmp_path):
+    first = freeze(cluster, mnt)
+    (mnt / "class 3/3.jpg").write_bytes(b"other")
+    (mnt / "twin").rename(mnt / "moved")
+    second = freeze(cluster, mnt, "v2")
+    listed = json.loads(dataset("list", f"/{mnt.name}/set", "--json").stdout)
+    assert [(row["tags"], row["files"]) for row in listed] == [(["v1"], 42), (["v2"], 42)]
+    assert listed[1]["new_bytes"] == 4096
+    assert listed[0]["digest"] in dataset("show", first).stdout
+    subprocess.run(
+        ["sha256sum", "-c", "--quiet"], input=dataset("show", second, "--files").stdout, text=True, cwd=mnt, check=True
+    )
+    compared = dataset("diff", first, second)
+    assert (compared.returncode, compared.stdout) == (1, "added    moved\nremoved  twin\nchanged  class 3/3.jpg\n")
+    assert "all 42 files are intact" in dataset("verify", second).stderr
+    for name in ("out", "out.tar"):
+        assert dataset("export", first, tmp_path / name).returncode == 0
+    subprocess.run(["tar", "xf", "out.tar", "--one-top-level=untarred"], cwd=tmp_path, check=True)
+    assert tree_of(tmp_path / "out") == tree_of(tmp_path / "untarred") == tree
+    assert "no such version" in dataset("verify", f"{first}0").stderr
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+def test_ordinary_user_freezes_and_reads_through_the_mount(cluster, mnt, tree):
+    os.chown(mnt, NOBODY, NOBODY)
+    name = f"/{mnt.name}/set:v1"
+
+    def use():
+        os.environ["HOME"] = str(cluster.root)
+        assert main(["dataset", "create", name, str(mnt)]) == 0
+        with shoalfs.open_dataset(name, cluster.point) as version:
+            files = pickle.loads(pickle.dumps(version.files("*.jpg")))
+            assert files.read(range(40)) == [tree[path.encode()][1] for path in files]
+            assert version.read("link", 5, -5) == tree[b"class 1/1.jpg"][1][5:-5]
+            with version.open("model") as file:
+                file.seek(-10, os.SEEK_END)
+                assert file.read(20) == tree[b"model"][1][-10:]
+            return version.listdir()
+
+    assert run_as(use) == sorted(path.decode() for path in tree if b"/" not in path)
+
+
+def test_site_serves_a_mirrored_version_without_its_home(cluster, mnt, fresh):
+    fresh.up()
+    (fresh.point / mnt.name).mkdir()
+    tree, version = fill(fresh.point / mnt.name), freeze(fresh, fresh.point / mnt.name)
+    (home,) = mountinfo.mounted_at(str(fresh.point), mountinfo.mounts()).mds
+    assert "tags: v1" in cluster.run("dataset", "mirror", f"/{mnt.name}/set", "--from", home, "--state", cluster.state)
+    fresh.down()
+    cluster.run("dataset", "export", version, fresh.root / "out", "--state", cluster.state)
+    assert tree_of(fresh.root / "out") == tree

@@ -1,0 +1,136 @@
+"""The cache on a client's disk, with real mounts over TLS: alone, damaged, full, and in a group."""
+
+import json
+import os
+import random
+import shutil
+import signal
+import socket
+import struct
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import trio
+
+from harness.cluster import require_fuse, shoal, wait_until
+from harness.daemons.certified import Certified, own_host
+from shoalfs.base.errors import ChunkMissing, ShoalError
+from shoalfs.base.limits import MIB
+from shoalfs.chunkserver.cache.group import Group
+from shoalfs.chunkserver.client.cache_messages import RELAY
+from shoalfs.chunkserver.client.cache_process import is_locked
+from shoalfs.chunkserver.client.messages import GET, GetChunk
+from shoalfs.transport.carriers.addresses import Carriers
+from shoalfs.transport.carriers.tcp import TcpCarrier
+from shoalfs.transport.rpc.client_pool import open_network
+from shoalfs.transport.wire.session import Hello
+
+MODEL = random.Random(0).randbytes(20 * MIB)
+SMALL = {f"/data/{number}": random.Random(number).randbytes(100_000) for number in range(40)}
+
+
+@pytest.fixture(scope="module")
+def site():
+    require_fuse()
+    with Certified(chunkserver="local_reads = false") as site:
+        with site.connect("admin") as client:
+            client.mkdir("/data")
+            assert not any(client.write_many([("/data/model", MODEL), *SMALL.items()]))
+        yield site
+
+
+def status(cache):
+    done = shoal("cache", "status", cache, "--json")
+    return json.loads(done.stdout)[0] if done.returncode == 0 else None
+
+
+def chunks(cache):
+    return sorted(cache.glob("shoal-cache/chunks/*/*"))
+
+
+def kill_server(cache):
+    with socket.socket(socket.AF_UNIX) as link:
+        link.connect(f"{cache}/shoal-cache/socket")
+        os.kill(struct.unpack("iII", link.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0], signal.SIGKILL)
+
+
+def test_cache_outlasts_its_mount_and_heals_any_damage(site, monkeypatch):
+    cache = site.root / "nvme"
+    options = f"cache={cache},cache_size=1GiB"
+    point = site.mount("admin", options)
+    assert shoal("warmup", "--cache", point / "data").returncode == 0
+    assert len(chunks(cache)) == 80 + len(SMALL)
+    site.umount(point)
+    wait_until(lambda: not is_locked(f"{cache}/shoal-cache/server.lock"), "the server ends with its last mount")
+    flipped, cut, lost = [file for file in chunks(cache) if file.stat().st_size > 200_000][:3]
+    flipped.write_bytes(b"damage" + flipped.read_bytes()[6:])
+    os.truncate(cut, 1000)
+    lost.unlink()
+    point = site.mount("admin", options)
+    assert (point / "data/model").read_bytes() == MODEL
+    assert status(cache)["from_chunkservers_bytes"] == 3 * 262_144
+
+    monkeypatch.setenv("SHOAL_CACHE", str(cache))
+    assert shoal("cache", "clear", cache).returncode == 0
+    with site.connect("admin") as client:
+        assert client.read_many(list(SMALL)) == list(SMALL.values())
+    assert len(chunks(cache)) == len(SMALL)
+    kill_server(cache)
+    cache.rename(site.root / "lost")
+    shutil.rmtree(site.root / "lost", ignore_errors=True)
+    assert {path: (point / path[1:]).read_bytes() for path in SMALL} == SMALL
+    wait_until(lambda: status(cache) is not None, "the mount starts another server")
+    site.umount(point)
+
+
+def test_full_cache_keeps_what_it_has(site):
+    cache = site.root / "small"
+    point = site.mount("admin", f"cache={cache},cache_size=10MiB")
+    assert (point / "data/model").read_bytes() == MODEL
+    kept = chunks(cache)
+    assert 9 * MIB < sum(file.stat().st_size for file in kept) <= 10 * MIB
+    assert {path: (point / path[1:]).read_bytes() for path in SMALL} == SMALL
+    assert set(kept) <= set(chunks(cache))
+    site.umount(point)
+
+
+def test_group_fetches_once_also_for_restricted_machines(site):
+    """The fourth member is down."""
+    group, places = site.root / "group", [f"{own_host()}:{19_750 + number}" for number in range(4)]
+    assert shoal("cache", "group", group, *places).returncode == 0
+    names = ["admin", site.machine(), site.machine()]
+    for name in names[1:]:
+        site.allow(name, "/data")
+    caches = [site.root / f"cache-{name}" for name in names]
+    points = [
+        site.mount(name, f"subdir=/data,cache={site.root}/cache-{name},cache_size=1GiB,cache_group={group}")
+        for name in names
+    ]
+    with ThreadPoolExecutor(3) as threads:
+        assert all(threads.map(lambda point: (point / "model").read_bytes() == MODEL, points))
+    assert [len(chunks(cache)) for cache in caches] == [80] * 3
+    assert len(MODEL) <= sum(status(cache)["from_chunkservers_bytes"] for cache in caches) <= 1.5 * len(MODEL)
+
+    async def ask():
+        number, known = chunks(caches[0])[0].name.split("-")
+        address = f"tcp:{places[0]}"
+        right, guess = (
+            GetChunk(1, int(number, 16), 0, 1, b"", False, 262_144, one, f"tcp:{places[1]}")
+            for one in (bytes.fromhex(known), bytes(16))
+        )
+        async with open_network(
+            Carriers(TcpCarrier(Group(str(group)))), Hello(cluster_id=bytes(range(16)), role="client")
+        ) as member:
+            assert bytes((await member.call(address, GET, right)).payload) in MODEL
+            for method, request in ((GET, guess), (RELAY, right)):
+                with pytest.raises(ChunkMissing):
+                    await member.call(address, method, request)
+        async with site.network(names[1]) as outsider:
+            with pytest.raises(ShoalError, match="certificate"):
+                await outsider.call(address, GET, right)
+
+    trio.run(ask)
+    kill_server(caches[0])
+    assert [(points[1] / os.path.basename(path)).read_bytes() for path in SMALL] == list(SMALL.values())
+    for point in points:
+        site.umount(point)
