@@ -115,6 +115,7 @@ class SessionOwner:
     on_new_leader: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint  # invalidates what is cached under leases
     on_lost: Callable[[], None] = lambda: None  # the service has ended the session
     on_locks_lost: Callable[[Iterable[InodeId]], None] = lambda inos: None
+    read_bytes: Callable[[], int] = int  # see Renew
 
 
 @dataclass(frozen=True, slots=True)
@@ -345,7 +346,8 @@ class MdsClient:
         while True:
             session, sent = self.session, boot_time()
             try:
-                renew = Renew(session, opens, writes, term, self._owner.take_used(), self._map.epoch)
+                used, read_bytes = self._owner.take_used(), self._owner.read_bytes()
+                renew = Renew(session, opens, writes, term, used, self._map.epoch, read_bytes)
                 reply = await self._leader.call(RENEW, renew, self.ttl_ms // SESSION_RENEWALS_PER_TTL)
                 term = reply.body.term
                 await self.locks.leader_is(reply.body.term)

@@ -27,18 +27,20 @@ from shoalfs.mds.leader import peer_pace
 from shoalfs.mds.leader.cache_eviction import CacheEviction
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.heartbeats import Beside, Heartbeats
+from shoalfs.mds.leader.insight_service import InsightService
 from shoalfs.mds.leader.quota_leases import FULL_THROUGH_MS, QuotaLeases
 from shoalfs.mds.leader.senders import authorised
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leader.tier_service import TierService
 from shoalfs.mds.leases.coherence import Admission, Coherence
 from shoalfs.mds.locks.service import LockService
+from shoalfs.mds.messages.insight import LIST_USAGE
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.usage import has_quotas
 from shoalfs.mds.ops.namespace.note_reads import is_news
 from shoalfs.mds.query import reads, scans, trash
 from shoalfs.mds.query.stored_replies import StoredFetchedMany, StoredFoundMany, StoredListing, StoredMutated
-from shoalfs.mds.query.usage import get_usage, list_quotas, within_quotas
+from shoalfs.mds.query.usage import get_usage, list_quotas, list_usage, within_quotas
 from shoalfs.mds.raft.interfaces import ReplicatedLog
 from shoalfs.mds.redundancy.target_owners import check_registrations, check_reports
 from shoalfs.mds.store.lmdb_store import LmdbStore
@@ -119,6 +121,7 @@ class MdsService:
             (m.LIST_TRASH, trash.list_trash),
             (m.GET_USAGE, get_usage),
             (m.LIST_QUOTAS, list_quotas),
+            (LIST_USAGE, list_usage),
             (m.STATFS, self._statfs),
             (m.STATUS, self._status),
             (m.OPEN, self._open),
@@ -132,9 +135,9 @@ class MdsService:
         for method, function in answers:
             service.add(method, self._reader(function), self._prompt_reader(function))
         service.add(m.MUTATE, self._mutate, self._prompt_mutate)
-        LockService(self._state.locks, self._lead, self._hear, self._now_ms, partial(_find, self._store)).install(
-            service
-        )
+        locks = LockService(self._state.locks, self._lead, self._hear, self._now_ms, partial(_find, self._store))
+        locks.install(service)
+        InsightService(self._state, locks.holdups, self._lead).install(service)
         TierService(self._store, self._state, self._lead, self._hear, self._now_ms).install(service)
         service.add(m.LEASE_WRITE, self._lease_write)
         service.add(m.NOTE_READS, self._note_reads)
@@ -301,7 +304,7 @@ class MdsService:
     def _renew(self, txn: ReadTxn, request: m.Renew) -> m.Renewed:
         opens = request.opens if request.reported_term == self._state.term else None
         reports = opens is not None and not self._state.sessions.has_reported(request.session)
-        want_opens = self._state.sessions.renew(request.session, opens, self._now_ms())
+        want_opens = self._state.sessions.renew(request.session, opens, self._now_ms(), request.read_bytes)
         if reports:
             self._coherence.restore_writes(request.session, request.writes)
         self._coherence.table.used(request.session, request.used)
@@ -512,7 +515,7 @@ class MdsService:
             map=index.map,
             usage=self._heartbeats.usage(index),
             sessions=tuple(
-                m.SessionInfo(*row, leases=self._coherence.table.held_by(row[0]))
+                m.SessionInfo(*row, self._coherence.table.held_by(row[0]), self._state.sessions.read_rate(row[0]))
                 for row in self._state.sessions.describe(now_ms)
             ),
             inodes=counts.inodes,

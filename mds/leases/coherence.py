@@ -38,6 +38,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.leases.lease_table import Change, LeaseTable
 from shoalfs.mds.leases.recalls import Recalls
 from shoalfs.mds.leases.session_table import SessionTable
+from shoalfs.mds.locks.holdups import Holdups, Waiting
 from shoalfs.mds.ops.answers import InodePrefix, inodes_in_reply
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.write_set import WriteSet
@@ -104,6 +105,7 @@ class Coherence:
         self._now_ms = now_ms
         self.table = LeaseTable(LEASES_PER_SESSION_MAX)
         self.recalls = Recalls(nursery, sessions, is_current)
+        self.holdups = Holdups(now_ms)
         self._sessions = sessions
         self._is_current = is_current
         self._ended = trio.lowlevel.ParkingLot()  # tasks that wait for a change to end
@@ -262,7 +264,8 @@ class Coherence:
             await self._wait_for_reports(session, give_up)
         writer = self.table.writer(ino)
         if writer is not None and writer != session:
-            await self.recall_write(writer, ino).wait()
+            with self.holdups.waiting(session, writer, "write", ino):
+                await self.recall_write(writer, ino).wait()
 
     async def _wait_for_reports(self, session: SessionId, give_up: float = math.inf) -> None:
         """Wait for the reports of all other sessions, or for the end of this leadership. All mounts may be waiting,
@@ -405,24 +408,29 @@ class Coherence:
 
     async def _wait_settled(self, change: Change) -> None:
         """Return when no other session caches what ``change`` touches, or keeps written bytes of it."""
-        pending = [self.recall_write(writer, ino) for ino, writer in change.writers.items()]
+        pending = [(writer, ino, self.recall_write(writer, ino)) for ino, writer in change.writers.items()]
         if change.recalls:
             await self._wait_recalled(change)
-        for event in pending:
-            await event.wait()
+        for writer, ino, event in pending:
+            with self.holdups.waiting(change.session, writer, "write", ino):
+                await event.wait()
 
     async def _wait_recalled(self, change: Change) -> None:
         dropped = trio.Event()
-        self._recall(change, lambda _: dropped.set())
+        ino = next(iter(change.touched.inodes), InodeId(0))
+        wait = self.holdups.begin(change.session, change.recalls, "cache", ino)
+        self._recall(change, lambda _: dropped.set(), wait)
         await dropped.wait()
 
-    def _recall(self, change: Change, then: Callable[[Change], None]) -> None:
+    def _recall(self, change: Change, then: Callable[[Change], None], wait: Waiting | None = None) -> None:
         """Recall the leases of all sessions in ``change``; call ``then`` when all have acknowledged."""
         for session, what in list(change.recalls.items()):
 
             def acknowledged(session: SessionId = session) -> None:
                 self.table.acknowledged(change, session)
                 if not change.recalls:
+                    if wait is not None:
+                        self.holdups.end(wait, session)
                     then(change)
 
             self.recalls.push(session, what, acknowledged)

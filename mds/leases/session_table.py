@@ -16,6 +16,7 @@ from shoalfs.base.certificate import is_proof
 from shoalfs.base.ids import InodeId, SessionId
 
 OPENS_PER_SESSION_MAX: Final = 1_000_000  # inodes that one session may have open; ENFILE beyond
+_READ_BYTES_MAX: Final = 1 << 48  # between two renewals: whatever a client reports, its rate fits the status
 
 
 @dataclass(slots=True)
@@ -26,6 +27,8 @@ class _Live:
     is_fenced: bool = False  # fenced: it did not drop its caches in time, so its requests are rejected, and it expires
     opens: set[InodeId] = field(default_factory=set)
     owner: str = ""  # the identity that may use it: see LinkInfo.peer
+    read_bytes: int | None = None  # as its last renewal reported
+    read_bytes_per_s: int = 0  # between its last two renewals
 
 
 class SessionTable:
@@ -98,10 +101,13 @@ class SessionTable:
         """Whether a session other than ``besides`` may hold leases that the present leader does not know of."""
         return len(self._unreported) > (besides in self._unreported)
 
-    def renew(self, session: SessionId, opens: Iterable[InodeId] | None, now_ms: int) -> bool:
+    def renew(self, session: SessionId, opens: Iterable[InodeId] | None, now_ms: int, read_bytes: int = 0) -> bool:
         """The session was renewed. Returns whether it should report its open inodes. The session must be known."""
         live = self._live[session] = self._live.pop(session)
-        live.renewed_ms = now_ms
+        if live.read_bytes is not None and now_ms > live.renewed_ms:
+            more_bytes = min(max(0, read_bytes - live.read_bytes), _READ_BYTES_MAX)
+            live.read_bytes_per_s = 1000 * more_bytes // (now_ms - live.renewed_ms)
+        live.renewed_ms, live.read_bytes = now_ms, read_bytes
         if opens is not None and not live.reported:
             live.reported = True
             self._unreported.discard(session)
@@ -153,6 +159,9 @@ class SessionTable:
         return [
             (sid, live.client, len(live.opens), now_ms - live.renewed_ms) for sid, live in sorted(self._live.items())
         ]
+
+    def read_rate(self, session: SessionId) -> int:
+        return self._live[session].read_bytes_per_s
 
     def _in_grace(self, now_ms: int) -> bool:
         return now_ms < self._grace_until_ms and bool(self._unreported)

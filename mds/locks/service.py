@@ -20,6 +20,7 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import LOCK_PARK_MS
 from shoalfs.base.method import Nothing
 from shoalfs.mds import messages as m
+from shoalfs.mds.locks.holdups import Holdups
 from shoalfs.mds.locks.table import LockTable, Refusal, Wait, restored
 from shoalfs.mds.locks.turns import Turns
 from shoalfs.transport.rpc.service import Call, Service
@@ -99,6 +100,9 @@ class LeaderLocks:
 
     def test(self, session: SessionId, lock: m.Lock) -> m.Lock | None:
         return self._table.conflict(session, lock)
+
+    def holder(self, session: SessionId, lock: m.Lock) -> SessionId:
+        return self._table.holder(session, lock)
 
     def set(self, session: SessionId, lock: m.Lock) -> m.Lock | None:
         """Raises PosixError(ENOLCK) if the session has too many."""
@@ -189,6 +193,7 @@ class LockService:
         now_ms: Callable[[], int],
         find: Find,
     ) -> None:
+        self.holdups = Holdups(now_ms)
         self._find = find
         self._locks = locks
         self._lead = lead
@@ -218,8 +223,12 @@ class LockService:
         parked = self._locks.wait(request.session, lock, request.wait)
         if isinstance(parked, m.LockOutcome):
             return self._answer(parked)
+        holder = self._locks.holder(request.session, lock)
         try:
-            with trio.move_on_after(LOCK_PARK_MS / 1000):
+            with (
+                trio.move_on_after(LOCK_PARK_MS / 1000),
+                self.holdups.waiting(request.session, holder, "lock", lock.ino),
+            ):
                 await parked.ended.wait()
         finally:
             # Also when the connection is lost: if the lock was granted meanwhile, the client requests it again and has

@@ -40,6 +40,7 @@ class SessionInfo(Message, frozen=True):
     opens: int
     renewed_ms_ago: int
     leases: int = 0
+    read_bytes_per_s: int = 0  # see Renew
 
 
 class RepairStatus(Message, frozen=True):

@@ -20,6 +20,7 @@ class Renew(Message, frozen=True):
     reported_term: int = 0
     used: tuple[InodeId, ...] = ()
     map_epoch: int = 0  # of the map that the sender has
+    read_bytes: int = 0  # of chunks, since its start; no server sees what it reads from its own machine's disks
 
 
 class Renewed(Message, frozen=True):

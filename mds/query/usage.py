@@ -8,6 +8,7 @@ import msgspec
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages.insight import USAGES_LISTED_MAX, EntryUsage, ListUsage, UsageListing
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import permission, quota, usage
 from shoalfs.mds.store import keys, records
@@ -39,6 +40,30 @@ def as_xattr(txn: ReadTxn, who: m.Credentials, inode: m.Inode) -> bytes:
 def _check_readable(who: m.Credentials, directory: m.Inode) -> None:
     """Also for a call that a mount's kernel has allowed: Linux checks no permission for attributes in ``system.``."""
     permission.check(msgspec.structs.replace(who, is_checked=False), directory, permission.READ)
+
+
+def list_usage(txn: ReadTxn, request: ListUsage) -> UsageListing:
+    """Raises ESTALE, ENOTDIR, EINVAL."""
+    directory = inodes.load(txn, request.ino)
+    if not directory.is_dir:
+        raise PosixError(errno.ENOTDIR)
+    if not 0 <= request.cookie < keys.U64_MAX:
+        raise PosixError(errno.EINVAL)
+    first, (_, end) = keys.listing(directory.ino, request.cookie + 1), keys.under(b"E", directory.ino)
+    entries, cookie = [], 0
+    for key, value in islice(txn.range(first, end), USAGES_LISTED_MAX):
+        row = records.LISTING.decode(key, value)
+        entries.append(_entry_usage(txn, row.name, inodes.load(txn, row.ino)))
+        if len(entries) == USAGES_LISTED_MAX:
+            cookie = keys.second_field(key)
+    return UsageListing(_entry_usage(txn, b"", directory), max(0, directory.nlink - 2), tuple(entries), cookie)
+
+
+def _entry_usage(txn: ReadTxn, name: bytes, inode: m.Inode) -> EntryUsage:
+    if not inode.is_dir:
+        return EntryUsage(name, inode.ino, False, inode.pool, m.Usage(*usage.weight(inode)))
+    key = usage.of_directory(inode.ino)
+    return EntryUsage(name, inode.ino, True, inode.pool, usage.load(txn, key), usage.quota_of(txn, key))
 
 
 def list_quotas(txn: ReadTxn, request: m.ListQuotas) -> m.QuotaListing:

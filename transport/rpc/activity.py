@@ -20,9 +20,11 @@ _RUN: Final = os.urandom(8)  # a process id is the same after each start in a co
 _NAME_CHARS_MAX: Final = 100  # so that CONNECTIONS_MAX peers fit one frame
 
 
-def report(asking: "Connection", accepted: Collection["Connection"], adopted_in_flight: int = 0) -> Activity:
-    """The process times its requests from now on, until the connection ``asking`` ends."""
-    REGISTRY.time_for(asking)
+def report(
+    asking: "Connection", accepted: Collection["Connection"], adopted_in_flight: int = 0, *, pauses: bool = False
+) -> Activity:
+    """The process times its requests from now on, until the connection ``asking`` ends or ``pauses``."""
+    (REGISTRY.release if pauses else REGISTRY.time_for)(asking)
     connections = [connection for connection in accepted if connection is not asking]
     busiest = heapq.nlargest(CONNECTIONS_MAX, connections, key=lambda one: one.served.total_s)
     return Activity(

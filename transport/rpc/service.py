@@ -159,4 +159,4 @@ class Service:
         return Links(statuses, len(self.accepted) - len(statuses))
 
     async def _activity(self, call: Call, request: GetActivity, payload: memoryview) -> Activity:
-        return activity.report(call.connection, self.accepted, self.collect())
+        return activity.report(call.connection, self.accepted, self.collect(), pauses=request.pauses)

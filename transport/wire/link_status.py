@@ -36,7 +36,9 @@ class Links(Message, frozen=True):
 
 class GetActivity(Message, frozen=True):
     """Request the sums of what a server has done. One without metrics counts only while a connection that has
-    asked is open."""
+    asked is open. ``pauses``: it need not count until the next such request."""
+
+    pauses: bool = False
 
 
 class Traffic(Message, frozen=True):

@@ -1,0 +1,72 @@
+"""Which session has waited for which, for a lock or a lease. Pure: the caller passes the clock."""
+
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import islice
+from typing import Final
+
+from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.mds.messages.insight import HOLDUPS_KEPT_MS, Holdup
+
+PAIRS_MAX: Final = 100  # that are remembered, the latest; and waits in progress that are reported, the oldest
+
+_Key = tuple[SessionId, SessionId, str]
+
+
+@dataclass(slots=True, eq=False)
+class Waiting:
+    """``holders``: the sessions that it still waits for; the caller may remove some."""
+
+    waiter: SessionId
+    holders: Collection[SessionId]
+    cause: str
+    ino: InodeId
+    began_ms: int
+
+    def added_to(self, before: Holdup | None, holder: SessionId, now_ms: int, *, is_waiting: bool) -> Holdup:
+        waits, total_ms = (before.waits, before.total_ms) if before else (0, 0)
+        total_ms += now_ms - self.began_ms
+        return Holdup(self.waiter, holder, self.cause, self.ino, waits + 1, total_ms, is_waiting)
+
+
+class Holdups:
+    """A pair's sums begin again after HOLDUPS_KEPT_MS without a wait."""
+
+    def __init__(self, now_ms: Callable[[], int]) -> None:
+        self._now_ms = now_ms
+        self._waiting: dict[Waiting, None] = {}  # the oldest first
+        self._ended = OrderedDict[_Key, tuple[int, Holdup | None]]()  # with the end of the last wait, in that order
+
+    def begin(self, waiter: SessionId, holders: Collection[SessionId], cause: str, ino: InodeId) -> Waiting:
+        wait = Waiting(waiter, holders, cause, ino, self._now_ms())
+        self._waiting[wait] = None
+        return wait
+
+    def end(self, wait: Waiting, holder: SessionId) -> None:
+        """``holder``: the last session that it waited for."""
+        del self._waiting[wait]
+        now_ms, key = self._now_ms(), (wait.waiter, holder, wait.cause)
+        at_ms, before = self._ended.pop(key, (0, None))
+        before = before if now_ms - at_ms < HOLDUPS_KEPT_MS else None
+        self._ended[key] = now_ms, wait.added_to(before, holder, now_ms, is_waiting=False)
+        if len(self._ended) > PAIRS_MAX:
+            self._ended.popitem(last=False)
+
+    @contextmanager
+    def waiting(self, waiter: SessionId, holder: SessionId, cause: str, ino: InodeId) -> Iterator[None]:
+        wait = self.begin(waiter, (holder,), cause, ino)
+        try:
+            yield
+        finally:
+            self.end(wait, holder)
+
+    def recent(self) -> list[Holdup]:
+        now_ms = self._now_ms()
+        found = {key: one for key, (at_ms, one) in self._ended.items() if one and now_ms - at_ms < HOLDUPS_KEPT_MS}
+        for wait in islice(self._waiting, PAIRS_MAX):
+            for holder in islice(wait.holders, 1):
+                key = wait.waiter, holder, wait.cause
+                found[key] = wait.added_to(found.get(key), holder, now_ms, is_waiting=True)
+        return list(found.values())

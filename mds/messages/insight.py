@@ -1,0 +1,71 @@
+"""What `shoal ui` asks the leader besides its status. All of it only reads. Pure: data only."""
+
+from typing import Final
+
+from shoalfs.base.ids import InodeId, PoolId, SessionId
+from shoalfs.base.method import Message, Method, Nothing
+from shoalfs.mds.messages import MDS, OPERATORS, Quota, Usage
+
+USAGES_LISTED_MAX: Final = 250  # in one reply
+HOLDUPS_KEPT_MS: Final = 300_000
+PROFILE_MS: Final = 3_000
+
+
+class ListUsage(Message, frozen=True):
+    """The committed entries of a directory after ``cookie``. Unlike READDIR it recalls no write lease."""
+
+    ino: InodeId
+    cookie: int = 0
+
+
+class EntryUsage(Message, frozen=True, gc=False):
+    """``usage``: of all below a directory, or of the file itself. ``pool``: where its new chunks go."""
+
+    name: bytes
+    ino: InodeId
+    is_dir: bool
+    pool: PoolId
+    usage: Usage
+    quota: Quota | None = None
+
+
+class UsageListing(Message, frozen=True):
+    """``directory`` has no name. ``cookie``: where the next page begins; 0: this is the last."""
+
+    directory: EntryUsage
+    subdirectories: int
+    entries: tuple[EntryUsage, ...]
+    cookie: int
+
+
+class Holdup(Message, frozen=True):
+    """How long requests of one session (0: an operator or the leader) have waited for another. ``cause``: "lock",
+    "write" (its uncommitted changes) or "cache" (its acknowledgement of a recall). ``ino``: of the last wait."""
+
+    waiter: SessionId
+    holder: SessionId
+    cause: str
+    ino: InodeId
+    waits: int
+    total_ms: int
+    is_waiting: bool
+
+
+class HoldupList(Message, frozen=True):
+    items: tuple[Holdup, ...]
+
+
+class ProfileSession(Message, frozen=True):
+    """Have the mount with this session record a profile for PROFILE_MS. Raises UnknownMethod if it is no mount."""
+
+    session: SessionId
+
+
+class Profiled(Message, frozen=True):
+    profile: bytes  # as in fs/base/profile.py; the leader does not decode it
+
+
+LIST_USAGE: Final = Method(440, "mds.list_usage", ListUsage, UsageListing, roles=OPERATORS)
+LIST_HOLDUPS: Final = Method(441, "mds.list_holdups", Nothing, HoldupList, roles=OPERATORS)
+PROFILE_SESSION: Final = Method(442, "mds.profile_session", ProfileSession, Profiled, roles=OPERATORS)
+RECORD_PROFILE: Final = Method(443, "client.record_profile", Nothing, Profiled, roles=frozenset({MDS}))
