@@ -180,6 +180,8 @@ class ChunkReader:
         for piece, data in zip(pieces, chunks, strict=True):
             if isinstance(data, ShoalError):
                 self._failed_at(found, piece, data)
+            else:
+                self._count_fetched(found, len(data))
         self._counters["chunks_fetched_together"] += len(pieces)
         return chunks
 
@@ -335,7 +337,11 @@ class ChunkReader:
                 self._failed_at(target, piece, error)
                 raise
         assert len(data) == length, (len(data), length)
+        self._count_fetched(target, length)
         return data.toreadonly()
+
+    def _count_fetched(self, target: Target, size_bytes: int) -> None:
+        self._counters["cold_bytes" if target.media == OBJECT_STORE else "fetched_bytes"] += size_bytes
 
     def _failed_at(self, target: Target, piece: Piece, error: ShoalError) -> None:
         self._note(error)

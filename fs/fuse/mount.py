@@ -274,7 +274,9 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
                     locks = held.restore(parts, nursery)
                 root = await find_root(vfs, options.table.subdir) if mount.before is None else Root(mount.before.root)
                 operations, native = _handlers(mount, parts, root, locks, known, written)
-                Profiler(operations, {} if native is None else native.handlers, root, core.cache, handles).offer()
+                Profiler(operations, {} if native is None else native.handlers, root, core, handles).offer(
+                    connection.calls
+                )
                 async with _reading_natively(mount, connection, pages):
                     await _answer_kernel(mount, root, operations, native, written)
         finally:

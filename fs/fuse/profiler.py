@@ -1,12 +1,13 @@
 """Profiler: the mount's side of `shoal profile` (:mod:`shoalfs.fs.base.profile`).
 
 The handlers are wrapped while a profile runs, and put back afterwards, so a mount that is not being profiled reads no
-clock.
+clock. The native extension times the requests that it answers (fs/native/core/trace.h).
 """
 
 import errno
 import os
 import resource
+import struct
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
@@ -17,18 +18,42 @@ from typing import Any, Final
 import msgspec
 import trio
 
+from shoalfs.base.errors import Overloaded
 from shoalfs.base.ids import InodeId
+from shoalfs.base.method import Nothing
 from shoalfs.base.metrics.registry import REGISTRY
-from shoalfs.fs.base.profile import ATTRIBUTE, END, FILES_SHOWN_MAX, LAST, LEASE_S, Profile, Recording, SlowFile
+from shoalfs.fs.base.profile import (
+    ATTRIBUTE,
+    END,
+    FILES_SHOWN_MAX,
+    JOB,
+    LAST,
+    LEASE_S,
+    Origin,
+    Profile,
+    Recording,
+    SlowFile,
+    Sources,
+)
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.handlers import Operations
+from shoalfs.fs.fuse.job_threads import JobThreads
 from shoalfs.fs.fuse.raw_handlers import Handler
 from shoalfs.fs.fuse.root_inode import Root
-from shoalfs.fs.meta.lease_table import LeaseCache
+from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.native.protocol import Opcode, Request
+from shoalfs.fs.vfs.connection import Dispatcher
+from shoalfs.mds.messages.insight import PROFILE_MS, RECORD_PROFILE, Profiled
+from shoalfs.transport.rpc.service import Call
 
-_PROFILES_MAX: Final = 4
+TRACED: Final = struct.Struct("=8xQQdIIII")  # node, offset, seconds, opcode, uid, thread, size
+_PROFILES_MAX: Final = 4  # of the whole mount, for its owner; as many for the leader
+_JOBS_PER_USER_MAX: Final = 16
+_JOBS_MAX: Final = 64
+_LEADER: Final = -1  # in place of a user
+_KINDS: Final = {1: "lookup", 3: "getattr", 14: "open", 15: "read", 16: "write", 22: "getxattr", 35: "create"}
+_KINDS.update({opcode.value: opcode.name.lower() for opcode in Opcode})
 _PATH_BYTES_MAX: Final = 4_096  # so that an answer fits the 64 KiB of an attribute
 _OF_FILE_HANDLES: Final = frozenset({"read", "write", "flush", "fsync", "release"})
 _OF_NO_INODE: Final = frozenset({"readdir", "releasedir", "fsyncdir", "statfs"})
@@ -43,20 +68,30 @@ class _Totals:
     usage: resource.struct_rusage
     native: int
     called: dict[str, tuple[int, float]]
+    sources: Sources
 
     @classmethod
-    def now(cls) -> "_Totals":
+    def now(cls, core: Core) -> "_Totals":
         shim = loader.shim
         native = 0
         if shim is not None:
             native = shim.opened() + shim.looked_up() + shim.made() + shim.found_bare() + shim.read_counts()[0]
         called = {method: (sum(timing.counts), timing.total_s) for method, timing in REGISTRY.called.items()}
-        return cls(monotonic(), resource.getrusage(resource.RUSAGE_SELF), native, called)
+        return cls(monotonic(), resource.getrusage(resource.RUSAGE_SELF), native, called, _sources(core))
+
+
+def _sources(core: Core) -> Sources:
+    native_bytes = 0 if loader.shim is None else loader.shim.read_counts()[1]
+    inline_bytes = sum(timing.received_bytes for method, timing in REGISTRY.called.items() if method.startswith("mds."))
+    return Sources.counted(core.files.counters, native_bytes, inline_bytes)
 
 
 @dataclass
 class _Running:
-    began: _Totals = field(default_factory=_Totals.now)
+    """``job`` None: of the whole mount."""
+
+    began: _Totals
+    job: JobThreads | None
     recording: Recording = field(default_factory=Recording)
     until_s: float = 0.0
 
@@ -65,60 +100,101 @@ class Profiler:
     """``native``: the handlers of requests that pyfuse3 does not know, by opcode."""
 
     def __init__(
-        self, operations: Operations, native: dict[int, Handler], root: Root, cache: LeaseCache, handles: OpenHandles
+        self, operations: Operations, native: dict[int, Handler], root: Root, core: Core, handles: OpenHandles
     ) -> None:
         self._operations = operations
         self._native = native
         self._root = root
-        self._cache = cache
+        self._core = core
+        self._cache = core.cache
         self._handles = handles
-        self._running: dict[bytes, _Running] = {}
+        self._running: dict[tuple[int, object], _Running] = {}  # by user and name
         self._undo: list[Callable[[], None]] = []  # Invariant: empty exactly if ``_running`` is
-        self._unanswered = 0
+        self._unanswered: dict[object, tuple[str, InodeId, float]] = {}  # with the time of their arrival
 
-    def offer(self) -> None:
-        """Answer the attribute from now on."""
+    def offer(self, calls: Dispatcher) -> None:
+        """Answer the attribute and the leader from now on."""
         other = self._operations.getxattr
 
         def getxattr(node: int, name: bytes, ctx: pyfuse3.RequestContext) -> Awaitable[bytes]:
-            return self._answer(name, ctx.uid) if name.startswith(ATTRIBUTE) else other(node, name, ctx)
+            return self._answer(name, ctx.uid, ctx.pid) if name.startswith(ATTRIBUTE) else other(node, name, ctx)
 
         vars(self._operations)["getxattr"] = getxattr
+        calls.service.add(RECORD_PROFILE, self._answer_leader)
+        calls.owner.read_bytes = lambda: _sources(self._core).chunk_bytes
 
-    async def _answer(self, name: bytes, uid: int) -> bytes:
-        """Only for root and the mount's user, because it shows names of all users' files."""
-        if uid not in (0, os.geteuid()):
+    async def _answer(self, name: bytes, uid: int, thread: int) -> bytes:
+        """The whole mount is only for root and the mount's user, because it shows names of all users' files."""
+        is_owner, is_job = uid in (0, os.geteuid()), name.startswith(JOB)
+        if not (is_owner or is_job):
             raise pyfuse3.FUSEError(errno.EPERM)
         if name.endswith(END):
-            self._running.pop(name.removesuffix(END), None)
-            self._expire()
+            self._end((uid, name.removesuffix(END)))
             return b""
         self._expire()
-        key, is_last = name.removesuffix(LAST), name.endswith(LAST)
-        if key not in self._running:
-            if len(self._running) >= _PROFILES_MAX:
-                raise pyfuse3.FUSEError(errno.EBUSY)
-            if not self._running:
-                self._wrap()
-            self._running[key] = _Running()
-        running = self._running[key]
-        running.until_s = monotonic() + LEASE_S
-        now, began = _Totals.now(), running.began
-        before = {method: began.called.get(method, (0, 0.0)) for method in now.called}
-        slowest = running.recording.slowest(FILES_SHOWN_MAX if is_last else 0)
+        key = uid, name.removesuffix(LAST)
+        if key not in self._running and not self._begin(key, JobThreads(uid, thread, is_owner) if is_job else None):
+            raise pyfuse3.FUSEError(errno.EBUSY)
         with trio.CancelScope(shield=True):  # each request needs an answer, also at the end of the mount
-            paths = await self._paths(set(slowest))
+            answer = await self._report(self._running[key], with_files=name.endswith(LAST), is_owner=is_owner)
+        return answer  # noqa: RET504 - to mypy a cancel scope may end without a return
+
+    async def _answer_leader(self, call: Call, request: Nothing, payload: memoryview) -> Profiled:
+        key = _LEADER, object()
+        if not self._begin(key, None):
+            raise Overloaded("too many profiles of this mount are running")
+        running = self._running[key]
+        try:
+            await trio.sleep(PROFILE_MS / 1000)
+            for kind, ino, began_s in self._unanswered.values():  # or a mount that waits would seem idle
+                running.recording.add(kind, ino, monotonic() - max(began_s, running.began.at_s))
+            return Profiled(await self._report(running, with_files=True, is_owner=True))
+        finally:
+            self._end(key)
+
+    def _begin(self, key: tuple[int, object], job: JobThreads | None) -> bool:
+        """False if too many of its kind are running."""
+        users = [uid for (uid, _), running in self._running.items() if (running.job is None) == (job is None)]
+        if len(users) >= _JOBS_MAX or users.count(key[0]) >= (_JOBS_PER_USER_MAX if job else _PROFILES_MAX):
+            return False
+        if not self._running:
+            self._wrap()
+        self._take_trace(LEASE_S)
+        self._running[key] = _Running(_Totals.now(self._core), job, until_s=monotonic() + LEASE_S)
+        return True
+
+    def _end(self, key: tuple[int, object]) -> None:
+        self._running.pop(key, None)
+        self._expire()
+
+    async def _report(self, running: _Running, *, with_files: bool, is_owner: bool) -> bytes:
+        running.until_s = monotonic() + LEASE_S
+        self._take_trace(LEASE_S)
+        now, began, recording = _Totals.now(self._core), running.began, running.recording
+        before = {method: began.called.get(method, (0, 0.0)) for method in now.called}
+        slowest = recording.slowest(FILES_SHOWN_MAX if with_files else 0)
+        paths = await self._paths({ino for ino in slowest if is_owner or self._has_one_name(InodeId(ino))})
         profile = Profile(
             passed_s=now.at_s - began.at_s,
             user_s=now.usage.ru_utime - began.usage.ru_utime,
             system_s=now.usage.ru_stime - began.usage.ru_stime,
-            requests=running.recording.requests,
-            unanswered=self._unanswered,
+            requests=recording.requests,
+            unanswered=len(self._unanswered),
             native=now.native - began.native,
             called={key: (n - before[key][0], s - before[key][1]) for key, (n, s) in now.called.items()},
-            files=[SlowFile(ino, paths.get(ino), spent) for ino, spent in slowest.items()],
+            files=[
+                SlowFile(ino, paths.get(ino), spent, ino in recording.read_inodes) for ino, spent in slowest.items()
+            ],
+            native_requests=recording.native_requests,
+            reads=recording.reads(),
+            sources=now.sources.since(began.sources),
         )
         return msgspec.json.encode(profile)
+
+    def _has_one_name(self, ino: InodeId) -> bool:
+        """Another name of a file may be in a directory that the job's user cannot read."""
+        inode = self._cache.inode(ino)
+        return inode is not None and (inode.is_dir or inode.nlink == 1)
 
     async def _paths(self, wanted: set[int]) -> dict[int, bytes]:
         """Search the cached names. The kernel keeps no name that is not among them."""
@@ -143,6 +219,7 @@ class Profiler:
     def _wrap(self) -> None:
         REGISTRY.time_for(self)
         self._undo.append(partial(REGISTRY.release, self))
+        self._undo.append(partial(self._take_trace, 0.0))
         for name in _TIMED:
             handler = getattr(self._operations, name)
             self._undo.append(partial(setattr, self._operations, name, handler))
@@ -161,27 +238,44 @@ class Profiler:
     async def _of_pyfuse3(self, kind: str, handler: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
         if kind == "getxattr" and arguments[1].startswith(ATTRIBUTE):
             return await handler(*arguments)
-        return await self._timed(kind, self._inode_of(kind, arguments[0]), handler(*arguments))
+        current = None if loader.shim is None else loader.shim.current()
+        ino = self._inode_of(kind, arguments[0]) if current is None else self._root.inode(current[2])
+        return await self._timed(kind, ino, 0 if current is None else current[1], handler(*arguments))
 
     async def _of_native(self, kind: str, handler: Handler, request: Request) -> Any:
-        return await self._timed(kind, self._root.inode(request.ino), handler(request))
+        return await self._timed(kind, self._root.inode(request.ino), request.unique, handler(request))
 
     def _inode_of(self, kind: str, first: int) -> InodeId:
         """The inode of the current request, whose first argument is an inode or a handle; for a name, its directory."""
-        if loader.shim is not None and (current := loader.shim.current()) is not None:
-            return self._root.inode(current[2])
         if kind in _OF_FILE_HANDLES:
             return self._handles.file(first).file.ino if self._handles.has(first) else InodeId(0)
         return InodeId(0) if kind in _OF_NO_INODE else self._root.inode(first)
 
-    async def _timed(self, kind: str, ino: InodeId, work: Awaitable[Any]) -> Any:
-        began_s = monotonic()
-        self._unanswered += 1
+    async def _timed(self, kind: str, ino: InodeId, unique: int, work: Awaitable[Any]) -> Any:
+        traced = None if loader.shim is None else loader.shim.claim_traced(unique)
+        origin, began_s, result = Origin(*traced or ()), monotonic(), None
+        self._unanswered[work] = kind, ino, began_s
         try:
-            return await work
+            result = await work
+            return result
         finally:
             took_s = monotonic() - began_s
-            self._unanswered -= 1
+            del self._unanswered[work]
             self._expire()
-            for running in self._running.values():
-                running.recording.add(kind, ino, took_s)
+            for recording in self._recordings_of(origin):
+                recording.add(kind, ino, took_s)
+                if kind == "read" and result is not None:
+                    recording.add_read(ino, origin, len(result))
+
+    def _take_trace(self, for_s: float) -> None:
+        """Record what the native extension has answered, and have it trace for so much longer."""
+        records, weight = (b"", 0) if loader.shim is None else loader.shim.take_trace(for_s)
+        for node, offset_bytes, took_s, opcode, uid, thread, size_bytes in TRACED.iter_unpack(records):
+            kind, ino, origin = _KINDS.get(opcode, "other"), self._root.inode(node), Origin(uid, thread, offset_bytes)
+            for recording in self._recordings_of(origin):
+                recording.add_native(kind, ino, took_s, weight)
+                if kind == "read":
+                    recording.add_read(ino, origin, size_bytes, weight)
+
+    def _recordings_of(self, origin: Origin) -> list[Recording]:
+        return [one.recording for one in self._running.values() if one.job is None or one.job.has_sent(origin)]

@@ -159,6 +159,13 @@ class Shim(Tables, Creates, Reads, Protocol):
 
     def reply(self, unique: int, error: int, body: bytes, /) -> bool: ...
 
+    def take_trace(self, for_s: float, /) -> tuple[bytes, int]:
+        """The requests that were answered since the last call, and for how many each stands (core/trace.h). Tracing
+        goes on for ``for_s``."""
+
+    def claim_traced(self, unique: int, /) -> tuple[int, int, int] | None:
+        """Python times this request itself. Returns its user, its thread and the offset of a READ, if it is traced."""
+
     def current(self) -> tuple[int, int, int, bytes] | None: ...
 
     def granted(self) -> int | None: ...

@@ -17,6 +17,7 @@ from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.chunkserver.client.local_reads import LocalReads
 from shoalfs.chunkserver.client.node_cache import CachePaths, NodeCache
 from shoalfs.fs.base.interfaces import Chunks
+from shoalfs.fs.base.profile import Sources
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.mds import messages as m
@@ -38,6 +39,7 @@ class Connection:
     parts: Parts
     local: LocalReads
     dial: Callable[[str], Awaitable[Link]]
+    calls: "Dispatcher"
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +73,7 @@ class Dispatcher:
             on_new_leader=self._meet_new_leader,
             on_lost=lambda: self.parts.session_lost() if self.parts else None,
             on_locks_lost=handles.lose,
+            read_bytes=lambda: Sources.counted(self.parts.core.files.counters).chunk_bytes if self.parts else 0,
         )
 
     async def _meet_new_leader(self) -> None:
@@ -112,7 +115,7 @@ async def connect(
         if cluster.cache:
             parts.core.files.reader.node_cache = NodeCache(CachePaths(cluster.cache), network, session.permits)
         async with chunks.reading_locally(parts.core.files.counters, has_page_cache=parts.has_page_cache) as local:
-            yield Connection(parts, local, partial(_greeted, cluster.carriers, hello, calls.service))
+            yield Connection(parts, local, partial(_greeted, cluster.carriers, hello, calls.service), calls)
 
 
 async def _greeted(carriers: Carriers, hello: Hello, service: Service, address: str) -> Link:

@@ -42,6 +42,7 @@
 #include "core/reply.h"
 #include "core/requests.h"
 #include "core/serve.h"
+#include "core/trace.h"
 
 #define OPCODES 128
 #define BODY_KEPT 64 /* longest fixed part that is read later: fuse_write_in, fuse_lk_in */
@@ -344,6 +345,7 @@ PyMODINIT_FUNC PyInit__fuse_shim(void)
         names_methods,
         opens_methods,
         reads_methods,
+        trace_methods,
     };
     PyObject *module;
 

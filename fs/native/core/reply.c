@@ -1,3 +1,4 @@
+#include "core/trace.h" /* first, because it includes Python.h */
 #include "core/reply.h"
 
 #include <errno.h>
@@ -22,6 +23,7 @@ static int send_all(uint64_t unique, int error, const struct iovec *body, size_t
         parts[1 + i] = body[i];
         header.len += body[i].iov_len;
     }
+    trace_reply(unique, header.len - sizeof header);
     return writev(descriptor, parts, 1 + (int)count) < 0 ? errno : 0;
 }
 

@@ -12,6 +12,7 @@
 #include "cache/opens.h"
 #include "read/reads.h"
 #include "core/reply.h"
+#include "core/trace.h"
 
 enum { TMPFILE = 51, STATX = 52, COPY_FILE_RANGE_64 = 53 }; /* missing in older headers */
 
@@ -98,6 +99,7 @@ bool answer_here(const void *message, size_t size)
     if (size < sizeof header)
         return false;
     memcpy(&header, message, sizeof header);
+    trace_request(&header, (const char *)message + sizeof header, size - sizeof header);
     kind = request_kind(header.opcode);
     if (kind->is_waited_for)
         asker_heard(&header);

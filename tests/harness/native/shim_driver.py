@@ -663,6 +663,29 @@ def _check_lingering(shim, session: Session, buf: Buf, events: int, other: int) 
     assert (session.answer()[0], session.receive(buf), shim.withdraw(7)) == (300, HEADER.size + 40, 1)
 
 
+def check_trace(shim, session: Session) -> None:
+    def answer(count: int) -> None:
+        for unique in range(2, 2 * count + 2, 2):
+            session.ask(IOCTL, unique)
+            assert session.answer() == (unique, errno.ENOTTY, b"")
+
+    answer(1)
+    assert shim.take_trace(FOREVER_S) == (b"", 1), "nothing is traced before a profile"
+    answer(1)
+    records, weight = shim.take_trace(FOREVER_S)
+    assert (weight, *struct.unpack("=QQQ8xIIII", records)) == (1, 2, 7, 0, IOCTL, 1000, 42, 0)
+    for body, offset in ((struct.pack("=QQ24x", 1, 8192), 8192), (b"", 0)):
+        session.ask(READ if body else STATX + 50, 4, body, node=999)
+        session.answer()  # by libfuse
+        assert (shim.claim_traced(4), shim.claim_traced(4)) == ((1000, 42, offset), None)
+    answer(9_000)
+    records, weight = shim.take_trace(1e-9)
+    assert weight == 4
+    assert 8_000 < weight * len(records) // 48 < 10_000
+    answer(1)
+    assert shim.take_trace(0) == (b"", 1), "an abandoned trace ends"
+
+
 def check_idling(shim, session: Session) -> None:
     """In the place of an event loop that sleeps."""
     buf = Buf(0, 0, None, -1, 0)
@@ -837,6 +860,7 @@ def main(path: str) -> None:
     session.ask(LSEEK, 18, b"body")
     assert session.answer() == (18, errno.ENOSYS, b"")
     session = begun(shim, library, take)
+    check_trace(shim, session)
     check_idling(shim, session)
     shim.detach()
     check_kept_opens(shim, begun(shim, library, take))
