@@ -32,6 +32,7 @@ nav:
       - Checkpoints: guide/checkpoints.md
       - Frozen data sets: guide/datasets.md
       - A cache on the node's disk: guide/node_cache.md
+      - Why a job waits: guide/profile.md
       - Caches for inference: guide/caches.md
       - S3: guide/s3.md
       - Hot and cold data: guide/tiers.md
@@ -46,6 +47,7 @@ nav:
       - Kubernetes: operations/kubernetes.md
       - Mount holder: operations/holder.md
       - RDMA: operations/rdma.md
+      - The web page: operations/ui.md
       - Monitoring: operations/monitoring.md
       - Backup and restore: operations/backup.md
       - Checking and repairing: operations/fsck.md

@@ -30,8 +30,9 @@ SECTIONS: Final = {
     },
     "Monitor and inspect": {
         "status": ("status:status", "Show the health of the cluster."),
+        "ui": ("ui:ui", "Serve a web page that shows the cluster."),
         "top": ("operate:top", "Show the load of each server and mount, live."),
-        "profile": ("operate:profile", "Show where a mount spends its time."),
+        "profile": ("profile:profile", "Say why a job waits for storage, or a mount is slow."),
         "info": ("info:info", "Show a file's inode, extents and targets."),
         "du": ("quotas.du:du", "Show the usage of directories."),
         "doctor": ("doctor:doctor", "Check the set-up of this machine."),
@@ -95,12 +96,13 @@ class Commands(Mapping[str, Any]):
 
 def _build(name: str, place: str, summary: str) -> Any:
     module, _, attribute = place.partition(":")
-    defined = getattr(import_module(f"shoalfs.cli.commands.{module}"), attribute)
+    imported = import_module(f"shoalfs.cli.commands.{module}")
+    defined = getattr(imported, attribute)
     parent = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
     if isinstance(defined, typer.Typer):
         parent.add_typer(defined, name=name, help=summary)
     else:
-        parent.command(name)(defined)
+        parent.command(name, cls=getattr(imported, "CommandParser", None))(defined)
     command = typer.main.get_group(parent).commands[name]
     add_json_flag(command)
     return command

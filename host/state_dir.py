@@ -6,6 +6,7 @@
     STATE/run/*.lost     what that mount could not commit at its end (`host/unmounting.py`)
     STATE/conf/*.toml    the configuration of each process
     STATE/conf/s3.key    the master key of the S3 gateways (`s3/keys.py`)
+    STATE/run/ui.address the address of the web page, with its secret
     STATE/data/*/        metadata and chunks
     STATE/sock/*.sock    the sockets of the servers
     STATE/log/*.log      the logs of the processes
@@ -34,9 +35,10 @@ from shoalfs.host.processes import Identity, Starting
 from shoalfs.process import system
 from shoalfs.process.new_file import new_file
 
-KINDS: Final = ("mds", "chunkserver", "mount", "s3", "tier")  # in the order in which they are started
+KINDS: Final = ("mds", "chunkserver", "mount", "s3", "tier", "ui")  # in the order in which they are started
 
 _PARTS: Final = ("run", "conf", "data", "sock", "log")
+_OF_UI: Final = "ui.record"  # 0.2.0, to which a cluster may go back, fails on a .json of a kind that it does not know
 _OF_ROOT: Final = "/var/lib/shoalfs-root"
 T = TypeVar("T")
 
@@ -137,7 +139,7 @@ class StateDir:
             names = sorted(os.listdir(self.at("run")))
         except FileNotFoundError:
             return []
-        found = [self._read(self.at("run", name), RunRecord) for name in names if name.endswith(".json")]
+        found = [self._read(self.at("run", name), RunRecord) for name in names if name.endswith((".json", _OF_UI))]
         return sorted(
             (record for record in found if record is not None),
             key=lambda record: (KINDS.index(record.kind), record.name),
@@ -150,10 +152,10 @@ class StateDir:
         return starting
 
     def write_record(self, record: RunRecord) -> None:
-        self._write(self.at("run", f"{record.name}.json"), record)
+        self._write(self._record_path(record.name), record)
 
     def remove_record(self, name: str) -> None:
-        path = self.at("run", f"{name}.json")
+        path = self._record_path(name)
         if os.path.exists(path):
             os.unlink(path)
 
@@ -182,6 +184,9 @@ class StateDir:
                 os.unlink(self.at(name))
         if not os.listdir(self.path):
             os.rmdir(self.path)
+
+    def _record_path(self, name: str) -> str:
+        return self.at("run", _OF_UI if name == "ui" else f"{name}.json")
 
     def _check_own(self) -> None:
         if self.is_foreign:

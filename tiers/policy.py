@@ -9,6 +9,7 @@ import msgspec
 
 from shoalfs.base.errors import UserError
 
+POLICY_XATTR: Final = "trusted.tier.policy."  # of the root directory; then the inode of the policy's directory
 _UNIT_S: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
 
 Use = Literal["any", "read", "write"]

@@ -11,9 +11,8 @@ from shoalfs.base.ids import InodeId
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.errors import as_os_error
 from shoalfs.mds.messages import GETATTR, GetAttr
-from shoalfs.tiers.policy import Policy
+from shoalfs.tiers.policy import POLICY_XATTR, Policy
 
-_POLICY: Final = "trusted.tier.policy."
 _PIN: Final = "trusted.tier.pin."
 _PAUSED: Final = "trusted.tier.paused"
 
@@ -35,13 +34,13 @@ class Records:
         self._client = client
 
     async def policies(self) -> list[Policy]:
-        return await self._all(_POLICY, Policy)
+        return await self._all(POLICY_XATTR, Policy)
 
     async def pins(self) -> list[Pin]:
         return await self._all(_PIN, Pin)
 
     async def put(self, record: Policy | Pin) -> None:
-        prefix = _POLICY if isinstance(record, Policy) else _PIN
+        prefix = POLICY_XATTR if isinstance(record, Policy) else _PIN
         try:
             await self._client.set_xattr("/", f"{prefix}{record.ino}", msgspec.json.encode(record))
         except OSError as error:
@@ -51,7 +50,7 @@ class Records:
             raise OSError(errno.ENOSPC, why, record.path) from error
 
     async def drop(self, record: Policy | Pin) -> None:
-        prefix = _POLICY if isinstance(record, Policy) else _PIN
+        prefix = POLICY_XATTR if isinstance(record, Policy) else _PIN
         await self._client.remove_xattr("/", f"{prefix}{record.ino}")
 
     async def drop_removed(self) -> list[Policy | Pin]:

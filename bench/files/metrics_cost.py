@@ -62,9 +62,9 @@ def mounts():
         for cluster in (off, on) * ROUNDS:
             with open(cluster.point / "file", "wb") as file:
                 write = partial(os.write, file.fileno(), bytes(4096))
-                took_s[cluster is on].append(cost_s(cluster.records()[-1], write, TIMES))
+                took_s[cluster is on].append(cost_s(cluster.records()[-2], write, TIMES))
         report("write of 4 KiB, in the mount", took_s)
-        for port, record in enumerate(on.records(), 19740):
+        for port, record in enumerate(on.records()[:-1], 19740):
             scrape = partial(get, f"{own_host()}:{port}", "/metrics", "application/openmetrics-text")
             print(f"scrape of {record.name}: {cost_s(record, scrape, 10) * 1000:.1f} ms")
 

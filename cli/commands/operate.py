@@ -1,23 +1,20 @@
-"""`shoal config`, `shoal top`, `shoal profile` and `shoal debug`."""
+"""`shoal config`, `shoal top` and `shoal debug`."""
 
 import os
 import time
 from functools import partial
 from typing import Annotated
 
-import trio
 import typer
 
 from shoalfs.cli.cluster import shipped
-from shoalfs.cli.commands.info import locate_path
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.cli.readable import size
 from shoalfs.cli.reports import bundle as bundling
 from shoalfs.cli.reports import config_check, origins
-from shoalfs.cli.reports import profile as profiling
 from shoalfs.cli.reports import top as viewing
-from shoalfs.host import joined, mountinfo
+from shoalfs.host import joined
 from shoalfs.host.connection import call, locate
 from shoalfs.host.state_dir import StateDir
 from shoalfs.process.log_format import is_journal, write_failure
@@ -95,25 +92,6 @@ def top(
     if not interval_s > 0:  # nan passes every bound
         raise typer.BadParameter("expected a number", param_hint="--interval")
     call(locate(mds, config, state), partial(viewing.run, interval_s, count, output))
-
-
-def profile(
-    mnt: Annotated[str, typer.Argument(metavar="MNT", help="A mount on this machine, or a path in it.")],
-    seconds: Annotated[
-        float,
-        typer.Option("--seconds", metavar="S", min=0.1, max=86_400, help="Seconds to record; Ctrl-C stops earlier."),
-    ] = 10.0,
-    output: OutputOption = Format.TABLE,
-    config: ConfigOption = None,
-) -> None:
-    """Show where a mount spends its time (kernel, metadata service, chunkservers, disks), by type of request, and list
-    the slowest files."""
-    if not seconds > 0:  # nan passes every bound
-        raise typer.BadParameter("expected a number", param_hint="--seconds")
-    mount, _ = locate_path(mnt, mountinfo.mounts())
-    on_begin = partial(say, f"profiling {mount.point} for {seconds:g} s, or until Ctrl-C")
-    report = trio.run(profiling.run, mount, locate(None, config, None, mount), seconds, on_begin)
-    (print_json if output is Format.JSON else profiling.show)(report)
 
 
 @debug_app.command()

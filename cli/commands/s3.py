@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from shoalfs.s3.keys import AccessKey
 
 LISTEN: Final = "127.0.0.1:9000"
-_EXTRA: Final = ("httptools", "awscrt", "multipart")  # what only the extra [s3] installs
+_EXTRA: Final = ("awscrt", "multipart")  # what only the extra [s3] installs
 _COLUMNS: Final = {
     "access_key_id": "access key",
     "user": "user",

@@ -17,7 +17,16 @@ from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, console, print_json, print_line, print_rows
 from shoalfs.cli.readable import duration, size
 from shoalfs.cli.reports import backups, certificates, connections
-from shoalfs.cli.reports.diagnosis import full_pools, full_targets, is_missed, is_out, notes, stuck_groups, targets_away
+from shoalfs.cli.reports.diagnosis import (
+    full_pools,
+    full_targets,
+    groups_by_target,
+    is_missed,
+    is_out,
+    notes,
+    stuck_groups,
+    targets_away,
+)
 from shoalfs.cli.reports.risks import risks
 from shoalfs.host.connection import Operator, Reach, call, locate, own_name
 from shoalfs.host.operator_calls import ask_status, machines_of
@@ -62,28 +71,45 @@ def status(
     "healthy" with a list of `risks`."""
     reach = locate(mds, config, state)
     found, members, links, nodes = call(reach, partial(_ask_all, reach))
-    refused, ending = certificates.check_all(reach, found)
-    health = assess(found, members).with_reasons([*refused, *backups.failures(nodes.dumps)])
-    exact = as_json(found, members, health, links, [*ending, *backups.notes(nodes.dumps, len(members))], nodes)
+    exact = report(found, members, links, nodes, certificates.check_all(reach, found))
     if output is Format.JSON:
         print_json(exact)
     else:
         _print(found, exact)
-    if health.word != "healthy":
+    if exact["health"] != "healthy":
         raise typer.Exit(1)
+
+
+def report(
+    found: MdsStatus,
+    members: Mapping[int, bool],
+    links: Mapping[connections.Server, Links],
+    nodes: Nodes,
+    checked: certificates.CertificateReport,
+) -> dict[str, Any]:
+    """:func:`as_json`, with the health that follows from all of these."""
+    refused, ending = checked
+    health = assess(found, members).with_reasons([*refused, *backups.failures(nodes.dumps)])
+    return as_json(found, members, health, links, [*ending, *backups.notes(nodes.dumps, len(members))], nodes)
 
 
 async def _ask_all(
     reach: Reach, operator: Operator
 ) -> tuple[MdsStatus, dict[int, bool], dict[connections.Server, Links], Nodes]:
+    found, members, dumps = await ask_nodes(reach, operator)
+    nodes = Nodes(dumps, await machines_of(operator, found))
+    return found, members, await connections.ask(operator, connections.servers(found, members)), nodes
+
+
+async def ask_nodes(reach: Reach, operator: Operator) -> tuple[MdsStatus, dict[int, bool], dict[int, BackupStatus]]:
+    """As :func:`ask`, with the state of each node's dumps."""
     try:
         found, members = await ask(operator)
     except (PeerUnreachable, DeadlineExceeded):
         await _raise_if_no_quorum(operator, reach.mds)
         raise
     dumps = await backups.ask(operator, {node: address for node, address in found.raft.members if members.get(node)})
-    nodes = Nodes(dumps, await machines_of(operator, found))
-    return found, members, await connections.ask(operator, connections.servers(found, members)), nodes
+    return found, members, dumps
 
 
 async def _raise_if_no_quorum(operator: Operator, addresses: tuple[str, ...]) -> None:
@@ -313,7 +339,8 @@ def full_metadata(found: MdsStatus) -> list[str]:
 def redundancy(found: MdsStatus) -> str:
     """What is being copied and how long that will take, in one line."""
     repair = found.repair
-    away = sum(is_missed(target, found.map) for target in found.map.targets)
+    held = groups_by_target(found.map)
+    away = sum(is_missed(target, held) for target in found.map.targets)
     parts = [f"the copies on {away} down or out targets are unavailable"] if away else []
     if not repair.missing_chunks and not repair.groups_moving and repair.checked_percent == 100:
         return ", ".join(parts) or "all copies are present, according to the targets' last reports"

@@ -17,7 +17,7 @@ import msgspec
 import trio
 import typer
 
-from shoalfs.base.errors import UserError
+from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.limits import MIB
 from shoalfs.cli.commands import s3
 from shoalfs.cli.commands.down import STOP_S, stop_all, stop_servers
@@ -38,6 +38,8 @@ TARGETS_S: Final = 15.0  # a target registers with the metadata service a second
 _WATCH_S: Final = 1.0
 _S3: Final = "s3"
 _TIERS: Final = "tier"
+_UI: Final = "ui"
+_UI_ADDRESS: Final = ("run", "ui.address")
 
 MetricsOption = Annotated[
     str | None,
@@ -46,6 +48,7 @@ MetricsOption = Annotated[
         help="Serve metrics, on consecutive ports from this one, one per process; '': no metrics.",
     ),
 ]
+UiOption = Annotated[bool, typer.Option("--ui/--no-ui", help="Serve the web page of `shoal ui` on a free port.")]
 NamesOption = Annotated[
     str | None,
     typer.Option(
@@ -74,6 +77,7 @@ def up(
     with_tiers: Annotated[
         bool, typer.Option("--tiers", help="Also run the tiering policies that `shoal tier policy` sets.")
     ] = False,
+    with_ui: UiOption = True,
     metrics: MetricsOption = None,
     names: NamesOption = None,
     background: Annotated[
@@ -105,6 +109,8 @@ def up(
                 _start_mount(directory, cluster, point)
             _start_s3(directory, s3_listen or (s3.LISTEN if with_s3 else None))
             _start_tiers(directory, is_wanted=with_tiers)
+            if with_ui:
+                _start_ui(directory)
     mountpoint.wait_answers(point, READY_S)  # the servers go on even if it does not
     _report(directory, point)
     if not background:
@@ -252,6 +258,31 @@ def _start_tiers(directory: StateDir, *, is_wanted: bool) -> None:
         _start_beside(directory, _TIERS, ["tier", "run", "--state", directory.path], "")
 
 
+def _start_ui(directory: StateDir) -> None:
+    """Start `shoal ui`, unless it runs. It asks the cluster nothing until it is opened, and the cluster works without
+    it."""
+    if _page_address(directory):
+        return
+    arguments = ["ui", "--on-demand", "--address-file", directory.at(*_UI_ADDRESS), "--state", directory.path]
+    try:
+        directory.start(_UI, _UI, arguments, address="the web page").wait_ready(READY_S)
+    except ShoalError as error:
+        directory.remove_record(_UI)
+        say(f"no web page: {error}")
+
+
+def _page_address(directory: StateDir) -> str:
+    """Empty unless `shoal ui` runs."""
+    known = _record_of(directory, _UI)
+    if known is None or not processes.is_running(known.process):
+        return ""
+    try:
+        with open(directory.at(*_UI_ADDRESS), encoding="utf-8") as file:
+            return file.read().strip()
+    except FileNotFoundError:
+        return "its address was removed: `shoal ui` serves another"
+
+
 def _record_of(directory: StateDir, kind: str) -> RunRecord | None:
     return next((record for record in directory.records() if record.kind == kind), None)
 
@@ -299,6 +330,8 @@ def _report(directory: StateDir, point: str) -> None:
     print_table(("process", "pid", "serves", "log"), rows)
     option = "" if directory.path == StateDir().path else f" --state {directory.path}"
     print_line()
+    if address := _page_address(directory):
+        print_line(f"page: {address}")
     print_line(f"next: df -h {point} | shoal status{option} | shoal fsck{option} | shoal down{option}")
 
 

@@ -1,1 +1,1 @@
-"""What `status`, `doctor`, `fsck`, `top`, `profile` and `debug bundle` find out, and how they describe it."""
+"""What `status`, `doctor`, `fsck`, `top` and `debug bundle` find out, and how they describe it."""

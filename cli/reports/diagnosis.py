@@ -1,8 +1,10 @@
 """Describes problems of targets and pools for operators: what, why, what happens next, what to do. Pure."""
 
+from collections import Counter
 from collections.abc import Collection
 from typing import Final
 
+from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import DISK_RESERVE_BYTES, STORE_FULL_PERCENT
 from shoalfs.cli.readable import duration, size
 from shoalfs.mds.messages import BEING_OPENED, OBJECT_STORE, Absence, ClusterMap, MdsStatus, Pool, Target, TargetState
@@ -20,9 +22,10 @@ def targets_away(found: MdsStatus) -> list[str]:
     failures = {entry.target: entry.failed for entry in found.usage}
     stuck = {target for groups in found.stuck for target in groups.targets}  # stuck_groups() reports them
     waited_for = {absence.target for absence in found.absences if absence.kept}
+    groups = groups_by_target(found.map)
     reasons: list[str] = []
     for target in found.map.targets:
-        if target.draining and not is_missed(target, found.map):
+        if target.draining and not is_missed(target, groups):
             continue  # see notes()
         if target.state is TargetState.DOWN and failures.get(target.id) == BEING_OPENED and target.id in waited_for:
             reasons.append(f"target {target.id} on {target.node} is being opened: it will come up automatically")
@@ -33,7 +36,7 @@ def targets_away(found: MdsStatus) -> list[str]:
             reasons.append(f"target {target.id} on {target.node} is down{what}")
         elif target.state is TargetState.SYNCING:
             reasons.append(f"target {target.id} on {target.node} is syncing: its missing chunks are being copied to it")
-        elif is_out(target) and target.id not in stuck and (held := _held(target, found.map)):
+        elif is_out(target) and target.id not in stuck and (held := groups[target.id]):
             reasons.append(
                 f"target {target.id} on {target.node} is out: {held} placement groups are moving to other targets"
             )
@@ -91,8 +94,9 @@ def notes(found: MdsStatus) -> list[str]:
     """Operations that an operator has started, with what they wait for, and what a failure would lose. None of these is
     a problem yet."""
     lines: list[str] = []
+    groups = groups_by_target(found.map)
     for target in found.map.targets:
-        held = _held(target, found.map)
+        held = groups[target.id]
         if target.leaves and not held:
             how = "out" if is_out(target) else "drained"
             lines.append(
@@ -130,15 +134,14 @@ def scarce_metadata(found: MdsStatus) -> list[str]:
     return []
 
 
-def is_missed(target: Target, map_: ClusterMap) -> bool:
+def is_missed(target: Target, groups: Counter[TargetId]) -> bool:
     """Whether the target is down or out, and groups need it."""
-    gone = target.state in (TargetState.DOWN, TargetState.OUT)
-    return gone and _held(target, map_) > 0
+    return target.state in (TargetState.DOWN, TargetState.OUT) and groups[target.id] > 0
 
 
-def _held(target: Target, map_: ClusterMap) -> int:
-    """The number of groups that need the target."""
-    return sum(target.id in group.holders for group in map_.groups)
+def groups_by_target(map_: ClusterMap) -> Counter[TargetId]:
+    """The number of groups that need each target."""
+    return Counter(target for group in map_.groups for target in group.holders)
 
 
 def is_out(target: Target) -> bool:

@@ -3,12 +3,12 @@
 import itertools
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import trio
 
-from shoalfs.base.errors import ShoalError, UnknownMethod
+from shoalfs.base.errors import ShoalError, UnknownMethod, UserError
 from shoalfs.cli.output import Format, console, print_json, print_line, print_table
 from shoalfs.cli.readable import cell
 from shoalfs.cli.reports.rates import Sample, Server, between
@@ -58,35 +58,38 @@ async def run(interval_s: float, count: int | None, output: Format, operator: Op
 
 
 async def _sample(operator: Operator, before: Sample | None) -> Sample:
-    replies: dict[Server, Activity | str]
     try:
         status = await ask_status(operator)
-        servers = await _servers(operator, status, before)
+        servers = await servers_of(operator, status, before)
     except ShoalError as error:
         if before is None:
             raise
-        replies = dict(before.replies)
-        sample = Sample(replies, before.sessions, f"no leader answers: {error}")
-    else:
-        replies = dict.fromkeys(servers, "")
-        sample = Sample(replies, status.sessions)
+        return Sample(await ask(operator, before.replies), before.sessions, f"no leader answers: {error}")
+    return Sample(await ask(operator, servers), status.sessions)
 
-    async def ask(server: Server) -> None:
+
+async def ask(
+    operator: Operator, servers: Iterable[Server], *, pauses_metadata: bool = False
+) -> dict[Server, Activity | str]:
+    """The answer of each server, or why there is none."""
+    replies: dict[Server, Activity | str] = dict.fromkeys(servers, "")
+
+    async def one(server: Server) -> None:
+        request = GetActivity(pauses=pauses_metadata and server.role == MDS)
         try:
-            reply = await operator.network.call(server.address, ACTIVITY, GetActivity(), timeout_ms=_ASK_MS)
-            replies[server] = reply.body
+            replies[server] = (await operator.network.call(server.address, ACTIVITY, request, timeout_ms=_ASK_MS)).body
         except UnknownMethod:
             replies[server] = "its release does not report its load: upgrade it"
-        except ShoalError as error:
+        except (ShoalError, UserError) as error:
             replies[server] = str(error)
 
     async with trio.open_nursery() as nursery:
         for server in replies:
-            nursery.start_soon(ask, server)
-    return sample
+            nursery.start_soon(one, server)
+    return replies
 
 
-async def _servers(operator: Operator, status: MdsStatus, before: Sample | None) -> list[Server]:
+async def servers_of(operator: Operator, status: MdsStatus, before: Sample | None) -> list[Server]:
     """The roster can be large, so it is read only when the metadata nodes have changed."""
     nodes = [server for server in before.replies if server.role == MDS] if before else []
     if [server[:2] for server in nodes] != [(f"mds {node}", address) for node, address in status.raft.members]:

@@ -151,6 +151,10 @@ class Cluster:
         findings: list[dict[str, Any]] = call(locate(None, None, str(self.state)), check).as_json()["findings"]
         return findings
 
+    def page(self) -> str:
+        """The address of the web page. Once it is opened, it polls the leader."""
+        return (self.state / "run/ui.address").read_text().strip()
+
     def counters(self) -> dict[str, int]:
         """What the leader has counted."""
         return dict(self.status()["counters"])

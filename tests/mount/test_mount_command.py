@@ -209,7 +209,7 @@ def test_up_in_the_foreground_ends_with_ctrl_c(fresh: Cluster):
                 break
         (fresh.point / "f").write_text("served")
         known = fresh.records()
-        assert len(known) == 4
+        assert len(known) == 5
     finally:
         staying.send_signal(signal.SIGINT)
         staying.communicate(timeout=60)

@@ -73,11 +73,12 @@ class Disk:
 class Server:
     def __init__(self, number, racks):
         self.node, self.rack = f"server-{number}", f"rack-{number % racks}"
+        self.address = f"tcp:{self.node}:7500"
         self.disks = [Disk((number * DISKS_PER_SERVER + n + 1).to_bytes(16, "big")) for n in range(DISKS_PER_SERVER)]
         self.scope = trio.CancelScope()
 
     def registration(self, disk):
-        return m.RegisterTarget(disk.uuid, self.node, f"tcp:{self.node}:7500", CAPACITY_BYTES, self.rack)
+        return m.RegisterTarget(disk.uuid, self.node, self.address, CAPACITY_BYTES, self.rack)
 
     async def run(self, addresses):
         """Until ``scope`` is cancelled; as chunkserver/heartbeat/agent.py."""

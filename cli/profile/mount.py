@@ -1,4 +1,4 @@
-"""`shoal profile`: reads a mount's profile, asks the servers for the time of their disks meanwhile, and shows both."""
+"""`shoal profile MNT`: reads a mount's profile, asks the servers for the time of their disks meanwhile, shows both."""
 
 import errno
 import os
@@ -25,7 +25,7 @@ from shoalfs.transport.wire.session import Hello
 
 _ASK_MS: Final = 10_000
 _REMEDIES: Final = {
-    errno.EPERM: "only root and the user who mounted it may profile it: use sudo",
+    errno.EPERM: "only root and the user who mounted it may profile it: use sudo, or `shoal profile -- COMMAND`",
     errno.EBUSY: "too many profiles of it are running: wait until one has ended",
     errno.ENODATA: "its process runs an older release: mount it again",
     errno.EOPNOTSUPP: "its process runs an older release: mount it again",
@@ -90,20 +90,20 @@ async def run(mount: Mount, reach: Reach, seconds: float, on_begin: Callable[[],
         disks = _Disks(net)
         await disks.begin(reach)
         with trio.open_signal_receiver(signal.SIGINT) as interrupts:
-            await _read(point, name)
+            await read_attribute(point, name)
             on_begin()
             with trio.move_on_after(seconds):
                 while True:
                     with trio.move_on_after(LEASE_S / 5):
                         await anext(interrupts)
                         break
-                    await _read(point, name)
-        profile = msgspec.json.decode(await _read(point, name + LAST), type=Profile)
-        await _read(point, name + END)
+                    await read_attribute(point, name)
+        profile = msgspec.json.decode(await read_attribute(point, name + LAST), type=Profile)
+        await read_attribute(point, name + END)
         return as_json(mount, profile, await disks.spent(), disks.trouble)
 
 
-async def _read(point: str, name: bytes) -> bytes:
+async def read_attribute(point: str, name: bytes) -> bytes:
     try:
         return await trio.to_thread.run_sync(os.getxattr, point, name, abandon_on_cancel=True)
     except OSError as error:
@@ -127,25 +127,32 @@ def as_json(mount: Mount, profile: Profile, disks: Mapping[str, Spent], trouble:
             _row("data", *data),
             _row("disk", *disks.values()) if disks else {"name": "disk", "requests": None, "total_ms": None},
         ],
-        "requests": [
-            _row(kind, spent) | {"longest_ms": _ms(spent.longest_s)} for kind, spent in _slowest(profile.requests)
-        ],
+        "requests": _request_rows(profile.requests),
+        "native_requests": _request_rows(profile.native_requests),
         "unanswered": profile.unanswered,
         "native_answers": profile.native,
         "methods": [_row(*item) for item in _slowest(called)],
         "disks": [_row(*item) for item in _slowest(disks)],
-        "files": [
-            {
-                "path": _path(mount, file.path),
-                "ino": file.ino,
-                "requests": file.spent.requests,
-                "total_ms": _ms(file.spent.total_s),
-                "longest_ms": _ms(file.spent.longest_s),
-            }
-            for file in profile.files
-        ],
+        "files": file_rows(mount, profile),
         "trouble": trouble,
     }
+
+
+def _request_rows(requests: Mapping[str, Spent]) -> list[dict[str, Any]]:
+    return [_row(kind, spent) | {"longest_ms": _ms(spent.longest_s)} for kind, spent in _slowest(requests)]
+
+
+def file_rows(mount: Mount, profile: Profile) -> list[dict[str, Any]]:
+    return [
+        {
+            "path": _path(mount, file.path),
+            "ino": file.ino,
+            "requests": file.spent.requests,
+            "total_ms": _ms(file.spent.total_s),
+            "longest_ms": _ms(file.spent.longest_s),
+        }
+        for file in profile.files
+    ]
 
 
 def _path(mount: Mount, inside: bytes | None) -> str | None:
@@ -183,8 +190,8 @@ def show(report: Mapping[str, Any]) -> None:
     )
     if report["trouble"]:
         print_line(f"not all disks are counted: {report['trouble']}")
-    for title, rows in (("request", report["requests"]), ("slowest files", report["files"])):
-        if rows:
+    for title, key in (("request", "requests"), ("answered natively", "native_requests"), ("slowest files", "files")):
+        if rows := report[key]:
             print_line()
             print_table(
                 (title, "requests", "time", "mean", "longest"),

@@ -1,0 +1,77 @@
+"""`shoal profile`: of a mount for some seconds, or of a job from its start to its end."""
+
+import os
+import shutil
+import sys
+from contextlib import redirect_stdout
+from functools import partial
+from typing import Annotated, Any, Final
+
+import trio
+import typer
+from typer.core import TyperCommand
+
+from shoalfs.cli.commands.info import locate_path
+from shoalfs.cli.options import ConfigOption
+from shoalfs.cli.output import Format, OutputOption, print_json, print_line
+from shoalfs.cli.profile import job
+from shoalfs.cli.profile import mount as profiling
+from shoalfs.host import mountinfo
+from shoalfs.host.connection import locate
+from shoalfs.process.progress import say
+
+_JOB: Final = "shoal.profile.job"
+
+
+class CommandParser(TyperCommand):
+    """Keeps the words after ``--`` apart, which the parser would take for MNT."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        at = args.index("--") if "--" in args else len(args)
+        words = args[at + 1 :]
+        if len(words) == 1 and os.path.exists(words[0]) and not shutil.which(words[0]):  # `-- MNT`
+            return super().parse_args(ctx, args)
+        ctx.meta[_JOB] = words
+        return super().parse_args(ctx, args[:at])
+
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        return [*super().collect_usage_pieces(ctx), "[-- COMMAND...]"]
+
+
+def profile(
+    context: typer.Context,
+    mnt: Annotated[
+        str | None,
+        typer.Argument(metavar="MNT", help="A mount on this machine, or a path in it; default for a COMMAND: all."),
+    ] = None,
+    seconds: Annotated[
+        float,
+        typer.Option(
+            "--seconds", metavar="S", min=0.1, max=86_400, help="Seconds to record without a COMMAND, or until Ctrl-C."
+        ),
+    ] = 10.0,
+    output: OutputOption = Format.TABLE,
+    config: ConfigOption = None,
+) -> None:
+    """Run COMMAND, and say how long it waited for storage, why, and what would help. Any user may do that; the report
+    goes to stderr, or as JSON to stdout, and the exit code is that of COMMAND. Without COMMAND, show where the mount
+    spends its time (kernel, metadata service, chunkservers, disks), by type of request, and list the slowest files."""
+    if not seconds > 0:  # nan passes every bound
+        raise typer.BadParameter("expected a number", param_hint="--seconds")
+    mounts = mountinfo.mounts()
+    if command := context.meta.get(_JOB):
+        chosen = [one for one in mounts if one.is_shoal] if mnt is None else [locate_path(mnt, mounts)[0]]
+        report = trio.run(job.run, command, chosen)
+        if output is Format.JSON:
+            print_json(report)
+        else:
+            with redirect_stdout(sys.stderr):
+                for line in job.lines(report):
+                    print_line(line)
+        raise typer.Exit(report["exit_code"])
+    if mnt is None:
+        raise typer.BadParameter("expected a mount, or -- and a command", param_hint="MNT")
+    mount, _ = locate_path(mnt, mounts)
+    on_begin = partial(say, f"profiling {mount.point} for {seconds:g} s, or until Ctrl-C")
+    report = trio.run(profiling.run, mount, locate(None, config, None, mount), seconds, on_begin)
+    (print_json if output is Format.JSON else profiling.show)(report)

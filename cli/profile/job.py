@@ -1,0 +1,150 @@
+"""`shoal profile -- COMMAND`: runs a job, while the mounts record its requests and its threads are sampled.
+
+Once the job runs, no failure of the profile ends it.
+"""
+
+import os
+import secrets
+import signal
+import subprocess
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+import trio
+
+from shoalfs.base.errors import UserError
+from shoalfs.cli.profile import threads, verdict
+from shoalfs.cli.profile.mount import read_attribute
+from shoalfs.cli.readable import size
+from shoalfs.fs.base.profile import END, JOB, LAST, Profile
+from shoalfs.host.mountinfo import Mount
+from shoalfs.process import umask
+
+_POLL_S: Final = 1.0
+_ANSWER_S: Final = 10.0
+_SAMPLE_S: Final = 0.01
+_SAMPLING_SHARE: Final = 0.03  # of one core, at most: a job with many threads is sampled less often
+_FILES_SHOWN: Final = 5
+_PASSED_ON: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+_FROM_TERMINAL: Final = (signal.SIGINT, signal.SIGQUIT)  # the job gets these itself
+_SOURCES: Final = {
+    "memory": "memory (with local files and pipes)",
+    "node_cache": "the node's cache",
+    "chunkservers": "chunkservers",
+    "metadata": "the metadata service (small files)",
+    "cold_tier": "the cold tier",
+}
+
+
+class _Mounts:
+    """The job's profiles. ``troubles``: why that of a mount is missing or incomplete."""
+
+    def __init__(self) -> None:
+        self._name = JOB + secrets.token_hex(8).encode()
+        self.profiles: dict[Mount, Profile] = {}
+        self.troubles: dict[Mount, str] = {}
+
+    async def read_all(self, mounts: Sequence[Mount], suffix: bytes = b"") -> None:
+        async with trio.open_nursery() as nursery:
+            for mount in mounts:
+                nursery.start_soon(self._read_in_time, mount, suffix)
+
+    async def follow(self, mount: Mount) -> None:
+        """Without a time limit, so that a mount which hangs holds one thread."""
+        while True:
+            await trio.sleep(_POLL_S)
+            await self._read(mount, b"")
+
+    async def _read_in_time(self, mount: Mount, suffix: bytes) -> None:
+        with trio.move_on_after(_ANSWER_S):
+            await self._read(mount, suffix)
+            return
+        self.troubles[mount] = f"{mount.point}: no answer within {_ANSWER_S:g} s: see `shoal status`"
+
+    async def _read(self, mount: Mount, suffix: bytes) -> None:
+        try:
+            profile = msgspec.json.decode(await read_attribute(mount.point, self._name + suffix), type=Profile)
+            if suffix == LAST:
+                await read_attribute(mount.point, self._name + END)
+        except UserError as error:
+            self.troubles[mount] = str(error).removeprefix("profile: ")
+        except OSError as error:
+            self.troubles[mount] = f"{mount.point}: {error.strerror}"
+        else:
+            if profile.passed_s < self.profiles.get(mount, profile).passed_s:
+                self.troubles[mount] = f"{mount.point}: its profile began again, after a pause or a restart"
+            self.profiles[mount] = profile
+
+
+async def run(command: Sequence[str], mounts: Sequence[Mount]) -> dict[str, Any]:
+    """The report, with the job's ``exit_code`` as a shell has it. Raises UserError if the job was not started."""
+    if not threads.is_supported():
+        raise UserError("profile: this kernel does not show what threads wait for: use `shoal profile MNT`")
+    watched = _Mounts()
+    widest_last = sorted(mounts, key=lambda mount: -len(mount.root))  # bind mounts share one process
+    await watched.read_all(list({mount.device: mount for mount in widest_last if mount.is_shoal}.values()))
+    if not watched.profiles:
+        why = "; ".join(watched.troubles.values()) or "this machine has no mount of shoalfs: run it where the job reads"
+        raise UserError(f"profile: {why}")
+    try:
+        async with trio.open_nursery() as nursery:
+            for mount in watched.profiles:
+                nursery.start_soon(watched.follow, mount)
+            job = _start(command)
+            code, waits = await trio.to_thread.run_sync(_sample_until_end, job, mounts)
+            nursery.cancel_scope.cancel()
+    finally:
+        await watched.read_all(list(watched.profiles), LAST)
+    ending = {"exit_code": code if code >= 0 else 128 - code, "troubles": list(watched.troubles.values())}
+    return verdict.report(waits, watched.profiles) | ending
+
+
+def _start(command: Sequence[str]) -> "subprocess.Popen[bytes]":
+    """With the user's umask and descriptors. Signals that are ignored, as under nohup(1), stay so."""
+    jobs: list[subprocess.Popen[bytes]] = []
+    pending: list[int] = []
+
+    def pass_on(number: int | None, _frame: object = None) -> None:
+        pending.extend([number] if number in _PASSED_ON else [])
+        while jobs and pending and jobs[0].returncode is None:
+            os.kill(jobs[0].pid, pending.pop())
+
+    for number in (*_PASSED_ON, *_FROM_TERMINAL):
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            signal.signal(number, pass_on)
+    try:
+        with umask.for_others():
+            jobs.append(subprocess.Popen(command, close_fds=False))
+    except OSError as error:
+        raise UserError(f"profile: {command[0]}: {error.strerror}: name a program after --") from error
+    pass_on(None)
+    return jobs[0]
+
+
+def _sample_until_end(job: "subprocess.Popen[bytes]", mounts: Sequence[Mount]) -> tuple[int, verdict.Waits]:
+    sampler = threads.Sampler(mounts, time.monotonic())
+    while os.waitid(os.P_PID, job.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
+        began_s = time.thread_time()
+        sampler.sample(time.monotonic())
+        time.sleep(max(_SAMPLE_S, (time.thread_time() - began_s) / _SAMPLING_SHARE))
+    before_bytes = threads.read_bytes()
+    code = job.wait()
+    return code, sampler.waits(time.monotonic(), threads.read_bytes() - before_bytes)
+
+
+def lines(report: Mapping[str, Any]) -> list[str]:
+    """What :func:`run` returns, for people; the verdict comes last."""
+    passed_s, waited_s = report["passed_ms"] / 1000, report["waited_ms"] / 1000
+    found = [
+        "",
+        f"The job ran {passed_s:.1f} s and waited {waited_s:.1f} s for storage ({report['waited_percent']} %).",
+    ]
+    if sources := [f"{size(n):>10}  {_SOURCES[name]}" for name, n in report["source_bytes"].items() if n]:
+        found += ["", "Its bytes came from:", *sources]
+    if files := [row for row in report["files"][:_FILES_SHOWN] if row["total_ms"] >= 5]:
+        found += ["", "Its requests took longest for:"]
+        found += [f"{row['total_ms'] / 1000:8.2f} s  {row['path'] or 'inode ' + str(row['ino'])}" for row in files]
+    found += ["", *(f"Not counted in full: {trouble}" for trouble in report["troubles"])]
+    return [*found, report["finding"], report["advice"], *([f"  {report['command']}"] if report["command"] else [])]

@@ -1,0 +1,128 @@
+"""Samples what the threads of a job do, from /proc: run, wait for a mount, or neither.
+
+A mount cannot know this. It does not see the time in the kernel's queue, nor whether a program waits for a READ or has
+caused readahead. The kernel function in which a thread sleeps says so (``wchan``), to the thread's user too.
+"""
+
+import enum
+import os
+import re
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from functools import cache
+from typing import Final
+
+from shoalfs.cli.profile.verdict import Waits
+from shoalfs.host.mountinfo import Mount
+
+_FOR_ANSWER: Final = re.compile(rb"request_wait_answer|_*fuse_(?!dev)|erofs_|d_alloc_parallel")
+_FOR_PAGE: Final = re.compile(rb"folio|wait_on_page|lock_page|filemap_")
+_UNREADABLE: Final = (FileNotFoundError, ProcessLookupError, PermissionError)  # it has ended, or is another user's
+_KNOWN_S: Final = 1.0  # for so long the command line and the mapped files of a process are remembered
+
+
+class State(enum.Enum):
+    RUNS = enum.auto()
+    WAITS = enum.auto()  # for a mount
+    SLEEPS = enum.auto()  # for a set time, as benchmarks do in place of an accelerator
+    BLOCKED = enum.auto()  # by anything else, such as an empty queue
+
+
+_AT_WORK: Final = (State.RUNS, State.SLEEPS)
+
+
+class Sampler:
+    """Watches the descendants of this process. A moment is lost by the share of its active threads that wait.
+
+    A loader that reads ahead may wait at no cost. So the wait of a further thread, or of a worker process, counts only
+    while the main threads that it works for are blocked, too.
+    """
+
+    def __init__(self, mounts: Collection[Mount], now_s: float) -> None:
+        self._points = tuple(os.fsencode(mount.point.rstrip("/")) + b"/" for mount in mounts)
+        self._began_s = self._last_s = self._known_s = now_s
+        self._lost_s = self._any_s = self._all_s = 0.0
+        self._asleep: dict[int, State] = {}  # how each thread was last seen asleep
+        self._read_seldom = cache(_read)
+
+    def sample(self, now_s: float) -> None:
+        """Count the present state for the time since the last sample."""
+        if now_s > self._known_s + _KNOWN_S:
+            self._read_seldom.cache_clear()
+            self._known_s = now_s
+        owners = _threads_below(os.getpid())
+        self._asleep = {thread: state for thread, state in self._asleep.items() if thread in owners}
+        states = {thread: self._state(thread) for thread in owners}
+        waiting = sum(
+            state is State.WAITS and not any(states[one] in _AT_WORK for one in self._served(thread, owners))
+            for thread, state in states.items()
+        )
+        passed_s, self._last_s = now_s - self._last_s, now_s
+        if waiting:
+            self._lost_s += passed_s * waiting / (waiting + sum(state is State.RUNS for state in states.values()))
+            self._any_s += passed_s
+            self._all_s += passed_s * waiting
+
+    def waits(self, now_s: float, read_bytes: int) -> Waits:
+        return Waits(now_s - self._began_s, self._lost_s, self._all_s / self._any_s if self._any_s else 0, read_bytes)
+
+    def _state(self, thread: int) -> State:
+        place = _read(thread, "wchan")
+        if place in (b"0", b""):  # also for a thread that has fallen asleep, and is still in a run queue
+            letter = _read(thread, "stat").rpartition(b") ")[2][:1]
+            if letter in (b"S", b"D"):
+                return self._asleep.get(thread, State.BLOCKED)
+            return State.RUNS if letter == b"R" else State.BLOCKED
+        if _FOR_ANSWER.match(place) or (_FOR_PAGE.search(place) and self._is_ours(thread)):
+            self._asleep[thread] = State.WAITS
+        else:
+            self._asleep[thread] = State.SLEEPS if b"nanosleep" in place else State.BLOCKED
+        return self._asleep[thread]
+
+    def _served(self, thread: int, owners: Mapping[int, int]) -> Iterator[int]:
+        """The main threads that it works for. A worker runs the program of its parent, or Python's multiprocessing."""
+        while (owner := owners[thread]) in owners:
+            command = self._read_seldom(thread, "cmdline")
+            if command != self._read_seldom(owner, "cmdline") and b"from multiprocessing." not in command:
+                return
+            yield (thread := owner)
+
+    def _is_ours(self, thread: int) -> bool:
+        """Whether the page for which the thread waits may be of one of the mounts, and not of a local disk."""
+        call = _read(thread, "syscall").split()
+        if len(call) < 2:  # it runs again, or Linux does not say
+            return not call or self._asleep.get(thread, State.WAITS) is State.WAITS
+        if call[0] != b"-1":  # no page fault: calls that read or write begin with a descriptor
+            with suppress(OSError):
+                return os.readlink(b"/proc/%d/fd/%d" % (thread, int(call[1], 16))).startswith(self._points)
+        return any(b" " + point in self._read_seldom(thread, "maps") for point in self._points)
+
+
+def is_supported() -> bool:
+    return all(os.path.exists(f"/proc/thread-self/{name}") for name in ("wchan", "children"))
+
+
+def read_bytes() -> int:
+    """What this process, and the children that it has reaped, have got from read(2) and its like."""
+    with suppress(FileNotFoundError, PermissionError), open("/proc/self/io", "rb") as file:
+        return int(file.readline().removeprefix(b"rchar:"))
+    return 0
+
+
+def _threads_below(root: int) -> dict[int, int]:
+    """Each with the main thread of its process; a main thread with that of its parent."""
+    owners: dict[int, int] = {}
+    processes = [(root, 0)]
+    for pid, parent in processes:
+        with suppress(*_UNREADABLE):
+            for thread in map(int, os.listdir(f"/proc/{pid}/task")):
+                processes += [(int(child), pid) for child in _read(thread, "children").split()]
+                if pid != root:
+                    owners[thread] = parent if thread == pid else pid
+    return owners
+
+
+def _read(thread: int, name: str) -> bytes:
+    with suppress(*_UNREADABLE), open(f"/proc/{thread}/task/{thread}/{name}", "rb", buffering=0) as file:
+        return file.read()
+    return b""

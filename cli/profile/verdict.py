@@ -1,0 +1,163 @@
+"""From a profile to a verdict: what limited a job or a mount, and the one thing that would help. Pure.
+
+The first rule that applies decides; docs/guide/profile.md has them in the same order.
+"""
+
+import os
+import shlex
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from shoalfs.base.limits import KIB
+from shoalfs.cli.profile.mount import file_rows
+from shoalfs.cli.readable import size
+from shoalfs.fs.base.profile import FILES_SHOWN_MAX, Profile
+from shoalfs.host.mountinfo import Mount
+
+LIMITING_PERCENT: Final = 20  # of the time
+MANY_FILES: Final = 100
+SMALL_FILE_BYTES: Final = 512 * KIB
+_COLD_PERCENT: Final = 10  # of the fetched bytes: an object store is ten times slower, or more
+_REPEATED_PERCENT: Final = 30
+_ONE_READER: Final = 1.5
+_CHANGES: Final = "write fsync fsyncdir create mknod mkdir unlink rmdir rename link symlink setattr fallocate"
+_ACTIVITIES: Final = {"read": "reading", "ioctl": "reading", "setlkw": "locking", "copy_file_range": "writing"}
+_ACTIVITIES.update(dict.fromkeys(_CHANGES.split(), "writing"))
+_NOT_WAITED_FOR: Final = ("release", "releasedir", "interrupt")
+
+
+@dataclass(frozen=True)
+class Waits:
+    """``waited_s``: the part of ``passed_s`` that was lost. ``threads``: how many waited at once, while any did.
+    ``read_bytes``: what the programs have read, also from the page cache."""
+
+    passed_s: float
+    waited_s: float
+    threads: float
+    read_bytes: int = 0
+
+    @property
+    def percent(self) -> int:
+        return round(100 * self.waited_s / self.passed_s) if self.passed_s > 0 else 0
+
+
+class Verdict(NamedTuple):
+    """``cause`` is a stable word. ``command`` is empty if no command helps."""
+
+    cause: str
+    finding: str
+    advice: str
+    command: str = ""
+
+
+def of_mount(mount: Mount, profile: Profile) -> dict[str, Any]:
+    """Without a view of the programs, the time of their requests stands for their waits."""
+    total_s = _total_s(profile)
+    threads = min(profile.reads.threads, total_s / profile.passed_s) if profile.passed_s > 0 else 0
+    found = report(Waits(profile.passed_s, min(total_s, profile.passed_s), threads), {mount: profile})
+    why = "Its programs are idle, read from the page cache, or still wait for an earlier request."
+    return found if total_s else found | Verdict("idle", "No request reached this mount.", why)._asdict()
+
+
+def report(waits: Waits, profiles: Mapping[Mount, Profile]) -> dict[str, Any]:
+    """The verdict is about the mount whose requests took longest. Keys are only ever added."""
+    used = {mount: profile for mount, profile in profiles.items() if _total_s(profile)}
+    sources = Counter(dict.fromkeys(("memory", "node_cache", "chunkservers", "metadata", "cold_tier"), 0))
+    for profile in used.values():
+        sources.update(_sources(profile))
+    sources["memory"] += max(0, waits.read_bytes - sources.total())
+    files = [row for mount, profile in used.items() for row in file_rows(mount, profile)]
+    if used:
+        found = _judge(waits, *max(used.items(), key=lambda item: _total_s(item[1])))
+    else:
+        waits = Waits(waits.passed_s, 0, 0)
+        advice = "Nothing to do, unless the job reads without a mount: the Python client and S3 are not watched."
+        found = Verdict("none", "Storage was not the limit: no request reached a mount.", advice)
+    return found._asdict() | {
+        "passed_ms": round(1000 * waits.passed_s),
+        "waited_ms": round(1000 * waits.waited_s),
+        "waited_percent": waits.percent,
+        "waiting_threads": round(waits.threads, 1),
+        "mounts": [mount.point for mount in used],
+        "source_bytes": dict(sources),
+        "files": sorted(files, key=lambda row: -row["total_ms"])[:FILES_SHOWN_MAX],
+    }
+
+
+def _sources(profile: Profile) -> dict[str, int]:
+    """The mount counts sources for all its users and with readahead, so they are scaled down to what was read."""
+    fetched: dict[str, int] = msgspec.structs.asdict(profile.sources)
+    read_bytes, fetched_bytes = profile.reads.size_bytes, sum(fetched.values())
+    if fetched_bytes > max(0, read_bytes):
+        return {name: count * read_bytes // fetched_bytes for name, count in fetched.items()}
+    return fetched | {"memory": read_bytes - fetched_bytes}
+
+
+def _by_activity(profile: Profile) -> dict[str, float]:
+    spent_s = dict.fromkeys(("reading", "finding", "writing", "locking"), 0.0)
+    requests = [*profile.requests.items(), *profile.native_requests.items()]
+    closing = {"flush": "writing"} if any(kind == "write" for kind, _ in requests) else {}
+    for kind, spent in requests:
+        if kind not in _NOT_WAITED_FOR:
+            spent_s[(_ACTIVITIES | closing).get(kind, "finding")] += spent.total_s
+    return spent_s
+
+
+def _total_s(profile: Profile) -> float:
+    return sum(_by_activity(profile).values())
+
+
+def _judge(waits: Waits, mount: Mount, profile: Profile) -> Verdict:
+    if waits.percent < LIMITING_PERCENT:
+        return Verdict("none", "Storage was not the limit.", "Nothing to do here: faster storage would gain little.")
+    spent_s = _by_activity(profile)
+    activity = max(spent_s, key=spent_s.__getitem__)
+    if activity == "locking":
+        advice = "Give each process a file of its own. The page's view of clients shows who holds the lock:"
+        return Verdict("locks", "The limit was a file lock that another process held.", advice, "shoal ui")
+    if activity == "writing":
+        advice = "Write from a background thread, in fewer and larger files, and sync once at the end."
+        return Verdict("writes", "The limit was writing.", advice)
+    reads, sources, place = profile.reads, profile.sources, shlex.quote(_directory(mount, profile))
+    if sources.cold_tier > 0 and 100 * sources.cold_tier >= _COLD_PERCENT * sources.chunk_bytes:
+        finding = f"The limit was the cold tier: {size(sources.cold_tier)} came from an object store."
+        return Verdict("cold", finding, "Warm the data up before the job:", f"shoal warmup {place}")
+    advice = "Freeze them into a data set, whose files the kernel finds without a server:"
+    if reads.files >= MANY_FILES and reads.size_bytes < reads.files * SMALL_FILE_BYTES:
+        finding = f"The limit was small files: {reads.files:,} read, of about {size(reads.size_bytes // reads.files)}."
+        return Verdict("small-files", finding, advice, f"shoal dataset create NAME:v1 {place}")
+    if activity == "reading":
+        return _judge_reads(waits, mount, profile)
+    if sum(one.requests for one in (*profile.requests.values(), *profile.native_requests.values())) >= 5 * MANY_FILES:
+        finding = "The limit was looking up and listing many files."
+        return Verdict("small-files", finding, advice, f"shoal dataset create NAME:v1 {place}")
+    return Verdict("metadata", "The limit was waiting for the metadata service.", "See what loads it:", "shoal top")
+
+
+def _judge_reads(waits: Waits, mount: Mount, profile: Profile) -> Verdict:
+    cache = f"shoal mount -o cache=DIR,cache_size=SIZE {shlex.quote(mount.point)}"
+    advice = f"Mount again with a {'larger ' * profile.has_node_cache}cache on this machine's disk:"
+    is_fetching = 2 * profile.sources.chunkservers > profile.reads.size_bytes
+    if is_fetching and profile.reads.repeated_percent >= _REPEATED_PERCENT:
+        return Verdict("rereads", "The limit was fetching the same data from chunkservers again.", advice, cache)
+    if waits.threads < _ONE_READER:
+        advice = "Use more workers, so that their waits overlap: in PyTorch, DataLoader(num_workers=8)."
+        return Verdict("one-reader", "The limit was one reader at a time, waiting for each read.", advice)
+    if is_fetching:
+        finding = f"The limit was the way to the chunkservers: {waits.threads:.0f} readers waited at once."
+        return Verdict("chunkservers", finding, advice, cache)
+    finding = "The limit was this machine: the data came from its own caches."
+    return Verdict("node", finding, "See where the mount spends its time:", f"shoal profile {shlex.quote(mount.point)}")
+
+
+def _directory(mount: Mount, profile: Profile) -> str:
+    """The deepest directory with all of the slowest files that were read; without any, with the slowest directories."""
+    rows = [row for row in file_rows(mount, profile) if row["path"]]
+    rows = [row for row in rows if not any(other["path"].startswith(f"{row['path']}/") for other in rows)]
+    read = {file.ino for file in profile.files if file.was_read}
+    paths = [os.path.dirname(row["path"]) for row in rows if row["ino"] in read] or [row["path"] for row in rows]
+    return str(os.path.commonpath(paths)) if paths else mount.point

@@ -1,0 +1,115 @@
+"""Browsing: what the page asks the leader only when it is looked at: directories, quotas, the profile of a mount."""
+
+import os
+import time
+from typing import Final
+from urllib.parse import quote
+
+import msgspec
+
+from shoalfs.base.errors import ShoalError, UnknownMethod
+from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
+from shoalfs.base.method import A, Method, Q
+from shoalfs.cli.commands.quotas import quota as quotas
+from shoalfs.cli.commands.quotas.accounts import Names
+from shoalfs.cli.profile import verdict
+from shoalfs.cli.ui.budget import ENTRY_S, REQUEST_S, Allowance
+from shoalfs.cli.ui.view import Row
+from shoalfs.fs.base.profile import Profile
+from shoalfs.host.connection import Operator
+from shoalfs.host.mountinfo import Mount
+from shoalfs.mds import messages as m
+from shoalfs.mds.messages import insight
+from shoalfs.tiers.policy import POLICY_XATTR, Policy
+
+PAGES_MAX: Final = 20  # of one directory
+SHOWN_MAX: Final = 100  # entries, the largest
+_OPENED_MAX: Final = 8  # subdirectories of which the first page is read, too
+_SHOWN_INSIDE_MAX: Final = 24
+
+
+class Browsing:
+    """All methods raise ShoalError."""
+
+    def __init__(self, operator: Operator) -> None:
+        self._operator = operator
+        self._allowance = Allowance()
+
+    async def directory(self, path: bytes) -> Row:
+        """Its largest entries, and theirs. Its sums are complete also if not all entries were read."""
+        inode = (await self._call(m.RESOLVE, m.ResolvePath(path))).inode
+        self._allowance.spend(ENTRY_S * path.count(b"/"))
+        itself, entries, is_complete = await self._list(inode.ino, PAGES_MAX)
+        policies = set((await self._call(m.LISTXATTR, m.ListXattr(m.ROOT_CREDENTIALS, ROOT_INODE))).names)
+        rows = [_row(entry) | {"policy": await self._policy(entry, policies)} for entry in entries[:SHOWN_MAX]]
+        for row, entry in zip(rows[:_OPENED_MAX], entries, strict=False):
+            if entry.is_dir and 20 * entry.usage.size_bytes > itself.usage.size_bytes:
+                _, inside, _ = await self._list(entry.ino, 1)
+                row["entries"] = [_row(one) for one in inside[:_SHOWN_INSIDE_MAX]]
+        more = {"entries": rows, "listed": len(entries), "is_complete": is_complete}
+        return _row(itself) | more | {"policy": await self._policy(itself, policies), "path": os.fsdecode(path)}
+
+    async def _list(self, ino: InodeId, pages: int) -> tuple[insight.EntryUsage, list[insight.EntryUsage], bool]:
+        """The directory, its entries by falling size, and whether these are all. Reads on only for subdirectories."""
+        entries: list[insight.EntryUsage] = []
+        cookie = 0
+        for _ in range(pages):
+            page = await self._call(insight.LIST_USAGE, insight.ListUsage(ino, cookie))
+            self._allowance.spend(ENTRY_S * len(page.entries))
+            entries += page.entries
+            if not (cookie := page.cookie) or sum(entry.is_dir for entry in entries) >= page.subdirectories:
+                break
+        return page.directory, sorted(entries, key=lambda entry: (-entry.usage.size_bytes, entry.name)), not cookie
+
+    async def _policy(self, entry: insight.EntryUsage, names: set[bytes]) -> Row | None:
+        name = f"{POLICY_XATTR}{entry.ino}".encode()
+        if name not in names:
+            return None
+        value = (await self._call(m.GETXATTR, m.GetXattr(m.ROOT_CREDENTIALS, ROOT_INODE, name))).value
+        policy = _decoded(value, Policy, f"the tiering policy of inode {entry.ino}")
+        return {"pool": policy.pool, "after_s": policy.after_s}
+
+    async def quotas(self) -> Row:
+        """The first page of those of users and groups; directories show their own."""
+        page = await self._call(m.LIST_QUOTAS, m.ListQuotas(m.Account(m.AccountKind.DIRECTORY, m.LIMIT_MAX)))
+        self._allowance.spend(ENTRY_S * len(page.items))
+        names = Names(self._operator)
+        rows = [quotas.as_json(await names.of(item.account), item, time.time_ns()) for item in page.items]
+        return {"rows": rows, "is_complete": page.after is None}
+
+    async def profile(self, session: SessionId, client: str) -> Row:
+        """``client``: the session's name, which ends with the mount point."""
+        await self._allowance.take(2 * REQUEST_S)
+        request = insight.ProfileSession(session)
+        try:
+            reply = await self._operator.leader.call(insight.PROFILE_SESSION, request, 4 * insight.PROFILE_MS)
+        except UnknownMethod as error:
+            raise ShoalError("this client has no profile: it is no mount, or runs an older release") from error
+        profile = _decoded(reply.body.profile, Profile, f"the profile of session {session}")
+        return verdict.of_mount(Mount("", "/", client.split(":", 2)[-1], "", ""), profile)
+
+    async def _call(self, method: Method[Q, A], request: Q) -> A:
+        await self._allowance.take(REQUEST_S)
+        try:
+            return (await self._operator.leader.call(method, request)).body
+        except UnknownMethod as error:
+            raise ShoalError("the leader runs an older release: upgrade it, or use `shoal du`") from error
+
+
+def _decoded(value: bytes, kind: type[A], what: str) -> A:
+    try:
+        return msgspec.json.decode(value, type=kind)
+    except msgspec.DecodeError as error:
+        raise ShoalError(f"{what} cannot be read: {error}") from error
+
+
+def _row(entry: insight.EntryUsage) -> Row:
+    """``key``: the exact name, for an address."""
+    status = m.AccountStatus(m.Account(m.AccountKind.DIRECTORY, entry.ino), entry.usage, entry.quota)
+    return msgspec.structs.asdict(entry.usage) | {
+        "name": os.fsdecode(entry.name),
+        "key": quote(entry.name),
+        "is_dir": entry.is_dir,
+        "pool": entry.pool,
+        "quota": None if entry.quota is None else quotas.as_json("", status, time.time_ns()),
+    }

@@ -1,0 +1,77 @@
+// Who reads and writes how much, what limits a mount, and who holds whom up.
+
+import { h } from "./dom.js";
+import { byName, count, millis, percent, plural, rate, share, size, speed } from "./format.js";
+import { asked, bar, card, choice, empty, search, table } from "./parts.js";
+
+const ROWS_SHOWN = 12;
+const SOURCES = { chunkservers: "chunkservers", cold_tier: "cold tier", node_cache: "node's cache", memory: "mount's memory", metadata: "metadata service" };
+const CAUSES = { lock: "a file lock", write: "uncommitted writes", cache: "a cache to be dropped" };
+const ORDERS = {
+  bytes: (row) => row.read_bytes_per_s + row.written_bytes_per_s,
+  requests: (row) => Math.floor(row.metadata_requests_per_s + row.data_requests_per_s),
+  name: () => 0,
+};
+const settings = { filter: "", order: "bytes", session: null };
+
+/** A session is named HOST:PID:PLACE. */
+function name(client) {
+  const [host, pid, ...place] = client.split(":");
+  return [h("b", host), " ", place.join(":"), pid && h("small", ` pid ${pid}`)];
+}
+
+export function clients({ cluster }, [chosen]) {
+  const weight = ORDERS[settings.order];
+  const rows = cluster.clients.filter((row) => row.client.toLowerCase().includes(settings.filter))
+    .sort((a, b) => weight(b) - weight(a) || byName(a.client, b.client));
+  const picked = cluster.clients.find((row) => row.sessions[0] === Number(chosen ?? settings.session)) ?? rows[0];
+  settings.session = picked?.sessions[0];
+  return [
+    card(plural(cluster.clients.length, "client"), [search(settings, "Find a client"), choice(settings, "order", { bytes: "Bytes", requests: "Requests", name: "Name" })],
+      rows.length ? traffic(rows.slice(0, ROWS_SHOWN), picked) : empty(cluster.clients.length ? "No client matches." : "No client is connected: mount the cluster with `shoal mount`."),
+      rows.length > ROWS_SHOWN && h("small", `${count(rows.length - ROWS_SHOWN)} more: find them by name.`)),
+    picked && card("What limits this mount", h("span", name(picked.client)), asked(`profile?${settings.session}`, 2, profile, "Recording its requests…")),
+    card("Who holds whom up", "pairs with a wait in the last five minutes", holdups(cluster.holdups)),
+  ];
+}
+
+function traffic(rows, picked) {
+  const most = Math.max(2 ** 20, ...rows.flatMap((row) => [row.read_bytes_per_s, row.written_bytes_per_s]));
+  const flow = (key, label, tone) => [label, (row) => [speed(row[key]), bar(share(row[key], most), label, tone)], "flow"];
+  return table([
+    ["Client", (row) => h("a", { href: `#clients/${row.sessions[0]}` }, name(row.client))],
+    flow("read_bytes_per_s", "Read", "c0"),
+    flow("written_bytes_per_s", "Written", "c1"),
+    ["Metadata", (row) => rate(row.metadata_requests_per_s), "number"],
+    ["Latency", (row) => millis(row.metadata_latency_ms), "number"],
+    ["Data", (row) => rate(row.data_requests_per_s), "number"],
+    ["Latency", (row) => millis(row.data_latency_ms), "number"],
+    ["Open files", (row) => count(row.opens), "number"],
+  ], rows, (row) => ({ "aria-current": row === picked }));
+}
+
+function profile(found) {
+  const sources = Object.entries(SOURCES).map(([key, label], at) => ({ label, tone: `c${at}`, bytes: found.source_bytes[key] }));
+  return h(".columns.three.profile",
+    h(".verdict", { class: { none: "good", idle: "off" }[found.cause] ?? "warn" },
+      h("b", found.finding), h("p", found.advice), found.command && h("code", found.command),
+      h("small", `Its requests took ${percent(found.waited_percent)} of the last ${millis(found.passed_ms)}.`)),
+    h("div", h("h3", "Where the bytes came from"),
+      h(".bar.parts", sources.map(({ tone, bytes }) => bytes > 0 && h("i", { class: tone, style: { flex: bytes } }))),
+      sources.map(({ label, tone, bytes }) => h(".spread", h("span.key", { class: tone }, label), h("span", size(bytes))))),
+    h("div", h("h3", "Longest waits"), !found.files.length && h("small", "None."),
+      found.files.slice(0, 6).map((file) => h(".spread",
+        h("span.path", { title: file.path }, h("bdi", file.path ?? `inode ${file.ino}`)), h("span", millis(file.total_ms))))));
+}
+
+function holdups(rows) {
+  if (!rows) return empty("The leader runs an older release, which does not record this.");
+  if (!rows.length) return empty("No client has waited for another.");
+  return table([
+    ["Holder", (row) => name(row.holder)],
+    ["Waiter", (row) => name(row.waiter)],
+    ["Waits for", (row) => [CAUSES[row.cause], row.ino > 0 && h("small", ` inode ${row.ino} `), row.is_waiting && h("span.pill.warn", "now")]],
+    ["Times", (row) => count(row.waits), "number"],
+    ["In all", (row) => millis(row.total_ms), "number"],
+  ], rows.slice(0, ROWS_SHOWN));
+}

@@ -1,0 +1,62 @@
+// Health, load, capacity and background work.
+
+import { h } from "./dom.js";
+import { count, duration, percent, plural, share, size, sum } from "./format.js";
+import { bar, card, empty, healthTone, sentence } from "./parts.js";
+import { plotCards } from "./plots.js";
+
+const TASKS_SHOWN = 5;
+
+export function overview({ cluster, history, answered_s }) {
+  const more = cluster.tasks.length - TASKS_SHOWN;
+  return [
+    health(cluster.health),
+    figures(cluster, answered_s),
+    h(".columns.three", plotCards(history)),
+    h(".columns",
+      card("Capacity", "of each pool's disks, with all copies", cluster.pools.map(pool), metadata(cluster.metadata)),
+      card("Repairs, drains and moves", more > 0 && `and ${more} more`,
+        cluster.tasks.length ? cluster.tasks.slice(0, TASKS_SHOWN).map(task) : empty("Nothing is being copied."))),
+  ];
+}
+
+function health({ word, lines: [first, ...more], command }) {
+  return h("section.hero", { class: healthTone(word) },
+    h("h1", sentence(word)),
+    h("p", sentence(first), ".", command && [" Next: ", h("code", command)]),
+    more.length > 0 && h("details", h("summary", `${more.length} more`), h("ul", more.map((line) => h("li", sentence(line))))));
+}
+
+function figures(cluster, now) {
+  const figure = (label, value, detail, tone) => h("div", { class: tone }, h("span", label), h("b", value), h("small", detail));
+  const disks = cluster.disks.filter((disk) => disk.state !== "out");
+  const down = disks.filter((disk) => disk.state === "down").length;
+  const newest = Math.max(0, ...cluster.backups.map((backup) => backup.newest_ns / 1e9));
+  const fails = cluster.backups.some((backup) => backup.failure);
+  const backups = fails ? "dumps fail" : cluster.backups.length ? "of the metadata" : "set mds.backup_dir";
+  return h("section.card.figures",
+    figure("Stored", size(sum(cluster.tiers, "used_bytes")), `of ${size(sum(cluster.tiers, "capacity_bytes"))}`),
+    figure("Files and directories", count(cluster.inodes - 1), `${size(cluster.trashed_bytes)} in the trash`),
+    figure("Disks up", `${count(disks.length - down)} of ${count(disks.length)}`, `on ${plural(new Set(disks.map((disk) => disk.node)).size, "server")}`, down && "bad"),
+    figure("Clients", count(cluster.clients.length), plural(sum(cluster.clients, "opens"), "open file")),
+    figure("Last backup", newest ? `${duration(now - newest)} ago` : "none", backups, fails ? "bad" : !newest && "warn"));
+}
+
+const gauge = (title, value, meter, detail) => h(".gauge", h(".spread", h("span", title), h("span", value)), meter, h("small", detail));
+
+function pool(one) {
+  let forecast = one.growth_bytes_per_s == null ? "Measuring its growth…" : "Not growing";
+  if (one.full_in_s != null) {
+    const when = one.full_in_s > 3e8 ? "more than 9 years" : duration(one.full_in_s);
+    forecast = `Full in ${when} at ${size(3600 * one.growth_bytes_per_s)} an hour`;
+  }
+  return gauge([h("b", one.name), h("span.tag", one.replicas === 1 ? "one copy" : one.redundancy), one.media && h("span.tag", one.media)],
+    `${size(one.used_bytes)} of ${size(one.capacity_bytes)}`, bar(share(one.used_bytes, one.capacity_bytes), one.name), forecast);
+}
+
+function metadata({ used_bytes, bytes_max, disk_free_bytes }) {
+  return gauge(h("b", "Metadata"), `${size(used_bytes)} of ${size(bytes_max)}`, bar(share(used_bytes, bytes_max), "Metadata"),
+    `${size(disk_free_bytes)} free on the leader's disk`);
+}
+
+const task = (one) => gauge(h("b", one.title), percent(one.percent), bar(one.percent, one.title, "", "progressbar"), sentence(one.detail));

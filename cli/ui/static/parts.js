@@ -1,0 +1,66 @@
+// What several views are made of.
+
+import { h } from "./dom.js";
+
+export const redraw = () => dispatchEvent(new Event("redraw"));
+export const card = (title, aside, ...body) => h("section.card", h(".heading", h("h2", title), h(".aside", aside)), body);
+export const empty = (text) => h("p.empty", sentence(text));
+export const fillTone = (percent) => (percent >= 95 ? "bad" : percent >= 85 ? "warn" : "");
+export const healthTone = (word) => ({ healthy: "good", "at risk": "warn" })[word] ?? "bad";
+
+/** A message of the program, whose commands stand between backticks. */
+export function sentence(text) {
+  const capital = text.charAt(0).toUpperCase() + text.slice(1);
+  return capital.split("`").map((part, at) => (at % 2 ? h("code", part) : part));
+}
+
+export function bar(percent, label, tone = fillTone(percent), role = "meter") {
+  const value = Math.min(100, percent);
+  return h(".bar", { class: tone, role, "aria-label": label, "aria-valuenow": Math.round(value) },
+    value > 0 && h("i", { style: { width: `${value}%` } }));
+}
+
+/** Each column is [title, cell of a row, class]. */
+export function table(columns, rows, attributesOf = () => ({})) {
+  return h(".scroll", h("table",
+    h("thead", h("tr", columns.map(([title, , kind]) => h("th", { class: kind, scope: "col" }, title)))),
+    h("tbody", rows.map((row) => h("tr", attributesOf(row), columns.map(([, cell, kind]) => h("td", { class: kind }, cell(row))))))));
+}
+
+/** Buttons that set `settings[key]` to one of the keys of `labels`. */
+export function choice(settings, key, labels) {
+  const choose = (value) => () => {
+    settings[key] = value;
+    redraw();
+  };
+  return h(".choice", { role: "group" }, Object.entries(labels).map(([value, label]) =>
+    h("button", { "aria-pressed": settings[key] === value, onclick: choose(value) }, label)));
+}
+
+export function search(settings, label) {
+  const oninput = (event) => {
+    settings.filter = event.target.value.toLowerCase();
+    redraw();
+  };
+  return h("input", { type: "search", placeholder: label, "aria-label": label, value: settings.filter, oninput });
+}
+
+const answers = new Map();
+
+/** Draws `show(answer)` of a question to the server, which is repeated after `seconds` while a view draws it. */
+export function asked(question, seconds, show, waiting = "Loading…") {
+  if (!answers.has(question)) answers.set(question, { due: 0 });
+  const known = answers.get(question);
+  if (performance.now() >= known.due) {
+    known.due = Infinity;
+    fetch(`api/${question}`)
+      .then((response) => response.json())
+      .catch(() => ({ error: "`shoal ui` gave no answer" }))
+      .then((answer) => {
+        Object.assign(known, { answer, due: performance.now() + 1000 * ("error" in answer ? 5 : seconds) });
+        redraw();
+      });
+  }
+  if (!known.answer) return empty(waiting);
+  return "error" in known.answer ? h("p.empty.failed", sentence(known.answer.error)) : show(known.answer);
+}

@@ -1,0 +1,89 @@
+// Directories as a treemap and a table, quotas, and tiers.
+
+import { h } from "./dom.js";
+import { count, duration, percent, plural, share, size, sum } from "./format.js";
+import { asked, bar, card, empty, fillTone, table } from "./parts.js";
+import { treemap } from "./treemap.js";
+
+const REFRESH_S = 30;
+const LABEL_PIXELS = 30;
+const COLOURS = 6;
+
+export function space({ cluster }, parts) {
+  const keys = parts.filter(Boolean);
+  const link = (...more) => ["#space", ...keys, ...more].join("/");
+  const pools = new Map(cluster.pools.map((pool) => [pool.id, pool]));
+  return [
+    h("section.card", asked(`directory?/${keys.join("/")}`, REFRESH_S, (directory) => [
+      h(".heading", crumbs(directory.path, keys), h(".aside", totals(directory), directory.quota && quota(directory.quota), policy(directory))),
+      directory.size_bytes > 0 && map(directory, link),
+      directory.entries.length ? entries(directory, link, pools) : empty("This directory is empty."),
+      (!directory.is_complete || directory.listed > directory.entries.length) &&
+        h("small", `The largest of its ${directory.is_complete ? "" : "first "}${count(directory.listed)} entries. The sums include all.`),
+    ])),
+    h(".columns",
+      card("Tiers", "with all copies", cluster.tiers.length ? cluster.tiers.map(tier) : empty("No disks yet.")),
+      card("Quotas of users and groups", null, asked("quotas", REFRESH_S, quotas))),
+  ];
+}
+
+const totals = (entry) => `${size(entry.size_bytes)} in ${plural(entry.files, "file")}`;
+const policy = (entry) => entry.policy && h("span.tag", `to ${entry.policy.pool} after ${duration(entry.policy.after_s)}`);
+
+function crumbs(path, keys) {
+  const names = ["All files", ...path.split("/").filter(Boolean)];
+  return h("h2.crumbs", names.map((name, at) => h("a", { href: ["#space", ...keys.slice(0, at)].join("/") }, name)));
+}
+
+/** The entries with a visible share, and one tile for the rest: `tile(entry, style, width, height, index)` of each. */
+function tiles(directory, width, height, tile) {
+  const shown = directory.entries.filter((entry) => (entry.size_bytes / directory.size_bytes) * width * height > 300);
+  const rest = directory.size_bytes - sum(shown, "size_bytes");
+  if (rest > directory.size_bytes / 500) shown.push({ name: "other", isRest: true, size_bytes: rest, files: directory.files - sum(shown, "files") });
+  return treemap(shown.map((entry) => entry.size_bytes), width, height).map(([x, y, wide, high], at) => {
+    const style = { left: `${share(x, width)}%`, top: `${share(y, height)}%`, width: `${share(wide, width)}%`, height: `${share(high, height)}%` };
+    return tile(shown[at], style, wide, high, at);
+  });
+}
+
+function map(directory, link) {
+  const label = (entry, href, wide, high) => h("a", { href, tabindex: -1, title: `${entry.name}: ${totals(entry)}` },
+    wide > 56 && high > 26 && [h("b", entry.name), (wide > 150 || high > 46) && h("small", size(entry.size_bytes)), wide > 300 && entry.quota && quota(entry.quota)]);
+  const inner = (outer) => (entry, style, wide, high) =>
+    h(".tile", { style }, label(entry, entry.is_dir ? link(outer.key, entry.key) : link(outer.key), wide, high));
+  const outer = (entry, style, wide, high, at) => h(".tile", { style, class: entry.isRest ? "off" : `c${entry.is_dir ? at % COLOURS : 0}` },
+    label(entry, entry.is_dir ? link(entry.key) : null, wide, high),
+    entry.entries && wide > 150 && high > 80 && h(".inside", tiles(entry, wide, high - LABEL_PIXELS, inner(entry))));
+  return h(".treemap", { "aria-hidden": true }, tiles(directory, document.querySelector("main").clientWidth - 60, 380, outer));
+}
+
+function entries(directory, link, pools) {
+  return h(".entries", table([
+    ["Name", (entry) => (entry.is_dir ? h("a", { href: link(entry.key) }, h("b", entry.name), "/") : entry.name), "text"],
+    ["Size", (entry) => size(entry.size_bytes), "number"],
+    ["Share", (entry) => bar(share(entry.size_bytes, directory.size_bytes), entry.name, `c${entry.is_dir ? directory.entries.indexOf(entry) % COLOURS : 0}`), "wide"],
+    ["Files", (entry) => count(entry.files), "number"],
+    ["Quota", (entry) => (entry.quota ? quota(entry.quota) : "–")],
+    ["Pool of new data", (entry) => [pools.get(entry.pool)?.name, pools.get(entry.pool)?.media && h("span.tag", pools.get(entry.pool).media), policy(entry)]],
+  ], directory.entries));
+}
+
+/** The limit that is nearest. */
+function quota(row) {
+  const [[used, limit] = []] = [
+    [row.used_bytes, row.limit_bytes ?? row.soft_limit_bytes, size],
+    [row.used_files, row.limit_files ?? row.soft_limit_files, (n) => plural(n, "file")],
+  ].filter(([, most]) => most != null).map(([taken, most, format]) => [most ? share(taken, most) : 100, format(most)]).sort(([a], [b]) => b - a);
+  const tone = { full: "bad", expired: "bad", grace: "warn" }[row.state] ?? (fillTone(used) || "good");
+  return limit && h("span.pill", { class: tone }, `${percent(used)} of ${limit}`, row.state !== "ok" && `, ${row.state}`);
+}
+
+function quotas({ rows, is_complete }) {
+  if (!rows.length) return empty("None: `shoal quota set` adds one.");
+  const columns = [["Name", (row) => [h("b", row.name), h("span.tag", row.kind)]], ["Used", (row) => size(row.used_bytes), "number"], ["Quota", quota]];
+  return [h(".entries", table(columns, rows)), !is_complete && empty("`shoal quota list` has the others.")];
+}
+
+const tier = (one) => h(".gauge",
+  h(".spread", h("span", h("b", one.media), h("span.tag", plural(one.targets, "target"))), h("span", `${size(one.used_bytes)} of ${size(one.capacity_bytes)}`)),
+  bar(share(one.used_bytes, one.capacity_bytes), one.media));

@@ -1,0 +1,77 @@
+"""The state that the page shows, from the reports of `shoal status` and `shoal top`. Pure."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from shoalfs.base.printable import printable
+from shoalfs.mds.messages import MdsStatus
+from shoalfs.mds.messages.insight import Holdup
+
+Row = dict[str, Any]
+
+_OF_STATUS: Final = ("cluster_id", "leader", "members", "inodes", "trashed_bytes", "metadata", "tiers", "backups")
+
+
+def encode(value: object) -> bytes:
+    """JSON in which all text is as a terminal would show it: without control characters and marks of direction."""
+    return msgspec.json.encode(_printable(value))
+
+
+def _printable(value: object) -> object:
+    if isinstance(value, str):
+        return printable(value)
+    if isinstance(value, dict):
+        return {key: _printable(inner) for key, inner in value.items()}
+    return [_printable(inner) for inner in value] if isinstance(value, list | tuple) else value
+
+
+def of_status(status: MdsStatus, exact: Mapping[str, Any]) -> Row:
+    """``exact``: what `shoal status --json` prints."""
+    return {key: exact[key] for key in _OF_STATUS} | {"health": _health(exact), "disks": _disks(status, exact)}
+
+
+def _health(exact: Mapping[str, Any]) -> Row:
+    """The first line is the worst."""
+    word = "at risk" if exact["health"] == "healthy" and exact["risks"] else exact["health"]
+    lines = list(dict.fromkeys((*exact["reasons"], *exact["risks"], *exact["notes"])))
+    if word == "healthy":
+        return {"word": word, "lines": ["all servers are up, and all copies are present", *lines], "command": ""}
+    is_local = all(member["address"].startswith("unix:") for member in exact["members"])
+    start = "shoal up MNT" if is_local else "shoal cluster start"
+    named = "`" in lines[0]
+    return {"word": word, "lines": lines, "command": "" if named else start if "start " in lines[0] else "shoal status"}
+
+
+def _disks(status: MdsStatus, exact: Mapping[str, Any]) -> list[Row]:
+    load = {usage.target: usage.reads_per_s + usage.writes_per_s for usage in status.usage}
+    damaged = {scrub.target: scrub.report.damaged for scrub in status.scrubs}
+    return [
+        {key: row[key] for key in ("id", "node", "state", "used_bytes", "capacity_bytes", "chunks", "failed")}
+        | {"rack": target.rack, "media": target.media}
+        | {"requests_per_s": load.get(target.id, 0), "damaged": damaged.get(target.id, 0)}
+        for target, row in zip(status.map.targets, exact["targets"], strict=True)
+    ]
+
+
+def clients(status: MdsStatus, mounts: Sequence[Row]) -> list[Row]:
+    """The rows of `shoal top`, with reads from a client's own disks, which only it can report."""
+    own = {session.session: session.read_bytes_per_s for session in status.sessions}
+    return [
+        row | {"read_bytes_per_s": max(row["read_bytes_per_s"], sum(own[session] for session in row["sessions"]))}
+        for row in mounts
+    ]
+
+
+def holdups(status: MdsStatus, found: Sequence[Holdup]) -> list[Row]:
+    """Those in progress first, then the longest."""
+    names = {0: "an operator"} | {int(session.session): session.client for session in status.sessions}
+
+    def name(session: int) -> str:
+        return names.get(session, f"session {session} (ended)")
+
+    return [
+        msgspec.structs.asdict(one) | {"waiter": name(one.waiter), "holder": name(one.holder)}
+        for one in sorted(found, key=lambda one: (not one.is_waiting, -one.total_ms))
+    ]

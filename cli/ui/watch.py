@@ -1,0 +1,106 @@
+"""Watch: polls the cluster, once for all browsers, and keeps the newest state."""
+
+import logging
+import math
+import time
+from typing import Final
+
+import trio
+
+from shoalfs.base.errors import ShoalError, UnknownMethod, UserError
+from shoalfs.base.method import Nothing
+from shoalfs.cli.commands import status as statuses
+from shoalfs.cli.reports import certificates, top
+from shoalfs.cli.reports.rates import Sample, between
+from shoalfs.cli.ui import budget, view
+from shoalfs.cli.ui.trends import History, Point, Tasks
+from shoalfs.host.connection import Operator, Reach
+from shoalfs.mds.messages import MDS, MdsStatus
+from shoalfs.mds.messages.insight import LIST_HOLDUPS
+
+log: Final = logging.getLogger("shoal.ui")
+
+_CERTIFICATES_S: Final = 600.0  # between two checks, which dial every server
+
+
+class Watch:
+    """``state``: JSON. ``status``: the leader's last. While no leader answers, the state stays, with ``trouble``."""
+
+    def __init__(self, reach: Reach, operator: Operator) -> None:
+        self._reach = reach
+        self._operator = operator
+        self._history = History()
+        self._tasks = Tasks()
+        self._sample = Sample({}, ())
+        self._certificates = certificates.CertificateReport()
+        self._certificates_at = -math.inf
+        self._timed_part = 1.0
+        self._cluster: view.Row | None = None
+        self._answered_s = time.time()
+        self.status: MdsStatus | None = None
+        self.state = b""
+        self.is_wanted = trio.Event()
+        self.has_state = trio.Event()
+
+    async def run(self) -> None:
+        """Poll from the moment that ``is_wanted`` is set, until cancelled."""
+        await self.is_wanted.wait()
+        trouble = ""
+        while True:
+            timed_part = self._timed_part
+            try:
+                self._cluster = await self.poll(pauses=timed_part < 1)
+                self._answered_s, trouble = time.time(), ""
+            except (ShoalError, UserError) as error:
+                if not trouble:
+                    log.warning("the cluster does not answer: %s", error)
+                trouble = str(error) or type(error).__name__
+                self._history.add(Point(time.time()), {})
+            interval_s = budget.INTERVAL_S_MIN if self.status is None else budget.interval_s(self.status)
+            times = {"now_s": time.time(), "answered_s": self._answered_s, "interval_s": interval_s}
+            state = {"trouble": trouble, "cluster": self._cluster, "history": self._history.columns()}
+            self.state = view.encode(times | state)
+            self.has_state.set()
+            await self._rest(interval_s, timed_part)
+
+    async def _rest(self, interval_s: float, timed_part: float) -> None:
+        """Busy metadata nodes time their requests only in the last part of the interval."""
+        if timed_part < 1:
+            await trio.sleep(interval_s * (1 - timed_part))
+            nodes = await top.ask(self._operator, [server for server in self._sample.replies if server.role == MDS])
+            self._sample = self._sample._replace(replies={**self._sample.replies, **nodes})
+        await trio.sleep(interval_s * timed_part)
+
+    async def poll(self, *, pauses: bool) -> view.Row:
+        status, members, dumps = await statuses.ask_nodes(self._reach, self._operator)
+        self.status = status
+        servers = await top.servers_of(self._operator, status, self._sample)
+        sample = Sample(await top.ask(self._operator, servers, pauses_metadata=pauses), status.sessions)
+        load, self._sample = between(self._sample, sample), sample
+        rates = [row["requests_per_s"] or 0 for row in load["servers"] if row["role"] == MDS]
+        self._timed_part = budget.timed_part(max(rates))
+        if trio.current_time() >= self._certificates_at + _CERTIFICATES_S:
+            self._certificates_at = trio.current_time()
+            self._certificates = await trio.to_thread.run_sync(certificates.check_all, self._reach, status)
+        exact = statuses.report(status, members, {}, statuses.Nodes(dumps), self._certificates)
+        clients = view.clients(status, load["mounts"])
+        used_bytes = {pool["id"]: pool["used_bytes"] for pool in exact["pools"]}
+        self._history.add(Point.of(round(time.time(), 1), load["servers"], clients), used_bytes)
+        for pool in exact["pools"]:
+            pool.update(self._history.forecast(pool["id"], pool["capacity_bytes"] - pool["used_bytes"]))
+        for row, reply in zip(load["servers"], sample.replies.values(), strict=True):
+            row["answers"] = not isinstance(reply, str)
+        return view.of_status(status, exact) | {
+            "pools": exact["pools"],
+            "servers": load["servers"],
+            "clients": clients,
+            "holdups": await self._holdups(status),
+            "tasks": [task._asdict() for task in self._tasks.update(status)],
+        }
+
+    async def _holdups(self, status: MdsStatus) -> list[view.Row] | None:
+        """None: the leader's release does not record them."""
+        try:
+            return view.holdups(status, (await self._operator.leader.call(LIST_HOLDUPS, Nothing())).body.items)
+        except UnknownMethod:
+            return None

@@ -1,0 +1,109 @@
+"""Whom `shoal ui` answers, and what that costs the cluster. tests/clients/test_ui_page.py has the browser."""
+
+import http.client
+import json
+import os
+import ssl
+import stat
+import subprocess
+import sys
+from urllib.parse import urlsplit
+
+import pytest
+import trustme
+
+from harness.cluster import shoal, wait_until
+from harness.commands import start_server
+from harness.waits import sync
+
+
+def get(address, path, method="GET", context=None, **headers):
+    """``path``: below the address, unless it begins with a slash."""
+    url = urlsplit(address)
+    kind = (http.client.HTTPSConnection, {"context": context}) if context else (http.client.HTTPConnection, {})
+    connection = kind[0](url.netloc, timeout=60, **kind[1])
+    try:
+        connection.request(method, path if path.startswith("/") else url.path + path, headers=headers)
+        response = connection.getresponse()
+        return response.status, response.read()
+    finally:
+        connection.close()
+
+
+@pytest.mark.essential
+def test_page_of_up_answers_only_its_own_address(fresh):
+    printed = fresh.run("up", fresh.point, "--state", fresh.state, "--mkdir", "-d")
+    address = fresh.page()
+    assert f"page: {address}\n" in printed
+    secret = urlsplit(address).path
+    assert stat.S_IMODE((fresh.state / "run/ui.address").stat().st_mode) == 0o600
+    for path in ("/", "/api/state", "/page.js", f"{secret[:-2]}/api/state", f"/x{secret}", "/%00/"):
+        status, body = get(address, path)
+        assert (status, body.startswith(b"open the whole address")) == (403, True)
+    for headers in ({"Host": "other.example"}, {"Host": ""}, {"Origin": "http://127.0.0.1:1"}, {"Origin": "null"}):
+        assert get(address, "api/state", **headers)[0] == 403
+    assert get(address, "api/state", "POST")[0] == 405
+    (pid,) = (record.process.pid for record in fresh.records() if record.kind == "ui")
+    assert f'shoal:{pid}"' not in json.dumps(fresh.status()), "it connects when it is opened"
+    assert len(json.loads(get(address, "api/state", Host="localhost:8000")[1])["cluster"]["disks"]) == 2
+    assert f'shoal:{pid}"' in json.dumps(fresh.status())
+    assert get(address, "../site.py")[0] == 404
+    for question in ("directory?/missing", "directory?/%ff%00", "directory?" + "a/" * 5000, "profile?x"):
+        status, body = get(address, f"api/{question}")
+        assert (status, bool(json.loads(body)["error"])) == (502, True)
+    assert secret not in fresh.logs()
+    assert "Traceback" not in fresh.logs()
+
+
+def test_large_directory_has_whole_sums_and_its_subdirectories(fresh):
+    fresh.up()
+    for number in range(800):
+        path = fresh.point / str(number)
+        if number == 300:
+            path.mkdir()
+            path /= "inner"
+        path.write_bytes(bytes(5000 if number == 300 else 10))
+    sync(fresh.point / "300/inner")
+    sync(fresh.point)
+    found = json.loads(get(fresh.page(), "api/directory?/")[1])
+    assert (found["files"], found["size_bytes"], found["listed"], found["is_complete"]) == (800, 12_990, 500, False)
+    assert found["entries"][0]["entries"][0]["name"] == "inner"
+
+
+def test_tls_serves_and_the_address_outlasts_a_restart(tmp_path):
+    authority, context = trustme.CA(), ssl.create_default_context()
+    authority.configure_trust(context)
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(pem := tmp_path / "pem")
+    options = ["--mds", f"unix:{tmp_path}/down", "--tls-cert", pem, "--tls-key", pem, "--address-file", tmp_path / "at"]
+    addresses = set()
+    for log in (tmp_path / "first", tmp_path / "second"):
+        server = start_server([sys.executable, "-m", "shoalfs", "ui", *options], log)
+        try:
+            wait_until(lambda log=log: "address of the page" in log.read_text(), "it listens")
+            addresses.add(address := (tmp_path / "at").read_text().strip())
+            assert b"<title>shoalfs" in get(address, "", context=context)[1]
+        finally:
+            server.terminate()
+            assert server.wait(60) == 0
+    assert len(addresses) == 1
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can make a network namespace")
+def test_other_addresses_than_loopback_need_tls(tmp_path):
+    command = ["unshare", "--net", sys.executable, "-m", "shoalfs", "ui", "--mds", f"unix:{tmp_path}/down"]
+    done = subprocess.run([*command, "--listen", "0.0.0.0:0"], capture_output=True, text=True, timeout=90)
+    assert (done.returncode, "--tls-cert" in done.stderr) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("options", "why"),
+    [
+        (["--listen", "8080"], "host:port"),
+        (["--tls-key", "key"], "together"),
+        (["--address-file", "{}/other"], "something else"),
+    ],
+)
+def test_wrong_use_is_one_line(options, why, tmp_path):
+    (tmp_path / "other").write_text("a file of the user")
+    done = shoal("ui", "--mds", f"unix:{tmp_path}/down", *(word.format(tmp_path) for word in options))
+    assert (done.returncode, done.stderr.count("\n"), why in done.stderr) == (2, 1, True)

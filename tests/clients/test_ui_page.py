@@ -1,0 +1,104 @@
+"""The page of `shoal ui` in Chromium, on a real cluster."""
+
+import fcntl
+import os
+import re
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from playwright.sync_api import Page, expect
+
+from harness.browser import chromium
+from harness.cluster import Cluster, require_fuse
+from harness.waits import sync
+from shoalfs.base.limits import MIB
+
+SCRIPT = "<img src=x onerror=alert(1)><script>alert(`2`)"
+RED = "rgb(204, 41, 54)"
+
+expect.set_options(timeout=90_000)
+
+
+@contextmanager
+def opened(*options: str) -> Iterator[tuple[Cluster, Page]]:
+    """No script may fail or open a dialog, and nothing is loaded from elsewhere."""
+    require_fuse()
+    with Cluster(*options) as cluster, chromium() as browser:
+        cluster.up()
+        page, address, faults = browser.new_page(), cluster.page(), []
+        page.set_default_timeout(90_000)
+        page.on("pageerror", lambda error: faults.append(error))
+        page.on("dialog", lambda dialog: (faults.append(dialog.message), dialog.dismiss()))
+        page.on("request", lambda request: request.url.startswith(address) or faults.append(request.url))
+        page.goto(address)
+        expect(page.locator("h1")).to_have_text("At risk")
+        yield cluster, page
+        assert not faults
+
+
+def set_on_leader(cluster: Cluster, **keys: int) -> None:
+    path = cluster.state / "conf/mds-1.toml"
+    kept = "".join(line for line in path.read_text().splitlines(keepends=True) if not line.startswith(tuple(keys)))
+    path.write_text(kept.replace("[mds]\n", "[mds]\n" + "".join(f"{key} = {value}\n" for key, value in keys.items())))
+    os.kill(cluster.records()[0].process.pid, signal.SIGHUP)
+
+
+def test_failures_turn_the_page_red_and_repair_shows_progress():
+    with opened("--nodes", "3") as (cluster, page):
+        for number in range(200):
+            (cluster.point / str(number)).write_bytes(bytes(MIB // 2))
+        sync(cluster.point)
+        set_on_leader(cluster, target_out_ms=3_000, repair_bytes_per_s=MIB)
+        cluster.kill(max(cluster.status()["targets"], key=lambda target: target["chunks"] or 0)["node"])
+        expect(page.locator("h1")).to_have_text("Degraded")
+        expect(page.locator("h1")).to_have_css("color", RED)
+        repair = page.get_by_role("progressbar", name="Repairing missing copies")
+        expect(repair).to_have_attribute("aria-valuenow", re.compile(r"^[1-9]\d?$"))
+        expect(page.locator(".plot canvas")).to_have_count(3)
+        page.keyboard.press("2")
+        page.get_by_role("button", name="In trouble").press("Enter")
+        expect(page.locator(".server")).to_have_count(1)
+        cluster.kill("mds")
+        expect(page.get_by_role("alert")).to_contain_text(re.compile(r"The cluster has not answered since \d\d:\d\d"))
+        cluster.kill("ui")
+        expect(page.get_by_role("alert")).to_contain_text("The server of this page has not answered since")
+
+
+def test_views_show_names_as_text_and_fit_a_phone():
+    with opened() as (cluster, page):
+        directory = cluster.point / SCRIPT / os.fsdecode(b"\xff %2f#?\n")
+        directory.mkdir(parents=True)
+        (directory / SCRIPT).write_bytes(bytes(MIB))
+        sync(directory / SCRIPT)
+        cluster.run("quota", "set", directory.parent, "--size", "4MiB")
+        page.keyboard.press("4")
+        expect(page.locator(".treemap > .tile > a").first).to_contain_text(f"{SCRIPT}1 MiB25 % of 4 MiB")
+        page.get_by_role("link", name=SCRIPT).press("Enter")
+        page.get_by_role("link", name=r"\xff %2f#?\x0a").press("Enter")
+        expect(page.locator("td").first).to_have_text(SCRIPT)
+        expect(page.locator("main img, main script")).to_have_count(0)
+
+        other = cluster.mount(SCRIPT)
+        page.keyboard.press("3")
+        with open(cluster.point / "lock", "w") as held:
+            fcntl.flock(held, fcntl.LOCK_EX)
+            waiter = subprocess.Popen(["sh", "-c", 'until flock -w 1 "$0" true; do :; done', other / "lock"])
+            try:
+                page.get_by_role("link", name=SCRIPT).press("Enter")
+                cells = page.get_by_role("row").filter(has_text="a file lock").locator("td")
+                expect(cells).to_contain_text([str(cluster.point), str(other)])
+                expect(page.locator(".verdict")).to_contain_text("The limit was a file lock")
+            finally:
+                waiter.kill()
+                waiter.wait()
+        expect(page.locator("main img, main script")).to_have_count(0)
+
+        page.set_viewport_size({"width": 360, "height": 700})
+        page.get_by_role("button", name="light and dark").press("Enter")
+        expect(page.locator("html")).to_have_css("color-scheme", "dark")
+        for key, view in enumerate(("overview", "machines", "clients", "space"), 1):
+            page.keyboard.press(str(key))
+            expect(page.locator(f"#view-{view}")).to_be_visible()
+            expect(page.locator("html")).to_have_js_property("scrollWidth", 360)

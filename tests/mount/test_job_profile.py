@@ -1,0 +1,165 @@
+"""`shoal profile -- COMMAND`: each cause of waiting is made on purpose, and gets its verdict."""
+
+import ctypes
+import json
+import os
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import msgspec
+import pytest
+import trio
+
+from harness.cluster import Cluster, require_fuse, shoal
+from harness.users import run_as
+from harness.waits import sync
+from shoalfs.base.limits import MIB
+from shoalfs.cli.profile import job
+from shoalfs.fs.base.profile import ATTRIBUTE, END, JOB, LAST, Profile
+from shoalfs.host import mountinfo
+
+READ = "dd of=/dev/null iflag=direct status=none"
+PR_SET_DUMPABLE = 4
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+
+
+@pytest.fixture(scope="module")
+def own() -> Iterator[Cluster]:
+    require_fuse()
+    with Cluster() as cluster:
+        cluster.up()
+        for name, files, size_bytes in (("large", 4, 12 * MIB), ("small", 300, 30_000), ("cold", 2, 8 * MIB)):
+            (cluster.point / name).mkdir()
+            for number in range(files):
+                (cluster.point / name / str(number)).write_bytes(os.urandom(size_bytes))
+            sync(cluster.point / name)
+        yield cluster
+
+
+@contextmanager
+def slow_mount(cluster: Cluster, options: str = "") -> Iterator[Path]:
+    """It has nothing cached, and stands still most of the time: so jobs wait for it on any machine."""
+    point, is_over = cluster.mount("slow", options), threading.Event()
+    pid = cluster.process_at(point).pid
+
+    def brake():
+        while not is_over.wait(0.005):
+            os.kill(pid, signal.SIGSTOP)
+            is_over.wait(0.015)
+            os.kill(pid, signal.SIGCONT)
+
+    braking = threading.Thread(target=brake)
+    braking.start()
+    try:
+        with cluster.unhung():
+            yield point
+    finally:
+        is_over.set()
+        braking.join()
+        assert cluster.terminate("slow") == 0
+
+
+def profiled(point: Path, script: str) -> dict:
+    done = shoal("profile", point, "--json", "--", "sh", "-ec", f"cd {point}; {script}")
+    assert (done.returncode, done.stderr) == (0, "")
+    print(done.stdout)
+    return json.loads(done.stdout)
+
+
+def test_one_reader_is_advised_more_workers(own):
+    with slow_mount(own) as point:
+        found = profiled(point, f"{READ} bs=16k if=large/0")
+    assert (found["cause"], found["files"][0]["path"]) == ("one-reader", f"{point}/large/0")
+    assert "more workers" in found["advice"]
+    assert found["files"][0]["requests"] >= 12 * MIB // 16_384, "those answered natively count, too"
+    assert found["source_bytes"]["chunkservers"] > 11 * MIB
+
+
+def test_many_readers_are_advised_a_cache(own):
+    with slow_mount(own) as point:
+        found = profiled(point, f"for n in 0 1 2 3; do {READ} bs=32k count=200 if=large/$n & done; wait")
+    assert (found["cause"], "cache=" in found["command"]) == ("chunkservers", True)
+
+
+def test_epochs_beyond_memory_are_advised_a_cache(own):
+    with slow_mount(own, "cache_bytes=16MiB") as point:
+        found = profiled(point, f"for n in 0 1 2 3 0 1 2 3; do {READ} bs=256k if=large/$n; done")
+    assert (found["cause"], "cache=" in found["command"]) == ("rereads", True)
+
+
+def test_cold_files_are_advised_a_warmup_that_works(own):
+    own.run("target", "add", "--object", f"file://{own.root}/bucket", "--pool", "cold", "--state", own.state)
+    own.run("tier", "move", "-r", own.point / "cold", "cold")
+    script = f"for n in 0 1; do {READ} bs=64k if=cold/$n; done"
+    with slow_mount(own) as point:
+        found = profiled(point, script)
+        assert (found["cause"], found["source_bytes"]["cold_tier"] > 15 * MIB) == ("cold", True)
+        assert found["command"] == f"shoal warmup {point}/cold"
+        own.run(*found["command"].split()[1:])
+    own.run("warmup", "--check", own.point / "cold")
+
+
+def test_synced_writes_are_the_limit(own):
+    with slow_mount(own) as point:
+        assert profiled(point, "dd if=/dev/zero of=log bs=64k count=30 oflag=sync status=none")["cause"] == "writes"
+
+
+def test_loader_that_reads_ahead_of_its_consumer_is_no_limit(own):
+    program = """
+import os
+if worker := os.fork():
+    while not os.waitpid(worker, os.WNOHANG)[0]: pass
+else:
+    for name in os.listdir("small"): open("small/" + name, "rb").read()
+"""
+    with slow_mount(own) as point:
+        found = profiled(point, f"{sys.executable} -IS -c '{program}'")
+    assert (found["cause"], found["command"], found["mounts"]) == ("none", "", [str(point)])
+
+
+@as_root
+def test_ordinary_user_is_advised_to_freeze_small_files(own):
+    def run():
+        ctypes.CDLL(None).prctl(PR_SET_DUMPABLE, 1, 0, 0, 0)  # as after a login
+        mount = mountinfo.mounted_at(str(point), mountinfo.mounts())
+        return trio.run(job.run, ["/bin/sh", "-c", f"/bin/cat {point}/small/* >/dev/null"], [mount])
+
+    with slow_mount(own) as point:
+        found = run_as(run)
+    assert (found["cause"], found["command"]) == ("small-files", f"shoal dataset create NAME:v1 {point}/small")
+
+
+@as_root
+def test_user_sees_no_files_of_others_and_cannot_block_root(own):
+    def read(name: bytes) -> str:
+        return run_as(lambda: os.getxattr(own.point, JOB + name).decode())
+
+    read(b"0")
+    (own.point / "private").write_text("of root")
+    assert msgspec.json.decode(read(b"0" + LAST), type=Profile).files == []
+    with pytest.raises(OSError, match="busy"):
+        run_as(lambda: [len(os.getxattr(own.point, JOB + b"%d" % number)) for number in range(17)])
+    assert os.getxattr(own.point, ATTRIBUTE + b"0")
+    os.getxattr(own.point, ATTRIBUTE + b"0" + END)
+
+
+@pytest.mark.essential
+def test_job_keeps_its_streams_umask_signals_and_exit_code(cluster, mnt):
+    command = [sys.executable, "-m", "shoalfs", "profile", mnt, "--", "sh", "-c", "umask; exec cat"]
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen(command, text=True, umask=0o002, **pipes) as process:
+        assert process.stdout.readline() == "0002\n"
+        (mnt / "of another process").write_text("not of the job")
+        process.terminate()
+        assert (process.wait(60), process.stdout.read()) == (128 + signal.SIGTERM, "")
+        assert "Storage was not the limit" in process.stderr.read()
+
+
+def test_missing_program_is_one_line(own):
+    done = shoal("profile", own.point, "--", "/no/such/program")
+    assert (done.returncode, done.stderr.count("\n"), "/no/such/program" in done.stderr) == (2, 1, True)

@@ -1,0 +1,82 @@
+"""The trends of the web page, and the bounds on what it asks of the leader."""
+
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from shoalfs.base.metrics.registry import Registry
+from shoalfs.cli.ui import budget
+from shoalfs.cli.ui.site import Access, Site
+from shoalfs.cli.ui.trends import History, Point, Tasks
+from shoalfs.mds import messages as m
+from shoalfs.s3.http.head import Head
+from shoalfs.transport.rpc import activity
+
+
+def status(disks=1, groups=0, state=m.TargetState.UP, **repair):
+    targets = tuple(m.Target(number, bytes(16), "n", "unix:/n", 1, state, 1000) for number in range(1, disks + 1))
+    map_ = m.ClusterMap(bytes(16), 1, (), targets, tuple(m.PlacementGroup(n, 1, (1,)) for n in range(groups)))
+    return m.MdsStatus(m.RaftStatus(1, 1, "", 1, 1, 1, ()), map_, (), (), 1, 0, 0, 0, 0, {}, m.RepairStatus(**repair))
+
+
+def test_history_keeps_an_hour_and_forecasts_from_it():
+    history = History()
+    assert history.forecast(1, 500)["growth_bytes_per_s"] is None
+    for at_s in range(0, 7_201, 100):
+        history.add(Point(at_s), {1: 5 * max(at_s, 3_600), 2: 9_000 - at_s})
+    assert history.columns()["at_s"] == list(range(3_600, 7_201, 100))
+    assert (history.forecast(1, 500)["full_in_s"], history.forecast(2, 500)["full_in_s"]) == (100, None)
+    history.add(Point(3_650), {})
+    assert history.columns()["at_s"] == [3_600, 3_650], "the clock was set back"
+
+
+def test_repair_counts_from_its_start_and_from_a_new_leader():
+    tasks = Tasks()
+    assert tasks.update(status(copied_bytes=500)) == []
+    for copied, left, percent in ((525, 75, 25), (590, 10, 90), (0, 10, 0)):
+        assert tasks.update(status(missing_chunks=1, copied_bytes=copied, missing_bytes=left))[0].percent == percent
+
+
+def test_drain_counts_the_groups_that_have_left():
+    tasks = Tasks()
+    seen = [tasks.update(status(1, groups, m.TargetState.DRAINING)) for groups in (8, 2, 0)]
+    assert [[task.percent for task in found] for found in seen] == [[0], [75], []]
+
+
+def test_large_and_busy_leaders_are_asked_less():
+    assert budget.POLLING_SHARE + budget.TIMING_SHARE + budget.BROWSING_SHARE < 0.01
+    assert budget.interval_s(status()) == 2 < budget.interval_s(status(2_400)) / 2
+    assert budget.timed_part(0) == 1 > 20 * budget.timed_part(10_000)
+
+
+def test_server_stops_timing_when_its_watcher_pauses(monkeypatch):
+    monkeypatch.setattr(activity, "REGISTRY", registry := Registry())
+    for pauses in (False, True):
+        activity.report("the watcher", (), pauses=pauses)
+        assert registry.is_timing is not pauses
+
+
+async def test_browsers_together_stay_within_the_allowance(autojump_clock):
+    allowance = budget.Allowance()
+    async with trio.open_nursery() as nursery:
+        for _ in range(100):
+            nursery.start_soon(allowance.take, 0.1)
+    assert 10 / trio.current_time() == pytest.approx(budget.BROWSING_SHARE, rel=0.05)
+
+
+async def test_many_browsers_share_one_question(autojump_clock):
+    asked = []
+
+    async def directory(path):
+        asked.append(path)
+        await trio.sleep(1)
+
+    site = Site(
+        Access("s", "http", ["h"]), SimpleNamespace(is_wanted=trio.Event()), SimpleNamespace(directory=directory)
+    )
+    request = Head("GET", "/s/api/directory", "/a%ff", {"host": "h"}, False, True, 0, None)
+    async with trio.open_nursery() as nursery:
+        for _ in range(50):
+            nursery.start_soon(site.answer, request, None, "")
+    assert asked == [b"/a\xff"]
