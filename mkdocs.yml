@@ -26,6 +26,7 @@ nav:
   - Guide:
       - Installing: guide/install.md
       - Tutorial: guide/tutorial.md
+      - Bringing data in and out: guide/sync.md
       - Training on a mount: guide/mount.md
       - Python and fsspec: guide/python.md
       - PyTorch and TensorFlow: guide/pytorch.md

@@ -18,6 +18,7 @@ SECTIONS: Final = {
         "install-mount-helper": ("install_helper:install_mount_helper", "Install helpers for mount(8) and fstab."),
     },
     "Copy and publish": {
+        "sync": ("sync:sync", "Copy a directory, bucket or tar archive in or out."),
         "publish": ("publish:publish", "Make a directory a checkpoint, whole or absent."),
     },
     "Data sets": {

@@ -27,7 +27,22 @@ from shoalfs.chunkserver.client.cache_messages import CacheStatus
 from shoalfs.cli.cluster import operating, upgrading
 from shoalfs.cli.cluster.join_token import JoinToken
 from shoalfs.cli.commands import client as grants_cli
-from shoalfs.cli.commands import doctor, fsck, gc, info, pool, raft, repair, s3, scrub, session, status, targets, trash
+from shoalfs.cli.commands import (
+    doctor,
+    fsck,
+    gc,
+    info,
+    pool,
+    raft,
+    repair,
+    s3,
+    scrub,
+    session,
+    status,
+    sync,
+    targets,
+    trash,
+)
 from shoalfs.cli.commands.quotas import du, quota, scratch
 from shoalfs.cli.commands.tiers import policy as policy_cli
 from shoalfs.cli.commands.tiers import tier
@@ -40,6 +55,7 @@ from shoalfs.cli.reports.fsck_findings import Finding
 from shoalfs.cli.reports.host_checks import Line, Mark
 from shoalfs.client.checkpoints import Published
 from shoalfs.client.datasets.catalog import Listed
+from shoalfs.client.transfer.report import Report
 from shoalfs.fs.base.profile import Profile, Spent
 from shoalfs.host.mountinfo import Mount
 from shoalfs.mds.messages import AccountStatus, ClusterMap, Extent, Inode, MdsStatus, Trashed
@@ -316,6 +332,7 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
         lambda: grants_cli.change_as_json(_of(GrantListing), _of(GrantsChanged)),
     ),
     "shoal du": lambda: [du.as_json("path", b"size_bytes=1 files=1 directories=1")],
+    "shoal sync": lambda: sync.as_json(Report(failures=[("text", "text")])),
     "shoal publish": lambda: Published(0, 0, ["text"])._asdict(),
     "shoal scratch get": lambda: scratch.as_json("text", _of(AccountStatus)),
     "shoal quota get": lambda: quota.as_json("text", _of(AccountStatus), 0),

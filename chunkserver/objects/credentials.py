@@ -69,7 +69,7 @@ def aws_keys(environment: Mapping[str, str], credentials_file: str) -> Keys:
         return _of_instance(url.rstrip("/"))
     raise StoreAway(
         "no credentials: set credentials_file of the target, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the "
-        f"chunkserver's environment, or write {usual or '~/.aws/credentials'}"
+        f"environment of the process, or write {usual or '~/.aws/credentials'}"
     )
 
 

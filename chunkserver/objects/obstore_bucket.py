@@ -95,7 +95,7 @@ class ObstoreBucket:
 
     def create(self, name: str, data: Buffer) -> None:
         self._count("put", sent=len(data))
-        said = self._call("write", lambda store: self._api.put(store, name, data, mode="create", use_multipart=False))
+        said = self.call("write", lambda store: self._api.put(store, name, data, mode="create", use_multipart=False))
         self._sync(name)
         if self._is_suspect(said["e_tag"], data) and not self._has(name, data):
             raise StoreAway(f"{self.url}: it has stored other bytes than it was sent as {name}: they are sent again")
@@ -116,12 +116,12 @@ class ObstoreBucket:
 
     def replace(self, name: str, data: bytes) -> None:
         self._count("put", sent=len(data))
-        self._call("beat", lambda store: self._api.put(store, name, data, use_multipart=False))
+        self.call("beat", lambda store: self._api.put(store, name, data, use_multipart=False))
         self._sync(name)
 
     def read(self, name: str) -> bytes:
         self._count("get")
-        data = self._call("read", lambda store: bytes(self._api.get(store, name).bytes()))
+        data = self.call("read", lambda store: bytes(self._api.get(store, name).bytes()))
         self._count(received=len(data))
         return data
 
@@ -137,7 +137,7 @@ class ObstoreBucket:
     def _read_range(self, name: str, start: int, length: int) -> memoryview:
         self._count("get")
         try:
-            data = self._call("read", lambda store: self._api.get_range(store, name, start=start, length=length))
+            data = self.call("read", lambda store: self._api.get_range(store, name, start=start, length=length))
         except _EndsBefore:
             return memoryview(b"")
         self._count(received=len(data))
@@ -152,11 +152,11 @@ class ObstoreBucket:
             return
         self._count("get")
         try:
-            answer = self._call("read", lambda store: self._api.get(store, name, options={"range": (start, end)}))
+            answer = self.call("read", lambda store: self._api.get(store, name, options={"range": (start, end)}))
         except _EndsBefore:
             return
         pieces = answer.stream(min_chunk_size=_PIECE_BYTES)
-        while data := self._call("read", lambda store: next(pieces, b"")):
+        while data := self.call("read", lambda store: next(pieces, b"")):
             self._count(received=len(data))
             yield memoryview(data)
 
@@ -165,7 +165,7 @@ class ObstoreBucket:
             pages = self._api.list(store, folder or None, chunk_size=_LISTED_AT_ONCE)
             return [Listed(one["path"], one["size"]) for page in pages for one in page]
 
-        found = self._call("read", ask)
+        found = self.call("read", ask)
         self._count("list", requests=max(1, -(-len(found) // _LISTED_AT_ONCE)))
         return sorted(found)
 
@@ -175,13 +175,13 @@ class ObstoreBucket:
         def ask(store: "ObjectStore") -> list[str]:
             return sorted(self._api.list_with_delimiter(store, folder or None)["common_prefixes"])
 
-        return self._call("read", ask)
+        return self.call("read", ask)
 
     def delete(self, names: Sequence[str]) -> None:
         self._count("delete", requests=len(names))
         for name in names:
             try:
-                self._call("write", partial(self._api.delete, paths=name))
+                self.call("write", partial(self._api.delete, paths=name))
             except NoSuchObject:
                 continue
 
@@ -194,7 +194,8 @@ class ObstoreBucket:
             self.counters["object_sent_bytes"] += sent
             self.counters["object_received_bytes"] += received
 
-    def _call(self, kind: str, work: Callable[["ObjectStore"], _T]) -> _T:
+    def call(self, kind: str, work: Callable[["ObjectStore"], _T]) -> _T:
+        """Make any request, with the time limit of "read" or "write". Raises StoreAway, NoSuchObject, ObjectExists."""
         store = self._store(kind)
         try:
             return work(store)
@@ -223,6 +224,10 @@ class ObstoreBucket:
     def _silence(self, error: Exception, text: str, kind: str) -> str:
         if isinstance(error, OSError):
             return error.strerror or type(error).__name__
+        if "BadSegment" in text or "EmptySegment" in text:
+            return (
+                'a key has a control character, or a part that is empty, "." or "..": rename it, or use another prefix'
+            )
         if "BareRedirect" in text:
             return "it answers with a redirection: set the bucket's region"
         if "Timeout" in text or "TimedOut" in text:

@@ -271,6 +271,11 @@ class MountClient(AsyncClient):
         await self._at(path, lambda file: os.removexattr(file, name))
 
 
+def local_path(client: MountClient, path: Path) -> str:
+    """Where a path of the client is on this machine."""
+    return client._tree.local_path(path)
+
+
 async def _each(calls: Sequence[tuple[Path, Callable[[], T]]]) -> list[T | OSError]:
     """The result or the error of each, in their order. A thread makes several, because handing one over takes longer
     than reading a cached file."""

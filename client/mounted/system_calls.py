@@ -68,6 +68,12 @@ def set_times(path: str, atime_ns: int | None, mtime_ns: int | None) -> None:
         raise _last_error()
 
 
+def syncfs(descriptor: int) -> None:
+    """As syncfs(2). Raises OSError."""
+    if _libc.syncfs(descriptor):
+        raise _last_error()
+
+
 def _last_error() -> OSError:
     return OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 

@@ -73,6 +73,10 @@ class MountedTree:
         with system.closed_after(self._open(names, os.O_PATH | os.O_DIRECTORY, 0)) as directory:
             yield directory, name
 
+    def local_path(self, path: Path) -> str:
+        branch, below = self._branch(split(path))
+        return os.path.join(branch.directory, *map(os.fsdecode, below))
+
     def announce(self, paths: Sequence[Path]) -> None:
         """Have the mounts fetch the small ones of these files together. Errors are left to the reads that follow."""
         by_branch: dict[Branch, list[bytes]] = {}

@@ -83,6 +83,7 @@ class FileTable:
             watch_tail=self._merger.watch_tail,
         )
         self._services.reader.limit_gets(budget.gets)
+        self.writer = self._services.writer
 
     @contextmanager
     def fetching_singly(self) -> Iterator[None]:

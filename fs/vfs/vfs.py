@@ -24,6 +24,7 @@ from shoalfs.fs.vfs.directory_stream import DirectoryStreams
 from shoalfs.fs.vfs.open_files import Caching, OpenFiles
 from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
 from shoalfs.fs.vfs.scan_prefetch import ScanPrefetch
+from shoalfs.fs.vfs.whole_files import WholeFiles
 from shoalfs.fs.vfs.xattrs import Xattrs
 from shoalfs.mds import messages as m
 
@@ -44,6 +45,7 @@ class Vfs:
         self.files = files
         self.attributes = attributes
         self.listings = listings
+        self.whole_files = WholeFiles(core)
         derived = DerivedAttributes(core, pending, files, attributes)
         self.xattrs = Xattrs(core.metadata, pending, derived, attributes.seen)
         self.repeats = RepeatedAnswers(core.handles, attributes)

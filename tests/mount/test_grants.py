@@ -312,3 +312,12 @@ def test_narrowed_session_goes_on_over_restarts_of_the_servers(site, top):
     assert (top / "team/held").read_bytes() == LARGE
     # A disk that is starting still counts as up, and misses what is written meanwhile.
     wait_until(lambda: site.attempt("fsck").returncode == 0, "every chunk has its copies", COMMAND_S)
+
+
+def test_narrowed_machine_syncs_in_and_out_and_publishes(site, top, tmp_path):
+    name, url = site.machine(), f"shoal:/{inside(top)}"
+    site.allow(name, inside(top))
+    for arguments in (("sync", url, tmp_path), ("sync", tmp_path, f"{url}/new"), ("publish", f"{url}/new", f"{url}/1")):
+        done = site.attempt(*arguments, machine=name)
+        assert done.returncode == 0, done.stderr
+    assert (top / "team/latest/sub/large").read_bytes() == LARGE

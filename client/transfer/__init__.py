@@ -1,0 +1,1 @@
+"""Copying trees between local directories, clusters, buckets and tar archives: `shoal sync`."""

@@ -1,0 +1,238 @@
+"""ClusterTree: a directory of a cluster, as a source or a target, over a direct connection.
+
+A new small file is created with one command (`fs/vfs/whole_files.py`). Any other is written without a name, synced, and
+then linked. To replace a file, the new one has a temporary name for a moment, when it is already whole.
+"""
+
+import errno
+import os
+import stat
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Sequence
+from contextlib import aclosing, asynccontextmanager, suppress
+from functools import partial
+
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.ids import InodeId
+from shoalfs.client.client import AsyncClient, rooted
+from shoalfs.client.errors import os_errors, try_each
+from shoalfs.client.transfer.entries import (
+    PAGE_ENTRIES,
+    Entry,
+    Filesystem,
+    Wanted,
+    changed_meanwhile,
+    for_each,
+    is_copied,
+    is_hole,
+    temporary_name,
+)
+from shoalfs.mds import messages as m
+from shoalfs.mds.client import permission
+
+
+class ClusterTree(Filesystem):
+    """``top``: a path of the client."""
+
+    def __init__(self, client: AsyncClient, top: str) -> None:
+        self._client = client
+        self._top = os.fsencode(top)
+        self._who = client.user
+        self._vfs = client.shared.vfs
+
+    async def _find(self, path: bytes) -> m.Inode:
+        inode = await self._client.shared.walker.inode(self._who, self._top)
+        for name in filter(None, path.split(b"/")):
+            if not inode.is_dir:
+                raise PosixError(errno.ENOTDIR)
+            permission.check(self._who, inode, permission.EXECUTE)
+            inode = await self._vfs.lookup(self._who, inode.ino, name)
+        return inode
+
+    async def _below(self, entry: Entry) -> AsyncClient:
+        """The client whose root is the entry's directory."""
+        with os_errors():
+            return rooted(self._client, (await self._find(entry.parent)).ino)
+
+    async def scan(self, wanted: Wanted) -> AsyncGenerator[list[Entry], None]:
+        with os_errors(self._top):
+            left = [(b"", (await self._find(b"")).ino, 0)]
+        while left:
+            places = [left.pop() for _ in range(min(len(left), 8))]
+            for (path, _, _), page in zip(
+                places, await try_each(partial(self._list, left, wanted), places), strict=True
+            ):
+                if isinstance(page, OSError) and not path:
+                    raise OSError(page.errno, page.strerror, self._top)
+                yield [Entry(path, stat.S_IFDIR, problem=str(page.strerror))] if isinstance(page, OSError) else page
+
+    async def _list(
+        self, left: list[tuple[bytes, InodeId, int]], wanted: Wanted, place: tuple[bytes, InodeId, int]
+    ) -> list[Entry]:
+        """One page of a directory. Its next page and its subdirectories are added to ``left``."""
+        path, ino, cookie = place
+        listing = await self._client.shared.metadata.readdir(m.ReadDir(self._who, ino, cookie, PAGE_ENTRIES))
+        if listing.entries and not listing.eof:
+            left.append((path, ino, listing.entries[-1].cookie))
+        page, more = [], {}
+        for found in listing.entries:
+            page.append(entry := Entry(os.path.join(path, found.name), 0))
+            _take_inode(entry, found.inode)
+            if found.damaged:
+                entry.problem = "its metadata is damaged: run `shoal fsck`"
+                continue
+            if entry.is_symlink or found.inode.xattr_bytes or found.inode.ino in listing.unleased:
+                more[entry.path] = found.inode.ino
+            if entry.is_dir and wanted(entry.path):
+                left.append((entry.path, found.inode.ino, 0))
+        await for_each(lambda one: self._describe(one, more[one.path]), [one for one in page if one.path in more])
+        return page
+
+    async def _describe(self, entry: Entry, ino: InodeId) -> None:
+        _take_inode(entry, await self._vfs.attributes.getattr(ino))
+        if entry.is_symlink:
+            entry.link = await self._vfs.readlink(ino)
+        for name in filter(is_copied, await self._vfs.xattrs.list(self._who, ino)):
+            entry.xattrs[name] = await self._vfs.xattrs.get(self._who, ino, name)
+
+    async def load(self, entries: Sequence[Entry]) -> None:
+        client = await self._below(Entry(b"", 0))
+        paths = [b"/" + entry.path for entry in entries]
+        found = zip(await client.read_many(paths), await client.stat_many(paths, follow_symlinks=False), strict=True)
+        for entry, (data, now) in zip(entries, found, strict=True):
+            if isinstance(data, OSError):
+                entry.fail(data)
+            elif isinstance(now, OSError) or (len(data), now.mtime_ns) != (entry.size_bytes, entry.mtime_ns):
+                entry.fail(changed_meanwhile())
+            else:
+                entry.data = data
+
+    async def read(self, entry: Entry) -> AsyncGenerator[Buffer, None]:
+        client = await self._below(entry)
+        async with await client.open(entry.name, os.O_NOFOLLOW) as file:
+            async with aclosing(file.stream(0, entry.size_bytes)) as pieces:
+                async for piece in pieces:
+                    yield piece
+            now = await file.status()
+        if (now.size_bytes, now.mtime_ns) != (entry.size_bytes, entry.mtime_ns):
+            raise changed_meanwhile()
+
+    async def put_small(self, entries: Sequence[Entry], replaces: set[bytes]) -> None:
+        files = [entry for entry in entries if entry.is_file]
+        made: dict[bytes, tuple[bytes, m.Inode]] = {}
+        with suppress(ShoalError):  # a file that fails together with others is tried alone, and gets its own error
+            above = {parent: await self._find(parent) for parent in {entry.parent for entry in files}}
+            asked = [(above[one.parent], self._creation(above[one.parent], one, one.path in replaces)) for one in files]
+            results = await self._vfs.whole_files.create(asked) or ()
+            for entry, (_, request), result in zip(files, asked, results, strict=False):
+                if not isinstance(result, ShoalError):
+                    made[entry.path] = request.name, result
+
+        async def finish(entry: Entry) -> None:
+            if entry.path in made:
+                name, inode = made[entry.path]
+                async with self._renamed_after(entry, name):
+                    if not _is_plain(entry):
+                        await self._set_attributes(inode.ino, entry)
+            elif entry.is_symlink:
+                async with self._renamed_after(entry, name := temporary_name()) as parent:
+                    await self._set_attributes(
+                        (await self._vfs.symlink(self._who, parent, name, entry.link)).ino, entry
+                    )
+            else:
+                await self.put_large(entry, _one_piece(entry))
+
+        await for_each(finish, [one for one in entries if one.path not in made or made[one.path][0] != one.name])
+
+    def _creation(self, directory: m.Inode, entry: Entry, replaces: bool) -> m.Create:
+        assert entry.data is not None
+        if not directory.is_dir:
+            raise PosixError(errno.ENOTDIR)
+        if not _is_plain(entry):
+            return m.Create(self._who, directory.ino, temporary_name(), 0o600, exclusive=True, data=entry.data)
+        mode, (uid, gid) = stat.S_IMODE(entry.mode), entry.owner or (None, None)
+        given = m.NewAttributes(mode if directory.default_acl else None, uid, gid, mtime_ns=entry.mtime_ns)
+        name = temporary_name() if replaces else entry.name
+        return m.Create(self._who, directory.ino, name, mode, exclusive=True, data=entry.data, attributes=given)
+
+    @asynccontextmanager
+    async def _renamed_after(self, entry: Entry, name: bytes) -> AsyncIterator[InodeId]:
+        """The block completes the entry under a temporary name in the directory that it gets."""
+        parent = (await self._find(entry.parent)).ino
+        try:
+            yield parent
+            await self._vfs.rename(self._who, parent, name, parent, entry.name, 0)
+        except ShoalError:
+            with suppress(ShoalError):  # the next run removes it
+                await self._vfs.unlink(self._who, parent, name)
+            raise
+
+    async def put_large(self, entry: Entry, pieces: AsyncIterable[Buffer]) -> None:
+        async with await (await self._below(entry)).open_unnamed("/", 0o600) as file:
+            offset = end = 0
+            async for piece in pieces:
+                if not is_hole(piece):
+                    await file.write_at(offset, piece)
+                    end = offset + len(piece)
+                offset += len(piece)
+            if end < offset:
+                await file.truncate(offset)
+            await file.sync()
+            with os_errors():
+                await self._set_attributes(file.ino, entry)
+                await self._link(file.ino, entry)
+
+    async def _link(self, ino: InodeId, entry: Entry) -> bool:
+        parent = (await self._find(entry.parent)).ino
+        there = await self._vfs.lookup_or_none(self._who, parent, entry.name)
+        if there is None:
+            await self._vfs.link(self._who, ino, parent, entry.name)
+        elif there.ino != ino:
+            async with self._renamed_after(entry, name := temporary_name()):
+                await self._vfs.link(self._who, ino, parent, name)
+        return there is None or there.ino != ino
+
+    async def put_link(self, entry: Entry) -> bool:
+        with os_errors():
+            return await self._link((await self._find(entry.link)).ino, entry)
+
+    async def make_directory(self, entry: Entry) -> None:
+        with suppress(FileExistsError), os_errors():
+            await self._vfs.mkdir(self._who, (await self._find(entry.parent)).ino, entry.name, stat.S_IMODE(entry.mode))
+
+    async def set_attributes(self, entry: Entry) -> None:
+        with os_errors():
+            inode = await self._find(entry.path)
+            if entry.xattrs and not inode.mode & stat.S_IWUSR:
+                await self._vfs.attributes.setattr(m.SetAttr(self._who, inode.ino, mode=inode.mode & 0o777 | 0o200))
+            await self._set_attributes(inode.ino, entry)
+
+    async def _set_attributes(self, ino: InodeId, entry: Entry) -> None:
+        for name in sorted(entry.xattrs, reverse=True):  # an access control list may take the right to set the others
+            await self._vfs.xattrs.set(self._who, ino, name, entry.xattrs[name])
+        if entry.owner is not None:
+            await self._vfs.attributes.setattr(m.SetAttr(self._who, ino, uid=entry.owner[0], gid=entry.owner[1]))
+        mode = None if entry.is_symlink else stat.S_IMODE(entry.mode)
+        await self._vfs.attributes.setattr(m.SetAttr(self._who, ino, mode=mode, mtime_ns=entry.mtime_ns))
+
+    async def remove(self, entry: Entry) -> None:
+        with suppress(FileNotFoundError), os_errors():
+            parent = (await self._find(entry.parent)).ino
+            await (self._vfs.rmdir if entry.is_dir else self._vfs.unlink)(self._who, parent, entry.name)
+
+
+def _take_inode(entry: Entry, inode: m.Inode) -> None:
+    entry.mode, entry.mtime_ns, entry.owner = inode.mode, inode.mtime_ns, (inode.uid, inode.gid)
+    entry.xattrs = inode.access_lists
+    if inode.is_file:
+        entry.size_bytes, entry.identity = inode.size_bytes, b"%d" % inode.ino if inode.nlink > 1 else b""
+
+
+def _is_plain(entry: Entry) -> bool:
+    """Whether the command that creates the file can carry all its attributes."""
+    return not entry.xattrs and not entry.mode & (stat.S_ISUID | stat.S_ISGID)
+
+
+async def _one_piece(entry: Entry) -> AsyncIterator[Buffer]:
+    assert entry.data is not None
+    yield entry.data

@@ -1,0 +1,167 @@
+"""Entry: one name of a tree, wherever that tree is; and what sources and targets of a copy can do."""
+
+import errno
+import secrets
+import stat
+from abc import abstractmethod
+from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Iterator, Sequence
+from typing import Final, Protocol
+
+import msgspec
+
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.limits import MIB, NAME_BYTES_MAX, PATH_BYTES_MAX
+from shoalfs.client.errors import try_each
+from shoalfs.mds.messages import ACL_NAMES
+
+SMALL_BYTES: Final = MIB  # files up to this size travel whole, many together
+PIECE_BYTES: Final = 4 * MIB  # of larger files
+PAGE_ENTRIES: Final = 256
+TEMPORARY_PREFIX: Final = b".shoal-sync-"
+
+_ZEROS: Final = bytes(PIECE_BYTES)
+
+Wanted = Callable[[bytes], bool]
+"""Whether a directory is to be listed."""
+
+
+class Entry(msgspec.Struct, array_like=True, gc=False):
+    """Unless there is a ``problem``, ``path`` is relative, and has no empty component, "." or "..". It may still lead
+    through a symlink that an earlier entry has made."""
+
+    path: bytes
+    mode: int  # as st_mode
+    size_bytes: int = 0  # of a regular file
+    mtime_ns: int = 0
+    owner: tuple[int, int] | None = None
+    link: bytes = b""  # of a symlink its target; of a regular file the path of an earlier name of the same file
+    xattrs: dict[bytes, bytes] = {}
+    identity: bytes = b""  # the same for all names of a file that has several
+    etag: str | None = None  # of an object
+    is_described: bool = True  # False: from a bucket's listing; type, mode and time are guesses until it is read
+    problem: str = ""  # why it cannot be copied
+    data: bytes | None = None  # all bytes of a small file, once they are read
+
+    @property
+    def is_dir(self) -> bool:
+        return stat.S_ISDIR(self.mode)
+
+    @property
+    def is_file(self) -> bool:
+        return stat.S_ISREG(self.mode)
+
+    @property
+    def is_symlink(self) -> bool:
+        return stat.S_ISLNK(self.mode)
+
+    @property
+    def is_hardlink(self) -> bool:
+        return self.is_file and bool(self.link)
+
+    @property
+    def parent(self) -> bytes:
+        return self.path.rpartition(b"/")[0]
+
+    @property
+    def name(self) -> bytes:
+        return self.path.rpartition(b"/")[2]
+
+    def fail(self, error: OSError) -> None:
+        self.problem = error.strerror or str(error)
+
+
+class Source(Protocol):
+    """Methods raise OSError. Those for many entries set the ``problem`` of each that fails instead."""
+
+    is_stream: bool = False  # a large file can be read only once, and only before the next page is requested
+
+    def scan(self, wanted: Wanted) -> AsyncGenerator[list[Entry], None]:
+        """All entries below the top, page by page, in any order."""
+
+    def read(self, entry: Entry) -> AsyncGenerator[Buffer, None]:
+        """Exactly the bytes of a regular file as it was listed."""
+
+    async def load(self, entries: Sequence[Entry]) -> None:
+        """Describe small files, and set their ``data``."""
+
+    async def describe(self, entries: Sequence[Entry]) -> None:
+        """Fetch what the listing does not have."""
+        assert all(entry.is_described for entry in entries)
+
+
+class Target(Source, Protocol):
+    """A file gets its name only when it is whole and durable, with its attributes."""
+
+    async def put_small(self, entries: Sequence[Entry], replaces: set[bytes]) -> None:
+        """Store symlinks, and files with ``data``. ``replaces``: those of their paths that exist."""
+
+    async def put_large(self, entry: Entry, pieces: AsyncIterable[Buffer]) -> None: ...
+
+    async def remove(self, entry: Entry) -> None:
+        """A directory must be empty."""
+
+    async def flush(self) -> None:
+        """Make all changes of names durable, unless each was when it returned."""
+        return
+
+
+class Filesystem(Target):
+    """A target with directories and hard links. It follows no symlink below its top."""
+
+    @abstractmethod
+    async def make_directory(self, entry: Entry) -> None:
+        """With the entry's mode; it may exist."""
+
+    @abstractmethod
+    async def put_link(self, entry: Entry) -> bool:
+        """Make a hard link. False: it exists already."""
+
+    @abstractmethod
+    async def set_attributes(self, entry: Entry) -> None: ...
+
+
+async def for_each(call: Callable[[Entry], Awaitable[object]], entries: Sequence[Entry]) -> None:
+    """Call concurrently, and record each failure in its entry."""
+    for entry, result in zip(entries, await try_each(call, entries), strict=True):
+        if isinstance(result, OSError):
+            entry.fail(result)
+
+
+def checked_path(name: bytes) -> bytes:
+    """The path of an entry for a name in an archive or a bucket; empty for the top. Raises OSError."""
+    parts = [part for part in name.split(b"/") if part not in (b"", b".")]
+    if name.startswith(b"/") or b".." in parts:
+        raise OSError(errno.EINVAL, "refused: the name leads outside of the target")
+    if b"\0" in name or len(name) > PATH_BYTES_MAX or any(len(part) > NAME_BYTES_MAX for part in parts):
+        raise OSError(errno.EINVAL, "refused: the name is too long, or has a NUL")
+    return b"/".join(parts)
+
+
+def check_attributes(entry: Entry) -> None:
+    """For an entry from an archive or a bucket. Raises OSError unless a filesystem can store it."""
+    is_in_range = abs(entry.mtime_ns) < 1 << 62 and all(0 <= one < 0xFFFF_FFFF for one in entry.owner or ())
+    if not is_in_range or b"\0" in b"".join((entry.link, *entry.xattrs)):
+        raise OSError(errno.EINVAL, "refused: its time, owner, link or attributes are invalid")
+
+
+def ancestors(path: bytes) -> Iterator[bytes]:
+    """The directories above, the nearest first, without the top."""
+    while path := path.rpartition(b"/")[0]:
+        yield path
+
+
+def is_copied(attribute: bytes) -> bool:
+    """Other namespaces hold privileges, or belong to one filesystem."""
+    return attribute.startswith(b"user.") or attribute in ACL_NAMES
+
+
+def is_hole(piece: Buffer) -> bool:
+    return _ZEROS.startswith(piece)
+
+
+def temporary_name() -> bytes:
+    return TEMPORARY_PREFIX + secrets.token_hex(8).encode()
+
+
+def changed_meanwhile() -> OSError:
+    return OSError(errno.EAGAIN, "it changed while it was copied")

@@ -1,0 +1,91 @@
+"""Ledger: what one run knows of each path, in a temporary SQLite file, so that its memory does not grow with the tree.
+
+Nothing outlasts the run: after an interruption the next one compares with the target again.
+"""
+
+import sqlite3
+from collections.abc import Iterable, Iterator
+from itertools import groupby, islice
+from typing import Final, Literal
+
+import msgspec
+
+from shoalfs.client.transfer.entries import PAGE_ENTRIES, Entry
+
+Postponed = Literal["link", "directory", "skipped directory", "leftover"]
+
+_SCHEMA: Final = """
+PRAGMA journal_mode = OFF;
+PRAGMA cache_size = -32768;
+-- What the target has, or will have. is_claimed: the source has it, or it must stay for another reason.
+CREATE TABLE target (path BLOB PRIMARY KEY, entry BLOB, is_claimed INTEGER) WITHOUT ROWID;
+CREATE TABLE postponed (kind TEXT, path BLOB, entry BLOB, PRIMARY KEY (kind, path)) WITHOUT ROWID;
+CREATE TABLE first_names (identity BLOB PRIMARY KEY, path BLOB) WITHOUT ROWID;
+CREATE TABLE marks (kind TEXT, path BLOB, PRIMARY KEY (kind, path)) WITHOUT ROWID;
+"""
+_decode: Final = msgspec.msgpack.Decoder(Entry).decode
+
+
+def _encode(entry: Entry) -> bytes:
+    return msgspec.msgpack.encode(entry if entry.data is None else msgspec.structs.replace(entry, data=None))
+
+
+class Ledger:
+    """Methods raise sqlite3.Error if the temporary directory is full."""
+
+    def __init__(self) -> None:
+        self._database = sqlite3.connect("")
+        self._database.executescript(_SCHEMA)
+        self._database.create_function("depth", 1, lambda path: path.count(b"/"))
+        self._run = self._database.execute
+
+    def close(self) -> None:
+        self._database.close()
+
+    def record(self, entries: Iterable[Entry], *, is_claimed: bool) -> None:
+        rows = [(entry.path, _encode(entry), is_claimed) for entry in entries]
+        self._database.executemany("REPLACE INTO target VALUES (?, ?, ?)", rows)
+
+    def find(self, path: bytes) -> tuple[Entry | None, bool]:
+        """What the target has there, and whether that is claimed."""
+        row = self._run("SELECT entry, is_claimed FROM target WHERE path = ?", (path,)).fetchone()
+        return (None, False) if row is None else (_decode(row[0]), bool(row[1]))
+
+    def forget(self, path: bytes) -> None:
+        self._run("DELETE FROM target WHERE path = ?", (path,))
+
+    def unclaimed(self, below: bytes = b"") -> Iterator[list[Entry]]:
+        """The deepest first. The entries of a page do not depend on each other."""
+        if not below:
+            return self._pages("target WHERE NOT is_claimed")
+        return self._pages("target WHERE NOT is_claimed AND path > ? AND path < ?", below + b"/", below + b"0")
+
+    def postpone(self, kind: Postponed, entry: Entry) -> None:
+        self._run("REPLACE INTO postponed VALUES (?, ?, ?)", (kind, entry.path, _encode(entry)))
+
+    def take(self, kind: Postponed, path: bytes) -> Entry | None:
+        row = self._run("SELECT entry FROM postponed WHERE kind = ? AND path = ?", (kind, path)).fetchone()
+        self._run("DELETE FROM postponed WHERE kind = ? AND path = ?", (kind, path))
+        return None if row is None else _decode(row[0])
+
+    def postponed(self, kind: Postponed) -> Iterator[list[Entry]]:
+        """In the order of :meth:`unclaimed`."""
+        return self._pages("postponed WHERE kind = ?", kind)
+
+    def first_name(self, entry: Entry) -> bytes:
+        """The path at which a file with several names was first met."""
+        self._run("INSERT OR IGNORE INTO first_names VALUES (?, ?)", (entry.identity, entry.path))
+        return bytes(self._run("SELECT path FROM first_names WHERE identity = ?", (entry.identity,)).fetchone()[0])
+
+    def mark(self, kind: Literal["changed", "kept", "failed"], paths: Iterable[bytes]) -> None:
+        self._database.executemany("REPLACE INTO marks VALUES (?, ?)", [(kind, path) for path in paths])
+
+    def is_marked(self, kind: Literal["changed", "kept", "failed"], path: bytes) -> bool:
+        return self._run("SELECT 1 FROM marks WHERE kind = ? AND path = ?", (kind, path)).fetchone() is not None
+
+    def _pages(self, rows: str, *values: object) -> Iterator[list[Entry]]:
+        """SQLite has sorted all rows before it returns the first, so the tables may change meanwhile."""
+        found = self._run(f"SELECT depth(path), entry FROM {rows} ORDER BY 1 DESC, path", values)  # noqa: S608 - of constants
+        for _, level in groupby(found, lambda row: row[0]):
+            while page := [_decode(row[1]) for row in islice(level, PAGE_ENTRIES)]:
+                yield page

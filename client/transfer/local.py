@@ -1,0 +1,264 @@
+"""LocalTree: a directory of this machine, as a source or a target. Its system calls run in threads.
+
+A file is written under a temporary name, synced, and renamed.
+"""
+
+import errno
+import os
+import stat
+import time
+from collections.abc import AsyncGenerator, AsyncIterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from itertools import groupby, islice
+from typing import Final
+
+from shoalfs.base.buffers import Buffer
+from shoalfs.client.mounted.file import read_all, write_all
+from shoalfs.client.mounted.system_calls import closed_after, in_thread, path_of, syncfs
+from shoalfs.client.transfer.entries import (
+    PAGE_ENTRIES,
+    PIECE_BYTES,
+    Entry,
+    Filesystem,
+    Wanted,
+    changed_meanwhile,
+    is_copied,
+    is_hole,
+    temporary_name,
+)
+
+_READ: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+_CREATE: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+
+
+class LocalTree(Filesystem):
+    def __init__(self, top: str) -> None:
+        self._top = os.fsencode(top)
+
+    @contextmanager
+    def _directory(self, path: bytes) -> Iterator[int]:
+        directory = os.open(self._top, os.O_PATH | os.O_DIRECTORY)
+        for name in filter(None, path.split(b"/")):
+            with closed_after(directory):
+                directory = os.open(name, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=directory)
+        with closed_after(directory):
+            yield directory
+
+    async def scan(self, wanted: Wanted) -> AsyncGenerator[list[Entry], None]:
+        entries = self._walk(wanted)
+        while page := await in_thread(lambda: list(islice(entries, PAGE_ENTRIES))):
+            yield page
+
+    def _walk(self, wanted: Wanted) -> Iterator[Entry]:
+        listings = [(b"", self._list(b""))]
+        while listings:
+            try:
+                entry = next(listings[-1][1], None)
+            except OSError as error:
+                if not listings[-1][0]:
+                    raise
+                entry = Entry(listings[-1][0], stat.S_IFDIR)
+                entry.fail(error)
+            if entry is None:
+                listings.pop()
+                continue
+            if entry.is_dir and not entry.problem and wanted(entry.path):
+                listings.append((entry.path, self._list(entry.path)))
+            yield entry
+
+    def _list(self, path: bytes) -> Iterator[Entry]:
+        with self._directory(path) as directory, os.scandir(os.fsencode(path_of(directory))) as listing:
+            for found in listing:
+                entry = Entry(path + b"/" + found.name if path else found.name, 0)
+                with _failing(entry):
+                    try:
+                        _describe(entry, found.path, os.lstat(found.name, dir_fd=directory))
+                    except FileNotFoundError:
+                        continue
+                yield entry
+
+    async def load(self, entries: Sequence[Entry]) -> None:
+        await in_thread(partial(self._load, entries))
+
+    def _load(self, entries: Sequence[Entry]) -> None:
+        for siblings in _by_parent(entries):
+            with _failing(*siblings), self._directory(siblings[0].parent) as directory:
+                for entry in siblings:
+                    with _failing(entry), closed_after(os.open(entry.name, _READ, dir_fd=directory)) as file:
+                        entry.data = _read_piece(file, entry, 0)
+
+    async def read(self, entry: Entry) -> AsyncGenerator[Buffer, None]:
+        def opened() -> int:
+            with self._directory(entry.parent) as directory:
+                return os.open(entry.name, _READ, dir_fd=directory)
+
+        with closed_after(await in_thread(opened)) as file:
+            for start in range(0, entry.size_bytes, PIECE_BYTES):
+                yield await in_thread(partial(_read_piece, file, entry, start))
+
+    async def put_small(self, entries: Sequence[Entry], replaces: set[bytes]) -> None:
+        await in_thread(partial(self._put_small, entries))
+
+    def _put_small(self, entries: Sequence[Entry]) -> None:
+        """All files are written before the first is synced, so that they share the filesystem's commits."""
+        for siblings in _by_parent(entries):
+            with _failing(*siblings), self._directory(siblings[0].parent) as directory:
+                named = [(entry, temporary_name()) for entry in siblings]
+                for step in (_write, _sync, _rename):
+                    for entry, name in named:
+                        if not entry.problem:
+                            with _failing(entry), _removed_on_failure(directory, name):
+                                step(directory, name, entry)
+
+    async def put_large(self, entry: Entry, pieces: AsyncIterable[Buffer]) -> None:
+        with ExitStack() as stack:
+            directory = await in_thread(lambda: stack.enter_context(self._directory(entry.parent)))
+            name, offset = temporary_name(), 0
+            stack.enter_context(_removed_on_failure(directory, name))
+            file = await in_thread(lambda: os.open(name, _CREATE, 0o600, dir_fd=directory))
+            stack.callback(os.close, file)
+            async for piece in pieces:
+                if not is_hole(piece):
+                    await in_thread(partial(write_all, file, offset, piece))
+                offset += len(piece)
+
+            def finish() -> None:
+                os.ftruncate(file, offset)
+                _set_attributes(file, entry)
+                os.fsync(file)
+                _rename(directory, name, entry)
+
+            await in_thread(finish)
+
+    async def make_directory(self, entry: Entry) -> None:
+        def make() -> None:
+            with self._directory(entry.parent) as directory, suppress(FileExistsError):
+                os.mkdir(entry.name, stat.S_IMODE(entry.mode), dir_fd=directory)
+
+        await in_thread(make)
+
+    async def put_link(self, entry: Entry) -> bool:
+        def link() -> bool:
+            (above, _, first), name = entry.link.rpartition(b"/"), temporary_name()
+            with self._directory(above) as source, self._directory(entry.parent) as directory:
+                with suppress(FileNotFoundError):
+                    if os.path.samestat(os.lstat(first, dir_fd=source), os.lstat(entry.name, dir_fd=directory)):
+                        return False
+                with _removed_on_failure(directory, name):
+                    os.link(first, name, src_dir_fd=source, dst_dir_fd=directory, follow_symlinks=False)
+                    _rename(directory, name, entry)
+            return True
+
+        return await in_thread(link)
+
+    async def set_attributes(self, entry: Entry) -> None:
+        def change() -> None:
+            with self._directory(entry.parent) as directory:
+                file = os.open(entry.name, _READ, dir_fd=directory)
+            with closed_after(file):
+                if entry.xattrs:
+                    os.chmod(file, stat.S_IMODE(entry.mode) & 0o777 | stat.S_IWUSR)
+                _set_attributes(file, entry)
+
+        await in_thread(change)
+
+    async def remove(self, entry: Entry) -> None:
+        def remove() -> None:
+            with suppress(FileNotFoundError), self._directory(entry.parent) as directory:
+                (os.rmdir if entry.is_dir else os.unlink)(entry.name, dir_fd=directory)
+
+        await in_thread(remove)
+
+    async def flush(self) -> None:
+        """syncfs(2) does not reach a mount of shoalfs, where any fsync covers all earlier changes of names."""
+
+        def flush() -> None:
+            with closed_after(os.open(self._top, os.O_RDONLY)) as top:
+                os.fsync(top)
+                syncfs(top)
+
+        await in_thread(flush)
+
+
+def _by_parent(entries: Sequence[Entry]) -> Iterator[list[Entry]]:
+    return (list(siblings) for _, siblings in groupby(entries, lambda entry: entry.parent))
+
+
+@contextmanager
+def _failing(*entries: Entry) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        for entry in entries:
+            entry.fail(error)
+
+
+@contextmanager
+def _removed_on_failure(directory: int, name: bytes) -> Iterator[None]:
+    try:
+        yield
+    except BaseException:
+        with suppress(OSError):  # the next run removes it
+            os.unlink(name, dir_fd=directory)
+        raise
+
+
+def _describe(entry: Entry, path: bytes, found: os.stat_result) -> None:
+    entry.mode, entry.mtime_ns, entry.owner = found.st_mode, found.st_mtime_ns, (found.st_uid, found.st_gid)
+    if entry.is_symlink:
+        entry.link = os.readlink(path)
+        return
+    if entry.is_file:
+        entry.size_bytes = found.st_size
+        entry.identity = b"%d:%d" % (found.st_dev, found.st_ino) if found.st_nlink > 1 else b""
+    try:
+        names = map(os.fsencode, os.listxattr(path, follow_symlinks=False))
+        entry.xattrs = {name: os.getxattr(path, name, follow_symlinks=False) for name in names if is_copied(name)}
+    except OSError as error:
+        if error.errno != errno.EOPNOTSUPP:
+            raise
+
+
+def _read_piece(file: int, entry: Entry, start: int) -> bytes:
+    size_bytes = min(PIECE_BYTES, entry.size_bytes - start)
+    data, now = read_all(file, start, size_bytes), os.fstat(file)
+    if (len(data), now.st_size, now.st_mtime_ns) != (size_bytes, entry.size_bytes, entry.mtime_ns):
+        raise changed_meanwhile()
+    return data
+
+
+def _write(directory: int, name: bytes, entry: Entry) -> None:
+    if entry.is_symlink:
+        os.symlink(entry.link, name, dir_fd=directory)
+        if entry.owner is not None:
+            os.chown(name, *entry.owner, dir_fd=directory, follow_symlinks=False)
+        os.utime(name, ns=(time.time_ns(), entry.mtime_ns), dir_fd=directory, follow_symlinks=False)
+        return
+    assert entry.data is not None
+    with closed_after(os.open(name, _CREATE, 0o600, dir_fd=directory)) as file:
+        write_all(file, 0, entry.data)
+        _set_attributes(file, entry)
+        if not entry.mode & stat.S_IRUSR:  # it cannot be opened again
+            os.fsync(file)
+
+
+def _sync(directory: int, name: bytes, entry: Entry) -> None:
+    if entry.is_file and entry.mode & stat.S_IRUSR:
+        with closed_after(os.open(name, _READ, dir_fd=directory)) as file:
+            os.fsync(file)
+            if os.fstat(file).st_size != entry.size_bytes:
+                raise OSError(errno.EIO, "the filesystem has not stored all of it")
+
+
+def _rename(directory: int, name: bytes, entry: Entry) -> None:
+    os.rename(name, entry.name, src_dir_fd=directory, dst_dir_fd=directory)
+
+
+def _set_attributes(file: int, entry: Entry) -> None:
+    for name in sorted(entry.xattrs, reverse=True):  # an access control list may take the right to set the others
+        os.setxattr(file, name, entry.xattrs[name])
+    if entry.owner is not None:
+        os.chown(file, *entry.owner)
+    os.chmod(file, stat.S_IMODE(entry.mode))
+    os.utime(file, ns=(time.time_ns(), entry.mtime_ns))

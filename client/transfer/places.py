@@ -1,0 +1,119 @@
+"""What the arguments of `shoal sync` mean: opens the source and the target that they name."""
+
+import os
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from shoalfs.base.errors import UserError
+from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.client.adapters.clients import client_path
+from shoalfs.client.client import AsyncClient
+from shoalfs.client.connect import connect_async
+from shoalfs.client.errors import os_errors
+from shoalfs.client.mounted.client import MountClient, local_path
+from shoalfs.client.transfer.archive import Archives
+from shoalfs.client.transfer.bucket import SCHEMES, BucketTree
+from shoalfs.client.transfer.cluster import ClusterTree
+from shoalfs.client.transfer.entries import Source, Target
+from shoalfs.client.transfer.local import LocalTree
+from shoalfs.client.transfer.report import Options
+from shoalfs.host import mountinfo
+
+
+@dataclass(frozen=True)
+class Access:
+    """How to reach the cluster of ``shoal://``, as for :func:`shoalfs.connect`, and buckets."""
+
+    cluster: str | Sequence[str] | None = None
+    config: str | None = None
+    state: str | None = None
+    endpoint: str = ""
+    region: str = ""
+    credentials_file: str = ""
+
+
+class _Place(NamedTuple):
+    """``names``: the same for two ways to one directory, and longer for one below it. ``client`` has ``path``."""
+
+    tree: Target
+    names: set[str]
+    path: str = ""
+    client: AsyncClient | None = None
+
+
+@asynccontextmanager
+async def opened(
+    sources: Sequence[str], source_access: Access, target: str, target_access: Access, options: Options
+) -> AsyncIterator[tuple[Source, Target]]:
+    """Creates the target's directory. Raises UserError and OSError."""
+    if target == "-" or _is_archive(target):
+        raise UserError(f"sync: {target}: the target must be a directory or a bucket")
+    async with AsyncExitStack() as stack:
+        source: Source
+        if all(map(_is_archive, sources)):
+            source, names = (
+                Archives(sources),
+                {_local_name(path) for path in sources if path != "-" and options.deletes},
+            )
+        elif len(sources) == 1:
+            source, names, path, client = await _open(stack, sources[0], source_access)
+            if path:
+                await client.stat(f"{path}/") if client else os.stat(path)
+        else:
+            other = next(text for text in sources if not _is_archive(text))
+            raise UserError(f"sync: {other}: not a file: name one directory or bucket, or only tar archives")
+        place = await _open(stack, target, target_access)
+        if any(one.startswith(other) or other.startswith(one) for one in names for other in place.names):
+            raise UserError(f"sync: {target}: it is in the source, or the source is in it: choose another target")
+        if not options.is_dry and place.path:
+            await place.client.makedirs(place.path) if place.client else os.makedirs(place.path, exist_ok=True)
+        yield source, place.tree
+
+
+def _is_archive(text: str) -> bool:
+    return text == "-" or (os.path.exists(text) and not os.path.isdir(text))
+
+
+def _local_name(path: str) -> str:
+    return os.path.join(os.path.realpath(path), "")
+
+
+async def _open(stack: AsyncExitStack, text: str, access: Access) -> _Place:
+    if text.startswith(SCHEMES):
+        endpoint = access.endpoint
+        if text.startswith("s3:"):
+            endpoint = endpoint or os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL", "")
+        bucket = BucketTree(text, endpoint=endpoint, region=access.region, credentials_file=access.credentials_file)
+        return _Place(bucket, {f"{text.rstrip('/')}/"})
+    names = set[str]()
+    if text.startswith("shoal://"):
+        path = "/" + client_path(text).strip("/")
+        connecting = connect_async(access.cluster, config=access.config, state=access.state, label="sync")
+    elif "://" in text or not text:
+        raise UserError(f"sync: {text.partition(':')[0]!r}: expected a path, or shoal://, s3://, gs:// or az://")
+    else:
+        names = {real := _local_name(text)}
+        mount = mountinfo.mount_of(real, mountinfo.mounts())
+        if mount is None or not mount.is_shoal or mount.is_read_only:
+            return _Place(LocalTree(text), names, text)
+        path = real.removeprefix(mount.point)
+        connecting = connect_async(mount.point, label="sync")
+    client = await stack.enter_async_context(connecting)
+    if isinstance(client, MountClient):
+        path = local_path(client, path)
+        return _Place(LocalTree(path), {_local_name(path)}, path)
+    return _Place(ClusterTree(client, path), {*names, await _cluster_name(client, path)}, path, client)
+
+
+async def _cluster_name(client: AsyncClient, path: str) -> str:
+    """The cluster, the numbers of the directories from its root as far as they exist, and then the other names."""
+    if not await client.exists(path):
+        above, name = os.path.split(path.rstrip("/"))
+        return f"{await _cluster_name(client, above)}+{name}/"
+    numbers = [InodeId((await client.stat(path)).ino)]
+    with os_errors(path):
+        while numbers[-1] != ROOT_INODE:
+            numbers.append((await client.shared.vfs.attributes.getattr(numbers[-1])).parent)
+    return client.shared.metadata.map.cluster_id.hex() + "".join(f"{number}/" for number in reversed(numbers))

@@ -1,0 +1,61 @@
+"""The options of one run of `shoal sync`, and what it has done."""
+
+import os
+import stat
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final, Literal
+
+from shoalfs.client.transfer.entries import Entry
+from shoalfs.client.transfer.selection import Selection
+
+FAILURES_KEPT_MAX: Final = 1_000
+
+Action = Literal["copied", "updated", "unchanged", "deleted"]
+
+
+@dataclass(frozen=True)
+class Options:
+    """``umask``: for directories that the source does not list. ``jobs``: large files, or batches of small ones, that
+    are under way at a time."""
+
+    selection: Selection = field(default_factory=Selection)
+    deletes: bool = False
+    is_dry: bool = False
+    verifies: bool = False
+    keeps_owners: bool = False
+    bytes_per_s: int = 0
+    jobs: int = 8
+    umask: int = 0o022
+
+    def restrict(self, entry: Entry) -> None:
+        """Drop the attributes that are not copied. Set-id bits would give away the rights of the user who copies."""
+        if entry.is_symlink:
+            entry.mode, entry.xattrs = stat.S_IFLNK | 0o777, {}
+        if not self.keeps_owners:
+            entry.owner = None
+        if entry.owner is None and not entry.is_dir:
+            entry.mode &= ~(stat.S_ISUID | stat.S_ISGID)
+
+
+@dataclass
+class Report:
+    """``on_entry`` is called with each action, or "failed". ``on_bytes`` with each amount that was copied."""
+
+    on_entry: Callable[[str, Entry], None] = lambda action, entry: None
+    on_bytes: Callable[[int], None] = lambda size_bytes: None
+    counts: dict[str, int] = field(
+        default_factory=lambda: dict.fromkeys(
+            ("copied", "copied_bytes", "updated", "unchanged", "deleted", "failed"), 0
+        )
+    )
+    failures: list[tuple[str, str]] = field(default_factory=list)
+
+    def note(self, action: Action, entry: Entry) -> None:
+        outcome = "failed" if entry.problem else action
+        self.counts[outcome] += 1
+        if outcome == "copied" and not entry.link:
+            self.counts["copied_bytes"] += entry.size_bytes
+        if entry.problem and len(self.failures) < FAILURES_KEPT_MAX:
+            self.failures.append((os.fsdecode(entry.path), entry.problem))
+        self.on_entry(outcome, entry)

@@ -1,0 +1,298 @@
+"""Makes a target like a source: which names to create, replace and remove, and in which order.
+
+1. List the target into the ledger.
+2. For each page of the source: create its directories, and hand its files to concurrent jobs (`copier.py`).
+3. Make hard links.
+4. Remove temporary files of killed runs. If asked to, and nothing has failed, remove what the source lacks.
+5. Give directories their attributes, the deepest first.
+"""
+
+import errno
+import sqlite3
+import stat
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import aclosing, closing, suppress
+from itertools import groupby
+
+import trio
+from msgspec.structs import replace
+
+from shoalfs.base.errors import leaves
+from shoalfs.client.transfer.copier import Copier, Pair, batches, has_attributes
+from shoalfs.client.transfer.entries import (
+    PAGE_ENTRIES,
+    SMALL_BYTES,
+    TEMPORARY_PREFIX,
+    Entry,
+    Filesystem,
+    Source,
+    Target,
+    ancestors,
+    for_each,
+)
+from shoalfs.client.transfer.ledger import Ledger
+from shoalfs.client.transfer.report import FAILURES_KEPT_MAX, Action, Options, Report
+
+
+async def sync(source: Source, target: Target, options: Options, report: Report) -> None:
+    """Failures of single entries are in the report. Raises OSError if the run cannot go on."""
+    try:
+        with closing(Ledger()) as ledger:
+            await _Run(source, target, options, report, ledger).run()
+    except* sqlite3.OperationalError as errors:
+        text = f"cannot keep the list of files ({next(leaves(errors))}): set TMPDIR to a directory with more space"
+        raise OSError(errno.ENOSPC, text) from errors
+
+
+class _Run:
+    def __init__(self, source: Source, target: Target, options: Options, report: Report, ledger: Ledger) -> None:
+        self._source = source
+        self._target = target
+        self._filesystem = target if isinstance(target, Filesystem) else None
+        self._options = options
+        self._report = report
+        self._ledger = ledger
+        self._copier = Copier(source, target, options, report)
+        self._slots = trio.Semaphore(options.jobs)
+        # Planned, and not begun.
+        self._directories: list[Entry] = []
+        self._files: list[Pair] = []
+        self._last_parent = b""
+        self._listed = 0
+        self._failed_in_a_row = 0
+        self._fatal: OSError | None = None
+
+    async def run(self) -> None:
+        with suppress(FileNotFoundError):  # a dry run does not create the top
+            await self._list_target()
+        async with trio.open_nursery() as self._jobs:
+            try:
+                await self._copy()
+            except OSError as error:
+                self._fatal = error
+        if self._fatal is not None:
+            raise self._fatal
+        await self._make_links()
+        await self._clean_up()
+        if self._filesystem is not None:
+            for page in self._ledger.postponed("directory"):
+                changed = [entry for entry in page if self._ledger.is_marked("changed", entry.path)]
+                await self._change(self._filesystem.set_attributes, changed)
+        if not self._options.is_dry:
+            await self._target.flush()
+
+    async def _list_target(self) -> None:
+        selection = self._options.selection
+        async with aclosing(self._target.scan(selection.enters)) as pages:
+            async for page in pages:
+                recorded = []
+                for entry in page:
+                    if entry.name.startswith(TEMPORARY_PREFIX) and not entry.is_dir:
+                        self._ledger.postpone("leftover", entry)
+                    elif self._filesystem is not None or not entry.is_dir:
+                        recorded.append(entry)
+                self._ledger.record(recorded, is_claimed=False)
+                self._report.on_bytes(0)
+
+    # --- planning ----------------------------------------------------------------------------------------------------
+
+    async def _copy(self) -> None:
+        selection = self._options.selection
+        async with aclosing(self._source.scan(selection.enters)) as pages:
+            async for page in pages:
+                self._listed += len(page)
+                for entry in page:
+                    if entry.name.startswith(TEMPORARY_PREFIX) or not selection.enters(entry.path):
+                        continue
+                    if not entry.problem and selection.takes(entry):
+                        try:
+                            await self._plan(entry)
+                        except OSError as error:
+                            entry.fail(error)
+                    elif entry.is_dir and not entry.problem:
+                        self._ledger.postpone("skipped directory", entry)
+                    if entry.problem:
+                        self._note("copied", [entry])
+                if self._source.is_stream or len(self._files) + len(self._directories) >= PAGE_ENTRIES:
+                    await self._start()
+        await self._start()
+        if not self._listed and (self._options.deletes or not isinstance(self._source, Filesystem)):
+            raise OSError(errno.ENOENT, "the source is empty, so nothing was changed: check its path")
+
+    async def _plan(self, entry: Entry) -> None:
+        if not (entry.is_file or entry.is_dir or entry.is_symlink):
+            raise OSError(errno.EOPNOTSUPP, "devices, fifos and sockets are not copied: exclude it")
+        if self._filesystem is None and entry.is_hardlink:
+            raise OSError(errno.EOPNOTSUPP, "a bucket has no hard links: pack it with tar --hard-dereference")
+        if self._filesystem is not None and entry.parent != self._last_parent:
+            await self._plan_parents(entry.path)
+            self._last_parent = entry.parent
+        if not entry.is_dir:
+            await self._plan_file(entry)
+        elif self._filesystem is not None:
+            await self._plan_directory(entry.path, entry)
+
+    async def _plan_parents(self, path: bytes) -> None:
+        missing = []
+        for above in ancestors(path):
+            old, is_claimed = self._ledger.find(above)
+            if is_claimed and old is not None and old.is_dir:
+                break
+            missing.append(above)
+        for above in reversed(missing):
+            await self._plan_directory(above, self._ledger.take("skipped directory", above))
+
+    async def _plan_directory(self, path: bytes, listed: Entry | None) -> None:
+        """``listed``: its entry, if the source has one. Until step 5 its owner may write to it."""
+        old, is_claimed = self._ledger.find(path)
+        if old is not None and not old.is_dir:
+            if is_claimed:
+                raise OSError(errno.ENOTDIR, "refused: the source has a symlink or a file in place of its directory")
+            await self._make_way(old)
+            old = None
+        if old is not None and old.problem:
+            raise OSError(errno.EIO, f"in the target: {old.problem}")
+        if old is None:
+            old = Entry(path, (listed.mode if listed else stat.S_IFDIR | 0o777 & ~self._options.umask) | stat.S_IRWXU)
+            self._directories.append(old)
+            self._ledger.mark("changed", [path, old.parent])
+        elif listed is not None:
+            await self._open_up([old])
+        self._ledger.record([old], is_claimed=True)
+        if listed is not None:
+            self._options.restrict(listed)
+            self._ledger.postpone("directory", listed)
+            if old.mtime_ns != listed.mtime_ns or not has_attributes(old, listed):
+                self._ledger.mark("changed", [path])
+
+    async def _plan_file(self, entry: Entry) -> None:
+        if entry.is_hardlink and entry.link == entry.path:  # tar was given the file twice
+            return
+        old, is_claimed = self._ledger.find(entry.path)
+        if old is not None and old.is_dir:
+            if is_claimed:
+                raise OSError(errno.EISDIR, "the source also has a directory of this name")
+            await self._make_way(old)
+            old = None
+        elif old is not None and is_claimed:  # an archive has the name again, and the later one counts
+            await self._finish_jobs()
+            await self._make_links()
+            old.problem = "superseded"
+        if entry.identity and self._filesystem is not None and (first := self._ledger.first_name(entry)) != entry.path:
+            entry.link = first
+        if entry.is_hardlink:
+            linked, is_claimed = self._ledger.find(entry.link)
+            if linked is None or linked.is_dir or not is_claimed:
+                raise OSError(errno.ENOENT, "a hard link to a file that is not copied")
+            entry.link = linked.link if linked.is_hardlink else entry.link
+            entry.identity = old.identity if old else b""
+            self._ledger.postpone("link", entry)
+        else:
+            self._files.append((entry, old))
+        self._ledger.record([entry], is_claimed=True)
+
+    async def _make_way(self, old: Entry) -> None:
+        if not self._options.deletes:
+            kinds = "a directory in place of this file" if old.is_dir else "a symlink or a file in place of a directory"
+            raise OSError(errno.EEXIST, f"the target has {kinds}: remove it, or use --delete")
+        await self._open_up([old])
+        await self._delete_below(old.path)
+        if not self._options.is_dry:
+            await self._target.remove(old)
+        self._note("deleted", [old])
+
+    # --- doing -------------------------------------------------------------------------------------------------------
+
+    async def _start(self) -> None:
+        """Begin all that is planned."""
+        directories, files, self._directories, self._files = self._directories, self._files, [], []
+        for _, level in groupby(sorted(directories, key=_depth), _depth):
+            assert self._filesystem is not None
+            await self._change(self._filesystem.make_directory, list(level))
+        for batch in batches(files):
+            if self._fatal is not None:
+                raise self._fatal
+            await self._slots.acquire()
+            if self._source.is_stream and batch[0][0].size_bytes > SMALL_BYTES:
+                await self._job(batch)
+            else:
+                self._jobs.start_soon(self._job, batch)
+
+    async def _job(self, batch: Sequence[Pair]) -> None:
+        try:
+            for action, entries in (await self._copier.run(batch)).items():
+                self._note(action, entries)
+        except OSError as error:
+            self._fatal = error
+        finally:
+            self._slots.release()
+        self._failed_in_a_row = self._failed_in_a_row + len(batch) if all(new.problem for new, _ in batch) else 0
+        if self._failed_in_a_row >= FAILURES_KEPT_MAX:
+            self._fatal = OSError(errno.EIO, f"stopped, because {FAILURES_KEPT_MAX} files in a row have failed")
+
+    async def _finish_jobs(self) -> None:
+        await self._start()
+        for _ in range(self._options.jobs):
+            await self._slots.acquire()
+        for _ in range(self._options.jobs):
+            self._slots.release()
+
+    async def _make_links(self) -> None:
+        for page in self._ledger.postponed("link"):
+            await for_each(self._link, page)
+            self._note("copied", [entry for entry in page if entry.problem])
+
+    async def _link(self, entry: Entry) -> None:
+        assert self._filesystem is not None
+        self._ledger.take("link", entry.path)
+        if self._ledger.is_marked("failed", entry.link):
+            raise OSError(errno.ENOENT, "a hard link to a file that has failed")
+        is_new = not entry.identity if self._options.is_dry else await self._filesystem.put_link(entry)
+        self._note("copied" if is_new else "unchanged", [entry])
+
+    async def _clean_up(self) -> None:
+        for page in self._ledger.postponed("leftover"):
+            await self._change(self._target.remove, page)
+            self._ledger.mark("changed", {entry.parent for entry in page})
+        if self._options.deletes and not self._report.counts["failed"]:
+            await self._delete_below(b"")
+
+    async def _delete_below(self, path: bytes) -> None:
+        """What is not selected stays, with the directories above it."""
+        for page in self._ledger.unclaimed(path):
+            await self._open_up([entry for entry in page if self._options.selection.takes(entry)])
+        for page in self._ledger.unclaimed(path):
+            going = []
+            for entry in page:
+                if self._options.selection.takes(entry) and not self._ledger.is_marked("kept", entry.path):
+                    going.append(replace(entry, problem=""))
+                    self._ledger.forget(entry.path)
+                else:
+                    self._ledger.mark("kept", [entry.parent])
+            await self._change(self._target.remove, going)
+            self._note("deleted", [entry for entry in going if not entry.problem])
+
+    async def _open_up(self, entries: Sequence[Entry]) -> None:
+        """Let the owner write to those that are read-only directories."""
+        closed = [one for one in entries if one.is_dir and not one.mode & stat.S_IWUSR and not one.problem]
+        if closed and self._filesystem is not None:
+            opened = [Entry(one.path, one.mode | stat.S_IWUSR, mtime_ns=one.mtime_ns) for one in closed]
+            await self._change(self._filesystem.set_attributes, opened)
+            self._ledger.mark("changed", [one.path for one in closed])
+
+    async def _change(self, call: Callable[[Entry], Awaitable[None]], entries: Sequence[Entry]) -> None:
+        """Only failures are reported."""
+        if not self._options.is_dry:
+            await for_each(call, entries)
+            self._note("updated", [entry for entry in entries if entry.problem])
+
+    def _note(self, action: Action, entries: Sequence[Entry]) -> None:
+        for entry in entries:
+            self._report.note(action, entry)
+        self._ledger.mark("failed", [entry.path for entry in entries if entry.problem])
+        if action != "unchanged":
+            self._ledger.mark("changed", {entry.parent for entry in entries})
+
+
+def _depth(entry: Entry) -> int:
+    return entry.path.count(b"/")
