@@ -10,6 +10,7 @@ import math
 import os
 import stat
 import time
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -112,6 +113,7 @@ def cut_many(wanted: Sequence[Wanted], reply: ChunksRead, payload: memoryview) -
 class NodeCache:
     def __init__(self, paths: CachePaths, network: Network, permits: Permits) -> None:
         self.chunks, self.address = paths.chunks, paths.address
+        self.missed_bytes: Counter[TargetId] = Counter()  # returned, but fetched by the server first
         self._paths = paths
         self._network = network
         self._permits = permits
@@ -138,6 +140,7 @@ class NodeCache:
             else:
                 came = Blocks(payload, body.block_hashes)
                 blocks = came if came.are_of(wanted, start, stop) else None
+                self.missed_bytes[target] += 0 if blocks is None else length_bytes
         return None if blocks is None else blocks.data[offset_bytes - start :][:length_bytes].toreadonly()
 
     async def get_many(self, target: TargetId, wanted: Sequence[Wanted]) -> list[memoryview | None]:
@@ -152,7 +155,9 @@ class NodeCache:
             except (ShoalError, UserError) as error:
                 self._failed(error)
             else:
-                came = iter(cut_many(missing, *reply))
+                fetched = cut_many(missing, *reply)
+                self.missed_bytes[target] += sum(len(blocks.data) for blocks in fetched if blocks)
+                came = iter(fetched)
                 found = [blocks or next(came) for blocks in found]
         return [None if blocks is None else blocks.data for blocks in found]
 

@@ -16,7 +16,7 @@ from shoalfs.cli.options import ConfigOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.cli.profile import job
 from shoalfs.cli.profile import mount as profiling
-from shoalfs.host import mountinfo
+from shoalfs.host import mountinfo, mountpoint
 from shoalfs.host.connection import locate
 from shoalfs.process.progress import say
 
@@ -60,8 +60,7 @@ def profile(
         raise typer.BadParameter("expected a number", param_hint="--seconds")
     mounts = mountinfo.mounts()
     if command := context.meta.get(_JOB):
-        chosen = [one for one in mounts if one.is_shoal] if mnt is None else [locate_path(mnt, mounts)[0]]
-        report = trio.run(job.run, command, chosen)
+        report = trio.run(job.run, command, _watched(mnt, mounts))
         if output is Format.JSON:
             print_json(report)
         else:
@@ -75,3 +74,12 @@ def profile(
     on_begin = partial(say, f"profiling {mount.point} for {seconds:g} s, or until Ctrl-C")
     report = trio.run(profiling.run, mount, locate(None, config, None, mount), seconds, on_begin)
     (print_json if output is Format.JSON else profiling.show)(report)
+
+
+def _watched(path: str | None, mounts: list[mountinfo.Mount]) -> list[mountinfo.Mount]:
+    """Without a path: the mounts and data sets that this user can enter."""
+    if path is None:
+        shared = [one for one in mounts if one.owner in (None, os.geteuid()) or "allow_other" in one.options]
+        return [one for one in shared if one.is_shoal or one.dataset]
+    found = mountinfo.mount_of(mountpoint.absolute(path), mounts)
+    return [found if found is not None and found.dataset else locate_path(path, mounts)[0]]

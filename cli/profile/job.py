@@ -6,9 +6,12 @@ Once the job runs, no failure of the profile ends it.
 import os
 import secrets
 import signal
+import socket
+import struct
 import subprocess
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import closing, suppress
 from typing import Any, Final
 
 import msgspec
@@ -18,12 +21,13 @@ from shoalfs.base.errors import UserError
 from shoalfs.cli.profile import threads, verdict
 from shoalfs.cli.profile.mount import read_attribute
 from shoalfs.cli.readable import size
-from shoalfs.fs.base.profile import END, JOB, LAST, Profile
+from shoalfs.fs.base.profile import END, JOB, LAST, Profile, socket_name
 from shoalfs.host.mountinfo import Mount
 from shoalfs.process import umask
 
 _POLL_S: Final = 1.0
 _ANSWER_S: Final = 10.0
+_ANSWER_BYTES_MAX: Final = 65_536
 _SAMPLE_S: Final = 0.01
 _SAMPLING_SHARE: Final = 0.03  # of one core, at most: a job with many threads is sampled less often
 _FILES_SHOWN: Final = 5
@@ -43,6 +47,7 @@ class _Mounts:
 
     def __init__(self) -> None:
         self._name = JOB + secrets.token_hex(8).encode()
+        self._links: dict[Mount, trio.socket.SocketType] = {}  # of mounted data sets
         self.profiles: dict[Mount, Profile] = {}
         self.troubles: dict[Mount, str] = {}
 
@@ -65,8 +70,11 @@ class _Mounts:
 
     async def _read(self, mount: Mount, suffix: bytes) -> None:
         try:
-            profile = msgspec.json.decode(await read_attribute(mount.point, self._name + suffix), type=Profile)
-            if suffix == LAST:
+            answer = await (
+                self._ask_socket(mount) if mount.dataset else read_attribute(mount.point, self._name + suffix)
+            )
+            profile = msgspec.json.decode(answer, type=Profile)
+            if suffix == LAST and not mount.dataset:
                 await read_attribute(mount.point, self._name + END)
         except UserError as error:
             self.troubles[mount] = str(error).removeprefix("profile: ")
@@ -77,15 +85,34 @@ class _Mounts:
                 self.troubles[mount] = f"{mount.point}: its profile began again, after a pause or a restart"
             self.profiles[mount] = profile
 
+    async def _ask_socket(self, mount: Mount) -> bytes:
+        """Any user could take the socket's name, so only root is believed."""
+        with suppress(OSError):
+            if (link := self._links.get(mount)) is None:
+                link = self._links[mount] = trio.socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+                await link.connect(socket_name(mount.point))
+            _, uid, _ = struct.unpack("iII", link.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+            if uid == 0 and await link.send(b"?") and (answer := await link.recv(_ANSWER_BYTES_MAX)):
+                return answer
+        raise UserError(f"{mount.point}: the process of this data set cannot be asked from here: see `shoal ui`")
+
+    def close(self) -> None:
+        for link in self._links.values():
+            link.close()
+
 
 async def run(command: Sequence[str], mounts: Sequence[Mount]) -> dict[str, Any]:
     """The report, with the job's ``exit_code`` as a shell has it. Raises UserError if the job was not started."""
     if not threads.is_supported():
         raise UserError("profile: this kernel does not show what threads wait for: use `shoal profile MNT`")
-    watched = _Mounts()
-    widest_last = sorted(mounts, key=lambda mount: -len(mount.root))  # bind mounts share one process
-    await watched.read_all(list({mount.device: mount for mount in widest_last if mount.is_shoal}.values()))
-    if not watched.profiles:
+    with closing(_Mounts()) as watched:
+        return await _run(command, mounts, watched)
+
+
+async def _run(command: Sequence[str], mounts: Sequence[Mount], watched: _Mounts) -> dict[str, Any]:
+    widest_last = sorted(mounts, key=lambda mount: len(mount.root))[::-1]  # bind mounts share one process
+    await watched.read_all(list({mount.device: mount for mount in widest_last}.values()))
+    if not watched.profiles and not any(mount.dataset for mount in mounts):
         why = "; ".join(watched.troubles.values()) or "this machine has no mount of shoalfs: run it where the job reads"
         raise UserError(f"profile: {why}")
     try:
@@ -98,7 +125,7 @@ async def run(command: Sequence[str], mounts: Sequence[Mount]) -> dict[str, Any]
     finally:
         await watched.read_all(list(watched.profiles), LAST)
     ending = {"exit_code": code if code >= 0 else 128 - code, "troubles": list(watched.troubles.values())}
-    return verdict.report(waits, watched.profiles) | ending
+    return verdict.report(waits, watched.profiles, is_complete=not watched.troubles) | ending
 
 
 def _start(command: Sequence[str]) -> "subprocess.Popen[bytes]":

@@ -7,17 +7,20 @@ caused readahead. The kernel function in which a thread sleeps says so (``wchan`
 import enum
 import os
 import re
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
+from heapq import nlargest
+from operator import itemgetter
 from typing import Final
 
 from shoalfs.cli.profile.verdict import Waits
+from shoalfs.fs.base.profile import FILES_KEPT
 from shoalfs.host.mountinfo import Mount
 
 _FOR_ANSWER: Final = re.compile(rb"request_wait_answer|_*fuse_(?!dev)|erofs_|d_alloc_parallel")
 _FOR_PAGE: Final = re.compile(rb"folio|wait_on_page|lock_page|filemap_")
-_UNREADABLE: Final = (FileNotFoundError, ProcessLookupError, PermissionError)  # it has ended, or is another user's
 _KNOWN_S: Final = 1.0  # for so long the command line and the mapped files of a process are remembered
 
 
@@ -43,6 +46,8 @@ class Sampler:
         self._began_s = self._last_s = self._known_s = now_s
         self._lost_s = self._any_s = self._all_s = 0.0
         self._asleep: dict[int, State] = {}  # how each thread was last seen asleep
+        self._frozen = tuple(os.fsencode(mount.point) + b"/" for mount in mounts if mount.dataset)
+        self._frozen_s = defaultdict[str, float](float)  # by path; their mount sees only the image
         self._read_seldom = cache(_read)
 
     def sample(self, now_s: float) -> None:
@@ -58,13 +63,19 @@ class Sampler:
             for thread, state in states.items()
         )
         passed_s, self._last_s = now_s - self._last_s, now_s
+        for thread in (thread for thread, state in states.items() if self._frozen and state is State.WAITS):
+            if (path := _file_of(thread, _read(thread, "syscall").split())).startswith(self._frozen):
+                self._frozen_s[os.fsdecode(path)] += passed_s
+        if len(self._frozen_s) >= 2 * FILES_KEPT:
+            self._frozen_s = defaultdict(float, nlargest(FILES_KEPT, self._frozen_s.items(), key=itemgetter(1)))
         if waiting:
             self._lost_s += passed_s * waiting / (waiting + sum(state is State.RUNS for state in states.values()))
             self._any_s += passed_s
             self._all_s += passed_s * waiting
 
     def waits(self, now_s: float, read_bytes: int) -> Waits:
-        return Waits(now_s - self._began_s, self._lost_s, self._all_s / self._any_s if self._any_s else 0, read_bytes)
+        threads = self._all_s / self._any_s if self._any_s else 0
+        return Waits(now_s - self._began_s, self._lost_s, threads, read_bytes, self._frozen_s)
 
     def _state(self, thread: int) -> State:
         place = _read(thread, "wchan")
@@ -92,9 +103,8 @@ class Sampler:
         call = _read(thread, "syscall").split()
         if len(call) < 2:  # it runs again, or Linux does not say
             return not call or self._asleep.get(thread, State.WAITS) is State.WAITS
-        if call[0] != b"-1":  # no page fault: calls that read or write begin with a descriptor
-            with suppress(OSError):
-                return os.readlink(b"/proc/%d/fd/%d" % (thread, int(call[1], 16))).startswith(self._points)
+        if path := _file_of(thread, call):
+            return path.startswith(self._points)
         return any(b" " + point in self._read_seldom(thread, "maps") for point in self._points)
 
 
@@ -109,12 +119,20 @@ def read_bytes() -> int:
     return 0
 
 
+def _file_of(thread: int, call: list[bytes]) -> bytes:
+    """Calls that read or write begin with a descriptor. Empty for others, and for a page fault."""
+    if len(call) > 1 and call[0] != b"-1":
+        with suppress(OSError):
+            return os.readlink(b"/proc/%d/fd/%d" % (thread, int(call[1], 16)))
+    return b""
+
+
 def _threads_below(root: int) -> dict[int, int]:
     """Each with the main thread of its process; a main thread with that of its parent."""
     owners: dict[int, int] = {}
     processes = [(root, 0)]
     for pid, parent in processes:
-        with suppress(*_UNREADABLE):
+        with suppress(OSError):
             for thread in map(int, os.listdir(f"/proc/{pid}/task")):
                 processes += [(int(child), pid) for child in _read(thread, "children").split()]
                 if pid != root:
@@ -123,6 +141,7 @@ def _threads_below(root: int) -> dict[int, int]:
 
 
 def _read(thread: int, name: str) -> bytes:
-    with suppress(*_UNREADABLE), open(f"/proc/{thread}/task/{thread}/{name}", "rb", buffering=0) as file:
+    """Empty if the thread has ended, or has become another user."""
+    with suppress(OSError), open(f"/proc/{thread}/task/{thread}/{name}", "rb", buffering=0) as file:
         return file.read()
     return b""

@@ -7,7 +7,7 @@ import os
 import shlex
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -15,6 +15,7 @@ import msgspec
 from shoalfs.base.limits import KIB
 from shoalfs.cli.profile.mount import file_rows
 from shoalfs.cli.readable import size
+from shoalfs.client.datasets.catalog import SHORT, SUFFIX, digest_in
 from shoalfs.fs.base.profile import FILES_SHOWN_MAX, Profile
 from shoalfs.host.mountinfo import Mount
 
@@ -33,12 +34,13 @@ _NOT_WAITED_FOR: Final = ("release", "releasedir", "interrupt")
 @dataclass(frozen=True)
 class Waits:
     """``waited_s``: the part of ``passed_s`` that was lost. ``threads``: how many waited at once, while any did.
-    ``read_bytes``: what the programs have read, also from the page cache."""
+    ``read_bytes``: what the programs have read, also from the page cache. ``frozen_s``: waits by file of data sets."""
 
     passed_s: float
     waited_s: float
     threads: float
     read_bytes: int = 0
+    frozen_s: Mapping[str, float] = field(default_factory=dict)
 
     @property
     def percent(self) -> int:
@@ -54,6 +56,10 @@ class Verdict(NamedTuple):
     command: str = ""
 
 
+_NONE: Final = Verdict("none", "Storage was not the limit.", "Nothing to do here: faster storage would gain little.")
+_UNKNOWN: Final = Verdict("unknown", "Storage was the limit, but its mount gave no profile.", "See:", "shoal ui")
+
+
 def of_mount(mount: Mount, profile: Profile) -> dict[str, Any]:
     """Without a view of the programs, the time of their requests stands for their waits."""
     total_s = _total_s(profile)
@@ -63,7 +69,7 @@ def of_mount(mount: Mount, profile: Profile) -> dict[str, Any]:
     return found if total_s else found | Verdict("idle", "No request reached this mount.", why)._asdict()
 
 
-def report(waits: Waits, profiles: Mapping[Mount, Profile]) -> dict[str, Any]:
+def report(waits: Waits, profiles: Mapping[Mount, Profile], *, is_complete: bool = True) -> dict[str, Any]:
     """The verdict is about the mount whose requests took longest. Keys are only ever added."""
     used = {mount: profile for mount, profile in profiles.items() if _total_s(profile)}
     sources = Counter(dict.fromkeys(("memory", "node_cache", "chunkservers", "metadata", "cold_tier"), 0))
@@ -71,8 +77,12 @@ def report(waits: Waits, profiles: Mapping[Mount, Profile]) -> dict[str, Any]:
         sources.update(_sources(profile))
     sources["memory"] += max(0, waits.read_bytes - sources.total())
     files = [row for mount, profile in used.items() for row in file_rows(mount, profile)]
+    unknown = dict.fromkeys(("ino", "requests", "longest_ms"))
+    files += [{"path": path, "total_ms": round(1000 * took_s), **unknown} for path, took_s in waits.frozen_s.items()]
     if used:
         found = _judge(waits, *max(used.items(), key=lambda item: _total_s(item[1])))
+    elif not is_complete:
+        found = _NONE if waits.percent < LIMITING_PERCENT else _UNKNOWN
     else:
         waits = Waits(waits.passed_s, 0, 0)
         advice = "Nothing to do, unless the job reads without a mount: the Python client and S3 are not watched."
@@ -113,7 +123,7 @@ def _total_s(profile: Profile) -> float:
 
 def _judge(waits: Waits, mount: Mount, profile: Profile) -> Verdict:
     if waits.percent < LIMITING_PERCENT:
-        return Verdict("none", "Storage was not the limit.", "Nothing to do here: faster storage would gain little.")
+        return _NONE
     spent_s = _by_activity(profile)
     activity = max(spent_s, key=spent_s.__getitem__)
     if activity == "locking":
@@ -139,7 +149,9 @@ def _judge(waits: Waits, mount: Mount, profile: Profile) -> Verdict:
 
 
 def _judge_reads(waits: Waits, mount: Mount, profile: Profile) -> Verdict:
-    cache = f"shoal mount -o cache=DIR,cache_size=SIZE {shlex.quote(mount.point)}"
+    image = _image(mount, profile)
+    how = f"dataset mount {shlex.quote(f'{image[0]}@{image[1][:SHORT]}')}" if image else "mount"
+    cache = f"shoal {how} {shlex.quote(mount.point)} -o cache=DIR,cache_size=SIZE"
     advice = f"Mount again with a {'larger ' * profile.has_node_cache}cache on this machine's disk:"
     is_fetching = 2 * profile.sources.chunkservers > profile.reads.size_bytes
     if is_fetching and profile.reads.repeated_percent >= _REPEATED_PERCENT:
@@ -151,11 +163,22 @@ def _judge_reads(waits: Waits, mount: Mount, profile: Profile) -> Verdict:
         finding = f"The limit was the way to the chunkservers: {waits.threads:.0f} readers waited at once."
         return Verdict("chunkservers", finding, advice, cache)
     finding = "The limit was this machine: the data came from its own caches."
+    if image:
+        return Verdict("node", finding, "Only more memory, or a faster disk for the cache, would help.")
     return Verdict("node", finding, "See where the mount spends its time:", f"shoal profile {shlex.quote(mount.point)}")
+
+
+def _image(mount: Mount, profile: Profile) -> tuple[str, str] | None:
+    """The directory and the digest of the data set that was read."""
+    directory, name = os.path.split(os.fsdecode(profile.files[0].path or b"") if profile.files else "")
+    digest = digest_in(name)
+    return mount.dataset or ((f"/{directory}", digest) if digest else None)
 
 
 def _directory(mount: Mount, profile: Profile) -> str:
     """The deepest directory with all of the slowest files that were read; without any, with the slowest directories."""
+    if image := _image(mount, profile):
+        return f"MNT{image[0]}/{image[1]}{SUFFIX}"
     rows = [row for row in file_rows(mount, profile) if row["path"]]
     rows = [row for row in rows if not any(other["path"].startswith(f"{row['path']}/") for other in rows)]
     read = {file.ino for file in profile.files if file.was_read}

@@ -1,5 +1,6 @@
-"""Browsing: what the page asks the leader only when it is looked at: directories, quotas, the profile of a mount."""
+"""Browsing: what the page asks the leader only when it is looked at: directories, data sets, quotas, profiles."""
 
+import errno
 import os
 import time
 from typing import Final
@@ -7,7 +8,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from shoalfs.base.errors import ShoalError, UnknownMethod
+from shoalfs.base.errors import PosixError, ShoalError, UnknownMethod
 from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.base.method import A, Method, Q
 from shoalfs.cli.commands.quotas import quota as quotas
@@ -15,6 +16,7 @@ from shoalfs.cli.commands.quotas.accounts import Names
 from shoalfs.cli.profile import verdict
 from shoalfs.cli.ui.budget import ENTRY_S, REQUEST_S, Allowance
 from shoalfs.cli.ui.view import Row
+from shoalfs.client.datasets import catalog
 from shoalfs.fs.base.profile import Profile
 from shoalfs.host.connection import Operator
 from shoalfs.host.mountinfo import Mount
@@ -24,6 +26,7 @@ from shoalfs.tiers.policy import POLICY_XATTR, Policy
 
 PAGES_MAX: Final = 20  # of one directory
 SHOWN_MAX: Final = 100  # entries, the largest
+_DATASETS_MAX: Final = 30
 _OPENED_MAX: Final = 8  # subdirectories of which the first page is read, too
 _SHOWN_INSIDE_MAX: Final = 24
 
@@ -68,6 +71,26 @@ class Browsing:
         value = (await self._call(m.GETXATTR, m.GetXattr(m.ROOT_CREDENTIALS, ROOT_INODE, name))).value
         policy = _decoded(value, Policy, f"the tiering policy of inode {entry.ino}")
         return {"pool": policy.pool, "after_s": policy.after_s}
+
+    async def datasets(self) -> Row:
+        """The versions of the largest ones, the newest first; from their directories alone, which takes no session."""
+        try:
+            home = (await self._call(m.RESOLVE, m.ResolvePath(catalog.HOME.encode()))).inode
+        except PosixError as error:
+            if error.errno != errno.ENOENT:
+                raise
+            return {"rows": [], "is_complete": True}
+        _, entries, is_complete = await self._list(home.ino, 1)
+        datasets, rows = [entry for entry in entries if entry.is_dir], []
+        for dataset in datasets[:_DATASETS_MAX]:
+            _, inside, has_all = await self._list(dataset.ino, 1)
+            is_complete &= has_all
+            for image in sorted(inside, key=lambda entry: -entry.mtime_ns):
+                if digest := catalog.digest_in(image.name):
+                    tags = sorted(os.fsdecode(entry.name) for entry in inside if entry.link == image.name)
+                    version = {"digest": digest[: catalog.SHORT], "tags": tags, "created_ns": image.mtime_ns}
+                    rows.append(_row(image) | version | {"name": os.fsdecode(dataset.name)})
+        return {"rows": rows, "is_complete": is_complete and len(datasets) <= _DATASETS_MAX}
 
     async def quotas(self) -> Row:
         """The first page of those of users and groups; directories show their own."""

@@ -125,7 +125,7 @@ class Site:
                 if str(session.session) == query:
                     return partial(self._browsing.profile, session.session, session.client)
             raise UserError("this client has left")
-        return {"api/quotas": self._browsing.quotas}.get(name)
+        return {"api/quotas": self._browsing.quotas, "api/datasets": self._browsing.datasets}.get(name)
 
     async def _ask_once(self, key: tuple[str, str], ask: Callable[[], Awaitable[object]]) -> bytes:
         shared = self._shared[key] = self._shared.pop(key, _Shared())

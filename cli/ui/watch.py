@@ -49,7 +49,7 @@ class Watch:
         while True:
             timed_part = self._timed_part
             try:
-                self._cluster = await self.poll(pauses=timed_part < 1)
+                self._cluster = await self._poll(pauses=timed_part < 1)
                 self._answered_s, trouble = time.time(), ""
             except (ShoalError, UserError) as error:
                 if not trouble:
@@ -60,8 +60,9 @@ class Watch:
             times = {"now_s": time.time(), "answered_s": self._answered_s, "interval_s": interval_s}
             state = {"trouble": trouble, "cluster": self._cluster, "history": self._history.columns()}
             self.state = view.encode(times | state)
+            is_first = not self.has_state.is_set()  # rates need a second poll
             self.has_state.set()
-            await self._rest(interval_s, timed_part)
+            await self._rest(budget.INTERVAL_S_MIN if is_first else interval_s, timed_part)
 
     async def _rest(self, interval_s: float, timed_part: float) -> None:
         """Busy metadata nodes time their requests only in the last part of the interval."""
@@ -71,7 +72,7 @@ class Watch:
             self._sample = self._sample._replace(replies={**self._sample.replies, **nodes})
         await trio.sleep(interval_s * timed_part)
 
-    async def poll(self, *, pauses: bool) -> view.Row:
+    async def _poll(self, *, pauses: bool) -> view.Row:
         status, members, dumps = await statuses.ask_nodes(self._reach, self._operator)
         self.status = status
         servers = await top.servers_of(self._operator, status, self._sample)

@@ -8,6 +8,7 @@ command that is killed leaves nothing behind. Every read can be repeated: progra
 A name that begins with JOB is open to every user. It records only the requests of the reader's descendants.
 """
 
+import hashlib
 import heapq
 from collections import Counter, defaultdict
 from typing import Final, NamedTuple
@@ -23,6 +24,11 @@ FILES_SHOWN_MAX: Final = 10
 FILES_KEPT: Final = 4_096  # the slowest; up to as many others are candidates
 PLACES_KEPT: Final = 32_768  # of the first reads, to see whether they are repeated
 THREADS_KEPT: Final = 4_096
+
+
+def socket_name(point: str) -> bytes:
+    """The abstract Unix socket of a read-only mount of root (`fs/fuse/profile_socket.py`)."""
+    return b"\0shoalfs/profile/" + hashlib.sha256(point.encode(errors="surrogateescape")).hexdigest().encode()
 
 
 class Spent(msgspec.Struct):
@@ -65,7 +71,7 @@ class Sources(msgspec.Struct, frozen=True):
         return self.node_cache + self.chunkservers + self.cold_tier
 
     def since(self, before: "Sources") -> "Sources":
-        return Sources(*(getattr(self, name) - getattr(before, name) for name in self.__struct_fields__))
+        return Sources(*(max(0, getattr(self, name) - getattr(before, name)) for name in self.__struct_fields__))
 
 
 class Reads(msgspec.Struct, frozen=True):

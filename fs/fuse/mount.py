@@ -25,7 +25,7 @@ import trio
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.fs.base.memory import Budget
-from shoalfs.fs.fuse import metrics, request_loop, takeover
+from shoalfs.fs.fuse import metrics, profile_socket, request_loop, takeover
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.handlers import Operations
@@ -274,9 +274,10 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
                     locks = held.restore(parts, nursery)
                 root = await find_root(vfs, options.table.subdir) if mount.before is None else Root(mount.before.root)
                 operations, native = _handlers(mount, parts, root, locks, known, written)
-                Profiler(operations, {} if native is None else native.handlers, root, core, handles).offer(
-                    connection.calls
-                )
+                profiler = Profiler(operations, {} if native is None else native.handlers, root, core, handles)
+                profiler.offer(connection.calls)
+                if options.table.read_only and os.geteuid() == 0:
+                    nursery.start_soon(profile_socket.serve, profiler, options.mountpoint)
                 async with _reading_natively(mount, connection, pages):
                     await _answer_kernel(mount, root, operations, native, written)
         finally:

@@ -9,7 +9,8 @@ import os
 import resource
 import struct
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from time import monotonic
@@ -44,6 +45,7 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.native.protocol import Opcode, Request
 from shoalfs.fs.vfs.connection import Dispatcher
+from shoalfs.mds.messages import OBJECT_STORE
 from shoalfs.mds.messages.insight import PROFILE_MS, RECORD_PROFILE, Profiled
 from shoalfs.transport.rpc.service import Call
 
@@ -77,13 +79,26 @@ class _Totals:
         if shim is not None:
             native = shim.opened() + shim.looked_up() + shim.made() + shim.found_bare() + shim.read_counts()[0]
         called = {method: (sum(timing.counts), timing.total_s) for method, timing in REGISTRY.called.items()}
-        return cls(monotonic(), resource.getrusage(resource.RUSAGE_SELF), native, called, _sources(core))
+        return cls(
+            monotonic(), resource.getrusage(resource.RUSAGE_SELF), native, called, _with_misses(core, _sources(core))
+        )
 
 
 def _sources(core: Core) -> Sources:
     native_bytes = 0 if loader.shim is None else loader.shim.read_counts()[1]
     inline_bytes = sum(timing.received_bytes for method, timing in REGISTRY.called.items() if method.startswith("mds."))
     return Sources.counted(core.files.counters, native_bytes, inline_bytes)
+
+
+def _with_misses(core: Core, sources: Sources) -> Sources:
+    """What the node's cache had to fetch counts for where it is stored."""
+    cache = core.files.reader.node_cache
+    if cache is None:
+        return sources
+    missed = cache.missed_bytes.total()
+    cold = sum(cache.missed_bytes[target.id] for target in core.session.map.targets if target.media == OBJECT_STORE)
+    hits, warm = sources.node_cache - missed, sources.chunkservers + missed - cold
+    return Sources(hits, warm, sources.cold_tier + cold, sources.metadata)
 
 
 @dataclass
@@ -133,29 +148,40 @@ class Profiler:
             return b""
         self._expire()
         key = uid, name.removesuffix(LAST)
-        if key not in self._running and not self._begin(key, JobThreads(uid, thread, is_owner) if is_job else None):
+        job, count_max = (JobThreads(uid, thread, is_owner), _JOBS_PER_USER_MAX) if is_job else (None, _PROFILES_MAX)
+        if key not in self._running and not self._begin(key, job, count_max):
             raise pyfuse3.FUSEError(errno.EBUSY)
         with trio.CancelScope(shield=True):  # each request needs an answer, also at the end of the mount
             answer = await self._report(self._running[key], with_files=name.endswith(LAST), is_owner=is_owner)
         return answer  # noqa: RET504 - to mypy a cancel scope may end without a return
 
     async def _answer_leader(self, call: Call, request: Nothing, payload: memoryview) -> Profiled:
-        key = _LEADER, object()
-        if not self._begin(key, None):
-            raise Overloaded("too many profiles of this mount are running")
-        running = self._running[key]
-        try:
+        with self._of_whole_mount(_LEADER, _PROFILES_MAX) as running:
             await trio.sleep(PROFILE_MS / 1000)
             for kind, ino, began_s in self._unanswered.values():  # or a mount that waits would seem idle
                 running.recording.add(kind, ino, monotonic() - max(began_s, running.began.at_s))
             return Profiled(await self._report(running, with_files=True, is_owner=True))
+
+    @contextmanager
+    def totals_for(self, uid: int) -> Iterator[Callable[[], Awaitable[bytes]]]:
+        """A profile without files, which any user may see. Raises Overloaded."""
+        with self._of_whole_mount(uid, _JOBS_PER_USER_MAX) as running:
+            yield partial(self._report, running, with_files=False, is_owner=False)
+
+    @contextmanager
+    def _of_whole_mount(self, uid: int, count_max: int) -> Iterator[_Running]:
+        key = uid, object()
+        if not self._begin(key, None, count_max):
+            raise Overloaded("too many profiles of this mount are running")
+        try:
+            yield self._running[key]
         finally:
             self._end(key)
 
-    def _begin(self, key: tuple[int, object], job: JobThreads | None) -> bool:
-        """False if too many of its kind are running."""
-        users = [uid for (uid, _), running in self._running.items() if (running.job is None) == (job is None)]
-        if len(users) >= _JOBS_MAX or users.count(key[0]) >= (_JOBS_PER_USER_MAX if job else _PROFILES_MAX):
+    def _begin(self, key: tuple[int, object], job: JobThreads | None, count_max: int) -> bool:
+        """False if the user has ``count_max`` of this kind, or ordinary users have too many together."""
+        own = sum(uid == key[0] and (one.job is None) == (job is None) for (uid, _), one in self._running.items())
+        if own >= count_max or (key[0] > 0 and len(self._running) >= _JOBS_MAX):
             return False
         if not self._running:
             self._wrap()
@@ -188,6 +214,7 @@ class Profiler:
             native_requests=recording.native_requests,
             reads=recording.reads(),
             sources=now.sources.since(began.sources),
+            has_node_cache=self._core.files.reader.node_cache is not None,
         )
         return msgspec.json.encode(profile)
 

@@ -27,6 +27,8 @@ class EntryUsage(Message, frozen=True, gc=False):
     pool: PoolId
     usage: Usage
     quota: Quota | None = None
+    mtime_ns: int = 0  # of a file
+    link: bytes = b""  # the target of a symlink, if it is no longer than a name: the tag of a data set
 
 
 class UsageListing(Message, frozen=True):

@@ -7,10 +7,11 @@ import msgspec
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import NAME_BYTES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.insight import USAGES_LISTED_MAX, EntryUsage, ListUsage, UsageListing
+from shoalfs.mds.model import inline, permission, quota, usage
 from shoalfs.mds.model import inode as inodes
-from shoalfs.mds.model import permission, quota, usage
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 
@@ -61,7 +62,9 @@ def list_usage(txn: ReadTxn, request: ListUsage) -> UsageListing:
 
 def _entry_usage(txn: ReadTxn, name: bytes, inode: m.Inode) -> EntryUsage:
     if not inode.is_dir:
-        return EntryUsage(name, inode.ino, False, inode.pool, m.Usage(*usage.weight(inode)))
+        is_short_link = inode.is_symlink and inode.size_bytes <= NAME_BYTES_MAX
+        link = inline.load(txn, inode.ino) if is_short_link else b""
+        return EntryUsage(name, inode.ino, False, inode.pool, m.Usage(*usage.weight(inode)), None, inode.mtime_ns, link)
     key = usage.of_directory(inode.ino)
     return EntryUsage(name, inode.ino, True, inode.pool, usage.load(txn, key), usage.quota_of(txn, key))
 

@@ -16,12 +16,13 @@ import pytest
 import trio
 
 from harness.cluster import Cluster, require_fuse, shoal
+from harness.frozen import require_erofs
 from harness.users import run_as
 from harness.waits import sync
 from shoalfs.base.limits import MIB
 from shoalfs.cli.profile import job
 from shoalfs.fs.base.profile import ATTRIBUTE, END, JOB, LAST, Profile
-from shoalfs.host import mountinfo
+from shoalfs.host import mountinfo, processes
 
 READ = "dd of=/dev/null iflag=direct status=none"
 PR_SET_DUMPABLE = 4
@@ -43,9 +44,19 @@ def own() -> Iterator[Cluster]:
 
 @contextmanager
 def slow_mount(cluster: Cluster, options: str = "") -> Iterator[Path]:
-    """It has nothing cached, and stands still most of the time: so jobs wait for it on any machine."""
-    point, is_over = cluster.mount("slow", options), threading.Event()
-    pid = cluster.process_at(point).pid
+    """It has nothing cached."""
+    point = cluster.mount("slow", options)
+    try:
+        with cluster.unhung(), braked(cluster.process_at(point).pid):
+            yield point
+    finally:
+        assert cluster.terminate("slow") == 0
+
+
+@contextmanager
+def braked(pid: int) -> Iterator[None]:
+    """The process stands still most of the time, so jobs wait for it on any machine."""
+    is_over = threading.Event()
 
     def brake():
         while not is_over.wait(0.005):
@@ -56,12 +67,10 @@ def slow_mount(cluster: Cluster, options: str = "") -> Iterator[Path]:
     braking = threading.Thread(target=brake)
     braking.start()
     try:
-        with cluster.unhung():
-            yield point
+        yield
     finally:
         is_over.set()
         braking.join()
-        assert cluster.terminate("slow") == 0
 
 
 def profiled(point: Path, script: str) -> dict:
@@ -102,6 +111,25 @@ def test_cold_files_are_advised_a_warmup_that_works(own):
         assert found["command"] == f"shoal warmup {point}/cold"
         own.run(*found["command"].split()[1:])
     own.run("warmup", "--check", own.point / "cold")
+
+
+def test_frozen_files_come_from_the_nodes_cache_the_second_time(own):
+    require_erofs()
+    own.run("dataset", "create", "small:v1", own.point / "small", "--state", own.state)
+    for source in ("chunkservers", "node_cache"):
+        point, cache = own.root / source, f"cache={own.root}/cache,cache_size=1GiB"
+        own.run("dataset", "mount", "small:v1", point, "--mkdir", "-o", cache, "--state", own.state)
+        process = own.process_at(point)
+        try:
+            with braked(process.pid):
+                found = profiled(point, "cat * >/dev/null")
+        finally:
+            own.run("umount", point)
+            processes.stop(process, 60)
+        assert (found["cause"], found["troubles"]) == ("one-reader", [])
+        assert found["files"][0]["path"].startswith(f"{point}/")
+        assert found["source_bytes"][source] > 0
+    assert found["source_bytes"]["chunkservers"] < found["source_bytes"]["node_cache"]
 
 
 def test_synced_writes_are_the_limit(own):

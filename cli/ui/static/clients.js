@@ -20,17 +20,20 @@ function name(client) {
   return [h("b", host), " ", place.join(":"), pid && h("small", ` pid ${pid}`)];
 }
 
+const isMount = (row) => row.client.split(":")[2]?.startsWith("/");
+
 export function clients({ cluster }, [chosen]) {
   const weight = ORDERS[settings.order];
   const rows = cluster.clients.filter((row) => row.client.toLowerCase().includes(settings.filter))
     .sort((a, b) => weight(b) - weight(a) || byName(a.client, b.client));
-  const picked = cluster.clients.find((row) => row.sessions[0] === Number(chosen ?? settings.session)) ?? rows[0];
+  const picked = cluster.clients.find((row) => row.sessions[0] === Number(chosen ?? settings.session)) ?? rows.find(isMount);
   settings.session = picked?.sessions[0];
   return [
     card(plural(cluster.clients.length, "client"), [search(settings, "Find a client"), choice(settings, "order", { bytes: "Bytes", requests: "Requests", name: "Name" })],
       rows.length ? traffic(rows.slice(0, ROWS_SHOWN), picked) : empty(cluster.clients.length ? "No client matches." : "No client is connected: mount the cluster with `shoal mount`."),
       rows.length > ROWS_SHOWN && h("small", `${count(rows.length - ROWS_SHOWN)} more: find them by name.`)),
-    picked && card("What limits this mount", h("span", name(picked.client)), asked(`profile?${settings.session}`, 2, profile, "Recording its requests…")),
+    picked && card("What limits this mount", h("span", name(picked.client)),
+      isMount(picked) ? asked(`profile?${settings.session}`, 2, profile, "Recording its requests…") : empty("This client is no mount, so it has no profile.")),
     card("Who holds whom up", "pairs with a wait in the last five minutes", holdups(cluster.holdups)),
   ];
 }

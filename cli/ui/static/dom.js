@@ -41,7 +41,9 @@ function update(element, { attributes, children }) {
     const value = attributes[name];
     if (value === before[name] || name === "own") continue;
     if (name === "style") {
-      for (const key in { ...before.style, ...value }) element.style.setProperty(key, value?.[key] ?? "");
+      for (const key in { ...before.style, ...value }) {
+        if (value?.[key] !== before.style?.[key]) element.style.setProperty(key, value?.[key] ?? "");
+      }
     } else if (name.startsWith("on")) element[name] = value ?? null;
     else if (value == null) element.removeAttribute(name);
     else element.setAttribute(name, value);

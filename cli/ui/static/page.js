@@ -46,6 +46,7 @@ function draw() {
 }
 
 async function poll() {
+  const before = serverTrouble || state;
   try {
     const response = await fetch(`api/state?${version}`, { signal: AbortSignal.timeout(30_000) });
     serverTrouble = response.ok ? "" : await response.text();
@@ -58,7 +59,7 @@ async function poll() {
     serverTrouble = "start it again with `shoal ui` or `shoal up`, and check your tunnel if you use one";
   }
   setTimeout(poll, document.hidden ? 10_000 : 1000);
-  if (!document.hidden) draw();
+  if (!document.hidden && (serverTrouble || state !== before)) draw();
 }
 
 const prefersDark = matchMedia("(prefers-color-scheme: dark)");
@@ -74,6 +75,7 @@ find("#theme").onclick = () => {
 
 addEventListener("keydown", (event) => {
   if (event.target.localName === "input" || event.ctrlKey || event.altKey || event.metaKey) return;
+  if (event.key === "Escape") find(".sheet .aside a")?.click();
   const link = find("nav").children[event.key - 1];
   link?.focus();
   link?.click();

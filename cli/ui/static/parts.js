@@ -49,15 +49,19 @@ const answers = new Map();
 
 /** Draws `show(answer)` of a question to the server, which is repeated after `seconds` while a view draws it. */
 export function asked(question, seconds, show, waiting = "Loading…") {
-  if (!answers.has(question)) answers.set(question, { due: 0 });
+  if (!answers.has(question)) answers.set(question, { isDue: true });
   const known = answers.get(question);
-  if (performance.now() >= known.due) {
-    known.due = Infinity;
+  if (known.isDue && !document.hidden) {
+    known.isDue = false;
     fetch(`api/${question}`)
       .then((response) => response.json())
       .catch(() => ({ error: "`shoal ui` gave no answer" }))
       .then((answer) => {
-        Object.assign(known, { answer, due: performance.now() + 1000 * ("error" in answer ? 5 : seconds) });
+        known.answer = answer;
+        setTimeout(() => {
+          known.isDue = true;
+          redraw();
+        }, 1000 * ("error" in answer ? 5 : seconds));
         redraw();
       });
   }

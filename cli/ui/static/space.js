@@ -1,4 +1,4 @@
-// Directories as a treemap and a table, quotas, and tiers.
+// Directories as a treemap and a table, data sets, quotas, and tiers.
 
 import { h } from "./dom.js";
 import { count, duration, percent, plural, share, size, sum } from "./format.js";
@@ -9,7 +9,7 @@ const REFRESH_S = 30;
 const LABEL_PIXELS = 30;
 const COLOURS = 6;
 
-export function space({ cluster }, parts) {
+export function space({ cluster, now_s }, parts) {
   const keys = parts.filter(Boolean);
   const link = (...more) => ["#space", ...keys, ...more].join("/");
   const pools = new Map(cluster.pools.map((pool) => [pool.id, pool]));
@@ -21,6 +21,7 @@ export function space({ cluster }, parts) {
       (!directory.is_complete || directory.listed > directory.entries.length) &&
         h("small", `The largest of its ${directory.is_complete ? "" : "first "}${count(directory.listed)} entries. The sums include all.`),
     ])),
+    card("Data sets", "versions share what they have in common", asked("datasets", 2 * REFRESH_S, (found) => datasets(found, now_s))),
     h(".columns",
       card("Tiers", "with all copies", cluster.tiers.length ? cluster.tiers.map(tier) : empty("No disks yet.")),
       card("Quotas of users and groups", null, asked("quotas", REFRESH_S, quotas))),
@@ -76,6 +77,17 @@ function quota(row) {
   ].filter(([, most]) => most != null).map(([taken, most, format]) => [most ? share(taken, most) : 100, format(most)]).sort(([a], [b]) => b - a);
   const tone = { full: "bad", expired: "bad", grace: "warn" }[row.state] ?? (fillTone(used) || "good");
   return limit && h("span.pill", { class: tone }, `${percent(used)} of ${limit}`, row.state !== "ok" && `, ${row.state}`);
+}
+
+function datasets({ rows, is_complete }, now) {
+  if (!rows.length && is_complete) return empty("None: `shoal dataset create NAME:TAG DIR` freezes a directory.");
+  const columns = [
+    ["Name and tags", (row) => [h("b", row.name), row.tags.map((tag) => h("span.tag", tag))]],
+    ["Version", (row) => h("code", `${row.name}@${row.digest}`)],
+    ["Image", (row) => size(row.size_bytes), "number"],
+    ["Created", (row) => `${duration(now - row.created_ns / 1e9)} ago`, "number"],
+  ];
+  return [h(".entries", table(columns, rows)), !is_complete && empty("`shoal dataset list` has the others.")];
 }
 
 function quotas({ rows, is_complete }) {
