@@ -174,13 +174,18 @@ class Coherence:
         return msgspec.structs.replace(listing, leased=leased, unleased=tuple(unleased))
 
     def fetched(self, request: m.FetchFiles, answer: StoredFetchedMany) -> StoredFetchedMany:
-        items = tuple(
-            item
-            if item.inode is None
-            else msgspec.structs.replace(item, leased=self.lease(request.session, _inode_prefix.decode(item.inode)))
-            for item in answer.items
+        """Grant the leases that ``answer`` proposes, and clear those that cannot be granted."""
+        session = request.session
+        inos = [ino for ino, item in zip(request.inos, answer.items, strict=False) if item.leased]
+        is_known = session and not self._sessions.in_grace(session)
+        refused = set(self.table.lease_inodes(session, inos, compact=request.is_compact) if is_known else inos)
+        self._relieve(session)
+        if not refused:
+            return answer
+        pairs = zip(request.inos, answer.items, strict=False)
+        return StoredFetchedMany(
+            tuple(msgspec.structs.replace(item, leased=False) if ino in refused else item for ino, item in pairs)
         )
-        return StoredFetchedMany(items)
 
     def lease_outcomes(
         self, change: Change, commands: Sequence[m.Command], outcomes: Sequence[m.Outcome], stepped: set[InodeId]

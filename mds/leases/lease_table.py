@@ -27,18 +27,20 @@ Coherence follows from these rules:
 * a mutation of a name waits until the write lease on its directory is recalled, *before* it marks the name
   (:meth:`LeaseTable.written_directory`): the holder may have created a file of that very name.
 
-A session holds at most ``per_session_max`` leases on inodes and as many on names. When it comes near,
+A session holds at most ``per_session_max`` leases on inodes, as many on names, and as many blocks of compact leases on
+inodes (`mds/leases/compact_leases.py`). When it comes near,
 :meth:`LeaseTable.crowded` says which ones to recall: the least recently requested or used. Inodes that do not exist any
 more take no place (:meth:`LeaseTable.removed`).
 """
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds.leases import fair_share
+from shoalfs.mds.leases.compact_leases import CompactLeases
 from shoalfs.mds.ops.write_set import Name, WriteSet
 
 T = TypeVar("T")
@@ -91,6 +93,7 @@ class LeaseTable:
         # Invariants: the sessions whose ``_Held`` has the inode; no empty sets.
         self._inode_holders: dict[InodeId, set[SessionId]] = {}
         self._names_holders: dict[InodeId, set[SessionId]] = {}
+        self._compact = CompactLeases(per_session_max)
         # Invariant: the session whose ``_Held.writes`` has the inode; and then neither ``_inode_holders`` nor
         # ``_names_holders`` has another.
         self._writers: dict[InodeId, SessionId] = {}
@@ -123,14 +126,16 @@ class LeaseTable:
         held.inodes[ino] = None
         return True
 
-    def lease_inodes(self, session: SessionId, inos: Iterable[InodeId]) -> list[InodeId]:
+    def lease_inodes(self, session: SessionId, inos: Iterable[InodeId], *, compact: bool = False) -> list[InodeId]:
         """As :meth:`lease_inode`, for many. Returns those that the session may not cache."""
         held, holders = self._held_by(session).inodes, self._inode_holders
         changing, writers = self._changing_inodes, self._writers
-        refused = []
+        refused, as_bits = [], []
         for ino in inos:
             if ino in changing or writers.get(ino, session) != session:
                 refused.append(ino)
+            elif compact:
+                as_bits.append(ino)
             elif ino in held:
                 del held[ino]
                 held[ino] = None
@@ -144,7 +149,7 @@ class LeaseTable:
                     holders[ino] = {session}
                 else:
                     others.add(session)
-        return refused
+        return refused + self._compact.grant(session, as_bits)
 
     def lease_names(self, session: SessionId, directory: InodeId, name: bytes | None, now_ms: int) -> bool:
         """Grant a lease on all names of ``directory``. False: the session may not cache what was found for ``name``
@@ -178,7 +183,7 @@ class LeaseTable:
         only = {session}
         if changing > 0 or self._writers.get(ino, session) != session:
             return False
-        if not self._inode_holders.get(ino, _UNHELD) <= only or not self._names_holders.get(ino, _UNHELD) <= only:
+        if not self.holders(ino) <= only or not self._names_holders.get(ino, _UNHELD) <= only:
             return False
         held = self._held_by(session)
         if ino not in held.writes:
@@ -188,9 +193,10 @@ class LeaseTable:
             self._writers[ino] = session
         return True
 
-    def holders(self, ino: InodeId) -> Iterable[SessionId]:
+    def holders(self, ino: InodeId) -> Set[SessionId]:
         """The sessions that may cache the inode."""
-        return self._inode_holders.get(ino, ())
+        holders, compact = self._inode_holders.get(ino, _UNHELD), self._compact.holders(ino)
+        return holders.union(compact) if compact else holders
 
     def writer(self, ino: InodeId) -> SessionId | None:
         return self._writers.get(ino)
@@ -235,7 +241,7 @@ class LeaseTable:
 
     def removed(self, ino: InodeId) -> None:
         """The inode does not exist any more. Nothing of it can change, so its leases end without a recall."""
-        for session in tuple(self._inode_holders.get(ino, ())):
+        for session in tuple(self.holders(ino)):
             self.drop_inode(session, ino)
         for session in self._names_holders.pop(ino, _UNHELD):
             del self._held[session].names[ino]
@@ -253,6 +259,7 @@ class LeaseTable:
 
     def drop_inode(self, session: SessionId, ino: InodeId) -> None:
         """End the session's lease on ``ino``."""
+        self._compact.drop(session, ino)
         held = self._held.get(session)
         if held is not None and ino in held.inodes:
             del held.inodes[ino]
@@ -276,6 +283,7 @@ class LeaseTable:
             self.drop_inode(session, ino)
 
     def forget(self, session: SessionId) -> None:
+        self._compact.forget(session)
         held = self._held.pop(session, None)
         if held is not None:
             for ino in held.writes:
@@ -295,6 +303,8 @@ class LeaseTable:
         found = WriteSet()
         if len(held.inodes) > self._share - some:
             found.inodes.update(_oldest(held.inodes, some, self._changing_inodes))
+        if self._compact.blocks(session) > self._share - some:
+            found.inodes.update(self._compact.oldest(session, some, self._changing_inodes))
         if len(held.names) > self._share - some:
             found.directories.update(_oldest(held.names, some, self._changing_directories))
         return found or None
@@ -302,12 +312,13 @@ class LeaseTable:
     def share_out(self, total_max: int) -> list[SessionId]:
         """If all sessions together hold more than ``total_max`` leases on inodes and names, those with the
         most count as crowded from now on. Returns the sessions beyond their share. No lease is refused for this."""
-        counts = [len(leases) for held in self._held.values() for leases in (held.inodes, held.names)]
+        blocks = self._compact.blocks
+        sizes = {session: (len(held.inodes), len(held.names), blocks(session)) for session, held in self._held.items()}
+        counts = [count for of_session in sizes.values() for count in of_session]
         self._share = min(self._max, fair_share.level(counts, total_max) or self._max)
         if self._share == self._max:
             return []
-        waiting = ((session, held) for session, held in self._held.items() if held.surplus is None)
-        return [session for session, held in waiting if max(len(held.inodes), len(held.names)) > self._share]
+        return [one for one, held in self._held.items() if held.surplus is None and max(sizes[one]) > self._share]
 
     # --- changes -----------------------------------------------------------------------------------------------------
 
@@ -320,7 +331,7 @@ class LeaseTable:
         assert not self.blocked(touched)
         change = Change(session, touched)
         for ino in touched.inodes:
-            for holder in self._inode_holders.get(ino, ()):
+            for holder in self.holders(ino):
                 if holder != session:
                     _of(change, holder).inodes.add(ino)
             writer = self._writers.get(ino, session)
@@ -389,7 +400,9 @@ class LeaseTable:
 
     def held_by(self, session: SessionId) -> int:
         held = self._held.get(session)
-        return 0 if held is None else len(held.inodes) + len(held.names) + len(held.writes)
+        if held is None:
+            return 0
+        return len(held.inodes) + len(held.names) + len(held.writes) + self._compact.blocks(session)
 
     def _recall_name(self, recall: WriteSet, holder: SessionId, name: Name, changer: SessionId, now_ms: int) -> None:
         directory = name[0]

@@ -57,6 +57,7 @@ class FetchFiles(Message, frozen=True):
 
     session: SessionId
     inos: tuple[InodeId, ...]
+    is_compact: bool = False  # of the leases: mds/leases/compact_leases.py. Leaders before 0.3.0 ignore it
 
 
 class Fetched(Message, frozen=True):
@@ -101,6 +102,7 @@ class ReadDir(Message, frozen=True):
     cookie: int
     count: int
     session: SessionId = SessionId(0)  # set: the reply grants leases on the names and their inodes
+    names_only: bool = False  # the reply may have ``names`` instead of entries, and then leases no inode
 
 
 class DirEntry(Message, frozen=True, gc=False):
@@ -117,6 +119,7 @@ class Listing(Message, frozen=True):
     eof: bool
     leased: bool = False  # the session may cache where the names lead, and that there are no others
     unleased: tuple[InodeId, ...] = ()  # if the request has a session: the inodes that it may not cache
+    names: tuple[tuple[int, bytes, InodeId], ...] = ()  # each with its cookie before it
 
 
 class Access(Message, frozen=True):

@@ -105,6 +105,15 @@ def visible(txn: ReadTxn, inode: Inode, first_bytes: int, end_bytes: int) -> Ite
         yield from _overlapping(txn, inode.ino, before, first_bytes, end_bytes)
 
 
+def first_few(txn: ReadTxn, inode: Inode, count: int) -> tuple[Extent, ...]:
+    """The first visible extents of the file. Most files have one, which takes no cursor."""
+    if inode.extents == 1 and inode.cut_off_bytes == NOT_CUT_OFF:
+        only = records.EXTENT.load(txn, keys.extent(inode.ino, 0))
+        if only is not None:
+            return (only,)
+    return tuple(islice(visible(txn, inode, 0, FILE_SIZE_BYTES_MAX), count))
+
+
 def _before(txn: ReadTxn, ino: InodeId, first_bytes: int) -> Extent | None:
     """The last extent that begins before ``first_bytes``."""
     start, _ = keys.under(b"X", ino)

@@ -150,6 +150,8 @@ def readdir(txn: ReadTxn, request: m.ReadDir) -> StoredListing:
     entries: list[StoredEntry] = []
     size_bytes = 0
     first, (_, end) = keys.listing(directory.ino, request.cookie + 1), keys.under(b"E", directory.ino)
+    if request.names_only:
+        return _names(list(islice(txn.range(first, end), count + 1)), count)
     for key, value in txn.range(first, end):
         if len(entries) == count:
             return StoredListing(tuple(entries), eof=False)
@@ -164,6 +166,13 @@ def readdir(txn: ReadTxn, request: m.ReadDir) -> StoredListing:
             return StoredListing(tuple(entries), eof=False)
         entries.append(StoredEntry(keys.second_field(key), row.name, msgspec.Raw(stored), damaged))
     return StoredListing(tuple(entries), eof=True)
+
+
+def _names(rows: list[tuple[bytes, bytes]], count: int) -> StoredListing:
+    """READDIR_ENTRIES_MAX names always fit a reply."""
+    pairs = zip(rows, records.LISTING.decode_all(rows[:count]), strict=False)
+    names = tuple([(keys.second_field(key), row.name, row.ino) for (key, _), row in pairs])
+    return StoredListing((), eof=len(rows) <= count, names=names)
 
 
 def _unknown_inode(txn: ReadTxn, directory: m.Inode, row: records.ListingRow) -> bytes:
@@ -209,7 +218,7 @@ def open_(txn: ReadTxn, request: m.Open) -> tuple[m.Opened, bytes]:
 
 def fetch_files(txn: ReadTxn, request: m.FetchFiles) -> tuple[StoredFetchedMany, list[bytes]]:
     """As many of the files as fit the reply, at least one. The client checks permissions with the attributes that come
-    with the bytes, as for everything that it caches."""
+    with the bytes, as for everything that it caches. Files with a name are marked for the caller to lease."""
     if len(request.inos) > FETCH_BATCH_MAX:
         raise BadMessage(f"at most {FETCH_BATCH_MAX} files are fetched at a time")
     found: list[StoredFetched] = []
@@ -234,13 +243,13 @@ def _fetched(txn: ReadTxn, ino: InodeId) -> tuple[StoredFetched, bytes]:
             return StoredFetched(), b""
         if _is_inline(inode):
             data = inline.load(txn, ino)
-            return StoredFetched(msgspec.Raw(stored), len(data)), data
-        linked = tuple(islice(extents.visible(txn, inode, 0, FILE_SIZE_BYTES_MAX), FETCH_EXTENTS_MAX + 1))
+            return StoredFetched(msgspec.Raw(stored), len(data), (), inode.nlink > 0), data
+        linked = extents.first_few(txn, inode, FETCH_EXTENTS_MAX + 1)
     except ShoalError:
         return StoredFetched(), b""  # the client gets the error when it opens the file
     if len(linked) > FETCH_EXTENTS_MAX or any(extent.is_inline for extent in linked):
         return StoredFetched(), b""
-    return StoredFetched(msgspec.Raw(stored), 0, linked), b""
+    return StoredFetched(msgspec.Raw(stored), 0, linked, inode.nlink > 0), b""
 
 
 def get_extents(txn: ReadTxn, request: m.GetExtents) -> tuple[m.ExtentMap, bytes]:

@@ -24,6 +24,7 @@ class StoredListing(Message, frozen=True):
     eof: bool
     leased: bool = False
     unleased: tuple[InodeId, ...] = ()
+    names: tuple[tuple[int, bytes, InodeId], ...] = ()
 
 
 class StoredFound(Message, frozen=True):
@@ -52,7 +53,7 @@ class StoredMutated(Message, frozen=True):
     directories: tuple[msgspec.Raw, ...] = ()
 
 
-class StoredFetched(Message, frozen=True):
+class StoredFetched(Message, frozen=True, gc=False):
     """A Fetched."""
 
     inode: msgspec.Raw | None = None
