@@ -11,6 +11,7 @@ import trio
 
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import DIRTY_BYTES_DEFAULT, READ_CACHE_BYTES_DEFAULT
+from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.client.left_sessions import end_left, own_file
 from shoalfs.client.mount_paths import MountPaths
 from shoalfs.client.no_kernel import NoKernel
@@ -18,7 +19,7 @@ from shoalfs.client.paths import Walker
 from shoalfs.client.session_watch import SessionWatch
 from shoalfs.client.small_files import SmallFiles
 from shoalfs.fs.base import memory
-from shoalfs.fs.base.interfaces import Chunks
+from shoalfs.fs.chunks.read_engine import make_engine
 from shoalfs.fs.chunks.upload_chunks import UploadChunks
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.metadata_cache import MetadataCache
@@ -84,12 +85,13 @@ async def share(
     handles = OpenHandles()
     uploads: UploadChunks | None = None
 
-    def make_parts(session: MdsClient, chunks: Chunks) -> Parts:
+    def make_parts(session: MdsClient, chunks: ChunkClient) -> Parts:
         nonlocal uploads
         uploads = UploadChunks(chunks, budget.dirty_bytes) if syncs_early else None
         limits = memory.Budget(budget.dirty_bytes, budget.cache_bytes)
         options = PartOptions(limits, notes_reads=True, has_page_cache=False)
-        return Parts(session, uploads or chunks, handles, NoKernel(), options)
+        engine = make_engine(session, chunks, limits, has_page_cache=False)
+        return Parts(session, uploads or chunks, handles, NoKernel(), options, engine=engine)
 
     with own_file(places) if places else nullcontext() as place:
         start = SessionStart(start_ms, previous=place or NoPreviousSession())

@@ -4,9 +4,8 @@ One call concerns one target. The caller chooses the replicas, and what to do wh
 hashed in a thread, small data in place.
 """
 
-from collections import Counter
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -34,7 +33,6 @@ from shoalfs.base.limits import (
 )
 from shoalfs.base.method import A, Method, Q
 from shoalfs.chunkserver.client.chain import checked, error_of
-from shoalfs.chunkserver.client.local_reads import LocalReads
 from shoalfs.chunkserver.client.messages import (
     GET,
     GET_MANY,
@@ -100,22 +98,10 @@ class ChunkClient:
     def __init__(self, network: Network, permits: Permits | None = None) -> None:
         self._permits = permits or Permits()
         self._network = network
-        self._local: LocalReads | None = None
+        self.dial_for_reads = network.dial_for_reads
         self._batcher = PutBatcher(self._put_many)
 
-    @asynccontextmanager
-    async def reading_locally(self, counters: Counter[str], *, has_page_cache: bool) -> AsyncIterator[LocalReads]:
-        """Inside the ``with`` block, chunks on disks of this machine are read from there: see :class:`LocalReads`."""
-        async with trio.open_nursery() as nursery:
-            self._local = LocalReads(self._call, counters, has_page_cache=has_page_cache)
-            nursery.start_soon(self._local.run)
-            try:
-                yield self._local
-            finally:
-                self._local = None
-                nursery.cancel_scope.cancel()
-
-    async def _call(
+    async def call(
         self,
         address: str,
         method: Method[Q, A],
@@ -152,7 +138,7 @@ class ChunkClient:
         if size_of(buffers) <= GET_MANY_CHUNK_BYTES_MAX and timeout_ms == REQUEST_TIMEOUT_MS_DEFAULT:
             result = await self._batcher.put(target, request, buffers)
         if result is None:
-            receipt = (await self._call(target.address, PUT, request, buffers, timeout_ms=timeout_ms)).body.receipt
+            receipt = (await self.call(target.address, PUT, request, buffers, timeout_ms=timeout_ms)).body.receipt
         elif result.receipt is None:
             raise error_of(result)
         else:
@@ -164,10 +150,10 @@ class ChunkClient:
 
     async def _put_many(self, target: Target, puts: Sequence[Put]) -> Sequence[ChainLink]:
         if len(puts) == 1:
-            return [ChainLink(target.id, (await self._call(target.address, PUT, *puts[0])).body.receipt)]
+            return [ChainLink(target.id, (await self.call(target.address, PUT, *puts[0])).body.receipt)]
         request = PutChunks(tuple(put for put, _ in puts), tuple(size_of(buffers) for _, buffers in puts))
         payload = [buffer for _, buffers in puts for buffer in buffers]
-        results = (await self._call(target.address, PUT_MANY, request, payload)).body.results
+        results = (await self.call(target.address, PUT_MANY, request, payload)).body.results
         if len(results) != len(puts):
             raise ProtocolViolation(f"{target.address} answered for {len(results)} chunks of {len(puts)}")
         return results
@@ -180,7 +166,7 @@ class ChunkClient:
         may have the chunk.
         """
         request = msgspec.structs.replace(request, permit=self._permits.of(request.chunk))
-        reply = await self._call(target.address, PUT_CHAIN, request, payload)
+        reply = await self.call(target.address, PUT_CHAIN, request, payload)
         return checked(request, reply.body.links)
 
     async def get(
@@ -202,10 +188,6 @@ class ChunkClient:
         start = offset_bytes // BLOCK_BYTES * BLOCK_BYTES
         end = offset_bytes + length_bytes
         stop = min(-(-end // BLOCK_BYTES) * BLOCK_BYTES, chunk_bytes)
-        if self._local is not None and 0 <= offset_bytes < end <= chunk_bytes:
-            blocks = await self._local.get(target, Wanted(chunk, chunk_bytes, chunk_hash), start, stop)
-            if blocks is not None:
-                return blocks[offset_bytes - start : end - start]
         request = GetChunk(target.id, chunk, offset_bytes, length_bytes, self._permits.of(chunk))
         ask = partial(self._ask, target, Wanted(chunk, chunk_bytes, chunk_hash), start, stop)
         if target.media == OBJECT_STORE:
@@ -224,7 +206,7 @@ class ChunkClient:
     ) -> memoryview:
         """The verified bytes [start, stop) of a chunk, which are whole blocks. Raises _CameWrong."""
         chunk, chunk_bytes, chunk_hash = wanted
-        body, payload = await self._call(target.address, GET, request, timeout_ms=timeout_ms)
+        body, payload = await self.call(target.address, GET, request, timeout_ms=timeout_ms)
         if body.offset_bytes != start or len(payload) != stop - start:
             raise _CameWrong(f"target {target.id} answered with another range of chunk {chunk:#x}")
         if not hashes_fit(body.block_hashes, chunk_bytes, chunk_hash):
@@ -238,17 +220,9 @@ class ChunkClient:
     async def get_many(self, target: Target, wanted: Sequence[Wanted]) -> list[memoryview | ShoalError]:
         """Several small chunks whole, in their order: each in memory of its own, or its error (ChunkMissing,
         ChunkCorrupt). Their number and sizes must be within the limits of GET_MANY."""
-        if self._local is None:
-            return await self._ask_many(target, wanted)
-        found = await self._local.get_many(target, wanted)
-        rest = [one for one, data in zip(wanted, found, strict=True) if data is None]
-        asked = iter(await self._ask_many(target, rest) if rest else ())
-        return [next(asked) if data is None else data for data in found]
-
-    async def _ask_many(self, target: Target, wanted: Sequence[Wanted]) -> list[memoryview | ShoalError]:
         chunks = tuple(one.chunk for one in wanted)
         request = GetChunks(target.id, chunks, self._permits.of_all(chunks))
-        body, payload = await self._call(target.address, GET_MANY, request)
+        body, payload = await self.call(target.address, GET_MANY, request)
         if len(body.chunks) != len(wanted):
             raise ProtocolViolation(f"{target.address} answered for {len(body.chunks)} chunks of {len(wanted)}")
         return _cut(target, wanted, body.chunks, payload)
@@ -257,7 +231,7 @@ class ChunkClient:
         """Fetch the whole chunk that ``order`` names from one of its sources. Raises ChunkMissing, and ChunkCorrupt if
         wrong bytes came."""
         request = GetChunk(source.target, order.chunk, 0, order.chunk_bytes)
-        body, payload = await self._call(source.address, GET, request, timeout_ms=timeout_ms)
+        body, payload = await self.call(source.address, GET, request, timeout_ms=timeout_ms)
         if body.offset_bytes or len(payload) != order.chunk_bytes:
             raise ChunkCorrupt(f"target {source.target} answered with another range of chunk {order.chunk:#x}")
         if await hash_chunk(payload) != order.chunk_hash:
@@ -270,7 +244,7 @@ class ChunkClient:
         """Sync these chunks. Returns durable receipts for those that the target has, in their order. Raises
         ChunkMissing if one is missing and the chunkserver is too old to answer for each."""
         request = SyncChunks(target.id, tuple(chunks), skips_missing=True, permits=self._permits.of_all(chunks))
-        reply = await self._call(target.address, SYNC, request, timeout_ms=timeout_ms)
+        reply = await self.call(target.address, SYNC, request, timeout_ms=timeout_ms)
         synced = {receipt.chunk for receipt in reply.body.receipts}
         _check_receipts(target, [chunk for chunk in chunks if chunk in synced], reply.body.receipts, durable=True)
         return reply.body.receipts
@@ -278,7 +252,7 @@ class ChunkClient:
     async def list(self, target: Target, *, after: ChunkId, count: int) -> ChunksListed:
         """Up to ``count`` (1..CHUNK_LIST_MAX) chunks of the target with a higher id, in rising order."""
         request = ListChunks(target.id, after, count)
-        return (await self._call(target.address, LIST, request)).body
+        return (await self.call(target.address, LIST, request)).body
 
     async def verify(
         self,
@@ -290,14 +264,14 @@ class ChunkClient:
     ) -> tuple[VerifiedChunk, ...]:
         """What the target has of each chunk, in their order. ``deep``: the target reads every byte first."""
         request = VerifyChunks(target.id, tuple(chunks), deep)
-        reply = await self._call(target.address, VERIFY, request, timeout_ms=timeout_ms)
+        reply = await self.call(target.address, VERIFY, request, timeout_ms=timeout_ms)
         if len(reply.body.chunks) != len(chunks):
             raise ProtocolViolation(f"{target.address} verified {len(reply.body.chunks)} of {len(chunks)}")
         return reply.body.chunks
 
     async def status(self, address: str) -> ServerStatus:
         """The status of this chunkserver."""
-        return (await self._call(address, SERVER_STATUS, GetServerStatus())).body
+        return (await self.call(address, SERVER_STATUS, GetServerStatus())).body
 
 
 def _check_receipts(target: Target, chunks: Sequence[ChunkId], receipts: Sequence[Receipt], *, durable: bool) -> None:

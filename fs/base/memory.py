@@ -15,6 +15,7 @@ _PROGRAM_BYTES: Final = 80 * MIB  # the interpreter with its modules and threads
 # At their full bounds: names 60, inodes 160, files 64, their inline bytes 128, scans 90, versions of pages 30, and the
 # tables of the native extension 108.
 _TABLES_BYTES: Final = 640 * MIB
+_SCANS_BYTES: Final = 90 * MIB
 # A share of the memory that the program itself leaves free. The remaining quarter is for holes in the heap, replies on
 # their way to the kernel, fragments being encoded, and the kernel's own memory for the process.
 _DIRTY, _CACHE, _GETS, _TABLES = 0.15, 0.20, 0.10, 0.30
@@ -30,6 +31,11 @@ class Budget:
     gets: int = GETS_IN_FLIGHT_MAX
     share: float = 1.0
     ceiling_bytes: int = 0
+
+    @property
+    def loaded_bytes(self) -> int:
+        """Of the files that the native extension has loaded: about 350 bytes each, and their unread inline bytes."""
+        return min(2 * self.cache_bytes, int(_SCANS_BYTES * self.share)) if self.ceiling_bytes else 2 * self.cache_bytes
 
     def under(self, ceiling_bytes: int, *, outside_bytes: int = 0) -> "Budget":
         """Lowered to fit the ceiling; nothing is raised. ``outside_bytes`` of it are used outside of this process."""

@@ -62,9 +62,8 @@ class Sources(msgspec.Struct, frozen=True):
     metadata: int = 0  # inline data
 
     @classmethod
-    def counted(cls, counters: Counter[str], native_bytes: int = 0, inline_bytes: int = 0) -> "Sources":
-        fetched_bytes = counters["fetched_bytes"] + native_bytes
-        return cls(counters["node_cache_bytes"], fetched_bytes, counters["cold_bytes"], inline_bytes)
+    def counted(cls, counters: Counter[str], inline_bytes: int = 0) -> "Sources":
+        return cls(counters["node_cache_bytes"], counters["fetched_bytes"], counters["cold_bytes"], inline_bytes)
 
     @property
     def chunk_bytes(self) -> int:

@@ -1,4 +1,4 @@
-"""BlockCache: an LRU cache for verified bytes of chunks, bounded in size. Pure.
+"""BlockCache: an LRU cache for verified bytes of chunks, bounded in size, for clients without the read engine. Pure.
 
 Chunks never change, so no entry is ever stale. An entry is what one GET returned: a run of whole blocks in one buffer.
 Runs are evicted whole, so the bound counts exactly the memory that is held.
@@ -11,7 +11,7 @@ one another: however much is written, the rest keeps what was fetched. One that 
 """
 
 from collections import OrderedDict
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from shoalfs.base.ids import ChunkId
 from shoalfs.base.limits import BLOCK_BYTES, MIB
@@ -40,7 +40,33 @@ class Run(NamedTuple):
         return self.data[start : start + BLOCK_BYTES]
 
 
-class BlockCache:
+class Cache(Protocol):
+    """See :class:`BlockCache`."""
+
+    limit_bytes: int
+
+    def get(self, chunk: PieceId, block: int) -> memoryview | None: ...
+
+    def span(self, chunk: PieceId, start: int, end: int, *, keep: bool = False) -> memoryview | None: ...
+
+    def were_read(self, chunk: PieceId, start: int, end: int) -> None: ...
+
+    def __contains__(self, key: tuple[PieceId, int]) -> bool: ...
+
+    def put(self, run: Run) -> None: ...
+
+    def put_written(self, run: Run) -> None: ...
+
+    def clear(self) -> None: ...
+
+    def whole(self, chunk: PieceId, length_bytes: int) -> bytes | None:
+        """All bytes, if all blocks are cached."""
+        views = [self.get(chunk, block) for block in range(-(-length_bytes // BLOCK_BYTES))]
+        found = [view for view in views if view is not None]
+        return b"".join(found) if len(found) == len(views) else None
+
+
+class BlockCache(Cache):
     """Invariant: ``size_bytes`` is the sum of the runs and at most ``limit_bytes``; ``_by_block`` maps each block to a
     cached run that contains it. ``spent_runs_max``: None keeps them as long as others."""
 
@@ -94,12 +120,6 @@ class BlockCache:
             self._spent[key] = None
             if len(self._spent) > self.spent_runs_max:
                 self._evict(self._runs.pop(next(iter(self._spent))))
-
-    def whole(self, chunk: PieceId, length_bytes: int) -> bytes | None:
-        """All bytes, if all blocks are cached."""
-        views = [self.get(chunk, block) for block in range(-(-length_bytes // BLOCK_BYTES))]
-        found = [view for view in views if view is not None]
-        return b"".join(found) if len(found) == len(views) else None
 
     def __contains__(self, key: tuple[PieceId, int]) -> bool:
         return key in self._by_block

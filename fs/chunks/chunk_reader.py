@@ -1,5 +1,8 @@
 """ChunkReader: reads ranges of chunks, from the cache or from any replica.
 
+The read engine (`fs/chunks/read_engine.py`) is asked first. The rest of this module is for what the engine leaves: a
+damaged or missing copy, an object store, a connection that only Python can use, an installation without the engine.
+
 It fetches whole blocks, at most GET_BYTES_MAX per request. A block is never fetched twice at the same time: a second
 reader waits for the first request. A request tries all replicas before it fails. Readahead works the same way but sends
 separate requests, so a damaged block that no program asked for fails no read.
@@ -32,11 +35,12 @@ from shoalfs.fs.base.gather import all_of, settle_all
 from shoalfs.fs.base.interfaces import Chunks, Metadata
 from shoalfs.fs.base.memory import GETS_IN_FLIGHT_MAX
 from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
-from shoalfs.fs.chunks.block_cache import BlockCache, PieceId, Run
+from shoalfs.fs.chunks.block_cache import Cache, PieceId, Run
 from shoalfs.fs.chunks.cold_reads import ColdReads
 from shoalfs.fs.chunks.degraded_read import DegradedReads, Piece, fragment
 from shoalfs.fs.chunks.failed_targets import ANSWERS, FailedTargets
 from shoalfs.fs.chunks.placement import Placement
+from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.mds.messages import OBJECT_STORE, Extent, Target
 
 if TYPE_CHECKING:
@@ -61,11 +65,18 @@ class _Flight:
 
 class ChunkReader:
     def __init__(
-        self, metadata: Metadata, chunks: Chunks, bad: BadReplicaReports, counters: Counter[str], cache: BlockCache
+        self,
+        metadata: Metadata,
+        chunks: Chunks,
+        bad: BadReplicaReports,
+        counters: Counter[str],
+        cache: Cache,
+        engine: ReadEngine | None = None,
     ) -> None:
         self.cache = cache
         self.node_cache: NodeCache | None = None  # on this machine's disk: asked before any target
         self.cold = ColdReads(cache.limit_bytes)
+        self._engine = engine
         self._bad = bad
         self._metadata = metadata
         self._chunks = chunks
@@ -79,6 +90,8 @@ class ChunkReader:
     def limit_gets(self, count: int) -> None:
         """Fetch at most this many ranges at a time from disks, and as many from object stores."""
         self._slots.total_tokens = self.cold.slots.total_tokens = count
+        if self._engine is not None:
+            self._engine.native.limit_threads(count)
 
     def cached(self, extent: Extent, start: int, end: int) -> memoryview | None:
         """The bytes [start, end) of the file, which must lie in ``extent``, if they are in the cache in one run."""
@@ -107,19 +120,25 @@ class ChunkReader:
 
     async def fetch_many(self, extents: Iterable[Extent], came: Callable[[ChunkId, memoryview], None]) -> None:
         """Fetch small chunks into the cache, many with each request, and call ``came`` for each. This is a hint. It
-        skips large chunks, fragments, chunks that are cached, and chunks that the first target does not return."""
-        of_target: dict[TargetId, dict[ChunkId, Piece]] = {}
+        skips large chunks and fragments, and may skip cached ones and chunks that the first target does not return."""
+        small = {  # several files may share a chunk
+            extent.chunk: Piece(extent.chunk, None, extent.chunk_bytes, extent.chunk_hash)
+            for extent in extents
+            if not extent.fragments and extent.chunk_bytes <= GET_MANY_CHUNK_BYTES_MAX
+        }
+        if self._engine is not None:
+            found = await self._engine.read([(piece, 0, piece.piece_bytes) for piece in small.values()])
+            for chunk, views in zip([*small], found, strict=True):
+                if views is not None:
+                    came(small.pop(chunk).chunk, views[0] if len(views) == 1 else memoryview(b"".join(views)))
+        of_target: dict[TargetId, list[Piece]] = {}
         placement = self._current()
         session, avoid = self._metadata.session, self._failed.now(placement.target)
-        for extent in extents:
-            is_small = not extent.fragments and extent.chunk_bytes <= GET_MANY_CHUNK_BYTES_MAX
-            if is_small and self.cache.get(extent.chunk, 0) is None:  # if it is there, it is now the last to be evicted
-                piece = Piece(extent.chunk, None, extent.chunk_bytes, extent.chunk_hash)
+        for piece in small.values():
+            if self.cache.get(piece.chunk, 0) is None:  # if it is there, it is now the last to be evicted
                 for target in placement.replicas(piece.chunk, session, avoid)[:1]:
-                    of_target.setdefault(target.id, {})[piece.chunk] = piece  # several files may share a chunk
-        await settle_all(
-            [partial(self._fetch_from, target, [*pieces.values()], came) for target, pieces in of_target.items()]
-        )
+                    of_target.setdefault(target.id, []).append(piece)
+        await settle_all([partial(self._fetch_from, target, pieces, came) for target, pieces in of_target.items()])
 
     async def _fetch_from(
         self, target: TargetId, pieces: list[Piece], came: Callable[[ChunkId, memoryview], None]
@@ -210,6 +229,8 @@ class ChunkReader:
         view = self.cache.span(which, start, end, keep=piece.place is None)  # see :meth:`cached` for the last use
         if view is not None:
             return [view]
+        if self._engine is not None and (read := (await self._engine.read([(piece, start, end)]))[0]):
+            return read
         blocks = range(start // BLOCK_BYTES, -(-end // BLOCK_BYTES))
         views: dict[int, memoryview] = {}
         while missing := [block for block in blocks if block not in views]:
@@ -362,6 +383,8 @@ class ChunkReader:
         return self.cold.slots if target.media == OBJECT_STORE else self._slots
 
     def _current(self) -> Placement:
+        if self._engine is not None:
+            return self._engine.placement()
         if self._placement.epoch != self._metadata.map.epoch:
             self._placement = Placement(self._metadata.map)
         return self._placement

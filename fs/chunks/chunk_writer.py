@@ -22,7 +22,7 @@ from shoalfs.fs.base.backoff import Backoff
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.interfaces import Chunks, Metadata, Stored
 from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
-from shoalfs.fs.chunks.block_cache import BlockCache, Run
+from shoalfs.fs.chunks.block_cache import Cache, Run
 from shoalfs.fs.chunks.encoding import Pieces, prepare
 from shoalfs.fs.chunks.failed_targets import FailedTargets
 from shoalfs.fs.chunks.placement import Placement
@@ -54,7 +54,7 @@ class ChunkWriter:
         bad: BadReplicaReports,
         counters: Counter[str],
         replication: Replication = "fanout",
-        cache: BlockCache | None = None,
+        cache: Cache | None = None,
     ) -> None:
         self._cache = cache
         self._metadata = metadata

@@ -20,7 +20,7 @@ from shoalfs.base.limits import BLOCK_BYTES
 from shoalfs.fs.base.backoff import Backoff
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.interfaces import Metadata
-from shoalfs.fs.chunks.block_cache import BlockCache, PieceId, Run
+from shoalfs.fs.chunks.block_cache import Cache, PieceId, Run
 from shoalfs.fs.chunks.failed_targets import FailedTargets
 from shoalfs.fs.chunks.placement import Placement
 from shoalfs.mds.messages import Extent, Pool, Target
@@ -61,7 +61,7 @@ def fragment(extent: Extent, place: int, data: int) -> Piece:
 
 class DegradedReads:
     def __init__(
-        self, metadata: Metadata, cache: BlockCache, failed: FailedTargets, placement: Callable[[], Placement], ask: Ask
+        self, metadata: Metadata, cache: Cache, failed: FailedTargets, placement: Callable[[], Placement], ask: Ask
     ) -> None:
         self._metadata = metadata
         self._cache = cache

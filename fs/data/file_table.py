@@ -23,6 +23,7 @@ from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
 from shoalfs.fs.chunks.block_cache import BlockCache
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced
+from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.chunks.replication import Replication
 from shoalfs.fs.data.extent_mover import ExtentMover
 from shoalfs.fs.data.file_data import FileData, Services
@@ -53,11 +54,13 @@ class FileTable:
         is_open: Callable[[InodeId], bool] = lambda ino: False,
         make: Callable[[Services, Inode], FileData] = FileData,
         has_page_cache: bool = False,
+        engine: ReadEngine | None = None,
     ) -> None:
+        self.engine = engine
         self._gets = budget.gets
         self._share = budget.share
         self._make = make
-        self.counters: Counter[str] = Counter()
+        self.counters: Counter[str] = Counter() if engine is None else engine.counters
         self._write_back = WriteBack(budget.dirty_bytes)
         self._prefetcher = Prefetcher(self.counters)
         self._merger = Compactor(self.counters)
@@ -66,9 +69,10 @@ class FileTable:
         self._is_open = is_open
         self._inline_bytes = 0  # of all files here
         self._crowded = trio.Event()
-        self._cache = BlockCache(budget.cache_bytes, SPENT_RUNS_MAX if has_page_cache else None)
+        spent_runs_max = SPENT_RUNS_MAX if has_page_cache else None
+        self._cache = BlockCache(budget.cache_bytes, spent_runs_max) if engine is None else engine.cache
         written = self._cache if has_page_cache else None
-        self.reader = ChunkReader(metadata, chunks, self._bad_replicas, self.counters, self._cache)
+        self.reader = ChunkReader(metadata, chunks, self._bad_replicas, self.counters, self._cache, engine)
         self._services = Services(
             metadata=metadata,
             writer=ChunkWriter(metadata, chunks, self._bad_replicas, self.counters, replication, written),
@@ -127,7 +131,8 @@ class FileTable:
         """The file has lost its last name and is not open: nothing of it is needed any more."""
         file = self._files.pop(ino, None)
         if file is not None:
-            self.was_read(file.known_extents)  # clones may have the same chunks
+            for extent in file.known_extents:
+                self.cached(extent)  # so it is the first to be evicted; clones may have the same chunks
             file.discard()
             file.forget()
 
@@ -149,11 +154,6 @@ class FileTable:
         This is a hint: it raises nothing, and the next read fetches what is missing."""
         await self._services.reader.fetch_many(extents, came)
 
-    def was_read(self, extents: Iterable[Extent]) -> None:
-        """The kernel has cached these bytes, so they are the first to be evicted from the read cache."""
-        for extent in extents:
-            self.cached(extent)
-
     async def run(self) -> None:
         """Run write-back, readahead, merging and reports of bad copies until cancelled. Call :meth:`flush_all` before
         the end."""
@@ -163,6 +163,8 @@ class FileTable:
             nursery.start_soon(self._merger.run)
             nursery.start_soon(self._bad_replicas.run)
             nursery.start_soon(self._forget_files)
+            if self.engine is not None:
+                nursery.start_soon(self.engine.run)
 
     async def flush_all(self, *, durable: bool) -> list[ShoalError]:
         """Commit all dirty bytes, once (syncfs, unmount); with ``durable`` also sync what was committed before. Returns

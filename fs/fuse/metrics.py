@@ -5,6 +5,7 @@ never reaches the mount.
 """
 
 import errno
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from time import perf_counter
 from typing import Any, Final
@@ -67,14 +68,21 @@ def of_mount(parts: Parts, dirty_limit_bytes: int) -> Iterator[Family]:
     metadata, files, counts = core.metadata, core.files, pending.counts
     yield from timed("mount_request", "requests of the kernel", _requests, "op")
     native, native_bytes = {}, 0
+    if files.engine is not None:
+        files.engine.count()
+    events = Counter(write_backs_failed=0)
+    events.update(files.counters)
     if shim is not None:
         native = {"open": shim.opened(), "lookup": shim.looked_up(), "create": shim.made(), "xattr": shim.found_bare()}
         native["read"], native_bytes, _ = shim.read_counts()
+        lookups, first_opens = shim.loaded_counts()
+        native["lookup"] += lookups
+        events["scanned_used"] += first_opens
     yield counter("mount_native_answers", "Requests that the native extension has answered.", native, "op")
     read_bytes = _requests["read"].sent_bytes + native_bytes
     yield counter("mount_read_bytes", "Bytes of reads, but for small files that the extension answers.", read_bytes)
     yield counter("mount_written_bytes", "Bytes of the writes that Python handles.", _requests["write"].received_bytes)
-    hits = {"metadata": metadata.hits, "scanned_files": files.counters["scanned_used"]}
+    hits = {"metadata": metadata.hits, "scanned_files": events["scanned_used"]}
     yield counter("mount_cache_hits", "Answers from the memory of the mount.", hits, "cache")
     yield gauge("mount_cached_entries", "Size of the cache of leased metadata.", len(core.cache))
     yield gauge("mount_lease_seconds", "How long the leases still hold; 0 without a leader.", metadata.left_s())
@@ -84,5 +92,4 @@ def of_mount(parts: Parts, dirty_limit_bytes: int) -> Iterator[Family]:
     yield counter("mount_steps", "Changes of names that returned before their commit.", counts.steps_made)
     yield gauge("mount_pending_steps", "Those of them that are not committed yet.", counts.steps)
     yield counter("mount_step_losses", "How often some of them were lost.", pending.losses)
-    events = {"write_backs_failed": 0, **files.counters}
     yield counter("mount_events", "Failures, retries, prefetches, scans and merges.", events, "event")

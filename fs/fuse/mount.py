@@ -24,7 +24,9 @@ import trio
 
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.metrics.registry import REGISTRY
+from shoalfs.chunkserver.client.chunk_client import ChunkClient
 from shoalfs.fs.base.memory import Budget
+from shoalfs.fs.chunks.read_engine import make_engine
 from shoalfs.fs.fuse import metrics, profile_socket, request_loop, takeover
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
@@ -39,8 +41,8 @@ from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
 from shoalfs.fs.fuse.root_inode import Root, find_root
 from shoalfs.fs.fuse.written_pages import WrittenPages
 from shoalfs.fs.handover.succession import HELD_BYTES, Inheritance, Mounted, Succession
+from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import OpenHandles
-from shoalfs.fs.meta.page_versions import PageVersions
 from shoalfs.fs.native.interface import NothingNative
 from shoalfs.fs.native.read_interface import NoPieces
 from shoalfs.fs.vfs.connection import Cluster, Connection, connect
@@ -52,7 +54,7 @@ from shoalfs.fs.vfs.parts import PartOptions, Parts
 from shoalfs.host import mountinfo, shutdown_order, unmounting
 from shoalfs.host.previous_session import session_file
 from shoalfs.mds.client.ledger import NoLedger
-from shoalfs.mds.client.session import NoPreviousSession, SessionStart
+from shoalfs.mds.client.session import MdsClient, NoPreviousSession, SessionStart
 from shoalfs.process.config import MountTable
 from shoalfs.transport.carriers.addresses import Carriers
 
@@ -168,6 +170,10 @@ async def run(
     has_place = options.session_file_path and inheritance is None  # otherwise the holder has the file
     place = session_file(options.session_file_path) if has_place else nullcontext()
 
+    def make_parts(session: MdsClient, chunks: ChunkClient) -> Parts:
+        engine = make_engine(session, chunks, options.budget, has_page_cache=True)
+        return Parts(session, chunks, handles, kernel, options.of_parts, native, held, engine)
+
     async with _until_cancelled() as end:
         if held is not None and held.mounted is not None:
             end.defer()  # what the predecessor has left is committed first
@@ -177,7 +183,7 @@ async def run(
                 name,
                 f"{name}:{options.mountpoint[-_LABEL_CHARS:]}",
                 handles,
-                lambda session, chunks: Parts(session, chunks, handles, kernel, options.of_parts, native, held),
+                make_parts,
                 SessionStart(
                     options.start_ms,
                     _start_reporter(report, options.start_ms),
@@ -278,7 +284,7 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
                 profiler.offer(connection.calls)
                 if options.table.read_only and os.geteuid() == 0:
                     nursery.start_soon(profile_socket.serve, profiler, options.mountpoint)
-                async with _reading_natively(mount, connection, pages):
+                async with _reading_natively(options, core):
                     await _answer_kernel(mount, root, operations, native, written)
         finally:
             await _commit_last(parts, options)
@@ -307,14 +313,13 @@ async def _commit_last(parts: Parts, options: MountOptions) -> None:
         await parts.report_all()
 
 
-def _reading_natively(mount: _Mount, connection: Connection, pages: PageVersions) -> AbstractAsyncContextManager[None]:
-    options = mount.options
-    if loader.shim is None:
+def _reading_natively(options: MountOptions, core: Core) -> AbstractAsyncContextManager[None]:
+    if loader.shim is None or core.files.engine is None:
         return nullcontext()
-    reads = NativeReads(loader.shim, connection, mount.handles, mount.kernel, pages if options.no_open else None)
+    reads = NativeReads(loader.shim, core.files.engine, core, reports_opens=not options.no_open)
     # The page cache that it fills would count against the ceiling.
-    mapped = None if options.memory_bytes else MappedFiles(options.mountpoint, connection.parts.core, mount.handles)
-    return reads.running(options.budget, mapped)
+    mapped = None if options.memory_bytes else MappedFiles(options.mountpoint, core, core.handles)
+    return reads.running(options.budget.share, mapped)
 
 
 def _handlers(

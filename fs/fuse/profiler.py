@@ -78,6 +78,7 @@ class _Totals:
         native = 0
         if shim is not None:
             native = shim.opened() + shim.looked_up() + shim.made() + shim.found_bare() + shim.read_counts()[0]
+            native += shim.loaded_counts()[0]
         called = {method: (sum(timing.counts), timing.total_s) for method, timing in REGISTRY.called.items()}
         return cls(
             monotonic(), resource.getrusage(resource.RUSAGE_SELF), native, called, _with_misses(core, _sources(core))
@@ -85,9 +86,10 @@ class _Totals:
 
 
 def _sources(core: Core) -> Sources:
-    native_bytes = 0 if loader.shim is None else loader.shim.read_counts()[1]
+    if core.files.engine is not None:
+        core.files.engine.count()
     inline_bytes = sum(timing.received_bytes for method, timing in REGISTRY.called.items() if method.startswith("mds."))
-    return Sources.counted(core.files.counters, native_bytes, inline_bytes)
+    return Sources.counted(core.files.counters, inline_bytes)
 
 
 def _with_misses(core: Core, sources: Sources) -> Sources:

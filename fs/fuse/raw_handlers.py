@@ -124,7 +124,12 @@ class NativeOps:
         finally:
             log.info(
                 "the native extension answered %d lookups, %d opens and %d getxattrs, and created %d files",
-                *(self._shim.looked_up(), self._shim.opened(), self._shim.found_bare(), self._shim.made()),
+                *(
+                    self._shim.looked_up() + self._shim.loaded_counts()[0],
+                    self._shim.opened(),
+                    self._shim.found_bare(),
+                    self._shim.made(),
+                ),
             )
             self._last()
             # Also answers a request that was received and not passed to any handler. Its program may hold a page

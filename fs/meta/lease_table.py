@@ -70,7 +70,8 @@ class LeaseCache:
     version, in the same step; ``on_all_gone`` once for all of them. ``on_name_gone`` does the same for names, also for
     those that were known not to exist; None: all names of the directory. ``on_write_gone`` is called for each write
     lease before it is dropped, and ``on_trimmed`` for an inode that is dropped to make room: the kernel must not keep
-    what no later invalidation would name. ``share``: of the bounds."""
+    what no later invalidation would name. ``share``: of the bounds. ``on_invalid`` gets the names, inodes and
+    directories that are invalidated, whether or not they are cached here."""
 
     def __init__(
         self,
@@ -80,9 +81,11 @@ class LeaseCache:
         on_write_gone: Callable[[InodeId], None] = lambda ino: None,
         on_trimmed: Callable[[InodeId], None] = lambda ino: None,
         share: float = 1.0,
+        on_invalid: Callable[[Sequence[Name], Sequence[InodeId], Sequence[InodeId]], None] = lambda *_: None,
     ) -> None:
         self.share = share
         self.has_quotas = False  # as the leader has reported with the last write lease
+        self._on_invalid = on_invalid
         self._on_trimmed = on_trimmed
         self._on_gone = on_gone
         self._on_name_gone = on_name_gone
@@ -208,6 +211,7 @@ class LeaseCache:
 
     def own_name(self, directory: InodeId, name: bytes, ino: InodeId | None) -> None:
         """As :meth:`moved_name`, of a change without a request. Replies in progress are older than it."""
+        self._on_invalid(((directory, name),), (), ())
         for asking in self._asking:
             asking.names.add((directory, name))
         names = self._names.get(directory)
@@ -248,6 +252,7 @@ class LeaseCache:
     ) -> None:
         """Invalidate these, also in replies to requests in progress."""
         names, inodes, directories = tuple(names), tuple(inodes), tuple(directories)
+        self._on_invalid(names, inodes, directories)
         for asking in self._asking:
             asking.names.update(names)
             asking.inodes.update(inodes)

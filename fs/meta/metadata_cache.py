@@ -494,7 +494,7 @@ class MetadataCache:
         """The leases have ended, or may have."""
         self._listener.revoke(None)
         self._valid = False
-        inodes = self._cache.inodes()
+        inodes = [*self._cache.inodes(), *map(InodeId, self._handles.native.unload_all())]
         self._cache.drop_all()
         self._kernel.forget_names()
         for ino in inodes:

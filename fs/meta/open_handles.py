@@ -4,6 +4,8 @@ Files that were offered to the native extension are opened and closed there, wit
 counts the opens of an inode, or this module does: before the number is read here, the inode is withdrawn from the
 extension, which returns the opens that it has counted. Handles that the extension opens have numbers of their own
 (OPENED_NATIVELY and up). Such a handle becomes a :class:`FileHandle` when something is done with it.
+
+A file that the extension has loaded (`fs/vfs/directory_loader.py`) is unloaded with any withdrawal.
 """
 
 import os
@@ -79,12 +81,14 @@ class OpenHandles:
 
     def withdraw(self, ino: InodeId) -> None:
         """End the offer, and take over the opens that the native extension has counted."""
+        self.native.unload(ino)
         opens = self.native.withdraw(ino)
         if opens:
             self._held[ino] += opens
 
     def withdraw_all(self) -> None:
         for node, opens in self.native.withdraw_all():
+            self.native.unload(node)
             self._held[InodeId(node)] += opens
 
     def offer_name(self, directory: InodeId, name: bytes, attributes: bytes) -> None:
@@ -110,6 +114,7 @@ class OpenHandles:
             self.native.withdraw_name(self.node_of(directory), name)
 
     def withdraw_attributes(self, ino: InodeId) -> None:
+        self.native.unload(ino)
         self.native.withdraw_attributes(self.node_of(ino))
 
     def forgetting(self, ino: InodeId) -> None:

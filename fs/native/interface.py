@@ -13,6 +13,9 @@ Shown: TypeAlias = tuple[bytes, m.Inode, int, bool, bool]
 """An entry as the kernel receives it: the name, the inode as programs here see it, the cookie, and whether the kernel
 may keep the name and the attributes while leases last."""
 
+OpenedFile: TypeAlias = tuple[int, int, int, int, int]
+"""Of a loaded file: its data version, seconds and nanoseconds of its access time, its extents, and ``in_cache``."""
+
 _NOTHING_SET = (None,) * 6
 
 
@@ -72,8 +75,6 @@ class Opens(Protocol):
 
     def withdraw_all(self) -> list[tuple[int, int]]: ...
 
-    def read_through(self) -> list[int]: ...
-
     def just_opened(self) -> list[int]: ...
 
     def any_open(self) -> bool: ...
@@ -107,6 +108,48 @@ class Bare(Protocol):
     def withdraw_all_bare(self) -> None: ...
 
 
+class Unloading(Protocol):
+    """``loaded.c`` and ``loaded_requests.c``, for the parts that keep loaded files current."""
+
+    def unload(self, node: int, /) -> None: ...
+
+    def unload_name(self, parent: int, name: bytes | None, /) -> None: ...
+
+    def unload_unread(self, before_s: int, /) -> None: ...
+
+    def unload_all(self) -> list[int]: ...
+
+    def opened_file(self, node: int, /) -> OpenedFile | None: ...
+
+    def set_loaded_atime(self, node: int, atime_ns: int, /) -> None: ...
+
+
+class Loading(Protocol):
+    """The same, for the part that loads them."""
+
+    def load(
+        self,
+        parent: int,
+        name: bytes,
+        inode: m.Inode,
+        data_version: int,
+        keep: bool,
+        is_bare: bool,
+        in_cache: bool,
+        data: bytes,
+        extents: bytes,
+        /,
+    ) -> None: ...
+
+    def is_loaded(self, node: int, with_data: bool, /) -> bool: ...
+
+    def unload_idle(self, idle_s: float, bytes_max: int, /) -> int: ...
+
+    def prefetch_loaded(self, parent: int, name: bytes, /) -> bool: ...
+
+    def loaded_counts(self) -> tuple[int, int]: ...
+
+
 class Threads(Protocol):
     """``askers.c``."""
 
@@ -137,13 +180,17 @@ class Creates(Protocol):
     def take_closed(self, limit: int, before_ns: int, /) -> list[tuple[Any, ...]]: ...
 
 
-class Tables(Opens, Names, Bare, Threads, Protocol):
+class Tables(Opens, Names, Bare, Unloading, Threads, Protocol):
     """What is answered without Python because it was offered before."""
 
     def believe_until(self, boottime_s: float, /) -> None: ...
 
 
-class Shim(Tables, Creates, Reads, Protocol):
+class Active(Creates, Loading, Protocol):
+    """What the extension does only where the kernel reports opens."""
+
+
+class Shim(Tables, Active, Reads, Protocol):
     """All of it, with what ``fuse_shim.c`` and ``entries.c`` have."""
 
     def install(
@@ -199,9 +246,6 @@ class NothingNative(Tables):
     def offer(self, node: int, keep: bool, data: bytes | memoryview | None = None, /) -> bool:
         return False
 
-    def read_through(self) -> list[int]:
-        return []
-
     def just_opened(self) -> list[int]:
         return []
 
@@ -252,3 +296,21 @@ class NothingNative(Tables):
 
     def has_asked(self, thread: int, since: int, /) -> bool:
         return False
+
+    def unload(self, node: int, /) -> None:
+        pass
+
+    def unload_name(self, parent: int, name: bytes | None, /) -> None:
+        pass
+
+    def unload_unread(self, before_s: int, /) -> None:
+        pass
+
+    def unload_all(self) -> list[int]:
+        return []
+
+    def opened_file(self, node: int, /) -> OpenedFile | None:
+        return None
+
+    def set_loaded_atime(self, node: int, atime_ns: int, /) -> None:
+        pass

@@ -36,7 +36,8 @@ from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.access_times")
 
-DAY_NS: Final = 86_400 * 1_000_000_000
+_SECOND_NS: Final = 1_000_000_000
+DAY_NS: Final = 86_400 * _SECOND_NS
 ASK_S: Final = 1.0
 SEND_S: Final = 30.0
 LOOK_S: Final = 3_600.0
@@ -54,6 +55,7 @@ class AccessTimes:
         self._file_table = core.files
         self._handles = core.handles
         self._kernel = core.kernel
+        self._pages = core.pages
         self._pending = pending
         self._notes = notes
         self._now_ns = now_ns
@@ -71,18 +73,22 @@ class AccessTimes:
 
     def read(self, inode: m.Inode) -> bool:
         """The file is read. Returns whether that was recorded."""
-        if inode.extents and self._counts and len(self._uncounted) < m.INODES_LISTED_MAX:
-            self._uncounted.add(inode.ino)
-        if inode.in_cache and len(self._cache_hits) < _UNSENT_MAX:
-            self._cache_hits.add(inode.ino)
+        return self._read(inode.ino, inode.atime_ns, inode.extents, inode.in_cache)
+
+    def _read(self, ino: InodeId, atime_ns: int, extents: int, in_cache: bool) -> bool:
+        if extents and self._counts and len(self._uncounted) < m.INODES_LISTED_MAX:
+            self._uncounted.add(ino)
+        if in_cache and len(self._cache_hits) < _UNSENT_MAX:
+            self._cache_hits.add(ino)
             return False
         now_ns = self._now_ns()
-        if not self._notes or now_ns - inode.atime_ns <= DAY_NS or len(self._unsent) >= _UNSENT_MAX:
+        if not self._notes or now_ns - atime_ns <= DAY_NS or len(self._unsent) >= _UNSENT_MAX:
             return False
-        if self.shown(inode) is not inode:
+        if (unsent := self._unsent.get(ino)) is not None and unsent.before_ns == atime_ns:
             return False
-        self._handles.withdraw_attributes(inode.ino)
-        self._unsent[inode.ino] = m.ReadFile(inode.ino, inode.atime_ns, now_ns)
+        self._handles.native.withdraw_attributes(ino)
+        self._handles.native.set_loaded_atime(ino, now_ns)
+        self._unsent[ino] = m.ReadFile(ino, atime_ns, now_ns)
         return True
 
     def shown(self, inode: m.Inode) -> m.Inode:
@@ -117,11 +123,18 @@ class AccessTimes:
             self.opened_natively()
 
     def opened_natively(self) -> None:
-        """Record reads of files that the native extension has opened."""
-        for node in self._handles.native.just_opened():
-            inode = self._cache.inode(InodeId(node))
-            if inode is not None and self.read(inode):
-                self._kernel.forget_attributes(inode.ino)
+        """Record reads of files that the native extension has opened. The kernel's pages of loaded files are recorded,
+        too, so that they are kept if these are unloaded."""
+        native = self._handles.native
+        for ino in map(InodeId, native.just_opened()):
+            if (loaded := native.opened_file(ino)) is not None:
+                data_version, atime_s, atime_ns, extents, in_cache = loaded
+                self._pages.valid_at(ino, data_version)
+                is_noted = self._read(ino, atime_s * _SECOND_NS + atime_ns, extents, bool(in_cache))
+            else:
+                is_noted = (inode := self._cache.inode(ino)) is not None and self.read(inode)
+            if is_noted:
+                self._kernel.forget_attributes(ino)
 
     async def _count_often(self) -> None:
         while True:
@@ -203,6 +216,7 @@ class AccessTimes:
     def forget_old(self) -> None:
         """Invalidate inodes that, as far as this mount knows, were not read for a day."""
         cache, before_ns = self._cache, self._now_ns() - DAY_NS
+        self._handles.native.unload_unread(before_ns // _SECOND_NS)
         old = []
         for ino in cache.inodes():
             inode = cache.inode(ino)

@@ -4,19 +4,12 @@ Mounts and the Python client use it. The order at the end: the caller commits wh
 closed, then the connections.
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from functools import partial
 
-import trio
-
-from shoalfs.base.errors import PeerUnreachable
-from shoalfs.base.limits import DIAL_TIMEOUT_MS
 from shoalfs.chunkserver.client.chunk_client import ChunkClient
-from shoalfs.chunkserver.client.local_reads import LocalReads
 from shoalfs.chunkserver.client.node_cache import CachePaths, NodeCache
-from shoalfs.fs.base.interfaces import Chunks
 from shoalfs.fs.base.profile import Sources
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.vfs.parts import Parts
@@ -24,21 +17,14 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.client.ledger import Ledger
 from shoalfs.mds.client.session import MdsClient, SessionOwner, SessionStart, open_session
 from shoalfs.transport.carriers.addresses import Carriers
-from shoalfs.transport.rpc import connection as rpc
 from shoalfs.transport.rpc.client_pool import open_network
-from shoalfs.transport.rpc.payload_budget import PayloadBudget
 from shoalfs.transport.rpc.service import Call, Service
-from shoalfs.transport.wire.link import Link
 from shoalfs.transport.wire.session import PROTOCOL_VERSION, Hello
 
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """``dial`` makes one more connection to an address, which is greeted and then belongs to the caller."""
-
     parts: Parts
-    local: LocalReads
-    dial: Callable[[str], Awaitable[Link]]
     calls: "Dispatcher"
 
 
@@ -100,7 +86,7 @@ async def connect(
     name: str,
     label: str,
     handles: OpenHandles,
-    make_parts: Callable[[MdsClient, Chunks], Parts],
+    make_parts: Callable[[MdsClient, ChunkClient], Parts],
     start: SessionStart,
 ) -> AsyncIterator[Connection]:
     """``name`` names the connections, ``label`` the session, both for operators. Raises ShoalError if no metadata node
@@ -114,14 +100,6 @@ async def connect(
         calls.parts = parts = make_parts(session, chunks)
         if cluster.cache:
             parts.core.files.reader.node_cache = NodeCache(CachePaths(cluster.cache), network, session.permits)
-        async with chunks.reading_locally(parts.core.files.counters, has_page_cache=parts.has_page_cache) as local:
-            yield Connection(parts, local, partial(_greeted, cluster.carriers, hello, calls.service), calls)
-
-
-async def _greeted(carriers: Carriers, hello: Hello, service: Service, address: str) -> Link:
-    """Raises ShoalError, or UserError if the address can never work."""
-    with trio.move_on_after(DIAL_TIMEOUT_MS / 1000):
-        link = await carriers.dial(address)
-        await rpc.Connection(link, hello, service, PayloadBudget(0), dialler=True).greet()
-        return link
-    raise PeerUnreachable(f"{address}: no connection within {DIAL_TIMEOUT_MS} ms")
+            if parts.core.files.engine is not None:
+                parts.core.files.engine.fetches = False
+        yield Connection(parts, calls)

@@ -5,7 +5,7 @@ The result only says what to fetch. So whatever is unusual is left out, and foun
 links, `..`, names that do not exist.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from shoalfs.base.ids import InodeId
@@ -22,13 +22,19 @@ class NamedFile(NamedTuple):
 
 
 async def find_files(
-    metadata: MetadataCache, who: m.Credentials, directory: InodeId, paths: Iterable[bytes]
+    metadata: MetadataCache,
+    who: m.Credentials,
+    directory: InodeId,
+    paths: Iterable[bytes],
+    is_done: Callable[[InodeId, bytes], bool] = lambda directory, name: False,
 ) -> list[NamedFile]:
-    """The regular files among ``paths``, which are relative to ``directory``. Raises ShoalError."""
+    """The regular files among ``paths``, which are relative to ``directory``, unless ``is_done``. Raises
+    ShoalError."""
     files: list[NamedFile] = []
     level = [(directory, path) for path in paths]
     while level:
         steps = [(parent, *path.partition(b"/")[::2]) for parent, path in level]
+        steps = [(parent, name, rest) for parent, name, rest in steps if rest or not is_done(parent, name)]
         inodes = await _inodes(metadata, who, [(parent, name) for parent, name, _ in steps])
         level = []
         for parent, name, rest in steps:

@@ -24,7 +24,7 @@ from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.attributes import Attributes
 from shoalfs.fs.vfs.native_opens import NativeOpens
-from shoalfs.fs.vfs.scan_prefetch import ScanPrefetch
+from shoalfs.fs.vfs.scan_prefetch import FileScans
 from shoalfs.mds import messages as m
 
 _SET_ID = stat.S_ISUID | stat.S_ISGID
@@ -45,7 +45,7 @@ class OpenFiles:
     """The files of one mount."""
 
     def __init__(
-        self, core: Core, pending: PendingChanges, attributes: Attributes, scans: ScanPrefetch, native: NativeOpens
+        self, core: Core, pending: PendingChanges, attributes: Attributes, scans: FileScans, native: NativeOpens
     ) -> None:
         self._cache = core.cache
         self._metadata = core.metadata
@@ -85,7 +85,8 @@ class OpenFiles:
                 await coming.wait()
                 inode = self._open_here(ino)
             if inode is None:
-                self._scans.missed(ino)
+                if flags & os.O_ACCMODE != os.O_WRONLY:
+                    self._scans.missed(ino)
                 inode, inline = await self._ask_open(who, ino, flags & os.O_ACCMODE)
             file = self._file_table.file(inode)
             if inode.is_sealed and flags & os.O_ACCMODE != os.O_RDONLY:
@@ -187,7 +188,10 @@ class OpenFiles:
         """Take over a handle that the native extension has opened, because something is to be done with it. Returns the
         current data of the file."""
         self._handles.withdraw(ino)
-        file = self._file_table.file(await self._attributes.getattr(ino))
+        inode = await self._attributes.getattr(ino)
+        if not self._handles.has(number) and self._metadata.known(ino) is not None and not self._has_bytes(inode):
+            self._scans.missed(ino, is_open=True)
+        file = self._file_table.file(inode)
         if not self._handles.has(number) or self._handles.file(number).file is not file:
             self._handles.adopt(number, FileHandle.opened(file, os.O_RDONLY, self._pending.losses))
         return file

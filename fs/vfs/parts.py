@@ -5,8 +5,9 @@ Python client, tests without a kernel, and the simulations use this class.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from itertools import repeat
 
 import trio
 
@@ -15,23 +16,26 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import SCAN_CHUNK_BYTES_MAX
 from shoalfs.fs.base.interfaces import Chunks, Kernel
 from shoalfs.fs.base.memory import Budget
+from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.chunks.replication import Replication
 from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.meta.lease_table import LeaseCache
+from shoalfs.fs.meta.lease_table import LeaseCache, Name
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.meta.page_versions import PageVersions
 from shoalfs.fs.meta.release_queue import ReleaseQueue
-from shoalfs.fs.native.interface import Creates
+from shoalfs.fs.native.interface import Active
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.access_times import AccessTimes
 from shoalfs.fs.vfs.attributes import Attributes
+from shoalfs.fs.vfs.directory_loader import DirectoryLoader
 from shoalfs.fs.vfs.directory_stream import DirectoryStreams
+from shoalfs.fs.vfs.name_scans import NameScans
 from shoalfs.fs.vfs.native_opens import NativeOpens
 from shoalfs.fs.vfs.open_files import OpenFiles
-from shoalfs.fs.vfs.scan_prefetch import ScanPrefetch
+from shoalfs.fs.vfs.scan_prefetch import FileScans, ScanPrefetch
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.client.session import MdsClient, boot_time
 from shoalfs.mds.messages import Inode
@@ -73,7 +77,7 @@ class Handover:
 
 
 class Parts:
-    """:meth:`run` must be running before the first request. ``native``: the extension, if it may create files."""
+    """:meth:`run` must be running. ``native``: the extension, if it may take files over."""
 
     def __init__(
         self,
@@ -82,12 +86,12 @@ class Parts:
         handles: OpenHandles,
         kernel: Kernel,
         options: PartOptions,
-        native: Creates | None = None,
+        native: Active | None = None,
         handover: Handover | None = None,
+        engine: ReadEngine | None = None,
     ) -> None:
-        self.has_page_cache = options.has_page_cache
         self._handover = handover or Handover()
-        self.core: Core = self._make_core(session, chunks, handles, kernel, options)
+        self.core: Core = self._make_core(session, chunks, handles, kernel, options, engine)
         core, budget = self.core, options.budget
         self.pending: PendingChanges = PendingChanges(
             core,
@@ -100,22 +104,41 @@ class Parts:
         notes = options.notes_reads
         self._access_times = None if notes is None else AccessTimes(core, self.pending, notes=notes)
         attributes = Attributes(core, self.pending, self._access_times)
-        self._opens = NativeOpens(core, self.pending, attributes, durable_close=options.durable_close)
-        self._scans: ScanPrefetch = ScanPrefetch(
+        self._opens = NativeOpens(core, self.pending, durable_close=options.durable_close)
+        self._scans: FileScans = self._make_scans(attributes, native, budget)
+        self._name_scans: NameScans = NameScans(
             core.metadata,
-            core.files.fetch_many,
-            self._opens,
+            self._scans,
             core.files.counters,
-            on_page=lambda directory, entries: self.vfs.offer_listed(directory, entries),
-            chunk_bytes_max=min(SCAN_CHUNK_BYTES_MAX, budget.cache_bytes // 2),
-            share=budget.share,
+            lambda directory, entries: self.vfs.offer_listed(directory, entries),
+            budget.share,
         )
         self._files: OpenFiles = OpenFiles(core, self.pending, attributes, self._scans, self._opens)
         self._listings = DirectoryStreams(core, self.pending, self._handover.last_directory_handle)
         self.vfs: Vfs = Vfs(core, self.pending, attributes, self._files, self._listings, self._scans)
 
+    def _make_scans(self, attributes: Attributes, native: Active | None, budget: Budget) -> FileScans:
+        core, files = self.core, self.core.files
+        if native is not None:
+            pack = files.engine.pack if files.engine is not None else lambda extents, start, end: b""
+            return DirectoryLoader(core, self.pending, attributes, native, pack, budget.loaded_bytes)
+        return ScanPrefetch(
+            core.metadata,
+            files.fetch_many,
+            self._opens.has_all,
+            files.counters,
+            chunk_bytes_max=min(SCAN_CHUNK_BYTES_MAX, budget.cache_bytes // 2),
+            share=budget.share,
+        )
+
     def _make_core(
-        self, session: MdsClient, chunks: Chunks, handles: OpenHandles, kernel: Kernel, options: PartOptions
+        self,
+        session: MdsClient,
+        chunks: Chunks,
+        handles: OpenHandles,
+        kernel: Kernel,
+        options: PartOptions,
+        engine: ReadEngine | None,
     ) -> Core:
         share = options.budget.share
 
@@ -126,14 +149,22 @@ class Parts:
         def revoke(ino: InodeId) -> None:
             self.pending.listener.revoke(ino)
 
-        cache = LeaseCache(gone, handles.all_gone, handles.withdraw_name, revoke, kernel.forget_attributes, share)
+        def unload(names: Sequence[Name], inodes: Sequence[InodeId], directories: Sequence[InodeId]) -> None:
+            for directory, name in (*names, *zip(directories, repeat(None))):
+                handles.native.unload_name(handles.node_of(directory), name)
+            for ino in inodes:
+                handles.withdraw(ino)
+
+        cache = LeaseCache(
+            gone, handles.all_gone, handles.withdraw_name, revoke, kernel.forget_attributes, share, unload
+        )
         metadata = MetadataCache(
             session,
             cache,
             handles,
             kernel,
             listener=lambda: self.pending.listener,
-            looked_up=lambda who, directory, inode: self._scans.looked_up(who, directory, inode),
+            looked_up=lambda who, directory, inode: self._name_scans.looked_up(who, directory, inode),
             applied_before=self._handover.applied_before,
             clock=options.clock,
         )
@@ -145,6 +176,7 @@ class Parts:
             is_open=handles.is_held if options.reports_opens else lambda ino: False,
             make=lambda services, inode: self._handover.make_file(self.core, services, inode),
             has_page_cache=options.has_page_cache,
+            engine=engine,
         )
         releases = ReleaseQueue(metadata, self._handover.release_queued, self._release_sent)
         # Without opens, the recorded version alone decides whether the pages of a file may be used.
@@ -164,6 +196,7 @@ class Parts:
         async with trio.open_nursery() as nursery:
             for part in (core.metadata, core.files, core.releases, self.pending, self._scans, self._listings):
                 nursery.start_soon(part.run)
+            nursery.start_soon(self._name_scans.run)
             if self._access_times is not None:
                 nursery.start_soon(self._access_times.run)
 

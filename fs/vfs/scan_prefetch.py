@@ -1,8 +1,11 @@
 """ScanPrefetch: detects that a program reads the files of a directory, and fetches them before they are opened.
 
+It serves where Python opens or looks up each file: the Python client, and mounts without the native extension or with
+``ro,nolock``. Other mounts have `fs/vfs/directory_loader.py`.
+
 Training jobs read every file of a directory once, in no order. If each is requested separately, it costs a round trip
-or two to the metadata leader, which is most of the cost of such a read. So when several names of one directory had to
-be requested, the directory is listed. When several of its files had to be requested, the next ones are fetched in bulk:
+or two to the metadata leader, which is most of the cost of such a read. So when several files of a listed directory
+had to be requested, the next ones are fetched in bulk:
 attributes, inline bytes and extents, all under leases, and then the chunks of small files, many with each request.
 A program that knows its order names the files instead (`fs/base/fetch_ioctl.py`).
 
@@ -13,27 +16,23 @@ nothing here needs an invalidation.
 it takes twice as many misses until the next window. In a shuffled epoch small windows look unused, so a sixteenth of
 the directory's files, all missed, counts as proof. Files that were fetched and not opened have at most SCAN_BYTES_MAX
 bytes: beyond, new files only replace those that are older than a minute. Chunks are in the read cache, where those that
-were fetched and not opened take at most SCAN_CHUNK_BYTES_MAX. Chunks that were offered to the native extension stay in
-memory as long, even if the cache has evicted them.
+were fetched and not opened take at most SCAN_CHUNK_BYTES_MAX.
 """
 
 import logging
 from collections import Counter, OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import aclosing
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 import trio
 
 from shoalfs.base.errors import ShoalError
-from shoalfs.base.ids import ChunkId, InodeId
+from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FETCH_BATCH_MAX, GET_MANY_CHUNK_BYTES_MAX, MIB, SCAN_CHUNK_BYTES_MAX
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.metadata_cache import FetchedFile, MetadataCache
 from shoalfs.fs.vfs.named_files import NamedFile, find_files
-from shoalfs.fs.vfs.native_opens import NativeOpens
 from shoalfs.mds import messages as m
 
 SCAN_BYTES_MAX: Final = 64 * MIB  # small files of one mount that were fetched before a program opened them
@@ -41,7 +40,6 @@ SCAN_FILES_MAX: Final = 131_072  # files whose numbers are remembered for this; 
 
 log = logging.getLogger("shoal.fs.scan_prefetch")
 
-_NAMES_MISSED: Final = 6  # names requested before the directory is listed
 _FILES_MISSED: Final = 3  # files requested before the first window is fetched
 _MISSES_MAX: Final = 1 << 16  # however little is used
 _WINDOW_MIN: Final = 64
@@ -50,11 +48,9 @@ _USED_SHARE: Final = 8  # if at least one in this many files of a window was ope
 _EPOCH_SHARE: Final = 16  # if one in this many files of a directory was missed, all are taken to be read
 _EPOCH_FILES_MIN: Final = 256
 _OLD_S: Final = 60.0
-_LOOK_S: Final = 0.005  # at 10,000 files a second that is less than half of the smallest window
-_LOOK_MAX_S: Final = 0.1
 _FILE_COST_BYTES: Final = 512  # of a fetched file, in addition to its bytes
 _QUEUED_MAX: Final = 64
-_AT_ONCE: Final = 2  # tasks, so that a long listing does not delay other directories
+_AT_ONCE: Final = 2  # tasks, so that a long window does not delay other directories
 
 _Work = Callable[[], Awaitable[None]]
 
@@ -81,24 +77,55 @@ class _Directory:
 class _Ready:
     file: FetchedFile
     directory: InodeId
-    name: bytes
     since: float
     chunk_bytes: int  # the size of its chunks that were fetched too
 
 
-class ScanPrefetch:
+class FileScans(Protocol):
+    """Fetches files before they are opened."""
+
+    def listed(self, directory: InodeId, entries: Iterable[m.DirEntry]) -> None:
+        """A page of a listing has arrived."""
+        return
+
+    def brings_names(self, directory: InodeId) -> bool:
+        """Whether the names of the directory's files are about to come with these, so that it need not be listed."""
+        return False
+
+    def missed(self, ino: InodeId, *, is_open: bool = False) -> None:
+        """An open needed a request. ``is_open``: it did not, but a read does."""
+
+    def removed(self, ino: InodeId) -> None:
+        """The file was removed: drop what was fetched of it."""
+        return
+
+    def take(self, inode: m.Inode) -> FetchedFile | None:
+        """The content of ``inode``, which is leased, if it was fetched and is still current. The next reader gets it
+        from the file or the kernel."""
+        return None
+
+    def coming(self, ino: InodeId) -> trio.Event | None:
+        """Set when the fetch of this file has ended; None: there is none."""
+        return None
+
+    async def fetch_named(self, who: m.Credentials, directory: InodeId, paths: Iterable[bytes]) -> None:
+        """Fetch the files at these paths below ``directory``, as far as there is memory. Raises ShoalError."""
+
+    async def run(self) -> None:
+        """Fetch until cancelled."""
+
+
+class ScanPrefetch(FileScans):
     """``fetch_many`` fetches chunks into a cache, which keeps ``chunk_bytes_max`` of them for a while, and raises
-    nothing. ``on_page`` gets each page of a directory that is listed because its names are looked up one by one.
-    :meth:`run` must be running."""
+    nothing. ``has_all``: whether a file can be read without a request. :meth:`run` must be running."""
 
     def __init__(
         self,
         metadata: MetadataCache,
-        fetch_many: Callable[[list[m.Extent], Callable[[ChunkId, memoryview], None]], Awaitable[None]],
-        opens: NativeOpens,
+        fetch_many: Callable[[list[m.Extent]], Awaitable[None]],
+        has_all: Callable[[InodeId], bool],
         counters: Counter[str] | None = None,
         *,
-        on_page: Callable[[InodeId, Sequence[m.DirEntry]], None] = lambda directory, entries: None,
         chunk_bytes_max: int = SCAN_CHUNK_BYTES_MAX,
         share: float = 1.0,
     ) -> None:
@@ -113,17 +140,12 @@ class ScanPrefetch:
         self._ready_bytes = 0  # Invariant: the cost of _ready, at most SCAN_BYTES_MAX and one reply
         self._chunk_bytes = 0  # Invariant: the sum of its chunk_bytes, at most ``chunk_bytes_max``
         self._coming: dict[InodeId, trio.Event] = {}  # being fetched
-        self._names_missed: Counter[InodeId] = Counter()
-        self._names_threshold: dict[InodeId, int] = {}  # misses until it is listed; default: _NAMES_MISSED
-        self._on_page = on_page
-        self._opens = opens
-        self._offering = trio.Event()  # something was offered to the native extension
+        self._has_all = has_all
         self._send, self._receive = trio.open_memory_channel[_Work](_QUEUED_MAX)
 
     # --- what is seen ------------------------------------------------------------------------------------------------
 
     def listed(self, directory: InodeId, entries: Iterable[m.DirEntry]) -> None:
-        """A page of a listing has arrived."""
         new = [
             (entry.inode.ino, entry.name)
             for entry in entries
@@ -138,11 +160,9 @@ class ScanPrefetch:
                 self._directory_of.pop(ino, None)
 
     def removed(self, ino: InodeId) -> None:
-        """The file was removed: drop what was fetched of it."""
         ready = self._ready.pop(ino, None)
         if ready is not None:
             self._uncount(ready)
-            self._opens.take_back(ino)
         number = self._directory_of.pop(ino, None)
         if number is None:
             return
@@ -156,24 +176,7 @@ class ScanPrefetch:
             if not directory.files:
                 del self._directories[number]
 
-    def looked_up(self, who: m.Credentials, directory: InodeId, inode: m.Inode | None) -> None:
-        """A name had to be requested; None if it does not exist. Several names that do not exist mean that a program
-        fills the directory: once it is listed, new names need no request."""
-        if inode is not None and not inode.is_file:
-            return
-        self._names_missed[directory] += _NAMES_MISSED // 2 if inode is None else 1
-        if self._names_missed[directory] >= self._names_threshold.get(directory, _NAMES_MISSED):
-            # It may be too large, or not leased because others change it all the time: then it is listed less and less
-            # often.
-            self._names_missed.pop(directory)
-            self._names_threshold[directory] = 4 * self._names_threshold.get(directory, _NAMES_MISSED)
-            self._ask(lambda: self._list(who, directory))
-        if len(self._names_missed) + len(self._names_threshold) > SCAN_FILES_MAX * self._share:
-            self._names_missed.clear()
-            self._names_threshold.clear()
-
-    def missed(self, ino: InodeId) -> None:
-        """An open needed a request."""
+    def missed(self, ino: InodeId, *, is_open: bool = False) -> None:
         number = self._directory_of.get(ino)
         if number is None:
             return
@@ -203,8 +206,6 @@ class ScanPrefetch:
     # --- what is had -------------------------------------------------------------------------------------------------
 
     def take(self, inode: m.Inode) -> FetchedFile | None:
-        """The content of ``inode``, which is leased, if it was fetched and is still current. The next reader gets it
-        from the file or the kernel."""
         ready = self._use(inode.ino)
         if ready is None:
             return None
@@ -229,18 +230,7 @@ class ScanPrefetch:
                 self._begin(ready.directory, directory)
         return ready
 
-    def _note_read(self) -> int:
-        """Count the fetched files that the native extension has read. Returns their number."""
-        read = self._opens.read_through()
-        for ino in read:
-            ready = self._use(ino)
-            if ready is not None:
-                self._opens.was_read(ready.file)
-                self.counters["scanned_used"] += 1
-        return len(read)
-
     def coming(self, ino: InodeId) -> trio.Event | None:
-        """Set when the fetch of this file has ended; None: there is none."""
         return self._coming.get(ino)
 
     # --- fetching ----------------------------------------------------------------------------------------------------
@@ -253,44 +243,22 @@ class ScanPrefetch:
         return True
 
     async def run(self) -> None:
-        """Fetch until cancelled."""
         async with trio.open_nursery() as nursery:
             for _ in range(_AT_ONCE):
                 nursery.start_soon(self._work)
-            nursery.start_soon(self._watch_reads)
-
-    async def _watch_reads(self) -> None:
-        """The native extension wakes no task, so it is asked repeatedly while files that were offered to it wait to be
-        read."""
-        while True:
-            await self._offering.wait()
-            self._offering = trio.Event()
-            pause_s = _LOOK_S
-            while self._ready:
-                await trio.sleep(pause_s)
-                pause_s = _LOOK_S if self._note_read() else min(2 * pause_s, _LOOK_MAX_S)
 
     async def _work(self) -> None:
         async for work in self._receive:
             try:
                 await work()
             except ShoalError as error:
-                # The next open or lookup sends its own request, and gets the error.
+                # The next open sends its own request, and gets the error.
                 log.debug("a scan was not prefetched: %s", error)
             except Exception as error:
                 errno_of("a prefetch", "a scan", error)  # logs it; the next open sends its own
 
-    async def _list(self, who: m.Credentials, directory: InodeId) -> None:
-        async with aclosing(self._metadata.list_all(who, directory, int(SCAN_FILES_MAX * self._share) // 4)) as pages:
-            async for page in pages:
-                self.listed(directory, page.entries)
-                self._on_page(directory, page.entries)
-                self.counters["scanned_pages"] += 1
-
     async def fetch_named(self, who: m.Credentials, directory: InodeId, paths: Iterable[bytes]) -> None:
-        """Fetch the files at these paths below ``directory``, as far as there is memory. Raises ShoalError."""
         named = await find_files(self._metadata, who, directory, paths)
-        self._note_read()
         self._drop_old()
         while named and self._ready_bytes < SCAN_BYTES_MAX * self._share:
             some = list({file.ino: file for file in named[:FETCH_BATCH_MAX] if self._is_missing(file.ino)}.values())
@@ -298,7 +266,7 @@ class ScanPrefetch:
             named[:FETCH_BATCH_MAX] = some[max(1, answered) :]
 
     def _is_missing(self, ino: InodeId) -> bool:
-        return ino not in self._ready and ino not in self._coming and not self._opens.has_all(ino)
+        return ino not in self._ready and ino not in self._coming and not self._has_all(ino)
 
     async def _fetch(self, number: InodeId, directory: _Directory) -> None:
         """Fetch the next window of the directory."""
@@ -353,9 +321,8 @@ class ScanPrefetch:
         now = trio.current_time()
         self.counters["scanned_requests"] += 1
         chunks: list[m.Extent] = []
-        whole: dict[ChunkId, _Ready] = {}
         small_bytes = 0
-        for file, (ino, directory, name) in zip(files, some, strict=False):
+        for file, (ino, directory, _) in zip(files, some, strict=False):
             if file.inode is not None and ino not in self._ready:
                 chunk_bytes = _small_chunk_bytes(file)
                 small_bytes += chunk_bytes
@@ -363,31 +330,17 @@ class ScanPrefetch:
                     chunk_bytes = 0
                 if chunk_bytes:
                     chunks += file.extents
-                ready = self._ready[ino] = _Ready(file, directory, name, now, chunk_bytes)
+                self._ready[ino] = _Ready(file, directory, now, chunk_bytes)
                 self._ready_bytes += _cost(file)
                 self._chunk_bytes += chunk_bytes
                 if scanned is not None:
                     scanned.fetched += 1
-                if file.inode.storage is m.Storage.INLINE:
-                    self._offer(ready, file.data)
-                elif chunk_bytes and (chunk := _only_chunk(file)) is not None:
-                    whole[chunk] = ready
         if scanned is not None:
             scanned.chunk_bytes_mean = small_bytes // max(1, len(files))
         self.counters["scanned_files"] += len(files)
         if chunks:
-            await self._fetch_many(chunks, partial(self._came, whole))
+            await self._fetch_many(chunks)
         return files
-
-    def _came(self, whole: Mapping[ChunkId, _Ready], chunk: ChunkId, data: memoryview) -> None:
-        """A chunk has arrived that may be all of a file."""
-        ready = whole.get(chunk)
-        if ready is not None and ready.file.inode is not None and self._ready.get(ready.file.inode.ino) is ready:
-            self._offer(ready, data[: ready.file.inode.size_bytes])
-
-    def _offer(self, ready: _Ready, data: bytes | memoryview) -> None:
-        if self._opens.offer_fetched(ready.file, data, ready.directory, ready.name):
-            self._offering.set()
 
     def _drop_old(self) -> None:
         before = trio.current_time() - _OLD_S
@@ -395,9 +348,8 @@ class ScanPrefetch:
             ready = next(iter(self._ready.values()))
             if ready.since >= before:
                 return
-            ino, _ = self._ready.popitem(last=False)
+            self._ready.popitem(last=False)
             self._uncount(ready)
-            self._opens.take_back(ino)
 
     def _uncount(self, ready: _Ready) -> None:
         self._ready_bytes -= _cost(ready.file)
@@ -406,15 +358,6 @@ class ScanPrefetch:
 
 def _cost(file: FetchedFile) -> int:
     return len(file.data) + _FILE_COST_BYTES
-
-
-def _only_chunk(file: FetchedFile) -> ChunkId | None:
-    """The chunk that begins with all bytes of the file, if there is one."""
-    if file.inode is None or len(file.extents) != 1:
-        return None
-    (extent,) = file.extents
-    is_all = not extent.offset_bytes and extent.length_bytes == file.inode.size_bytes
-    return extent.chunk if is_all and not extent.chunk_offset_bytes and not extent.fragments else None
 
 
 def _small_chunk_bytes(file: FetchedFile) -> int:

@@ -23,7 +23,7 @@ from shoalfs.fs.vfs.derived_attributes import DerivedAttributes
 from shoalfs.fs.vfs.directory_stream import DirectoryStreams
 from shoalfs.fs.vfs.open_files import Caching, OpenFiles
 from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
-from shoalfs.fs.vfs.scan_prefetch import ScanPrefetch
+from shoalfs.fs.vfs.scan_prefetch import FileScans
 from shoalfs.fs.vfs.whole_files import WholeFiles
 from shoalfs.fs.vfs.xattrs import Xattrs
 from shoalfs.mds import messages as m
@@ -40,7 +40,7 @@ class Vfs:
         attributes: Attributes,
         files: OpenFiles,
         listings: DirectoryStreams,
-        scans: ScanPrefetch,
+        scans: FileScans,
     ) -> None:
         self.files = files
         self.attributes = attributes

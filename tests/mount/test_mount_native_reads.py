@@ -36,9 +36,9 @@ def uncached(fd: int, offset: int = AT, size: int = 4096) -> bytes:
     return os.pread(fd, size, offset)
 
 
-def until_native(fd: int) -> None:
+def until_native(fd: int, offset: int = AT) -> None:
     before = native_answers("read")
-    wait_until(lambda: bool(uncached(fd)) and native_answers("read") > before, "a READ is answered natively")
+    wait_until(lambda: bool(uncached(fd, offset)) and native_answers("read") > before, "a READ is answered natively")
 
 
 @contextmanager
@@ -131,15 +131,10 @@ def test_a_damaged_block_is_never_read(fresh: Cluster):
 
 @contextmanager
 def read_in_flight(gate: Gate, fd: int) -> Iterator[Callable[[], bytes]]:
-    """A thread of the extension has the bytes, and does not answer until the block ends. Yields the program's wait."""
+    """A thread of the engine has the bytes, and does not answer until the block ends. Yields the program's wait."""
+    until_native(fd, 2 * AT)
     with ThreadPoolExecutor(1) as pool, gate.closed():
-
-        def read() -> bytes:
-            while not gate.is_reached():
-                data = uncached(fd)
-            return data
-
-        reading = pool.submit(read)
+        reading = pool.submit(uncached, fd)
         wait_until(gate.is_reached, "a READ is held up")
         yield reading.result
 
@@ -153,7 +148,7 @@ def test_a_recall_that_meets_a_read_leaves_no_old_page(cluster: Cluster, mnt: Pa
         assert os.pread(file.fileno(), 3, AT) == b"new"
 
 
-def test_a_read_whose_disk_hangs_is_answered_by_python(cluster: Cluster, mnt: Path, content: bytes, tmp_path: Path):
+def test_a_read_whose_disk_hangs_comes_from_the_server(cluster: Cluster, mnt: Path, content: bytes, tmp_path: Path):
     gate = Gate(tmp_path)
     with (
         mounted(cluster, program=gate.program) as root,

@@ -48,11 +48,15 @@ def events(name):
     return value(MOUNT_METRICS, "shoal_mount_events_total", event=name) or 0
 
 
+def python_requests(*operations):
+    return sum(value(MOUNT_METRICS, "shoal_mount_request_seconds_count", op=op) or 0 for op in operations)
+
+
 class Reader:
     """A file on a new mount, whose cache is too small for it."""
 
-    def __init__(self, site, name="f", *, is_narrowed=False, options=""):
-        self._site, self.machine = site, site.machine(tables='cache_bytes = "1MiB"')
+    def __init__(self, site, name="f", *, is_narrowed=False, options="", cache="1MiB"):
+        self._site, self.machine = site, site.machine(tables=f'cache_bytes = "{cache}"')
         if is_narrowed:
             site.allow(self.machine, "/data", "--read-only")
         self.point = site.mount(self.machine, f"subdir=/data,metrics={MOUNT_METRICS},{options}")
@@ -101,14 +105,14 @@ def repeating(work):
         one.result()
 
 
-def test_a_narrowed_mount_reads_at_random_natively_and_in_order_with_readahead(site):
+def test_a_restricted_mount_reads_natively_at_random_and_in_order(site):
     with Reader(site, is_narrowed=True) as reader:
         reader.until_native()
         wait_until(lambda: events("native_gets") >= len(OFFSETS), "the GETs are counted")
-        before = native_answers("read")
+        before = python_requests("read")
         os.posix_fadvise(reader.fd, 0, 0, os.POSIX_FADV_DONTNEED)
         assert (reader.point / "f").read_bytes() == CONTENT
-        assert native_answers("read") - before <= 2
+        assert python_requests("read") == before
 
 
 def test_reads_have_the_bytes_of_the_last_change_elsewhere(site):
@@ -168,6 +172,24 @@ def test_reads_go_around_a_stopped_chunkserver(site):
             site.process("disk2").send_signal(signal.SIGCONT)
         held_up.result()
     site.wait_up()
+
+
+def test_python_is_not_entered_for_each_file_of_an_epoch(site):
+    """A directory of ten times the files takes a few more pages of its listing, and nothing for each file."""
+    entered = {}
+    for count in (150, 1_500):
+        contents = {f"e{count}/{n}": CONTENT[n : n + (30_000 if n % 3 else 3_000)] for n in range(count)}
+        writer = site.mount(site.machine())
+        (writer / f"data/e{count}").mkdir()
+        for name, content in contents.items():
+            (writer / "data" / name).write_bytes(content)
+        site.umount(writer)
+        with Reader(site, is_narrowed=True, cache="64MiB") as reader:
+            for name in random.Random(count).sample(sorted(contents), count):
+                assert (reader.point / name).read_bytes() == contents[name]
+            entered[count] = python_requests("lookup", "getattr", "getxattr", "open", "read", "flush", "release")
+    assert 0 < entered[150] <= 60
+    assert entered[1_500] <= entered[150] + 60
 
 
 @needs_resend

@@ -47,4 +47,5 @@ def _run(*command: str | Path) -> str:
 
 MOUNT = Extension("fs/native", "_fuse_shim", "fuse3")
 CHUNKSERVER = Extension("chunkserver/native", "_chunk_reads")
-EXTENSIONS = (MOUNT, CHUNKSERVER)
+READ_ENGINE = Extension("fs/engine", "_read_engine")
+EXTENSIONS = (MOUNT, READ_ENGINE, CHUNKSERVER)

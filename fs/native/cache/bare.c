@@ -4,6 +4,7 @@
 #include <stdint.h>
 #include <string.h>
 
+#include "cache/loaded.h"
 #include "core/lease_clock.h"
 #include "core/node_table.h"
 #include "core/reply.h"
@@ -32,13 +33,20 @@ static bool may_be_absent(const char *name)
     return !begins(name, "trusted.shoal.") && name[strlen(name) - 1] != '.';
 }
 
+static bool is_bare(uint64_t node)
+{
+    const struct loaded *file = loaded_find(node);
+
+    return file ? file->is_bare : node_table_find(&bare, node) != NULL;
+}
+
 bool attributes_here(const struct fuse_in_header *header, const void *body, size_t size)
 {
     struct fuse_getxattr_in asked;
     struct fuse_getxattr_out none = {0};
     const char *name = (const char *)body + sizeof asked;
 
-    if (size < sizeof asked || !node_table_find(&bare, header->nodeid) || lease_left_s() <= 0)
+    if (size < sizeof asked || !is_bare(header->nodeid) || lease_left_s() <= 0)
         return false;
     if (header->opcode == FUSE_GETXATTR) {
         if (!memchr(name, 0, size - sizeof asked) || !may_be_absent(name))

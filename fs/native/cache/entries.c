@@ -79,11 +79,12 @@ static bool set_time(PyObject *inode, int field, uint64_t *seconds, uint32_t *na
     return !PyErr_Occurred();
 }
 
-/* struct fuse_attr. False: an exception is set. */
-static bool set_attributes(PyObject *inode, struct fuse_attr *attr)
+bool attributes_parse(PyObject *inode, struct fuse_attr *attr)
 {
     int64_t of[NUMBERS];
 
+    if (!name_fields())
+        return false;
     for (int i = 0; i < NUMBERS; i++)
         if (!number_of(inode, i, &of[i]))
             return false;
@@ -109,8 +110,6 @@ bool entry_parse(PyObject *given, struct listed_entry *entry)
     int keeps_name, keeps_attributes;
 
     *entry = (struct listed_entry){0};
-    if (!name_fields())
-        return false;
     if (!PyTuple_Check(given)) {
         PyErr_SetString(PyExc_TypeError, "an entry is a tuple");
         return false;
@@ -125,7 +124,7 @@ bool entry_parse(PyObject *given, struct listed_entry *entry)
     entry->cookie = cookie;
     entry->keeps_name = keeps_name;
     entry->keeps_attributes = keeps_attributes;
-    return set_attributes(inode, &entry->attr);
+    return attributes_parse(inode, &entry->attr);
 }
 
 /* Write one entry at ``end``. Returns its size in bytes; 0: an exception is set. */

@@ -14,7 +14,7 @@ struct open_entry {
     uint64_t node; /* 0: free */
     uint32_t opens;
     bool keep; /* the kernel's cached pages are current; true after the first open here */
-    bool read; /* was read to its end from ``data``, and that is recorded */
+    bool is_transient; /* of a loaded file (loaded.h): it ends with the last RELEASE */
     uint32_t opened_in; /* the round in which it was opened last (just_opened()); 0: never */
     const char *data; /* all bytes of the file; NULL: they are not here */
     size_t size;

@@ -7,6 +7,7 @@
 #include <string.h>
 
 #include "cache/kept_opens.h"
+#include "cache/loaded.h"
 #include "core/lease_clock.h"
 #include "cache/open_table.h"
 #include "core/reply.h"
@@ -14,15 +15,13 @@
 
 #define OPENED_HERE ((uint64_t)1 << 63) /* set in the handle of every file that was opened here; fs/meta/open_handles.py */
 
-#define READ_MAX 65536 /* files recorded between two calls of read_through(), or of just_opened(); further ones are dropped */
+#define JUST_OPENED_MAX 65536 /* files recorded between two calls of just_opened(); further ones are dropped */
 
 static struct {
     uint64_t opened;         /* opens so far; the next handle is derived from it */
     uint64_t held;           /* Invariant: the sum of the opens in the table */
     bool refused;            /* no process may open anything */
-    uint64_t read[READ_MAX]; /* inodes that were read to their end */
-    size_t read_count;
-    uint64_t just_opened[READ_MAX]; /* inodes, each once */
+    uint64_t just_opened[JUST_OPENED_MAX]; /* inodes, each once */
     size_t just_opened_count;
     uint32_t round; /* incremented by each call of just_opened() */
 } opens = {.round = 1};
@@ -32,13 +31,18 @@ static bool is_believed(void)
     return lease_left_s() > 0;
 }
 
-bool open_here(const struct fuse_in_header *header, const void *body, size_t size)
+static void end_if_transient(const struct open_entry *entry)
 {
-    struct open_entry *entry = open_table_find(header->nodeid);
+    if (entry->is_transient && !entry->opens)
+        open_table_withdraw(entry->node);
+}
+
+static bool open_entry(struct open_entry *entry, const struct fuse_in_header *header, const void *body, size_t size)
+{
     struct fuse_open_in asked;
     struct fuse_open_out opened = {.fh = OPENED_HERE | (opens.opened + 1)};
 
-    if (!entry || entry->opens == UINT32_MAX || size < sizeof asked || !is_believed())
+    if (entry->opens == UINT32_MAX || size < sizeof asked || !is_believed())
         return false;
     memcpy(&asked, body, sizeof asked);
     if ((asked.flags & O_ACCMODE) != O_RDONLY || asked.flags & (O_TRUNC | O_APPEND | O_DIRECT | O_SYNC | O_DSYNC))
@@ -54,7 +58,7 @@ bool open_here(const struct fuse_in_header *header, const void *body, size_t siz
         opens.held++;
         entry->keep = true; /* from now on the kernel's pages have only these contents */
         opens.opened++;
-        if (!(asked.flags & O_NOATIME) && entry->opened_in != opens.round && opens.just_opened_count < READ_MAX) {
+        if (!(asked.flags & O_NOATIME) && entry->opened_in != opens.round && opens.just_opened_count < JUST_OPENED_MAX) {
             entry->opened_in = opens.round;
             opens.just_opened[opens.just_opened_count++] = entry->node;
         }
@@ -62,6 +66,26 @@ bool open_here(const struct fuse_in_header *header, const void *body, size_t siz
         drop_kept_open(opened.fh);
     }
     return true;
+}
+
+bool open_here(const struct fuse_in_header *header, const void *body, size_t size)
+{
+    struct open_entry *entry = open_table_find(header->nodeid);
+    struct loaded *file = entry ? NULL : loaded_find(header->nodeid);
+    bool is_answered;
+
+    if (!file)
+        return entry && open_entry(entry, header, body, size);
+    if (!(entry = open_table_offer(header->nodeid, file->keep)))
+        return false;
+    entry->is_transient = true;
+    entry->opened_in = file->opened_in;
+    is_answered = open_entry(entry, header, body, size);
+    file->opened_in = entry->opened_in;
+    if (entry->opens)
+        loaded_opened(file);
+    end_if_transient(entry);
+    return is_answered;
 }
 
 /* FLUSH and RELEASE. Nothing was written or locked through a handle of a file that is still offered. */
@@ -80,6 +104,7 @@ bool close_here(const struct fuse_in_header *header, const void *body, size_t si
             return false; /* a predecessor has released it, so it is not counted here */
         entry->opens--;
         opens.held--;
+        end_if_transient(entry);
     }
     send_reply(header->unique, 0, NULL, 0);
     return true;
@@ -99,11 +124,7 @@ bool read_here(const struct fuse_in_header *header, const void *body, size_t siz
         return false;
     start = asked.offset < entry->size ? (size_t)asked.offset : entry->size;
     count = entry->size - start < asked.size ? entry->size - start : asked.size;
-    if (!send_reply(header->unique, 0, entry->data + start, count) && start + count == entry->size && !entry->read &&
-        opens.read_count < READ_MAX) {
-        entry->read = true;
-        opens.read[opens.read_count++] = entry->node;
-    }
+    send_reply(header->unique, 0, entry->data + start, count);
     return true;
 }
 
@@ -142,7 +163,7 @@ void opens_end(void)
     open_table_each(let_go, NULL);
     open_table_clear();
     opens.held = 0;
-    opens.read_count = opens.just_opened_count = 0;
+    opens.just_opened_count = 0;
 }
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
@@ -199,7 +220,7 @@ static PyObject *offer_open(PyObject *self, PyObject *args)
     entry->owner = owner;
     entry->data = bytes;
     entry->size = size;
-    entry->read = false;
+    entry->is_transient = false;
     Py_RETURN_TRUE;
 }
 
@@ -251,33 +272,6 @@ static PyObject *withdraw_all(PyObject *self, PyObject *args)
     open_table_each(let_go, NULL);
     open_table_clear();
     opens.held = 0;
-    return list;
-}
-
-static const char read_through_doc[] = "read_through() -> list[int]\n\n"
-                               "Inodes of which all bytes were read here since the last call, and that are still offered as "
-                               "they were then. Their bytes are released: the kernel has them.";
-
-static PyObject *read_through(PyObject *self, PyObject *args)
-{
-    PyObject *list = PyList_New(0);
-
-    (void)self;
-    (void)args;
-    while (list && opens.read_count) {
-        struct open_entry *entry = open_table_find(opens.read[--opens.read_count]);
-        PyObject *node;
-
-        if (!entry || !entry->read)
-            continue; /* withdrawn since, and perhaps offered again with other bytes */
-        entry->read = false;
-        entry->data = NULL;
-        Py_CLEAR(entry->owner);
-        node = PyLong_FromUnsignedLongLong(entry->node);
-        if (!node || PyList_Append(list, node))
-            Py_CLEAR(list);
-        Py_XDECREF(node);
-    }
     return list;
 }
 
@@ -339,7 +333,6 @@ PyMethodDef opens_methods[] = {
     {"offer", offer_open, METH_VARARGS, offer_doc},
     {"withdraw", withdraw, METH_VARARGS, withdraw_doc},
     {"withdraw_all", withdraw_all, METH_NOARGS, withdraw_all_doc},
-    {"read_through", read_through, METH_NOARGS, read_through_doc},
     {"just_opened", just_opened, METH_NOARGS, just_opened_doc},
     {"any_open", any_open, METH_NOARGS, any_open_doc},
     {"opened", opened, METH_NOARGS, opened_doc},

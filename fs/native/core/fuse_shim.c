@@ -33,7 +33,7 @@
 #include "core/handshake.h"
 #include "cache/kept_opens.h"
 #include "core/lease_clock.h"
-#include "remote/lines.h"
+#include "cache/loaded.h"
 #include "create/made_handover.h"
 #include "create/makes.h"
 #include "cache/names.h"
@@ -118,7 +118,7 @@ __attribute__((visibility("default"))) void fuse_session_process_buf(struct fuse
         memcpy(shim.body, body, shim.body_size);
         if (header.opcode == FUSE_INIT)
             done = begin_session(session, buffer);
-        else if (shim.fd >= 0 && answer_here(buffer->mem, buffer->size))
+        else if (shim.fd >= 0 && !serve_has_declined(buffer->mem) && answer_here(buffer->mem, buffer->size))
             done = true;
         else {
             hand_over_concerned(&header, body, size);
@@ -208,6 +208,8 @@ static PyObject *detach(PyObject *self, PyObject *args)
     opens_end();
     kept_opens_end();
     names_end();
+    loaded_end();
+    loaded_requests_end();
     lease_clock_end();
     bare_end();
     askers_end();
@@ -339,7 +341,8 @@ PyMODINIT_FUNC PyInit__fuse_shim(void)
         entries_methods,
         kept_opens_methods,
         lease_clock_methods,
-        lines_methods,
+        loaded_methods,
+        loaded_requests_methods,
         made_handover_methods,
         makes_methods,
         names_methods,

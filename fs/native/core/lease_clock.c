@@ -9,13 +9,16 @@ static struct {
     double entry_s, attr_s; /* the longest time for which the kernel may cache a reply */
 } leases;
 
-double lease_left_s(void)
+double lease_now_s(void)
 {
     struct timespec now;
 
-    if (clock_gettime(CLOCK_BOOTTIME, &now))
-        return 0;
-    return leases.until_s - ((double)now.tv_sec + (double)now.tv_nsec / 1e9);
+    return clock_gettime(CLOCK_BOOTTIME, &now) ? leases.until_s : (double)now.tv_sec + (double)now.tv_nsec / 1e9;
+}
+
+double lease_left_s(void)
+{
+    return leases.until_s - lease_now_s();
 }
 
 bool kernel_keeps_names(void)

@@ -9,6 +9,9 @@
 #include <linux/fuse.h>
 #include <stdbool.h>
 
+/* CLOCK_BOOTTIME. */
+double lease_now_s(void);
+
 /* The remaining lease time; 0 or less: the extension answers nothing. */
 double lease_left_s(void);
 

@@ -5,7 +5,7 @@
 #include <stdint.h>
 #include <sys/uio.h>
 
-#define REPLY_PARTS_MAX 4
+#define REPLY_PARTS_MAX 64
 
 /* Use this descriptor from now on; libfuse owns it. -1: there is no session. */
 void reply_over(int fd);

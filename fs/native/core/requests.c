@@ -8,6 +8,7 @@
 #include "core/askers.h"
 #include "create/made_requests.h"
 #include "create/makes.h"
+#include "cache/loaded.h"
 #include "cache/names.h"
 #include "cache/opens.h"
 #include "read/reads.h"
@@ -39,9 +40,9 @@ static bool deny_ioctl(const struct fuse_in_header *header, const void *body, si
 #define WAITED_FOR .is_waited_for = true
 
 static const struct request_kind kinds[] = {
-    [FUSE_LOOKUP]          = {{lookup_here, deny_here},  .concerns = ITS_NAME, WAITED_FOR},
+    [FUSE_LOOKUP]          = {{lookup_loaded, lookup_here, deny_here}, .concerns = ITS_NAME, WAITED_FOR},
     [FUSE_FORGET]          = {{0},                       .concerns = NO_FILE},
-    [FUSE_GETATTR]         = {{describe_made, stat_here}, .concerns = ITS_DIRECTORY, WAITED_FOR},
+    [FUSE_GETATTR]         = {{describe_made, stat_loaded, stat_here}, .concerns = ITS_DIRECTORY, WAITED_FOR},
     [FUSE_SETATTR]         = {{set_made},                .concerns = ITS_RIGHTS, CHANGES, WAITED_FOR},
     [FUSE_READLINK]        = {{0},                       .concerns = ITS_FILE, WAITED_FOR},
     [FUSE_SYMLINK]         = {{0},                       .concerns = ITS_NEW_NAME, CHANGES},
@@ -52,7 +53,7 @@ static const struct request_kind kinds[] = {
     [FUSE_RENAME]          = {{0},                       .concerns = A_RENAME, NAME_BEHIND(fuse_rename_in), CHANGES},
     [FUSE_LINK]            = {{0},                       .concerns = A_LINK, NAME_BEHIND(fuse_link_in), CHANGES},
     [FUSE_OPEN]            = {{open_here},               .concerns = ITS_FILE, WAITED_FOR},
-    [FUSE_READ]            = {{read_here, read_from_disk}, .concerns = ITS_FILE},
+    [FUSE_READ]            = {{read_loaded, read_here, read_from_chunks}, .concerns = ITS_FILE},
     [FUSE_WRITE]           = {{write_made},              .concerns = ITS_FILE, CHANGES},
     [FUSE_STATFS]          = {{0},                       .concerns = ITS_FILE},
     [FUSE_RELEASE]         = {{close_here, close_made},  .concerns = ITS_FILE},

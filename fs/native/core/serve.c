@@ -95,8 +95,9 @@ enum serve_outcome serve_some(int limit)
 
         if (serving.waiting || serving.failing)
             return SERVE_WAITING;
-        if (!(count = (ssize_t)read_returned(serving.memory)))
-            count = read(serving.fd, serving.memory, serving.size);
+        if ((serving.waiting = read_returned(serving.memory)))
+            return SERVE_WAITING;
+        count = read(serving.fd, serving.memory, serving.size);
         if (count > 0) {
             if (!serving.answer(serving.memory, (size_t)count))
                 serving.waiting = (size_t)count;
@@ -123,6 +124,11 @@ ssize_t serve_receive(void **memory)
     serving.spare = NULL;
     serving.waiting = 0;
     return (ssize_t)size;
+}
+
+bool serve_has_declined(const void *memory)
+{
+    return serving.given_to && memory == serving.given && ((const struct fuse_in_header *)memory)->opcode == FUSE_READ;
 }
 
 void serve_take_back(void **memory)

@@ -26,6 +26,8 @@ enum serve_outcome serve_some(int limit);
 
 /* Puts the waiting request into ``*memory``, which is NULL or from malloc(), and is replaced. -EINTR: there is none. */
 ssize_t serve_receive(void **memory);
+/* Whether this is a READ that serve_receive() has passed on. It must not go to the engine again, which may have returned it. */
+bool serve_has_declined(const void *memory);
 /* The request in ``*memory`` is processed. If it was received here, that becomes NULL: pyfuse3 has a buffer for each of its
  * workers, and a thousand of them would keep a MiB each. */
 void serve_take_back(void **memory);

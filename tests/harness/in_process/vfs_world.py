@@ -153,14 +153,20 @@ class World:
 
     @asynccontextmanager
     async def client(
-        self, *, durable_close: bool = False, ordered_names: bool = False, notes_reads: bool | None = None
+        self,
+        *,
+        durable_close: bool = False,
+        ordered_names: bool = False,
+        notes_reads: bool | None = None,
+        is_active: bool = True,
     ) -> AsyncIterator[Client]:
+        """``is_active`` False: the extension neither creates nor loads files."""
         compiled = CompiledPart()
         handles = OpenHandles(native=compiled)
         options = PartOptions(durable_close=durable_close, ordered_names=ordered_names, notes_reads=notes_reads)
 
         def make_parts(session: MdsClient, chunks: Chunks) -> Parts:
-            return Parts(session, chunks, handles, Kernel(), options, compiled)
+            return Parts(session, chunks, handles, Kernel(), options, compiled if is_active else None)
 
         async with (
             connect(Cluster((MDS,), b"", self.carriers), "test", "test", handles, make_parts, SessionStart()) as made,

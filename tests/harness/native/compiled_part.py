@@ -9,6 +9,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from msgspec.structs import replace
+
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY
 from shoalfs.fs.native import protocol as wire
@@ -69,12 +71,26 @@ class MadeFile:
 
 
 @dataclass
+class LoadedFile:
+    """Of fs/native/cache/loaded.h."""
+
+    name: tuple[int, bytes]
+    inode: Inode
+    keep: bool
+    data: bytes
+
+
+@dataclass
 class CompiledPart:
     """``believed``: whether leases may be."""
 
     opens: dict[int, int] = field(default_factory=dict)  # of each inode that is offered
     data: dict[int, bytes] = field(default_factory=dict)  # of those whose bytes are there
-    through: list[int] = field(default_factory=list)
+    loaded: dict[int, LoadedFile] = field(default_factory=dict)
+    transient: set[int] = field(default_factory=set)  # of ``opens``: only there while these loaded files are open
+    shown: set[int] = field(default_factory=set)
+    loaded_lookups: int = 0
+    loaded_opens: int = 0
     opened_lately: set[int] = field(default_factory=set)
     names: dict[tuple[int, bytes], int] = field(default_factory=dict)  # the inodes that they lead to; 0: none
     attributes: dict[int, bytes] = field(default_factory=dict)  # of inodes
@@ -91,6 +107,7 @@ class CompiledPart:
 
     def offer(self, node: int, keep: bool, data: bytes | memoryview | None = None, /) -> bool:
         self.opens.setdefault(node, 0)
+        self.transient.discard(node)
         self.data.pop(node, None)
         if data is not None:
             self.data[node] = bytes(data)
@@ -147,6 +164,9 @@ class CompiledPart:
 
     def lookup(self, parent: int, name: bytes) -> bytes | None:
         """struct fuse_attr of the inode that it leads to, empty if there is none; None: Python has to be asked."""
+        if (node := self._loaded_as(parent, name)) is not None and self.believes():
+            self.loaded_lookups += 1
+            return self.stat(node)
         node = self.names.get((parent, name))
         if node is None or not self.believes():
             return None
@@ -158,14 +178,58 @@ class CompiledPart:
 
     def stat(self, node: int) -> bytes | None:
         """struct fuse_attr; None: Python has to be asked."""
+        if node in self.loaded:
+            self.shown.add(node)
+            return wire.attributes(self.loaded[node].inode)
         grant = self.granted.get(node)
         if grant is None:
             return self.attributes.get(node)
         return None if grant.is_over else grant.attributes
 
-    def read_through(self) -> list[int]:
-        through, self.through = self.through, []
-        return through
+    def load(self, parent, name, inode, data_version, keep, is_bare, in_cache, data, extents, /) -> None:
+        if inode.ino in self.loaded:
+            self.loaded[inode.ino].data = data
+        elif self._loaded_as(parent, name) is None:
+            self.loaded[inode.ino] = LoadedFile((parent, name), inode, keep, data)
+
+    def _loaded_as(self, parent: int, name: bytes) -> int | None:
+        return next((node for node, file in self.loaded.items() if file.name == (parent, name)), None)
+
+    def _unload_if(self, goes: Callable[[LoadedFile], bool]) -> None:
+        self.loaded = {node: file for node, file in self.loaded.items() if not goes(file)}
+
+    def is_loaded(self, node: int, with_data: bool, /) -> bool:
+        file = self.loaded.get(node)
+        return file is not None and bool(not with_data or file.inode.extents or len(file.data) == file.inode.size_bytes)
+
+    def unload(self, node: int, /) -> None:
+        self.loaded.pop(node, None)
+
+    def unload_name(self, parent: int, name: bytes | None, /) -> None:
+        self._unload_if(lambda file: file.name[0] == parent and name in (None, file.name[1]))
+
+    def unload_unread(self, before_s: int, /) -> None:
+        self._unload_if(lambda file: file.inode.atime_ns < before_s * 10**9)
+
+    def unload_idle(self, idle_s: float, bytes_max: int, /) -> int:
+        return sum(350 + len(file.data) for file in self.loaded.values())
+
+    def unload_all(self) -> list[int]:
+        shown, self.shown, self.loaded = self.shown, set(), {}
+        return sorted(shown)
+
+    def prefetch_loaded(self, parent: int, name: bytes, /) -> bool:
+        return self._loaded_as(parent, name) is not None
+
+    def opened_file(self, node: int, /):
+        file = self.loaded.get(node)
+        if file is None or not file.keep:
+            return None
+        return file.inode.data_version, *divmod(file.inode.atime_ns, 10**9), file.inode.extents, file.inode.in_cache
+
+    def set_loaded_atime(self, node: int, atime_ns: int, /) -> None:
+        if node in self.loaded:
+            self.loaded[node].inode = replace(self.loaded[node].inode, atime_ns=atime_ns)
 
     def just_opened(self) -> list[int]:
         opened, self.opened_lately = self.opened_lately, set()
@@ -173,9 +237,11 @@ class CompiledPart:
 
     def read(self, ino: InodeId) -> bytes | None:
         """All of an open file; None: Python has to be asked."""
+        if (file := self.loaded.get(ino)) is not None and len(file.data) == file.inode.size_bytes:
+            data, file.data = file.data, b""
+            return data
         if not self.opens.get(ino) or ino not in self.data:
             return None
-        self.through.append(ino)
         return self.data[ino]
 
     def withdraw_all(self) -> list[tuple[int, int]]:
@@ -191,6 +257,10 @@ class CompiledPart:
 
     def open(self, ino: InodeId) -> int | None:
         """The handle; None: Python has to be asked."""
+        if ino not in self.opens and ino in self.loaded:
+            self.opens[ino], self.loaded[ino].keep = 0, True
+            self.transient.add(ino)
+            self.loaded_opens += 1
         if ino not in self.opens:
             return None
         self.opens[ino] += 1
@@ -202,6 +272,8 @@ class CompiledPart:
         if not self.opens.get(ino):
             return False
         self.opens[ino] -= 1
+        if not self.opens[ino] and ino in self.transient:
+            del self.opens[ino]
         return True
 
     def believes(self) -> bool:

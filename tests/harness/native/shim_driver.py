@@ -208,34 +208,27 @@ def check_reads(shim, session: Session) -> None:
     shim.offer(9, False, data)
     handle, _ = opened(session, 1000, 9)
     assert read(handle, 0, 300) == data[:300]
-    assert shim.read_through() == [], "not to its end"
     assert [read(handle, at, 4096) for at in (0, 900, 1000, 1 << 62)] == [data, data[900:], b"", b""]
     assert read(handle, 0, 0) == b""
     assert read(3, 0, 10) is None, "a handle of Python's"
     session.ask(READ, 1000, b"short", 9)
     assert taken.pop()[0] == READ
-    assert shim.read_through() == [9]
-    assert shim.read_through() == []
-    assert read(handle, 0, 10) is None, "the kernel has its bytes; Python is asked if it has not"
     assert opened(session, 1000, 9)[1] == KEEP_CACHE
     assert shim.withdraw(9) == 2
-    # Read, and withdrawn and offered anew before anybody asked: what was read then is not what is offered now.
+    # Withdrawn and offered again, with other bytes.
     shim.offer(9, False, data)
     handle, _ = opened(session, 1000, 9)
     assert read(handle, 0, 4096) == data
     shim.withdraw(9)
     shim.offer(9, False, data[:5])
-    assert shim.read_through() == []
     handle, _ = opened(session, 1000, 9)
     assert read(handle, 0, 4096) == data[:5]
     shim.offer(9, True, data)
-    assert shim.read_through() == [], "other bytes are offered now"
     shim.believe_until(time.clock_gettime(time.CLOCK_BOOTTIME) - 0.001)
     assert read(handle, 0, 4096) is None, "the lease may be over"
     shim.believe_until(FOREVER_S)
     shim.offer(9, True, b"")
     assert read(handle, 0, 4096) == b""
-    assert shim.read_through() == [9]
     for node in range(1, 3000):
         shim.offer(node, True, data)
     for node in range(1, 1000):
@@ -254,7 +247,6 @@ def check_reads(shim, session: Session) -> None:
         large[131_072:262_144],
         large[262_144:300_000],
     ]
-    assert shim.read_through() == [9]
     assert shim.withdraw(9) == 1
     assert sys.getrefcount(data) == references
     for wrong in (bytearray(5), memoryview(bytearray(5)), memoryview(data)[::2], 5):

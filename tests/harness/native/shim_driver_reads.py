@@ -1,207 +1,250 @@
-"""Drives the reads of the native extension through a socket, with a segment of its own; run in a process of its own.
+"""Drives the read engine, and the reads of the native extension through a socket; run in a process of its own.
 
-    PYTHONPATH=tests python -m harness.native.shim_driver_reads SHIM.so DIRECTORY
+    PYTHONPATH=tests python -m harness.native.shim_driver_reads SHIM.so DIRECTORY ROUNDS
 
-Prints "passed" at the end; anything else is a failure.
+An engine that lies beside SHIM.so is taken instead of the installed one. Prints "passed" at the end.
 """
 
 import errno
+import importlib
 import os
 import random
 import select
 import struct
 import sys
-import time
 from contextlib import suppress
 from pathlib import Path
 
-from harness.faults.gated_hashes import Gate
-from harness.native.shim_driver import FOREVER_S, READ, Buf, begun, load
-from shoalfs.base.checksum import block_hashes, chunk_hash
-from shoalfs.fs.native.read_interface import Piece, Seen
+from harness.faults import gated_hashes
+from harness.native import engine_checks
+from harness.native.engine_checks import CHUNKS, KIB, MIB, SMALL, until
+from harness.native.engine_rig import Rig, frame
+from harness.native.shim_driver import (
+    FOREVER_S,
+    GETATTR,
+    GETXATTR,
+    KEEP_CACHE,
+    LOOKUP,
+    OPEN,
+    READ,
+    RELEASE,
+    Buf,
+    begun,
+    close_body,
+    load,
+    open_body,
+)
+from shoalfs.fs import engine
+from shoalfs.fs.engine.interface import EXTENT
+from shoalfs.fs.native.protocol import attributes
+from shoalfs.fs.native.read_interface import Seen
+from shoalfs.mds.messages import Inode
 
-NODE, SEGMENT = 7, 5
-KIB, MIB = 1 << 10, 1 << 20
-PIECES_MAX = 50
-_CHUNKS_BYTES = (MIB, 200_001, 64 * KIB, 300 * KIB, 1, MIB)
-_EDGES = (0, 1, 4095, 65_536, 65_537, 64 * MIB, 64 * MIB + 1, 1 << 62, 1 << 63, (1 << 64) - 1)
+NODE, DIRECTORY = 7, 3
+EXTENTS_MAX = 20
 
 
-def until(condition) -> None:
-    give_up = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < give_up
-        time.sleep(0.001)
+def load_file(shim, directory: int, name: bytes, node: int, data: bytes, extents: bytes = b"") -> Inode:
+    inode = Inode(node, 0o100644, 1, 2, 3, 0, len(data), len(data), 4 * 10**9, 5, 6, 7, version=1, data_version=8)
+    shim.load(directory, name, inode, 8, False, True, False, b"" if extents else data, extents)
+    return inode
 
 
-class Rig:
-    """One file, whose pieces are the chunks without their first bytes."""
+class Mount(Rig):
+    """One file, whose extents are the first chunks without their first bytes."""
 
-    def __init__(self, path: str, directory: Path) -> None:
-        self.rng, self.gate, self.passed_on, self.unique = random.Random(1), Gate(directory), [], 10
+    def __init__(self, module, path: str) -> None:
+        super().__init__(module, CHUNKS)
+        self.passed_on, self.unique = [], 10
         self.shim, library = load(path)
         self.session = begun(self.shim, library, lambda *request: True)
         self.session.kernel.settimeout(60)
-        self.shim.install(lambda *request: self.passed_on.append(request[1]) or True, bytes([READ]), 0, 0)
-        self.fd = os.open(directory / "segment", os.O_RDWR | os.O_CREAT)
-        self.content, self.pieces = b"", []
-        for chunk_bytes in _CHUNKS_BYTES:
-            self._store(self.rng.randbytes(chunk_bytes))
+        taken = bytes([READ, LOOKUP, GETATTR, GETXATTR, OPEN, RELEASE])
+        self.shim.install(lambda *request: self.passed_on.append(request[1]) or True, taken, 0, 0)
+        self.content, self.extents, self.ends = b"", [], []
+        for chunk in range(1, 8):
+            start, skipped = len(self.content), len(CHUNKS[chunk]) // 7
+            self.content += CHUNKS[chunk][skipped:]
+            self.ends.append(len(self.content))
+            self.extents.append(EXTENT.pack(start, len(self.content), *self.range(chunk, skipped)))
         self.returned, self.seen = (os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2))
-        assert not self.shim.begin_reads(b"libc.so.6", 4, PIECES_MAX, 0, self.returned, self.seen)
-        assert not self.offer(), "nothing could be verified"
-        assert self.shim.begin_reads(bytes(self.gate.library), 4, PIECES_MAX, 0, self.returned, self.seen)
-        self.shim.add_segment(SEGMENT, self.fd)
+        self.shim.begin_reads(self.engine, EXTENTS_MAX, self.returned, self.seen)
 
-    def _store(self, data: bytes) -> None:
-        hashes, position, skipped = block_hashes([data]), os.lseek(self.fd, 0, os.SEEK_END), len(data) // 7
-        os.write(self.fd, (bytes(96) + hashes).ljust(4096, b"\0") + data + bytes(-len(data) % 4096))
-        extent = (len(self.content), len(data) - skipped, skipped, len(data), chunk_hash(hashes))
-        self.pieces.append(Piece(*extent, SEGMENT, position, 96, 4096))
-        self.content += data[skipped:]
+    def offer(self, *extents: bytes, node: int = NODE) -> bool:
+        return self.shim.offer_pieces(node, len(self.content), b"".join(extents or self.extents))
 
-    def offer(self, pieces: list[Piece] | None = None) -> bool:
-        return self.shim.offer_pieces(NODE, len(self.content), 0, 1 << 40, self.pieces if pieces is None else pieces)
-
-    def begin(self, offset: int, size: int = 4096) -> None:
+    def begin(self, offset: int, size: int = 4096, node: int = NODE) -> None:
         self.unique += 2
-        self.session.ask(READ, self.unique, struct.pack("=QQI20x", 1, offset, size), NODE)
+        self.session.ask(READ, self.unique, struct.pack("=QQI20x", 1, offset, size), node)
 
-    def serve_returned(self) -> None:
-        with suppress(BlockingIOError):
-            os.eventfd_read(self.returned)
-        buf = Buf()
-        while self.shim.serve(8) == 1:
-            assert self.session.receive(buf) > 0
-            self.session.process_received(buf)
-
-    def end(self) -> bytes | None:
-        """The answer to the last READ; None: Python has got it, once."""
+    def end(self) -> bytes | int | None:
+        """The answer to the last request, or its errno; None: Python has got it, once."""
         while not self.passed_on:
-            ready, _, _ = select.select([self.session.kernel, self.returned], [], [], 60)
-            if self.returned in ready:
-                self.serve_returned()
-                continue
-            unique, error, data = self.session.answer()
-            assert (unique, error) == (self.unique, 0)
-            return data
+            ready, _, _ = select.select([self.session.kernel, self.returned, self.wake], [], [], 60)
+            assert ready
+            if self.session.kernel in ready:
+                unique, error, data = self.session.answer()
+                assert unique == self.unique
+                return error or data
+            self.supply()
+            with suppress(BlockingIOError):
+                os.eventfd_read(self.returned)
+            buf = Buf()
+            while self.shim.serve(8) == 1:
+                assert self.session.receive(buf) > 0
+                self.session.process_received(buf)
         assert self.passed_on == [self.unique]
         self.passed_on.clear()
         assert self.session.silent()
         return None
 
-    def read(self, offset: int, size: int = 4096) -> bytes | None:
-        self.begin(offset, size)
+    def ask(self, opcode: int, node: int, body: bytes = b""):
+        self.unique += 2
+        self.session.ask(opcode, self.unique, body, node)
         return self.end()
 
-    def flip(self, position: int) -> None:
-        os.pwrite(self.fd, bytes([os.pread(self.fd, 1, position)[0] ^ 1]), position)
+    def pread(self, offset: int, size: int = 4096, node: int = NODE):
+        self.begin(offset, size, node)
+        return self.end()
 
 
-def check_bytes(rig: Rig) -> None:
-    assert rig.read(0) is None
-    assert rig.offer()
-    ends = [piece.offset_bytes + piece.length_bytes for piece in rig.pieces]
+def check_bytes(rig: Mount) -> None:
+    rng = random.Random(1)
+    assert rig.pread(0) is None
+    for extent in rng.sample(rig.extents * 2, 14):
+        assert rig.offer(extent)
     for _ in range(300):
-        size = rig.rng.choice((1, 4096, 65_536, 150_000))
-        offset = rig.rng.choice((rig.rng.randrange(ends[-1]), rig.rng.choice(ends) - rig.rng.randint(1, size)))
-        assert rig.read(offset, size) == rig.content[offset : offset + size], (offset, size)
-    for offset, size in ((ends[-1], 1), (0, 0), (0, MIB + 1), ((1 << 64) - 1, 4096), (ends[0] - 1, MIB)):
-        assert rig.read(offset, size) is None, (offset, size)
+        size = rng.choice((1, 4096, 65_536, 150_000))
+        offset = rng.choice((rng.randrange(rig.ends[-1]), rng.choice(rig.ends) - rng.randint(1, size)))
+        assert rig.pread(offset, size) == rig.content[offset : offset + size], (offset, size)
+    for offset, size in ((rig.ends[-1], 1), (0, 0), (0, MIB + 1), ((1 << 64) - 1, 4096)):
+        assert rig.pread(offset, size) is None, (offset, size)
     assert rig.shim.read_counts()[::2] == (300, 0)
 
 
-def check_conditions(rig: Rig) -> None:
-    shim, (first, second, third, *_) = rig.shim, rig.pieces
+def check_readahead(rig: Mount) -> None:
+    rig.read(*zip(CHUNKS))  # so that nothing is in flight
+    rig.engine.clear()
+    rig.requests.clear()
+    rig.offer(node=NODE + 1)
+    for offset in range(0, len(rig.content), 32 * KIB):
+        assert rig.pread(offset, 32 * KIB, NODE + 1) == rig.content[offset : offset + 32 * KIB]
+    assert len(rig.requests) < 30, "of 88 blocks"
+    assert not rig.offer(node=NODE + 2), "too many extents"
+
+
+def check_conditions(rig: Mount) -> None:
+    shim, (first, second, *_) = rig.shim, rig.ends
     for end, again in (
         (lambda: shim.believe_until(0.0), lambda: shim.believe_until(FOREVER_S)),
         (lambda: shim.withdraw_pieces(NODE), rig.offer),
         (shim.withdraw_all_pieces, rig.offer),
-        (shim.recall_segments, lambda: shim.add_segment(SEGMENT, rig.fd)),
     ):
         end()
-        assert rig.read(0) is None
+        assert rig.pread(0) is None
         again()
-        assert rig.read(0) == rig.content[:4096]
-    assert shim.offer_pieces(NODE, len(rig.content), second.offset_bytes, third.offset_bytes, [])  # a hole
+        assert rig.pread(0) == rig.content[:4096]
+    assert rig.offer(EXTENT.pack(first, second - 10, 0, 0, 0, 0, 0, 0, b"", b""))  # a hole, and ten unknown bytes
     shim.seen_reads()
-    assert rig.read(MIB - 1) is None
-    assert rig.read(third.offset_bytes - 1) is None
-    assert [Seen(*one) for one in shim.seen_reads()] == [Seen(NODE, third.offset_bytes - 1, 4096, 42, is_taken=False)]
-    assert rig.read(first.length_bytes - 1) is None
-    assert rig.read(third.offset_bytes) is not None
-    assert rig.read(0) is not None
-    assert not rig.offer([first] * (PIECES_MAX + 1))
+    assert [rig.pread(first - 1), rig.pread(second - 1)] == [None, None]
+    assert [Seen(*one) for one in shim.seen_reads()] == [Seen(NODE, second - 1, 4096, 42, is_offered=False)]
+    assert rig.pread(second) == rig.content[second : second + 4096]
 
 
-def check_damage(rig: Rig) -> None:
-    """Bytes that the READ does not ask for count, too, and so do hashes that fit other bytes."""
-    for position in (4096 + 3 * 65_536 - 1, 96 + 8 * 15):
+def check_damage(rig: Mount) -> None:
+    """Bytes of the block that the READ does not ask for count, too."""
+    rig.engine.clear()
+    right, rig.answer = rig.answer, lambda target, *parts: frame(*parts[:3], parts[3][:-4] + b"four")
+    assert rig.pread(0) is None
+    assert rig.shim.read_counts()[2] == 1
+    rig.answer = right
+    assert rig.pread(0) is None, "the chunk may have been replaced: Python has to offer the extents again"
+    rig.offer()
+    assert rig.pread(0) == rig.content[:4096]
+
+
+def check_loaded(rig: Mount) -> None:
+    shim, node = rig.shim, 50
+    for unload in (
+        lambda: shim.unload(node),
+        lambda: shim.unload_name(DIRECTORY, b"f"),
+        lambda: shim.unload_name(DIRECTORY, None),
+        lambda: shim.unload_unread(5),
+        lambda: shim.unload_idle(0.0, 0),
+    ):
+        packed = attributes(load_file(shim, DIRECTORY, b"f", node, b"inline"))
+        shim.unload_unread(4)
+        assert shim.unload_idle(3_600.0, 0), "it is in use"
+        assert rig.ask(LOOKUP, DIRECTORY, b"f\0").endswith(packed)
+        assert rig.ask(GETATTR, node).endswith(packed)
+        assert rig.ask(GETXATTR, node, bytes(8) + b"system.posix_acl_access\0") == errno.ENODATA
+        for keeps, data in ((0, b"nline"), (KEEP_CACHE, None)):
+            handle, flags = struct.unpack_from("=QI", rig.ask(OPEN, node, open_body()))
+            assert (flags, rig.pread(1, node=node), rig.ask(RELEASE, node, close_body(handle))) == (keeps, data, b"")
+        assert (shim.just_opened(), shim.opened_file(node)) == ([node], (8, 4, 0, 0, 0))
+        for end in (lambda: shim.believe_until(0.0), unload):
+            end()
+            assert (
+                rig.ask(LOOKUP, DIRECTORY, b"f\0") is rig.ask(GETATTR, node) is rig.ask(OPEN, node, open_body()) is None
+            )
+            shim.believe_until(FOREVER_S)
+        assert shim.unload_idle(3_600.0, 0) == 0
+    assert set(shim.unload_all()) == {node}, "the kernel may still have its attributes"
+
+
+def check_scan(rig: Mount) -> None:
+    rig.engine.clear()
+    for chunk, data in SMALL.items():
+        load_file(rig.shim, DIRECTORY, b"%d" % chunk, 100 + chunk, data, EXTENT.pack(0, len(data), *rig.range(chunk)))
+    for chunk in (6, 7, 8):
+        assert rig.ask(OPEN, 100 + chunk, open_body())
+        assert rig.pread(0, node=100 + chunk) == SMALL[chunk]
+    assert rig.shim.prefetch_loaded(DIRECTORY, b"20")
+    until(lambda: rig.supply() or all(rig.engine.peek(chunk, 0, 0, 1) for chunk in (9, 12, 20)))
+    assert rig.engine.peek(13, 0, 0, 1) is None
+    assert rig.shim.withdraw(106) == 1
+
+
+def check_in_flight(rig: Mount, gate) -> None:
+    rig.engine.clear()
+    with gate.closed():
+        rig.begin(0)
+        until(lambda: rig.supply() or gate.is_reached())
         rig.shim.withdraw_pieces(NODE)
-        rig.offer()
-        rig.flip(position)
-        before = rig.shim.read_counts()[2]
-        assert rig.read(0) is None
-        assert rig.read(0) is None
-        assert rig.shim.read_counts()[2] == before + 1, "a bad piece is not tried again"
-        rig.flip(position)
-        rig.offer()
-        assert rig.read(0) == rig.content[:4096]
-    rig.offer([rig.pieces[0]._replace(position_bytes=rig.pieces[-1].position_bytes)])
-    assert rig.read(0) is None
-
-
-def check_wrong_places(rig: Rig) -> None:
-    """Whatever a chunkserver says, a READ gets the right bytes or goes to Python."""
-    fields = ("length_bytes", "chunk_bytes", "segment", "position_bytes", "hashes_offset_bytes", "data_offset_bytes")
-    for _ in range(1_000):
-        pieces, at = list(rig.pieces), rig.rng.randrange(len(rig.pieces))
-        pieces[at] = pieces[at]._replace(**{rig.rng.choice(fields): rig.rng.choice(_EDGES)})
-        assert rig.offer(pieces)
-        offset = max(0, pieces[at].offset_bytes + rig.rng.choice((-1, 0)))
-        assert rig.read(offset, 70_000) in (None, rig.content[offset : offset + 70_000])
-
-
-def check_in_flight(rig: Rig) -> None:
-    shim = rig.shim
-    rig.offer()
-    until(lambda: not shim.is_reading(NODE))
-    with rig.gate.closed():
-        rig.begin(0)
-        until(rig.gate.is_reached)
-        shim.withdraw_pieces(NODE)
-        shim.recall_segments()
-        shim.give_up_reads(3_600.0)
-        assert shim.is_reading(NODE)
-        assert not shim.is_reading(NODE + 1)
+        assert (rig.shim.is_reading(NODE), rig.shim.is_reading(NODE + 2)) == (True, False)
     assert rig.end() == rig.content[:4096]
-    until(lambda: not shim.is_reading(NODE))
-    shim.add_segment(SEGMENT, rig.fd)
+    until(lambda: not rig.shim.is_reading(NODE))
     rig.offer()
-    with rig.gate.closed():
-        rig.begin(0)
-        until(rig.gate.is_reached)
-        shim.give_up_reads(0.0)
-        assert rig.end() is None
-        assert rig.read(0) is None, "a disk hangs"
-    until(lambda: rig.read(0) is not None)  # and the READ that was given up is not answered again
-
-
-def check_end(rig: Rig) -> None:
-    with rig.gate.closed():
-        for _ in range(20):  # more than there are threads
+    rig.engine.clear()
+    with gate.closed():
+        for _ in range(20):
             rig.begin(0)
-        until(rig.gate.is_reached)
+        until(lambda: rig.supply() or gate.is_reached())
         rig.shim.detach()
         answers = sorted(rig.session.answer() for _ in range(20))
     assert answers == [(unique, errno.EIO, b"") for unique in range(rig.unique - 38, rig.unique + 1, 2)]
-    segment = os.readlink(f"/proc/self/fd/{rig.fd}")
-    until(lambda: sum(os.path.realpath(link) == segment for link in Path("/proc/self/fd").iterdir()) == 1)
+    rig.engine.close()
     assert rig.session.silent()
 
 
+def main(path: str, directory: Path, rounds: int) -> None:
+    os.environ.pop("LD_PRELOAD", None)  # not for the compiler
+    gate = gated_hashes.Gate(directory)
+    gated_hashes.install(gate.library)
+    engine.__path__.insert(0, os.path.dirname(path))
+    module = importlib.import_module("shoalfs.fs.engine._read_engine")
+    engine_checks.check_concurrent_ranges(module, rounds)
+    engine_checks.check_requests(module)
+    engine_checks.check_next_copy(module)
+    engine_checks.check_spoiled_replies(module, rounds)
+    engine_checks.check_local(module, gate, directory / "segment")
+    engine_checks.check_fork(module)
+    with Mount(module, path) as rig:
+        for check in (check_bytes, check_readahead, check_conditions, check_damage, check_loaded, check_scan):
+            check(rig)
+        check_in_flight(rig, gate)
+
+
 if __name__ == "__main__":
-    driven = Rig(sys.argv[1], Path(sys.argv[2]))
-    for check in (check_bytes, check_conditions, check_damage, check_wrong_places, check_in_flight, check_end):
-        check(driven)
+    main(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]))
     print("passed")

@@ -16,6 +16,7 @@ from collections import Counter
 
 from harness.native import shim_driver_makes as k
 from harness.native.shim_driver import FOREVER_S, HEADER, INIT, IOCTL, NATIVE, attributes, begun, load
+from harness.native.shim_driver_reads import load_file
 from shoalfs.fs.native.interface import Made
 
 _OPCODES = bytes(opcode for opcode in range(128) if opcode != INIT)
@@ -62,7 +63,10 @@ class Fuzzer:
         calls = (
             lambda: shim.offer(node, True, rng.choice((None, b"", bytes(5_000)))),
             lambda: shim.withdraw(node),
-            lambda: shim.read_through(),
+            lambda: load_file(shim, rng.choice(_NODES), name, node, bytes(rng.choice((0, 1, 5_000)))),
+            lambda: shim.unload(node),
+            lambda: shim.unload_name(node, rng.choice((name, None))),
+            lambda: shim.unload_idle(rng.choice((0, 1e6)), rng.choice((0, 1 << 30))),
             lambda: shim.offer_name(node, name, rng.choice((b"", attributes(rng.choice(_NODES))))),
             lambda: shim.withdraw_name(node, name),
             lambda: shim.withdraw_names(node),

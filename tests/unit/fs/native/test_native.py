@@ -9,23 +9,26 @@ from types import ModuleType
 
 import pytest
 
-from harness.native import shim_driver, shim_driver_lines, shim_driver_reads, shim_fuzz
+from harness.native import shim_driver, shim_driver_reads, shim_fuzz
 from harness.native import shim_driver_makes as kernel
 from shoalfs.fs.native import loader
-from shoalfs.transport.native.compile import EXTENSIONS, MOUNT
+from shoalfs.transport.native.compile import EXTENSIONS, MOUNT, READ_ENGINE
 
 FILE_LINES_MAX = 400
 SOURCES = sorted({source for extension in EXTENSIONS for source in extension.sources})
 
 
 def build(directory: Path, *extra: str) -> Path:
+    READ_ENGINE.compile(directory, ("-Werror", *extra))
     return MOUNT.compile(directory, ("-Werror", *extra))
 
 
 def drive(driver: ModuleType, *arguments: object, **environment: str) -> str:
+    # The ThreadSanitizer of gcc 12 needs addresses that newer kernels choose only without randomisation.
+    prefix = ["setarch", "-R", "env", *map("=".join, environment.items())] if environment else []
     done = subprocess.run(
-        [sys.executable, "-m", driver.__name__, *map(str, arguments)],
-        env=os.environ | environment | {"PYTHONPATH": str(Path(shim_driver.__file__).parents[2])},
+        [*prefix, sys.executable, "-m", driver.__name__, *map(str, arguments)],
+        env=os.environ | {"PYTHONPATH": str(Path(shim_driver.__file__).parents[2])},
         capture_output=True,
         text=True,
         timeout=100,
@@ -66,16 +69,23 @@ def test_requests_and_replies_under_sanitizers(sanitized: tuple[Path, dict[str, 
     assert drive(shim_driver, library, **environment) == "passed\n"
 
 
-@pytest.mark.long
-def test_reads_of_segments_under_sanitizers(sanitized: tuple[Path, dict[str, str]], tmp_path: Path):
-    library, environment = sanitized
-    assert drive(shim_driver_reads, library, tmp_path, **environment) == "passed\n"
+def test_reads(tmp_path: Path):
+    assert drive(shim_driver_reads, loader.shim.__file__, tmp_path, 100) == "passed\n"
 
 
 @pytest.mark.long
-def test_reads_over_lines_and_spoiled_replies_under_sanitizers(sanitized: tuple[Path, dict[str, str]], tmp_path: Path):
+def test_reads_and_spoiled_replies_under_sanitizers(sanitized: tuple[Path, dict[str, str]], tmp_path: Path):
     library, environment = sanitized
-    assert drive(shim_driver_lines, library, tmp_path, 1, 1_000, **environment) == "passed\n"
+    assert drive(shim_driver_reads, library, tmp_path, 1_000, **environment) == "passed\n"
+
+
+@pytest.mark.long
+def test_reads_under_the_thread_sanitizer(tmp_path: Path):
+    library = build(tmp_path, "-fsanitize=thread", "-O1")
+    preload = subprocess.check_output(["gcc", "-print-file-name=libtsan.so"], text=True).strip()
+    assert os.path.isabs(preload), "NOT TESTED: no libtsan.so beside this gcc"
+    options = "halt_on_error=1:ignore_noninstrumented_modules=1:die_after_fork=0"
+    assert drive(shim_driver_reads, library, tmp_path, 100, LD_PRELOAD=preload, TSAN_OPTIONS=options) == "passed\n"
 
 
 @pytest.mark.long

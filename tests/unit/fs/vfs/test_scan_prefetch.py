@@ -12,6 +12,7 @@ from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE, ChunkId, InodeId
 from shoalfs.base.limits import GET_MANY_CHUNK_BYTES_MAX
 from shoalfs.fs.meta.metadata_cache import FetchedFile
+from shoalfs.fs.meta.open_handles import OPENED_NATIVELY
 from shoalfs.fs.vfs import scan_prefetch as scans_module
 from shoalfs.fs.vfs.scan_prefetch import ScanPrefetch
 from shoalfs.mds import messages as m
@@ -89,7 +90,7 @@ async def scanned(one, two):
 
 
 async def test_a_listed_directory_is_opened_with_few_questions(cluster):
-    async with cluster.client() as one, cluster.client() as two:
+    async with cluster.client() as one, cluster.client(is_active=False) as two:
         await leased(one)
         await leased(two)
         await filled(one)
@@ -105,7 +106,7 @@ async def test_a_listed_directory_is_opened_with_few_questions(cluster):
 
 
 async def test_names_that_are_asked_for_one_by_one_are_listed(cluster):
-    async with cluster.client() as one, cluster.client() as two:
+    async with cluster.client() as one, cluster.client(is_active=False) as two:
         await leased(one)
         await leased(two)
         await filled(one)
@@ -119,7 +120,7 @@ async def test_names_that_are_asked_for_one_by_one_are_listed(cluster):
 
 
 async def test_what_was_fetched_and_changed_elsewhere_is_not_used(cluster):
-    async with cluster.client() as one, cluster.client() as two:
+    async with cluster.client() as one, cluster.client(is_active=False) as two:
         await scanned(one, two)
         for number in (5, 8):  # one inline, one in chunks
             handle, _ = await one.open(b"f%d" % number, os.O_WRONLY)
@@ -133,7 +134,7 @@ async def test_what_was_fetched_and_changed_elsewhere_is_not_used(cluster):
 
 async def test_unlinked_file_that_was_opened_from_a_prefetch_stays(cluster):
     """The leader was not told of the open; it asks when the name goes."""
-    async with cluster.client() as one, cluster.client() as two:
+    async with cluster.client() as one, cluster.client(is_active=False) as two:
         await scanned(one, two)
         questions = asked(two)
         handle, _ = await two.open(b"f8", os.O_RDONLY)
@@ -146,7 +147,7 @@ async def test_unlinked_file_that_was_opened_from_a_prefetch_stays(cluster):
 
 async def test_the_chunks_of_small_files_come_with_them(cluster):
     """Ten of the forty files have a chunk; of these, few are asked for one by one."""
-    async with cluster.client() as one, cluster.client() as two:
+    async with cluster.client() as one, cluster.client(is_active=False) as two:
         await scanned(one, two)
         await trio.sleep(0.3)
         fetched = two.data_path.counters["chunks_fetched_together"]
@@ -163,30 +164,8 @@ async def test_the_chunks_of_small_files_come_with_them(cluster):
         assert len(single) + fetched <= FILES // 4
 
 
-class FakeOpens:
-    """A mount without a native extension, of which these files are known."""
-
-    def __init__(self, known=()):
-        self.known = known
-
-    def offer_fetched(self, fetched, data, directory, name):
-        return False
-
-    def take_back(self, ino):
-        pass
-
-    def read_through(self):
-        return []
-
-    def was_read(self, fetched):
-        raise AssertionError("nothing was offered")
-
-    def has_all(self, ino):
-        return ino in self.known
-
-
 def scans(fake, known=(), **options):
-    return ScanPrefetch(fake, fake.fetch_many, FakeOpens(known), **options)
+    return ScanPrefetch(fake, fake.fetch_many, known.__contains__, **options)
 
 
 class Fake:
@@ -197,7 +176,7 @@ class Fake:
         self.chunk_bytes = chunk_bytes
         self.together = []
 
-    async def fetch_many(self, extents, came):
+    async def fetch_many(self, extents):
         self.together += extents
         await trio.lowlevel.checkpoint()
 
@@ -321,7 +300,7 @@ async def test_files_of_large_chunks_are_fetched_without_them():
 
 
 async def test_files_that_a_program_names_are_fetched_with_a_request_for_each_level(cluster):
-    async with cluster.client() as one, cluster.client() as two:
+    async with cluster.client() as one, cluster.client(is_active=False) as two:
         await leased(one)
         await leased(two)
         below = await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o755)
@@ -343,7 +322,7 @@ async def test_files_that_a_program_names_are_fetched_with_a_request_for_each_le
 
 
 async def test_a_named_file_that_changes_before_it_is_read_is_read_anew(cluster):
-    async with cluster.client() as one, cluster.client() as two:
+    async with cluster.client() as one, cluster.client(is_active=False) as two:
         await leased(one)
         await leased(two)
         await filled(one)
@@ -356,10 +335,26 @@ async def test_a_named_file_that_changes_before_it_is_read_is_read_anew(cluster)
 
 
 async def test_a_user_cannot_have_files_fetched_that_he_may_not_look_up(cluster):
-    async with cluster.client() as one, cluster.client() as two:
+    async with cluster.client() as one, cluster.client(is_active=False) as two:
         await leased(two)
         private = await one.vfs.mkdir(ROOT, ROOT_INODE, b"d", 0o700)
         await one.write_file(b"f", b"x", private.ino)
         await filled(one)
         await two.vfs.fetch_named(m.Credentials(1000, 1000), ROOT_INODE, [b"d/f"])
         assert not two.data_path.counters["scanned_files"]
+
+
+async def test_reads_without_opens_are_fetched_in_bulk(cluster):
+    """As on a mount with ro,nolock."""
+    async with cluster.client() as one, cluster.client(is_active=False) as two:
+        await leased(one)
+        await leased(two)
+        made = await filled(one)
+        await list_root(two)
+        questions = asked(two)
+        for number, ino in enumerate(made):
+            two.vfs.files.hold_known(ino)
+            await two.vfs.files.adopt(OPENED_NATIVELY | ino, ino)
+            assert bytes(await two.vfs.files.read(OPENED_NATIVELY | ino, 0, 1 << 20)) == content(number)
+        assert questions.count("mds.fetch_files") == 1
+        assert questions.count("mds.get_extents") <= 5

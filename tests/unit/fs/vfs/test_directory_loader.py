@@ -1,5 +1,4 @@
-"""Files that were fetched before anybody opened them: the native extension has their bytes, until when, and what
-follows from their being read there."""
+"""Files that were loaded into the native extension, and of which Python knows nothing: none is ever stale."""
 
 import os
 import struct
@@ -10,12 +9,11 @@ import trio
 from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.native import protocol as wire
+from shoalfs.fs.vfs.access_times import DAY_NS
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from shoalfs.mds.messages import SetAttr
 from unit.fs.meta.test_metadata_cache import leased
-from unit.fs.vfs.test_scan_prefetch import asked, content, filled, list_root, read_all
-
-FILES = 120
+from unit.fs.vfs.test_scan_prefetch import asked, content, filled, read_all
 
 
 @pytest.fixture
@@ -30,11 +28,10 @@ def has_chunk(request):
 
 
 async def scanned(one, two, has_chunk=False):
-    """``one`` has filled the root; ``two`` has read a few files of it, and the native extension was offered others."""
+    """``one`` has filled the root; ``two`` has read a few files of it, and the native extension has loaded others."""
     await leased(one, two)
     made = await filled(one)
-    await list_root(two)
-    await read_all(two, range(4))
+    await read_all(two, range(2))
     with trio.fail_after(5):
         while not (fetched := [n for n, ino in enumerate(made) if is_large(n) == has_chunk and offered(two, ino)]):
             await trio.sleep(0.01)
@@ -43,7 +40,7 @@ async def scanned(one, two, has_chunk=False):
 
 
 def offered(client, ino):
-    return ino in client.compiled.data and ino in client.vfs._scans._ready
+    return ino in client.compiled.loaded and client.cache.inode(ino) is None
 
 
 def is_large(number):
@@ -58,29 +55,19 @@ async def read_natively(client, ino):
     return data
 
 
-async def noted(client):
-    with trio.fail_after(5):
-        while client.compiled.through:
-            await trio.sleep(0.005)
-    await trio.sleep(0.02)
-
-
 async def test_what_was_fetched_is_read_without_a_word(cluster, has_chunk):
     async with cluster.client() as one, cluster.client() as two:
         number, ino = await scanned(one, two, has_chunk)
         questions = asked(two)
-        assert await read_natively(two, ino) == content(number)
+        assert await read_natively(two, ino) == (None if has_chunk else content(number))  # the model has no engine
         assert not questions
-        await noted(two)
-        assert two.data_path.counters["scanned_used"] > 0
 
 
-async def test_file_once_read_is_cached_by_the_kernel_and_stays_open(cluster, has_chunk):
-    async with cluster.client() as one, cluster.client() as two:
+async def test_file_once_read_is_still_cached_by_the_kernel_when_it_is_unloaded(cluster, has_chunk):
+    async with cluster.client() as one, cluster.client(notes_reads=True) as two:
         number, ino = await scanned(one, two, has_chunk)
         await read_natively(two, ino)
-        await noted(two)
-        assert ino in two.compiled.opens
+        two.vfs.attributes.access_times.opened_natively()
         handle, keep = await two.open(b"f%d" % number, os.O_RDONLY)
         assert keep, "the pages of the first read are good"
         await two.close(handle)
@@ -95,7 +82,7 @@ async def test_a_change_elsewhere_takes_it_back_first(cluster, was_read, has_chu
         handle, _ = await one.open(b"f%d" % number, os.O_WRONLY)
         await one.vfs.files.write(handle, 0, b"new")
         await one.close(handle)
-        assert ino not in two.compiled.opens
+        assert two.compiled.open(ino) is None
         await trio.sleep(0.05)
         handle, keep = await two.open(b"f%d" % number, os.O_RDONLY)
         assert not keep, "the kernel's pages are old"
@@ -120,42 +107,44 @@ async def test_a_truncation_here_takes_it_back(cluster, has_chunk):
     async with cluster.client() as one, cluster.client() as two:
         number, ino = await scanned(one, two, has_chunk)
         await two.vfs.attributes.setattr(SetAttr(ROOT, ino, size_bytes=3))
-        assert two.compiled.data.get(ino) in (None, content(number)[:3])
+        assert two.compiled.read(ino) is None
         assert await two.read_file(b"f%d" % number) == content(number)[:3]
 
 
-async def test_what_is_not_read_for_long_is_forgotten(cluster, monkeypatch):
-    async with cluster.client() as one, cluster.client() as two:
+async def test_an_old_access_time_is_renewed_and_the_file_stays_loaded(cluster):
+    async with cluster.client() as one, cluster.client(notes_reads=True) as two:
         _, ino = await scanned(one, two)
-        monkeypatch.setattr("shoalfs.fs.vfs.scan_prefetch._OLD_S", 0.0)
-        await trio.sleep(0.01)
-        two.vfs._scans._drop_old()
-        assert ino not in two.compiled.opens
-        assert ino not in two.compiled.data
+        times, later_ns = two.vfs.attributes.access_times, two.compiled.loaded[ino].inode.atime_ns + 2 * DAY_NS
+        times._now_ns = lambda: later_ns
+        await read_natively(two, ino)
+        times.opened_natively()
+        times.forget_old()
+        assert {node: file.inode.atime_ns for node, file in two.compiled.loaded.items()} == {ino: later_ns}
+        assert times._unsent[ino].at_ns == later_ns
 
 
-async def test_all_of_a_directory_is_fetched_once(cluster):
+async def test_inline_bytes_that_the_kernel_has_dropped_are_loaded_again(cluster):
+    async with cluster.client() as one, cluster.client() as two:
+        await scanned(one, two)
+        first, second, *others = inline = [ino for ino, file in two.compiled.loaded.items() if file.data]
+        for ino in inline:
+            await read_natively(two, ino)
+        for ino in (first, second):
+            await two.vfs.files.adopt(two.compiled.open(ino), ino)
+        with trio.fail_after(5):
+            while not all(two.compiled.loaded[ino].data for ino in others):
+                await trio.sleep(0.01)
+
+
+async def test_named_files_are_loaded_and_no_others(cluster):
     async with cluster.client() as one, cluster.client() as two:
         await leased(one, two)
         made = await filled(one)
-        await list_root(two)
-        fetched = []
-        fetch = two.metadata.fetch_files
-
-        async def counted(inos):
-            fetched.extend(inos)
-            return await fetch(inos)
-
-        two.metadata.fetch_files = counted
-        for number, ino in enumerate(made):
-            if two.compiled.open(ino) is None:
-                await read_all(two, [number])
-                continue
-            if two.compiled.read(ino) is None:
-                await two.vfs.attributes.getattr(ino)
-            two.compiled.release(ino)
-            await trio.sleep(0.005)
-        assert len(fetched) == len(set(fetched))
+        await two.vfs.fetch_named(ROOT, ROOT_INODE, [b"f4", b"f5", b"none"])
+        assert set(two.compiled.loaded) == {made[4], made[5]}
+        questions = asked(two)
+        await two.vfs.fetch_named(ROOT, ROOT_INODE, [b"f4", b"f5"])
+        assert set(questions) <= {"mds.renew"}
 
 
 # --- names -----------------------------------------------------------------------------------------------------------
@@ -167,11 +156,10 @@ def looked_up(client, number):
     return None if told is None else struct.unpack_from("=QQ", told)
 
 
-async def test_name_of_a_fetched_file_is_looked_up_natively_once(cluster, has_chunk):
+async def test_name_of_a_fetched_file_is_looked_up_natively(cluster, has_chunk):
     async with cluster.client() as one, cluster.client() as two:
         number, ino = await scanned(one, two, has_chunk)
         assert looked_up(two, number) == (ino, len(content(number)))
-        assert looked_up(two, number) is None
 
 
 async def by_a_rename(client, number):
@@ -208,31 +196,50 @@ async def by_more_bytes(client, number):
 async def test_a_name_is_taken_back_when_it_says_something_else(cluster, change, here, has_chunk):
     async with cluster.client() as one, cluster.client() as two:
         number, _ = await scanned(one, two, has_chunk)
-        assert (ROOT_INODE, b"f%d" % number) in two.compiled.names
+        assert looked_up(two, number)
         await change(two if here else one, number)
         assert looked_up(two, number) is None
 
 
-async def test_late_chunk_does_not_bring_back_an_old_mode(cluster, has_chunk):
+@pytest.mark.parametrize("here", [True, False], ids=["here", "elsewhere"])
+@pytest.mark.parametrize("late", ["mds.readdir", "mds.fetch_files"])
+@pytest.mark.parametrize("change", [by_a_rename, by_removal, by_another_mode, by_more_bytes], ids=lambda f: f.__name__)
+async def test_a_late_reply_loads_nothing_stale(cluster, change, late, here):
     async with cluster.client() as one, cluster.client() as two:
-        number, ino = await scanned(one, two, has_chunk)
-        fetched = two.vfs._scans._ready[ino].file
-        await one.vfs.attributes.setattr(SetAttr(ROOT, ino, mode=0o600))
-        name, told = b"f%d" % number, await two.vfs.lookup(ROOT, ROOT_INODE, b"f%d" % number)
-        assert two.parts._opens.offer_fetched(fetched, content(number), ROOT_INODE, name)
-        assert two.compiled.lookup(ROOT_INODE, name) == wire.attributes(told)
+        await leased(one, two)
+        await filled(one)
+        read = two.session.read
+
+        async def overtaken(method, request):
+            reply = await read(method, request)
+            if method.name == late:
+                two.session.read = read
+                await change(two if here else one, 9)
+            return reply
+
+        two.session.read = overtaken
+        await read_all(two, range(2))
+        with trio.fail_after(5):
+            while not two.compiled.loaded:
+                await trio.sleep(0.01)
+        found = two.compiled.lookup(ROOT_INODE, b"f9")
+        now = await one.vfs.lookup_or_none(ROOT, ROOT_INODE, b"f9")
+        assert found in (None, now and wire.attributes(now))
 
 
 async def test_name_without_a_lease_is_not_looked_up_natively(cluster):
     async with cluster.client() as one, cluster.client() as two:
-        number, ino = await scanned(one, two)
+        number, _ = await scanned(one, two)
         two.cache.drop(directories=(ROOT_INODE,))
-        assert two.metadata.known(ino) is not None, "its inode is"
         assert looked_up(two, number) is None
 
 
 async def test_name_is_not_looked_up_natively_after_leases_end(cluster):
     async with cluster.client() as one, cluster.client() as two:
-        number, _ = await scanned(one, two)
+        number, ino = await scanned(one, two)
+        assert looked_up(two, number)
+        forgotten = []
+        two.parts.core.kernel.forget_attributes = forgotten.append
         two.metadata.drop_everything()
+        assert ino in forgotten
         assert looked_up(two, number) is None

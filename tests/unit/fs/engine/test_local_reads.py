@@ -3,23 +3,27 @@
 import os
 import random
 import tempfile
-import threading
 from collections import Counter
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
 
 from chunkserver_support import content, hash_of
 from harness.in_process.one_chunkserver import running
-from shoalfs.base.errors import ChunkCorrupt, ChunkMissing, UnknownMethod
+from shoalfs.base.errors import UnknownMethod
 from shoalfs.base.limits import BLOCK_BYTES, MIB
-from shoalfs.chunkserver.client import local_reads, shared_segments
+from shoalfs.chunkserver.client import local_reads
 from shoalfs.chunkserver.client.local_messages import LOCATE
-from shoalfs.chunkserver.client.messages import Wanted
 from shoalfs.chunkserver.store import disk
 from shoalfs.chunkserver.store.record import data_offset
+from shoalfs.fs.base.memory import Budget
+from shoalfs.fs.chunks import read_engine
+from shoalfs.fs.chunks.degraded_read import Piece
+from shoalfs.mds import messages as m
+from shoalfs.mds.client.permits import Permits
 from shoalfs.transport.carriers import descriptors
 from shoalfs.transport.rpc.client_pool import Network
 
@@ -48,13 +52,40 @@ async def beside(tmp_path, *, has_page_cache=True, **options):
         async with running(tmp_path, listen=f"unix:{short}/cs", **options) as cluster:
             for chunk, data in {1: LARGE, **SMALL}.items():
                 await cluster.put(1, chunk, data)
-            async with cluster.client.reading_locally(Counter(), has_page_cache=has_page_cache):
+            groups = (m.PlacementGroup(0, 1, (1,)),)
+            cluster_map = m.ClusterMap(b"", 1, (), (cluster.mds.target(1),), groups)
+            session = SimpleNamespace(map=cluster_map, session=1, permits=Permits())
+            cluster.engine = read_engine.make_engine(session, cluster.client, Budget(), has_page_cache=has_page_cache)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(cluster.engine.run)
                 yield cluster
+                nursery.cancel_scope.cancel()
 
 
-async def get_small(cluster, more=()):
-    wanted = [Wanted(chunk, len(data), hash_of(data)) for chunk, data in SMALL.items()]
-    return await cluster.client.get_many(cluster.mds.target(1), [*wanted, *more])
+@pytest.fixture(autouse=True)
+def without_timeouts(monkeypatch):
+    monkeypatch.setattr(read_engine, "TIMEOUT_MS", 60_000)
+    monkeypatch.setattr(local_reads, "KEPT_MS", 60_000)
+
+
+async def read(cluster, spans):
+    """Past the cache. None: the engine leaves it to Python."""
+    cluster.engine.cache.clear()
+    found = await cluster.engine.read([(Piece(n, None, len(data), hash_of(data)), *span) for n, data, *span in spans])
+    cluster.engine.count()
+    return [views and b"".join(views) for views in found]
+
+
+async def get(cluster, data, offset=0, length=None):
+    return (await read(cluster, [(1, data, offset, len(data) if length is None else offset + length)]))[0]
+
+
+async def get_small(cluster, chunks=SMALL):
+    return await read(cluster, [(chunk, data, 0, len(data)) for chunk, data in chunks.items()])
+
+
+def gets(cluster):
+    return cluster.engine.counters["native_gets"]
 
 
 def shared(tmp_path) -> list[int]:
@@ -79,25 +110,24 @@ def damage(tmp_path, data, offset):
 
 async def test_bytes_do_not_pass_the_chunkserver(tmp_path, asked):
     async with beside(tmp_path) as cluster:
-        assert await cluster.get(1, 1, LARGE) == LARGE
-        assert await get_small(cluster) == list(SMALL.values())
-        assert asked == {"locate": 2, "open_segment": 2}
+        assert await get(cluster, LARGE) == LARGE
+        assert (asked, gets(cluster)) == ({"locate": 1, "open_segment": 1}, 0)
         assert all(flags & os.O_CLOEXEC for flags in shared(tmp_path))
 
 
-async def test_any_range_is_right_and_only_the_first_little_one_is_asked_for(tmp_path, asked):
+async def test_any_range_is_right_and_located_once(tmp_path, asked):
     chance = random.Random(1)
     async with beside(tmp_path) as cluster:
         for offset in [len(LARGE) - 1, len(LARGE) - 1, 0, *(chance.randrange(len(LARGE)) for _ in range(12))]:
             length = min(chance.choice([1, 4096, BLOCK_BYTES]), len(LARGE) - offset)
-            assert await cluster.get(1, 1, LARGE, offset, length) == LARGE[offset : offset + length]
-        assert (asked["get"], asked["locate"]) == (1, 1)
+            assert await get(cluster, LARGE, offset, length) == LARGE[offset : offset + length]
+        assert (gets(cluster), asked["locate"]) == (0, 1)
 
 
 async def test_readers_of_one_chunk_ask_once(tmp_path, asked):
     async with beside(tmp_path) as cluster, trio.open_nursery() as nursery:
         for part in range(3):
-            nursery.start_soon(cluster.get, 1, 1, LARGE, part * MIB, MIB)
+            nursery.start_soon(get, cluster, LARGE, part * MIB, MIB)
     assert asked == {"locate": 1, "open_segment": 1}
 
 
@@ -107,51 +137,39 @@ async def test_a_large_chunk_is_cached_from_its_second_use_unless_the_client_has
 ):
     async with beside(tmp_path, has_page_cache=has_page_cache) as cluster:
         for _ in range(3):
-            assert await cluster.get(1, 1, LARGE) == LARGE
+            assert await get(cluster, LARGE) == LARGE
         assert asked["open_segment"] == ways
         assert sum(not flags & os.O_DIRECT for flags in shared(tmp_path)) >= ways - 1
 
 
 @pytest.mark.parametrize("offset", [2 * MIB, 100 - data_offset(len(LARGE))], ids=["data", "hashes"])
-async def test_damage_is_told_by_the_chunkserver(tmp_path, asked, offset):
+async def test_damage_is_shown_to_the_chunkserver(tmp_path, asked, offset):
     async with beside(tmp_path) as cluster:
         damage(tmp_path, LARGE, offset)
-        with pytest.raises(ChunkCorrupt):
-            await cluster.get(1, 1, LARGE)
-        assert asked["get"] == 1
-
-
-async def test_a_read_that_fails_is_not_taken_for_good_by_what_its_buffer_held(tmp_path, asked, monkeypatch):
-    async with beside(tmp_path) as cluster:
-        for _ in range(3):
-            assert await cluster.get(1, 1, LARGE) == LARGE
-        monkeypatch.setattr(shared_segments.Read, "from_disk", lambda read: None)
-        assert await cluster.get(1, 1, LARGE) == LARGE
-        assert asked["get"] == 1
+        assert await get(cluster, LARGE) is None
+        assert gets(cluster) == cluster.engine.counters["local_reads_missed"] == 1
 
 
 async def test_each_of_many_has_its_own_error(tmp_path, asked):
     async with beside(tmp_path) as cluster:
         damage(tmp_path, SMALL[3], 5)
-        first, damaged, *others, missing = await get_small(cluster, [Wanted(99, 10, bytes(16))])
+        first, damaged, *others, missing = await get_small(cluster, SMALL | {99: b"none"})
         assert [first, *others] == [data for chunk, data in SMALL.items() if chunk != 3]
-        assert (type(damaged), type(missing), asked["get_many"]) == (ChunkCorrupt, ChunkMissing, 1)
+        assert (damaged, missing, gets(cluster)) == (None, None, 1)
 
 
 async def test_a_chunk_that_was_deleted_after_it_was_located_is_missing(tmp_path):
     async with beside(tmp_path) as cluster:
-        assert await cluster.get(1, 1, LARGE, 0, MIB) == LARGE[:MIB]
+        assert await get(cluster, LARGE, 0, MIB) == LARGE[:MIB]
         cluster.mds.delete[1] = (1,)
         while cluster.mds.delete[1]:
             await cluster.mds.wait_beats(1)
-        with pytest.raises(ChunkMissing):
-            await cluster.get(1, 1, LARGE, MIB, MIB)
+        assert await get(cluster, LARGE, MIB, MIB) is None
 
 
 async def test_other_bytes_under_the_number_are_not_taken(tmp_path):
     async with beside(tmp_path) as cluster:
-        with pytest.raises(ChunkCorrupt):
-            await cluster.get(1, 1, content(2, len(LARGE)))
+        assert await get(cluster, content(2, len(LARGE))) is None
 
 
 @pytest.mark.parametrize("why", ["another machine", "a network filesystem", "an older release", "the operator"])
@@ -172,50 +190,33 @@ async def test_a_target_that_gives_nothing_is_tried_once(tmp_path, asked, monkey
         monkeypatch.setattr(Network, "call", of_an_older_release)
     async with beside(tmp_path, local_reads=why != "the operator") as cluster:
         for _ in range(3):
-            assert await cluster.get(1, 1, LARGE) == LARGE
+            assert await get(cluster, LARGE) == LARGE
             assert await get_small(cluster) == list(SMALL.values())
-        assert (asked["locate"], asked["get"], asked["get_many"], shared(tmp_path)) == (1, 3, 3, [])
+        assert (asked["locate"], gets(cluster), shared(tmp_path)) == (1, 6, [])
 
 
 async def test_descriptors_are_given_up_and_asked_for_again(tmp_path, asked, monkeypatch):
-    monkeypatch.setattr(shared_segments, "KEPT_MS", 100)
+    monkeypatch.setattr(local_reads, "KEPT_MS", 100)
     async with beside(tmp_path) as cluster:
         for times in (1, 2):
-            assert await cluster.get(1, 1, LARGE) == LARGE
+            assert await get(cluster, LARGE) == LARGE
             assert asked["open_segment"] == times
             while shared(tmp_path):
                 await trio.sleep(0.01)
 
 
 async def test_no_more_descriptors_than_the_limit(tmp_path, asked, monkeypatch):
-    monkeypatch.setattr(shared_segments, "SEGMENTS_OPEN_MAX", 1)
-    monkeypatch.setattr(shared_segments, "KEPT_MS", 60_000)
-    async with beside(tmp_path) as cluster:
-        assert await cluster.get(1, 1, LARGE) == LARGE
-        assert await get_small(cluster) == list(SMALL.values())
-        assert (len(shared(tmp_path)), asked["get_many"]) == (1, 1)
-
-
-async def test_a_read_that_hangs_is_left_behind_with_its_descriptor(tmp_path, asked, monkeypatch):
-    going_on = threading.Event()
-    monkeypatch.setattr(shared_segments.Read, "from_disk", lambda read: going_on.wait(60))
-    monkeypatch.setattr(local_reads, "DISK_SHED_MS", 50)
-    try:
-        async with beside(tmp_path) as cluster:
-            assert [await cluster.get(1, 1, LARGE) for _ in range(2)] == [LARGE] * 2
-            assert (asked["locate"], asked["get"]) == (1, 2)
-        assert len(shared(tmp_path)) == 1, "its number must not be given to another file while the thread has it"
-    finally:
-        going_on.set()
-    while shared(tmp_path):
-        await trio.sleep(0.01)
+    monkeypatch.setattr(local_reads, "SEGMENTS_OPEN_MAX", 1)
+    async with beside(tmp_path, has_page_cache=False) as cluster:
+        for _ in range(2):
+            assert await get(cluster, LARGE) == LARGE
+        assert (len(shared(tmp_path)), gets(cluster)) == (2, 1), "Python's, and the engine's duplicate"
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-async def test_a_forked_process_keeps_no_segment_open(tmp_path, monkeypatch):
-    monkeypatch.setattr(shared_segments, "KEPT_MS", 60_000)
+async def test_a_forked_process_keeps_no_segment_open(tmp_path):
     async with beside(tmp_path) as cluster:
-        await cluster.get(1, 1, LARGE)
+        await get(cluster, LARGE)
         assert shared(tmp_path)
         pid = os.fork()
         if not pid:

@@ -1,0 +1,222 @@
+"""ReadEngine: supplies the native read engine (fs/engine/engine.h), and reads through it.
+
+The engine decides nothing. It gets the cluster map from here, connections that were dialled and greeted as any other,
+and the locations of chunks on local disks. What it fails to read, `fs/chunks/chunk_reader.py` requests again in Python,
+and learns why.
+"""
+
+import errno
+import logging
+import os
+from array import array
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import count
+from typing import Final, Never, TypeAlias, cast
+
+import trio
+
+from shoalfs.base.errors import ShoalError, UserError
+from shoalfs.base.fragments import cut
+from shoalfs.base.ids import ChunkId, TargetId
+from shoalfs.base.limits import DISK_SHED_MS, MIB
+from shoalfs.chunkserver.client.chunk_client import ChunkClient
+from shoalfs.chunkserver.client.local_reads import REFUSED_MS, LocalReads
+from shoalfs.fs.base.memory import Budget
+from shoalfs.fs.chunks.degraded_read import Piece, fragment
+from shoalfs.fs.chunks.engine_cache import EngineCache
+from shoalfs.fs.chunks.placement import Placement
+from shoalfs.fs.engine.interface import COUNTERS, EXTENT, RANGE, Module, Result
+from shoalfs.mds.client.session import MdsClient
+from shoalfs.mds.messages import OBJECT_STORE, Extent
+from shoalfs.transport.native import loading
+
+log = logging.getLogger("shoal.fs.read_engine")
+
+TIMEOUT_MS: Final = 2_000  # of a dial or a request; then the next copy is tried, and after the last one Python
+IDLE_MS: Final = 30_000  # until an unused connection is closed
+REDIAL_MS: Final = 5_000  # after a dial has failed
+UNFIT_MS: Final = 600_000  # after a connection could not be handed over
+_SPENT_BYTES: Final = 8 * MIB  # for readers that follow each other closely, past the page cache
+_LOOK_S: Final = 1.0
+_NO_CHUNK: Final = (0, 0, 0, 0, 0, 0, b"", b"")
+
+Span: TypeAlias = tuple[Piece, int, int]
+"""The bytes [start, end) of a chunk or a fragment."""
+
+
+@dataclass(slots=True)
+class _Waiter:
+    done: trio.Event = field(default_factory=trio.Event)
+    result: Result | None = None
+
+
+class ReadEngine:
+    """:meth:`run` must be running. ``has_page_cache``: the kernel keeps what programs have read."""
+
+    def __init__(
+        self, module: Module, session: MdsClient, chunks: ChunkClient, budget: Budget, *, has_page_cache: bool
+    ) -> None:
+        self.counters: Counter[str] = Counter()
+        self.fetches = True  # False: it only caches
+        self._session = session
+        self._chunks = chunks
+        self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        spent_bytes = _SPENT_BYTES if has_page_cache else budget.cache_bytes
+        self.native = module.new_engine(budget.cache_bytes, spent_bytes, budget.gets, TIMEOUT_MS, self._wake)
+        self.cache = EngineCache(self.native, budget.cache_bytes)
+        self._local = LocalReads(chunks.call, self.native, has_page_cache=has_page_cache)
+        self._placement: Placement | None = None
+        self._salt = session.session
+        self._servers: dict[str, int] = {}  # the engine's number of each address, in the order of these
+        self._locating: set[int] = set()  # targets
+        self._waiters: dict[int, _Waiter] = {}
+        self._tickets = count()
+
+    # --- reading -----------------------------------------------------------------------------------------------------
+
+    async def read(self, spans: Sequence[Span]) -> list[list[memoryview] | None]:
+        """The verified bytes of each span; None where Python has to read them. Cancelled: they reach the cache."""
+        self.placement()
+        ticket = next(self._tickets)
+        result = self.native.submit(ticket, b"".join([RANGE.pack(*self._range(*span)) for span in spans]))
+        if result is None:
+            waiter = self._waiters[ticket] = _Waiter()
+            try:
+                await waiter.done.wait()
+            finally:
+                del self._waiters[ticket]
+            result = waiter.result or [[] for _ in spans]
+        pairs = zip(spans, result, strict=True)
+        return [views if sum(map(len, views)) == end - start else None for (_, start, end), views in pairs]
+
+    def _range(self, piece: Piece, start: int, end: int) -> tuple[int | bytes, ...]:
+        permit, which = self._session.permits.of(piece.chunk), 0 if piece.place is None else piece.place + 1
+        return piece.chunk, piece.piece_bytes, start, end - start, which, len(permit), piece.piece_hash, permit
+
+    def pack(self, extents: Iterable[Extent], start: int, end: int) -> bytes:
+        """All extents of the bytes [start, end) of a file, for the mount's extension."""
+        placement, packed = self.placement(), []
+        for extent in extents:
+            at = extent.offset_bytes
+            for piece, low, high in _spans(extent, placement):
+                if start < at:
+                    packed.append(EXTENT.pack(start, at, *_NO_CHUNK))
+                packed.append(EXTENT.pack(at, at + high - low, *self._range(piece, low, high)))
+                start = at = at + high - low
+        if start < end:
+            packed.append(EXTENT.pack(start, end, *_NO_CHUNK))
+        return b"".join(packed)
+
+    def count(self) -> None:
+        """Bring ``counters`` up to date."""
+        self.counters.update({name: n for name, n in zip(COUNTERS, self.native.take_counts(), strict=True) if n})
+
+    # --- supplying ---------------------------------------------------------------------------------------------------
+
+    def placement(self) -> Placement:
+        """The index of the current map, which the engine has, too."""
+        cluster_map, salt = self._session.map, self._session.session
+        if self._placement is None or self._placement.epoch != cluster_map.epoch or self._salt != salt:
+            self._placement, self._salt = Placement(cluster_map), salt
+            targets, groups = array("I"), array("I")
+            for target in sorted(cluster_map.targets, key=lambda target: target.id):
+                if self.fetches and target.media != OBJECT_STORE and not self._placement.is_doubtful(target, ()):
+                    targets.extend((target.id, self._servers.setdefault(target.address, len(self._servers))))
+            for group in cluster_map.groups:
+                groups.extend((group.id, len(group.targets), *group.targets))
+            self.native.set_map(salt, targets.tobytes(), groups.tobytes())
+        return self._placement
+
+    async def run(self) -> Never:
+        """Until cancelled. Afterwards Python reads everything."""
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._local.run)
+                nursery.start_soon(self._look_often)
+                while True:
+                    await trio.lowlevel.wait_readable(self._wake)
+                    os.eventfd_read(self._wake)
+                    self._serve(nursery)
+        finally:
+            self.native.close()
+            os.close(self._wake)
+            for waiter in self._waiters.values():
+                waiter.done.set()
+
+    def _serve(self, nursery: trio.Nursery) -> None:
+        for ticket, result in self.native.finished():
+            if (waiter := self._waiters.get(ticket)) is not None:
+                waiter.result = result
+                waiter.done.set()
+        self._close_links()
+        for server in self.native.wanted_links():
+            nursery.start_soon(self._dial, server)
+        for target, _, _ in self.native.unlocated(0):
+            if target not in self._locating:
+                self._locating.add(target)
+                nursery.start_soon(self._locate, TargetId(target))
+
+    async def _look_often(self) -> Never:
+        while True:
+            await trio.sleep(_LOOK_S)
+            if self._placement is not None:
+                self.placement()
+            self.count()
+            self._close_links()
+            if self.native.give_up(DISK_SHED_MS):
+                log.warning("a local disk has not answered for %d ms: asking its chunkserver", DISK_SHED_MS)
+
+    def _close_links(self) -> None:
+        for server, failure in self.native.close_links(IDLE_MS):
+            if failure:
+                log.info("%s: a connection for reads has ended: %s", [*self._servers][server], os.strerror(failure))
+                self.counters["native_lines_lost"] += 1
+
+    async def _dial(self, server: int) -> None:
+        address, pause_ms = [*self._servers][server], REDIAL_MS
+        try:
+            with trio.move_on_after(TIMEOUT_MS / 1000):
+                async with self._chunks.dial_for_reads(address) as bare:
+                    if bare is None:
+                        raise OSError(errno.ENOTSUP, "it does not go through a socket")
+                    self.native.add_link(server, bare.sock.fileno(), bare.binding, bare)
+                    self.counters["native_lines_opened"] += 1
+                    return
+        except (ShoalError, UserError) as error:
+            log.debug("%s: no connection for reads: %s", address, error)
+        except OSError as error:
+            log.info("%s: the read engine cannot use the connection: %s: Python reads from there", address, error)
+            pause_ms = UNFIT_MS if error.errno == errno.ENOTSUP else REDIAL_MS
+        self.native.no_link(server, pause_ms)
+
+    async def _locate(self, number: TargetId) -> None:
+        sizes = {ChunkId(chunk): size_bytes for _, chunk, size_bytes in self.native.unlocated(number)}
+        target, remote_ms = self.placement().target(number), REDIAL_MS
+        if target is not None:
+            with trio.move_on_after(TIMEOUT_MS / 1000), suppress(ShoalError):  # a GET meets the same error
+                remote_ms = 0 if await self._local.locate(target, sizes) else REFUSED_MS
+        self._locating.remove(number)
+        self.native.located(number, remote_ms)
+
+
+def _spans(extent: Extent, placement: Placement) -> Iterator[Span]:
+    """None if its bytes are in the metadata, or in a pool that the map lacks."""
+    start, end = extent.chunk_offset_bytes, extent.chunk_offset_bytes + extent.length_bytes
+    if not extent.fragments:
+        if not extent.is_inline:
+            yield Piece(extent.chunk, None, extent.chunk_bytes, extent.chunk_hash), start, end
+    elif (pool := placement.pool_of(extent.chunk)) is not None:
+        for place, at, length in cut(start, end, fragment(extent, 0, pool.data).piece_bytes):
+            yield fragment(extent, place, pool.data), at, at + length
+
+
+def make_engine(session: MdsClient, chunks: ChunkClient, budget: Budget, *, has_page_cache: bool) -> ReadEngine | None:
+    """None: this installation has none. Raises UserError if it was built for another version."""
+    module, why = loading.load("shoalfs.fs.engine._read_engine", Module)
+    if module is None:
+        log.info("no read engine: %s: Python reads all data, which is slower", why)
+        return None
+    return ReadEngine(cast("Module", module), session, chunks, budget, has_page_cache=has_page_cache)

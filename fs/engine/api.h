@@ -1,0 +1,39 @@
+/*
+ * What the read engine offers to other native code. The mount's extension gets it from Engine.capsule().
+ */
+#pragma once
+
+#include <stdbool.h>
+#include <stddef.h>
+#include <stdint.h>
+#include <sys/uio.h>
+
+#include "transport/native/checksum.h"
+
+#define ENGINE_CAPSULE "shoalfs.fs.engine"
+#define ENGINE_PARTS_MAX 64 /* buffers of one answer */
+
+/* Bytes of a chunk, or of one of its fragments. RANGE of fs/engine/interface.py has the same layout. */
+struct range {
+    uint64_t chunk;
+    uint32_t chunk_bytes; /* this and the hash are those of the fragment, if it is one */
+    uint32_t offset, length;
+    uint8_t fragment; /* its place plus one; 0: the whole chunk */
+    uint8_t permit_bytes;
+    unsigned char hash[CHUNK_HASH_BYTES];
+    unsigned char permit[34];
+};
+
+_Static_assert(sizeof(struct range) == 72, "there is no padding");
+
+/* Gets the verified bytes, which are valid until it returns; or no parts, if Python has to read them. Any thread calls it. */
+typedef void (*engine_answer)(void *context, const struct iovec *parts, size_t count);
+
+/* No function waits for a disk or a server. */
+struct engine_api {
+    /* Calls ``answer`` exactly once, possibly before it returns. False: it never will, because only Python can read these. */
+    bool (*read)(struct engine_api *engine, const struct range *ranges, size_t count, engine_answer answer, void *context);
+    /* Fetches into the cache, after all that programs wait for. This is a hint. */
+    void (*prefetch)(struct engine_api *engine, const struct range *ranges, size_t count);
+    size_t cache_bytes;
+};

@@ -1,0 +1,135 @@
+/*
+ * The index of all runs that are cached or being fetched. Chunks never change, so none is ever stale. Runs do not overlap.
+ *
+ * A run is *spent* when programs have got as many bytes of it as it has. Those are evicted first, and on a mount, where the
+ * kernel has their bytes, only a few are kept: a stream goes through the same buffers, and pushes nothing else out.
+ */
+#include "engine.h"
+
+#include <stdlib.h>
+
+static struct bucket *bucket_of(struct engine *engine, const struct range *of, size_t offset)
+{
+    uint64_t key = (of->chunk ^ of->chunk >> 48) * 1031 + of->fragment * 17 + offset / RUN_BYTES_MAX;
+
+    return &engine->index[key * 0x9e3779b97f4a7c15u >> 32 & engine->index_mask];
+}
+
+static bool is_of(const struct run *run, const struct range *of)
+{
+    return run->at.chunk == of->chunk && run->at.fragment == of->fragment;
+}
+
+struct run *cache_find(struct engine *engine, const struct range *of, size_t offset)
+{
+    struct run *run;
+
+    LIST_FOREACH(run, bucket_of(engine, of, offset), in_bucket)
+        if (is_of(run, of) && run->at.offset <= offset && offset - run->at.offset < run->at.length)
+            break;
+    return run;
+}
+
+struct run *cache_add(struct engine *engine, const struct range *of, size_t offset)
+{
+    struct bucket *bucket = bucket_of(engine, of, offset);
+    size_t start = offset / BLOCK_BYTES * BLOCK_BYTES;
+    size_t end = smaller(round_up(of->offset + of->length, BLOCK_BYTES), of->chunk_bytes);
+    struct run *run;
+
+    end = smaller(end, round_up(start + 1, RUN_BYTES_MAX));
+    LIST_FOREACH(run, bucket, in_bucket)
+        if (is_of(run, of) && run->at.offset > start)
+            end = smaller(end, run->at.offset);
+    if (!(run = malloc(sizeof *run)))
+        return NULL;
+    *run = (struct run){.at = *of, .users = 1, .is_indexed = true, .unread_bytes = end - start};
+    run->at.offset = (uint32_t)start;
+    run->at.length = (uint32_t)(end - start);
+    LIST_INSERT_HEAD(bucket, run, in_bucket);
+    engine->pending_bytes += run->at.length;
+    return run;
+}
+
+void run_release(struct engine *engine, struct run *run)
+{
+    if (!--run->users) {
+        buffer_return(engine, run->data, run->at.length);
+        free(run);
+    }
+}
+
+static void unshelve(struct engine *engine, struct run *run)
+{
+    TAILQ_REMOVE(&engine->shelves[run->shelf].runs, run, in_list);
+    engine->shelves[run->shelf].bytes -= buffer_capacity(run->at.length);
+}
+
+static void evict(struct engine *engine, struct run *run)
+{
+    if (run->state == READY)
+        unshelve(engine, run);
+    LIST_REMOVE(run, in_bucket);
+    run->is_indexed = false;
+    run_release(engine, run);
+}
+
+static struct run *oldest(struct engine *engine, enum shelf shelf)
+{
+    return TAILQ_FIRST(&engine->shelves[shelf].runs);
+}
+
+static void shrink(struct engine *engine, size_t bytes_max)
+{
+    while (engine->shelves[FETCHED].bytes + engine->shelves[WRITTEN].bytes + engine->shelves[SPENT].bytes > bytes_max) {
+        struct run *spent = oldest(engine, SPENT), *fetched = oldest(engine, FETCHED), *written = oldest(engine, WRITTEN);
+
+        evict(engine, spent ? spent : !written || (fetched && fetched->used_at < written->used_at) ? fetched : written);
+    }
+}
+
+/* May evict the run itself. */
+static void shelve(struct engine *engine, struct run *run, enum shelf shelf)
+{
+    run->shelf = shelf;
+    run->used_at = ++engine->uses;
+    TAILQ_INSERT_TAIL(&engine->shelves[shelf].runs, run, in_list);
+    engine->shelves[shelf].bytes += buffer_capacity(run->at.length);
+    while (engine->shelves[shelf].bytes > engine->shelves[shelf].bytes_max)
+        evict(engine, oldest(engine, shelf));
+    shrink(engine, engine->api.cache_bytes);
+}
+
+void cache_fill(struct engine *engine, struct run *run, char *data, enum shelf shelf)
+{
+    struct part *part;
+
+    engine->pending_bytes -= run->at.length;
+    run->data = data;
+    run->state = data ? READY : FAILED;
+    SLIST_FOREACH(part, &run->waiters, in_run)
+        request_part_ended(engine, part->request);
+    if (data)
+        shelve(engine, run, shelf);
+    else
+        evict(engine, run);
+}
+
+void cache_use(struct engine *engine, struct run *run, size_t read_bytes)
+{
+    if (run->state != READY || !run->is_indexed)
+        return;
+    unshelve(engine, run);
+    if (run->shelf == SPENT && !read_bytes) { /* it is about to be read again */
+        run->shelf = FETCHED;
+        run->unread_bytes = run->at.length;
+    }
+    run->unread_bytes -= smaller(run->unread_bytes, read_bytes);
+    shelve(engine, run, run->unread_bytes ? run->shelf : SPENT);
+}
+
+void cache_clear(struct engine *engine)
+{
+    shrink(engine, 0);
+    buffers_free(engine);
+}

@@ -1,0 +1,81 @@
+"""What the read engine and Python say to each other. Pure."""
+
+import struct
+from typing import Final, Protocol, TypeAlias
+
+RANGE: Final = struct.Struct("=QIIIBB16s34s")
+"""struct range of api.h: chunk, its size, offset, length, fragment, the permit's size, hash, permit."""
+EXTENT: Final = struct.Struct(f"=QQ{RANGE.format[1:]}")
+"""struct extent of fs/native/read/contents.h: where it begins and ends in the file, and a range."""
+
+COUNTERS: Final = ("native_gets", "chunks_fetched_together", "local_reads", "local_reads_missed", "fetched_bytes")
+
+Result: TypeAlias = list[list[memoryview]]
+"""The verified bytes of each range. If they are fewer than the range has, the engine has failed to read it."""
+
+
+class Engine(Protocol):
+    """No method waits for a disk or a server. ``fragment`` is a fragment's place plus one, or 0 for a whole chunk."""
+
+    def submit(self, ticket: int, ranges: bytes, /) -> Result | None:
+        """Read ranges, packed as RANGE. None: the result comes from :meth:`finished`."""
+
+    def finished(self) -> list[tuple[int, Result]]:
+        """Call this first when the eventfd was signalled: only afterwards is it signalled again."""
+
+    def peek(self, chunk: int, fragment: int, start: int, end: int, /) -> memoryview | None:
+        """Cached bytes from ``start`` on, as far as one run has them."""
+
+    def spend(self, chunk: int, fragment: int, start: int, end: int, /) -> None:
+        """A program has got these bytes."""
+
+    def put(self, chunk: int, fragment: int, start: int, data: memoryview, is_written: bool, /) -> None:
+        """Copy verified blocks into the cache."""
+
+    def clear(self) -> None: ...
+
+    def set_map(self, salt: int, targets: bytes, groups: bytes, /) -> None:
+        """See routes_set_map() in engine.h. Raises ValueError."""
+
+    def wanted_links(self) -> list[int]:
+        """Servers to dial. For each, :meth:`add_link` or :meth:`no_link` must follow."""
+
+    def add_link(self, server: int, fd: int, binding: bytes, owner: object, /) -> None:
+        """Continue a connection on a duplicate of ``fd``, and keep ``owner`` as long. Raises OSError."""
+
+    def no_link(self, server: int, pause_ms: int, /) -> None:
+        """The dial has failed. If the server has no other link, its reads go to other copies for so long."""
+
+    def close_links(self, idle_ms: int, /) -> list[tuple[int, int]]:
+        """Close those that have failed, or were unused for so long. Returns the server of each, and an errno or 0."""
+
+    def unlocated(self, target: int, /) -> list[tuple[int, int, int]]:
+        """Target, number and size of chunks that may be on local disks, at most GET_MANY_CHUNKS_MAX. Unless ``target``
+        is 0, they are those of one target, and :meth:`located` must follow."""
+
+    def set_location(
+        self, target: int, chunk: int, segment: int, position: int, hashes_offset: int, data_offset: int, /
+    ) -> None: ...
+
+    def located(self, target: int, remote_ms: int, /) -> None:
+        """Chunks without a location are requested from the server; for ``remote_ms`` all of this target are."""
+
+    def add_segment(self, key: int, fd: int, /) -> None: ...
+
+    def recall_segments(self) -> None: ...
+
+    def give_up(self, waited_ms: int, /) -> int:
+        """Request from the servers what has waited so long for a local disk. Returns the number of such reads."""
+
+    def limit_threads(self, count: int, /) -> None: ...
+
+    def take_counts(self) -> list[int]:
+        """The COUNTERS since the last call."""
+
+    def close(self) -> object:
+        """All reads fail from now on. Views stay valid."""
+
+
+class Module(Protocol):
+    def new_engine(self, cache_bytes: int, spent_bytes_max: int, threads: int, timeout_ms: int, wake: int, /) -> Engine:
+        """``wake``: an eventfd, which is signalled when there is something for Python to do."""

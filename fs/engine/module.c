@@ -1,0 +1,337 @@
+/* The type Engine, and the methods with which Python supplies it: the map, connections, and local segments. */
+#include "module.h"
+
+#include "transport/native/tls_sessions.h"
+
+#define REPORTED_MAX 256 /* servers or chunks in one answer */
+
+static PyObject *unlocked(struct engine *engine)
+{
+    engine_unlock(engine);
+    Py_RETURN_NONE;
+}
+
+static unsigned bounded_threads(unsigned count)
+{
+    return count ? (unsigned)smaller(count, WORKERS_MAX / 2) : 1;
+}
+
+static PyObject *method_set_map(PyObject *self, PyObject *args)
+{
+    unsigned long long salt;
+    PyObject *targets, *groups;
+    struct engine *engine;
+    bool is_set;
+
+    if (!PyArg_ParseTuple(args, "KSS", &salt, &targets, &groups))
+        return NULL;
+    engine = locked(self);
+    engine->salt = salt;
+    is_set = routes_set_map(engine, (void *)PyBytes_AS_STRING(targets), PyBytes_GET_SIZE(targets) / (2 * sizeof(uint32_t)),
+                            (void *)PyBytes_AS_STRING(groups), PyBytes_GET_SIZE(groups) / sizeof(uint32_t));
+    engine_unlock(engine);
+    return is_set ? Py_NewRef(Py_None) : PyErr_Format(PyExc_ValueError, "the cluster map is malformed, or memory is short");
+}
+
+/* --- connections -------------------------------------------------------------------------------------------------- */
+
+/* NULL: an exception is set. Only Python's thread adds servers. */
+static struct server *server_of(PyObject *self, unsigned number)
+{
+    struct engine *engine = ((EngineObject *)self)->engine;
+
+    if (number < engine->servers_count && !engine->is_closed)
+        return engine->servers[number];
+    PyErr_Format(PyExc_ValueError, "the engine has no server %u", number);
+    return NULL;
+}
+
+static PyObject *method_wanted_links(PyObject *self, PyObject *Py_UNUSED(args))
+{
+    PyObject *list = PyList_New(0);
+    struct engine *engine = locked(self);
+
+    for (size_t i = 0; i < engine->servers_count; i++) {
+        if (engine->servers[i]->dial == WANTS_LINK) {
+            engine->servers[i]->dial = DIALLING;
+            engine_unlock(engine);
+            append(&list, PyLong_FromSize_t(i));
+            engine_lock(engine);
+        }
+    }
+    engine_unlock(engine);
+    return list;
+}
+
+static PyObject *method_add_link(PyObject *self, PyObject *args)
+{
+    unsigned number;
+    int fd;
+    const char *binding;
+    Py_ssize_t size;
+    PyObject *owner;
+    struct server *server;
+    struct engine *engine;
+    struct link *link;
+
+    if (!PyArg_ParseTuple(args, "Iiy#O", &number, &fd, &binding, &size, &owner) || !(server = server_of(self, number)))
+        return NULL;
+    if (!(link = calloc(1, sizeof *link)) || !(link->stream = stream_adopt(fd, binding, (size_t)size, false))) {
+        PyErr_SetFromErrno(PyExc_OSError);
+        free(link);
+        return NULL;
+    }
+    link->server = server;
+    link->owner = Py_NewRef(owner);
+    engine = locked(self);
+    LIST_INSERT_HEAD(&engine->links, link, in_engine);
+    link_make_idle(link);
+    server->links++;
+    server->dial = SETTLED;
+    return unlocked(engine);
+}
+
+static PyObject *method_no_link(PyObject *self, PyObject *args)
+{
+    unsigned number, ms;
+    struct server *server;
+    struct engine *engine;
+
+    if (!PyArg_ParseTuple(args, "II", &number, &ms) || !(server = server_of(self, number)))
+        return NULL;
+    engine = locked(self);
+    server->dial = SETTLED;
+    server->no_dial_until_ms = stream_now_ms() + ms;
+    if (!server->links)
+        server_avoid(engine, server, ms);
+    return unlocked(engine);
+}
+
+static PyObject *close_links(PyObject *self, int64_t idle_ms)
+{
+    PyObject *list = PyList_New(0);
+    struct engine *engine = locked(self);
+    int64_t now_ms = stream_now_ms();
+
+    for (struct link *link = LIST_FIRST(&engine->links), *next; link; link = next) {
+        next = LIST_NEXT(link, in_engine);
+        if (link->state == IDLE && now_ms - link->used_ms >= idle_ms)
+            link_end(engine, link, 0);
+        if (link->state != DEAD)
+            continue;
+        LIST_REMOVE(link, in_engine);
+        engine_unlock(engine);
+        stream_close(link->stream);
+        Py_DECREF((PyObject *)link->owner);
+        append(&list, Py_BuildValue("Ii", link->server->number, link->failure));
+        free(link);
+        engine_lock(engine);
+    }
+    engine_unlock(engine);
+    return list;
+}
+
+static PyObject *method_close_links(PyObject *self, PyObject *args)
+{
+    unsigned idle_ms;
+
+    return PyArg_ParseTuple(args, "I", &idle_ms) ? close_links(self, idle_ms) : NULL;
+}
+
+/* --- local disks -------------------------------------------------------------------------------------------------- */
+
+static PyObject *method_unlocated(PyObject *self, PyObject *args)
+{
+    struct {
+        unsigned long long chunk;
+        unsigned target, bytes;
+    } found[REPORTED_MAX];
+    PyObject *list;
+    struct engine *engine;
+    struct run *run;
+    unsigned target;
+    size_t count = 0;
+
+    if (!PyArg_ParseTuple(args, "I", &target))
+        return NULL;
+    engine = locked(self);
+    for (int is_ahead = 0; is_ahead < 2; is_ahead++) {
+        TAILQ_FOREACH(run, is_ahead ? &engine->unlocated.ahead : &engine->unlocated.urgent, in_list) {
+            if (count == REPORTED_MAX || run->local != MAY_LOCATE || (target && run->target != target))
+                continue;
+            run->local = target ? WAS_REPORTED : MAY_LOCATE;
+            found[count].chunk = run->at.chunk;
+            found[count].target = run->target;
+            found[count++].bytes = run->at.chunk_bytes;
+        }
+    }
+    engine_unlock(engine);
+    list = PyList_New(0);
+    for (size_t i = 0; i < count; i++)
+        append(&list, Py_BuildValue("IKI", found[i].target, found[i].chunk, found[i].bytes));
+    return list;
+}
+
+static PyObject *method_set_location(PyObject *self, PyObject *args)
+{
+    unsigned long long chunk, segment, position;
+    unsigned target, hashes_offset, data_offset;
+    struct engine *engine;
+
+    if (!PyArg_ParseTuple(args, "IKKKII", &target, &chunk, &segment, &position, &hashes_offset, &data_offset))
+        return NULL;
+    engine = locked(self);
+    local_set_location(engine, &(struct location){chunk, segment, position, target, hashes_offset, data_offset, 0, NULL});
+    return unlocked(engine);
+}
+
+static PyObject *method_located(PyObject *self, PyObject *args)
+{
+    unsigned id, remote_ms;
+    struct engine *engine;
+    struct target *target;
+
+    if (!PyArg_ParseTuple(args, "II", &id, &remote_ms))
+        return NULL;
+    engine = locked(self);
+    if (remote_ms && (target = routes_target(engine, id)))
+        target->remote_until_ms = stream_now_ms() + remote_ms;
+    queue_reroute(engine, &engine->unlocated, id);
+    if (queue_first(&engine->unlocated))
+        engine_wake_python(engine);
+    return unlocked(engine);
+}
+
+static PyObject *method_add_segment(PyObject *self, PyObject *args)
+{
+    unsigned long long key;
+    int fd;
+    struct engine *engine;
+
+    if (!PyArg_ParseTuple(args, "Ki", &key, &fd))
+        return NULL;
+    local_add_segment(engine = locked(self), key, fd);
+    return unlocked(engine);
+}
+
+static PyObject *method_recall_segments(PyObject *self, PyObject *Py_UNUSED(args))
+{
+    struct engine *engine = locked(self);
+
+    local_recall_segments(engine);
+    return unlocked(engine);
+}
+
+static PyObject *method_give_up(PyObject *self, PyObject *args)
+{
+    unsigned waited_ms, count;
+    struct engine *engine;
+
+    if (!PyArg_ParseTuple(args, "I", &waited_ms))
+        return NULL;
+    count = local_give_up(engine = locked(self), waited_ms);
+    engine_unlock(engine);
+    return PyLong_FromUnsignedLong(count);
+}
+
+/* --- the engine as a whole ---------------------------------------------------------------------------------------- */
+
+static PyObject *method_limit_threads(PyObject *self, PyObject *args)
+{
+    unsigned count;
+    struct engine *engine;
+
+    if (!PyArg_ParseTuple(args, "I", &count))
+        return NULL;
+    engine = locked(self);
+    engine->working_max = bounded_threads(count);
+    return unlocked(engine);
+}
+
+static PyObject *method_clear(PyObject *self, PyObject *Py_UNUSED(args))
+{
+    struct engine *engine = locked(self);
+
+    cache_clear(engine);
+    return unlocked(engine);
+}
+
+static PyObject *method_take_counts(PyObject *self, PyObject *Py_UNUSED(args))
+{
+    PyObject *list = PyList_New(0);
+    struct engine *engine = locked(self);
+    uint64_t counters[COUNTERS];
+
+    memcpy(counters, engine->counters, sizeof counters);
+    memset(engine->counters, 0, sizeof counters);
+    engine_unlock(engine);
+    for (size_t i = 0; i < COUNTERS; i++)
+        append(&list, PyLong_FromUnsignedLongLong(counters[i]));
+    return list;
+}
+
+static PyObject *method_capsule(PyObject *self, PyObject *Py_UNUSED(args))
+{
+    return PyCapsule_New(&((EngineObject *)self)->engine->api, ENGINE_CAPSULE, NULL);
+}
+
+static PyObject *method_close(PyObject *self, PyObject *Py_UNUSED(args))
+{
+    struct engine *engine = locked(self);
+
+    engine_close(engine);
+    engine_unlock(engine);
+    return close_links(self, 0);
+}
+
+static void engine_free(PyObject *self)
+{
+    Py_XDECREF(method_close(self, NULL));
+    engine_leave(locked(self));
+    PyObject_Free(self);
+}
+
+#define METHOD(name, flags) {#name, method_##name, flags, NULL}
+
+static PyTypeObject engine_type = {
+    PyVarObject_HEAD_INIT(NULL, 0)
+    .tp_name = "_read_engine.Engine",
+    .tp_basicsize = sizeof(EngineObject),
+    .tp_dealloc = engine_free,
+    .tp_flags = Py_TPFLAGS_DEFAULT,
+    .tp_methods = (PyMethodDef[]){
+        METHOD(submit, METH_VARARGS), METHOD(finished, METH_NOARGS),
+        METHOD(peek, METH_VARARGS), METHOD(spend, METH_VARARGS), METHOD(put, METH_VARARGS), METHOD(clear, METH_NOARGS),
+        METHOD(set_map, METH_VARARGS), METHOD(wanted_links, METH_NOARGS), METHOD(add_link, METH_VARARGS),
+        METHOD(no_link, METH_VARARGS), METHOD(close_links, METH_VARARGS),
+        METHOD(unlocated, METH_VARARGS), METHOD(set_location, METH_VARARGS), METHOD(located, METH_VARARGS),
+        METHOD(add_segment, METH_VARARGS), METHOD(recall_segments, METH_NOARGS), METHOD(give_up, METH_VARARGS),
+        METHOD(limit_threads, METH_VARARGS), METHOD(take_counts, METH_NOARGS), METHOD(capsule, METH_NOARGS),
+        METHOD(close, METH_NOARGS), {NULL, NULL, 0, NULL},
+    },
+};
+
+static PyObject *method_new_engine(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    unsigned long long cache_bytes, spent_bytes_max;
+    unsigned threads;
+    int timeout_ms, wake;
+    EngineObject *self;
+
+    if (!PyArg_ParseTuple(args, "KKIii", &cache_bytes, &spent_bytes_max, &threads, &timeout_ms, &wake) ||
+        !(self = PyObject_New(EngineObject, &engine_type)))
+        return NULL;
+    if ((self->engine = engine_new(cache_bytes, spent_bytes_max, bounded_threads(threads), timeout_ms, wake)))
+        return (PyObject *)self;
+    PyObject_Free(self);
+    return PyErr_NoMemory();
+}
+
+static PyMethodDef functions[] = {METHOD(new_engine, METH_VARARGS), {NULL, NULL, 0, NULL}};
+static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_read_engine", .m_size = -1, .m_methods = functions};
+
+PyMODINIT_FUNC PyInit__read_engine(void)
+{
+    tls_sessions_observe();
+    return PyType_Ready(&view_type) || PyType_Ready(&engine_type) ? NULL : PyModule_Create(&definition);
+}

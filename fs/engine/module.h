@@ -1,0 +1,37 @@
+/*
+ * The engine as Python sees it. fs/engine/interface.py documents the methods. No Python object is made or released while the
+ * engine's lock is held: the garbage collector could run, and a view takes that lock when it is freed.
+ */
+#pragma once
+
+#define PY_SSIZE_T_CLEAN
+#include <Python.h>
+
+#include "engine.h"
+
+typedef struct {
+    PyObject_HEAD
+    struct engine *engine;
+} EngineObject;
+
+static inline struct engine *locked(PyObject *self)
+{
+    engine_lock(((EngineObject *)self)->engine);
+    return ((EngineObject *)self)->engine;
+}
+
+/* Appends and releases ``item``. After a failure ``*list`` is NULL, and an exception is set. */
+static inline void append(PyObject **list, PyObject *item)
+{
+    if (*list && (!item || PyList_Append(*list, item)))
+        Py_CLEAR(*list);
+    Py_XDECREF(item);
+}
+
+/* views.c: the methods that take or return bytes of chunks. */
+extern PyTypeObject view_type;
+PyObject *method_submit(PyObject *self, PyObject *args);
+PyObject *method_finished(PyObject *self, PyObject *args);
+PyObject *method_peek(PyObject *self, PyObject *args);
+PyObject *method_spend(PyObject *self, PyObject *args);
+PyObject *method_put(PyObject *self, PyObject *args);

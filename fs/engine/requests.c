@@ -1,0 +1,160 @@
+/* Turns ranges into runs, and answers when all have ended. A block that is being fetched is never requested again. */
+#include "engine.h"
+
+#include <stdlib.h>
+
+#define ANSWERED_AT_ONCE_BYTES (256u << 10) /* a worker copies more than this, so that the caller can go on */
+
+bool range_is_valid(const struct range *range)
+{
+    return range->chunk && range->chunk_bytes <= CHUNK_BYTES_MAX && range->offset < range->chunk_bytes && range->length &&
+           range->length <= range->chunk_bytes - range->offset && range->permit_bytes <= sizeof range->permit;
+}
+
+static void make_urgent(struct run *run)
+{
+    struct queue *queue = run->is_urgent ? NULL : run->queue;
+
+    if (queue)
+        queue_remove(run);
+    run->is_urgent = true;
+    if (queue)
+        queue_add(queue, run);
+}
+
+static void add_parts(struct engine *engine, struct request *request, const struct range *range, uint32_t which)
+{
+    for (uint32_t at = range->offset, end = at + range->length; at < end;) {
+        struct run *found = cache_find(engine, range, at), *run = found ? found : cache_add(engine, range, at);
+        struct part *part = &request->parts[request->count];
+
+        /* A run that ends inside a block is of a shorter chunk than the range says. */
+        if (!run || (at != range->offset && at % BLOCK_BYTES)) {
+            if (run && !found)
+                cache_fill(engine, run, NULL, FETCHED);
+            return;
+        }
+        *part = (struct part){.run = run, .request = request, .range = which, .offset = at - run->at.offset};
+        part->length = (uint32_t)smaller(end - at, run->at.length - part->offset);
+        at += part->length;
+        request->count++;
+        run->users++;
+        if (run->state == PENDING) {
+            SLIST_INSERT_HEAD(&run->waiters, part, in_run);
+            request->pending++;
+            make_urgent(run);
+        }
+        if (!found)
+            route(engine, run);
+    }
+}
+
+struct request *request_begin(struct engine *engine, const struct range *ranges, size_t count)
+{
+    size_t parts_max = 0;
+    struct request *request;
+
+    for (size_t i = 0; i < count; i++)
+        parts_max += ranges[i].length / BLOCK_BYTES + 2;
+    if (!(request = malloc(sizeof *request + parts_max * sizeof *request->parts)))
+        return NULL;
+    *request = (struct request){.ranges = count, .pending = 1}; /* so that it does not end while parts are added */
+    for (size_t i = 0; i < count; i++) {
+        if (range_is_valid(&ranges[i]))
+            add_parts(engine, request, &ranges[i], (uint32_t)i);
+        request->bytes += ranges[i].length;
+    }
+    request->pending--;
+    return request;
+}
+
+void request_part_ended(struct engine *engine, struct request *request)
+{
+    if (--request->pending)
+        return;
+    if (request->answer) {
+        STAILQ_INSERT_TAIL(&engine->answerable, request, in_list);
+    } else {
+        STAILQ_INSERT_TAIL(&engine->finished, request, in_list);
+        engine_wake_python(engine);
+    }
+}
+
+void request_free(struct engine *engine, struct request *request)
+{
+    for (size_t i = 0; i < request->count; i++)
+        run_release(engine, request->parts[i].run);
+    free(request);
+}
+
+void request_answer(struct engine *engine, struct request *request)
+{
+    struct iovec found[ENGINE_PARTS_MAX];
+    size_t count = 0, bytes = 0;
+
+    for (; count < request->count && count < ENGINE_PARTS_MAX && request->parts[count].run->state == READY; count++) {
+        const struct part *part = &request->parts[count];
+
+        found[count] = (struct iovec){part->run->data + part->offset, part->length};
+        bytes += part->length;
+    }
+    if (bytes != request->bytes)
+        count = 0;
+    engine_unlock(engine);
+    request->answer(request->context, found, count);
+    engine_lock(engine);
+    for (size_t i = 0; i < count; i++)
+        cache_use(engine, request->parts[i].run, found[i].iov_len);
+    request_free(engine, request);
+}
+
+/* It declines also cached bytes of chunks that Python fetches: Python's readahead has to see all reads of those. */
+bool engine_read(struct engine_api *api, const struct range *ranges, size_t count, engine_answer answer, void *context)
+{
+    struct engine *engine = (struct engine *)api;
+    struct request *request = NULL;
+    bool is_taken = true;
+
+    engine_lock(engine);
+    for (size_t i = 0; is_taken && i < count; i++)
+        is_taken = routes_reach(engine, &ranges[i]);
+    is_taken = is_taken && engine_has_worker(engine) && (request = request_begin(engine, ranges, count));
+    if (is_taken) {
+        request->answer = answer;
+        request->context = context;
+        if (!request->pending && request->bytes <= ANSWERED_AT_ONCE_BYTES)
+            request_answer(engine, request);
+        else if (!request->pending)
+            STAILQ_INSERT_TAIL(&engine->answerable, request, in_list);
+    }
+    engine_unlock(engine);
+    return is_taken;
+}
+
+static void prefetch(struct engine *engine, const struct range *range)
+{
+    size_t at = range->offset, end = at + range->length;
+
+    while (at < end && engine->pending_bytes < engine->api.cache_bytes / 2) {
+        struct run *found = cache_find(engine, range, at), *run = found ? found : cache_add(engine, range, at);
+
+        if (!run)
+            return;
+        at = run->at.offset + run->at.length;
+        if (found)
+            cache_use(engine, run, 0);
+        else
+            route(engine, run);
+    }
+}
+
+void engine_prefetch(struct engine_api *api, const struct range *ranges, size_t count)
+{
+    struct engine *engine = (struct engine *)api;
+
+    engine_lock(engine);
+    for (size_t i = 0; i < count; i++)
+        if (range_is_valid(&ranges[i]))
+            prefetch(engine, &ranges[i]);
+    engine_unlock(engine);
+}

@@ -1,0 +1,35 @@
+/*
+ * Where the bytes of a file are, and readahead over that. Only the serving thread calls these functions.
+ */
+#pragma once
+
+#include "fs/engine/api.h"
+
+#define RANGES_MAX 32 /* of one READ; Python joins more */
+
+/* The bytes [offset, end) of a file. EXTENT of fs/engine/interface.py has the same layout. */
+struct extent {
+    uint64_t offset, end;
+    struct range range; /* chunk 0: only Python has these bytes, as for a hole */
+};
+
+struct contents {
+    uint64_t size;
+    struct extent *extents; /* in order, without overlaps; parts of the file may be missing */
+    size_t count;
+};
+
+enum coverage { IN_CHUNKS, ONLY_IN_PYTHON, NOT_OFFERED };
+
+/* Whether ``bytes`` are extents as struct contents wants them. */
+bool extents_are_valid(const void *bytes, size_t size);
+
+/* The index of the first extent that ends after the offset. */
+size_t contents_search(const struct contents *file, uint64_t offset);
+
+/* Fills ``ranges`` with the bytes [offset, end), as far as it can. */
+enum coverage contents_ranges(const struct contents *file, uint64_t offset, uint64_t end, struct range ranges[RANGES_MAX],
+                              size_t *count);
+
+/* Records a READ of [offset, end), and prefetches if it continues a stream. */
+void contents_read_ahead(struct engine_api *engine, uint64_t node, const struct contents *file, uint64_t offset, uint64_t end);

@@ -1,0 +1,210 @@
+"""DirectoryLoader: loads the files of directories that programs read into the native extension, in bulk.
+
+From then on the extension looks them up, opens and reads them without Python (fs/native/cache/loaded.h), and Python
+keeps nothing of them. The leader keeps one bit for the lease on each (`mds/leases/compact_leases.py`), and recalls it
+as any other. :class:`LeaseCache` and :class:`OpenHandles` unload a file in the step in which they invalidate or use it.
+
+**Waste is bounded.** Each open that needs Python pays for _FILES_PER_MISS files of its directory, which cost a few
+times as much as that open. A directory that was loaded to its end is loaded again only after many more such opens, and
+less and less often if that adds little. When memory is short, directories that are in use stay: evicting the least
+recently used would leave a shuffled epoch with no hits at all.
+"""
+
+import logging
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final, Never
+
+import trio
+
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import FETCH_BATCH_MAX, READDIR_ENTRIES_MAX
+from shoalfs.fs.base.request_errors import errno_of
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.lease_table import Asking
+from shoalfs.fs.native.interface import Loading
+from shoalfs.fs.pending.changes import PendingChanges
+from shoalfs.fs.vfs.attributes import Attributes
+from shoalfs.fs.vfs.named_files import NamedFile, find_files
+from shoalfs.fs.vfs.scan_prefetch import FileScans
+from shoalfs.mds import messages as m
+
+log = logging.getLogger("shoal.fs.directory_loader")
+
+_FIRST_MISSES: Final = 2
+_FILES_PER_MISS: Final = 256
+_AGAIN_SHARE: Final = 64  # one in this many files must miss before a directory is loaded again
+_IDLE_S: Final = 60.0  # a directory that was not used for so long may be unloaded
+_DIRECTORIES_MAX: Final = 65_536
+_AT_ONCE: Final = 2  # the leader answers one while this mount takes in the other
+
+
+@dataclass(slots=True)
+class _Directory:
+    """A pass goes through it once. ``misses``: those that have not paid for a page yet."""
+
+    misses: int = 0
+    threshold: int = _FIRST_MISSES  # to begin a pass
+    missed_s: float = 0.0
+    lacks_data: bool = False  # the kernel has dropped pages of a loaded file
+    is_queued: bool = False
+    cookie: int = 0
+    listed: int = 0  # in this pass
+    added: int = 0
+
+
+class DirectoryLoader(FileScans):
+    """``pack``: as :meth:`ReadEngine.pack`. ``bytes_max``: of the extension's table. :meth:`run` must be running."""
+
+    def __init__(
+        self,
+        core: Core,
+        pending: PendingChanges,
+        attributes: Attributes,
+        native: Loading,
+        pack: Callable[[Iterable[m.Extent], int, int], bytes],
+        bytes_max: int,
+    ) -> None:
+        self._core = core
+        self._pending = pending
+        self._access_times = attributes.access_times
+        self._native = native
+        self._pack = pack
+        self._bytes_max = bytes_max
+        self._directories: OrderedDict[InodeId, _Directory] = OrderedDict()  # the one that missed last at the end
+        self._queued = trio.lowlevel.ParkingLot()
+        self._queue: dict[InodeId, _Directory] = {}
+
+    def brings_names(self, directory: InodeId) -> bool:
+        found = self._directories.get(directory)
+        return found is not None and (found.is_queued or trio.current_time() < found.missed_s + 1)
+
+    def missed(self, ino: InodeId, *, is_open: bool = False) -> None:
+        inode = self._core.cache.inode(ino)
+        if inode is None or not inode.parent or not inode.nlink:
+            return
+        directory = self._directories.get(inode.parent) or self._directories.setdefault(inode.parent, _Directory())
+        self._directories.move_to_end(inode.parent)
+        if len(self._directories) > _DIRECTORIES_MAX * self._core.cache.share:
+            self._queue.pop(self._directories.popitem(last=False)[0], None)
+        directory.misses += 1
+        directory.missed_s = trio.current_time()
+        directory.lacks_data |= is_open and not inode.extents
+        if not directory.is_queued and (directory.cookie or directory.misses >= directory.threshold):
+            directory.is_queued = True
+            self._queue[inode.parent] = directory
+            self._queued.unpark()
+
+    async def fetch_named(self, who: m.Credentials, directory: InodeId, paths: Iterable[bytes]) -> None:
+        def prefetch(parent: InodeId, name: bytes) -> bool:
+            return self._native.prefetch_loaded(self._core.handles.node_of(parent), name)
+
+        metadata = self._core.metadata
+        files = await find_files(metadata, who, directory, paths, prefetch)
+        with self._core.cache.asking() as asking:
+            await self._load(asking, [one for one in files if metadata.keeps_name(one.directory, one.name, one.ino)])
+        for file in files:
+            prefetch(file.directory, file.name)
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            for _ in range(_AT_ONCE):
+                nursery.start_soon(self._work)
+            while True:
+                await trio.sleep(_IDLE_S)
+                self._native.unload_idle(_IDLE_S, self._bytes_max)
+
+    async def _work(self) -> Never:
+        while True:
+            if not self._queue:
+                await self._queued.park()
+                continue
+            number = next(iter(self._queue))
+            directory = self._queue.pop(number)
+            try:
+                while directory.misses > 0 and self._has_room(self._bytes_max * 15 // 16):
+                    await self._load_page(number, directory)
+            except ShoalError as error:
+                log.debug("directory %d was not loaded: %s", number, error)  # the next open gets the error
+                _end_pass(directory)
+            except Exception as error:
+                errno_of("a prefetch", f"inode {number}", error)  # logs it; the next open sends its own request
+                _end_pass(directory)
+            directory.is_queued = False
+
+    def _has_room(self, bytes_max: int) -> bool:
+        return self._native.unload_idle(_IDLE_S, bytes_max) <= bytes_max
+
+    async def _load_page(self, number: InodeId, directory: _Directory) -> None:
+        """As root: the kernel checks permissions before it looks a name up, and nothing else shows these names."""
+        metadata, count = self._core.metadata, min(directory.misses * _FILES_PER_MISS, READDIR_ENTRIES_MAX)
+        directory.misses -= -(-count // _FILES_PER_MISS)
+        with self._core.cache.asking() as asking:
+            request = m.ReadDir(m.ROOT_CREDENTIALS, number, directory.cookie, count, metadata.session, names_only=True)
+            page = (await metadata.read(m.READDIR, request)).body
+            names = page.names or [(entry.cookie, entry.name, entry.inode.ino) for entry in page.entries]
+            if page.leased:
+                is_loaded, with_data = self._native.is_loaded, directory.lacks_data
+                files = [NamedFile(ino, number, name) for _, name, ino in names if not is_loaded(ino, with_data)]
+                directory.added += await self._load(asking, files)
+        directory.listed += len(names)
+        if page.eof or not page.leased or not names:
+            _end_pass(directory)
+        else:
+            directory.cookie = names[-1][0]
+
+    async def _load(self, asking: Asking, files: Sequence[NamedFile]) -> int:
+        """Their names must have been leased since ``asking`` began. Returns how many were added."""
+        metadata, counters, added = self._core.metadata, self._core.files.counters, 0
+        while files and self._has_room(self._bytes_max):
+            inos = tuple([file.ino for file in files[:FETCH_BATCH_MAX]])
+            fetched, payload = await metadata.read(m.FETCH_FILES, m.FetchFiles(metadata.session, inos, is_compact=True))
+            counters["scanned_requests"] += 1
+            counters["scanned_files"] += len(fetched.items)
+            if asking.everything or not metadata.left_s():
+                break
+            start = 0
+            for file, item in zip(files, fetched.items, strict=False):
+                if item.leased and item.inode is not None and self._is_current(asking, file, item.inode):
+                    self._add(file, item.inode, bytes(payload[start : start + item.data_bytes]), item.extents)
+                    added += 1
+                start += item.data_bytes
+            files = files[max(1, len(fetched.items)) :]
+        return added
+
+    def _is_current(self, asking: Asking, named: NamedFile, inode: m.Inode) -> bool:
+        """Whether the reply is what programs here have to see, and an open needs nothing of Python."""
+        core, handles, ino = self._core, self._core.handles, inode.ino
+        if not inode.nlink or ino in asking.inodes or not asking.may_learn_name(named.directory, named.name):
+            return False
+        if handles.is_held(ino) or ino in handles.registered or ino in handles.unlinking or ino in core.releases:
+            return False
+        if ino in self._pending or self._pending.has_changed(ino) or core.kernel.is_forgetting(ino):
+            return False
+        known, file = core.cache.inode(ino), core.files.find(ino)
+        if file is not None and (file.is_dirty or file.is_mixed or file.is_lost):
+            return False
+        return known is None or known.version == inode.version
+
+    def _add(self, named: NamedFile, inode: m.Inode, data: bytes, extents: Sequence[m.Extent]) -> None:
+        self._native.load(
+            self._core.handles.node_of(named.directory),
+            named.name,
+            inode if self._access_times is None else self._access_times.shown(inode),
+            inode.data_version,
+            self._core.pages.still_good(inode),
+            inode.is_bare,
+            inode.in_cache,
+            data,
+            self._pack(extents, 0, inode.size_bytes) if extents else b"",
+        )
+
+
+def _end_pass(directory: _Directory) -> None:
+    least = max(_FIRST_MISSES, directory.listed // _AGAIN_SHARE)
+    was_worth_it = directory.added > 2 * directory.threshold
+    directory.threshold = least if was_worth_it else min(max(least, 2 * directory.threshold), 16 * least)
+    directory.misses = directory.cookie = directory.listed = directory.added = 0
+    directory.lacks_data = False

@@ -1,0 +1,142 @@
+"""Checks of the read engine alone. shim_driver_reads.py runs them, also under sanitizers."""
+
+import errno
+import os
+import random
+import time
+from pathlib import Path
+
+from harness.native.engine_rig import ERROR, Rig, frame
+
+KIB, MIB = 1 << 10, 1 << 20
+_SIZES = (5 * MIB + 3, MIB, 200_001, 64 * KIB, 300 * KIB, 1, *range(100, 2_000, 100))
+CHUNKS = {chunk: random.Random(chunk).randbytes(size) for chunk, size in enumerate(_SIZES, 1)}
+SMALL = {chunk: data for chunk, data in CHUNKS.items() if len(data) < 2_000}
+_EDGES = (0, 1, 4095, 65_536, 65_537, 64 * MIB, 1 << 62, 1 << 63, (1 << 64) - 1)
+
+
+def until(condition) -> None:
+    give_up = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < give_up
+        time.sleep(0.001)
+
+
+def check_concurrent_ranges(module, rounds: int) -> None:
+    """With a cache that evicts all the time, and into which Python puts blocks meanwhile."""
+    rng = random.Random(1)
+    with Rig(module, CHUNKS, cache_bytes=MIB) as rig:
+        for _ in range(rounds // 20):
+            ranges = []
+            for ticket in range(20):
+                chunk = rng.choice((1, 1, 2, rng.choice([*CHUNKS])))
+                offset = rng.randrange(len(CHUNKS[chunk]))
+                ranges.append((chunk, offset, min(rng.choice((1, 70_000, 600_000)), len(CHUNKS[chunk]) - offset)))
+                rig.submit(ticket, ranges[-1])
+                at = rng.randrange(80) * 64 * KIB
+                rig.engine.put(1, 0, at, memoryview(CHUNKS[1])[at : at + 192 * KIB], rng.random() < 0.5)
+                rig.engine.spend(chunk, 0, offset, offset + 70_000)
+            for ticket, (chunk, offset, length) in enumerate(ranges):
+                assert rig.result(ticket) == [CHUNKS[chunk][offset : offset + length]]
+        assert rig.read((1,)) == [CHUNKS[1]]
+        assert sum(rig.engine.peek(1, 0, at, at + 1) is not None for at in range(0, 5 * MIB, 64 * KIB)) <= 16
+
+
+def check_requests(module) -> None:
+    with Rig(module, CHUNKS) as rig:
+        assert rig.read(*zip(SMALL)) == [*SMALL.values()]
+        assert sorted(request.target for request in rig.requests) == [1, 2], "small chunks are joined"
+        assert rig.read((2, 5, 1), (2, 6, 1), (6,)) == [CHUNKS[2][5:6], CHUNKS[2][6:7], CHUNKS[6]]
+        assert [request.length_bytes for request in rig.requests[2:]] == [64 * KIB], "no block is fetched twice"
+        view = rig.engine.peek(2, 0, 0, MIB)
+    assert rig.read((3,)) == [b""]
+    del rig
+    assert view == CHUNKS[2][: 64 * KIB], "it outlives the engine"
+
+
+def check_next_copy(module) -> None:
+    for sent, timeout_ms, failure in ((None, 60_000, errno.ECONNRESET), (b"\x89S", 1_000, errno.ETIMEDOUT)):
+        with Rig(module, SMALL, timeout_ms=timeout_ms) as rig:
+            rig.answer = lambda target, *parts, sent=sent: sent if target == 1 else frame(*parts)
+            assert rig.read(*zip(SMALL)) == [*SMALL.values()]
+            rig.supply()
+            assert rig.failures == [failure]
+    with Rig(module, SMALL) as rig:
+        rig.answer = lambda target, kind, request_id, *_: frame(ERROR, request_id, b"missing", b"")
+        assert (rig.read((7,)), len(rig.requests), rig.failures) == ([b""], 1, []), "Python has to report it"
+        rig.answer = lambda *_: b""
+        rig.submit(1, (8,))
+        until(lambda: rig.supply() or len(rig.requests) == 2)  # closing does not wait for the reply
+
+
+def check_spoiled_replies(module, rounds: int) -> None:
+    rng, outcomes = random.Random(2), set()
+
+    def spoiled(data: bytes) -> bytes:
+        at = rng.randrange(len(data))
+        new = rng.choice((rng.randbytes(1), b"\xcf" + 8 * b"\xff", b"\xdd\xff\xff\xff\xff", b"\xc6\x7f\0\0\0", b""))
+        return data[:at] + new + rng.choice((data[at + 1 :], data[at + 1 :], b""))
+
+    def answer(target, kind, request_id, control, payload):
+        return rng.choice(
+            (
+                frame(kind, request_id, spoiled(control), payload),
+                frame(kind, request_id, spoiled(spoiled(control) + b"\0"), payload),
+                frame(kind, request_id, control, spoiled(payload)),
+                frame(kind, request_id, control + bytes(rng.choice((1, 16_000, 20_000))), payload),
+                frame(rng.randrange(7), request_id + rng.randrange(2), control, payload),
+                spoiled(frame(kind, request_id, control, payload)) + bytes(20_000),
+            )
+        )
+
+    for _ in range(rounds):
+        with Rig(module, SMALL, cache_bytes=MIB, threads=1) as rig:
+            rig.answer, chunks = answer, rng.sample([*SMALL], rng.choice((1, 6)))
+            for chunk, data in zip(chunks, rig.read(*zip(chunks)), strict=True):
+                assert data in (b"", SMALL[chunk])
+                outcomes.add(bool(data))
+    assert outcomes == {False, True}
+
+
+def with_segment(rig: Rig, path: Path) -> None:
+    """Chunk 2 lies on a local disk, too."""
+    path.write_bytes(bytes(4096) + (bytes(96) + rig.hashes[2]).ljust(4096, b"\0") + CHUNKS[2])
+    with open(path, "rb") as file:
+        rig.engine.add_segment(5, file.fileno())
+    rig.locations[2] = (5, 4096, 96, 4096)
+
+
+def descriptors_of(path: Path) -> int:
+    return sum(os.path.realpath(link) == str(path) for link in Path("/proc/self/fd").iterdir())
+
+
+def check_local(module, gate, path: Path) -> None:
+    with Rig(module, CHUNKS, threads=1) as rig:
+        with_segment(rig, path)
+        right = rig.locations[2]
+        assert (rig.read((2,)), rig.requests) == ([CHUNKS[2]], [])
+        for field in range(4):  # whatever a chunkserver says
+            for edge in _EDGES:
+                rig.engine.clear()
+                for target in (1, 2):
+                    rig.engine.set_location(target, 2, *right[:field], edge, *right[field + 1 :])
+                assert rig.read((2, 70_000, 9)) == [CHUNKS[2][70_000:70_009]]
+        with gate.closed():
+            rig.submit(1, (2, 0, 9))
+            until(lambda: rig.supply() or gate.is_reached())
+            assert (rig.engine.give_up(3_600_000), rig.engine.give_up(0)) == (0, 1)
+            assert rig.result(1) == [CHUNKS[2][:9]], "the server is asked while the disk hangs"
+            rig.engine.close()
+            assert descriptors_of(path) == 1, "its number must not be given to another file while the thread has it"
+    until(lambda: not descriptors_of(path))
+
+
+def check_fork(module) -> None:
+    with Rig(module, SMALL) as rig:
+        assert rig.read((7,)) == [SMALL[7]]
+        if not (pid := os.fork()):
+            is_refused = rig.read((8,)) == [b""]
+            rig.engine.close()
+            os._exit(not is_refused)
+        assert os.waitpid(pid, 0)[1] == 0
+        assert (rig.read(*zip(SMALL)), rig.failures) == ([*SMALL.values()], [])

@@ -1,0 +1,105 @@
+"""The read engine with chunkservers that are threads, and that do what a test wants."""
+
+import os
+import select
+import socket
+import struct
+import threading
+from array import array
+from contextlib import suppress
+
+import msgspec
+import xxhash
+
+from shoalfs.base.checksum import block_hashes, chunk_hash
+from shoalfs.chunkserver.client.messages import GET, GET_MANY, ChunkRead, ChunksRead, FoundChunk
+from shoalfs.fs.engine.interface import RANGE
+
+HEADER = struct.Struct("<4sBBHHHQIII")
+REPLY, ERROR = 3, 4
+PERMIT = bytes(range(28))
+
+
+def frame(kind: int, request_id: int, control: bytes, payload: bytes) -> bytes:
+    header = HEADER.pack(b"\x89SHL", 1, kind, 0, 0, kind == ERROR, request_id, len(control), len(payload), 0)
+    return header + struct.pack("<I", xxhash.xxh3_64_intdigest(header) & 0xFFFFFFFF) + control + payload
+
+
+class Rig:
+    """Group 0 is on the targets 1 and 2, which have the servers 0 and 1. ``answer`` gets the target and the parts of a
+    right reply, and returns what to send; None closes the connection. ``locations``: of chunks on a local disk."""
+
+    def __init__(self, module, chunks: dict[int, bytes], cache_bytes=64 << 20, timeout_ms=60_000, threads=4) -> None:
+        self.chunks, self.hashes = chunks, {chunk: block_hashes([data]) for chunk, data in chunks.items()}
+        self.answer = lambda target, *parts: frame(*parts)
+        self.requests, self.locations, self.results, self.failures = [], {}, {}, []
+        self.wake = os.eventfd(0, os.EFD_NONBLOCK)
+        self.engine = module.new_engine(cache_bytes, cache_bytes, threads, timeout_ms, self.wake)
+        self.engine.set_map(0, array("I", [1, 0, 2, 1]).tobytes(), array("I", [0, 2, 1, 2]).tobytes())
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_) -> None:
+        self.engine.close()
+        os.close(self.wake)
+
+    def range(self, chunk: int, offset: int = 0, length: int | None = None) -> tuple:
+        size = len(self.chunks[chunk])
+        return chunk, size, offset, length or size - offset, 0, len(PERMIT), chunk_hash(self.hashes[chunk]), PERMIT
+
+    def submit(self, ticket: int, *ranges: tuple) -> None:
+        result = self.engine.submit(ticket, b"".join(RANGE.pack(*self.range(*one)) for one in ranges))
+        if result is not None:
+            self.results[ticket] = result
+
+    def result(self, ticket: int) -> list[bytes]:
+        while ticket not in self.results:
+            assert select.select([self.wake], [], [], 60)[0]
+            self.supply()
+        return [b"".join(views) for views in self.results.pop(ticket)]
+
+    def read(self, *ranges: tuple) -> list[bytes]:
+        self.submit(0, *ranges)
+        return self.result(0)
+
+    def supply(self) -> None:
+        """What fs/chunks/read_engine.py does."""
+        with suppress(BlockingIOError):
+            os.eventfd_read(self.wake)
+        self.results.update(self.engine.finished())
+        self.failures += [failure for _, failure in self.engine.close_links(60_000) if failure]
+        for server in self.engine.wanted_links():
+            ours, theirs = socket.socketpair()
+            with ours:
+                ours.setblocking(False)
+                self.engine.add_link(server, ours.fileno(), b"", None)
+            threading.Thread(target=self._serve, args=(theirs,), daemon=True).start()
+        for target in {target for target, _, _ in self.engine.unlocated(0)}:
+            for _, chunk, _ in self.engine.unlocated(target):
+                if chunk in self.locations:
+                    self.engine.set_location(target, chunk, *self.locations[chunk])
+            self.engine.located(target, 0)
+
+    def _serve(self, sock: socket.socket) -> None:
+        with sock, suppress(ConnectionError):
+            while header := sock.recv(HEADER.size + 4, socket.MSG_WAITALL):
+                _, _, _, _, method, _, request_id, size, _, _ = HEADER.unpack_from(header)
+                kind = {201: GET, 208: GET_MANY}[method].request
+                request = msgspec.msgpack.decode(sock.recv(size, socket.MSG_WAITALL), type=kind)
+                self.requests.append(request)
+                body, payload = self._get(request) if kind is GET.request else self._get_many(request)
+                sent = self.answer(request.target, REPLY, request_id, msgspec.msgpack.encode(body), payload)
+                if sent is None:
+                    return
+                sock.sendall(sent)
+
+    def _get(self, request) -> tuple[ChunkRead, bytes]:
+        assert request.permit == PERMIT
+        data, start = self.chunks[request.chunk], request.offset_bytes
+        return ChunkRead(start, len(data), self.hashes[request.chunk]), data[start : start + request.length_bytes]
+
+    def _get_many(self, request) -> tuple[ChunksRead, bytes]:
+        assert request.permits == (PERMIT,) * len(request.chunks)
+        found = tuple(FoundChunk(len(self.chunks[chunk]), self.hashes[chunk]) for chunk in request.chunks)
+        return ChunksRead(found), b"".join(self.chunks[chunk] for chunk in request.chunks)
