@@ -117,7 +117,7 @@ void disk_leave(struct disk *disk, int place, unsigned gets)
     unlock_and_close_if(disk, disk->is_closed && !disk->visits);
 }
 
-int disk_open_segment(const struct disk *disk, uint32_t segment, int flags)
+int disk_open_segment(const struct disk *disk, uint32_t segment)
 {
     static const char *const suffixes[] = {"seg", "open", "seg"}; /* it may be sealed between the first two */
     char name[32];
@@ -126,7 +126,7 @@ int disk_open_segment(const struct disk *disk, uint32_t segment, int flags)
         int fd;
 
         snprintf(name, sizeof name, "%08u.%s", segment, suffixes[at]);
-        if ((fd = open_at(disk->segments_fd, name, flags)) >= 0 || errno != ENOENT)
+        if ((fd = open_at(disk->segments_fd, name, 0)) >= 0 || errno != ENOENT)
             return fd;
     }
     return -1;

@@ -15,6 +15,7 @@
 #define DISK_VISITS_MAX 16
 #define DISK_STALL_MS 1000
 #define SUSPECTS_MAX 16
+#define RECENT_READS 131072 /* of 1 MiB each, about what a target's share of a page cache may hold */
 #define CLUSTER_ID_BYTES 16
 
 struct range {
@@ -33,8 +34,9 @@ struct disk {
     int index_fd, segments_fd;
     unsigned char cluster_id[CLUSTER_ID_BYTES];
     atomic_int references;
-    _Atomic uint64_t target;                     /* its number; 0: requests are left to Python */
+    _Atomic uint64_t target;                      /* its number; 0: requests are left to Python */
     _Atomic int64_t progress_ns[DISK_VISITS_MAX]; /* of each visit; 0: the place is free */
+    _Atomic uint32_t recent_reads[RECENT_READS];  /* hashes of ranges of large chunks */
     pthread_mutex_t mutex;
     pthread_cond_t has_room;
     int visits;
@@ -54,8 +56,8 @@ void disk_leave(struct disk *disk, int place, unsigned gets);
 /* 0 without a visit. */
 int64_t disk_longest_ns(struct disk *disk);
 
-/* Opens a segment for reading, with further flags. -1, with errno. */
-int disk_open_segment(const struct disk *disk, uint32_t segment, int flags);
+/* Opens a segment for reading. -1, with errno. */
+int disk_open_segment(const struct disk *disk, uint32_t segment);
 
 void disk_note_read(struct disk *disk, int64_t took_ns, bool failed);
 void disk_note_suspect(struct disk *disk, struct range range);

@@ -5,12 +5,14 @@
 #include <fcntl.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/mman.h>
 #include <sys/param.h>
 #include <sys/uio.h>
 #include <unistd.h>
 
 #define MAGIC "SHOALCHK"
 #define FORMAT 1
+#define DIRECT_BYTES_MIN (1u << 20)
 
 enum { LIVE = 1, DEAD = 2 };
 
@@ -62,7 +64,7 @@ static bool open_segment(struct visit *visit, uint32_t segment)
 {
     if (visit->fd < 0 || visit->segment != segment) {
         close_segment(visit);
-        visit->fd = disk_open_segment(visit->disk, segment, 0);
+        visit->fd = disk_open_segment(visit->disk, segment);
         visit->segment = segment;
     }
     return visit->fd >= 0;
@@ -108,21 +110,34 @@ static enum code read_fully(struct visit *visit, struct iovec *parts, int count,
     return OK;
 }
 
+/* Most large chunks are read once, and filling the page cache for them only costs time. A range that is read again goes there. */
+static bool is_first_of_large(struct disk *disk, const struct blocks *read)
+{
+    uint64_t range[] = {read->range.chunk, read->start}, hash = checksum_of(range, sizeof range);
+
+    return read->row.chunk_bytes >= DIRECT_BYTES_MIN &&
+           atomic_exchange(&disk->recent_reads[hash % RECENT_READS], hash >> 32) != hash >> 32;
+}
+
 static enum code fill(struct visit *visit, const struct blocks *read)
 {
     size_t head = head_bytes(&read->row);
     struct iovec parts[] = {{visit->head, head}, {read->data, read->size}};
     uint64_t position = read->row.position;
+    bool has_head, is_direct;
     enum code code;
-    bool has_head;
+    int flags = 0;
 
     if (!open_segment(visit, read->row.segment))
         return DECLINED;
-    if (!read->start)
-        return read_fully(visit, parts, 2, position);
-    /* Linux begins to fetch what this does not find, so the disk works on both at once. */
-    has_head = preadv2(visit->fd, parts, 1, (off_t)position, RWF_NOWAIT) == (ssize_t)head;
-    code = read_fully(visit, parts + 1, 1, position + head + read->start);
+    /* Linux begins to fetch what this does not find, so the disk works on head and blocks at once. */
+    has_head = !read->start || preadv2(visit->fd, parts, 1, (off_t)position, RWF_NOWAIT) == (ssize_t)head;
+    is_direct = is_first_of_large(visit->disk, read) && !fcntl(visit->fd, F_SETFL, (flags = fcntl(visit->fd, F_GETFL)) | O_DIRECT);
+    if (is_direct)
+        parts[1].iov_len = roundup(read->size, RECORD_ALIGN_BYTES);
+    code = read->start ? read_fully(visit, parts + 1, 1, position + head + read->start) : read_fully(visit, parts, 2, position);
+    if (is_direct)
+        fcntl(visit->fd, F_SETFL, flags);
     return code || has_head ? code : read_fully(visit, parts, 1, position);
 }
 
@@ -160,7 +175,8 @@ static enum code read_verified(struct visit *visit, struct blocks *read)
     return OK;
 }
 
-/* A record that is deleted or moved while it is read looks damaged. Then a second read finds its header dead, or its row has changed. */
+/* A record that is deleted or moved while it is read looks damaged. Then a second read finds its header dead, or its row has changed.
+ * The second also succeeds where the filesystem has refused a direct read. */
 static enum code read_record(struct visit *visit, struct blocks *read)
 {
     enum code code = read_verified(visit, read), now;
@@ -193,13 +209,23 @@ static enum code get(struct visit *visit, struct blocks *read)
     return range->length > GET_BYTES_MAX ? DECLINED : read_record(visit, read);
 }
 
+/* In huge pages, because a disk needs an entry of its scatter list for each contiguous piece of a direct read. */
+static unsigned char *large_buffer(struct record_buffers *buffers)
+{
+    if (!buffers->large) {
+        buffers->large = buffers->for_large + -(uintptr_t)buffers->for_large % HUGE_PAGE_BYTES;
+        madvise(buffers->large, GET_BYTES_MAX, MADV_HUGEPAGE);
+    }
+    return buffers->large;
+}
+
 bool records_get(struct disk *disk, struct blocks *read, struct record_buffers *buffers)
 {
     struct visit visit;
 
     if (!begin(&visit, disk, buffers))
         return false;
-    read->data = buffers->data;
+    read->data = read->range.length < GET_MANY_CHUNK_BYTES_MAX ? buffers->data : large_buffer(buffers);
     read->hashes = buffers->hashes;
     read->code = get(&visit, read);
     end(&visit);

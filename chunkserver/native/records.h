@@ -8,6 +8,7 @@
 #include "index_file.h"
 
 #define RECORD_ALIGN_BYTES 4096
+#define HUGE_PAGE_BYTES (2u << 20)
 #define GET_BYTES_MAX (8u << 20) /* a larger GET is declined */
 #define GET_MANY_BYTES_MAX (2u << 20)
 #define GET_MANY_CHUNKS_MAX 256
@@ -30,9 +31,11 @@ struct blocks {
 };
 
 struct record_buffers {
-    _Alignas(RECORD_ALIGN_BYTES) unsigned char data[GET_BYTES_MAX + 2 * BLOCK_BYTES];
-    unsigned char head[RECORD_ALIGN_BYTES + HASHES_BYTES_MAX];
+    _Alignas(RECORD_ALIGN_BYTES) unsigned char data[GET_MANY_BYTES_MAX];
+    _Alignas(RECORD_ALIGN_BYTES) unsigned char head[RECORD_ALIGN_BYTES + HASHES_BYTES_MAX];
     unsigned char hashes[HASHES_BYTES_MAX];
+    unsigned char *large; /* in ``for_large``; NULL at first */
+    unsigned char for_large[HUGE_PAGE_BYTES + GET_BYTES_MAX + BLOCK_BYTES];
 };
 
 /* Both return false if the disk admits no visit. */
