@@ -4,6 +4,8 @@ A request names a target by the number that the metadata service gave it. If no 
 or not yet, the answer is TargetDown, so that the caller fetches the cluster map again.
 """
 
+from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import accumulate
 from typing import Final
@@ -60,6 +62,7 @@ from shoalfs.chunkserver.client.messages import (
     VerifyChunks,
 )
 from shoalfs.chunkserver.forwarder import Forwarder
+from shoalfs.chunkserver.store.appender import NewChunk
 from shoalfs.chunkserver.store.reader import Blocks
 from shoalfs.chunkserver.target.target import Target
 from shoalfs.chunkserver.target.target_manager import TargetSet
@@ -102,21 +105,34 @@ class ChunkService:
         return ChunkStored(await self._store(request.target, request, payload))
 
     async def _put_many(self, call: Call, request: PutChunks, payload: memoryview) -> ChunksStored:
-        """They are queued together, so they share a visit of the target's thread, and a sync."""
         sizes_bytes = request.sizes_bytes
         if not 0 < len(request.puts) == len(sizes_bytes) <= GET_MANY_CHUNKS_MAX:
             raise BadMessage(f"1 to {GET_MANY_CHUNKS_MAX} chunks are stored at a time, each with its size")
         if min(sizes_bytes) < 0 or sum(sizes_bytes) != len(payload):
             raise BadMessage(f"the sizes of the chunks are not the {len(payload)} bytes that came")
+        parts = [payload[end - size : end] for size, end in zip(sizes_bytes, accumulate(sizes_bytes), strict=True)]
+        with suppress(ShoalError):  # then each chunk gets a result of its own below
+            if receipts := await self._store_together(request.puts, parts):
+                return ChunksStored(tuple(ChainLink(receipt.target, receipt) for receipt in receipts))
         results: dict[int, ChainLink] = {}
 
         async def store(at: int, put: PutChunk, data: memoryview) -> None:
             results[at] = await self._result(put.target, put, data)
 
         async with trio.open_nursery() as nursery:
-            for at, (put, end) in enumerate(zip(request.puts, accumulate(sizes_bytes), strict=True)):
-                nursery.start_soon(store, at, put, payload[end - sizes_bytes[at] : end])
+            for at, put in enumerate(request.puts):
+                nursery.start_soon(store, at, put, parts[at])
         return ChunksStored(tuple(results[at] for at in range(len(results))))
+
+    async def _store_together(self, puts: Sequence[PutChunk], parts: Sequence[memoryview]) -> list[Receipt] | None:
+        """In one write, one commit of the index and one sync. None: they do not go together."""
+        first, chunks = puts[0], []
+        for put, part in zip(puts, parts, strict=True):
+            if put.target != first.target or put.durable != first.durable:
+                return None
+            _check_ids(put.chunk, put.ino, put.offset_bytes)
+            chunks.append(NewChunk(put.chunk, put.ino, put.offset_bytes, [part], put.chunk_hash, put.fragment))
+        return await self._target(first.target).put_new(chunks, durable=first.durable)
 
     async def _put_chain(self, call: Call, request: PutChain, payload: memoryview) -> ChainStored:
         """Store the chunk here, and pass it on at the same time. If one of these fails, the other continues."""

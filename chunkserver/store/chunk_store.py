@@ -31,12 +31,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.base.checksum import block_hashes, chunk_hash
-from shoalfs.base.errors import BadMessage, ChunkConflict, ChunkCorrupt, ChunkMissing, TargetDown, TargetFull
+from shoalfs.base.errors import ChunkConflict, ChunkCorrupt, ChunkMissing, TargetDown, TargetFull
 from shoalfs.base.fragments import Fragment
 from shoalfs.base.ids import ChunkId, InodeId
-from shoalfs.base.limits import CHUNK_BYTES_MAX, DIRECT_BYTES_MIN, DISK_CALL_MS_MAX, MIB, TARGET_FULL_PERCENT
+from shoalfs.base.limits import DIRECT_BYTES_MIN, DISK_CALL_MS_MAX, MIB, TARGET_FULL_PERCENT
 from shoalfs.chunkserver.store import faults, record, segment_scan
+from shoalfs.chunkserver.store.appender import Appender, NewChunk
 from shoalfs.chunkserver.store.dead_records import DeadRecords
 from shoalfs.chunkserver.store.disk import Disk, RealDisk, Space
 from shoalfs.chunkserver.store.faults import Meaning, SyncFailed
@@ -94,7 +94,6 @@ class ChunkStore:
         self.counters: Counter[str] = Counter()
         self._disk = disk
         self._cluster_id = cluster_id
-        self._clock_ns = clock_ns
         self._size_limit_bytes = size_limit_bytes
         self._direct_bytes_min = direct_bytes_min
         self._seal_lock = threading.Lock()
@@ -122,6 +121,7 @@ class ChunkStore:
             self._directory.close()
             raise
         self.reader: Final = Reader(disk, cluster_id, self._index, self._segments, self.counters)
+        self._appender: Final = Appender(cluster_id, self._index, self._segments, self._saved, clock_ns, self._withdraw)
         self._mover: Final = Mover(disk, cluster_id, self._index, self._segments, self._saved, self._mark_dead)
         self._dead: Final = DeadRecords(disk, cluster_id, self._index, self._segments, self._mover.lock)
         self.native: Final = open_native(self._directory, cluster_id, watch) if is_real else None
@@ -159,21 +159,19 @@ class ChunkStore:
         the chunk. Raises ChunkCorrupt if the bytes do not match ``expected_hash``, ChunkConflict, TargetFull,
         TargetDown, BadMessage.
         """
-        length = sum(map(len, data))
-        if not 0 < length <= CHUNK_BYTES_MAX:
-            raise BadMessage(f"a chunk has 1 to {CHUNK_BYTES_MAX} bytes, not {length}")
-        hashes = block_hashes(data)
-        if fragment is not None and (not fragment.fits(length) or fragment.hash != expected_hash):
-            raise BadMessage(f"chunk {chunk:#x} is not the fragment that it is said to be")
-        if chunk_hash(hashes) != expected_hash:
+        new = NewChunk(chunk, ino, offset_bytes, data, expected_hash, fragment)
+        try:
+            new.verify()
+        except ChunkCorrupt:
             self.counters["puts_corrupt"] += 1
-            raise ChunkCorrupt(f"the bytes that arrived for chunk {chunk:#x} do not match their hash")
+            raise
         self._require_healthy()
         with self._writing():
             there = self._index.get(chunk)
             if there is not None and self._is_intact(chunk, there, expected_hash, replaces_other=replaces_other):
                 return there.segment
-            row = self._append(chunk, ino, offset_bytes, data, hashes, fragment, replaces=there)
+            self._require_room(new.record_bytes)
+            (row,) = self._appender.append([new], large=new.chunk_bytes >= self._direct_bytes_min, replaces=there)
         if row.chunk_hash != expected_hash:
             raise ChunkConflict(f"chunk {chunk:#x} is here with other bytes")
         self.counters["puts"] += 1
@@ -191,49 +189,21 @@ class ChunkStore:
             _log.warning("%s: chunk %#x is stored again: %s", self.path, chunk, reason)
         return not reason
 
-    def _append(
-        self,
-        chunk: ChunkId,
-        ino: InodeId,
-        offset_bytes: int,
-        data: Sequence[Buffer],
-        hashes: bytes,
-        fragment: Fragment | None,
-        *,
-        replaces: Row | None,
-    ) -> Row:
-        """Write a record and enter it in the index. Returns the row there: this one, or that of a PUT that was
-        first."""
-        length = sum(map(len, data))
-        size = record.record_bytes(length)
-        self._require_room(size)
-        place = self._segments.allocate(size, large=length >= self._direct_bytes_min)
-        try:
-            header = record.Header(
-                record.State.LIVE,
-                place.segment,
-                place.position_bytes,
-                self._cluster_id,
-                chunk,
-                ino,
-                offset_bytes,
-                length,
-                chunk_hash(hashes),
-                self._clock_ns(),
-            )
-            padding = bytes(size - header.data_offset - length)
-            self._segments.write(place, [record.head(header, hashes, fragment), *data, padding])
-            watermark = self._segments.watermark(place.segment)
-            row = self._index.add(chunk, row_of(header), watermark, replaces)
-        except (OSError, IndexDamaged):
-            self._withdraw(place)
-            raise
-        if row == row_of(header):
-            self._saved.add(chunk, row)
-            self._segments.finish(place)
-        else:  # another PUT of the chunk was first
-            self._withdraw(place)
-        return row
+    def put_new(self, chunks: Sequence[NewChunk]) -> set[int]:
+        """Store several small chunks together. Returns the segments to sync. Raises as :meth:`put` if that would for
+        any of them, and ChunkConflict if one is here already: then put each by itself, to learn its own result."""
+        for new in chunks:
+            new.verify()
+        self._require_healthy()
+        with self._writing():
+            if self._index.has_any(new.chunk for new in chunks):
+                raise ChunkConflict("one of the chunks is here already")
+            self._require_room(sum(new.record_bytes for new in chunks))
+            rows = self._appender.append(chunks)
+        if any(row.chunk_hash != new.chunk_hash for new, row in zip(chunks, rows, strict=True)):
+            raise ChunkConflict("one of the chunks is here with other bytes")
+        self.counters["puts"] += len(chunks)
+        return {row.segment for row in rows}
 
     def _withdraw(self, place: RecordSlot) -> None:
         """Free the space of a record. If that fails, the next start does it, as after a crash."""

@@ -26,6 +26,7 @@ import os
 import shutil
 import struct
 import threading
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from types import TracebackType
@@ -128,6 +129,23 @@ class Changes:
         self._account(segment, live_bytes, live_records)
         return there
 
+    def enter(self, additions: Iterable["Addition"]) -> None:
+        """Enter new records, and set the ``winner`` of each. The row of a segment is written once for all."""
+        entered: dict[int, list[Addition]] = {}
+        for one in additions:
+            if one.replaces is not None and self.get(one.chunk) == one.replaces:
+                self.drop(one.chunk, one.replaces)
+                reason = "replaced: its bytes were damaged, or other than the files'"
+                self.set_aside(one.replaces.segment, one.replaces.position_bytes, reason)
+            if self._put(_CHUNKS, _CHUNK_KEY.pack(one.chunk), _ROW.pack(*one.row), overwrite=False):
+                one.winner = one.row
+                entered.setdefault(one.row.segment, []).append(one)
+            else:
+                one.winner = self.get(one.chunk)
+        for segment, those in entered.items():
+            self._account(segment, sum(record_bytes(one.row.chunk_bytes) for one in those), len(those))
+            self.raise_watermark(segment, max(one.watermark_bytes for one in those))
+
     def drop(self, chunk: ChunkId, row: Row) -> None:
         """Remove the chunk if it still has this row."""
         if self.get(chunk) == row:
@@ -182,11 +200,13 @@ class Changes:
 
 
 @dataclass(eq=False, slots=True)
-class _Addition:
+class Addition:
+    """``replaces``: a row whose record is known to be damaged. If it is still in the index, it goes to quarantine."""
+
     chunk: ChunkId
     row: Row
     watermark_bytes: int
-    replaces: Row | None
+    replaces: Row | None = None
     done: bool = False
     winner: Row | None = None  # the row that is in the index now
     error: Exception | None = None
@@ -269,7 +289,7 @@ class _Known:
 
     def __init__(self, rows_max: int) -> None:
         self._rows_max = rows_max
-        self._rows: dict[ChunkId, bytes] = {}  # the oldest first
+        self._rows: OrderedDict[ChunkId, bytes] = OrderedDict()  # the oldest first
         self._lock = threading.Lock()
         self.drops = 0  # goes up when rows are dropped
 
@@ -282,7 +302,7 @@ class _Known:
             if drops != self.drops:
                 return
             if len(self._rows) >= self._rows_max:
-                del self._rows[next(iter(self._rows))]
+                self._rows.popitem(last=False)
             self._rows[chunk] = value
 
     def forget(self, chunks: list[ChunkId]) -> None:
@@ -317,7 +337,7 @@ class Index:
         self._checkpoint_lock = threading.Lock()
         self._write_lock = threading.Lock()
         self._queue_lock = threading.Lock()
-        self._queue: list[_Addition] = []  # bounded by the target's threads: each waits for its own
+        self._queue: list[Addition] = []  # bounded by the target's threads: each waits for its own
         # Invariant: the sum of live_bytes over all segments.
         self.live_bytes = sum(row.live_bytes for row in self.segments().values())
 
@@ -355,6 +375,10 @@ class Index:
             return None
         self._known.remember(chunk, value, drops)
         return Row._make(_ROW.unpack(value))
+
+    def has_any(self, chunks: Iterable[ChunkId]) -> bool:
+        with self._read(), self._env.begin(self._chunks) as txn:
+            return any(txn.get(_CHUNK_KEY.pack(chunk)) is not None for chunk in chunks)
 
     def after(self, chunk: ChunkId, count: int) -> list[tuple[ChunkId, Row]]:
         """Up to ``count`` chunks with a higher id, in order."""
@@ -419,22 +443,17 @@ class Index:
         if changes.dropped:
             self._known.forget(changes.dropped)
 
-    def add(self, chunk: ChunkId, row: Row, watermark_bytes: int, replaces: Row | None = None) -> Row:
-        """Enter the chunk. Returns the row that is in the index then: this one, or that of another thread that was
-        first.
-
-        ``replaces``: a row whose record is known to be damaged. If it is still in the index, it goes to quarantine.
-        """
-        addition = _Addition(chunk, row, watermark_bytes, replaces)
+    def add(self, additions: Sequence[Addition]) -> list[Row]:
+        """Enter chunks, in one commit. Returns the row of each that is in the index then: its own, or that of another
+        thread that was first."""
         with self._queue_lock:
-            self._queue.append(addition)
+            self._queue += additions
         with self._write_lock:
-            if not addition.done:  # else another thread committed it together with its own
+            if not additions[0].done:  # else another thread committed them together with its own
                 self._commit_queue()
-        if addition.error is not None:
-            raise addition.error
-        assert addition.winner is not None
-        return addition.winner
+        if additions[0].error is not None:
+            raise additions[0].error
+        return [addition.winner for addition in additions if addition.winner is not None]
 
     def _commit_queue(self) -> None:
         with self._queue_lock:
@@ -443,8 +462,7 @@ class Index:
         drops = self._known.drops
         try:
             with self._transaction() as changes:
-                for addition in batch:
-                    addition.winner = _enter(changes, addition)
+                changes.enter(batch)
         except lmdb.Error as failure:
             error = failure
         for addition in batch:
@@ -499,17 +517,3 @@ class Index:
         with self._look(), self._turns.gate, self._turns.room, self._env.begin(self._log, write=True) as txn:
             for key in keys:
                 txn.delete(key)
-
-
-def _enter(changes: Changes, addition: _Addition) -> Row:
-    there = changes.get(addition.chunk)
-    if there is not None and there != addition.replaces:
-        return there
-    if there is not None:
-        changes.drop(addition.chunk, there)
-        changes.set_aside(
-            there.segment, there.position_bytes, "replaced: its bytes were damaged, or other than the files'"
-        )
-    changes.put(addition.chunk, addition.row)
-    changes.raise_watermark(addition.row.segment, addition.watermark_bytes)
-    return addition.row

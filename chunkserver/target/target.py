@@ -48,6 +48,7 @@ from shoalfs.base.limits import (
 )
 from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed
 from shoalfs.chunkserver.objects.object_store import ObjectStore
+from shoalfs.chunkserver.store.appender import NewChunk
 from shoalfs.chunkserver.store.chunk_store import ChunkStore
 from shoalfs.chunkserver.store.index import IndexDamaged, Row
 from shoalfs.chunkserver.store.io_watchdog import Watch, in_time
@@ -250,6 +251,19 @@ class Target:
                 await self._join_round(segment).wait()
         return self._receipt(chunk, chunk_hash, durable=durable)
 
+    async def put_new(self, chunks: Sequence[NewChunk], *, durable: bool) -> list[Receipt] | None:
+        """As :meth:`put` for each, with the conditions of :meth:`ChunkStore.put_new`. None: it is no disk."""
+        if not isinstance(self._store, ChunkStore):
+            return None
+        self._check_changing()
+        store = partial(self._store.put_new, chunks)
+        with self._held(sum(len(part) for new in chunks for part in new.data)) as size_bytes:
+            is_small = size_bytes <= PUT_QUEUED_BYTES_MAX
+            segments = await (self._small_puts.run(store) if is_small else self._in_thread(store))
+            for round_ in [self._join_round(segment) for segment in segments if durable]:
+                await round_.wait()
+        return [self._receipt(new.chunk, new.chunk_hash, durable=durable) for new in chunks]
+
     @contextlib.contextmanager
     def _held(self, size_bytes: int) -> Iterator[int]:
         """Count ``size_bytes`` as waiting for the disk. Raises TargetDown if the disk has not answered for DISK_SHED_MS
@@ -339,12 +353,9 @@ class Target:
         if self._stopped:
             await trio.lowlevel.checkpoint()  # a task that is cancelled with the target gets no error
         self._check_in_service()
-        self._check_answers()
-        return await self._visit(partial(work, *arguments), limiter or self._threads)
-
-    def _check_answers(self) -> None:
         if self._store.given_up and (late := self._watch.late):
             raise TargetDown(f"{self.path}: {late}")
+        return await self._visit(partial(work, *arguments), limiter or self._threads)
 
     async def _visit(self, work: Callable[[], _T], limiter: trio.CapacityLimiter) -> _T:
         with trio.CancelScope() as scope:

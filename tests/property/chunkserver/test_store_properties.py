@@ -19,6 +19,7 @@ from shoalfs.base.errors import ChunkConflict, ChunkCorrupt, ChunkMissing, Targe
 from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import BLOCK_BYTES
 from shoalfs.chunkserver.store import chunk_store
+from shoalfs.chunkserver.store.appender import NewChunk
 from shoalfs.chunkserver.store.index_checkpoint import CHECKPOINT_FILE
 
 CHUNKS = st.integers(1, 12)
@@ -65,6 +66,21 @@ class StoreAgainstDict(RuleBasedStateMachine):
             self.certain[chunk] = data
             if durable:
                 self.durable = set(self.certain) & (self.durable | self.in_segment_of(chunk))
+
+    @rule(lengths=st.dictionaries(CHUNKS, LENGTHS, min_size=1, max_size=4), fills_up=st.booleans())
+    def put_together(self, lengths: dict[int, int], fills_up: bool) -> None:
+        chunks = {chunk: data_of(chunk, length) for chunk, length in lengths.items()}
+        if fills_up:
+            self.rig.disk.fail("pwritev", errno.ENOSPC)
+        try:
+            with contextlib.suppress(TargetFull):
+                self.rig.store.put_new([NewChunk(chunk, 7, 0, [data], hash_of(data)) for chunk, data in chunks.items()])
+                assert not fills_up
+                assert self.certain.keys().isdisjoint(chunks)
+                self.certain |= chunks
+        except ChunkConflict:
+            assert self.certain.keys() & chunks
+        self.rig.disk._faults.clear()
 
     def in_segment_of(self, chunk: int) -> set[int]:
         rows = dict(self.rig.rows())

@@ -2,6 +2,7 @@
 
 import random
 import shutil
+from unittest.mock import Mock
 
 import pytest
 
@@ -67,26 +68,11 @@ def test_a_process_crash_scans_only_the_tail(rig):
 
 def test_record_missing_in_the_index_is_found_after_a_crash(rig):
     rig.put(1, content(1, 5000))
-    before = rig.store._index
-    rig.store._index = LostWrites(before)
+    rig.store._index.add = Mock(side_effect=AssertionError("lost"))  # the process dies in the middle of the addition
     with pytest.raises(AssertionError, match="lost"):
         rig.put(2, content(2, 5000))
-    rig.store._index = before
     rig.crash()
     assert rig.get(2) == content(2, 5000)
-
-
-class LostWrites:
-    """An index whose process dies in the middle of an addition."""
-
-    def __init__(self, index):
-        self._index = index
-
-    def __getattr__(self, name):
-        return getattr(self._index, name)
-
-    def add(self, *arguments):
-        raise AssertionError("lost")
 
 
 def test_the_rebuilt_index_equals_the_old_one(make_rig):
