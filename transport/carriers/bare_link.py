@@ -29,7 +29,7 @@ def bare(link: Link) -> Bare | None:
     tls, binding = None, b""
     if isinstance(link, TlsLink):
         tls, binding = link._tls, link._tls.get_channel_binding("tls-unique") or b""
-        if not binding or link._in.pending or tls.pending():
+        if not binding or link._in.pending or link._unused or tls.pending():
             return None
         link = link._below
     return Bare(link._sock, tls, binding) if isinstance(link, SocketLink) else None

@@ -2,7 +2,8 @@
 
 A peer is accepted if the cluster's authority has signed its certificate. The dialler also checks that the listener's
 certificate has the name or IP address that it dialled. ssl.SSLObject does no I/O, so the link below moves the bytes,
-and they are decrypted into the caller's buffer.
+and they are decrypted into the caller's buffer. Once the peer has accepted the session, a native extension encrypts and
+decrypts in its place, if there is one (tls_records.c).
 """
 
 import logging
@@ -19,6 +20,7 @@ from shoalfs.base.buffers import Buffer
 from shoalfs.base.certificate import ends_at
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, ShoalError, UserError
 from shoalfs.base.limits import KIB
+from shoalfs.transport.carriers.tls_records import records
 from shoalfs.transport.wire.link import Link, LinkInfo, unsent_part
 
 log: Final = logging.getLogger("shoal.transport.tls")
@@ -196,6 +198,10 @@ class TlsLink:
 
     def __init__(self, below: Link, context: ssl.SSLContext, server_name: str | None) -> None:
         self._below = below
+        self._records = records()
+        self._session: object | None = None  # once the extension has it
+        self._unused = memoryview(b"")  # received for the extension, and not decrypted yet
+        self._has_ended = False
         self._in = ssl.MemoryBIO()
         self._out = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._in, self._out, server_side=server_name is None, server_hostname=server_name)
@@ -226,11 +232,32 @@ class TlsLink:
                 return await self._flush()
 
     async def receive_into(self, view: memoryview) -> int:
-        while True:
-            count = self._decrypt(view)
-            if count is not None:
+        if self._records is None or self._session is None:
+            while (count := self._decrypt(view)) is None:
+                await self._fill()
+            self._hand_to_extension()
+            return count
+        while not self._has_ended:
+            try:
+                used, count, self._has_ended = self._records.decrypt(self._session, self._unused, view)
+            except ConnectionError as error:
+                raise PeerUnreachable(f"{self.name}: {error}") from error
+            self._unused = self._unused[used:]
+            if count or self._has_ended:
                 return count
-            await self._fill()
+            self._unused = self._cipher[: await self._below.receive_into(self._cipher)]
+            self._has_ended = not self._unused
+        return 0
+
+    def _hand_to_extension(self) -> None:
+        """Not before the first bytes: in their place a dialler may get the alert that refuses its certificate."""
+        if self._records is None or self._in.eof or self._out.pending:
+            return
+        self._session = self._records.take(self._tls.get_channel_binding("tls-unique") or b"", self._tls.server_side)
+        if self._session is None:
+            self._records = None
+        else:
+            self._unused = memoryview(self._in.read())
 
     def send_now(self, buffers: Sequence[Buffer]) -> bool:
         assert not self._plain
@@ -244,23 +271,30 @@ class TlsLink:
 
     def close(self) -> None:
         self._below.close()
-        self._cipher = memoryview(bytearray())  # a connection that native code serves keeps its closed link
+        self._cipher = self._unused = memoryview(b"")  # a connection that native code serves keeps its closed link
 
     def _encrypt(self) -> bool:
         """Encrypt and pass on portions while the link below takes them. True: all was taken."""
         while self._plain:
-            portion_bytes = 0
-            while self._plain and portion_bytes < _PORTION_BYTES:
-                first = memoryview(self._plain[0]).cast("B")[: _PORTION_BYTES - portion_bytes]
-                try:
-                    taken = self._tls.write(first)
-                except ssl.SSLError as error:  # after the peer has closed
-                    raise PeerUnreachable(f"{self.name}: {error.reason or error}") from error
-                portion_bytes += taken
-                self._plain = unsent_part(self._plain, taken)
-            if not self._below.send_now([self._out.read()]):
+            portion, room_bytes = [], _PORTION_BYTES
+            while self._plain and room_bytes:
+                first = memoryview(self._plain[0]).cast("B")[:room_bytes]
+                portion.append(self._encrypted(first))
+                room_bytes -= len(first)
+                self._plain = unsent_part(self._plain, len(first))
+            if not self._below.send_now(portion):
                 return False
         return True
+
+    def _encrypted(self, plain: memoryview) -> bytes:
+        try:
+            if self._records is not None and self._session is not None:
+                return self._records.encrypt(self._session, plain)
+            while plain:
+                plain = plain[self._tls.write(plain) :]
+        except (ssl.SSLError, ConnectionError) as error:  # after the peer has closed
+            raise PeerUnreachable(f"{self.name}: {getattr(error, 'reason', '') or error}") from error
+        return self._out.read()
 
     def _decrypt(self, view: memoryview) -> int | None:
         """Decrypt what has come. Returns its length, None if there is nothing, 0 at the end of the stream."""

@@ -48,4 +48,5 @@ def _run(*command: str | Path) -> str:
 MOUNT = Extension("fs/native", "_fuse_shim", "fuse3")
 CHUNKSERVER = Extension("chunkserver/native", "_chunk_reads")
 READ_ENGINE = Extension("fs/engine", "_read_engine")
-EXTENSIONS = (MOUNT, READ_ENGINE, CHUNKSERVER)
+TLS_RECORDS = Extension("transport/carriers", "_tls_records")
+EXTENSIONS = (MOUNT, READ_ENGINE, CHUNKSERVER, TLS_RECORDS)

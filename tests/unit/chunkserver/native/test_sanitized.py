@@ -1,4 +1,4 @@
-"""Runs the tests of the chunkserver's native threads with the extension built under sanitizers."""
+"""Runs the tests of the chunkserver's native threads, and of TLS records, under sanitizers."""
 
 import os
 import subprocess
@@ -7,13 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from shoalfs.transport.native.compile import CHUNKSERVER
+from shoalfs.transport.native.compile import CHUNKSERVER, TLS_RECORDS
 
 PYTEST_WITH_LIBRARY = """
-import sys, pytest, shoalfs.chunkserver.native as package
-package.__path__.insert(0, sys.argv[1])
+import sys, pytest, shoalfs.chunkserver.native as native, shoalfs.transport.carriers as carriers
+for package in (native, carriers):
+    package.__path__.insert(0, sys.argv[1])
 code = pytest.main(sys.argv[2:])
-assert package._chunk_reads.__file__.startswith(sys.argv[1])
+assert all(module.__file__.startswith(sys.argv[1]) for module in (native._chunk_reads, carriers._tls_records))
 sys.exit(code)
 """
 
@@ -22,7 +23,8 @@ sys.exit(code)
 @pytest.mark.parametrize(("sanitizers", "runtime"), [("address,undefined", "libasan.so"), ("thread", "libtsan.so")])
 def test_native_reads_under_sanitizers(tmp_path_factory, sanitizers, runtime):
     place = tmp_path_factory.mktemp("san")
-    CHUNKSERVER.compile(place, ("-Werror", f"-fsanitize={sanitizers}", "-fno-sanitize-recover=all", "-O1"))
+    for extension in (CHUNKSERVER, TLS_RECORDS):
+        extension.compile(place, ("-Werror", f"-fsanitize={sanitizers}", "-fno-sanitize-recover=all", "-O1"))
     preload = subprocess.check_output(["gcc", f"-print-file-name={runtime}"], text=True).strip()
     assert os.path.isabs(preload), f"NOT TESTED: no {runtime} beside this gcc"
     environment = [
@@ -30,7 +32,11 @@ def test_native_reads_under_sanitizers(tmp_path_factory, sanitizers, runtime):
         "ASAN_OPTIONS=detect_leaks=0:verify_asan_link_order=0",  # the interpreter does not free everything at its end
         "TSAN_OPTIONS=halt_on_error=1:ignore_noninstrumented_modules=1",  # it cannot see OpenSSL's atomic operations
     ]
-    tests = [Path(__file__).with_name("test_native_reads.py"), "-qx", "--capture=sys", f"--basetemp={place}/t"]
+    tests = [
+        Path(__file__).with_name("test_native_reads.py"),
+        Path(__file__).parents[2] / "transport/carriers/test_tls_records.py",
+    ]
+    tests += ["-qx", "--capture=sys", f"--basetemp={place}/t"]
     # The ThreadSanitizer of gcc 12 needs addresses that newer kernels choose only without randomisation.
     command = ["setarch", "-R", "env", *environment, sys.executable, "-c", PYTEST_WITH_LIBRARY, place, *tests]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
