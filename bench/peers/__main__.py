@@ -2,7 +2,7 @@
 
 The systems take turns. Each is set up afresh in network namespaces, with the mount on another host than the servers,
 and is removed afterwards. shoalfs uses TLS; MooseFS does not. Before a cold row the filesystem is mounted again, and
-the page cache of this machine is emptied. Needs root.
+the page cache of this machine is emptied. Rows that write without a sync end at the last close. Needs root.
 """
 
 import argparse
