@@ -3,7 +3,7 @@
 
 #include <stdlib.h>
 
-#define ANSWERED_AT_ONCE_BYTES (256u << 10) /* a worker copies more than this, so that the caller can go on */
+#define ANSWERED_AT_ONCE_BYTES (64u << 10) /* a worker copies more than this, so that the caller can go on */
 
 bool range_is_valid(const struct range *range)
 {

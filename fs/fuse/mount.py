@@ -380,6 +380,8 @@ async def _answer_kernel(
         async def begun() -> None:
             await operations.begun.wait()
             _allow_caching(options, kernel)
+            if loader.shim is not None:
+                loader.shim.use_threads(max(1, int(len(os.sched_getaffinity(0)) // 2 * options.budget.share)))
             if resumed is not None:
                 resumed.switch()
                 return

@@ -72,7 +72,8 @@ class NativeOpens:
         return bool(_NATIVE.unpack_from(self.memory, self._place(number))[0] == number)
 
     def remove(self, number: int) -> None:
-        _NATIVE.pack_into(self.memory, self._place(number), 0, 0)
+        with memoryview(self.memory).cast("Q") as words:  # in one store: a native thread may take the place at once
+            words[self._place(number) // words.itemsize] = 0
 
     def _place(self, number: int) -> int:
         return (number >> 1) % _NATIVE_MAX * _NATIVE.size

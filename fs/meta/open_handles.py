@@ -88,7 +88,7 @@ class OpenHandles:
 
     def withdraw_all(self) -> None:
         for node, opens in self.native.withdraw_all():
-            self.native.unload(node)
+            self.withdraw(InodeId(node))  # if it is loaded, a thread may have opened it again
             self._held[InodeId(node)] += opens
 
     def offer_name(self, directory: InodeId, name: bytes, attributes: bytes) -> None:

@@ -3,6 +3,7 @@
 #include "cache/entries.h"
 #include "core/lease_clock.h"
 #include "core/node_table.h"
+#include "core/receivers.h"
 
 #define OVERHEAD_BYTES 96 /* of a record: its slots in the tables, and the allocator's header */
 
@@ -86,6 +87,7 @@ static void drop(struct loaded *file)
 
     if (!file)
         return;
+    receivers_flush();
     directory = directory_of(file);
     loaded_drop_data(file);
     name_table_remove(&table.names, &file->key);

@@ -3,6 +3,7 @@
 #include <stdlib.h>
 
 #include "core/node_table.h"
+#include "core/receivers.h"
 
 struct described {
     uint64_t node;
@@ -37,6 +38,7 @@ void node_attributes_withdraw(uint64_t node)
     struct described *entry = node_table_find(&table, node);
 
     if (entry) {
+        receivers_flush();
         free(entry->attr);
         node_table_take_out(&table, entry);
     }
@@ -44,6 +46,7 @@ void node_attributes_withdraw(uint64_t node)
 
 void node_attributes_withdraw_all(void)
 {
+    receivers_flush();
     for (struct described *entry = NULL; (entry = node_table_next(&table, entry));)
         free(entry->attr);
     node_table_clear(&table);

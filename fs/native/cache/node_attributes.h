@@ -1,5 +1,5 @@
 /* The attributes that Python has offered for replies to LOOKUP and GETATTR (names.h). Python withdraws them before
- * they change. Only the serving thread uses this table. */
+ * they change. */
 #pragma once
 
 #include <linux/fuse.h>

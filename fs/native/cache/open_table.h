@@ -1,6 +1,5 @@
 /*
- * The inodes that Python has offered for opens (opens.h), and how often each is open. Only the thread that answers the kernel
- * uses this table.
+ * The inodes that Python has offered for opens (opens.h), and how often each is open.
  */
 #pragma once
 

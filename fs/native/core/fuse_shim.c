@@ -9,7 +9,7 @@
  *
  * It uses only what is the same in all releases of libfuse from 3.10 on, so that one source serves all distributions.
  *
- * As in pyfuse3, a process has one session and one serving thread; that protects all static state of the extension. A
+ * As in pyfuse3, a process has one session and one thread of Python that serves it. The tables have a lock (receivers.h). A
  * request's buffer is valid until fuse_session_process_buf() returns, so whatever outlives that is copied. Every length
  * that the kernel sends is checked against the number of bytes received.
  *
@@ -39,6 +39,8 @@
 #include "cache/names.h"
 #include "cache/opens.h"
 #include "read/reads.h"
+#include "core/locked_functions.h"
+#include "core/receivers.h"
 #include "core/reply.h"
 #include "core/requests.h"
 #include "core/serve.h"
@@ -76,7 +78,7 @@ static bool begin_session(struct fuse_session *session, const struct fuse_buf *b
     shim.fd = fuse_session_fd(session);
     reply_over(shim.fd);
     if (shim.terms.write_max >= WRITE_MAX_LEAST)
-        serve_begin(shim.fd, shim.terms.write_max + BEFORE_DATA, answer_here);
+        serve_begin(shim.fd, shim.terms.write_max + BEFORE_DATA);
     return true;
 }
 
@@ -95,6 +97,20 @@ static bool offer(const struct fuse_in_header *header, const void *body, size_t 
     PyErr_WriteUnraisable(shim.take);
     send_reply(header->unique, EIO, NULL, 0);
     return true;
+}
+
+/* False: Python has to answer, and has taken over the new files that the request concerns. The lock is held. */
+static bool answer_or_hand_over(const struct fuse_buf *buffer, const struct fuse_in_header *header)
+{
+    bool is_answered;
+
+    tables_lock();
+    is_answered = shim.fd >= 0 && !serve_has_declined(buffer->mem) &&
+                  (answer_concurrently(buffer->mem, buffer->size) || answer_for_new_files(buffer->mem, buffer->size));
+    if (!is_answered)
+        hand_over_concerned(header, (const char *)buffer->mem + sizeof *header, buffer->size - sizeof *header);
+    tables_unlock();
+    return is_answered;
 }
 
 /* Overrides libfuse's function of this name. */
@@ -118,13 +134,10 @@ __attribute__((visibility("default"))) void fuse_session_process_buf(struct fuse
         memcpy(shim.body, body, shim.body_size);
         if (header.opcode == FUSE_INIT)
             done = begin_session(session, buffer);
-        else if (shim.fd >= 0 && !serve_has_declined(buffer->mem) && answer_here(buffer->mem, buffer->size))
+        else if (answer_or_hand_over(buffer, &header))
             done = true;
-        else {
-            hand_over_concerned(&header, body, size);
-            if (header.opcode < OPCODES && shim.taken[header.opcode] && shim.take && shim.fd >= 0)
-                done = offer(&header, body, size);
-        }
+        else if (header.opcode < OPCODES && shim.taken[header.opcode] && shim.take && shim.fd >= 0)
+            done = offer(&header, body, size);
     }
     PyGILState_Release(lock);
     if (!done)
@@ -317,7 +330,22 @@ static PyObject *linger(PyObject *self, PyObject *args)
     return PyBool_FromLong(is_there);
 }
 
+PyDoc_STRVAR(use_threads_doc, "use_threads(count)\n\n"
+    "After INIT: let so many threads receive requests while most are reads of leased files.");
+
+static PyObject *use_threads(PyObject *self, PyObject *args)
+{
+    unsigned count;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "I", &count))
+        return NULL;
+    serve_in_threads(count);
+    Py_RETURN_NONE;
+}
+
 static PyMethodDef methods[] = {
+    {"use_threads", use_threads, METH_VARARGS, use_threads_doc},
     {"install", install, METH_VARARGS, install_doc},
     {"detach", detach, METH_NOARGS, detach_doc},
     {"reply", reply, METH_VARARGS, reply_doc},
@@ -360,7 +388,7 @@ PyMODINIT_FUNC PyInit__fuse_shim(void)
     }
     module = PyModule_Create(&definition);
     for (size_t i = 0; module && i < sizeof parts / sizeof *parts; i++)
-        if (PyModule_AddFunctions(module, parts[i]))
+        if (!add_locked_functions(module, parts[i]))
             Py_CLEAR(module);
     return module;
 }

@@ -1,6 +1,6 @@
 /*
  * A hash table of entries that begin with an inode number. Linear probing with backward-shift deletion, so there are no
- * tombstones. Only the serving thread uses a table.
+ * tombstones. It has no lock of its own.
  */
 #pragma once
 

@@ -2,10 +2,12 @@
 #include "core/reply.h"
 
 #include <errno.h>
+#include <string.h>
 
 #include <linux/fuse.h>
 
 static int descriptor = -1;
+static _Thread_local struct deferred_reply *deferred;
 
 void reply_over(int fd)
 {
@@ -29,10 +31,40 @@ static int send_all(uint64_t unique, int error, const struct iovec *body, size_t
 
 int send_reply(uint64_t unique, int error, const void *body, size_t size)
 {
+    if (deferred && !deferred->unique && size <= sizeof deferred->body) {
+        deferred->unique = unique;
+        deferred->error = error;
+        if ((deferred->size = size))
+            memcpy(deferred->body, body, size);
+        return 0;
+    }
     return send_all(unique, error, &(struct iovec){(void *)body, size}, size ? 1 : 0);
 }
 
 int send_parts(uint64_t unique, const struct iovec *body, size_t count)
 {
     return send_all(unique, 0, body, count);
+}
+
+void refuse_request(const void *message, size_t size, int error)
+{
+    struct fuse_in_header header;
+
+    if (size < sizeof header)
+        return;
+    memcpy(&header, message, sizeof header);
+    if (header.opcode != FUSE_FORGET && header.opcode != FUSE_BATCH_FORGET && header.opcode != FUSE_INTERRUPT)
+        send_reply(header.unique, error, NULL, 0);
+}
+
+void reply_defer_to(struct deferred_reply *reply)
+{
+    deferred = reply;
+}
+
+void reply_send_deferred(void)
+{
+    if (deferred->unique)
+        send_reply(deferred->unique, deferred->error, deferred->body, deferred->size);
+    deferred->unique = 0;
 }

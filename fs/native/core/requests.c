@@ -40,10 +40,10 @@ static bool deny_ioctl(const struct fuse_in_header *header, const void *body, si
 #define WAITED_FOR .is_waited_for = true
 
 static const struct request_kind kinds[] = {
-    [FUSE_LOOKUP]          = {{lookup_loaded, lookup_here, deny_here}, .concerns = ITS_NAME, WAITED_FOR},
+    [FUSE_LOOKUP]          = {{lookup_loaded, lookup_here}, deny_here, .concerns = ITS_NAME, WAITED_FOR},
     [FUSE_FORGET]          = {{0},                       .concerns = NO_FILE},
-    [FUSE_GETATTR]         = {{describe_made, stat_loaded, stat_here}, .concerns = ITS_DIRECTORY, WAITED_FOR},
-    [FUSE_SETATTR]         = {{set_made},                .concerns = ITS_RIGHTS, CHANGES, WAITED_FOR},
+    [FUSE_GETATTR]         = {{stat_loaded, stat_here}, describe_made, .concerns = ITS_DIRECTORY, WAITED_FOR},
+    [FUSE_SETATTR]         = {{0}, set_made,             .concerns = ITS_RIGHTS, CHANGES, WAITED_FOR},
     [FUSE_READLINK]        = {{0},                       .concerns = ITS_FILE, WAITED_FOR},
     [FUSE_SYMLINK]         = {{0},                       .concerns = ITS_NEW_NAME, CHANGES},
     [FUSE_MKNOD]           = {{0},                       .concerns = ITS_NEW_NAME, NAME_BEHIND(fuse_mknod_in), CHANGES},
@@ -54,15 +54,15 @@ static const struct request_kind kinds[] = {
     [FUSE_LINK]            = {{0},                       .concerns = A_LINK, NAME_BEHIND(fuse_link_in), CHANGES},
     [FUSE_OPEN]            = {{open_here},               .concerns = ITS_FILE, WAITED_FOR},
     [FUSE_READ]            = {{read_loaded, read_here, read_from_chunks}, .concerns = ITS_FILE},
-    [FUSE_WRITE]           = {{write_made},              .concerns = ITS_FILE, CHANGES},
+    [FUSE_WRITE]           = {{0}, write_made,           .concerns = ITS_FILE, CHANGES},
     [FUSE_STATFS]          = {{0},                       .concerns = ITS_FILE},
-    [FUSE_RELEASE]         = {{close_here, close_made},  .concerns = ITS_FILE},
+    [FUSE_RELEASE]         = {{close_here}, close_made,  .concerns = ITS_FILE},
     [FUSE_FSYNC]           = {{0},                       .concerns = ITS_FILE},
     [FUSE_SETXATTR]        = {{0},                       .concerns = ITS_RIGHTS, CHANGES},
-    [FUSE_GETXATTR]        = {{deny_attribute_of_made, attributes_here}, .concerns = ITS_FILE, WAITED_FOR},
+    [FUSE_GETXATTR]        = {{attributes_here}, deny_attribute_of_made, .concerns = ITS_FILE, WAITED_FOR},
     [FUSE_LISTXATTR]       = {{attributes_here},         .concerns = ITS_FILE, WAITED_FOR},
     [FUSE_REMOVEXATTR]     = {{0},                       .concerns = ITS_RIGHTS, CHANGES},
-    [FUSE_FLUSH]           = {{close_here, close_made},  .concerns = ITS_FILE},
+    [FUSE_FLUSH]           = {{close_here}, close_made,  .concerns = ITS_FILE},
     [FUSE_INIT]            = {{0},                       .concerns = ITS_FILE},
     [FUSE_OPENDIR]         = {{0},                       .concerns = ITS_FILE, WAITED_FOR},
     [FUSE_READDIR]         = {{0},                       .concerns = ITS_DIRECTORY},
@@ -72,7 +72,7 @@ static const struct request_kind kinds[] = {
     [FUSE_SETLK]           = {{0},                       .concerns = ITS_FILE},
     [FUSE_SETLKW]          = {{0},                       .concerns = ITS_FILE},
     [FUSE_ACCESS]          = {{0},                       .concerns = ITS_FILE},
-    [FUSE_CREATE]          = {{make_here},               .concerns = ITS_NEW_NAME, NAME_BEHIND(fuse_create_in), CHANGES, WAITED_FOR},
+    [FUSE_CREATE]          = {{0}, make_here,            .concerns = ITS_NEW_NAME, NAME_BEHIND(fuse_create_in), CHANGES, WAITED_FOR},
     [FUSE_INTERRUPT]       = {{0},                       .concerns = NO_FILE},
     [FUSE_IOCTL]           = {{deny_ioctl},              .concerns = ITS_FILE},
     [FUSE_POLL]            = {{0},                       .concerns = ITS_FILE},
@@ -92,7 +92,7 @@ const struct request_kind *request_kind(uint32_t opcode)
     return &kinds[opcode < sizeof kinds / sizeof *kinds ? opcode : 0]; /* there is no operation 0 */
 }
 
-bool answer_here(const void *message, size_t size)
+bool answer_concurrently(const void *message, size_t size)
 {
     struct fuse_in_header header;
     const struct request_kind *kind;
@@ -106,8 +106,20 @@ bool answer_here(const void *message, size_t size)
         asker_heard(&header);
     if (refuse_here(&header))
         return true;
-    for (size_t i = 0; i < ANSWERERS_MAX && kind->answerers[i]; i++)
-        if (kind->answerers[i](&header, (const char *)message + sizeof header, size - sizeof header))
+    for (size_t i = 0; i < ANSWERERS_MAX && kind->concurrent[i]; i++)
+        if (kind->concurrent[i](&header, (const char *)message + sizeof header, size - sizeof header))
             return true;
     return false;
+}
+
+bool answer_for_new_files(const void *message, size_t size)
+{
+    struct fuse_in_header header;
+    answerer answer;
+
+    if (size < sizeof header)
+        return false;
+    memcpy(&header, message, sizeof header);
+    answer = request_kind(header.opcode)->for_new_files;
+    return answer && answer(&header, (const char *)message + sizeof header, size - sizeof header);
 }

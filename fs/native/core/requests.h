@@ -26,7 +26,8 @@ enum concern {
 };
 
 struct request_kind {
-    answerer answerers[ANSWERERS_MAX]; /* tried in this order, then Python */
+    answerer concurrent[ANSWERERS_MAX]; /* tried first, in this order, by any thread and also while Python runs */
+    answerer for_new_files;             /* tried next, by Python's thread, between two steps of Python */
     enum concern concerns;
     size_t name_at;     /* bytes of the body before the name */
     bool changes;       /* a read-only mount refuses it */
@@ -36,6 +37,6 @@ struct request_kind {
 /* The row of an operation; unknown ones have a default row. */
 const struct request_kind *request_kind(uint32_t opcode);
 
-/* Answers a request, which begins with its header, if that needs neither Python nor libfuse. Otherwise returns
- * false. */
-bool answer_here(const void *message, size_t size);
+/* Each answers a request, which begins with its header, with those handlers; or returns false. They need tables_lock(). */
+bool answer_concurrently(const void *message, size_t size);
+bool answer_for_new_files(const void *message, size_t size);

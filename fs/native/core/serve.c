@@ -10,15 +10,14 @@
 #include <time.h>
 #include <unistd.h>
 
-#include <linux/fuse.h>
-
+#include "core/receivers.h"
 #include "core/reply.h"
+#include "core/requests.h"
 
 #define BATCH 64 /* trio's events are polled after this many requests, even if more are waiting */
 
 static struct {
     int fd; /* -1: no session */
-    answer_function answer;
     void *memory; /* NULL: the extension cannot receive */
     size_t size;
     size_t waiting; /* bytes of the request in memory that waits for pyfuse3; 0: none */
@@ -33,8 +32,10 @@ static struct {
  * Have all pages of a buffer mapped. The kernel does not fault pages in for a process that is being killed, and fails the request
  * that it was copying (fuse_copy_fill() in fs/fuse/dev.c): that one could not be sent again to a successor.
  */
-static void *present(void *memory, size_t size)
+void *serve_new_buffer(size_t size)
 {
+    void *memory = malloc(size);
+
     for (size_t at = 0; memory && at < size; at += 4096)
         ((volatile char *)memory)[at] = 0;
     if (memory)
@@ -42,31 +43,25 @@ static void *present(void *memory, size_t size)
     return memory;
 }
 
-void serve_begin(int fd, size_t size, answer_function answer)
+void serve_begin(int fd, size_t size)
 {
     serve_end();
-    serving.memory = present(malloc(size), size);
+    serving.memory = serve_new_buffer(size);
     serving.size = size;
     serving.fd = fd;
-    serving.answer = answer;
 }
 
-/* No handler will receive it. The program that waits for the reply may hold a page lock that our other threads wait
- * for. */
-static void refuse_waiting(void)
+void serve_in_threads(unsigned count)
 {
-    struct fuse_in_header header;
-
-    if (serving.waiting < sizeof header)
-        return;
-    memcpy(&header, serving.memory, sizeof header);
-    if (header.opcode != FUSE_FORGET && header.opcode != FUSE_BATCH_FORGET && header.opcode != FUSE_INTERRUPT)
-        send_reply(header.unique, EIO, NULL, 0);
+    if (serving.memory)
+        receivers_begin(serving.fd, serving.size, count);
 }
 
+/* A program that waits for a reply may hold a page lock that our other threads wait for. */
 void serve_end(void)
 {
-    refuse_waiting();
+    receivers_end();
+    refuse_request(serving.memory, serving.waiting, EIO);
     free(serving.memory);
     free(serving.spare);
     serving.memory = serving.spare = NULL;
@@ -81,6 +76,30 @@ bool serve_is_able(void)
     return serving.memory && !serving.failing;
 }
 
+/* With the lock. False: there is no request. */
+static bool serve_one(void)
+{
+    size_t queued = receivers_take(serving.memory);
+    ssize_t count;
+
+    if (!queued && receivers_are_active())
+        return false;
+    count = queued ? (ssize_t)queued : read(serving.fd, serving.memory, serving.size);
+    if (count > 0) {
+        bool is_concurrent = answer_concurrently(serving.memory, (size_t)count); /* the tables may have changed */
+
+        if (!is_concurrent && !answer_for_new_files(serving.memory, (size_t)count))
+            serving.waiting = (size_t)count;
+        if (!queued)
+            receivers_count(is_concurrent);
+    } else if (count < 0 && errno == EAGAIN) {
+        return false;
+    } else if (count == 0 || (errno != EINTR && errno != ENOENT)) { /* ENOENT: the caller was killed meanwhile */
+        serving.failing = true;
+    }
+    return true;
+}
+
 enum serve_outcome serve_some(int limit)
 {
     if (!serving.memory)
@@ -91,21 +110,15 @@ enum serve_outcome serve_some(int limit)
         serving.wake = -1;
     }
     for (int done = 0; done < limit; done++) {
-        ssize_t count;
+        bool is_there;
 
         if (serving.waiting || serving.failing)
             return SERVE_WAITING;
-        if ((serving.waiting = read_returned(serving.memory)))
-            return SERVE_WAITING;
-        count = read(serving.fd, serving.memory, serving.size);
-        if (count > 0) {
-            if (!serving.answer(serving.memory, (size_t)count))
-                serving.waiting = (size_t)count;
-        } else if (count < 0 && errno == EAGAIN) {
+        tables_lock();
+        is_there = (serving.waiting = read_returned(serving.memory)) || serve_one();
+        tables_unlock();
+        if (!is_there)
             return SERVE_EMPTY;
-        } else if (count == 0 || (errno != EINTR && errno != ENOENT)) { /* ENOENT: the caller was killed meanwhile */
-            serving.failing = true;
-        }
     }
     return serving.waiting || serving.failing ? SERVE_WAITING : SERVE_MORE;
 }
@@ -115,7 +128,7 @@ ssize_t serve_receive(void **memory)
     void *other = serving.spare;
     size_t size = serving.waiting;
 
-    if (!size || (!other && !(other = present(malloc(serving.size), serving.size))))
+    if (!size || (!other && !(other = serve_new_buffer(serving.size))))
         return -EINTR; /* no request; after a lack of memory it is tried again */
     free(*memory);
     *memory = serving.given = serving.memory;
@@ -160,12 +173,14 @@ enum waker { FROM_KERNEL, FROM_EVENTS, FROM_CLOCK };
 
 static enum waker sleep_for_both(int events, double left_s)
 {
-    struct pollfd both[2] = {{.fd = serving.fd, .events = POLLIN}, {.fd = events, .events = POLLIN}};
+    struct pollfd all[] = {{.fd = events, .events = POLLIN},
+                           {.fd = receivers_are_active() ? -1 : serving.fd, .events = POLLIN},
+                           {.fd = receivers_descriptor(), .events = POLLIN}};
     struct timespec left = {.tv_sec = (time_t)left_s, .tv_nsec = (long)((left_s - (double)(time_t)left_s) * 1e9)};
 
-    if (ppoll(both, 2, &left, NULL) <= 0)
+    if (ppoll(all, 3, &left, NULL) <= 0)
         return FROM_CLOCK; /* or a signal, which the interpreter has to handle */
-    return both[1].revents ? FROM_EVENTS : FROM_KERNEL;
+    return all[0].revents ? FROM_EVENTS : FROM_KERNEL;
 }
 
 /* Answers requests until one is for Python (FROM_KERNEL), ``events`` is readable, or the time has passed. */

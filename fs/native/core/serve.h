@@ -12,12 +12,14 @@
 
 enum serve_outcome { SERVE_UNABLE = -1, SERVE_EMPTY = 0, SERVE_WAITING = 1, SERVE_MORE = 2 };
 
-/* Answers a request. Returns false if pyfuse3 has to receive it. */
-typedef bool (*answer_function)(const void *message, size_t size);
+/* Memory for a request; NULL if there is none. */
+void *serve_new_buffer(size_t size);
 
 /* Begins a session on ``fd``, with requests of at most ``size`` bytes. Without memory for one, libfuse receives
  * them. */
-void serve_begin(int fd, size_t size, answer_function answer);
+void serve_begin(int fd, size_t size);
+/* Lets so many threads receive while that pays (receivers.h). */
+void serve_in_threads(unsigned count);
 /* Ends the session. A request that still waits here is answered with EIO. */
 void serve_end(void);
 

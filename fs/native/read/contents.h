@@ -1,5 +1,5 @@
 /*
- * Where the bytes of a file are, and readahead over that. Only the serving thread calls these functions.
+ * Where the bytes of a file are, and readahead over that. The streams are under tables_lock().
  */
 #pragma once
 

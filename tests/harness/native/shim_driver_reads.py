@@ -205,6 +205,45 @@ def check_scan(rig: Mount) -> None:
     assert rig.shim.withdraw(106) == 1
 
 
+def check_receivers(rig: Mount) -> None:
+    """Threads answer while Python does not serve, and while it changes the tables. They keep the order of the rest."""
+    shim, session, buf = rig.shim, rig.session, Buf()
+    shim.use_threads(3)
+    packed = attributes(load_file(shim, DIRECTORY, b"f", 50, b"inline"))
+    for _ in range(64):
+        session.send(GETATTR, 2, b"", 50)
+        shim.serve(1)
+        assert session.answer()[2].endswith(packed)
+    for round_ in range(50):
+        session.send(LOOKUP, 2, b"f\0", DIRECTORY)
+        session.send(OPEN, 4, open_body(), 50)
+        session.send(READ, 6, struct.pack("=QQI20x", 1, round_ * 70_000, 9), NODE)
+        session.send(GETATTR, 1_000 + round_, b"", 51)
+        load_file(shim, DIRECTORY, b"%d" % round_, 200 + round_, b"other")
+        shim.unload(199 + round_)
+        answers = {}
+        while len(answers) < 3:
+            until(lambda: rig.supply() or select.select([session.kernel], [], [], 0)[0])
+            unique, _, answers[unique] = session.answer()
+        assert answers[2].endswith(packed)
+        assert answers[6] == rig.content[round_ * 70_000 :][:9]
+    assert shim.withdraw(50) == 50
+    for unique in range(1_050, 1_200):  # so many that Python's thread receives again
+        session.send(GETATTR, unique, b"", 51)
+        until(lambda: shim.serve(8) == 1)
+        assert session.receive(buf) > 0
+        session.process_received(buf)
+    while len(rig.passed_on) < 200:
+        if shim.serve(8) == 1 and session.receive(buf) > 0:
+            session.process_received(buf)
+    assert rig.passed_on == [*range(1_000, 1_200)]
+    rig.passed_on.clear()
+    session.send(GETATTR, 2, b"", 50)
+    assert not select.select([session.kernel], [], [], 0.05)[0]
+    shim.serve(1)
+    assert session.answer()[0] == 2
+
+
 def check_in_flight(rig: Mount, gate) -> None:
     rig.engine.clear()
     with gate.closed():
@@ -242,6 +281,7 @@ def main(path: str, directory: Path, rounds: int) -> None:
     with Mount(module, path) as rig:
         for check in (check_bytes, check_readahead, check_conditions, check_damage, check_loaded, check_scan):
             check(rig)
+        check_receivers(rig)
         check_in_flight(rig, gate)
 
 
