@@ -36,7 +36,8 @@ from shoalfs.mds.messages import Credentials, Lock, LockKind
 log = logging.getLogger("shoal.fs.raw_handlers")
 
 _FLAGS: Final = (
-    InitFlags.HANDLE_KILLPRIV_V2
+    InitFlags.READDIRPLUS_AUTO  # after the first part of a listing, attributes only for programs that use them
+    | InitFlags.HANDLE_KILLPRIV_V2
     | InitFlags.DONT_MASK  # the umask is separate from the mode, because a default access control list replaces it
     | InitFlags.DIRECT_IO_ALLOW_MMAP  # for files that are open with O_APPEND (Linux 6.6)
     | InitFlags.PARALLEL_DIROPS  # otherwise one slow lookup delays all others in its directory
@@ -87,6 +88,7 @@ class NativeOps:
             Opcode.SETXATTR: self._setxattr,
             Opcode.FALLOCATE: self._fallocate,
             Opcode.LSEEK: self._lseek,
+            Opcode.READDIR: self._readdir,
             Opcode.READDIRPLUS: self._readdirplus,
             Opcode.COPY_FILE_RANGE: self._copy_file_range,
             Opcode.COPY_FILE_RANGE_64: self._copy_file_range_64,
@@ -198,6 +200,9 @@ class NativeOps:
         return wire.statfs(await self._vfs.statfs(self._ino(request.ino)))
 
     # --- directories -------------------------------------------------------------------------------------------------
+
+    async def _readdir(self, request: wire.Request) -> bytes:
+        return await self._pages.names_after(*wire.readdirplus(request.body))
 
     async def _readdirplus(self, request: wire.Request) -> bytes:
         asked = wire.readdirplus(request.body)

@@ -4,6 +4,7 @@ One part is the reply to one READDIRPLUS. This module decides which entries it h
 native extension packs the reply (fs/native/cache/entries.h); without it pyfuse3 does (fs/fuse/handlers.py).
 """
 
+import stat
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -79,6 +80,16 @@ class DirectoryPages:
         if any(keeps_name for _, _, _, keeps_name, _ in shown):
             self._vfs.listings_in_flight.sent(handle, directory, thread)
         return Part(dots + shown, min(self._timeouts.entry_s, left_s), attr_s)
+
+    async def names_after(self, handle: int, cookie: int, size_bytes: int) -> bytes:
+        """The reply to a READDIR, of which the kernel caches nothing. Raises ShoalError."""
+        directory = self._vfs.dir_inode(handle)
+        self._vfs.listings_in_flight.taken_in(handle)
+        if cookie < _DOTDOT:
+            dots = [(_DOT, b".", directory), (_DOTDOT, b"..", (await self._vfs.parent_of(directory)).ino)][cookie:]
+            return wire.dirents(dots, [stat.S_IFDIR >> 12] * len(dots), size_bytes)
+        names, kinds = await self._vfs.listings.get(handle).names_after(cookie if cookie > _DOTDOT else 0)
+        return wire.dirents(names, kinds, size_bytes)
 
     def add_reference(self, shown: Shown) -> None:
         """The kernel gets a reference to the inode with this entry."""

@@ -6,6 +6,7 @@ longer than what is read of them here (the kernel adds at the end); shorter ones
 
 import enum
 import struct
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from shoalfs.base.errors import BadMessage
@@ -25,6 +26,7 @@ class Opcode(enum.IntEnum):
     SETXATTR = 21
     RELEASE = 18
     FLUSH = 25
+    READDIR = 28
     GETLK = 31
     SETLK = 32
     SETLKW = 33
@@ -45,6 +47,7 @@ class InitFlags(enum.IntFlag):
     POSIX_LOCKS = 1 << 1
     DONT_MASK = 1 << 6
     FLOCK_LOCKS = 1 << 10
+    READDIRPLUS_AUTO = 1 << 14
     PARALLEL_DIROPS = 1 << 18
     HANDLE_KILLPRIV_V2 = 1 << 28
     DIRECT_IO_ALLOW_MMAP = 1 << 36
@@ -225,6 +228,8 @@ _STATX_REPLY = struct.Struct("=QII16x" + "IIQIIIH2xQQQQ" + 4 * "qI4x" + "IIII112
 _STATX_BASIC_AND_BIRTH = 0xFFF  # STATX_BASIC_STATS | STATX_BTIME
 _OPEN_DIRECT_IO, _OPEN_KEEP_CACHE = 1 << 0, 1 << 1
 _NS = 1_000_000_000
+_DIRENT = struct.Struct("=QQII")  # struct fuse_dirent
+_PADDING = bytes(8)
 _DIRENTPLUS_BYTES = 152  # without the name
 _U64 = (1 << 64) - 1
 
@@ -298,6 +303,18 @@ def statx(inode: Inode, attr_timeout_s: float) -> bytes:
 def entry_bytes(name: bytes) -> int:
     """How much of a reply to READDIRPLUS an entry takes: struct fuse_direntplus, the name, and up to the next eight."""
     return (_DIRENTPLUS_BYTES + len(name) + 7) & ~7
+
+
+def dirents(names: Iterable[tuple[int, bytes, int]], kinds: Iterable[int], size_bytes: int) -> bytes:
+    """The reply to a READDIR: as many as fit of ``names``, which are cookie, name and inode number."""
+    packed = []
+    for (cookie, name, ino), kind in zip(names, kinds, strict=True):
+        entry = _DIRENT.pack(ino, cookie, len(name), kind) + name + _PADDING[: -len(name) % 8]
+        size_bytes -= len(entry)
+        if size_bytes < 0:
+            break
+        packed.append(entry)
+    return b"".join(packed)
 
 
 def space(found: FsStat) -> tuple[int, int, int, int, int, int, int, int]:

@@ -12,8 +12,9 @@ of the mount is not, because commands list it to learn whether the mount reaches
 
 from bisect import bisect_right
 from collections import OrderedDict
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import Final, NamedTuple
 
 import trio
@@ -35,7 +36,7 @@ _NOTHING: Final = m.Listing((), eof=False)
 class _Ahead:
     """A page that is being fetched ahead, or was."""
 
-    after: int
+    request: m.ReadDir
     done: trio.Event = field(default_factory=trio.Event)
     listing: m.Listing | None = None  # None: not received
 
@@ -66,26 +67,46 @@ class Listing:
         Raises ShoalError. Cancelling it has no effect."""
         page = self._page.entries if cookie else ()  # rewinddir(3) must show files that were created since
         if page and self._page_after <= cookie < page[-1].cookie:
+            self._fetch_ahead(page[-1].cookie, names_only=False)
             return page[bisect_right(page, cookie, key=attrgetter("cookie")) :], False
         if page and self._page.eof and cookie == page[-1].cookie:
             return (), False
-        listing = await self._next(cookie)
-        self._page, self._page_after = listing, cookie
-        if listing.entries and not listing.eof:
-            self._ahead = self._listings.fetch_ahead(self._request(listing.entries[-1].cookie))
-        return listing.entries, True
+        await self._turn_to(cookie, names_only=False)
+        if cookie and self._page.entries:  # the kernel requests the first attributes whether or not they are needed
+            self._fetch_ahead(self._page.entries[-1].cookie, names_only=False)
+        return self._page.entries, True
 
-    async def _next(self, cookie: int) -> m.Listing:
-        ahead, self._ahead = self._ahead, None
-        if cookie and ahead is not None and ahead.after == cookie:
+    async def names_after(self, cookie: int) -> tuple[Sequence[tuple[int, bytes, InodeId]], bytes]:
+        """As :meth:`after`, without attributes: ``names`` and ``kinds`` of a Listing."""
+        page = self._page
+        last = page.entries[-1].cookie if page.entries else page.names[-1][0] if page.names else 0
+        if cookie and page.eof and cookie == last:
+            return (), b""
+        if not cookie or not self._page_after <= cookie < last:
+            await self._turn_to(cookie, names_only=True)
+        page = self._page
+        names = page.names or [(entry.cookie, entry.name, entry.inode.ino) for entry in page.entries]
+        kinds = page.kinds or bytes([entry.inode.mode >> 12 for entry in page.entries])
+        if names:
+            self._fetch_ahead(names[-1][0], names_only=True)
+        first = bisect_right(names, cookie, key=itemgetter(0))
+        return names[first:], kinds[first:]
+
+    def _fetch_ahead(self, cookie: int, *, names_only: bool) -> None:
+        if self._ahead is None and not self._page.eof:
+            self._ahead = self._listings.fetch_ahead(self._request(cookie, names_only))
+
+    async def _turn_to(self, cookie: int, *, names_only: bool) -> None:
+        ahead, self._ahead, listing = self._ahead, None, None
+        if cookie and ahead and ahead.request.cookie == cookie and (names_only or not ahead.request.names_only):
             await ahead.done.wait()
-            if ahead.listing is not None:
-                return ahead.listing
-        request = self._request(cookie)
-        return await (self._listings.metadata.readdir(request) if cookie else self._listings.first_page(request))
+            listing = ahead.listing
+        if listing is None and cookie:
+            listing = await self._listings.metadata.readdir(self._request(cookie, names_only))
+        self._page, self._page_after = listing or await self._listings.first_page(self._request(0, False)), cookie
 
-    def _request(self, cookie: int) -> m.ReadDir:
-        return m.ReadDir(self.who, self.ino, cookie, READDIR_ENTRIES_MAX)
+    def _request(self, cookie: int, names_only: bool) -> m.ReadDir:
+        return m.ReadDir(self.who, self.ino, cookie, READDIR_ENTRIES_MAX, names_only=names_only, with_kinds=names_only)
 
 
 class DirectoryStreams:
@@ -162,7 +183,7 @@ class DirectoryStreams:
         again."""
         if self._nursery is None or self._fetching >= _AHEAD_MAX:
             return None
-        ahead = _Ahead(request.cookie)
+        ahead = _Ahead(request)
         self._fetching += 1
         self._nursery.start_soon(self._fetch, request, ahead)
         return ahead

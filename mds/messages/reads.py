@@ -103,6 +103,7 @@ class ReadDir(Message, frozen=True):
     count: int
     session: SessionId = SessionId(0)  # set: the reply grants leases on the names and their inodes
     names_only: bool = False  # the reply may have ``names`` instead of entries, and then leases no inode
+    with_kinds: bool = False
 
 
 class DirEntry(Message, frozen=True, gc=False):
@@ -120,6 +121,7 @@ class Listing(Message, frozen=True):
     leased: bool = False  # the session may cache where the names lead, and that there are no others
     unleased: tuple[InodeId, ...] = ()  # if the request has a session: the inodes that it may not cache
     names: tuple[tuple[int, bytes, InodeId], ...] = ()  # each with its cookie before it
+    kinds: bytes = b""  # of these, if requested: d_type of readdir(3)
 
 
 class Access(Message, frozen=True):

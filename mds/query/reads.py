@@ -151,7 +151,7 @@ def readdir(txn: ReadTxn, request: m.ReadDir) -> StoredListing:
     size_bytes = 0
     first, (_, end) = keys.listing(directory.ino, request.cookie + 1), keys.under(b"E", directory.ino)
     if request.names_only:
-        return _names(list(islice(txn.range(first, end), count + 1)), count)
+        return _names(txn, request, list(islice(txn.range(first, end), count + 1)), count)
     for key, value in txn.range(first, end):
         if len(entries) == count:
             return StoredListing(tuple(entries), eof=False)
@@ -168,11 +168,20 @@ def readdir(txn: ReadTxn, request: m.ReadDir) -> StoredListing:
     return StoredListing(tuple(entries), eof=True)
 
 
-def _names(rows: list[tuple[bytes, bytes]], count: int) -> StoredListing:
+def _names(txn: ReadTxn, request: m.ReadDir, rows: list[tuple[bytes, bytes]], count: int) -> StoredListing:
     """READDIR_ENTRIES_MAX names always fit a reply."""
     pairs = zip(rows, records.LISTING.decode_all(rows[:count]), strict=False)
     names = tuple([(keys.second_field(key), row.name, row.ino) for (key, _), row in pairs])
-    return StoredListing((), eof=len(rows) <= count, names=names)
+    kinds = bytes([_kind(txn, request.ino, name) for _, name, _ in names] if request.with_kinds else ())
+    return StoredListing((), eof=len(rows) <= count, names=names, kinds=kinds)
+
+
+def _kind(txn: ReadTxn, directory: InodeId, name: bytes) -> int:
+    """DT_UNKNOWN if the entry is damaged: the name stays visible, and its lookup gets the error."""
+    try:
+        return records.DENTRY.require(txn, keys.dentry(directory, name)).kind >> 12
+    except DamagedRecord:
+        return 0
 
 
 def _unknown_inode(txn: ReadTxn, directory: m.Inode, row: records.ListingRow) -> bytes:

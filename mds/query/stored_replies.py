@@ -25,6 +25,7 @@ class StoredListing(Message, frozen=True):
     leased: bool = False
     unleased: tuple[InodeId, ...] = ()
     names: tuple[tuple[int, bytes, InodeId], ...] = ()
+    kinds: bytes = b""
 
 
 class StoredFound(Message, frozen=True):

@@ -65,7 +65,7 @@ static const struct request_kind kinds[] = {
     [FUSE_FLUSH]           = {{close_here}, close_made,  .concerns = ITS_FILE},
     [FUSE_INIT]            = {{0},                       .concerns = ITS_FILE},
     [FUSE_OPENDIR]         = {{0},                       .concerns = ITS_FILE, WAITED_FOR},
-    [FUSE_READDIR]         = {{0},                       .concerns = ITS_DIRECTORY},
+    [FUSE_READDIR]         = {{0},                       .concerns = ITS_DIRECTORY, WAITED_FOR},
     [FUSE_RELEASEDIR]      = {{0},                       .concerns = ITS_FILE},
     [FUSE_FSYNCDIR]        = {{0},                       .concerns = ITS_DIRECTORY},
     [FUSE_GETLK]           = {{0},                       .concerns = ITS_FILE},

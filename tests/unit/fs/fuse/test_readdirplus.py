@@ -1,5 +1,6 @@
 """What the kernel is told of the entries of a directory, how much of it fits, and how it is packed."""
 
+import random
 import struct
 
 import pytest
@@ -272,3 +273,30 @@ def test_what_is_no_timeout_is_refused(timeout_s):
     for timeouts in ((timeout_s, 0.0), (0.0, timeout_s)):
         with pytest.raises(ValueError, match="seconds"):
             loader.shim.pack_entries([], *timeouts)
+
+
+@pytest.mark.parametrize("plus_share", [0, 0.5])
+async def test_readdir_fetches_no_attributes_and_mixes_with_readdirplus(cluster, monkeypatch, plus_share):
+    monkeypatch.setattr("shoalfs.fs.vfs.directory_stream.READDIR_ENTRIES_MAX", 7)
+    async with cluster.client() as one, cluster.client() as two:
+        files = dict.fromkeys(await filled(one), 8)
+        await one.vfs.mkdir(ROOT, ROOT_INODE, b"directory", 0o755)
+        await one.vfs.symlink(ROOT, ROOT_INODE, b"link", b"x")
+        await leased(two)
+        pages, handle, rng = pages_of(two), two.vfs.opendir(ROOT, ROOT_INODE), random.Random(1)
+        found, cookie, before = [], 0, -1
+        while cookie != before:
+            before = cookie
+            if rng.random() < plus_share:
+                for name, inode, at, _, _ in (await pages.after(handle, cookie, 500)).entries:
+                    found.append((name, inode.mode >> 12))
+                    cookie = at
+                continue
+            reply = await pages.names_after(handle, cookie, 130)
+            assert len(reply) <= 130
+            while reply:
+                _, cookie, length, kind = struct.unpack_from("=QQII", reply)
+                found.append((reply[24 : 24 + length], kind))
+                reply = reply[24 + length + -length % 8 :]
+        assert sorted(found) == sorted([*files.items(), (b".", 4), (b"..", 4), (b"directory", 4), (b"link", 10)])
+        assert plus_share or len(two.cache) <= 1 + 7, "the directory, and its first page"
