@@ -86,8 +86,8 @@ class Reader:
 
 
 @contextmanager
-def repeating(work):
-    """In four threads, each at least once."""
+def repeating(work, threads=4):
+    """At least once in each thread."""
     done = threading.Event()
 
     def repeat():
@@ -95,8 +95,8 @@ def repeating(work):
         while not done.is_set():
             work()
 
-    with ThreadPoolExecutor(4) as pool:
-        running = [pool.submit(repeat) for _ in range(4)]
+    with ThreadPoolExecutor(threads) as pool:
+        running = [pool.submit(repeat) for _ in range(threads)]
         try:
             yield
         finally:

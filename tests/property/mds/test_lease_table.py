@@ -51,6 +51,12 @@ class Leases(RuleBasedStateMachine):
                 assert not any(ino in change.touched.inodes for change in self.changes), "it is being changed"
                 self.inodes.add((session, ino))
 
+    @rule(session=sessions, some=st.sets(inodes, max_size=3))
+    def load_inodes(self, session, some):
+        for ino in some.difference(self.table.lease_inodes(session, some, compact=True)):
+            assert not any(ino in change.touched.inodes for change in self.changes), "it is being changed"
+            self.inodes.add((session, ino))
+
     @rule(session=sessions, name=names)
     def ask_name(self, session, name):
         if self.table.lease_names(session, *name, self.now_ms):
@@ -170,7 +176,7 @@ class Leases(RuleBasedStateMachine):
         """Whoever believes in something would be told of its change."""
         for ino in INODES:
             holders = {who for who, held in self.inodes if held == ino}
-            assert holders <= self.table._inode_holders.get(ino, set())
+            assert holders <= self.table.holders(ino)
         for who, directory, _ in self.names:
             assert who in self.table._names_holders[directory]
 
