@@ -4,7 +4,7 @@ import errno
 import os
 import stat
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from itertools import count
 from types import TracebackType
 from typing import TYPE_CHECKING, Final
@@ -13,7 +13,7 @@ import msgspec
 import trio
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import MIB
 from shoalfs.client.errors import os_errors
@@ -97,26 +97,17 @@ class AsyncFile:
                 first, asked = asked, _piece_end(asked, end)
                 self._shared.background.start_soon(self._fetch_ahead, file, first, asked)
             if file.is_dirty:
-                pieces = [await self.read_at(start, stop - start)]
+                piece = await self.read_at(start, stop - start)
             else:
                 with os_errors(self.path):
-                    uploaded = await self._uploaded(file, start, stop)
-                    pieces = uploaded or [await file.committed.read(start, stop)]
-            for piece in filter(len, pieces):
+                    piece = await file.committed.read(start, stop)
+            if piece:
                 yield piece
                 start += len(piece)
 
-    async def _uploaded(self, file: FileData, start: int, end: int) -> list[Buffer] | None:
-        """The committed bytes, if this client has written them and still has them. Raises ShoalError."""
-        uploads = self._shared.uploads
-        extent = None if uploads is None else await file.committed.only_extent(start, end)
-        return None if uploads is None or extent is None else uploads.kept(extent)
-
     async def _fetch_ahead(self, file: FileData, start: int, end: int) -> None:
         try:
-            with suppress(ShoalError):  # the read meets it again
-                if not await self._uploaded(file, start, end):
-                    await file.committed.prefetch(start, end)
+            await file.committed.prefetch(start, end)
         except Exception as error:
             errno_of("readahead", f"inode {file.ino}", error)  # logs the fault, which must not end the client
 

@@ -4,7 +4,7 @@ import os
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
 import trio
@@ -51,7 +51,7 @@ class Budget:
 @dataclass(frozen=True, slots=True)
 class Shared:
     """``files`` keeps the bytes of files, ``ranges`` copies them without reading. ``background`` lasts as long as the
-    client, for tasks that raise nothing. ``uploads``: see ``syncs_early`` of :func:`share`."""
+    client, for tasks that raise nothing."""
 
     vfs: Vfs
     metadata: MetadataCache
@@ -63,7 +63,6 @@ class Shared:
     locks: Locks
     small: SmallFiles
     background: trio.Nursery
-    uploads: UploadChunks | None = None
 
 
 @asynccontextmanager
@@ -83,14 +82,12 @@ async def share(
     written is committed. Raises ShoalError."""
     name = f"{socket.gethostname()}:{os.getpid()}"
     handles = OpenHandles()
-    uploads: UploadChunks | None = None
 
     def make_parts(session: MdsClient, chunks: ChunkClient) -> Parts:
-        nonlocal uploads
-        uploads = UploadChunks(chunks, budget.dirty_bytes) if syncs_early else None
         limits = memory.Budget(budget.dirty_bytes, budget.cache_bytes)
         options = PartOptions(limits, notes_reads=True, has_page_cache=False)
         engine = make_engine(session, chunks, limits, has_page_cache=False)
+        uploads = UploadChunks(chunks, None if engine is None else engine.cache) if syncs_early else None
         return Parts(session, uploads or chunks, handles, NoKernel(), options, engine=engine)
 
     with own_file(places) if places else nullcontext() as place:
@@ -104,7 +101,7 @@ async def share(
             if places:
                 nursery.start_soon(end_left, places, parts.core.session)
             try:
-                yield replace(await _shared(cluster, parts, root, budget, nursery), uploads=uploads)
+                yield await _shared(cluster, parts, root, budget, nursery)
             finally:
                 with trio.move_on_after(_COMMIT_AT_END_S, shield=True):
                     await parts.commit_all()

@@ -88,11 +88,6 @@ class CommittedReads:
         found = await self._fetcher.committed(start, end)
         return [] if isinstance(found, bytes) else extents_of(found)
 
-    async def only_extent(self, start: int, end: int) -> Extent | None:
-        """The extent that is exactly these bytes, if one has them all. Raises ShoalError."""
-        extents = await self.extents(start, end)
-        return extents[0] if extents and extents[0].length_bytes == end - start else None
-
     async def cold_window_bytes(self, start: int, end: int) -> int:
         """How far to read ahead of this read, if it is from an object store; else 0. Waits only if the cluster has one,
         and the extents are not known yet."""

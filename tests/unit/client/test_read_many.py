@@ -36,6 +36,12 @@ def asked(monkeypatch):
     return counted
 
 
+def fetched(client):
+    """Bytes of chunks, by the engine and by Python."""
+    client.shared.files.engine.count()
+    return client.shared.files.counters["fetched_bytes"]
+
+
 async def store(cluster, files):
     async with connected(cluster) as writer:
         for path, data in files.items():
@@ -105,7 +111,7 @@ async def test_a_failed_lookup_of_many_is_repeated_singly_or_is_an_os_error(clus
                 await call(["/f"])
 
 
-async def test_a_stream_fetches_each_chunk_of_its_range_once_and_sees_changes(cluster, asked):
+async def test_a_stream_fetches_each_chunk_of_its_range_once_and_sees_changes(cluster):
     await store(cluster, {"/f": CONTENT})
     async with connected(cluster) as client, await client.open("/f", os.O_RDWR) as file:
 
@@ -113,7 +119,7 @@ async def test_a_stream_fetches_each_chunk_of_its_range_once_and_sees_changes(cl
             return b"".join([piece async for piece in file.stream(start, end)])
 
         assert await streamed(5, 9 * MIB) == CONTENT[5 : 9 * MIB]
-        assert asked["chunk.get"] == 3
+        assert fetched(client) == 9 * MIB
         assert await streamed(8 * MIB, 1 << 50) == CONTENT[8 * MIB :]
         await file.write_at(14 * MIB, b"end")
         for _ in range(2):
@@ -168,18 +174,18 @@ async def test_writing_many_tells_of_each_file_that_found_no_room(cluster, monke
         assert [error and error.errno for error in results] == [errno.ENOSPC, None] * 10
 
 
-async def test_the_last_uploads_are_read_from_memory(cluster, asked):
-    async with connected(cluster, syncs_early=True, budget=Budget(dirty_bytes=20 * MIB)) as client:
+async def test_the_last_uploads_are_read_from_memory(cluster):
+    async with connected(cluster, syncs_early=True, budget=Budget(cache_bytes=80 * MIB)) as client:
         for name in ("/old", "/new"):
             await client.write(name, CONTENT)
         assert await client.read("/new", 5 * MIB + 7, 5 * MIB + 100_000) == CONTENT[5 * MIB + 7 : 5 * MIB + 100_000]
         assert await client.read("/new") == CONTENT
-        assert not asked["chunk.get"]
+        assert not fetched(client)
         assert await client.read("/old") == CONTENT
-        assert asked["chunk.get"]
+        assert fetched(client)
 
 
-async def test_a_stream_of_the_last_upload_has_its_bytes_as_they_are_now(cluster, asked):
+async def test_a_stream_of_the_last_upload_has_its_bytes_as_they_are_now(cluster):
     async def streamed(file, start, end):
         return b"".join([bytes(piece) async for piece in file.stream(start, end)])
 
@@ -188,7 +194,7 @@ async def test_a_stream_of_the_last_upload_has_its_bytes_as_they_are_now(cluster
         async with await client.open("/f") as file:
             for start, end in ((0, len(CONTENT) + 1), (7, 5 * MIB + 3), (4 * MIB - 1, 4 * MIB + 1)):
                 assert await streamed(file, start, end) == CONTENT[start:end]
-        assert not asked["chunk.get"]
+        assert not fetched(client)
         async with await other.open("/f", os.O_WRONLY) as file:
             await file.write_at(MIB, b"new")
         async with await client.open("/f") as file:

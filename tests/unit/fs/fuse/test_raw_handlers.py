@@ -36,6 +36,9 @@ class Shim:
     def looked_up(self):
         return 0
 
+    def loaded_counts(self):
+        return 0, 0
+
     def made(self):
         return 0
 

@@ -91,7 +91,7 @@ def test_reads_under_the_thread_sanitizer(tmp_path: Path):
 @pytest.mark.long
 def test_spoiled_requests_under_sanitizers(sanitized: tuple[Path, dict[str, str]]):
     library, environment = sanitized
-    answered = json.loads(drive(shim_fuzz, library, 1, 30_000, **environment))
+    answered = json.loads(drive(shim_fuzz, library, 1, 45_000, **environment))
     names = "LOOKUP GETATTR SETATTR OPEN READ WRITE FLUSH RELEASE GETXATTR LISTXATTR CREATE"
     seldom = [name for name in names.split() if answered.get(str(getattr(kernel, name)), 0) < 20]
     assert not seldom, "the fuzzer does not reach what answers these"

@@ -100,7 +100,7 @@ async def test_names_that_are_gone_are_not_kept_where_all_are_known(cluster):
 
 
 async def test_removed_files_are_not_remembered_for_scans(cluster):
-    async with cluster.client() as one:
+    async with cluster.client(is_active=False) as one:
         await ready(one)
         for number in range(COUNT):
             await one.write_file(b"%d" % number, b"x")
