@@ -163,7 +163,8 @@ class Checkpoints:
 
     async def _rotate(self, numbers: dict[str, int], keep: int | None) -> list[str]:
         """Steps 4 and 5. Returns the names of the checkpoints that it has removed."""
-        await self._remove_hidden()  # first, because a full quota has no room for the symlink
+        with suppress(OSError):  # it is raised below, when `latest` has moved
+            await self._remove_hidden()  # a full quota has no room for the symlink
         names = sorted(numbers, key=numbers.__getitem__)
         if names:
             link = self._path(_OWN_PREFIX + _LATEST)
@@ -183,4 +184,12 @@ class Checkpoints:
     async def _remove_hidden(self) -> None:
         for name in await self._subdirectories():
             if name.startswith(_REMOVED_PREFIX):
-                await self._client.remove_tree(self._path(name))
+                await self._remove(self._path(name))
+
+    async def _remove(self, top: str) -> None:
+        try:
+            await self._client.remove_tree(top)
+        except PermissionError:  # it may have read-only directories
+            for directory in [directory async for directory, _ in self._client.walk(top)]:
+                await self._client.chmod(directory, 0o700)
+            await self._client.remove_tree(top)

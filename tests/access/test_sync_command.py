@@ -55,7 +55,7 @@ def test_tree_goes_to_another_cluster_and_stops_at_its_quotas(mnt, fresh, tmp_pa
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 def test_ordinary_user_syncs_and_publishes_through_the_mount(mnt, monkeypatch):
-    monkeypatch.setenv("HOME", str(mnt))
+    monkeypatch.setenv("HOME", "/nonexistent")
     os.chown(mnt, NOBODY, NOBODY)
     for command in ("sync", "publish"):
         assert main([command, "--help"]) == 0  # the user may be unable to import from this checkout
@@ -65,7 +65,11 @@ def test_ordinary_user_syncs_and_publishes_through_the_mount(mnt, monkeypatch):
         codes = [main(arguments)]
         (mnt / "source/a/b").chmod(0o700)
         shutil.move(mnt / "source/a/b", mnt / "source/a/moved")
-        return [*codes, main(arguments), main(["publish", str(mnt / "copy"), str(mnt / "v1")])]
+        (mnt / "source/a/moved").chmod(0o500)
+        for name in ("v0", "v1"):
+            codes += [main(arguments), main(["publish", str(mnt / "copy"), str(mnt / name), "--keep", "1"])]
+        return codes
 
-    assert run_as(work) == [0, 0, 0]
+    assert run_as(work) == [0] * 5
+    assert sorted(os.listdir(mnt)) == [".publish-lock", "latest", "source", "v1"]
     assert kept(mnt / "v1") == kept(mnt / "source")
