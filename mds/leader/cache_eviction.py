@@ -19,6 +19,7 @@ from shoalfs.mds.model import scratch, usage
 from shoalfs.mds.model.store_format import load_applied
 from shoalfs.mds.ops.namespace.evict_file import evictable
 from shoalfs.mds.query.cache_scan import CacheScan, caches
+from shoalfs.mds.query.stored_replies import StoredMutated
 from shoalfs.mds.store.txn import ReadTxn
 
 log = logging.getLogger("shoal.mds.cache_eviction")
@@ -37,7 +38,9 @@ _HURRIES_ABOVE: Final = 105
 class CacheEviction:
     """``mutate`` recalls leases and applies commands. ``changed`` is set when there may be new caches to tend."""
 
-    def __init__(self, store: Readable, state: LeaderState, mutate: Callable[[m.Mutate], Awaitable[object]]) -> None:
+    def __init__(
+        self, store: Readable, state: LeaderState, mutate: Callable[[m.Mutate], Awaitable[StoredMutated]]
+    ) -> None:
         self._store = store
         self._mutate = mutate
         self._state = state
@@ -89,7 +92,10 @@ class CacheEviction:
             if not commands:
                 await trio.sleep(_SCAN_REST_S if is_scanning or is_evicting else _LOOK_S)
                 continue
-            await self._mutate(m.Mutate(SessionId(0), tuple(commands)))
+            outcomes = (await self._mutate(m.Mutate(SessionId(0), tuple(commands)))).outcomes
+            if refused := [outcome.text for outcome in outcomes if outcome.code]:
+                log.warning("cache directory %d: a file cannot be evicted: %s: run `shoal fsck`", cache, refused[0])
+                await trio.sleep(_RETRY_S)
 
     def _choose(self, txn: ReadTxn, scan: CacheScan, surplus_bytes: int) -> list[m.Command]:
         commands = []

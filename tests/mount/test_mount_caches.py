@@ -7,6 +7,7 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import shoalfs
 from harness.cluster import Cluster, shoal, wait_until
 from shoalfs.base.limits import KIB, MIB
 
@@ -44,6 +45,11 @@ def store(cache: Path, numbers: range) -> None:
         assert used_bytes(cache) <= SIZE * 11 // 10
 
 
+def was_read(cluster: Cluster, path: Path) -> bool:
+    with shoalfs.connect(state=str(cluster.state)) as client:
+        return client.stat(path).atime_ns > client.stat(path).ctime_ns
+
+
 def test_cache_takes_ten_times_its_size_and_keeps_what_was_read(fresh: Cluster):
     fresh.up()
     here, there = fresh.point / "kv", fresh.mount("other", "noatime") / "kv"
@@ -55,16 +61,20 @@ def test_cache_takes_ten_times_its_size_and_keeps_what_was_read(fresh: Cluster):
         store(here, range(FIT - 2))
         hot, data = block(there, 0)
         assert hot.read_bytes() == data
+        wait_until(lambda: was_read(fresh, hot.relative_to(there.parent)), "the leader knows of the read")
         fresh.umount("other")
         fresh.kill("mds")
         fresh.up()
         store(here, range(FIT - 2, FIT + 8))
         assert not block(here, 1)[0].exists()
         fresh.mount("other")
-        with hot.open("rb") as opened, ThreadPoolExecutor() as writers:
-            list(writers.map(store, (here, there), (range(100, 100 + 5 * FIT), range(500, 500 + 5 * FIT))))
-            assert not hot.exists()
+        with hot.open("rb") as opened:
+            numbers = iter(range(1_000, 10_000))
+            wait_until(lambda: try_store(*block(here, next(numbers))) and not hot.exists(), "it is evicted", 120.0)
             assert opened.read() == data
+        wait_until(lambda: used_bytes(here) <= SIZE, "the closed file does not count")
+        with ThreadPoolExecutor() as writers:
+            list(writers.map(store, (here, there), (range(100, 100 + 5 * FIT), range(500, 500 + 5 * FIT))))
         assert used_bytes(here) > SIZE * 3 // 4
         assert json.loads(fresh.run("scratch", "get", hot.parent, "-o", "json"))["evict_above_bytes"] == SIZE
         assert json.loads(fresh.run("trash", "list", "--state", fresh.state, "-o", "json")) == []
