@@ -61,10 +61,12 @@ _UNKNOWN: Final = Verdict("unknown", "Storage was the limit, but its mount gave 
 
 
 def of_mount(mount: Mount, profile: Profile) -> dict[str, Any]:
-    """Without a view of the programs, the time of their requests stands for their waits."""
+    """Without a view of the programs, the time of their requests stands for their waits. Quick requests spend most
+    of theirs in the kernel's queue, which only the load of the mount shows."""
     total_s = _total_s(profile)
     threads = min(profile.reads.threads, total_s / profile.passed_s) if profile.passed_s > 0 else 0
-    found = report(Waits(profile.passed_s, min(total_s, profile.passed_s), threads), {mount: profile})
+    busy_s = max(total_s, profile.user_s + profile.system_s + profile.delayed_s)
+    found = report(Waits(profile.passed_s, min(busy_s, profile.passed_s), threads), {mount: profile})
     why = "Its programs are idle, read from the page cache, or still wait for an earlier request."
     return found if total_s else found | Verdict("idle", "No request reached this mount.", why)._asdict()
 

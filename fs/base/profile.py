@@ -108,6 +108,7 @@ class Profile(msgspec.Struct, frozen=True):
     reads: Reads = Reads()
     sources: Sources = Sources()
     has_node_cache: bool = False
+    delayed_s: float = 0.0  # for which the mount's main thread has waited for a processor
 
 
 class Recording:

@@ -10,7 +10,7 @@ import resource
 import struct
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from time import monotonic
@@ -62,6 +62,13 @@ _OF_NO_INODE: Final = frozenset({"readdir", "releasedir", "fsyncdir", "statfs"})
 _TIMED: Final = [name for name, one in vars(Operations).items() if hasattr(one, "__wrapped__") and name[0] != "_"]
 
 
+def _delayed_s() -> float:
+    """0 in a kernel without these statistics."""
+    with suppress(OSError), open("/proc/thread-self/schedstat", "rb") as file:
+        return int(file.read().split()[1]) / 1e9
+    return 0.0
+
+
 @dataclass(frozen=True)
 class _Totals:
     """The totals of the process since its start; a profile shows differences."""
@@ -71,6 +78,7 @@ class _Totals:
     native: int
     called: dict[str, tuple[int, float]]
     sources: Sources
+    delayed_s: float = field(default_factory=_delayed_s)
 
     @classmethod
     def now(cls, core: Core) -> "_Totals":
@@ -216,6 +224,7 @@ class Profiler:
             native_requests=recording.native_requests,
             reads=recording.reads(),
             sources=now.sources.since(began.sources),
+            delayed_s=now.delayed_s - began.delayed_s,
             has_node_cache=self._core.files.reader.node_cache is not None,
         )
         return msgspec.json.encode(profile)

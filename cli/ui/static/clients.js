@@ -58,7 +58,7 @@ function profile(found) {
   return h(".columns.three.profile",
     h(".verdict", { class: { none: "good", idle: "off" }[found.cause] ?? "warn" },
       h("b", found.finding), h("p", found.advice), found.command && h("code", found.command),
-      h("small", `Its requests took ${percent(found.waited_percent)} of the last ${millis(found.passed_ms)}.`)),
+      h("small", `It was at work for ${percent(found.waited_percent)} of the last ${millis(found.passed_ms)}.`)),
     h("div", h("h3", "Where the bytes came from"),
       h(".bar.parts", sources.map(({ tone, bytes }) => bytes > 0 && h("i", { class: tone, style: { flex: bytes } }))),
       sources.map(({ label, tone, bytes }) => h(".spread", h("span.key", { class: tone }, label), h("span", size(bytes))))),

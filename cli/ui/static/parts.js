@@ -10,7 +10,7 @@ export const healthTone = (word) => ({ healthy: "good", "at risk": "warn" })[wor
 
 /** A message of the program, whose commands stand between backticks. */
 export function sentence(text) {
-  const capital = text.charAt(0).toUpperCase() + text.slice(1);
+  const capital = text.replace(/^mds /, "metadata node ").replace(/^[a-z](?=[a-z]*(:? |$))/, (letter) => letter.toUpperCase());
   return capital.split("`").map((part, at) => (at % 2 ? h("code", part) : part));
 }
 

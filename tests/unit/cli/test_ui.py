@@ -6,9 +6,12 @@ import pytest
 import trio
 
 from shoalfs.base.metrics.registry import Registry
+from shoalfs.cli.profile import verdict
 from shoalfs.cli.ui import budget
 from shoalfs.cli.ui.site import Access, Site
 from shoalfs.cli.ui.trends import History, Point, Tasks
+from shoalfs.fs.base.profile import Profile, Spent
+from shoalfs.host.mountinfo import Mount
 from shoalfs.mds import messages as m
 from shoalfs.s3.http.head import Head
 from shoalfs.transport.rpc import activity
@@ -42,6 +45,19 @@ def test_drain_counts_the_groups_that_have_left():
     tasks = Tasks()
     seen = [tasks.update(status(1, groups, m.TargetState.DRAINING)) for groups in (8, 2, 0)]
     assert [[task.percent for task in found] for found in seen] == [[0], [75], []]
+
+
+@pytest.mark.parametrize(
+    ("kind", "took_s", "cpu_s", "cause"),
+    [("read", 0, 1, "idle"), ("read", 0.1, 0.1, "none"), ("read", 0.1, 2, "one-reader"), ("open", 2, 0, "metadata")],
+)
+def test_mount_is_judged_by_its_requests_or_its_load(kind, took_s, cpu_s, cause):
+    profile = Profile(3.0, cpu_s, 0.0, {kind: Spent(9, took_s)}, 0, 0, {}, [])
+    assert verdict.of_mount(Mount("", "/", "/mnt", "", ""), profile)["cause"] == cause
+
+
+def test_waits_without_a_profile_are_not_called_harmless():
+    assert verdict.report(verdict.Waits(10, 9, 1), {}, is_complete=False)["cause"] == "unknown"
 
 
 def test_large_and_busy_leaders_are_asked_less():
