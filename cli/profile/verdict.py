@@ -184,5 +184,7 @@ def _directory(mount: Mount, profile: Profile) -> str:
     rows = [row for row in file_rows(mount, profile) if row["path"]]
     rows = [row for row in rows if not any(other["path"].startswith(f"{row['path']}/") for other in rows)]
     read = {file.ino for file in profile.files if file.was_read}
-    paths = [os.path.dirname(row["path"]) for row in rows if row["ino"] in read] or [row["path"] for row in rows]
+    paths = [os.path.dirname(row["path"]) for row in rows if row["ino"] in read]
+    above = {os.path.dirname(path) for path in paths} - {mount.point}  # the folders of other classes lie there
+    paths += [row["path"] for row in rows if not paths or os.path.dirname(row["path"]) in above]
     return str(os.path.commonpath(paths)) if paths else mount.point

@@ -45,6 +45,11 @@ class Watch:
     async def run(self) -> None:
         """Poll from the moment that ``is_wanted`` is set, until cancelled."""
         await self.is_wanted.wait()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._operator.leader.learn)
+            await self._poll_forever()
+
+    async def _poll_forever(self) -> None:
         trouble = ""
         while True:
             timed_part = self._timed_part

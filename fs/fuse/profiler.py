@@ -9,7 +9,7 @@ import os
 import resource
 import struct
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -209,7 +209,7 @@ class Profiler:
         now, began, recording = _Totals.now(self._core), running.began, running.recording
         before = {method: began.called.get(method, (0, 0.0)) for method in now.called}
         slowest = recording.slowest(FILES_SHOWN_MAX if with_files else 0)
-        paths = await self._paths({ino for ino in slowest if is_owner or self._has_one_name(InodeId(ino))})
+        paths = await self._paths_for(slowest, is_owner=is_owner)
         profile = Profile(
             passed_s=now.at_s - began.at_s,
             user_s=now.usage.ru_utime - began.usage.ru_utime,
@@ -229,13 +229,22 @@ class Profiler:
         )
         return msgspec.json.encode(profile)
 
-    def _has_one_name(self, ino: InodeId) -> bool:
-        """Another name of a file may be in a directory that the job's user cannot read."""
-        inode = self._cache.inode(ino)
-        return inode is not None and (inode.is_dir or inode.nlink == 1)
+    async def _paths_for(self, inos: Iterable[int], *, is_owner: bool) -> dict[int, bytes]:
+        """Only the owner sees files with several names: the known one may be in a private directory."""
+        places: dict[int, tuple[int, bytes]] = {}  # what to search for, and the name below that
+        for ino in inos:
+            if loader.shim is not None and (loaded := loader.shim.loaded_name(ino)) is not None:
+                place, has_one_name = (self._root.inode(loaded[0]), loaded[1]), loaded[2] == 1
+            else:
+                inode = self._cache.inode(InodeId(ino))
+                place, has_one_name = (InodeId(ino), b""), inode is not None and (inode.is_dir or inode.nlink == 1)
+            if is_owner or has_one_name:
+                places[ino] = place
+        found = await self._paths({above for above, _ in places.values()})
+        return {ino: (found[at] + b"/" + name).strip(b"/") for ino, (at, name) in places.items() if at in found}
 
     async def _paths(self, wanted: set[int]) -> dict[int, bytes]:
-        """Search the cached names. The kernel keeps no name that is not among them."""
+        """Search the cached names."""
         found: dict[int, bytes] = {self._root.ino: b""}
         directories = deque([(self._root.ino, b"")])
         seen = {self._root.ino}  # a directory may be moved meanwhile

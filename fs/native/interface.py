@@ -147,6 +147,9 @@ class Loading(Protocol):
 
     def prefetch_loaded(self, parent: int, name: bytes, /) -> bool: ...
 
+    def loaded_name(self, node: int, /) -> tuple[int, bytes, int] | None:
+        """The directory, the name and the number of names of a file, if it is loaded."""
+
     def loaded_counts(self) -> tuple[int, int]: ...
 
 

@@ -44,9 +44,11 @@ def own() -> Iterator[Cluster]:
 
 @contextmanager
 def slow_mount(cluster: Cluster, options: str = "") -> Iterator[Path]:
-    """It has nothing cached."""
+    """It has no data cached. It knows the large files, so that a late lookup does not outweigh their reads."""
     point = cluster.mount("slow", options)
     try:
+        for path in (*point.glob("large/*"), *point.glob("cold/*")):
+            path.stat()
         with cluster.unhung(), braked(cluster.process_at(point).pid):
             yield point
     finally:
@@ -152,14 +154,18 @@ else:
 
 @as_root
 def test_ordinary_user_is_advised_to_freeze_small_files(own):
+    """Without a listing, most names are known only to the native extension."""
+    shuffled = " ".join(str(number * 77 % 300) for number in range(300))
+
     def run():
         ctypes.CDLL(None).prctl(PR_SET_DUMPABLE, 1, 0, 0, 0)  # as after a login
         mount = mountinfo.mounted_at(str(point), mountinfo.mounts())
-        return trio.run(job.run, ["/bin/sh", "-c", f"/bin/cat {point}/small/* >/dev/null"], [mount])
+        return trio.run(job.run, ["/bin/sh", "-c", f"cd {point}/small; /bin/cat {shuffled} >/dev/null"], [mount])
 
     with slow_mount(own) as point:
         found = run_as(run)
     assert (found["cause"], found["command"]) == ("small-files", f"shoal dataset create NAME:v1 {point}/small")
+    assert sum(bool(row["path"]) for row in found["files"]) >= 8
 
 
 @as_root

@@ -290,7 +290,23 @@ static PyObject *unload_idle(PyObject *self, PyObject *args)
     return PyLong_FromSize_t(table.bytes);
 }
 
+static const char loaded_name_doc[] = "loaded_name(node) -> (parent, name, nlink) | None";
+
+static PyObject *loaded_name(PyObject *self, PyObject *args)
+{
+    unsigned long long node;
+    const struct loaded *file;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "K", &node))
+        return NULL;
+    if (!(file = loaded_find(node)))
+        Py_RETURN_NONE;
+    return Py_BuildValue("Ky#I", (unsigned long long)file->key.parent, file->key.bytes, (Py_ssize_t)file->key.length, file->attr.nlink);
+}
+
 PyMethodDef loaded_methods[] = {
+    {"loaded_name", loaded_name, METH_VARARGS, loaded_name_doc},
     {"load", load, METH_VARARGS, load_doc},
     {"is_loaded", is_loaded, METH_VARARGS, is_loaded_doc},
     {"unload", unload, METH_VARARGS, unload_doc},
