@@ -5,7 +5,7 @@ hashed in a thread, small data in place.
 """
 
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -62,6 +62,7 @@ from shoalfs.chunkserver.client.messages import (
 from shoalfs.chunkserver.client.put_batcher import Put, PutBatcher
 from shoalfs.mds.client.permits import Permits
 from shoalfs.mds.messages import OBJECT_STORE, CopyOrder, CopySource, Receipt, Target
+from shoalfs.transport.carriers.bare_link import Bare
 from shoalfs.transport.rpc.client_pool import Network
 from shoalfs.transport.rpc.server import Reply
 from shoalfs.transport.wire.link import buffers_of, size_of
@@ -98,8 +99,10 @@ class ChunkClient:
     def __init__(self, network: Network, permits: Permits | None = None) -> None:
         self._permits = permits or Permits()
         self._network = network
-        self.dial_for_reads = network.dial_for_reads
         self._batcher = PutBatcher(self._put_many)
+
+    def dial_for_reads(self, address: str) -> AbstractAsyncContextManager[Bare | None]:
+        return self._network.dial_for_reads(address)
 
     async def call(
         self,
