@@ -18,3 +18,8 @@ StateOption = Annotated[
         "--state", envvar="SHOAL_STATE", metavar="DIR", help="State directory of a cluster that `shoal up` created."
     ),
 ]
+EndpointOption = Annotated[str | None, typer.Option(metavar="URL", help="Endpoint of the object store.")]
+RegionOption = Annotated[str | None, typer.Option(help="Region of an S3 bucket.")]
+CredentialsOption = Annotated[
+    str | None, typer.Option(metavar="FILE", help="Credentials of the object store, instead of the environment's.")
+]

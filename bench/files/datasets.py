@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from bench.ladder.place import drop_kernel_caches
 from bench.peers import programs, workloads
 from bench.peers.__main__ import running
 from bench.peers.hosts import open_hosts, wait_for
@@ -79,6 +80,11 @@ def epochs(directory: str, kib: int, count: int) -> None:
         image_bytes, system.version = (system.point / "set/v1").stat().st_size, "/set:v1"
         epoch(system, "frozen, cold", files)
         epoch(system, "frozen, warm", files, cold=False)
+        system.unmount()
+        drop_kernel_caches()
+        system.options, began = ["--preload"], time.monotonic()
+        system.mount()
+        epoch(system, f"after {time.monotonic() - began:.1f} s of mount --preload", files, cold=False)
         for name, size in (("whole", 2 * image_bytes), ("half", image_bytes // 2)):
             system.options = ["-o", f"cache={system.client.home}/{name},cache_size={size // 1024}KiB"]
             epoch(system, f"cache for the {name}: first epoch", files)

@@ -16,7 +16,7 @@ import typer
 
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.cli.commands import mount as mount_command
-from shoalfs.cli.options import ConfigOption, StateOption
+from shoalfs.cli.options import ConfigOption, CredentialsOption, EndpointOption, RegionOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line, print_rows
 from shoalfs.cli.readable import cell, size
 from shoalfs.client.client import AsyncClient
@@ -28,6 +28,7 @@ from shoalfs.client.datasets.manifest import Manifest, differences
 from shoalfs.client.datasets.mirror import mirror
 from shoalfs.client.datasets.writer import Written, open_writer
 from shoalfs.client.mounted.system_calls import closed_after
+from shoalfs.client.transfer.places import Access
 from shoalfs.host import mountinfo, mountpoint, shutdown_order
 from shoalfs.host.usable_mounts import MOUNT_ENV
 from shoalfs.process import umask
@@ -39,6 +40,12 @@ T = TypeVar("T")
 app = typer.Typer(rich_markup_mode=None)
 
 VersionArgument = Annotated[str, typer.Argument(metavar="VERSION", help="NAME:TAG or NAME@DIGEST.")]
+SourcesArgument = Annotated[
+    list[str],
+    typer.Argument(
+        metavar="SOURCE...", help='Directories, tar archives ("-": standard input), or URLs as for `shoal sync`.'
+    ),
+]
 MoveOption = Annotated[bool, typer.Option("--move", help="Take the tag from another version that has it.")]
 
 _TITLES: Final = {
@@ -83,12 +90,7 @@ def _with_image(version: str, config: str | None, state: str | None, work: Calla
 @app.command("create")
 def create(
     version: Annotated[str, typer.Argument(metavar="NAME:TAG", help="The data set, and a tag for the new version.")],
-    places: Annotated[
-        list[str],
-        typer.Argument(
-            metavar="SOURCE...", help='Directories, tar archives ("-": standard input), or s3://, gs:// or az:// URLs.'
-        ),
-    ],
+    places: SourcesArgument,
     base: Annotated[
         str | None,
         typer.Option(
@@ -97,6 +99,9 @@ def create(
     ] = None,
     full: Annotated[bool, typer.Option("--full", help="Read every file, and share nothing with a version.")] = False,
     move: MoveOption = False,
+    endpoint: EndpointOption = None,
+    region: RegionOption = None,
+    credentials_file: CredentialsOption = None,
     config: ConfigOption = None,
     state: StateOption = None,
 ) -> None:
@@ -106,12 +111,13 @@ def create(
         raise UserError(f"dataset create: {version}: no tag: write {reference.name}:v1, for example")
     if full and base:
         raise UserError("dataset create: --full and --from exclude each other: leave one out")
+    access = Access(endpoint=endpoint or "", region=region or "", credentials_file=credentials_file or "")
 
     async def work(client: AsyncClient) -> Written:
         async with open_writer(client, reference, older, full=full) as writer:
             with Meter("freezing", "files") as meter:
                 for place in places:
-                    await sources.add(client, writer, place, meter.advance)
+                    await sources.add(client, writer, place, access, meter.advance)
             if not meter.done:
                 raise UserError(f"dataset create: {places[0]}: no files there: check the source")
             written = await writer.finish()
@@ -295,6 +301,9 @@ def mount(
     options: Annotated[
         str, typer.Option("-o", metavar="OPTIONS", help="Mount options, such as cache=DIR,cache_size=SIZE.")
     ] = "",
+    preload: Annotated[
+        bool, typer.Option("--preload", help="First read it all into the page cache, in order.")
+    ] = False,
     wait_s: mount_command.WaitOption = 30.0,
     mkdir: Annotated[bool, typer.Option("--mkdir", help="Create MNT if it is missing.")] = False,
     config: ConfigOption = None,
@@ -316,7 +325,10 @@ def mount(
     finally:
         mountpoint.unmount(point, lazy=True)
     with closed_after(image):
-        mounting.mount_image(image, found, point, cluster)
+        if preload:
+            with Meter("preloading", BYTES, os.fstat(image).st_blocks * 512) as meter:
+                mounting.preload(image, meter.advance)
+        mounting.mount_image(image, found, point, cluster, direct=not preload)
     shutdown_order.register(point)
     say(f"{point} is {found}")
 

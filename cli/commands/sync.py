@@ -10,7 +10,7 @@ import typer
 
 from shoalfs.base.errors import UserError
 from shoalfs.base.units import duration, size
-from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
+from shoalfs.cli.options import ConfigOption, CredentialsOption, EndpointOption, MdsOption, RegionOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.client.transfer import places
 from shoalfs.client.transfer.entries import Entry
@@ -43,11 +43,9 @@ def sync(
     owners: Annotated[bool, typer.Option("--owners", help="Keep owners, groups and set-id bits; needs root.")] = False,
     rate: Annotated[str, typer.Option(metavar="SIZE", help="Bytes per second, such as 200MiB; 0: no limit.")] = "0",
     jobs: Annotated[int, typer.Option(min=1, max=32, help="Large files, or batches of small ones, at a time.")] = 8,
-    endpoint: Annotated[str | None, typer.Option(metavar="URL", help="Endpoint of the object store.")] = None,
-    region: Annotated[str | None, typer.Option(help="Region of an S3 bucket.")] = None,
-    credentials_file: Annotated[
-        str | None, typer.Option(metavar="FILE", help="Credentials of the object store, instead of the environment's.")
-    ] = None,
+    endpoint: EndpointOption = None,
+    region: RegionOption = None,
+    credentials_file: CredentialsOption = None,
     from_cluster: Annotated[str | None, typer.Option(metavar="CLUSTER", help=_CLUSTER_HELP)] = None,
     output: OutputOption = Format.TABLE,
     mds: MdsOption = None,

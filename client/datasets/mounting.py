@@ -11,6 +11,7 @@ import os
 import stat
 import struct
 import tempfile
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
@@ -21,6 +22,7 @@ from shoalfs.client.connect import own_user
 from shoalfs.client.datasets import catalog
 from shoalfs.client.datasets.catalog import Reference
 from shoalfs.client.datasets.image import Image, load_manifest
+from shoalfs.client.datasets.order import GROUP_BYTES
 from shoalfs.client.mounted.client import MountClient
 from shoalfs.client.mounted.file import MountFile, open_regular
 from shoalfs.client.mounted.system_calls import closed_after, path_of
@@ -63,6 +65,19 @@ def open_checked(source: mountinfo.Mount, reference: Reference, *, for_all: bool
 def is_open_to_all(point: str) -> bool:
     """Whether every user of this machine can reach this mount point."""
     return all(above.stat().st_mode & stat.S_IXOTH for above in Path(point).parents)
+
+
+def preload(image: int, advance: Callable[[int], None]) -> None:
+    """Read the image into the page cache, without its holes. Raises OSError."""
+    found, end = os.fstat(image), 0
+    if found.st_blocks * 512 > os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2:
+        raise OSError(errno.ENOMEM, "preload: the version exceeds half of this machine's memory: use cache=DIR instead")
+    buffer = memoryview(bytearray(GROUP_BYTES))
+    while end < found.st_size:
+        start = os.lseek(image, end, os.SEEK_DATA)
+        end = os.lseek(image, start, os.SEEK_HOLE)
+        for offset in range(start, end, GROUP_BYTES):
+            advance(os.preadv(image, [buffer[: end - offset]], offset))
 
 
 def mount_image(image: int, version: Reference, point: str, source: mountinfo.Mount, *, direct: bool = True) -> None:

@@ -11,7 +11,8 @@ from typing import Final
 import xxhash
 
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.base.limits import MIB
+from shoalfs.base.limits import MIB, PATH_BYTES_MAX
+from shoalfs.client.adapters.clients import client_path
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.datasets.entries import DIRECTORY_ROW
 from shoalfs.client.datasets.image import LARGE_BYTES
@@ -19,23 +20,80 @@ from shoalfs.client.datasets.manifest import DIRECTORY, FILE, PROGRAM, SYMLINK
 from shoalfs.client.datasets.writer import Writer
 from shoalfs.client.mounted.system_calls import in_thread
 from shoalfs.client.status import FileStatus
+from shoalfs.client.transfer.archive import Archives
+from shoalfs.client.transfer.bucket import SCHEMES
+from shoalfs.client.transfer.entries import SMALL_BYTES, Entry, Source
+from shoalfs.client.transfer.local import LocalTree
+from shoalfs.client.transfer.places import Access, is_archive, open_bucket
 from shoalfs.host import mount_attributes, mountinfo
 
 _BATCH_FILES: Final = 1024
 _BATCH_BYTES: Final = 32 * MIB
 
 
-async def add(client: AsyncClient, writer: Writer, place: str, advance: Callable[[int], None]) -> None:
-    """``advance`` is called with the number of entries added."""
-    inside = await in_thread(partial(_path_in_cluster, place, await client.filesystem_id()))
-    if inside is not None:
-        await ClusterTree(client, inside, writer, advance).add_all((await client.stat(writer.dataset.directory)).ino)
+async def add(client: AsyncClient, writer: Writer, place: str, access: Access, advance: Callable[[int], None]) -> None:
+    """Add a directory, an archive or a bucket. ``advance`` is called with the number of entries added."""
+    source: Source
+    if place.startswith(SCHEMES):
+        source = open_bucket(place, access)
+    elif is_archive(place):
+        source = Archives([place])
+    elif inside := await in_thread(partial(_path_in_cluster, place, await client.filesystem_id())):
+        await LiveTree(client, inside, writer, advance).add_all((await client.stat(writer.dataset.directory)).ino)
+        return
     else:
-        raise OSError(errno.EINVAL, "not a directory in a mount of this cluster", place)
+        source = LocalTree(place)
+        _admit(writer, b"", (await in_thread(partial(os.stat, place))).st_mode)
+    async with aclosing(source.scan(lambda directory: True)) as pages:
+        async for page in pages:
+            await _add_page(writer, source, page)
+            advance(len(page))
+
+
+async def _add_page(writer: Writer, source: Source, page: list[Entry]) -> None:
+    changed: list[tuple[Entry, int]] = []
+    for entry in page:
+        stamp = _stamp(entry.path, entry.etag, entry.size_bytes, entry.mtime_ns) if entry.etag else 0
+        if stamp and (row := writer.entries.unchanged(entry.path, stamp)):
+            _admit(writer, entry.path, entry.mode)
+            writer.put(entry.path, row)
+        else:
+            changed.append((entry, stamp))
+    files = [entry for entry, _ in changed if entry.is_file and not entry.link and not entry.problem]
+    await source.load([entry for entry in files if entry.size_bytes <= SMALL_BYTES])
+    await source.describe([entry for entry in files if entry.size_bytes > SMALL_BYTES])
+    for entry, stamp in changed:
+        try:
+            await _add_entry(writer, source, entry, stamp)
+        except OSError as error:
+            error.filename = error.filename or os.fsdecode(entry.path)
+            raise
+
+
+async def _add_entry(writer: Writer, source: Source, entry: Entry, stamp: int) -> None:
+    if entry.problem:
+        raise OSError(errno.EINVAL, entry.problem)
+    mode = _admit(writer, entry.path, entry.mode)
+    if mode == DIRECTORY:
+        writer.put(entry.path, DIRECTORY_ROW)
+    elif mode == SYMLINK:
+        if not 0 < len(entry.link) <= PATH_BYTES_MAX:
+            raise OSError(errno.EINVAL, "refused: the target of the symlink is empty or too long")
+        await writer.add(entry.path, mode, entry.link, stamp)
+    elif entry.is_hardlink:
+        if (row := writer.entries.get(entry.link)) is None or row.mode == DIRECTORY:
+            raise OSError(errno.ENOENT, "refused: a hard link to no earlier file")
+        writer.put(entry.path, row._replace(stamp=0))
+    elif entry.data is not None:
+        await writer.add(entry.path, mode, entry.data, stamp)
+    else:
+        await writer.add_stream(entry.path, mode, source.read(entry), stamp)
 
 
 def _path_in_cluster(place: str, filesystem_id: str) -> str | None:
     """The client's path for a directory in a mount of its cluster."""
+    if place.startswith("shoal://"):
+        return client_path(place)
     path = os.path.realpath(place)
     mount = mountinfo.mount_of(path, mountinfo.mounts())
     if mount is None or not mount.is_shoal or not os.path.isdir(path):
@@ -65,7 +123,7 @@ def _state(status: FileStatus) -> tuple[int, ...]:
     return status.ino, status.data_version, status.size_bytes, status.mtime_ns
 
 
-class ClusterTree:
+class LiveTree:
     """A directory of the cluster that has the data set. Large files share their chunks with the image."""
 
     def __init__(self, client: AsyncClient, top: str, writer: Writer, advance: Callable[[int], None]) -> None:

@@ -83,6 +83,7 @@ class BucketTree(Target):
     def _entry(self, listed: Mapping[str, Any]) -> Entry:
         path, seconds = listed["path"].removeprefix(self._prefix).encode(), int(listed["last_modified"].timestamp())
         entry = Entry(path, stat.S_IFREG | 0o644, listed["size"], seconds * 10**9, is_described=False)
+        entry.etag = listed["e_tag"]
         try:
             entry.path = checked_path(path)
         except OSError as error:

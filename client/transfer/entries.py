@@ -37,7 +37,7 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     link: bytes = b""  # of a symlink its target; of a regular file the path of an earlier name of the same file
     xattrs: dict[bytes, bytes] = {}
     identity: bytes = b""  # the same for all names of a file that has several
-    etag: str | None = None  # of an object
+    etag: str | None = None  # of an object or a local file: another one after each change of its bytes
     is_described: bool = True  # False: from a bucket's listing; type, mode and time are guesses until it is read
     problem: str = ""  # why it cannot be copied
     data: bytes | None = None  # all bytes of a small file, once they are read

@@ -211,6 +211,8 @@ def _describe(entry: Entry, path: bytes, found: os.stat_result) -> None:
         return
     if entry.is_file:
         entry.size_bytes = found.st_size
+        is_settled = abs(time.time_ns() - found.st_ctime_ns) > 10**9  # else a change may leave the ctime as it is
+        entry.etag = f"{found.st_ino}:{found.st_ctime_ns}" if is_settled else None
         entry.identity = b"%d:%d" % (found.st_dev, found.st_ino) if found.st_nlink > 1 else b""
     try:
         names = map(os.fsencode, os.listxattr(path, follow_symlinks=False))

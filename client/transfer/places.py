@@ -48,11 +48,11 @@ async def opened(
     sources: Sequence[str], source_access: Access, target: str, target_access: Access, options: Options
 ) -> AsyncIterator[tuple[Source, Target]]:
     """Creates the target's directory. Raises UserError and OSError."""
-    if target == "-" or _is_archive(target):
+    if target == "-" or is_archive(target):
         raise UserError(f"sync: {target}: the target must be a directory or a bucket")
     async with AsyncExitStack() as stack:
         source: Source
-        if all(map(_is_archive, sources)):
+        if all(map(is_archive, sources)):
             source, names = (
                 Archives(sources),
                 {_local_name(path) for path in sources if path != "-" and options.deletes},
@@ -62,7 +62,7 @@ async def opened(
             if path:
                 await client.stat(f"{path}/") if client else os.stat(path)
         else:
-            other = next(text for text in sources if not _is_archive(text))
+            other = next(text for text in sources if not is_archive(text))
             raise UserError(f"sync: {other}: not a file: name one directory or bucket, or only tar archives")
         place = await _open(stack, target, target_access)
         if any(one.startswith(other) or other.startswith(one) for one in names for other in place.names):
@@ -72,7 +72,7 @@ async def opened(
         yield source, place.tree
 
 
-def _is_archive(text: str) -> bool:
+def is_archive(text: str) -> bool:
     return text == "-" or (os.path.exists(text) and not os.path.isdir(text))
 
 
@@ -80,13 +80,16 @@ def _local_name(path: str) -> str:
     return os.path.join(os.path.realpath(path), "")
 
 
+def open_bucket(text: str, access: Access) -> BucketTree:
+    endpoint = access.endpoint
+    if text.startswith("s3:"):
+        endpoint = endpoint or os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL", "")
+    return BucketTree(text, endpoint=endpoint, region=access.region, credentials_file=access.credentials_file)
+
+
 async def _open(stack: AsyncExitStack, text: str, access: Access) -> _Place:
     if text.startswith(SCHEMES):
-        endpoint = access.endpoint
-        if text.startswith("s3:"):
-            endpoint = endpoint or os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL", "")
-        bucket = BucketTree(text, endpoint=endpoint, region=access.region, credentials_file=access.credentials_file)
-        return _Place(bucket, {f"{text.rstrip('/')}/"})
+        return _Place(open_bucket(text, access), {f"{text.rstrip('/')}/"})
     names = set[str]()
     if text.startswith("shoal://"):
         path = "/" + client_path(text).strip("/")

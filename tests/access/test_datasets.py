@@ -7,6 +7,8 @@ import pickle  # noqa: TID251 - workers get a data set in this way
 import random
 import signal
 import subprocess
+import tarfile
+import time
 
 import pytest
 
@@ -99,7 +101,8 @@ def test_private_files_are_not_mounted_for_all(cluster, mnt, tree, dataset, poin
     assert "not all users may read it" in dataset("mount", version, point).stderr
     assert not os.path.ismount(point)
     point.chmod(0o700)
-    assert dataset("mount", version, point / "mine", "--mkdir").returncode == 0
+    assert dataset("mount", version, point / "mine", "--mkdir", "--preload").returncode == 0
+    assert (point / "mine/model").read_bytes() == tree[b"model"][1]
     cluster.run("umount", point / "mine")
 
 
@@ -154,3 +157,35 @@ def test_site_serves_a_mirrored_version_without_its_home(cluster, mnt, fresh):
     fresh.down()
     cluster.run("dataset", "export", version, fresh.root / "out", "--state", cluster.state)
     assert tree_of(fresh.root / "out") == tree
+
+
+def test_digest_is_the_same_from_any_source(cluster, mnt, tree, dataset, tmp_path):
+    (local := tmp_path / "local").mkdir()
+    fill(local)
+    subprocess.run(
+        "tar czf ../a.tgz class* twin; tar cf ../b.tar ./model link empty", shell=True, cwd=local, check=True
+    )
+    time.sleep(1)  # newer files are read in any case
+    name, archives = f"/{mnt.name}/set", [tmp_path / "a.tgz", tmp_path / "b.tar"]
+    sources = [[local], [local], [mnt], [f"shoal://{mnt.name}"], archives]
+    (printed,) = {dataset("create", f"{name}:v1", *places).stdout for places in sources}
+    assert printed.startswith(f"{name}@")
+    before = (local / "model").stat()
+    (local / "model").write_bytes(bytes(before.st_size))
+    os.utime(local / "model", ns=(0, before.st_mtime_ns))
+    assert dataset("create", f"{name}:v2", local).returncode == 0
+    assert dataset("diff", f"{name}:v1", f"{name}:v2").stdout == "changed  model\n"
+
+
+def test_bad_archives_make_no_version(mnt, dataset, tmp_path):
+    cases = {"../out": tarfile.REGTYPE, "pipe": tarfile.FIFOTYPE, "twin": tarfile.LNKTYPE, "link/in": tarfile.REGTYPE}
+    for name, kind in cases.items():
+        with tarfile.open(tmp_path / "bad.tar", "w") as archive:
+            for path, its_kind in {"link": tarfile.SYMTYPE, name: kind}.items():
+                member = tarfile.TarInfo(path)
+                member.type, member.linkname = its_kind, "elsewhere"
+                archive.addfile(member)
+        done = dataset("create", f"/{mnt.name}/set:v1", tmp_path / "bad.tar")
+        assert (done.returncode, done.stderr.count("\n")) == (1, 1)
+        assert done.stderr.endswith(f": {name.removesuffix('/in')}\n")
+    assert os.listdir(mnt / "set") == []

@@ -14,6 +14,7 @@ USER = 41_000
 
 RUN = "import runpy, sys\nfor page in sys.argv[1:]: runpy.run_path(page, run_name='__main__')"
 AFTERWARDS = {
+    "datasets.md": "assert (samples.tolist(), *labels) == ([4], 'cat') and version.digest in state['files']",
     "python.md": "assert type(client._running().client).__name__ == os.environ['EXPECTED_CLIENT']",
     "checkpoints.md": "assert sorted(os.listdir(run))[1:] == ['latest', 'step-300', 'step-400', 'step-500']",
     "mount.md": """
@@ -39,7 +40,7 @@ def run_examples(pages, root, expected_client, *prefix):
     """One process runs all pages, each with names of its own: importing their libraries takes longest."""
     for page in pages:
         blocks = re.findall(r"^```python\n(.*?)^```", (DOCS / page).read_text(), re.MULTILINE | re.DOTALL)
-        assert len(blocks) >= 2
+        assert len(blocks) >= (1 if page == "datasets.md" else 2)
         if importlib.util.find_spec("tensorflow") is None:  # test_tf_data.py reports that
             blocks = [block for block in blocks if "tensorflow" not in block]
         program = "\n".join([*blocks, "import os", AFTERWARDS[page]])
@@ -67,4 +68,12 @@ def test_all_examples_run_as_an_ordinary_user(there):
     if not all(above.stat().st_mode & 0o001 for path in needed for above in path.parents):
         # The interpreter is in root's home. This lets the user read it, but neither write nor connect as root.
         become += ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]
-    run_examples(["python.md", "mount.md", "checkpoints.md", "pytorch.md"], there, "MountClient", *become)
+    (there / "images/train/cat").mkdir(parents=True)
+    (there / "images/train/cat/1.jpg").write_bytes(b"meow")
+    create = [*become, sys.executable, "-m", "shoalfs", "dataset", "create", "images:v1", "./images"]
+    subprocess.run(
+        create, cwd=there, env={"PATH": os.defpath, "SHOAL_MOUNT": str(there), "HOME": str(there)}, check=True
+    )
+    run_examples(
+        ["python.md", "mount.md", "checkpoints.md", "pytorch.md", "datasets.md"], there, "MountClient", *become
+    )

@@ -74,3 +74,15 @@ def test_objects_of_other_programs_are_copied_once_and_keys_that_lead_outside_ar
         done = shoal("sync", f"s3://{BUCKET}/{prefix}", there / "d", *options, "--delete")
         assert (done.returncode, error in done.stderr) == (1, True), done.stderr
     assert set(kept(there)) == {b"./d", b"./d/empty", b"./d/a%2Fb"}
+
+
+def test_data_set_from_a_bucket_follows_its_objects(store, cluster, there):
+    client, options = store
+    for tag, label in (("v1", b"cat"), ("v2", b"dog")):
+        client.put_object(Bucket=BUCKET, Key="frozen/a/label", Body=label)
+        if tag == "v1":
+            client.put_object(Bucket=BUCKET, Key="frozen/large", Body=b"large" * 300_000)
+        version = f"/{there.name}/set:{tag}"
+        cluster.run("dataset", "create", version, f"s3://{BUCKET}/frozen", *options, "--state", cluster.state)
+        cluster.run("dataset", "export", version, there / tag, "--state", cluster.state)
+        assert [(there / tag / name).read_bytes() for name in ("a/label", "large")] == [label, b"large" * 300_000]

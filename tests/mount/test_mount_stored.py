@@ -70,7 +70,7 @@ def test_stored_inline_extents_are_still_inline(fresh: Cluster):
     fresh.down()
 
 
-def test_stored_cache_still_evicts(fresh: Cluster):
+def test_stored_cache_still_evicts_and_data_set_is_intact(fresh: Cluster):
     stored.unpack("store-4-log-10", fresh.root)
     fresh.up()
     with fresh.unhung():
@@ -78,6 +78,7 @@ def test_stored_cache_still_evicts(fresh: Cluster):
         (fresh.point / "cache/new").write_bytes(bytes(150_000))
         wait_until(lambda: len(os.listdir(fresh.point / "cache")) < files, "files are evicted")
         assert "scratch directory /scratch" in fresh.run("scratch", "get", fresh.point / "scratch")
+        fresh.run("dataset", "verify", "set:v1", "--state", fresh.state)
     fresh.down()
 
 

@@ -12,7 +12,7 @@ from shoalfs.client.datasets import catalog, mirror
 from shoalfs.client.datasets.catalog import Reference
 from shoalfs.client.datasets.image import open_image
 from shoalfs.client.datasets.manifest import BLOCK, FILE
-from shoalfs.client.datasets.sources import ClusterTree
+from shoalfs.client.datasets.sources import LiveTree
 from shoalfs.client.datasets.writer import open_writer
 from shoalfs.mds.model import store_format
 
@@ -44,7 +44,7 @@ async def create(client, files, tag="v1"):
 
 async def freeze(client):
     async with open_writer(client, SET) as writer:
-        await ClusterTree(client, "/tree", writer, lambda count: None).add_all(0)
+        await LiveTree(client, "/tree", writer, lambda count: None).add_all(0)
         return await writer.finish()
 
 
