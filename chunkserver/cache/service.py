@@ -55,7 +55,7 @@ log: Final = logging.getLogger("shoal.cache.service")
 
 _FILLS_MAX: Final = 16  # at a time from peers, and as many from chunkservers
 _OTHERS_SHARE: Final = 0.5  # a cache that is fuller keeps only the chunks that it is responsible for
-_PEER_MS: Final = 6_000
+_PEER_MS: Final = 10_000
 _PEERS_TRIED: Final = 2  # for one chunk
 _ABSENT_S: Final = 2.0  # a peer that refused is left out this long: it may be starting
 _SILENT_S: Final = 60.0  # likewise, one that took a second or more to fail

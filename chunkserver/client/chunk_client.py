@@ -59,6 +59,7 @@ from shoalfs.chunkserver.client.messages import (
     VerifyChunks,
     Wanted,
 )
+from shoalfs.chunkserver.client.node_cache import NodeCache
 from shoalfs.chunkserver.client.put_batcher import Put, PutBatcher
 from shoalfs.mds.client.permits import Permits
 from shoalfs.mds.messages import OBJECT_STORE, CopyOrder, CopySource, Receipt, Target
@@ -96,7 +97,8 @@ class ChunkClient:
     """Every method may raise PeerUnreachable, DeadlineExceeded and TargetDown, besides the errors that it names; and
     NotAllowed if this client is restricted, and ``permits`` has no valid one for the chunk."""
 
-    def __init__(self, network: Network, permits: Permits | None = None) -> None:
+    def __init__(self, network: Network, permits: Permits | None = None, node_cache: NodeCache | None = None) -> None:
+        self.node_cache = node_cache  # readers ask it before a target
         self._permits = permits or Permits()
         self._network = network
         self._batcher = PutBatcher(self._put_many)

@@ -11,7 +11,7 @@ import os
 import stat
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -114,6 +114,7 @@ class NodeCache:
     def __init__(self, paths: CachePaths, network: Network, permits: Permits) -> None:
         self.chunks, self.address = paths.chunks, paths.address
         self.missed_bytes: Counter[TargetId] = Counter()  # returned, but fetched by the server first
+        self.on_pause: Callable[[int], None] = lambda pause_ms: None  # the server takes no misses for so long
         self._paths = paths
         self._network = network
         self._permits = permits
@@ -178,7 +179,9 @@ class NodeCache:
     def _failed(self, error: Exception) -> None:
         if isinstance(error, ChunkMissing):  # the target's fault, which the caller will meet itself
             return
-        self._asks_at = trio.current_time() + (_HUNG_PAUSE_S if isinstance(error, DeadlineExceeded) else _PAUSE_S)
+        pause_s = _HUNG_PAUSE_S if isinstance(error, DeadlineExceeded) else _PAUSE_S
+        self._asks_at = trio.current_time() + pause_s
+        self.on_pause(round(1000 * pause_s))
         if not isinstance(error, TargetFull) and str(error) != self._last_failure:
             self._last_failure = str(error)
             log.warning("cache %s: %s: reading from the chunkservers meanwhile", self._paths.top, error)

@@ -121,5 +121,5 @@ def _ask(directory: str, method: Method[Nothing, CacheStatus], timeout_ms: int) 
         return call(
             Reach((address,)), lambda to: to.network.call(address, method, Nothing(), timeout_ms=timeout_ms)
         ).body
-    except PeerUnreachable:
+    except* PeerUnreachable:
         raise UserError(f"cache: {directory}: no server runs there: mount with -o cache={directory}") from None

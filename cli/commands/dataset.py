@@ -261,6 +261,8 @@ def export_version(
     """Copy the files of a version out, and verify them. TARGET appears when it is complete."""
     if target != "-" and os.path.lexists(target):
         raise UserError(f"dataset export: {target}: exists: name a new directory or archive")
+    if not os.path.isdir(os.path.dirname(os.path.abspath(target))):
+        raise UserError(f"dataset export: {target}: the directory above it is missing: create that first")
 
     async def work(staged: str, image: Image) -> None:
         if not (await image.file.status()).mode & stat.S_IROTH:

@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 from typing import Final, Never, TypeAlias, cast
 
@@ -60,7 +61,6 @@ class ReadEngine:
         self, module: Module, session: MdsClient, chunks: ChunkClient, budget: Budget, *, has_page_cache: bool
     ) -> None:
         self.counters: Counter[str] = Counter()
-        self.fetches = True  # False: it only caches
         self._session = session
         self._chunks = chunks
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -74,6 +74,9 @@ class ReadEngine:
         self._locating: set[int] = set()  # targets
         self._waiters: dict[int, _Waiter] = {}
         self._tickets = count()
+        if (node_cache := chunks.node_cache) is not None:
+            node_cache.on_pause = partial(self.native.set_node_cache, os.fsencode(node_cache.chunks))
+            node_cache.on_pause(0)
 
     # --- reading -----------------------------------------------------------------------------------------------------
 
@@ -123,7 +126,7 @@ class ReadEngine:
             self._placement, self._salt = Placement(cluster_map), salt
             targets, groups = array("I"), array("I")
             for target in sorted(cluster_map.targets, key=lambda target: target.id):
-                if self.fetches and target.media != OBJECT_STORE and not self._placement.is_doubtful(target, ()):
+                if target.media != OBJECT_STORE and not self._placement.is_doubtful(target, ()):
                     targets.extend((target.id, self._servers.setdefault(target.address, len(self._servers))))
             for group in cluster_map.groups:
                 groups.extend((group.id, len(group.targets), *group.targets))

@@ -53,6 +53,7 @@ struct run {
     uint32_t target;
     unsigned attempts;
     bool is_urgent;
+    bool is_past_node_cache; /* until then it waits in the queue of the disks for that cache, not for a segment */
     enum { MAY_LOCATE, WAS_REPORTED, NOT_LOCAL } local; /* Python is asked once where it lies */
 
     enum shelf shelf;
@@ -127,7 +128,7 @@ struct worker {
 };
 
 /* COUNTERS of fs/engine/interface.py names them. */
-enum counter { GETS, JOINED_CHUNKS, LOCAL_READS, LOCAL_MISSES, FETCHED_BYTES, COUNTERS };
+enum counter { GETS, JOINED_CHUNKS, LOCAL_READS, LOCAL_MISSES, FETCHED_BYTES, NODE_CACHE_BYTES, COUNTERS };
 
 struct engine {
     struct engine_api api; /* first, so that a pointer to it is one to the engine */
@@ -162,6 +163,10 @@ struct engine {
     TAILQ_HEAD(, server) wanted; /* every server with queued runs, and some without */
     LIST_HEAD(, link) links;
 
+    struct {
+        char directory[128]; /* empty: there is none */
+        int64_t no_fills_until_ms, avoid_until_ms;
+    } node_cache;
     struct queue unlocated, disks;
     struct location *locations;
     struct segment segments[SEGMENTS_MAX];
@@ -240,9 +245,10 @@ void server_avoid(struct engine *engine, struct server *server, int64_t ms);
 void link_make_idle(struct link *link);
 void link_end(struct engine *engine, struct link *link, int failure);
 
-/* --- remote.c, local.c: each fetches the next runs of a queue, without the lock meanwhile --- */
+/* --- remote.c, local.c, node_cache.c: each fetches the next runs of a queue, without the lock meanwhile --- */
 
 void remote_fetch(struct engine *engine, struct server *server);
+void node_cache_fetch(struct engine *engine, struct worker *worker);
 void local_fetch(struct engine *engine, struct worker *worker);
 bool local_has(struct engine *engine, const struct run *run);
 void local_set_location(struct engine *engine, const struct location *location);

@@ -8,7 +8,14 @@ RANGE: Final = struct.Struct("=QIIIBB16s34s")
 EXTENT: Final = struct.Struct(f"=QQ{RANGE.format[1:]}")
 """struct extent of fs/native/read/contents.h: where it begins and ends in the file, and a range."""
 
-COUNTERS: Final = ("native_gets", "chunks_fetched_together", "local_reads", "local_reads_missed", "fetched_bytes")
+COUNTERS: Final = (
+    "native_gets",
+    "chunks_fetched_together",
+    "local_reads",
+    "local_reads_missed",
+    "fetched_bytes",
+    "node_cache_bytes",
+)
 
 Result: TypeAlias = list[list[memoryview]]
 """The verified bytes of each range. If they are fewer than the range has, the engine has failed to read it."""
@@ -63,6 +70,9 @@ class Engine(Protocol):
     def add_segment(self, key: int, fd: int, /) -> None: ...
 
     def recall_segments(self) -> None: ...
+
+    def set_node_cache(self, directory: bytes, pause_ms: int, /) -> None:
+        """Look for chunks there first. For ``pause_ms`` misses go to the servers; afterwards they fail."""
 
     def give_up(self, waited_ms: int, /) -> int:
         """Request from the servers what has waited so long for a local disk. Returns the number of such reads."""

@@ -173,7 +173,9 @@ unsigned local_give_up(struct engine *engine, int64_t waited_ms)
 
         if (!run || now_ms - worker->since_ms < waited_ms)
             continue;
-        if ((target = routes_target(engine, run->target)))
+        if (!run->is_past_node_cache)
+            engine->node_cache.avoid_until_ms = now_ms + HANGING_AVOID_MS;
+        else if ((target = routes_target(engine, run->target)))
             target->remote_until_ms = now_ms + HANGING_AVOID_MS;
         worker->on_disk = NULL;
         engine->working--;

@@ -222,6 +222,20 @@ static PyObject *method_recall_segments(PyObject *self, PyObject *Py_UNUSED(args
     return unlocked(engine);
 }
 
+static PyObject *method_set_node_cache(PyObject *self, PyObject *args)
+{
+    const char *directory;
+    struct engine *engine;
+    unsigned pause_ms;
+
+    if (!PyArg_ParseTuple(args, "yI", &directory, &pause_ms))
+        return NULL;
+    engine = locked(self);
+    strcpy(engine->node_cache.directory, strlen(directory) < sizeof engine->node_cache.directory ? directory : "");
+    engine->node_cache.no_fills_until_ms = stream_now_ms() + pause_ms;
+    return unlocked(engine);
+}
+
 static PyObject *method_give_up(PyObject *self, PyObject *args)
 {
     unsigned waited_ms, count;
@@ -306,6 +320,7 @@ static PyTypeObject engine_type = {
         METHOD(no_link, METH_VARARGS), METHOD(close_links, METH_VARARGS),
         METHOD(unlocated, METH_VARARGS), METHOD(set_location, METH_VARARGS), METHOD(located, METH_VARARGS),
         METHOD(add_segment, METH_VARARGS), METHOD(recall_segments, METH_NOARGS), METHOD(give_up, METH_VARARGS),
+        METHOD(set_node_cache, METH_VARARGS),
         METHOD(limit_threads, METH_VARARGS), METHOD(take_counts, METH_NOARGS), METHOD(capsule, METH_NOARGS),
         METHOD(close, METH_NOARGS), {NULL, NULL, 0, NULL},
     },

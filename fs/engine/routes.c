@@ -153,7 +153,9 @@ void route(struct engine *engine, struct run *run)
     }
     run->target = target->id;
     is_local = run->local != NOT_LOCAL && engine->hanging < WORKERS_MAX / 4 && may_be_local(target, &run->at, now_ms);
-    if (is_local && local_has(engine, run)) {
+    if (!*engine->node_cache.directory || now_ms < engine->node_cache.avoid_until_ms || engine->hanging >= WORKERS_MAX / 4)
+        run->is_past_node_cache = true;
+    if (!run->is_past_node_cache || (is_local && local_has(engine, run))) {
         queue_add(&engine->disks, run);
     } else if (is_local && run->local == MAY_LOCATE) {
         queue_add(&engine->unlocated, run);

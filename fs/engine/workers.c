@@ -48,7 +48,7 @@ static bool work_once(struct engine *engine, struct worker *me)
     server = server_with_work(engine);
     local = queue_first(&engine->disks);
     if (local && (!server || (engine->disks_turn = !engine->disks_turn)))
-        local_fetch(engine, me);
+        (local->is_past_node_cache ? local_fetch : node_cache_fetch)(engine, me);
     else if (server)
         remote_fetch(engine, server);
     return local || server;

@@ -96,10 +96,8 @@ async def connect(
         open_network(cluster.carriers, hello, calls.service) as network,
         open_session(network, cluster.nodes, label, owner=calls.owner, start=start) as session,
     ):
-        chunks = ChunkClient(network, session.permits)
+        cache = NodeCache(CachePaths(cluster.cache), network, session.permits) if cluster.cache else None
+        chunks = ChunkClient(network, session.permits, cache)
         calls.parts = parts = make_parts(session, chunks)
-        if cluster.cache:
-            parts.core.files.reader.node_cache = NodeCache(CachePaths(cluster.cache), network, session.permits)
-            if parts.core.files.engine is not None:
-                parts.core.files.engine.fetches = False
+        parts.core.files.reader.node_cache = cache
         yield Connection(parts, calls)

@@ -12,11 +12,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import trio
 
-from harness.cluster import require_fuse, shoal, wait_until
+from harness.cluster import COMMAND_S, require_fuse, shoal, wait_until
 from harness.daemons.certified import Certified, own_host
 from shoalfs.base.errors import ChunkMissing, ShoalError
 from shoalfs.base.limits import MIB
 from shoalfs.chunkserver.cache.group import Group
+from shoalfs.chunkserver.client import node_cache
 from shoalfs.chunkserver.client.cache_messages import RELAY
 from shoalfs.chunkserver.client.cache_process import is_locked
 from shoalfs.chunkserver.client.messages import GET, GetChunk
@@ -44,53 +45,73 @@ def status(cache):
     return json.loads(done.stdout)[0] if done.returncode == 0 else None
 
 
+def mount(site, cache, options="cache_size=1GiB", machine="admin"):
+    point = site.mount(machine, f"cache={cache},{options}")
+    wait_until(lambda: status(cache) is not None, "the cache server runs", COMMAND_S)
+    return point
+
+
 def chunks(cache):
     return sorted(cache.glob("shoal-cache/chunks/*/*"))
 
 
-def kill_server(cache):
+def server_of(cache):
     with socket.socket(socket.AF_UNIX) as link:
         link.connect(f"{cache}/shoal-cache/socket")
-        os.kill(struct.unpack("iII", link.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0], signal.SIGKILL)
+        return struct.unpack("iII", link.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
 
 
 def test_cache_outlasts_its_mount_and_heals_any_damage(site, monkeypatch):
     cache = site.root / "nvme"
-    options = f"cache={cache},cache_size=1GiB"
-    point = site.mount("admin", options)
+    point = mount(site, cache)
     assert shoal("warmup", "--cache", point / "data").returncode == 0
     assert len(chunks(cache)) == 80 + len(SMALL)
     site.umount(point)
     wait_until(lambda: not is_locked(f"{cache}/shoal-cache/server.lock"), "the server ends with its last mount")
+    assert "no server runs there" in shoal("cache", "status", cache).stderr
+    monkeypatch.setenv("SHOAL_CACHE", str(cache))
+    for file in chunks(cache):
+        os.utime(file, (0, 0))
+    with monkeypatch.context() as patch, site.connect("admin") as client:
+        patch.setattr(node_cache, "read_file", lambda *_: None)  # so only the read engine marks files as used
+        assert client.read_many(["/data/model", *SMALL]) == [MODEL, *SMALL.values()]
+    assert all(file.stat().st_mtime for file in chunks(cache))
     flipped, cut, lost = [file for file in chunks(cache) if file.stat().st_size > 200_000][:3]
     flipped.write_bytes(b"damage" + flipped.read_bytes()[6:])
     os.truncate(cut, 1000)
     lost.unlink()
-    point = site.mount("admin", options)
+    point = mount(site, cache)
     assert (point / "data/model").read_bytes() == MODEL
     assert status(cache)["from_chunkservers_bytes"] == 3 * 262_144
 
-    monkeypatch.setenv("SHOAL_CACHE", str(cache))
     assert shoal("cache", "clear", cache).returncode == 0
     with site.connect("admin") as client:
         assert client.read_many(list(SMALL)) == list(SMALL.values())
     assert len(chunks(cache)) == len(SMALL)
-    kill_server(cache)
+    os.kill(server_of(cache), signal.SIGKILL)
     cache.rename(site.root / "lost")
     shutil.rmtree(site.root / "lost", ignore_errors=True)
     assert {path: (point / path[1:]).read_bytes() for path in SMALL} == SMALL
-    wait_until(lambda: status(cache) is not None, "the mount starts another server")
+    wait_until(lambda: status(cache) is not None, "the mount starts another server", COMMAND_S)
     site.umount(point)
 
 
-def test_full_cache_keeps_what_it_has(site):
+def test_full_cache_keeps_what_it_has_and_may_hang(site, monkeypatch):
     cache = site.root / "small"
-    point = site.mount("admin", f"cache={cache},cache_size=10MiB")
+    point = mount(site, cache, "cache_size=10MiB")
     assert (point / "data/model").read_bytes() == MODEL
     kept = chunks(cache)
     assert 9 * MIB < sum(file.stat().st_size for file in kept) <= 10 * MIB
     assert {path: (point / path[1:]).read_bytes() for path in SMALL} == SMALL
     assert set(kept) <= set(chunks(cache))
+    monkeypatch.setenv("SHOAL_CACHE", str(cache))
+    monkeypatch.setattr(node_cache, "_ANSWER_MS", 300)
+    os.kill(server := server_of(cache), signal.SIGSTOP)
+    try:
+        with site.connect("admin") as client:
+            assert client.read("/data/model") == MODEL
+    finally:
+        os.kill(server, signal.SIGCONT)
     site.umount(point)
 
 
@@ -102,10 +123,8 @@ def test_group_fetches_once_also_for_restricted_machines(site):
     for name in names[1:]:
         site.allow(name, "/data")
     caches = [site.root / f"cache-{name}" for name in names]
-    points = [
-        site.mount(name, f"subdir=/data,cache={site.root}/cache-{name},cache_size=1GiB,cache_group={group}")
-        for name in names
-    ]
+    options = f"cache_size=1GiB,subdir=/data,cache_group={group}"
+    points = [mount(site, cache, options, name) for cache, name in zip(caches, names, strict=True)]
     with ThreadPoolExecutor(3) as threads:
         assert all(threads.map(lambda point: (point / "model").read_bytes() == MODEL, points))
     assert [len(chunks(cache)) for cache in caches] == [80] * 3
@@ -130,7 +149,7 @@ def test_group_fetches_once_also_for_restricted_machines(site):
                 await outsider.call(address, GET, right)
 
     trio.run(ask)
-    kill_server(caches[0])
+    os.kill(server_of(caches[0]), signal.SIGKILL)
     assert [(points[1] / os.path.basename(path)).read_bytes() for path in SMALL] == list(SMALL.values())
     for point in points:
         site.umount(point)

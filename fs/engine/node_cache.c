@@ -1,0 +1,70 @@
+/*
+ * Reads runs from the files of the node's cache (chunkserver/client/node_cache.py). A miss is left to Python, which has the
+ * cache server fetch the whole chunk; while that server takes no misses, it goes to the chunkservers.
+ */
+#define _GNU_SOURCE
+#include "engine.h"
+
+#include <fcntl.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <sys/stat.h>
+#include <time.h>
+#include <unistd.h>
+
+#define TOUCH_S 600 /* as in Python */
+
+/* Without the lock. A file of another user could be forged. */
+static bool read_verified(const char *path, const struct range *at, char *buffer)
+{
+    size_t hashes_bytes = checksum_hashes_bytes(at->chunk_bytes);
+    int fd = open(path, O_RDONLY | O_CLOEXEC | O_NOFOLLOW | O_NONBLOCK);
+    unsigned char hashes[HASHES_BYTES_MAX];
+    struct stat found;
+    bool is_read;
+
+    if (fd < 0)
+        return false;
+    is_read = !fstat(fd, &found) && found.st_uid == geteuid() &&
+              pread(fd, hashes, hashes_bytes, at->chunk_bytes) == (ssize_t)hashes_bytes &&
+              checksum_hashes_fit(hashes, hashes_bytes, at->hash) &&
+              pread(fd, buffer, at->length, at->offset) == (ssize_t)at->length &&
+              checksum_blocks_fit(buffer, at->length, hashes + checksum_hashes_bytes(at->offset));
+    if (is_read && llabs(time(NULL) - found.st_mtime) > TOUCH_S)
+        futimens(fd, NULL);
+    close(fd);
+    return is_read;
+}
+
+void node_cache_fetch(struct engine *engine, struct worker *worker)
+{
+    struct run *run = queue_first(&engine->disks);
+    struct range at = run->at; /* the run may be taken away, and freed */
+    char *buffer = buffer_take(engine, at.length), path[sizeof engine->node_cache.directory + 64], *end = path;
+    bool is_read;
+
+    end += sprintf(end, "%s/%02x/%016llx-", engine->node_cache.directory, at.hash[0], (unsigned long long)at.chunk);
+    for (size_t i = 0; i < CHUNK_HASH_BYTES; i++)
+        end += sprintf(end, "%02x", at.hash[i]);
+    queue_remove(run);
+    worker->on_disk = run;
+    worker->since_ms = stream_now_ms();
+    engine_unlock(engine);
+    is_read = buffer && read_verified(path, &at, buffer);
+    engine_lock(engine);
+    if (!worker->on_disk || !is_read)
+        buffer_return(engine, buffer, at.length);
+    if (!worker->on_disk) {
+        engine->working++;
+        engine->hanging--;
+    } else if (is_read) {
+        engine->counters[NODE_CACHE_BYTES] += at.length;
+        cache_fill(engine, run, buffer, FETCHED);
+    } else if (stream_now_ms() >= engine->node_cache.no_fills_until_ms) {
+        cache_fill(engine, run, NULL, FETCHED);
+    } else {
+        run->is_past_node_cache = true;
+        route(engine, run);
+    }
+    worker->on_disk = NULL;
+}
