@@ -24,13 +24,13 @@ class ShimHook(BuildHookInterface[Any]):
         if self.target_name != "wheel" or os.environ.get(WITHOUT):
             return
         sources = Path(self.root, "src", "shoalfs")
-        extensions = runpy.run_path(str(sources / "transport/native/compile.py"))["EXTENSIONS"]
+        extensions = runpy.run_path(str(sources / "transport/native/compile.py"))["for_this_machine"]
         place = None
         if version == "standard":  # the sources may be somebody else's: nothing is written beside them
             self._made = TemporaryDirectory(prefix="shoalfs-")
             place = Path(self._made.name)
         try:
-            made = {extension.compile(place): extension.folder for extension in extensions}
+            made = {extension.compile(place): extension.folder for extension in extensions()}
         except (OSError, subprocess.CalledProcessError) as error:
             packages = runpy.run_path(str(sources / "fs/native/packages.py"))
             errors = str(getattr(error, "stderr", "") or error)

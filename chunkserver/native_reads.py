@@ -16,7 +16,7 @@ from typing import Final, Never
 
 import trio
 
-from shoalfs.base.errors import ShoalError
+from shoalfs.base.errors import Overloaded, ShoalError
 from shoalfs.base.ids import ChunkId
 from shoalfs.base.metrics.registry import REGISTRY
 from shoalfs.chunkserver.client.messages import GET, GET_MANY
@@ -60,12 +60,12 @@ class NativeReads:
         peer = connection.peer
         if not peer.reads_only or peer.role not in GET.roles & GET_MANY.roles:
             return False
-        if len(self._adopted) >= self._adopted_max:
-            self._service.counters["connections_refused"] += 1
-            connection.close("too many connections for reads")
-            return False
         try:
             return connection.hand_over(partial(self._take, connection))
+        except Overloaded as error:
+            self._service.counters["connections_refused"] += 1
+            connection.close(str(error))
+            return False
         except OSError as error:
             if not self._has_warned:
                 why = "this Python has an OpenSSL of its own" if error.errno == errno.ENOTSUP else error.strerror
@@ -74,7 +74,9 @@ class NativeReads:
             return False
 
     def _take(self, connection: Connection, bare: Bare) -> Callable[[], None]:
-        handle = self._native.adopt(bare.sock.fileno(), bare.binding)
+        if len(self._adopted) >= self._adopted_max:
+            raise Overloaded("too many connections for reads")
+        handle = self._native.adopt(bare.sock.fileno(), bare.binding, bare.channel)
         self._adopted[handle] = connection, bare
         self._set_access(handle, connection.client_name)
         self._native.serve(self._server, handle)

@@ -1,6 +1,6 @@
 /*
  * What Python calls; interface.py describes each function. Servers, connections and disks are capsules. The context of a server's
- * capsule is the set of its connections, and NULL once it has stopped.
+ * capsule is the set of its connections, and NULL once it has stopped; that of a connection's is its channel.
  */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
@@ -117,6 +117,7 @@ static void drop_connection(PyObject *capsule)
     struct connection *connection = PyCapsule_GetPointer(capsule, "connection");
 
     close_stream(connection);
+    Py_XDECREF((PyObject *)PyCapsule_GetContext(capsule));
     permits_free(connection->permits);
     pthread_mutex_destroy(&connection->mutex);
     free(connection);
@@ -126,11 +127,11 @@ static PyObject *adopt(PyObject *Py_UNUSED(module), PyObject *arguments)
 {
     struct connection *connection;
     const char *binding;
-    PyObject *capsule;
+    PyObject *capsule, *channel;
     Py_ssize_t size;
     int fd;
 
-    if (!PyArg_ParseTuple(arguments, "iy#", &fd, &binding, &size))
+    if (!PyArg_ParseTuple(arguments, "iy#O", &fd, &binding, &size, &channel))
         return NULL;
     if (!(connection = calloc(1, sizeof *connection)) || !(capsule = PyCapsule_New(connection, "connection", drop_connection))) {
         free(connection);
@@ -139,8 +140,11 @@ static PyObject *adopt(PyObject *Py_UNUSED(module), PyObject *arguments)
     pthread_mutex_init(&connection->mutex, NULL);
     if (!(connection->stream = stream_adopt(fd, binding, size, true))) {
         PyErr_SetFromErrno(PyExc_OSError);
-        Py_CLEAR(capsule);
+        Py_DECREF(capsule);
+        return NULL;
     }
+    stream_use_channel(connection->stream, channel_in(channel));
+    PyCapsule_SetContext(capsule, Py_NewRef(channel));
     return capsule;
 }
 

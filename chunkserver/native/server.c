@@ -136,17 +136,16 @@ static int serve_request(struct worker *worker, struct connection *connection)
 /* Gives it to the epoll, or after an error to Python. The caller must not touch it afterwards. */
 static void hand_on(struct server *server, struct connection *connection, int operation, int error)
 {
-    /* Input in the stream's buffers causes no event, but room for the answer does. */
-    struct epoll_event event = {EPOLLONESHOT | (stream_has_input(connection->stream) ? EPOLLOUT : EPOLLIN), {.ptr = connection}};
-    int fd = stream_fd(connection->stream);
+    struct pollfd watched = stream_watch(connection->stream);
+    struct epoll_event event = {EPOLLONESHOT | (watched.events == POLLIN ? EPOLLIN : EPOLLOUT), {.ptr = connection}};
 
     pthread_mutex_lock(&connection->mutex);
     connection->on_peer_since_ms = 0;
     connection->is_busy = false;
-    if (!error && epoll_ctl(server->epoll_fd, operation, fd, &event))
+    if (!error && epoll_ctl(server->epoll_fd, operation, watched.fd, &event))
         error = errno;
     if (error)
-        epoll_ctl(server->epoll_fd, EPOLL_CTL_DEL, fd, NULL);
+        epoll_ctl(server->epoll_fd, EPOLL_CTL_DEL, watched.fd, NULL);
     connection->report.error = error;
     pthread_mutex_unlock(&connection->mutex);
     if (error)
@@ -156,7 +155,7 @@ static void hand_on(struct server *server, struct connection *connection, int op
 static void serve(struct worker *worker, struct connection *connection)
 {
     atomic_exchange(&connection->is_busy, true); /* and so this thread sees what the one before it did */
-    hand_on(worker->server, connection, EPOLL_CTL_MOD, serve_request(worker, connection));
+    hand_on(worker->server, connection, EPOLL_CTL_MOD, stream_has_news(connection->stream) ? serve_request(worker, connection) : 0);
 }
 
 /* --- threads --- */

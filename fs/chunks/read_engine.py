@@ -184,8 +184,8 @@ class ReadEngine:
             with trio.move_on_after(TIMEOUT_MS / 1000):
                 async with self._chunks.dial_for_reads(address) as bare:
                     if bare is None:
-                        raise OSError(errno.ENOTSUP, "it does not go through a socket")
-                    self.native.add_link(server, bare.sock.fileno(), bare.binding, bare)
+                        raise OSError(errno.ENOTSUP, "only Python can move its bytes")
+                    self.native.add_link(server, bare.sock.fileno(), bare.binding, bare, bare.channel)
                     self.counters["native_lines_opened"] += 1
                     return
         except (ShoalError, UserError) as error:

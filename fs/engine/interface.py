@@ -47,8 +47,9 @@ class Engine(Protocol):
     def wanted_links(self) -> list[int]:
         """Servers to dial. For each, :meth:`add_link` or :meth:`no_link` must follow."""
 
-    def add_link(self, server: int, fd: int, binding: bytes, owner: object, /) -> None:
-        """Continue a connection on a duplicate of ``fd``, and keep ``owner`` as long. Raises OSError."""
+    def add_link(self, server: int, fd: int, binding: bytes, owner: object, channel: object = None, /) -> None:
+        """Continue a connection on a duplicate of ``fd``, and keep ``owner`` as long, which keeps ``channel``.
+        Raises OSError."""
 
     def no_link(self, server: int, pause_ms: int, /) -> None:
         """The dial has failed. If the server has no other link, its reads go to other copies for so long."""

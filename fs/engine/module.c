@@ -69,18 +69,19 @@ static PyObject *method_add_link(PyObject *self, PyObject *args)
     int fd;
     const char *binding;
     Py_ssize_t size;
-    PyObject *owner;
+    PyObject *owner, *channel = Py_None;
     struct server *server;
     struct engine *engine;
     struct link *link;
 
-    if (!PyArg_ParseTuple(args, "Iiy#O", &number, &fd, &binding, &size, &owner) || !(server = server_of(self, number)))
+    if (!PyArg_ParseTuple(args, "Iiy#O|O", &number, &fd, &binding, &size, &owner, &channel) || !(server = server_of(self, number)))
         return NULL;
     if (!(link = calloc(1, sizeof *link)) || !(link->stream = stream_adopt(fd, binding, (size_t)size, false))) {
         PyErr_SetFromErrno(PyExc_OSError);
         free(link);
         return NULL;
     }
+    stream_use_channel(link->stream, channel_in(channel));
     link->server = server;
     link->owner = Py_NewRef(owner);
     engine = locked(self);

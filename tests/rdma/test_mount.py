@@ -137,6 +137,9 @@ if {small_maps}:
 negotiation.RDMA_PROBE_MS = client_pool.DIAL_TIMEOUT_MS = server.HELLO_TIMEOUT_MS = 60_000
 for call in (client_pool.Network.call, server.Connection.call):
     call.__kwdefaults__["timeout_ms"] = 60_000
+if "mount" in sys.argv:
+    from shoalfs.fs.chunks import read_engine
+    read_engine.TIMEOUT_MS, read_engine.IDLE_MS = 60_000, 600_000  # a connection that ends takes its counters along
 from shoalfs.__main__ import main
 sys.exit(main(sys.argv[4:]))  # after -P -m shoalfs
 """

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from shoalfs.transport.carriers.socket_link import SocketLink
 from shoalfs.transport.carriers.tls import TlsLink
+from shoalfs.transport.rdma.link import VerbsLink
 from shoalfs.transport.rdma.negotiation import Accepted, Dialled
 from shoalfs.transport.wire.link import Link
 
@@ -13,18 +14,23 @@ from shoalfs.transport.wire.link import Link
 class Bare(NamedTuple):
     """``sock`` does not block, and is closed with its link. ``binding`` names the TLS session; it is empty without TLS.
 
-    Keep this object until the stream is closed: newer Pythons shut a session down when they drop ``tls``.
+    Keep this object until the stream is closed: newer Pythons shut a session down when they drop ``tls``, and
+    a queue pair ends with its ``channel``.
     """
 
     sock: socket.socket
     tls: ssl.SSLObject | None
     binding: bytes
+    channel: object = None  # over RDMA: transport/native/channel.h
 
 
 def bare(link: Link) -> Bare | None:
-    """What a link is made of. None: its bytes do not go through a socket, or it holds some that it has received.
-    Nothing may be left to send. Once a stream has adopted it, the link may only be closed."""
+    """What a link is made of. None: only Python can move its bytes, or it holds some that it has received.
+    Nothing may be left to send. Once a stream has adopted it, the link may only be closed. Raises Overloaded."""
     if isinstance(link, Dialled | Accepted):
+        if isinstance(link._path, VerbsLink):
+            channel = link._path.offer_channel()
+            return None if channel is None else Bare(link._sock, None, b"", channel)
         link = link._path
     tls, binding = None, b""
     if isinstance(link, TlsLink):

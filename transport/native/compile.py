@@ -49,4 +49,11 @@ MOUNT = Extension("fs/native", "_fuse_shim", "fuse3")
 CHUNKSERVER = Extension("chunkserver/native", "_chunk_reads")
 READ_ENGINE = Extension("fs/engine", "_read_engine")
 TLS_RECORDS = Extension("transport/carriers", "_tls_records")
+VERBS = Extension("transport/rdma", "_verbs_channel", "libibverbs")
 EXTENSIONS = (MOUNT, READ_ENGINE, CHUNKSERVER, TLS_RECORDS)
+
+
+def for_this_machine() -> tuple[Extension, ...]:
+    """EXTENSIONS, and VERBS where its library is installed. Raises OSError."""
+    has_verbs = subprocess.run(["pkg-config", "--exists", VERBS.package], check=False).returncode == 0
+    return (*EXTENSIONS, VERBS) if has_verbs else EXTENSIONS

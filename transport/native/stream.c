@@ -10,7 +10,6 @@
 #include <limits.h>
 #include <openssl/err.h>
 #include <openssl/ssl.h>
-#include <poll.h>
 #include <pthread.h>
 #include <stdlib.h>
 #include <string.h>
@@ -27,6 +26,7 @@
 struct stream {
     int fd;
     SSL *tls;
+    struct channel *channel;
     bool expects_wait; /* a request was sent, and nothing received since */
     bool is_server;
     /* Of the call under way: */
@@ -193,6 +193,12 @@ struct stream *stream_adopt(int fd, const void *binding, size_t binding_bytes, b
     return NULL;
 }
 
+void stream_use_channel(struct stream *stream, struct channel *channel)
+{
+    if ((stream->channel = channel))
+        channel->socket_fd = stream->fd;
+}
+
 void stream_close(struct stream *stream)
 {
     if (stream->tls) {
@@ -206,6 +212,8 @@ void stream_close(struct stream *stream)
 
 void stream_interrupt(struct stream *stream)
 {
+    if (stream->channel)
+        stream->channel->is_interrupted = true;
     shutdown(stream->fd, SHUT_RDWR);
 }
 
@@ -229,6 +237,8 @@ static unsigned char *output_of_thread(void)
 
 int stream_send(struct stream *stream, struct iovec *parts, size_t count, int64_t deadline_ms)
 {
+    if (stream->channel)
+        return stream->channel->send(stream->channel, parts, count, deadline_ms);
     stream->deadline_ms = deadline_ms;
     stream->expects_wait = !stream->is_server;
     if (!stream->tls) {
@@ -246,6 +256,8 @@ int stream_send(struct stream *stream, struct iovec *parts, size_t count, int64_
 
 int stream_receive(struct stream *stream, void *buffer, size_t size, int64_t deadline_ms)
 {
+    if (stream->channel)
+        return stream->channel->receive(stream->channel, buffer, size, deadline_ms);
     stream->deadline_ms = deadline_ms;
     for (size_t at = 0, count = 0; at < size && !stream->error; at += count) {
         if (!stream->tls)
@@ -261,7 +273,15 @@ int stream_fd(const struct stream *stream)
     return stream->fd;
 }
 
-bool stream_has_input(const struct stream *stream)
+struct pollfd stream_watch(struct stream *stream)
 {
-    return stream->start < stream->end || (stream->tls && SSL_pending(stream->tls));
+    /* Input in the buffers causes no event, but room for the answer does. */
+    bool has_input = stream->start < stream->end || (stream->tls && SSL_pending(stream->tls));
+
+    return (struct pollfd){stream->channel ? stream->channel->watch(stream->channel) : stream->fd, has_input ? POLLOUT : POLLIN, 0};
+}
+
+bool stream_has_news(struct stream *stream)
+{
+    return !stream->channel || stream->channel->has_news(stream->channel);
 }

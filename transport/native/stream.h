@@ -7,10 +7,13 @@
  */
 #pragma once
 
+#include <poll.h>
 #include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <sys/uio.h>
+
+#include "transport/native/channel.h"
 
 struct stream;
 
@@ -18,6 +21,9 @@ struct stream;
  * thread that made the connection; tls_sessions_observe() must have run before that was made. NULL, with errno: Python's
  * connection is unchanged. ENOTSUP says that this Python has another OpenSSL. */
 struct stream *stream_adopt(int fd, const void *binding, size_t binding_bytes, bool is_server);
+
+/* Right after stream_adopt(): the bytes go through this channel, unless it is NULL. */
+void stream_use_channel(struct stream *stream, struct channel *channel);
 
 /* Sends nothing, so a forked child may close the idle streams of its parent. */
 void stream_close(struct stream *stream);
@@ -31,9 +37,13 @@ int stream_send(struct stream *stream, struct iovec *parts, size_t count, int64_
 /* Receives exactly ``size`` bytes. Small amounts come from a buffer, so it is cheap to receive a frame piece by piece. */
 int stream_receive(struct stream *stream, void *buffer, size_t size, int64_t deadline_ms);
 
-/* For poll(2) and epoll(7), which do not see the input that is in the stream's buffers already. */
+/* Its socket. */
 int stream_fd(const struct stream *stream);
-bool stream_has_input(const struct stream *stream);
+
+/* What to wait for until there may be input. The descriptor is always the same, or -1 after a failure. */
+struct pollfd stream_watch(struct stream *stream);
+/* After that wait. False: there is neither input nor an end, so watch again. */
+bool stream_has_news(struct stream *stream);
 
 /* CLOCK_MONOTONIC. */
 int64_t stream_now_ms(void);

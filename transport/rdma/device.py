@@ -13,6 +13,7 @@ from pyverbs.wr import SGE, RecvWR
 
 from shoalfs.base.limits import RDMA_CREDITS, RDMA_MESSAGE_BYTES
 from shoalfs.transport.rdma.memory import BLOCK_BYTES, Block, Pool
+from shoalfs.transport.rdma.native_channel import ReceiveTable
 from shoalfs.transport.rdma.port_table import NoVerbs
 from shoalfs.transport.rdma.ports import verbs
 
@@ -86,6 +87,7 @@ class SharedReceives:
         self._device = device
         attributes = SrqInitAttr(SrqAttr(max_wr=_CONNECTIONS_PER_QUEUE * RDMA_CREDITS, max_sge=1))
         self.queue = SRQ(device.domain, attributes)
+        self.table = ReceiveTable(_CONNECTIONS_PER_QUEUE * RDMA_CREDITS)
         self._requests: list[Any] = []
         self._views: list[memoryview] = []
         self._fresh: list[tuple[memoryview, int, int]] = []  # never posted: view, address, key
@@ -107,6 +109,7 @@ class SharedReceives:
             number = len(self._views)
             self._views.append(view)
             self._requests.append(RecvWR(wr_id=number, num_sge=1, sg=[SGE(address, RDMA_MESSAGE_BYTES, key)]))
+            self.table.note(number, address, key)
             self.post(number)
 
     def leave(self) -> None:

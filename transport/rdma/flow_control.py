@@ -40,6 +40,11 @@ class Flow:
         self._slots_owed = 0
         self._landing_next = 0
 
+    @property
+    def credits(self) -> tuple[int, int]:
+        """Those that this side has, and those that it owes."""
+        return self._credits, self._credits_owed
+
     # --- sending ---
     @property
     def may_send(self) -> bool:

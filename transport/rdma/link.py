@@ -23,6 +23,7 @@ from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PeerUnreachable, ShoalError
 from shoalfs.transport.rdma.flow_control import Flow, next_portion
 from shoalfs.transport.rdma.messages import HEADER_BYTES, decode_header, encode_header
+from shoalfs.transport.rdma.native_channel import Offered
 from shoalfs.transport.wire.link import LinkInfo, stall_limit
 
 RDMA_LINGER_MS: Final = 2_000  # a closed connection waits at most this long until the peer has received everything
@@ -109,6 +110,10 @@ class QueuePair(Protocol):
         """Wait until :meth:`poll` may have something, or the peer is gone. One task at a time."""
         ...
 
+    def offer_channel(self, flow: tuple[int, int]) -> Offered | None:
+        """What a native stream needs to go on from here; None if none can. Raises Overloaded."""
+        ...
+
     def close(self) -> None:
         """Destroy the queue pair. Another one can use its memory afterwards."""
         ...
@@ -141,6 +146,8 @@ class VerbsLink:
         self._pair = pair
         self._flow = Flow()
         self._traffic = _Traffic()
+        self._offered: Offered | None = None
+        self._native_traffic: Sequence[int] = (0, 0, 0, 0)
         self._arrivals: deque[_Arrival] = deque()
         self._reading: dict[int, _Arrival] = {}  # by slot: those whose READs are under way
         self._ended = False  # the peer has sent its last message
@@ -154,7 +161,8 @@ class VerbsLink:
 
     @property
     def info(self) -> LinkInfo:
-        return LinkInfo("verbs", self._pair.device, counters=asdict(self._traffic))
+        both = zip(asdict(self._traffic).items(), self._native_traffic, strict=True)
+        return LinkInfo("verbs", self._pair.device, counters={name: own + native for (name, own), native in both})
 
     @property
     def peer_gone(self) -> bool:
@@ -344,8 +352,20 @@ class VerbsLink:
             self._changed.unpark_all()
 
     # --- the end -----------------------------------------------------------------------------------------------------
+    def offer_channel(self) -> object | None:
+        """A channel that a native stream may adopt, before this link is used again. Raises Overloaded."""
+        has_used_slots = self._traffic.bulk_sent_bytes or self._traffic.bulk_received_bytes
+        if not (self._arrivals or self._unsent or self._ended or has_used_slots):
+            self._offered = self._pair.offer_channel(self._flow.credits)
+        return None if self._offered is None else self._offered.channel
+
     def close(self) -> None:
         """Close the link. What was handed over is still delivered: the queue pair stays for RDMA_LINGER_MS at most."""
+        offered, self._offered = self._offered, None
+        if offered is not None and offered.is_adopted:
+            self._native_traffic = offered.traffic
+            offered.leave()
+            return
         self._unsent.clear()
         try:
             self._progress()

@@ -84,6 +84,10 @@ class Pool:
         ]
         self._free += reversed(range(first, first + count))
 
+    @property
+    def is_half_taken(self) -> bool:
+        return 2 * (len(self._places) - len(self._free)) > self.blocks_max
+
     def take(self) -> Block | None:
         """A block, or None if all are taken and there can be no more."""
         if not self._free and len(self._places) < self.blocks_max:

@@ -25,6 +25,7 @@ import secrets
 import select
 import time
 import weakref
+from array import array
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
@@ -39,7 +40,7 @@ from pyverbs.pyverbs_error import PyverbsError, PyverbsRDMAError
 from pyverbs.qp import QPAttr, QPCap, QPInitAttr
 from pyverbs.wr import SGE, RecvWR, SendWR
 
-from shoalfs.base.errors import PeerUnreachable
+from shoalfs.base.errors import Overloaded, PeerUnreachable
 from shoalfs.base.limits import (
     RDMA_BULK_SLOT_BYTES,
     RDMA_BULK_SLOTS,
@@ -51,6 +52,7 @@ from shoalfs.transport.rdma.device import Device
 from shoalfs.transport.rdma.link import Event, What
 from shoalfs.transport.rdma.memory import BULK_BYTES, IN_AT, OUT_AT, RECEIVE_AT, SEND_AT, SEND_SLOTS, Pool
 from shoalfs.transport.rdma.messages import RDMA_VERSION, Endpoint, Offer
+from shoalfs.transport.rdma.native_channel import Handover, Offered, ReceiveTable, extension
 from shoalfs.transport.rdma.port_table import ANY_FABRIC, Fabric, NoVerbs, Port, choose_port, gid_text
 from shoalfs.transport.rdma.ports import as_no_verbs, device_table, verbs
 from shoalfs.transport.wire.link import Link
@@ -113,6 +115,8 @@ class Verbs:
 
     def close(self) -> None:
         """Close the devices at the end of the process, in the order that the library needs. No pair may be open."""
+        if any(pair._closing and pair._poller.closed for pair in self.pairs):
+            return  # a native thread may still post to that one; the kernel closes all
         for device in self._devices.values():
             device.close()
         self._devices.clear()
@@ -190,6 +194,7 @@ class VerbsPair:
         self._failure: PeerUnreachable | None = None
         self._early: list[Event] = []  # polled by `wait`; the next `poll` returns them
         self._armed = False
+        self._native_traffic = array("Q", [0] * 4)
         self._first_psn = secrets.randbelow(1 << 24)
         if pulls:
             self._receives = device.join_receives(self._pool)
@@ -265,7 +270,9 @@ class VerbsPair:
             RecvWR(wr_id=n, num_sge=1, sg=[SGE(start + n * RDMA_MESSAGE_BYTES, RDMA_MESSAGE_BYTES, self._key)])
             for n in range(RDMA_CREDITS)
         ]
-        for request in self._own_receives:
+        self._table = ReceiveTable(RDMA_CREDITS)
+        for number, request in enumerate(self._own_receives):
+            self._table.note(number, start + number * RDMA_MESSAGE_BYTES, self._key)
             self._pair.post_recv(request)
 
     # --- set-up ---
@@ -403,12 +410,38 @@ class VerbsPair:
         if not self._take_event() and any(fd != self._channel_fd for fd, _ in self._poller.poll(0)):
             self.peer_gone = True
 
+    def offer_channel(self, flow: tuple[int, int]) -> Offered | None:
+        if self._pool.is_half_taken:
+            raise Overloaded(f"{self.name}: the rest of the registered memory is for ordinary connections")
+        native, at = extension(), self._block.address
+        address, key = self._peer_landing
+        if native is None or self._early or self._held or self._failure or min(address, key) < 0:
+            return None
+        state = Handover(
+            self.pulls,
+            self._inline_bytes,
+            self._key,
+            at + SEND_AT,
+            at + (OUT_AT if self.pulls else IN_AT),
+            address,
+            key,
+            (self._receives.table if self.pulls else self._table).address,
+            self._native_traffic.buffer_info()[0],
+            self._sends,
+            self._completed,
+            *flow,
+        )
+        channel = native.channel(self._pair, self._pair.qp_num, self._channel_fd, state.packed(), self._end)
+        return None if channel is None else Offered(channel, self._native_traffic, self._leave)
+
     def close(self) -> None:
+        self._end()
+        self._leave()
+
+    def _leave(self) -> None:
+        """Close what trio knows of."""
         trio.lowlevel.notify_closing(self._poller)
         self._poller.close()
-        if self.pulls:
-            self._stop_receiving()
-        self._destroy()
         if self._beside is not None:
             self._beside.close()
 
@@ -445,12 +478,14 @@ class VerbsPair:
         self._queue.ack_events(1)
         return True
 
-    def _stop_receiving(self) -> None:
-        try:
-            self._pair.modify(QPAttr(qp_state=verbs.IBV_QPS_ERR), verbs.IBV_QP_STATE)
-        except PyverbsError as error:
-            log.debug("%s: closing: %s", self.name, error)
-        self._return_receives()
+    def _end(self) -> None:
+        if self.pulls:
+            try:
+                self._pair.modify(QPAttr(qp_state=verbs.IBV_QPS_ERR), verbs.IBV_QP_STATE)
+            except PyverbsError as error:
+                log.debug("%s: closing: %s", self.name, error)
+            self._return_receives()
+        self._destroy()
 
     def _return_receives(self) -> None:
         """Post the shared receives again that this pair has used."""

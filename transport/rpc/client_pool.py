@@ -112,7 +112,7 @@ class Network:
     @asynccontextmanager
     async def dial_for_reads(self, address: str) -> AsyncIterator[Bare | None]:
         """A new connection to a chunkserver, for a native stream to adopt inside the ``with`` block. None: only Python
-        can use it, as over RDMA. Raises ShoalError, or UserError if the address can never work. There is no backoff."""
+        can use it. Raises ShoalError, or UserError if the address can never work. There is no backoff."""
         _, link = await self._connect(address, msgspec.structs.replace(self._hello, reads_only=True))
         with closing(link):
             yield bare(link)

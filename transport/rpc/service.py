@@ -8,7 +8,6 @@ This saves a task, which costs more than a small answer does. A prompt may decli
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
-from itertools import islice
 from typing import TYPE_CHECKING, Any, Protocol
 
 from shoalfs.base.buffers import Payload
@@ -155,8 +154,17 @@ class Service:
         yield counter("rpc_events", "Connections and requests: accepted, refused, malformed.", self.counters, "event")
 
     async def _links(self, call: Call, request: GetLinks, payload: memoryview) -> Links:
-        statuses = tuple(connection.status for connection in islice(self.accepted, LINKS_REPORTED_MAX))
-        return Links(statuses, len(self.accepted) - len(statuses))
+        """A client's connections for reads count as part of its ordinary one, if that has the same carrier."""
+        ordinary = [connection for connection in self.accepted if not connection.peer.reads_only]
+        statuses = [connection.status for connection in ordinary[:LINKS_REPORTED_MAX]]
+        left_out = len(ordinary) - len(statuses)
+        by_peer = {(status.name, status.carrier): status for status in statuses}
+        for status in (connection.status for connection in self.accepted if connection.peer.reads_only):
+            if (first := by_peer.setdefault((status.name, status.carrier), status)) is not status:
+                first.counters.update({name: first.counters[name] + count for name, count in status.counters.items()})
+            elif len(statuses) < LINKS_REPORTED_MAX:
+                statuses.append(status)
+        return Links(tuple(statuses), left_out)
 
     async def _activity(self, call: Call, request: GetActivity, payload: memoryview) -> Activity:
         return activity.report(call.connection, self.accepted, self.collect(), pauses=request.pauses)

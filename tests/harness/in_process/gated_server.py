@@ -24,6 +24,7 @@ from shoalfs.transport.carriers import signing
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tcp import TcpCarrier
 from shoalfs.transport.carriers.tls import TlsPaths
+from shoalfs.transport.rdma.negotiation import Choice, Transport
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.rpc.server import serve
 from shoalfs.transport.wire.frame import HEADER_BYTES, decode_header
@@ -111,7 +112,8 @@ def receive(sock):
 @asynccontextmanager
 async def gated_server(directory, carrier="tcp", call_ms_max=600_000, **options):
     """``options`` are those of ChunkStore."""
-    carriers = certified(directory) if carrier == "tls" else lambda name, role: Carriers.standard()
+    choice = Choice(Transport.RDMA) if carrier == "verbs" else None
+    carriers = certified(directory, choice) if carrier in ("tls", "verbs") else lambda name, role: Carriers.standard()
     with single_error():
         async with AsyncExitStack() as stack:
             enter = stack.enter_async_context

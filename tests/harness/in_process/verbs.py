@@ -101,6 +101,9 @@ class SimulatedPair:
             self._news = trio.Event()
             await self._news.wait()
 
+    def offer_channel(self, flow: tuple[int, int]) -> None:
+        """Native threads need a device."""
+
     def close(self) -> None:
         assert not self.closed
         self.closed = True

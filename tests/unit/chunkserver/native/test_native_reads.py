@@ -34,7 +34,7 @@ from shoalfs.chunkserver.store import record
 from shoalfs.chunkserver.store.index import Row
 from shoalfs.mds.messages.grants import ChunkRules, GrantPolicy
 from shoalfs.transport.wire.frame import Kind, encode_head
-from shoalfs.transport.wire.link_status import ACTIVITY, GetActivity
+from shoalfs.transport.wire.link_status import ACTIVITY, LINKS, GetActivity, GetLinks
 
 ROUNDS = int(os.environ.get("SHOAL_FUZZ_ROUNDS", "2000"))
 KEY = bytes(range(32))
@@ -149,7 +149,7 @@ async def test_unusual_requests_are_declined(tmp_path):
 async def test_python_serves_a_session_of_another_openssl(tmp_path, monkeypatch, caplog):
     native = interface.extension()
     adopt = native.adopt
-    monkeypatch.setattr(native, "adopt", lambda fd, binding: adopt(fd, bytes(len(binding))))
+    monkeypatch.setattr(native, "adopt", lambda fd, binding, channel: adopt(fd, bytes(len(binding)), channel))
     async with gated_server(tmp_path, "tls") as server:
         assert server.put(7, 1) == (await server.ask(GET, FIRST_BYTE))[1]
         assert server.count("native_gets") == 0
@@ -228,6 +228,9 @@ async def test_idle_connections_are_bounded_and_have_no_thread(tmp_path, monkeyp
         assert await trio.to_thread.run_sync(refused.recv, 1) == b""
         assert native_threads() <= threads + 1
         assert await server.ask(GET, FIRST_BYTE, server.ordinary) is ChunkMissing
+        links, _ = await server.ask(LINKS, GetLinks(), admin := await server.connect(role="admin"))
+        assert sorted(link.role for link in links.links) == ["admin", "client"]
+        await admin.drop(server.address)
         for sock in socks:
             sock.sendall(frame(FIRST_BYTE) * 3)
         assert {receive(sock)[0].status for sock in socks * 3} == {ChunkMissing.code}

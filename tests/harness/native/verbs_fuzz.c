@@ -1,0 +1,105 @@
+/*
+ * Plays the device for transport/rdma/verbs_channel.c, with a peer that now and then sends anything. All memory is allocated to
+ * size, so the sanitizers see each overrun. Prints the bytes moved, and the connections that ended with a violation.
+ */
+#define _GNU_SOURCE
+#include <assert.h>
+#include <stdio.h>
+#include <stdlib.h>
+
+#include "transport/rdma/verbs_channel.h"
+
+#define BUFFERS (2 * RDMA_CREDITS) /* a shared queue has more than one peer may use */
+#define DATA_BYTES 600000
+
+static struct ibv_sge buffers[BUFFERS];
+static bool is_held[BUFFERS];
+static struct verbs_channel verbs;
+static uint64_t signalled;
+
+int64_t stream_now_ms(void)
+{
+    return 0;
+}
+
+static unsigned mostly(unsigned right)
+{
+    return rand() % 400 ? right : (unsigned)rand() >> rand() % 31;
+}
+
+static int poll_queue(struct ibv_cq *queue, int room, struct ibv_wc *completion)
+{
+    unsigned number = rand() % BUFFERS, inlined = rand() % 3 ? 0 : rand() % (RDMA_MESSAGE_BYTES - 11);
+    bool is_acceptor = verbs.state.is_acceptor;
+    uint16_t *header;
+
+    if (signalled) {
+        *completion = (struct ibv_wc){.wr_id = signalled};
+        signalled = 0;
+        return 1;
+    }
+    while (is_held[number])
+        number = (number + 1) % BUFFERS;
+    is_held[number] = true;
+    header = (uint16_t *)buffers[number].addr;
+    *(uint32_t *)header = mostly(is_acceptor || rand() % 2 ? 0 : RDMA_BULK_SLOT_BYTES >> rand() % 8);
+    header[2] = mostly(inlined);
+    header[3] = mostly(rand() % 4 ? 0 : RDMA_CREDITS - verbs.state.credits);
+    header[4] = mostly(is_acceptor ? rand() % (verbs.slots_used + 1) : 0);
+    header[5] = mostly(0);
+    *completion = (struct ibv_wc){.wr_id = number, .status = !!mostly(0), .byte_len = mostly(12 + inlined) % (RDMA_MESSAGE_BYTES + 1)};
+    return 1;
+}
+
+static int post_send(struct ibv_qp *pair, struct ibv_send_wr *request, struct ibv_send_wr **bad)
+{
+    assert(verbs.state.credits < RDMA_CREDITS && verbs.slots_used <= RDMA_BULK_SLOTS);
+    if (request->next) {
+        assert(request->wr.rdma.remote_addr + request->sg_list->length <= RDMA_BULK_SLOTS * RDMA_BULK_SLOT_BYTES);
+        request = request->next;
+    }
+    assert(request->sg_list->length <= RDMA_MESSAGE_BYTES);
+    if (request->send_flags & IBV_SEND_SIGNALED)
+        signalled = request->wr_id;
+    return 0;
+}
+
+static int post_receive(struct ibv_srq *queue, struct ibv_recv_wr *request, struct ibv_recv_wr **bad)
+{
+    assert(is_held[request->wr_id]);
+    is_held[request->wr_id] = false;
+    return 0;
+}
+
+int main(int count, char **arguments)
+{
+    struct ibv_context device = {.ops = {.poll_cq = poll_queue, .post_send = post_send, .post_srq_recv = post_receive}};
+    struct ibv_qp pair = {.context = &device, .recv_cq = &(struct ibv_cq){&device}, .srq = &(struct ibv_srq){&device}};
+    static char sends[SEND_SLOTS * RDMA_MESSAGE_BYTES], bulk[RDMA_BULK_SLOTS * RDMA_BULK_SLOT_BYTES], data[DATA_BYTES];
+    unsigned long long traffic[4] = {0}, violations = 0;
+    struct handover state = {
+        .sends_address = (uintptr_t)sends, .bulk_address = (uintptr_t)bulk, .receives_address = (uintptr_t)buffers,
+        .traffic_address = (uintptr_t)traffic, .credits = RDMA_CREDITS,
+    };
+
+    for (int number = 0; number < BUFFERS; number++)
+        buffers[number].addr = (uintptr_t)malloc(RDMA_MESSAGE_BYTES);
+    for (int seed = atoi(arguments[1]); seed; seed--) {
+        int error = signalled = 0;
+
+        srand(seed);
+        state.is_acceptor = seed % 2;
+        verbs_channel_begin(&verbs, &pair, &state);
+        while (!error) {
+            size_t size = rand() % DATA_BYTES >> rand() % 12;
+            struct iovec parts[] = {{data, 36}, {data, 0}, {data + DATA_BYTES - size, size}};
+
+            error = rand() % 2 ? verbs.channel.send(&verbs.channel, parts, 3, 1)
+                               : verbs.channel.receive(&verbs.channel, parts[2].iov_base, size, 1);
+        }
+        violations += error == EBADMSG;
+        verbs_channel_end(&verbs);
+        assert(!memchr(is_held, true, sizeof is_held)); /* the shared queue has all its buffers back */
+    }
+    printf("%llu %llu %llu\n", traffic[2], traffic[3], violations);
+}

@@ -1,0 +1,29 @@
+"""The C that posts and polls for native streams, without a device. tests/rdma/test_native_reads.py has one."""
+
+import re
+import subprocess
+
+import pytest
+
+from harness.programs import ROOT
+from shoalfs.base import limits
+from shoalfs.transport.native.compile import VERBS, for_this_machine
+
+
+def test_constants_are_those_of_python():
+    defined = dict(re.findall(r"#define (RDMA_\w+) (\d+)", (ROOT / "transport/rdma/verbs_channel.h").read_text()))
+    assert defined == {name: str(value) for name, value in vars(limits).items() if name.startswith("RDMA_")}
+
+
+@pytest.mark.long
+def test_fuzzed_messages_under_sanitizers(tmp_path):
+    if VERBS not in for_this_machine():
+        pytest.skip("the package libibverbs-dev is not installed")
+    sources = [ROOT / "tests/harness/native/verbs_fuzz.c", ROOT / "transport/rdma/verbs_channel.c"]
+    flags = ["-O1", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all", f"-I{ROOT}"]
+    subprocess.run(["gcc", *flags, *sources, "-libverbs", "-o", tmp_path / "fuzz"], check=True)
+    # The sanitizers of gcc 12 need addresses that newer kernels choose only without randomisation.
+    output = subprocess.check_output(["setarch", "-R", tmp_path / "fuzz", "3000"])
+    sent_bytes, received_bytes, violations = map(int, output.split())
+    assert min(sent_bytes, received_bytes) > 100 << 20
+    assert violations > 1_000

@@ -1,0 +1,30 @@
+/*
+ * Another way than its socket for the bytes of a stream: RDMA verbs (transport/rdma/verbs_channel.h). That is an extension of its own,
+ * so that only machines with RDMA need libibverbs. Python passes a channel as a capsule, which must outlive the stream.
+ */
+#pragma once
+
+#include <stdatomic.h>
+#include <stdbool.h>
+#include <stdint.h>
+#include <sys/uio.h>
+
+#define CHANNEL_CAPSULE "shoalfs channel"
+
+/* The functions are as those of stream.h. */
+struct channel {
+    int socket_fd; /* of the stream, whose end is that of the channel; -1 until one has adopted it */
+    atomic_bool is_interrupted;
+    int (*send)(struct channel *, struct iovec *parts, size_t count, int64_t deadline_ms);
+    int (*receive)(struct channel *, void *buffer, size_t size, int64_t deadline_ms);
+    int (*watch)(struct channel *); /* a descriptor that becomes readable; -1: there is none */
+    bool (*has_news)(struct channel *);
+};
+
+#ifdef Py_PYTHON_H
+/* NULL for None. */
+static inline struct channel *channel_in(PyObject *capsule)
+{
+    return PyCapsule_IsValid(capsule, CHANNEL_CAPSULE) ? PyCapsule_GetPointer(capsule, CHANNEL_CAPSULE) : NULL;
+}
+#endif

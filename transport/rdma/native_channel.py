@@ -1,0 +1,77 @@
+"""Offers a connected queue pair to a native stream, which then posts and polls without Python (verbs_channel.h)."""
+
+import logging
+import struct
+from array import array
+from collections.abc import Callable
+from functools import cache
+from typing import Final, NamedTuple, Protocol, cast
+
+from shoalfs.base.limits import RDMA_MESSAGE_BYTES
+from shoalfs.transport.native import loading
+
+log: Final = logging.getLogger("shoal.transport.rdma")
+_BUFFER: Final = struct.Struct("=QII")  # struct ibv_sge
+
+
+class ReceiveTable:
+    """Where each receive buffer of a queue is, for native threads. It never moves."""
+
+    def __init__(self, count: int) -> None:
+        self._table = array("B", bytes(count * _BUFFER.size))
+        self.address = self._table.buffer_info()[0]
+
+    def note(self, number: int, address: int, key: int) -> None:
+        _BUFFER.pack_into(self._table, number * _BUFFER.size, address, RDMA_MESSAGE_BYTES, key)
+
+
+class Handover(NamedTuple):
+    """``bulk_address``: of the slots that an acceptor sends from, or a dialler receives in. ``landing``: the dialler's,
+    as the acceptor knows them."""
+
+    is_acceptor: bool
+    inline_bytes_max: int
+    local_key: int
+    sends_address: int
+    bulk_address: int
+    landing_address: int
+    landing_key: int
+    receives_address: int  # of a ReceiveTable
+    traffic_address: int  # of four counters, in the order of those of a link
+    sends: int
+    completed: int
+    credits: int
+    credits_owed: int
+
+    def packed(self) -> bytes:
+        return struct.pack(f"={len(self)}Q", *self)
+
+
+class Extension(Protocol):
+    def channel(
+        self, pair: object, number: int, events_fd: int, handover: bytes, destroy: Callable[[], None], /
+    ) -> object | None:
+        """A channel for this QP of pyverbs; None if the library's structure is not found in it. If a stream adopts the
+        channel, ``destroy`` is called when the last reference to the channel goes."""
+
+    def is_adopted(self, channel: object, /) -> bool: ...
+
+
+@cache
+def extension() -> Extension | None:
+    module, why_missing = loading.load("shoalfs.transport.rdma._verbs_channel", Extension)
+    if module is None:
+        log.warning("Python reads over RDMA, on one core (%s): install libibverbs-dev, then shoalfs again", why_missing)
+    return cast("Extension | None", module)
+
+
+class Offered(NamedTuple):
+    """``traffic`` counts what goes through ``channel``. ``leave`` is called in place of closing an adopted pair."""
+
+    channel: object
+    traffic: "array[int]"
+    leave: Callable[[], None]
+
+    @property
+    def is_adopted(self) -> bool:
+        return (native := extension()) is not None and native.is_adopted(self.channel)
