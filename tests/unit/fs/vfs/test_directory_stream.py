@@ -54,10 +54,17 @@ async def rest(client, number, cookie=0):
     return found
 
 
+async def begin(client, number):
+    """The first page. Only the kernel's second request shows that the program wants attributes."""
+    first = await client.vfs.readdir(number, 0)
+    await client.vfs.readdir(number, first[0].cookie)
+    return first
+
+
 async def test_each_page_is_asked_for_once_and_before_it_is_wanted(full):
     one, directory, names, asked = full
     number = one.vfs.opendir(ROOT, directory)
-    first = await one.vfs.readdir(number, 0)
+    first = await begin(one, number)
     await trio.testing.wait_all_tasks_blocked()
     with trio.fail_after(5):
         while len(asked) < 2:
@@ -123,7 +130,7 @@ async def readdir_first(one, number, then):
         return await readdir(request)
 
     one.metadata.readdir = once
-    return await one.vfs.readdir(number, 0)
+    return await begin(one, number)
 
 
 async def test_so_many_are_fetched_ahead_and_no_more(full, monkeypatch):
@@ -139,7 +146,7 @@ async def test_so_many_are_fetched_ahead_and_no_more(full, monkeypatch):
     one.metadata.readdir = held
     numbers = [one.vfs.opendir(ROOT, directory) for _ in range(5)]
     for number in numbers:
-        await one.vfs.readdir(number, 0)
+        await begin(one, number)
     assert one.vfs.listings._fetching == 3
     gate.set()
     for number in numbers:
