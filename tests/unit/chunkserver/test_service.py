@@ -120,7 +120,7 @@ async def test_refusals_reach_the_caller(tmp_path):
         assert [receipt.chunk for receipt in synced] == [5]
         with refused(ChunkMissing):  # a mount of an earlier release, which expects a receipt for each
             request = SyncChunks(TargetId(1), (ChunkId(5), ChunkId(6)))
-            await cluster.client._call(cluster.mds.target(1).address, SYNC, request)
+            await cluster.client.call(cluster.mds.target(1).address, SYNC, request)
         for chunk in range(100, 116):
             try:
                 await cluster.put(1, chunk, content(chunk, MIB))

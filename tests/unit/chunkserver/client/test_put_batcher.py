@@ -109,4 +109,4 @@ async def test_sizes_that_do_not_fit_are_refused(tmp_path, count, sizes):
     request = PutChunks((PutChunk(1, 1, 1, 0, bytes(16), False),) * count, sizes)
     async with running(tmp_path) as cluster:
         with pytest.raises(BadMessage):
-            await cluster.client._call("memory:cs", PUT_MANY, request, b"four")
+            await cluster.client.call("memory:cs", PUT_MANY, request, b"four")
