@@ -39,6 +39,7 @@ nav:
       - Hot and cold data: guide/tiers.md
   - Operations:
       - Running a cluster: operations/cluster.md
+      - Several clusters: operations/several_clusters.md
       - Services: operations/services.md
       - Your own certificates: operations/own_pki.md
       - Access control: operations/access.md

@@ -14,7 +14,7 @@ import secrets
 import subprocess
 from typing import Final
 
-from shoalfs.host import mount_helper_link, mountinfo
+from shoalfs.host import joined, mount_helper_link, mountinfo
 from shoalfs.process.progress import say
 
 _BOOTED: Final = "/run/systemd/system"  # sd_booted(3)
@@ -26,6 +26,11 @@ _ANSWER_S: Final = 30.0
 def has_systemd() -> bool:
     """Whether systemd runs this machine, and this process may make units."""
     return os.geteuid() == 0 and os.path.isdir(_BOOTED)
+
+
+def server_unit(kind: str, config: str) -> str:
+    """The unit of a server, if another cluster on this machine has the plain name."""
+    return f"shoal-{kind}-{joined.name_of(config)}.service"
 
 
 def registration(mounted: mountinfo.Mount) -> list[str]:
@@ -59,11 +64,12 @@ def scope_for(point: str) -> list[str]:
         say(f"{point}: systemd will not wait for this mount: unmount it before a shutdown: {error}")
         return []
     before = unit.replace("\\", "\\\\")  # systemd-run unescapes the value
+    servers = [server_unit(kind, config) for config in joined.configs() for kind in ("mds", "chunkserver")]
     return [
         *scope,
         f"--unit=shoal-mount-{secrets.token_hex(4)}",
         f"--description=shoalfs mount at {point}",
-        f"--property=After={_NEEDED}",
+        f"--property=After={' '.join([_NEEDED, *servers])}",
         f"--property=Before={before} remote-fs.target",
         f"--property=TimeoutStopSec={_STOP_S}",
         "--",

@@ -2,7 +2,7 @@
 
     CONFIG/NAME.toml   the configuration. With it the machine is a member; it is written after the keys
     CONFIG/NAME/       keys, certificates, the metadata nodes (process/machine_files.py)
-    STATE/joined       the path of the configuration, if this machine serves; it serves one cluster at most
+    STATE/joined       the path of the configuration, if this machine serves; each cluster has its own STATE
     STATE/mds/         the metadata, by default
     DISK/shoal/        a target
 
@@ -144,7 +144,8 @@ class Installation:
 
     def _check_state(self, takes_over: bool) -> None:
         if (served := joined.served_from(self.state)) not in (None, self.config):
-            raise UserError(f"this machine serves the cluster of {served}: first run `shoal cluster leave`")
+            remedy = "first run `shoal cluster leave`, or give this one its own --state and --port"
+            raise UserError(f"this machine serves the cluster of {served}: {remedy}")
         if self.state.cluster is not None and not takes_over:
             raise UserError(
                 f"{self.state.path} has a cluster of `shoal up`: keep its files with `shoal cluster init --grow`, or "

@@ -127,38 +127,40 @@ class Systemd:
             _run("useradd", "--system", "--home-dir", StateDir().path, "--shell", "/usr/sbin/nologin", USER)
         for directory in directories:
             ownership.give(directory, pwd.getpwnam(USER))
-        mounts = [] if (_UNITS / _MOUNT_UNIT).exists() else [_MOUNT_UNIT]  # it may be that of another cluster
-        for unit in (*map(_unit, kinds), *mounts):
+        texts = {self._unit(kind): self._text(kind) for kind in kinds}
+        if not (_UNITS / _MOUNT_UNIT).exists():  # it may be that of another cluster
+            texts[_MOUNT_UNIT] = shipped.text(_MOUNT_UNIT, config=self._config)
+        for unit, text in texts.items():
             with new_file(_UNITS, f".{unit}") as new:
-                new.file.write(shipped.text(unit, config=self._config).encode())
+                new.file.write(text.encode())
                 os.fchmod(new.file.fileno(), 0o644)
                 new.finish(_UNITS / unit)
         _run("systemctl", "daemon-reload")
         if kinds:
-            _run("systemctl", "enable", *map(_unit, kinds))
+            _run("systemctl", "enable", *map(self._unit, kinds))
 
     def is_installed(self, kinds: Sequence[str]) -> bool:
-        return all((_UNITS / unit).exists() for unit in (*map(_unit, kinds), _MOUNT_UNIT))
+        return all((_UNITS / unit).exists() for unit in (*map(self._unit, kinds), _MOUNT_UNIT))
 
     def as_servers(self) -> AbstractContextManager[None]:
         return nullcontext() if _uid() is None else ownership.acting_as(pwd.getpwnam(USER))
 
     def start(self, kinds: Sequence[str]) -> None:
         for kind in kinds:
-            _run("systemctl", "start", _unit(kind), remedy=f"read {self.log_of(kind)}")
-            say(f"started {_unit(kind)}")
+            _run("systemctl", "start", self._unit(kind), remedy=f"read {self.log_of(kind)}")
+            say(f"started {self._unit(kind)}")
 
     def stop(self, kinds: Sequence[str]) -> None:
         for kind in reversed(kinds):
-            _run("systemctl", "stop", _unit(kind))
-            say(f"stopped {_unit(kind)}")
+            _run("systemctl", "stop", self._unit(kind))
+            say(f"stopped {self._unit(kind)}")
 
     def uninstall(self, kinds: Sequence[str]) -> None:
-        installed = [kind for kind in kinds if (_UNITS / _unit(kind)).exists()]
+        installed = [kind for kind in kinds if (_UNITS / self._unit(kind)).exists()]
         self.stop(installed)
         for kind in installed:
-            _run("systemctl", "disable", _unit(kind))
-            (_UNITS / _unit(kind)).unlink()
+            _run("systemctl", "disable", self._unit(kind))
+            (_UNITS / self._unit(kind)).unlink()
         template = _UNITS / _MOUNT_UNIT
         if template.exists() and f"={self._config}\n" in template.read_text():
             for instance in sorted({link.name for link in _UNITS.glob("*.wants/shoal-mount@*.service")}):
@@ -168,11 +170,19 @@ class Systemd:
         _run("systemctl", "daemon-reload")
 
     def log_of(self, kind: str) -> str:
-        return f"`journalctl -u {_unit(kind)}`"
+        return f"`journalctl -u {self._unit(kind)}`"
 
+    def _unit(self, kind: str) -> str:
+        """The first cluster that a machine serves has the plain names; the units of others end in their names."""
+        plain, named = f"shoal-{kind}.service", shutdown_order.server_unit(kind, self._config)
+        if (_UNITS / named).exists():
+            return named
+        text = (_UNITS / plain).read_text() if (_UNITS / plain).exists() else ""
+        return named if any(f"={other}\n" in text for other in joined.configs() if other != self._config) else plain
 
-def _unit(kind: str) -> str:
-    return f"shoal-{kind}.service"
+    def _text(self, kind: str) -> str:
+        text = shipped.text(f"shoal-{kind}.service", config=self._config)
+        return text.replace("shoal-mds.service", self._unit("mds"))
 
 
 def _uid() -> int | None:

@@ -376,3 +376,30 @@ def test_only_machine_is_reinstalled_and_restored(make_machines):
     a.run(f"{AS_SERVER} sh -c 'cat >/var/lib/shoalfs/added.targets' </srv/forged")
     a.attempt("shoal cluster leave --force --purge --yes")
     assert a.run("stat -c %U /srv/common /srv/common/of-root").split() == ["root"] * 2
+
+
+def test_second_cluster_runs_beside_the_first_and_outlives_it(make_machines):
+    a, b = make_machines("a", "b")
+    files, printed = Files(), ""
+    a.run("shoal cluster init --disk /srv/disk1")
+    b.run(f"{a.run('shoal cluster token create storage')} --disk /srv/disk1")
+    page = (PAGES / "several_clusters.md").read_text()
+    for name, line in re.findall(r"^    (\w+)# (.*)$", page, re.MULTILINE):
+        printed = {"a": a, "b": b}[name].run(line.replace("shoal cluster join TOKEN", printed)) or printed
+    assert printed.split() == ["active"] * 4
+    b.run("shoal mount -d --mkdir shoal: /mnt/shoal")
+    files.write(b)
+    b.run("cp /mnt/shoal/file-2 /mnt/kv/copy && sync /mnt/kv/copy")
+    assert "shoal-chunkserver-kv.service" in b.run("systemctl show -p After 'shoal-mount-*.scope'")
+
+    a.run("systemctl restart shoal-mds shoal-mds-kv shoal-chunkserver shoal-chunkserver-kv")
+    files.verify(b)
+    content = b.path("/mnt/shoal/file-2").read_bytes()
+    for machine in (b, a):
+        machine.run("shoal cluster leave --force --purge --yes")
+    for command in ("cluster stop", "cluster start", "mount -d --mkdir kv: /mnt/kv"):
+        a.run(f"shoal {command} --state /var/lib/shoalfs-kv")
+    assert os.listdir(a.path("/mnt/kv")) == ["copy"]
+    assert a.path("/mnt/kv/copy").read_bytes() == content
+    a.run("shoal cluster leave --force --state /var/lib/shoalfs-kv")
+    assert a.run("find /etc/systemd -name 'shoal*'") == ""
