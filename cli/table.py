@@ -19,6 +19,7 @@ SECTIONS: Final = {
     },
     "Copy and publish": {
         "sync": ("sync:sync", "Copy a directory, bucket or tar archive in or out."),
+        "clone": ("sync:clone", "Copy a directory without moving its bytes."),
         "publish": ("publish:publish", "Make a directory a checkpoint, whole or absent."),
     },
     "Data sets": {

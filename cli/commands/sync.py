@@ -1,4 +1,4 @@
-"""`shoal sync`: copies what differs between two trees."""
+"""`shoal sync` copies what differs between two trees; `shoal clone` copies a tree without moving its bytes."""
 
 import os
 import time
@@ -12,11 +12,15 @@ from shoalfs.base.errors import UserError
 from shoalfs.base.units import duration, size
 from shoalfs.cli.options import ConfigOption, CredentialsOption, EndpointOption, MdsOption, RegionOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
+from shoalfs.client.adapters.clients import client_path
+from shoalfs.client.connect import connect_async
 from shoalfs.client.transfer import places
+from shoalfs.client.transfer.clone import clone as clone_tree
 from shoalfs.client.transfer.entries import Entry
 from shoalfs.client.transfer.report import Options, Report
 from shoalfs.client.transfer.selection import Selection
 from shoalfs.client.transfer.sync import sync as sync_trees
+from shoalfs.host import mountinfo
 from shoalfs.process import umask
 from shoalfs.process.config import ByteSize
 from shoalfs.process.progress import BYTES, Meter, say
@@ -74,6 +78,46 @@ def sync(
         _reporting(run, Options(selection, delete, dry_run, verify, owners, bytes_per_s, jobs, mask), output)
 
 
+def clone(
+    source: Annotated[str, typer.Argument(metavar="DIR", help="A directory in a mount, or shoal://PATH.")],
+    copy: Annotated[str, typer.Argument(metavar="COPY", help="A new name in the same cluster.")],
+    exclude: Annotated[
+        list[str] | None, typer.Option(metavar="PATTERN", help="Leave out paths that match; may be repeated.")
+    ] = None,
+    owners: Annotated[bool, typer.Option("--owners", help="Keep owners, groups and set-id bits; needs root.")] = False,
+    output: OutputOption = Format.TABLE,
+    mds: MdsOption = None,
+    config: ConfigOption = None,
+    state: StateOption = None,
+) -> None:
+    """Copy a directory without moving its bytes: the files share their chunks until they are changed. COPY appears when
+    it is whole. After an interruption, run it again. Exit code 1 if any file has failed."""
+    if source.startswith("shoal://") and copy.startswith("shoal://"):
+        old, new = ("/" + client_path(text).strip("/") for text in (source, copy))
+        connecting = connect_async(mds or None, config=config, state=state, label="clone")
+    else:
+        point, old, new = _in_one_mount(source, copy)
+        connecting = connect_async(point, label="clone")
+
+    async def run(options: Options, report: Report) -> None:
+        async with connecting as client:
+            await clone_tree(client, old, new, options, report)
+
+    with umask.for_others():
+        _reporting(run, Options(Selection((), exclude or ()), keeps_owners=owners, shares=True), output)
+
+
+def _in_one_mount(source: str, copy: str) -> tuple[str, str, str]:
+    """The mount point, and both paths from there."""
+    above, name = os.path.split(copy.rstrip("/"))
+    paths = os.path.realpath(source), os.path.join(os.path.realpath(above), name)
+    mount, other = (mountinfo.mount_of(path, mountinfo.mounts()) for path in paths)
+    if "://" in source + copy or mount is None or mount != other or not mount.is_shoal or mount.is_read_only:
+        remedy = "name both in one writable mount of shoalfs, or both as shoal://PATH; `shoal sync` copies elsewhere"
+        raise UserError(f"clone: {source}, {copy}: {remedy}")
+    return mount.point, paths[0].removeprefix(mount.point) or "/", paths[1].removeprefix(mount.point) or "/"
+
+
 def _reporting(run: Callable[[Options, Report], Awaitable[None]], options: Options, output: Format) -> None:
     meter, began_s = Meter("copying", BYTES), time.monotonic()
 
@@ -101,6 +145,8 @@ def _reporting(run: Callable[[Options, Report], Awaitable[None]], options: Optio
     if counts["failed"]:
         if options.deletes:
             say("--delete is completed only by a run without failures")
+        if options.shares:
+            say("the copy appears after a run without failures; until then it is in .shoal-clone-* beside its place")
         raise typer.Exit(1)
 
 

@@ -196,7 +196,7 @@ class MountFile(AsyncFile):
         with source._in_use() as old:
             while done < length_bytes:
                 at, to = source_offset_bytes + done, offset_bytes + done
-                copied = await self._call(partial(_copy, old, at, to, length_bytes - done))
+                copied = await self._call(partial(copy_some, old, at, to, length_bytes - done))
                 if not copied:
                     break
                 done += copied
@@ -217,7 +217,7 @@ class MountFile(AsyncFile):
                 commit(self._descriptor)
 
 
-def _copy(source: int, source_offset_bytes: int, offset_bytes: int, size_bytes: int, target: int) -> int:
+def copy_some(source: int, source_offset_bytes: int, offset_bytes: int, size_bytes: int, target: int) -> int:
     """Copy some of these bytes; none only at the end of the source. Within one mount the files share their chunks."""
     try:
         return copy_file_range(source, source_offset_bytes, target, offset_bytes, size_bytes)

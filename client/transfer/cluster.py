@@ -16,10 +16,12 @@ from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.client.client import AsyncClient, rooted
 from shoalfs.client.errors import os_errors, try_each
+from shoalfs.client.file import AsyncFile
 from shoalfs.client.transfer.entries import (
     PAGE_ENTRIES,
     Entry,
     Filesystem,
+    Source,
     Wanted,
     changed_meanwhile,
     for_each,
@@ -168,7 +170,7 @@ class ClusterTree(Filesystem):
             raise
 
     async def put_large(self, entry: Entry, pieces: AsyncIterable[Buffer]) -> None:
-        async with await (await self._below(entry)).open_unnamed("/", 0o600) as file:
+        async with self._new_file(entry) as file:
             offset = end = 0
             async for piece in pieces:
                 if not is_hole(piece):
@@ -177,6 +179,27 @@ class ClusterTree(Filesystem):
                 offset += len(piece)
             if end < offset:
                 await file.truncate(offset)
+
+    async def put_clone(self, source: Source, entry: Entry) -> None:
+        assert isinstance(source, ClusterTree)
+        try:
+            old = await (await source._below(entry)).open(entry.name, os.O_NOFOLLOW)
+        except FileNotFoundError:
+            return
+        async with old, self._new_file(entry) as file:
+            with os_errors():
+                now = await self._vfs.attributes.getattr(old.ino)
+            entry.refresh(now.mode, now.size_bytes, now.mtime_ns)
+            # A hole after inline bytes would be copied as zeros.
+            data_bytes = now.used_bytes if now.storage is m.Storage.INLINE else now.size_bytes
+            if await file.copy_range(old, 0, 0, data_bytes) == data_bytes < now.size_bytes:
+                await file.truncate(now.size_bytes)
+
+    @asynccontextmanager
+    async def _new_file(self, entry: Entry) -> AsyncIterator[AsyncFile]:
+        """It gets the entry's attributes and name when the block has filled it."""
+        async with await (await self._below(entry)).open_unnamed("/", 0o600) as file:
+            yield file
             await file.sync()
             with os_errors():
                 await self._set_attributes(file.ino, entry)

@@ -3,6 +3,7 @@
 import errno
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing
+from functools import partial
 from typing import Final
 
 import trio
@@ -10,7 +11,7 @@ from msgspec.structs import replace
 from xxhash import xxh3_128
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.base.limits import CHANGES_TOGETHER_MAX, MIB
+from shoalfs.base.limits import CHANGES_TOGETHER_MAX, INLINE_BYTES_DEFAULT, MIB
 from shoalfs.client.transfer.entries import SMALL_BYTES, Entry, Filesystem, Source, Target, for_each
 from shoalfs.client.transfer.report import Action, Options, Report
 
@@ -69,10 +70,13 @@ class Copier:
             await for_each(self._target.set_attributes, todo["updated"])
         copied = _sound(todo["copied"])
         self._report.on_bytes(0)
-        if batch[0][0].size_bytes > SMALL_BYTES:
+        replaces = {old.path for _, old in batch if old is not None}
+        if self._options.shares:
+            await self._clone(copied, replaces)
+        elif batch[0][0].size_bytes > SMALL_BYTES:
             await for_each(self._copy_large, copied)
         elif copied:
-            await self._copy_small(copied, {old.path for _, old in batch if old is not None})
+            await self._copy_small(copied, replaces)
         return todo
 
     async def _compare(self, batch: Sequence[Pair]) -> dict[Action, list[Entry]]:
@@ -99,6 +103,17 @@ class Copier:
             else:
                 todo["copied"].append(new)
         return todo
+
+    async def _clone(self, entries: Sequence[Entry], replaces: set[bytes]) -> None:
+        """Inline files have no chunks, and are quicker to copy together. One that has changed is tried alone."""
+        assert isinstance(self._target, Filesystem)
+        if inline := [entry for entry in entries if entry.size_bytes <= INLINE_BYTES_DEFAULT]:
+            await self._copy_small(inline, replaces)
+        files = [one for one in entries if one.is_file and (one.size_bytes > INLINE_BYTES_DEFAULT or one.problem)]
+        for entry in files:
+            entry.problem = ""
+        await for_each(partial(self._target.put_clone, self._source), files)
+        self._report.on_bytes(sum(entry.size_bytes for entry in files))
 
     async def _copy_small(self, entries: Sequence[Entry], replaces: set[bytes]) -> None:
         size_bytes = sum(entry.size_bytes for entry in entries)

@@ -66,6 +66,12 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     def name(self) -> bytes:
         return self.path.rpartition(b"/")[2]
 
+    def refresh(self, mode: int, size_bytes: int, mtime_ns: int) -> None:
+        """Take the status of the file that has this name now, but no wider permissions. Raises OSError."""
+        if not stat.S_ISREG(mode):
+            raise changed_meanwhile()
+        self.mode, self.size_bytes, self.mtime_ns = self.mode & mode, size_bytes, mtime_ns
+
     def fail(self, error: OSError) -> None:
         self.problem = error.strerror or str(error)
 
@@ -115,6 +121,10 @@ class Filesystem(Target):
     @abstractmethod
     async def put_link(self, entry: Entry) -> bool:
         """Make a hard link. False: it exists already."""
+
+    @abstractmethod
+    async def put_clone(self, source: Source, entry: Entry) -> None:
+        """Share the chunks that a file has now in ``source``, a tree of this client. One that is gone is left out."""
 
     @abstractmethod
     async def set_attributes(self, entry: Entry) -> None: ...

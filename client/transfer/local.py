@@ -14,13 +14,14 @@ from itertools import groupby, islice
 from typing import Final
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.client.mounted.file import read_all, write_all
+from shoalfs.client.mounted.file import copy_some, read_all, write_all
 from shoalfs.client.mounted.system_calls import closed_after, in_thread, path_of, syncfs
 from shoalfs.client.transfer.entries import (
     PAGE_ENTRIES,
     PIECE_BYTES,
     Entry,
     Filesystem,
+    Source,
     Wanted,
     changed_meanwhile,
     is_copied,
@@ -131,6 +132,30 @@ class LocalTree(Filesystem):
 
             await in_thread(finish)
 
+    async def put_clone(self, source: Source, entry: Entry) -> None:
+        assert isinstance(source, LocalTree)
+        await in_thread(partial(self._put_clone, source, entry))
+
+    def _put_clone(self, source: "LocalTree", entry: Entry) -> None:
+        try:
+            with source._directory(entry.parent) as directory:
+                old = os.open(entry.name, _READ, dir_fd=directory)
+        except FileNotFoundError:
+            return
+        name, done = temporary_name(), 0
+        with closed_after(old), self._directory(entry.parent) as directory, _removed_on_failure(directory, name):
+            now = os.fstat(old)
+            entry.refresh(now.st_mode, now.st_size, now.st_mtime_ns)
+            with closed_after(os.open(name, _CREATE, 0o600, dir_fd=directory)) as file:
+                data_bytes = _end_of_data(old, now)
+                while done < data_bytes and (copied := copy_some(old, done, done, data_bytes - done, file)):
+                    done += copied
+                if done == data_bytes < now.st_size:
+                    os.ftruncate(file, now.st_size)
+                _set_attributes(file, entry)
+                os.fsync(file)
+            _rename(directory, name, entry)
+
     async def make_directory(self, entry: Entry) -> None:
         def make() -> None:
             with self._directory(entry.parent) as directory, suppress(FileExistsError):
@@ -228,6 +253,19 @@ def _read_piece(file: int, entry: Entry, start: int) -> bytes:
     if (len(data), now.st_size, now.st_mtime_ns) != (size_bytes, entry.size_bytes, entry.mtime_ns):
         raise changed_meanwhile()
     return data
+
+
+def _end_of_data(file: int, found: os.stat_result) -> int:
+    """The size, less the only hole if that is at the end: after inline bytes it would be copied as zeros."""
+    hole = 0
+    try:
+        if found.st_blocks * 512 < found.st_size:
+            os.lseek(file, hole := os.lseek(file, 0, os.SEEK_HOLE), os.SEEK_DATA)
+    except OSError as error:
+        if error.errno != errno.ENXIO:
+            raise
+        return hole
+    return found.st_size
 
 
 def _write(directory: int, name: bytes, entry: Entry) -> None:

@@ -34,13 +34,16 @@ class Access:
     credentials_file: str = ""
 
 
-class _Place(NamedTuple):
+class Place(NamedTuple):
     """``names``: the same for two ways to one directory, and longer for one below it. ``client`` has ``path``."""
 
     tree: Target
     names: set[str]
     path: str = ""
     client: AsyncClient | None = None
+
+    def overlaps(self, names: set[str]) -> bool:
+        return any(one.startswith(other) or other.startswith(one) for one in names for other in self.names)
 
 
 @asynccontextmanager
@@ -65,7 +68,7 @@ async def opened(
             other = next(text for text in sources if not is_archive(text))
             raise UserError(f"sync: {other}: not a file: name one directory or bucket, or only tar archives")
         place = await _open(stack, target, target_access)
-        if any(one.startswith(other) or other.startswith(one) for one in names for other in place.names):
+        if place.overlaps(names):
             raise UserError(f"sync: {target}: it is in the source, or the source is in it: choose another target")
         if not options.is_dry and place.path:
             await place.client.makedirs(place.path) if place.client else os.makedirs(place.path, exist_ok=True)
@@ -87,9 +90,9 @@ def open_bucket(text: str, access: Access) -> BucketTree:
     return BucketTree(text, endpoint=endpoint, region=access.region, credentials_file=access.credentials_file)
 
 
-async def _open(stack: AsyncExitStack, text: str, access: Access) -> _Place:
+async def _open(stack: AsyncExitStack, text: str, access: Access) -> Place:
     if text.startswith(SCHEMES):
-        return _Place(open_bucket(text, access), {f"{text.rstrip('/')}/"})
+        return Place(open_bucket(text, access), {f"{text.rstrip('/')}/"})
     names = set[str]()
     if text.startswith("shoal://"):
         path = "/" + client_path(text).strip("/")
@@ -100,14 +103,19 @@ async def _open(stack: AsyncExitStack, text: str, access: Access) -> _Place:
         names = {real := _local_name(text)}
         mount = mountinfo.mount_of(real, mountinfo.mounts())
         if mount is None or not mount.is_shoal or mount.is_read_only:
-            return _Place(LocalTree(text), names, text)
+            return Place(LocalTree(text), names, text)
         path = real.removeprefix(mount.point)
         connecting = connect_async(mount.point, label="sync")
-    client = await stack.enter_async_context(connecting)
+    place = await place_of(await stack.enter_async_context(connecting), path)
+    return place._replace(names=names | place.names)
+
+
+async def place_of(client: AsyncClient, path: str) -> Place:
+    """A directory of the client, which need not exist."""
     if isinstance(client, MountClient):
         path = local_path(client, path)
-        return _Place(LocalTree(path), {_local_name(path)}, path)
-    return _Place(ClusterTree(client, path), {*names, await _cluster_name(client, path)}, path, client)
+        return Place(LocalTree(path), {_local_name(path)}, path)
+    return Place(ClusterTree(client, path), {await _cluster_name(client, path)}, path, client)
 
 
 async def _cluster_name(client: AsyncClient, path: str) -> str:

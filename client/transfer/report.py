@@ -27,6 +27,7 @@ class Options:
     bytes_per_s: int = 0
     jobs: int = 8
     umask: int = 0o022
+    shares: bool = False  # source and target are of one client, and copies share their chunks
 
     def restrict(self, entry: Entry) -> None:
         """Drop the attributes that are not copied. Set-id bits would give away the rights of the user who copies."""

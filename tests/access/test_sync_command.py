@@ -1,4 +1,4 @@
-"""`shoal sync` into a cluster, out of it, and between two."""
+"""`shoal sync` into a cluster, out of it, and between two; `shoal clone`."""
 
 import json
 import os
@@ -6,10 +6,13 @@ import shutil
 
 import pytest
 
+import shoalfs
 from harness.cluster import shoal
 from harness.users import NOBODY, run_as
 from harness.workloads.varied_tree import kept, make
 from shoalfs.__main__ import main
+from shoalfs.client.sync_client import run_with
+from shoalfs.mds import messages as m
 
 
 def changes(*arguments):
@@ -73,3 +76,58 @@ def test_ordinary_user_syncs_and_publishes_through_the_mount(mnt, monkeypatch):
     assert run_as(work) == [0] * 5
     assert sorted(os.listdir(mnt)) == [".publish-lock", "latest", "source", "v1"]
     assert kept(mnt / "v1") == kept(mnt / "source")
+
+
+def chunks_of(cluster, path):
+    with shoalfs.connect(state=str(cluster.state)) as client:
+        request = m.GetExtents(client.stat(f"/{path.relative_to(cluster.point)}").ino, 0, 1 << 40, 100)
+        found = run_with(client, lambda files: files.shared.metadata.read(m.GET_EXTENTS, request)).body.extents
+    assert found
+    return [extent.chunk for extent in found]
+
+
+def check_clone(cluster, mnt):
+    source, copy = mnt / "source", mnt / "copy"
+    assert sorted(os.listdir(mnt)) == ["copy", "source"]
+    assert kept(copy) == kept(source)
+    assert (copy.stat().st_mode, copy.stat().st_mtime_ns) == (source.stat().st_mode, source.stat().st_mtime_ns)
+    for name in ("large", "linked"):
+        assert chunks_of(cluster, copy / name) == chunks_of(cluster, source / name)
+    assert (copy / "hole").stat().st_blocks == 0
+
+
+def test_clone_shares_chunks_appears_whole_and_is_independent(cluster, mnt):
+    source = make(mnt / "source")
+    os.truncate(source / ("n" * 200), 100_000)
+    os.mkfifo(source / "fifo")
+    failed = shoal("clone", source, mnt / "copy")
+    assert (failed.returncode, "failed: fifo" in failed.stderr, (mnt / "copy").exists()) == (1, True, False)
+    for name in ("fifo", "none"):
+        (source / name).unlink()
+    with open(source / "large", "ab", buffering=0) as large, open(source / "new", "wb", buffering=0) as new:
+        for file in (large, new):
+            file.write(b"not committed yet" * 5_000)
+        cluster.run("clone", f"shoal://{mnt.name}/source", f"shoal://{mnt.name}/copy", "--state", cluster.state)
+    check_clone(cluster, mnt)
+    before = kept(mnt / "copy")
+    with open(source / "large", "r+b") as file:
+        file.write(b"changed")
+    for copy, refusal in ((mnt / "copy", "it exists"), (source / "a/in", "inside of the source"), ("/tmp/x", "mount")):
+        assert refusal in shoal("clone", source, copy).stderr
+    assert kept(mnt / "copy") == before
+    cluster.fsck()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+def test_ordinary_user_clones_a_read_only_directory(cluster, mnt, monkeypatch):
+    monkeypatch.setenv("HOME", "/nonexistent")
+    os.chown(mnt, NOBODY, NOBODY)
+    assert main(["clone", "--help"]) == 0  # the user may be unable to import from this checkout
+
+    def work():
+        os.truncate(make(mnt / "source") / ("n" * 200), 100_000)
+        (mnt / "source").chmod(0o550)
+        return main(["clone", str(mnt / "source"), str(mnt / "copy")])
+
+    assert run_as(work) == 0
+    check_clone(cluster, mnt)
