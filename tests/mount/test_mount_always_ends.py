@@ -66,7 +66,6 @@ def test_reads_end_however_many_wait_for_the_pages_they_fill(cluster: Cluster, m
     data = made_files(mnt, MANY)
     paths = sorted(there.iterdir())
     with ThreadPoolExecutor(2 * MANY) as pool, ExitStack() as opened:
-        files = {path: opened.enter_context(path.open("rb")) for path in paths}
 
         def lock(path: Path) -> bytes:
             """Whoever locks a file sees what others have written: its pages are dropped."""
@@ -74,6 +73,7 @@ def test_reads_end_however_many_wait_for_the_pages_they_fill(cluster: Cluster, m
             return b""
 
         with halted(cluster):
+            files = {path: opened.enter_context(path.open("rb")) for path in paths}  # an open can fetch the file
             reads = all_waiting(pool, Path.read_bytes, paths)
             shorten_all(pool, mnt)
             locks = all_waiting(pool, lock, paths)

@@ -161,9 +161,11 @@ def test_a_scan_that_others_disturb_finds_what_is_there(mnt: Path, here: Path):
     assert sorted(os.listdir(here)) == sorted(known)
 
 
-def test_most_names_of_a_first_epoch_are_answered_so(mnt: Path, here: Path):
+def test_most_names_of_a_first_epoch_are_answered_so(cluster: Cluster, mnt: Path, here: Path):
+    writer = cluster.mount("writer") / mnt.name
     for n in range(400):
-        (mnt / f"f{n}").write_bytes(b"%d" % n * 100)
+        (writer / f"f{n}").write_bytes(b"%d" % n * 100)
+    cluster.umount("writer")  # files under a write lease are recalled one by one
     for n in range(400):
         assert (here / f"f{n}").read_bytes() == b"%d" % n * 100
         if n % 20 == 0:
