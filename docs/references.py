@@ -333,6 +333,7 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
     ),
     "shoal du": lambda: [du.as_json("path", b"size_bytes=1 files=1 directories=1")],
     "shoal sync": lambda: sync.as_json(Report(failures=[("text", "text")])),
+    "shoal clone": lambda: sync.as_json(Report(failures=[("text", "text")])),
     "shoal publish": lambda: Published(0, 0, ["text"])._asdict(),
     "shoal scratch get": lambda: scratch.as_json("text", _of(AccountStatus)),
     "shoal quota get": lambda: quota.as_json("text", _of(AccountStatus), 0),
