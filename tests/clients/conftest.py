@@ -1,5 +1,6 @@
 """One cluster for the programs that use files without a mount."""
 
+import gc
 import secrets
 import shutil
 import tempfile
@@ -20,6 +21,7 @@ def cluster() -> Iterator[Cluster]:
         cluster.up()
         yield cluster
         assert not cluster.dead(), "ended during the tests"
+        gc.collect()  # a failed DataLoader blocks its collector for 5 s per worker, which would time fsck out
         cluster.fsck()
         cluster.down()
 
