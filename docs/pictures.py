@@ -74,41 +74,42 @@ def system() -> str:
 
 
 PLOTTED: Final = (
-    "write and sync a large file",
-    "write and sync a checkpoint",
+    "cold shuffled epoch, 4 KiB files",
+    "cold shuffled epoch, 110 KiB files",
     "read a large file, cold",
-    "read 100 KiB files, cold",
-    "read 4 KiB files, cold",
-    "random 4 KiB reads, cold, 4 processes",
-    "create 4 KiB files, 50 per directory",
+    "load a checkpoint, cold",
+    "random 4 KiB reads, 4 readers",
+    "write 4 KiB files",
+    "write 110 KiB files",
+    "write and sync a checkpoint",
     "append 4 KiB and fsync",
-    "rename",
+    "list a directory, cold",
 )
 
 
 def figures() -> str:
     page = (DOCS / "reference/performance.md").read_text()
     rows = [[cell.strip() for cell in row.split("|")[1:]] for row in page.splitlines() if row.startswith("| ")]
-    left, ext4, top, step = 285, 360, 62, 24  # ext4: the length of a bar that is as fast as ext4
+    left, peer, top, step = 265, 90, 62, 24  # peer: the length of a bar that is as fast as MooseFS
     bottom = top + step * len(PLOTTED)
-    ticks = ((0, "0"), (0.5, "0.5"), (1, "1 = ext4"))
+    ticks = ((0, "0"), (1, "1 = MooseFS"), (2, "2"), (3, "3"), (4, "4"))
     shapes = [
-        text(20, 24, "Speed of a mount, relative to local ext4", anchor="start", bold=True),
-        text(20, 43, "One machine with two cores runs the mount and all servers; one copy; no network", anchor="start",
+        text(20, 24, "Speed of a mount on another host, relative to MooseFS", anchor="start", bold=True),
+        text(20, 43, "Hosts share one machine with two cores; one copy; only shoalfs encrypts", anchor="start",
              fill=FAINT),
-        line(left + ext4, top - 6, left + ext4, bottom, dashed=True),
+        line(left + peer, top - 6, left + peer, bottom, dashed=True),
         line(left, top - 6, left, bottom),
-        *(text(left + ext4 * at, bottom + 16, name, fill=FAINT) for at, name in ticks),
+        *(text(left + peer * at, bottom + 16, name, fill=FAINT) for at, name in ticks),
     ]  # fmt: skip
     for number, workload in enumerate(PLOTTED):
         _, unit, speed, _, ratio, *_ = next(row for row in rows if row[0] == workload)
-        y, length = top + step * number, round(ext4 * float(ratio), 1)
+        y, length = top + step * number, round(peer * float(ratio), 1)
         shapes += [
             text(left - 10, y + 13, workload, anchor="end"),
             rect(left, y, length, 17, BLUE),
-            text(left + length + 8, y + 13, f"{speed} {unit}", anchor="start"),
+            text(left + max(length, peer) + 8, y + 13, f"{speed} {unit}", anchor="start"),
         ]
-    return svg("Speed of a mount, relative to local ext4", bottom + 28, shapes)
+    return svg("Speed of a mount on another host, relative to MooseFS", bottom + 28, shapes)
 
 
 class Message(NamedTuple):
