@@ -368,5 +368,6 @@ class OpenFiles:
         file = self._file_table.find(ino)
         before = file and file.committed_inode.data_version
         await self._attributes.getattr(ino)
-        if file is None or file.committed_inode.data_version != before or file.is_mixed:
+        has_changed = file is None or file.committed_inode.data_version != before or file.is_mixed
+        if has_changed or self._kernel.is_forgetting(ino):  # of a loaded file, the old version was never known here
             await self._kernel.forgotten_pages(ino)

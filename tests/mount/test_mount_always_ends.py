@@ -73,7 +73,8 @@ def test_reads_end_however_many_wait_for_the_pages_they_fill(cluster: Cluster, m
             return b""
 
         with halted(cluster):
-            files = {path: opened.enter_context(path.open("rb")) for path in paths}  # an open can fetch the file
+            # For writing, so that Python takes the reads from their start (docs/reference/posix.md, "Known fault").
+            files = {path: opened.enter_context(path.open("r+b")) for path in paths}
             reads = all_waiting(pool, Path.read_bytes, paths)
             shorten_all(pool, mnt)
             locks = all_waiting(pool, lock, paths)
