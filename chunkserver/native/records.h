@@ -1,6 +1,6 @@
 /*
  * Reads records, with the checks of chunkserver/store/reader.py: each byte is verified against the chunk's hash in the index.
- * Nothing is kept from one request to the next, so deletions, moves and seals need not tell this code.
+ * Nothing is kept from one request to the next, so deletions, moves and seals have nothing to invalidate.
  */
 #pragma once
 
