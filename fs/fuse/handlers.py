@@ -7,7 +7,6 @@ reached pyfuse3 would end the mount.
 import errno
 import functools
 from collections.abc import Callable, Coroutine, Sequence
-from contextlib import nullcontext
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import trio
@@ -343,10 +342,16 @@ class Operations(pyfuse3.Operations):
     @_handler
     async def read(self, fh: int, off: int, size: int) -> Any:
         current = _current()
-        with nullcontext() if current is None else self._reading(self._ino(current[2]), off) as reading:
+        if current is None:
+            return await self._vfs.files.read(fh, off, size)
+        with self._reading(self._ino(current[2]), off) as reading:
             await self._adopt(fh)
+            before_bytes = min(size, self._vfs.files.size_bytes(fh) - off)
             data = await self._vfs.files.read(fh, off, size)
-            if not data and reading is not None:
+            expected_bytes = max(wire.expected_bytes(current[3]), before_bytes if reading.is_late else 0)
+            if len(data) < expected_bytes and wire.fills_pages(current[3]):
+                raise PosixError(errno.ESTALE, "the file was shortened")  # the kernel asks again: see KernelCache
+            if not data:
                 await reading.wait_turn()
             return data
 

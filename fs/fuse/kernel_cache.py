@@ -15,7 +15,9 @@ Two rules prevent deadlocks (docs/internals/leases.md has the argument):
 The kernel learns from a short reply to a READ that the file ends there, unless the inode was invalidated while it
 waited, or another short reply came first: then it takes the missing bytes for zeros. So a READ behind the end is
 answered after those before it. And pages that could not be dropped before their recall was acknowledged, after which
-the file may be shortened, are dropped when the READs of the file pause.
+the file may be shortened, are dropped when the READs of the file pause. A READ that has waited through such a
+truncation gets an error in place of a short reply. The kernel ignores errors of its readahead, through which nearly all
+pages come, and requests each page again when a program needs it (filemap_update_page() in mm/filemap.c).
 
 A thread that waits for a page cannot be killed, and keeps the connection to the kernel open even after the descriptor
 is closed. Then the process cannot end either, and reads on the mount get no answer. So no thread waits for a page while
@@ -62,13 +64,14 @@ _REFUSING_S: Final = 10.0
 class Reading:
     """Encloses the answer to one READ. Costs little if no task waits for its end."""
 
-    __slots__ = ("_all", "_ended", "_ino", "_offset_bytes")
+    __slots__ = ("_all", "_ended", "_ino", "_offset_bytes", "is_late")
 
     def __init__(self, all_reads: "dict[InodeId, set[Reading]]", ino: InodeId, offset_bytes: int) -> None:
         self._all = all_reads
         self._offset_bytes = offset_bytes
         self._ino = ino
         self._ended: trio.Event | None = None  # set if a task waits
+        self.is_late = False  # a recall of the file could not wait for it
 
     def __enter__(self) -> "Reading":
         self._all.setdefault(self._ino, set()).add(self)
@@ -204,6 +207,9 @@ class KernelCache:
             return
         for ino in inodes:
             if self.is_forgetting(ino) and (ino in self._reads or self._is_read_natively(ino)):
+                if ino not in self._late:
+                    for read in self._reads.get(ino, ()):
+                        read.is_late = True
                 self._late[ino] = _QUIET_LOOKS
 
     async def run(self) -> None:

@@ -78,6 +78,8 @@ _STATFS = struct.Struct("=5Q3I28x")
 _FRAGMENT_BYTES = 4096  # f_frsize
 _LSEEK = struct.Struct("=QQII")
 _READ = struct.Struct("=QQI")
+_READ_TAIL = struct.Struct("=20xI12xI")  # read_flags, and the padding
+_READ_LOCKOWNER = 2  # the kernel sets it on direct reads only
 _COPY = struct.Struct("=QQQQQQQ")
 _STATX = struct.Struct("=IIQII")
 _CREATE = struct.Struct("=IIII")
@@ -202,6 +204,16 @@ def interrupted(body: bytes) -> int:
 def is_of_a_page(body: bytes) -> bool:
     """Whether the kernel writes one of its pages, and not what a program has just given to write(2)."""
     return bool(_unpack(_WRITE, body)[3] & _WRITE_CACHE)
+
+
+def fills_pages(body: bytes) -> bool:
+    """Whether the reply to this READ goes into the page cache."""
+    return not _unpack(_READ_TAIL, body)[0] & _READ_LOCKOWNER
+
+
+def expected_bytes(body: bytes) -> int:
+    """How long the reply to a READ would have been that the read engine has returned; 0 for any other READ."""
+    return _unpack(_READ_TAIL, body)[1]
 
 
 def flush_owner(body: bytes) -> int:

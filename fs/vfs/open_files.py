@@ -209,6 +209,10 @@ class OpenFiles:
         self.unhold(ino, None)
         self._pages.spoiled(ino)
 
+    def size_bytes(self, number: int) -> int:
+        """As last known here."""
+        return self._handles.file(number).file.size_bytes
+
     async def read(self, number: int, offset_bytes: int, size_bytes: int) -> Buffer:
         handle = self._handles.file(number)
         if not handle.read and not handle.write:

@@ -16,6 +16,7 @@ import pytest
 from harness.cluster import Cluster, wait_until
 from harness.waits import waits_for_a_mount
 from shoalfs.base.limits import MIB
+from shoalfs.fs.chunks import read_engine
 from shoalfs.host import mountinfo, processes
 
 SOON_S = 15.0  # less than a session takes to end by itself
@@ -73,13 +74,36 @@ def test_reads_end_however_many_wait_for_the_pages_they_fill(cluster: Cluster, m
             return b""
 
         with halted(cluster):
-            # For writing, so that Python takes the reads from their start (docs/reference/posix.md, "Known fault").
-            files = {path: opened.enter_context(path.open("r+b")) for path in paths}
+            files = {path: opened.enter_context(path.open("rb")) for path in paths}
             reads = all_waiting(pool, Path.read_bytes, paths)
             shorten_all(pool, mnt)
             locks = all_waiting(pool, lock, paths)
         assert all(read.result() in (data, data[:-1]) for read in reads)
         assert not any(lock.result() for lock in locks)
+
+
+@pytest.mark.parametrize("options", ["rw", "ro,nolock"])
+def test_a_read_that_outlasts_a_truncation_gets_no_zeros(cluster: Cluster, mnt: Path, options: str):
+    sizes = [0, 1, 4096, 70_000, MIB // 2, MIB - 4096, MIB - 1]
+    data = made_files(mnt, 2 * len(sizes))
+    for name in "abcd":
+        (mnt / name).write_bytes(b"inline")
+    point = cluster.mount("outlasts", options)
+    paths = [point / mnt.name / str(number) for number in range(2 * len(sizes))]
+    for name in "abcd":  # so the extension loads the directory
+        (point / mnt.name / name).read_bytes()
+    with ThreadPoolExecutor(2 * len(paths)) as pool:
+        with halted(cluster):
+            reads = all_waiting(pool, Path.read_bytes, paths)
+            list(pool.map(os.truncate, [mnt / path.name for path in paths], 2 * sizes))
+            time.sleep(read_engine.TIMEOUT_MS / 1000)
+        wrong = [
+            (size, len(got))
+            for read, size in zip(reads, 2 * sizes, strict=True)
+            if (got := read.result()) != data[: max(size, len(got))]
+        ]
+    cluster.umount("outlasts")
+    assert not wrong
 
 
 def is_mounted(point: Path) -> bool:

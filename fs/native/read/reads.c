@@ -23,7 +23,7 @@ static size_t extents_count, extents_max; /* of all files */
 static PyObject *engine_object;           /* owned; keeps ``engine`` alive */
 static struct engine_api *engine;         /* NULL: no READ is taken */
 
-static enum coverage take(const struct read_request *request, const struct contents *file)
+static enum coverage take(struct read_request *request, const struct contents *file)
 {
     uint64_t offset = request->body.offset, size = request->body.size, end;
     struct range ranges[RANGES_MAX];
@@ -35,6 +35,7 @@ static enum coverage take(const struct read_request *request, const struct conte
     end = file->size - offset < size ? file->size : offset + size;
     if ((coverage = contents_ranges(file, offset, end, ranges, &count)) != IN_CHUNKS)
         return coverage;
+    request->body.padding = (uint32_t)(end - offset); /* if it is returned: expected_bytes() of fs/native/protocol.py */
     if (!in_flight_add(engine, request, ranges, count))
         return ONLY_IN_PYTHON;
     if (end < file->size)
