@@ -30,6 +30,7 @@ import logging
 import os
 import select
 import struct
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Final
 
@@ -118,7 +119,7 @@ class KernelCache:
         self._threads = trio.CapacityLimiter(_THREADS + 1)  # one more for pruning
         # Inodes whose pages are to be dropped, with an event for the end. At most one thread handles an inode: several
         # would wait for the same page.
-        self._stale: dict[InodeId, trio.Event] = {}
+        self._stale: OrderedDict[InodeId, trio.Event] = OrderedDict()
         self._dropping: set[InodeId] = set()
         # Those of them that a READ has held up for too long, each with the looks that have yet to find no READ.
         self._late: dict[InodeId, int] = {}

@@ -32,6 +32,7 @@ from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.kernel_cache import KernelCache
+from shoalfs.fs.fuse.kernel_inodes import KernelInodes
 from shoalfs.fs.fuse.mapped_files import MappedFiles
 from shoalfs.fs.fuse.native_reads import NativeReads
 from shoalfs.fs.fuse.no_open import KnownFiles
@@ -163,8 +164,8 @@ async def run(
     name = f"{socket.gethostname()}:{os.getpid()}"
     held = None if inheritance is None else takeover.succeed(inheritance)
     shim = loader.shim
-    native = None if options.no_open else shim
-    handles = held.handles if held else OpenHandles(native or NothingNative(), pieces=shim or NoPieces())
+    inodes = KernelInodes(shim) if shim and options.no_open else None
+    handles = held.handles if held else OpenHandles(inodes or shim or NothingNative(), pieces=shim or NoPieces())
     is_read_natively = shim.is_reading if shim else lambda ino: False
     kernel = KernelCache(handles.forgetting, is_read_natively, reports_opens=not options.no_open)
     has_place = options.session_file_path and inheritance is None  # otherwise the holder has the file
@@ -172,7 +173,9 @@ async def run(
 
     def make_parts(session: MdsClient, chunks: ChunkClient) -> Parts:
         engine = make_engine(session, chunks, options.budget, has_page_cache=True)
-        return Parts(session, chunks, handles, kernel, options.of_parts, native, held, engine)
+        return Parts(
+            session, chunks, handles, kernel, options.of_parts, shim, held, engine, inodes.admit if inodes else None
+        )
 
     async with _until_cancelled() as end:
         if held is not None and held.mounted is not None:
@@ -262,8 +265,8 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
     options, handles, kernel, held = mount.options, mount.handles, mount.kernel, mount.held
     budget, parts, core = options.budget, connection.parts, connection.parts.core
     vfs, pages, known = parts.vfs, core.pages, None
-    if options.no_open:
-        known = KnownFiles(vfs.files, vfs.attributes, handles, pages, kernel)
+    if isinstance(handles.native, KernelInodes):
+        known = KnownFiles(vfs.files, vfs.attributes, handles, pages, kernel, handles.native)
     written = WrittenPages(options.mountpoint, core, handles, vfs.attributes)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(parts.run)

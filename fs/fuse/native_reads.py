@@ -56,20 +56,12 @@ class NativeReads:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._watch_seen, seen, nursery, mapped)
                 nursery.start_soon(self._watch_returned, returned)
-                if not self._reports_opens:
-                    nursery.start_soon(self._pass_lease_clock)
                 yield
                 nursery.cancel_scope.cancel()
         finally:
             self._native.end_reads()
             os.close(returned)
             os.close(seen)
-
-    async def _pass_lease_clock(self) -> Never:
-        """No other part does on a mount without opens."""
-        while True:
-            self._native.believe_until(self._core.session.leased_until)
-            await trio.sleep(0.1)
 
     async def _watch_returned(self, returned: int) -> Never:
         """A READ that was returned is served like a new one, as soon as the event loop has woken."""

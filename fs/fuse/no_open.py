@@ -12,12 +12,11 @@ Two things that otherwise depend on opens are handled here (docs/internals/lease
   ignore the new attributes (fuse_reverse_inval_inode() in fs/fuse/inode.c).
 """
 
-from dataclasses import dataclass
-
 import trio
 
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import Kernel
+from shoalfs.fs.fuse.kernel_inodes import KernelInode, KernelInodes
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, OpenHandles
 from shoalfs.fs.meta.page_versions import PageVersions
 from shoalfs.fs.vfs.attributes import Attributes
@@ -25,34 +24,42 @@ from shoalfs.fs.vfs.open_files import OpenFiles
 from shoalfs.mds.messages import Inode
 
 
-@dataclass(slots=True)
-class _KernelInode:
-    count: int  # replies that named the file to the kernel
-    size_bytes: int  # in the last reply; if the kernel ignored it, it sees the difference later
-    mtime_ns: int
-
-
 class KnownFiles:
     """See the module. Bounded by the inodes that the kernel keeps in memory; this takes as much again."""
 
     def __init__(
-        self, files: OpenFiles, attributes: Attributes, handles: OpenHandles, pages: PageVersions, kernel: Kernel
+        self,
+        files: OpenFiles,
+        attributes: Attributes,
+        handles: OpenHandles,
+        pages: PageVersions,
+        kernel: Kernel,
+        inodes: KernelInodes,
     ) -> None:
         self._files = files
         self._attributes = attributes
         self._handles = handles
         self._pages = pages
         self._kernel = kernel
-        # Invariant: no zero counts; each file in here is held once.
-        self._known: dict[InodeId, _KernelInode] = {}
+        self._inodes = inodes
+        self._known = inodes.known
         self._dropping: dict[InodeId, trio.Event] = {}
+
+    def _take_over(self, ino: InodeId) -> KernelInode | None:
+        """Python answers for the file from now on. Returns what the kernel knows of it."""
+        self._handles.withdraw(ino)
+        known = self._known.get(ino)
+        if known is not None and known.loaded_version is not None:
+            self._pages.read_at(ino, known.loaded_version)
+            known.loaded_version = None
+        return known
 
     async def before_attributes(self, inode: Inode) -> None:
         """Must be called before the kernel gets these attributes. Waits for locked pages only for a limited time, as an
         acknowledgement does (fs/fuse/kernel_cache.py)."""
         while (others := self._dropping.get(inode.ino)) is not None:
             await others.wait()
-        known = self._known.get(inode.ino)
+        known = self._take_over(inode.ino)
         if known is None:
             return  # the kernel has no pages of it
         seen, known.size_bytes, known.mtime_ns = (known.size_bytes, known.mtime_ns), inode.size_bytes, inode.mtime_ns
@@ -81,21 +88,16 @@ class KnownFiles:
         count."""
         if not inode.is_file:
             return
-        known = self._known.get(inode.ino)
+        known = self._take_over(inode.ino)
         if known is not None:
             known.count += 1
             return
-        self._known[inode.ino] = _KernelInode(1, inode.size_bytes, inode.mtime_ns)
+        self._known[inode.ino] = KernelInode(1, inode.size_bytes, inode.mtime_ns)
         self._files.hold_known(inode.ino)
 
     def forgotten(self, ino: InodeId, count: int) -> None:
         """The kernel has dropped ``count`` references."""
-        known = self._known.get(ino)
-        if known is None:
-            return
-        known.count -= count
-        if known.count <= 0:
-            del self._known[ino]
+        if self._inodes.forget(ino, count):
             self._files.forgotten(ino)
 
     async def reading(self, ino: InodeId) -> int:
@@ -104,5 +106,6 @@ class KnownFiles:
         file = await self._files.adopt(number, ino)
         if not self._attributes.attributes_left_s(ino):
             await self._files.register(ino)
+        self._take_over(ino)
         self._pages.read_at(ino, file.committed_inode.data_version)
         return number

@@ -16,6 +16,9 @@ may keep the name and the attributes while leases last."""
 OpenedFile: TypeAlias = tuple[int, int, int, int, int]
 """Of a loaded file: its data version, seconds and nanoseconds of its access time, its extents, and ``in_cache``."""
 
+References: TypeAlias = tuple[int, int, int, int, int, int]
+"""A file, how often it was named to the kernel, its size, seconds and nanoseconds of its mtime, its data version."""
+
 _NOTHING_SET = (None,) * 6
 
 
@@ -190,7 +193,7 @@ class Tables(Opens, Names, Bare, Unloading, Threads, Protocol):
 
 
 class Active(Creates, Loading, Protocol):
-    """What the extension does only where the kernel reports opens."""
+    """How the extension takes files over."""
 
 
 class Shim(Tables, Active, Reads, Protocol):
@@ -231,6 +234,10 @@ class Shim(Tables, Active, Reads, Protocol):
     def keep_names(self, entry_s: float, attr_s: float, /) -> None: ...
 
     def refuse_opens(self) -> None: ...
+
+    def drop_references(self, node: int, count: int, /) -> int: ...
+
+    def take_references(self, node: int, /) -> list[References]: ...
 
     def keep_opens(self, memory: mmap, /) -> None: ...
 

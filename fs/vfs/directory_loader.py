@@ -56,7 +56,8 @@ class _Directory:
 
 
 class DirectoryLoader(FileScans):
-    """``pack``: as :meth:`ReadEngine.pack`. ``bytes_max``: of the extension's table. :meth:`run` must be running."""
+    """``pack``: as :meth:`ReadEngine.pack`. ``bytes_max``: of the extension's table. ``admit``: where the kernel
+    reports no opens, decides in their place whether a file may be loaded. :meth:`run` must be running."""
 
     def __init__(
         self,
@@ -66,7 +67,9 @@ class DirectoryLoader(FileScans):
         native: Loading,
         pack: Callable[[Iterable[m.Extent], int, int], bytes],
         bytes_max: int,
+        admit: Callable[[m.Inode], bool] | None,
     ) -> None:
+        self._admit = admit
         self._core = core
         self._pending = pending
         self._access_times = attributes.access_times
@@ -179,14 +182,18 @@ class DirectoryLoader(FileScans):
         core, handles, ino = self._core, self._core.handles, inode.ino
         if not inode.nlink or ino in asking.inodes or not asking.may_learn_name(named.directory, named.name):
             return False
-        if handles.is_held(ino) or ino in handles.registered or ino in handles.unlinking or ino in core.releases:
+        if ino in handles.registered or ino in handles.unlinking or ino in core.releases:
             return False
         if ino in self._pending or self._pending.has_changed(ino) or core.kernel.is_forgetting(ino):
             return False
         known, file = core.cache.inode(ino), core.files.find(ino)
         if file is not None and (file.is_dirty or file.is_mixed or file.is_lost):
             return False
-        return known is None or known.version == inode.version
+        if known is not None and known.version != inode.version:
+            return False
+        if self._admit is None:
+            return not handles.is_held(ino)
+        return not core.pages.are_older(inode) and self._admit(inode)
 
     def _add(self, named: NamedFile, inode: m.Inode, data: bytes, extents: Sequence[m.Extent]) -> None:
         self._native.load(

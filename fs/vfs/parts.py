@@ -77,7 +77,8 @@ class Handover:
 
 
 class Parts:
-    """:meth:`run` must be running. ``native``: the extension, if it may take files over."""
+    """:meth:`run` must be running. ``native``: the extension, if it may take files over. ``admit``: see
+    :class:`DirectoryLoader`."""
 
     def __init__(
         self,
@@ -89,6 +90,7 @@ class Parts:
         native: Active | None = None,
         handover: Handover | None = None,
         engine: ReadEngine | None = None,
+        admit: Callable[[Inode], bool] | None = None,
     ) -> None:
         self._handover = handover or Handover()
         self.core: Core = self._make_core(session, chunks, handles, kernel, options, engine)
@@ -96,7 +98,7 @@ class Parts:
         self.pending: PendingChanges = PendingChanges(
             core,
             lambda file: self._files.unhold(file.ino, file),
-            native,
+            native if options.reports_opens else None,
             creates_locally=options.creates_locally,
             is_ordered=options.ordered_names,
             durable_close=options.durable_close,
@@ -105,7 +107,7 @@ class Parts:
         self._access_times = None if notes is None else AccessTimes(core, self.pending, notes=notes)
         attributes = Attributes(core, self.pending, self._access_times)
         self._opens = NativeOpens(core, self.pending, durable_close=options.durable_close)
-        self._scans: FileScans = self._make_scans(attributes, native, budget)
+        self._scans: FileScans = self._make_scans(attributes, native, budget, admit)
         self._name_scans: NameScans = NameScans(
             core.metadata,
             self._scans,
@@ -117,11 +119,13 @@ class Parts:
         self._listings = DirectoryStreams(core, self.pending, self._handover.last_directory_handle)
         self.vfs: Vfs = Vfs(core, self.pending, attributes, self._files, self._listings, self._scans)
 
-    def _make_scans(self, attributes: Attributes, native: Active | None, budget: Budget) -> FileScans:
+    def _make_scans(
+        self, attributes: Attributes, native: Active | None, budget: Budget, admit: Callable[[Inode], bool] | None
+    ) -> FileScans:
         core, files = self.core, self.core.files
         if native is not None:
             pack = files.engine.pack if files.engine is not None else lambda extents, start, end: b""
-            return DirectoryLoader(core, self.pending, attributes, native, pack, budget.loaded_bytes)
+            return DirectoryLoader(core, self.pending, attributes, native, pack, budget.loaded_bytes, admit)
         return ScanPrefetch(
             core.metadata,
             files.fetch_many,

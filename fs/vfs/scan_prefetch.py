@@ -1,7 +1,7 @@
 """ScanPrefetch: detects that a program reads the files of a directory, and fetches them before they are opened.
 
-It serves where Python opens or looks up each file: the Python client, and mounts without the native extension or with
-``ro,nolock``. Other mounts have `fs/vfs/directory_loader.py`.
+It serves where Python opens or looks up each file: the Python client, and mounts without the native extension.
+Other mounts have `fs/vfs/directory_loader.py`.
 
 Training jobs read every file of a directory once, in no order. If each is requested separately, it costs a round trip
 or two to the metadata leader, which is most of the cost of such a read. So when several files of a listed directory

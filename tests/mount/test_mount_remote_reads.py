@@ -174,17 +174,18 @@ def test_reads_go_around_a_stopped_chunkserver(site):
     site.wait_up()
 
 
-def test_python_is_not_entered_for_each_file_of_an_epoch(site):
+@pytest.mark.parametrize("options", ["rw", "ro,nolock"])
+def test_python_is_not_entered_for_each_file_of_an_epoch(site, options):
     """A directory of ten times the files takes a few more pages of its listing, and nothing for each file."""
     entered = {}
     for count in (150, 1_500):
-        contents = {f"e{count}/{n}": CONTENT[n : n + (30_000 if n % 3 else 3_000)] for n in range(count)}
+        contents = {f"{options}{count}/{n}": CONTENT[n : n + (30_000 if n % 3 else 3_000)] for n in range(count)}
         writer = site.mount(site.machine())
-        (writer / f"data/e{count}").mkdir()
+        (writer / f"data/{options}{count}").mkdir()
         for name, content in contents.items():
             (writer / "data" / name).write_bytes(content)
         site.umount(writer)
-        with Reader(site, is_narrowed=True, cache="64MiB") as reader:
+        with Reader(site, is_narrowed=True, cache="64MiB", options=options) as reader:
             for name in random.Random(count).sample(sorted(contents), count):
                 assert (reader.point / name).read_bytes() == contents[name]
             entered[count] = python_requests("lookup", "getattr", "getxattr", "open", "read", "flush", "release")

@@ -101,6 +101,34 @@ def test_file_written_while_it_was_opened_outlives_its_name(mnt: Path, ro: Path)
             assert held.read()[-4:] == b"last"
 
 
+@pytest.mark.parametrize(
+    ("size", "is_listed", "fails_over"), [(100, False, False), (70_000, True, False), (70_000, False, True)]
+)
+def test_files_that_were_loaded_in_bulk_stay_current_and_open(
+    cluster: Cluster, mnt: Path, ro: Path, size: int, is_listed: bool, fails_over: bool
+):
+    names = [f"f{n}" for n in range(40)]
+    for name in names:
+        (mnt / name).write_bytes(bytes(size))
+    if is_listed:
+        assert all(entry.stat().st_size == size for entry in os.scandir(ro))
+    assert all((ro / name).read_bytes() == bytes(size) for name in names)
+    with open(ro / names[-1], "rb", buffering=0) as removed:
+        if fails_over:
+            cluster.kill("mds")
+            cluster.up()
+        for name in names[20:-1]:
+            before = (mnt / name).stat()
+            with open(mnt / name, "r+b") as writer:
+                writer.write(b"x" * size)
+            os.utime(mnt / name, ns=(before.st_atime_ns, before.st_mtime_ns))
+        assert all((ro / name).read_bytes() == b"x" * size for name in names[20:-1])
+        (mnt / names[-1]).unlink()
+        assert not (ro / names[-1]).exists()
+        drop_pages(removed)
+        assert removed.read() == bytes(size)
+
+
 def test_what_nobody_uses_is_released(cluster: Cluster, mnt: Path, ro: Path):
     """Else a removed file would take room as long as some machine remembers that it was there."""
     for n in range(20):

@@ -63,3 +63,11 @@ void loaded_opened(struct loaded *file);
 void loaded_requests_end(void);
 
 extern PyMethodDef loaded_requests_methods[];
+
+/* --- references.c --- */
+
+/* False: there is no memory. */
+bool references_add(const struct loaded *file);
+void references_end(void);
+
+extern PyMethodDef references_methods[];

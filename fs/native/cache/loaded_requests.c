@@ -1,5 +1,6 @@
 #include "cache/loaded.h"
 
+#include "cache/opens.h"
 #include "core/lease_clock.h"
 #include "core/node_table.h"
 #include "core/reply.h"
@@ -45,7 +46,7 @@ bool lookup_loaded(const struct fuse_in_header *header, const void *body, size_t
     struct fuse_entry_out answer = {0};
     double left_s = show(file);
 
-    if (left_s <= 0)
+    if (left_s <= 0 || (opens_are_refused() && !references_add(file)))
         return false;
     answer.nodeid = file->attr.ino;
     answer.attr = file->attr;
@@ -77,9 +78,13 @@ bool read_loaded(const struct fuse_in_header *header, const void *body, size_t s
     struct fuse_read_in asked;
     size_t start, count;
 
-    if (!file || (!file->data && file->attr.size) || size < sizeof asked || lease_left_s() <= 0)
+    if (!file || size < sizeof asked || lease_left_s() <= 0)
         return false;
     memcpy(&asked, body, sizeof asked);
+    if (opens_are_refused() && !asked.offset)
+        loaded_opened(file);
+    if (!file->data && file->attr.size)
+        return false;
     start = asked.offset < file->attr.size ? asked.offset : file->attr.size;
     count = file->attr.size - start < asked.size ? file->attr.size - start : asked.size;
     if (!send_reply(header->unique, 0, count ? file->data + start : NULL, count) && start + count == file->attr.size)

@@ -141,6 +141,11 @@ bool refuse_here(const struct fuse_in_header *header)
     return true;
 }
 
+bool opens_are_refused(void)
+{
+    return opens.refused;
+}
+
 void name_by_inode(const struct fuse_in_header *header, void *body, size_t size)
 {
     uint64_t handle = OPENED_HERE | header->nodeid;

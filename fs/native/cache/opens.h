@@ -27,6 +27,7 @@ bool read_here(const struct fuse_in_header *header, const void *body, size_t siz
  * made of the inode's number.
  */
 bool refuse_here(const struct fuse_in_header *header); /* false: the request is valid, and not answered yet */
+bool opens_are_refused(void);
 void name_by_inode(const struct fuse_in_header *header, void *body, size_t size);
 
 /* Call when the session ends. */

@@ -223,6 +223,7 @@ static PyObject *detach(PyObject *self, PyObject *args)
     names_end();
     loaded_end();
     loaded_requests_end();
+    references_end();
     lease_clock_end();
     bare_end();
     askers_end();
@@ -376,6 +377,7 @@ PyMODINIT_FUNC PyInit__fuse_shim(void)
         names_methods,
         opens_methods,
         reads_methods,
+        references_methods,
         trace_methods,
     };
     PyObject *module;

@@ -1,5 +1,7 @@
 """Files on a mount that is told of no open: what counts as open, and which pages are dropped when."""
 
+from types import SimpleNamespace
+
 import pytest
 import trio
 import trio.testing
@@ -7,6 +9,7 @@ import trio.testing
 from harness.in_process.vfs_world import Client, world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.fs.fuse.kernel_inodes import KernelInodes
 from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.meta.open_handles import REPORTED_MAX, OpenHandles
 from shoalfs.fs.meta.page_versions import PageVersions
@@ -24,7 +27,10 @@ async def cluster(tmp_path):
 
 def known_files(client: Client) -> KnownFiles:
     client.vfs.files._pages = PageVersions(client.kernel.forget_pages)
-    return KnownFiles(client.vfs.files, client.vfs.attributes, client.handles, client.vfs.files._pages, client.kernel)
+    inodes = KernelInodes(SimpleNamespace(drop_references=lambda node, count: count))  # nothing is loaded
+    return KnownFiles(
+        client.vfs.files, client.vfs.attributes, client.handles, client.vfs.files._pages, client.kernel, inodes
+    )
 
 
 async def look_up(client: Client, known: KnownFiles, name: bytes) -> InodeId:

@@ -12,7 +12,6 @@ from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE, ChunkId, InodeId
 from shoalfs.base.limits import GET_MANY_CHUNK_BYTES_MAX
 from shoalfs.fs.meta.metadata_cache import FetchedFile
-from shoalfs.fs.meta.open_handles import OPENED_NATIVELY
 from shoalfs.fs.vfs import scan_prefetch as scans_module
 from shoalfs.fs.vfs.scan_prefetch import ScanPrefetch
 from shoalfs.mds import messages as m
@@ -342,19 +341,3 @@ async def test_a_user_cannot_have_files_fetched_that_he_may_not_look_up(cluster)
         await filled(one)
         await two.vfs.fetch_named(m.Credentials(1000, 1000), ROOT_INODE, [b"d/f"])
         assert not two.data_path.counters["scanned_files"]
-
-
-async def test_reads_without_opens_are_fetched_in_bulk(cluster):
-    """As on a mount with ro,nolock."""
-    async with cluster.client() as one, cluster.client(is_active=False) as two:
-        await leased(one)
-        await leased(two)
-        made = await filled(one)
-        await list_root(two)
-        questions = asked(two)
-        for number, ino in enumerate(made):
-            two.vfs.files.hold_known(ino)
-            await two.vfs.files.adopt(OPENED_NATIVELY | ino, ino)
-            assert bytes(await two.vfs.files.read(OPENED_NATIVELY | ino, 0, 1 << 20)) == content(number)
-        assert questions.count("mds.fetch_files") == 1
-        assert questions.count("mds.get_extents") <= 5

@@ -1,0 +1,82 @@
+"""KernelInodes: counts the kernel's references to files, on a mount for which it reports no opens.
+
+The native extension counts those that it gives out for loaded files, and this class all others. To
+:class:`OpenHandles` it is the extension: a file that only the extension has named to the kernel is like one that the
+extension has opened once, and withdrawing it moves its references here. Nothing else is offered to the extension,
+because its other tables count no references.
+"""
+
+from dataclasses import dataclass
+
+from shoalfs.fs.native.interface import NothingNative, References, Shim
+from shoalfs.mds.messages import Inode
+
+
+@dataclass(slots=True)
+class KernelInode:
+    count: int  # replies that named the file to the kernel
+    size_bytes: int  # in the last reply; if the kernel ignored it, it sees the difference later
+    mtime_ns: int
+    loaded_version: int | None = None  # the extension may have given it pages of this data version
+
+
+class KernelInodes(NothingNative):
+    """Invariant: ``known`` has no zero counts, and each file in it is held once."""
+
+    def __init__(self, shim: Shim) -> None:
+        self.known: dict[int, KernelInode] = {}
+        self._shim = shim
+        self._unloaded: list[tuple[int, int]] = []
+
+    def admit(self, inode: Inode) -> bool:
+        """Whether the file may be loaded: if the kernel knows it, then as it is now."""
+        known = self.known.get(inode.ino)
+        if known is None:
+            return True
+        is_same = (known.size_bytes, known.mtime_ns) == (inode.size_bytes, inode.mtime_ns)
+        if is_same and known.loaded_version is None:
+            known.loaded_version = inode.data_version
+        return is_same and known.loaded_version == inode.data_version
+
+    def forget(self, node: int, count: int) -> bool:
+        """The kernel has dropped references. Returns whether the last one that was counted here is among them."""
+        count = self._shim.drop_references(node, count)
+        known = self.known.get(node)
+        if known is None:
+            return False
+        known.count -= count
+        if known.count <= 0:
+            del self.known[node]
+        return known.count <= 0
+
+    def _take(self, references: References) -> bool:
+        """Returns whether the file was unknown here."""
+        node, count, size_bytes, mtime_s, mtime_ns, data_version = references
+        known = self.known.setdefault(node, KernelInode(0, size_bytes, mtime_s * 10**9 + mtime_ns))
+        known.count += count
+        known.loaded_version = data_version
+        return known.count == count
+
+    # --- as the extension's tables -----------------------------------------------------------------------------------
+
+    def withdraw(self, node: int, /) -> int:
+        return sum(map(self._take, self._shim.take_references(node)))
+
+    def withdraw_all(self) -> list[tuple[int, int]]:
+        """Only what :meth:`unload_all` has left. Until then the files are leased, and nobody needs to list them."""
+        unloaded, self._unloaded = self._unloaded, []
+        return unloaded
+
+    def unload_all(self) -> list[int]:
+        shown = self._shim.unload_all()
+        self._unloaded += [(one[0], 1) for one in self._shim.take_references(0) if self._take(one)]
+        return shown
+
+    def unload(self, node: int, /) -> None:
+        self._shim.unload(node)
+
+    def unload_name(self, parent: int, name: bytes | None, /) -> None:
+        self._shim.unload_name(parent, name)
+
+    def believe_until(self, boottime_s: float, /) -> None:
+        self._shim.believe_until(boottime_s)
