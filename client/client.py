@@ -26,7 +26,7 @@ from shoalfs.client.errors import do_each, os_errors
 from shoalfs.client.file import AsyncFile
 from shoalfs.client.find_many import AT_A_TIME
 from shoalfs.client.paths import Path, ResolvedPath
-from shoalfs.client.read_many import hand_over, held, prefetch, read_many
+from shoalfs.client.read_many import held, prefetch, read_many
 from shoalfs.client.shared import Shared
 from shoalfs.client.status import Entry, FileStatus
 from shoalfs.client.write_many import write_many
@@ -231,7 +231,6 @@ class AsyncClient:
         if not inode.is_file:
             raise PosixError(errno.ENXIO, "only regular files can be opened without a mount")
         permission.check(self.user, inode, wanted)
-        hand_over(self.shared, inode)
         number, caching = await self._vfs.files.open(self.user, inode.ino, flags)
         self._vfs.attributes.opened(inode.ino, flags, keeps_pages=caching.keep)
         return number

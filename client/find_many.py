@@ -13,6 +13,7 @@ from shoalfs.client.paths import Path
 from shoalfs.client.shared import Shared
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.meta.lease_table import Name
+from shoalfs.fs.meta.metadata_cache import FetchedFile
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
 
@@ -25,7 +26,7 @@ async def find_many(
     shared: Shared, who: m.Credentials, paths: Sequence[Path], *, follow: bool, with_data: bool = False
 ) -> list[m.Inode | ShoalError]:
     """What each path leads to. An inode may lack what others have written and not committed, if it is not cached.
-    ``with_data``: bytes that lie in the metadata come along, into ``shared.small``."""
+    ``with_data``: bytes that lie in the metadata come along, into ``shared.fetched``."""
     found: dict[int, m.Inode | ShoalError] = {}
     below: dict[bytes, list[tuple[int, bytes]]] = {}  # of each directory: the paths that end in it, and their names
     for index, path in enumerate(paths):
@@ -108,6 +109,6 @@ async def _ask(shared: Shared, request: m.LookupMany) -> list[m.Inode | ShoalErr
     for item in items:
         inode = item.inode
         if request.want_data and inode is not None and inode.size_bytes == item.data_bytes and inode.is_file:
-            shared.small.put(inode, bytes(payload[start : start + item.data_bytes]))
+            shared.fetched.put(inode.ino, FetchedFile(inode, bytes(payload[start : start + item.data_bytes]), ()))
         start += item.data_bytes
     return [PosixError(item.errno or errno.ENOENT) if item.inode is None else item.inode for item in items]

@@ -18,14 +18,17 @@ from shoalfs.client.find_many import AT_A_TIME, find_many
 from shoalfs.client.many import read_alone
 from shoalfs.client.paths import Path
 from shoalfs.client.shared import Shared
-from shoalfs.client.small_files import Content
 from shoalfs.client.status import FileStatus
 from shoalfs.fs.base.gather import all_of
+from shoalfs.fs.meta.metadata_cache import FetchedFile
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
 
 if TYPE_CHECKING:
     from shoalfs.client.client import AsyncClient
+
+Content: TypeAlias = bytes | m.Extent
+"""All bytes of a file, or the one extent that has them."""
 
 _Located: TypeAlias = tuple[m.Inode, Content | None]
 """A file as it is under its lease. Without a content it must be opened."""
@@ -58,9 +61,9 @@ async def prefetch(client: "AsyncClient", paths: Sequence[Path]) -> int:
     shared = client.shared
     found = await find_many(shared, client.user, paths, follow=True, with_data=True)
     files = await _locate(client, found)
-    for inode, content in files:
-        if content is not None:
-            shared.small.put(inode, content)  # one that was here already is now the last to go
+    for inode, _ in files:
+        if (file := shared.fetched.get(inode)) is not None:
+            shared.fetched.put(inode.ino, file)  # one that was here already is now the last to go
     await shared.files.fetch_many([content for _, content in files if isinstance(content, m.Extent)])
     path_of = {one.ino: path for one, path in zip(found, paths, strict=True) if isinstance(one, m.Inode)}
     large = [partial(read_alone, client, path_of[inode.ino]) for inode, content in files if content is None]
@@ -86,14 +89,10 @@ async def learn(shared: Shared, found: Sequence[m.Inode | ShoalError]) -> list[_
             unknown.append(ino)
     while unknown:
         fetched = await shared.metadata.fetch_files(tuple(unknown[:FETCH_BATCH_MAX]))
-        for inode, data, extents in fetched:
-            if inode is not None and not shared.files.is_dirty(inode.ino):
-                content = data if len(data) == inode.size_bytes else _only_extent(inode, extents)
-                if content is None:
-                    shared.files.file(inode).fetched(inode, data, extents)
-                else:
-                    shared.small.put(inode, content)
-                files.append((inode, content))
+        for file in fetched:
+            if (inode := file.inode) is not None and not shared.files.is_dirty(inode.ino):
+                shared.fetched.put(inode.ino, file)
+                files.append((inode, _content(inode, file)))
         del unknown[: max(1, len(fetched))]
     return files
 
@@ -103,8 +102,8 @@ def _known(shared: Shared, ino: InodeId) -> _Located | None:
     inode = shared.metadata.known(ino)
     if inode is None:
         return None
-    if (content := shared.small.get(inode)) is not None:
-        return inode, content
+    if (fetched := shared.fetched.get(inode)) is not None:
+        return inode, _content(inode, fetched)
     file = shared.files.find(ino)
     if file is None or not file.is_complete(inode):
         return None
@@ -166,6 +165,10 @@ def _admit(client: "AsyncClient", inode: m.Inode) -> bool:
     return True
 
 
+def _content(inode: m.Inode, file: FetchedFile) -> Content | None:
+    return file.data if len(file.data) == inode.size_bytes else _only_extent(inode, file.extents)
+
+
 def _only_extent(inode: m.Inode, extents: Sequence[m.Extent]) -> m.Extent | None:
     """The extent of a file that is the beginning of one small chunk."""
     if len(extents) != 1:
@@ -173,12 +176,3 @@ def _only_extent(inode: m.Inode, extents: Sequence[m.Extent]) -> m.Extent | None
     (extent,) = extents
     is_all = not extent.offset_bytes and extent.length_bytes == inode.size_bytes and not extent.chunk_offset_bytes
     return extent if is_all and not extent.fragments and extent.chunk_bytes <= GET_MANY_CHUNK_BYTES_MAX else None
-
-
-def hand_over(shared: Shared, inode: m.Inode) -> None:
-    """The file is about to be opened: its FileData takes over what was fetched, and notices if a chunk has moved."""
-    content = shared.small.get(inode)
-    shared.small.drop(inode.ino)
-    if content is not None and shared.files.find(inode.ino) is None:
-        inline, extents = (content, ()) if isinstance(content, bytes) else (b"", (content,))
-        shared.files.file(inode).fetched(inode, inline, extents)

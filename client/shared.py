@@ -17,11 +17,11 @@ from shoalfs.client.mount_paths import MountPaths
 from shoalfs.client.no_kernel import NoKernel
 from shoalfs.client.paths import Walker
 from shoalfs.client.session_watch import SessionWatch
-from shoalfs.client.small_files import SmallFiles
 from shoalfs.fs.base import memory
 from shoalfs.fs.chunks.read_engine import make_engine
 from shoalfs.fs.chunks.upload_chunks import UploadChunks
 from shoalfs.fs.data.file_table import FileTable
+from shoalfs.fs.meta.fetched_files import FetchedFiles
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.fs.pending.changes import PendingChanges
@@ -61,7 +61,7 @@ class Shared:
     walker: Walker
     watch: SessionWatch
     locks: Locks
-    small: SmallFiles
+    fetched: FetchedFiles
     background: trio.Nursery
 
 
@@ -101,7 +101,7 @@ async def share(
             if places:
                 nursery.start_soon(end_left, places, parts.core.session)
             try:
-                yield await _shared(cluster, parts, root, budget, nursery)
+                yield await _shared(cluster, parts, root, nursery)
             finally:
                 with trio.move_on_after(_COMMIT_AT_END_S, shield=True):
                     await parts.commit_all()
@@ -109,7 +109,7 @@ async def share(
             nursery.cancel_scope.cancel()
 
 
-async def _shared(cluster: Cluster, parts: Parts, root: str, budget: Budget, background: trio.Nursery) -> Shared:
+async def _shared(cluster: Cluster, parts: Parts, root: str, background: trio.Nursery) -> Shared:
     core, vfs = parts.core, parts.vfs
     with trio.move_on_after(_LEASES_S):  # nothing is kept in memory before the first renewal of the session
         while not core.metadata.left_s():  # noqa: ASYNC110 - there is no event for it
@@ -121,7 +121,15 @@ async def _shared(cluster: Cluster, parts: Parts, root: str, budget: Budget, bac
         top = await walker.inode(ROOT_CREDENTIALS, root)
         walker = Walker(vfs, core, watch, top.ino, MountPaths(mounts, cluster.nodes, root))
     ranges = FileRanges(core.handles, vfs.statfs, vfs.attributes.getattr)
-    small = SmallFiles(budget.cache_bytes)
     return Shared(
-        vfs, core.metadata, parts.pending, core.files, ranges, walker, watch, core.session.locks, small, background
+        vfs,
+        core.metadata,
+        parts.pending,
+        core.files,
+        ranges,
+        walker,
+        watch,
+        core.session.locks,
+        core.fetched,
+        background,
     )

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.data.file_table import FileTable
+from shoalfs.fs.meta.fetched_files import FetchedFiles
 from shoalfs.fs.meta.lease_table import LeaseCache
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
@@ -24,3 +25,4 @@ class Core:
     releases: ReleaseQueue
     pages: PageVersions
     kernel: Kernel
+    fetched: FetchedFiles

@@ -130,10 +130,10 @@ class OpenFiles:
 
     def _has_bytes(self, inode: m.Inode) -> bool:
         """Whether everything else is known that an open would fetch."""
+        fetched = self._scans.take(inode)  # in any case: only a FileData notices that a chunk has moved
         file = self._file_table.find(inode.ino)
         if file is not None and file.is_complete(inode):
             return True
-        fetched = self._scans.take(inode)
         if fetched is None or not inode.is_file:
             return False
         self._file_table.file(inode).fetched(inode, fetched.data, fetched.extents)

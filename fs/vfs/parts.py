@@ -21,6 +21,7 @@ from shoalfs.fs.chunks.replication import Replication
 from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.fetched_files import FetchedFiles
 from shoalfs.fs.meta.lease_table import LeaseCache, Name
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
@@ -35,7 +36,7 @@ from shoalfs.fs.vfs.directory_stream import DirectoryStreams
 from shoalfs.fs.vfs.name_scans import NameScans
 from shoalfs.fs.vfs.native_opens import NativeOpens
 from shoalfs.fs.vfs.open_files import OpenFiles
-from shoalfs.fs.vfs.scan_prefetch import FileScans, ScanPrefetch
+from shoalfs.fs.vfs.scan_prefetch import SCAN_BYTES_MAX, FileScans, ScanPrefetch
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.client.session import MdsClient, boot_time
 from shoalfs.mds.messages import Inode
@@ -128,6 +129,7 @@ class Parts:
             return DirectoryLoader(core, self.pending, attributes, native, pack, budget.loaded_bytes, admit)
         return ScanPrefetch(
             core.metadata,
+            core.fetched,
             files.fetch_many,
             self._opens.has_all,
             files.counters,
@@ -186,7 +188,8 @@ class Parts:
         # Without opens, the recorded version alone decides whether the pages of a file may be used.
         without_opens = PageVersions(kernel.forget_pages, handles.pieces.withdraw_pieces)
         pages = PageVersions(share=share) if options.reports_opens else without_opens
-        return Core(session, cache, metadata, files, handles, releases, pages, kernel)
+        fetched = FetchedFiles(max(options.budget.cache_bytes, int(SCAN_BYTES_MAX * share)))
+        return Core(session, cache, metadata, files, handles, releases, pages, kernel, fetched)
 
     def _release_sent(self, ino: InodeId) -> None:
         self._opens.offer(ino)

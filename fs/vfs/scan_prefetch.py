@@ -31,6 +31,7 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FETCH_BATCH_MAX, GET_MANY_CHUNK_BYTES_MAX, MIB, SCAN_CHUNK_BYTES_MAX
 from shoalfs.fs.base.request_errors import errno_of
+from shoalfs.fs.meta.fetched_files import FetchedFiles, cost_bytes
 from shoalfs.fs.meta.metadata_cache import FetchedFile, MetadataCache
 from shoalfs.fs.vfs.named_files import NamedFile, find_files
 from shoalfs.mds import messages as m
@@ -48,7 +49,6 @@ _USED_SHARE: Final = 8  # if at least one in this many files of a window was ope
 _EPOCH_SHARE: Final = 16  # if one in this many files of a directory was missed, all are taken to be read
 _EPOCH_FILES_MIN: Final = 256
 _OLD_S: Final = 60.0
-_FILE_COST_BYTES: Final = 512  # of a fetched file, in addition to its bytes
 _QUEUED_MAX: Final = 64
 _AT_ONCE: Final = 2  # tasks, so that a long window does not delay other directories
 
@@ -75,7 +75,9 @@ class _Directory:
 
 @dataclass(slots=True)
 class _Ready:
-    file: FetchedFile
+    """A file that was put into the store, and not opened."""
+
+    cost_bytes: int
     directory: InodeId
     since: float
     chunk_bytes: int  # the size of its chunks that were fetched too
@@ -122,6 +124,7 @@ class ScanPrefetch(FileScans):
     def __init__(
         self,
         metadata: MetadataCache,
+        store: FetchedFiles,
         fetch_many: Callable[[list[m.Extent]], Awaitable[None]],
         has_all: Callable[[InodeId], bool],
         counters: Counter[str] | None = None,
@@ -132,6 +135,7 @@ class ScanPrefetch(FileScans):
         self._share = share  # of SCAN_BYTES_MAX and SCAN_FILES_MAX, under a ceiling for the mount's memory
         self.counters: Counter[str] = Counter() if counters is None else counters
         self._metadata = metadata
+        self._store = store
         self._fetch_many = fetch_many
         self._chunk_bytes_max = chunk_bytes_max
         self._directories: OrderedDict[InodeId, _Directory] = OrderedDict()
@@ -160,6 +164,7 @@ class ScanPrefetch(FileScans):
                 self._directory_of.pop(ino, None)
 
     def removed(self, ino: InodeId) -> None:
+        self._store.drop(ino)
         ready = self._ready.pop(ino, None)
         if ready is not None:
             self._uncount(ready)
@@ -206,20 +211,17 @@ class ScanPrefetch(FileScans):
     # --- what is had -------------------------------------------------------------------------------------------------
 
     def take(self, inode: m.Inode) -> FetchedFile | None:
-        ready = self._use(inode.ino)
-        if ready is None:
-            return None
-        assert ready.file.inode is not None
-        if ready.file.inode.data_version != inode.data_version:
-            return None
-        self.counters["scanned_used"] += 1
-        return ready.file
+        file = self._store.get(inode)
+        self._store.drop(inode.ino)
+        if self._use(inode.ino) and file is not None:
+            self.counters["scanned_used"] += 1
+        return file
 
-    def _use(self, ino: InodeId) -> _Ready | None:
-        """Return what was fetched of the file, and count it as used."""
+    def _use(self, ino: InodeId) -> bool:
+        """Count the file as used. False: no scan has fetched it."""
         ready = self._ready.pop(ino, None)
         if ready is None:
-            return None
+            return False
         self._uncount(ready)
         directory = self._directories.get(ready.directory)
         if directory is not None:
@@ -228,7 +230,7 @@ class ScanPrefetch(FileScans):
                 # Before this window is used up, so that a program that reads all files need not wait.
                 directory.window = min(2 * directory.window, _WINDOW_MAX)
                 self._begin(ready.directory, directory)
-        return ready
+        return True
 
     def coming(self, ino: InodeId) -> trio.Event | None:
         return self._coming.get(ino)
@@ -330,8 +332,9 @@ class ScanPrefetch(FileScans):
                     chunk_bytes = 0
                 if chunk_bytes:
                     chunks += file.extents
-                self._ready[ino] = _Ready(file, directory, now, chunk_bytes)
-                self._ready_bytes += _cost(file)
+                self._store.put(ino, file)
+                self._ready[ino] = _Ready(cost_bytes(file), directory, now, chunk_bytes)
+                self._ready_bytes += cost_bytes(file)
                 self._chunk_bytes += chunk_bytes
                 if scanned is not None:
                     scanned.fetched += 1
@@ -348,16 +351,12 @@ class ScanPrefetch(FileScans):
             ready = next(iter(self._ready.values()))
             if ready.since >= before:
                 return
-            self._ready.popitem(last=False)
+            self._store.drop(self._ready.popitem(last=False)[0])
             self._uncount(ready)
 
     def _uncount(self, ready: _Ready) -> None:
-        self._ready_bytes -= _cost(ready.file)
+        self._ready_bytes -= ready.cost_bytes
         self._chunk_bytes -= ready.chunk_bytes
-
-
-def _cost(file: FetchedFile) -> int:
-    return len(file.data) + _FILE_COST_BYTES
 
 
 def _small_chunk_bytes(file: FetchedFile) -> int:

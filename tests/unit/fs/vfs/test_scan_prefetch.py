@@ -11,6 +11,7 @@ import trio.testing
 from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE, ChunkId, InodeId
 from shoalfs.base.limits import GET_MANY_CHUNK_BYTES_MAX
+from shoalfs.fs.meta.fetched_files import FetchedFiles
 from shoalfs.fs.meta.metadata_cache import FetchedFile
 from shoalfs.fs.vfs import scan_prefetch as scans_module
 from shoalfs.fs.vfs.scan_prefetch import ScanPrefetch
@@ -164,7 +165,7 @@ async def test_the_chunks_of_small_files_come_with_them(cluster):
 
 
 def scans(fake, known=(), **options):
-    return ScanPrefetch(fake, fake.fetch_many, known.__contains__, **options)
+    return ScanPrefetch(fake, FetchedFiles(1 << 30), fake.fetch_many, known.__contains__, **options)
 
 
 class Fake:
@@ -255,8 +256,8 @@ async def test_what_was_fetched_and_not_opened_is_bounded(monkeypatch):
                 seen.missed(InodeId(n))
             opened.add(n)
             await trio.testing.wait_all_tasks_blocked()
-            assert seen._ready_bytes <= 200_000 + 256 * 1_512
-            assert seen._ready_bytes == sum(1_512 for _ in seen._ready)
+            assert seen._ready_bytes <= 200_000 + 256 * 2_024
+            assert seen._ready_bytes == sum(2_024 for _ in seen._ready)
         nursery.cancel_scope.cancel()
     assert sum(map(len, fake.asked)) >= 2_000, "a scan goes on being fetched"
 
