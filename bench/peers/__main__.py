@@ -41,6 +41,7 @@ def parse() -> argparse.Namespace:
     add("--rounds", type=int, default=1, help="turns of each system; default: 1")
     add("--options", default="", metavar="OPTION,...", help="of the mounts of shoalfs")
     add("--directory", type=Path, default="/var/tmp", help="on the disk to use; default: %(default)s")
+    add("--profile", type=Path, metavar="DIR", help="sample shoalfs with perf(1), and keep the samples there")
     add("--json", type=Path, metavar="FILE", help="also write all results there")
     arguments = parser.parse_args()
     if not all(0 < value < 1e6 for value in (arguments.scale, arguments.seconds, arguments.rounds)):
@@ -93,6 +94,8 @@ def main() -> None:
     arguments = parse()
     if os.geteuid():
         raise Failed("network namespaces and a cold page cache need root: use sudo")
+    if arguments.profile and not shutil.which("perf"):
+        raise Failed("--profile: perf is missing: apt install linux-perf")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     systems, results = chosen_systems(arguments), {}
     with TemporaryDirectory(prefix="peers-", dir=arguments.directory.resolve()) as directory:
@@ -101,7 +104,9 @@ def main() -> None:
             with running(make, directory, arguments.copies) as system:
                 for key, row in rows.items():
                     if isinstance(system, Shoalfs) or not row.is_for_shoalfs_only:
-                        result = workloads.measure(system, row, arguments.seconds)
+                        is_sampled = arguments.profile and isinstance(system, Shoalfs)
+                        samples = arguments.profile / f"{name}-{key}.data" if is_sampled else None
+                        result = workloads.measure(system, row, arguments.seconds, samples)
                         results.setdefault(key, {}).setdefault(name, []).append(result)
                         value = report.number(report.value_of(row, result))
                         print(f"{name}: {key}: {value} {report.unit_of(row)}", file=sys.stderr)

@@ -42,6 +42,7 @@ def tables(rows: dict[str, Row], systems: list[str], results: Results) -> str:
         ratios = [f"{rates[first] / rates[name]:.2f}" if {first, name} <= rates.keys() else "" for name in others]
         speeds.append([key, row.title, unit_of(row), *values, *ratios])
         times += [[key, name, _times(result)] for name, result in medians.items()]
+        times += [[key, name, _shares(result)] for name, result in medians.items() if result.profile]
     return (
         f"{_aligned(speeds, 3)}\n\n"
         f"x: how many times as fast {first} is.\n\n"
@@ -57,6 +58,10 @@ def _times(result: Result) -> str:
         for process, us in result.us.items()
         if round(us["cpu"])
     )
+
+
+def _shares(result: Result) -> str:
+    return "in percent: " + ", ".join(f"{part} {100 * share:.0f}" for part, share in result.profile.items())
 
 
 def as_json(rows: dict[str, Row], results: Results, settings: dict[str, object]) -> str:

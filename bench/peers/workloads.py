@@ -12,6 +12,7 @@ from typing import NamedTuple
 from bench.ladder.place import drop_kernel_caches
 from bench.peers import programs as p
 from bench.peers.hosts import Failed, read_clocks
+from bench.peers.sampling import sampling
 from bench.peers.systems import System
 
 from harness.programs import ROOT
@@ -37,11 +38,12 @@ class Row(NamedTuple):
 
 
 class Result(NamedTuple):
-    """``us``: by process, "cpu" and "python" for each unit."""
+    """``us``: by process, "cpu" and "python" for each unit. ``profile``: see :func:`sampling`."""
 
     amount: int
     seconds: float
     us: dict[str, dict[str, float]]
+    profile: dict[str, float]
 
 
 def rows(scale: float, archive: Path) -> dict[str, Row]:
@@ -90,7 +92,7 @@ def pack_standard_library(archive: Path) -> None:
         tar.add(sysconfig.get_path("stdlib"), "tree", filter=lambda one: None if one.name.endswith(left_out) else one)
 
 
-def measure(system: System, row: Row, seconds: float) -> Result:
+def measure(system: System, row: Row, seconds: float, samples: Path | None = None) -> Result:
     if row.is_cold:
         system.remount()
     os.sync()  # a row does not pay for the writes of the one before it
@@ -99,6 +101,7 @@ def measure(system: System, row: Row, seconds: float) -> Result:
         _hear(ranks, row)
         if row.is_cold:
             drop_kernel_caches()
+        profile = stack.enter_context(sampling(system.hosts, [rank.pid for rank in ranks], samples)) if samples else {}
         before = read_clocks(system.hosts)
         for rank in ranks:
             rank.stdin.write(b"\n")
@@ -108,7 +111,7 @@ def measure(system: System, row: Row, seconds: float) -> Result:
     for clock, ran_s in sorted(after.items()):
         times = us.setdefault(clock.process, {})
         times[clock.kind] = times.get(clock.kind, 0.0) + (ran_s - before.get(clock, 0.0)) * 1e6 / sum(amounts)
-    return Result(sum(amounts), max(ends) - min(starts), us)
+    return Result(sum(amounts), max(ends) - min(starts), us, profile)
 
 
 def _start(system: System, row: Row, rank: int, seconds: float) -> subprocess.Popen[bytes]:
