@@ -29,6 +29,9 @@ class PageVersions:
         self._on_spoiled = on_spoiled
         self._versions: OrderedDict[InodeId, int] = OrderedDict()
 
+    def __contains__(self, ino: InodeId) -> bool:
+        return ino in self._versions
+
     def still_good(self, inode: Inode) -> bool:
         """Whether cached pages of this inode are its current content."""
         return self._versions.get(inode.ino) == inode.data_version

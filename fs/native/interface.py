@@ -144,7 +144,23 @@ class Loading(Protocol):
         /,
     ) -> None: ...
 
-    def is_loaded(self, node: int, with_data: bool, /) -> bool: ...
+    def not_loaded(self, names: bytes, with_data: bool, /) -> tuple[list[InodeId], int, int]:
+        """Of the packed ``names`` of a Listing: the inodes that are not loaded, the number of names, and the last
+        cookie. ``with_data``: an inline file is loaded only if its bytes are still there. Raises ValueError."""
+
+    def load_fetched(
+        self,
+        parent: int,
+        names: bytes,
+        inos: tuple[InodeId, ...],
+        left_out: set[InodeId],
+        items: bytes,
+        payload: bytes,
+        /,
+    ) -> tuple[int, list[tuple[int, bytes, bytes, bytes]]]:
+        """Load the packed ``items`` of the reply to a FETCH_FILES for ``inos``, which are in the order of ``names``.
+        ``parent`` 0: each name has its own in place of the cookie. Returns the number of items, and parent, name, item
+        and inline bytes of those that were left out or are unusual. Raises ValueError."""
 
     def unload_idle(self, idle_s: float, bytes_max: int, /) -> int: ...
 

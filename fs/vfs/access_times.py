@@ -91,6 +91,9 @@ class AccessTimes:
         self._unsent[ino] = m.ReadFile(ino, atime_ns, now_ns)
         return True
 
+    def is_unsent(self, ino: InodeId) -> bool:
+        return ino in self._unsent
+
     def shown(self, inode: m.Inode) -> m.Inode:
         """The inode with the access time that is not sent yet, unless it was changed since."""
         read = self._unsent.get(inode.ino)

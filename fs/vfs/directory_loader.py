@@ -3,6 +3,8 @@
 From then on the extension looks them up, opens and reads them without Python (fs/native/cache/loaded.h), and Python
 keeps nothing of them. The leader keeps one bit for the lease on each (`mds/leases/compact_leases.py`), and recalls it
 as any other. :class:`LeaseCache` and :class:`OpenHandles` unload a file in the step in which they invalidate or use it.
+The extension parses the replies. Python decodes only the files of which it knows something, and those with holes,
+fragments or times before 1970.
 
 **Waste is bounded.** Each open that needs Python pays for _FILES_PER_MISS files of its directory, which cost a few
 times as much as that open. A directory that was loaded to its end is loaded again only after many more such opens, and
@@ -12,10 +14,11 @@ recently used would leave a shuffled epoch with no hits at all.
 
 import logging
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final, Never
 
+import msgspec
 import trio
 
 from shoalfs.base.errors import ShoalError
@@ -26,8 +29,9 @@ from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Asking
 from shoalfs.fs.native.interface import Loading
 from shoalfs.fs.pending.changes import PendingChanges
+from shoalfs.fs.vfs import packed_replies
 from shoalfs.fs.vfs.attributes import Attributes
-from shoalfs.fs.vfs.named_files import NamedFile, find_files
+from shoalfs.fs.vfs.named_files import find_files
 from shoalfs.fs.vfs.scan_prefetch import FileScans
 from shoalfs.mds import messages as m
 
@@ -38,6 +42,7 @@ _FILES_PER_MISS: Final = 256
 _AGAIN_SHARE: Final = 64  # one in this many files must miss before a directory is loaded again
 _IDLE_S: Final = 60.0  # a directory that was not used for so long may be unloaded
 _DIRECTORIES_MAX: Final = 65_536
+_FETCHED: Final = msgspec.msgpack.Decoder(m.Fetched)
 _AT_ONCE: Final = 2  # the leader answers one while this mount takes in the other
 
 
@@ -106,8 +111,12 @@ class DirectoryLoader(FileScans):
 
         metadata = self._core.metadata
         files = await find_files(metadata, who, directory, paths, prefetch)
+        leased = [one for one in files if metadata.keeps_name(one.directory, one.name, one.ino)]
+        node_of = self._core.handles.node_of
+        names = msgspec.msgpack.encode([(node_of(one.directory), one.name, one.ino) for one in leased])
+        directories = {node_of(one.directory): one.directory for one in leased}
         with self._core.cache.asking() as asking:
-            await self._load(asking, [one for one in files if metadata.keeps_name(one.directory, one.name, one.ino)])
+            await self._load(asking, directories, names, [one.ino for one in leased])
         for file in files:
             prefetch(file.directory, file.name)
 
@@ -146,45 +155,60 @@ class DirectoryLoader(FileScans):
         directory.misses -= -(-count // _FILES_PER_MISS)
         with self._core.cache.asking() as asking:
             request = m.ReadDir(m.ROOT_CREDENTIALS, number, directory.cookie, count, metadata.session, names_only=True)
-            page = (await metadata.read(m.READDIR, request)).body
-            names = page.names or [(entry.cookie, entry.name, entry.inode.ino) for entry in page.entries]
+            page = (await metadata.read(packed_replies.READDIR, request)).body
+            names = page.packed_names()
+            inos, listed, cookie = self._native.not_loaded(names, directory.lacks_data)
             if page.leased:
-                is_loaded, with_data = self._native.is_loaded, directory.lacks_data
-                files = [NamedFile(ino, number, name) for _, name, ino in names if not is_loaded(ino, with_data)]
-                directory.added += await self._load(asking, files)
-        directory.listed += len(names)
-        if page.eof or not page.leased or not names:
+                directory.added += await self._load(asking, {self._core.handles.node_of(number): number}, names, inos)
+        directory.listed += listed
+        if page.eof or not page.leased or not listed:
             _end_pass(directory)
         else:
-            directory.cookie = names[-1][0]
+            directory.cookie = cookie
 
-    async def _load(self, asking: Asking, files: Sequence[NamedFile]) -> int:
-        """Their names must have been leased since ``asking`` began. Returns how many were added."""
+    async def _load(self, asking: Asking, directories: dict[int, InodeId], names: bytes, inos: list[InodeId]) -> int:
+        """``directories``: by the kernel's numbers. The names must have been leased since ``asking`` began. Returns
+        how many files were added."""
         metadata, counters, added = self._core.metadata, self._core.files.counters, 0
-        while files and self._has_room(self._bytes_max):
-            inos = tuple([file.ino for file in files[:FETCH_BATCH_MAX]])
-            fetched, payload = await metadata.read(m.FETCH_FILES, m.FetchFiles(metadata.session, inos, is_compact=True))
+        parent = min(directories) if len(directories) == 1 else 0
+        while inos and self._has_room(self._bytes_max):
+            request = m.FetchFiles(metadata.session, tuple(inos[:FETCH_BATCH_MAX]), is_compact=True)
+            fetched, payload = await metadata.read(packed_replies.FETCH_FILES, request)
             counters["scanned_requests"] += 1
-            counters["scanned_files"] += len(fetched.items)
             if asking.everything or not metadata.left_s():
                 break
-            start = 0
-            for file, item in zip(files, fetched.items, strict=False):
-                if item.leased and item.inode is not None and self._is_current(asking, file, item.inode):
-                    self._add(file, item.inode, bytes(payload[start : start + item.data_bytes]), item.extents)
-                    added += 1
-                start += item.data_bytes
-            files = files[max(1, len(fetched.items)) :]
+            recalled = asking.directories.union(directory for directory, _ in asking.names)
+            are_names_current = recalled.isdisjoint(directories.values())
+            left_out = {ino for ino in request.inos if not (are_names_current and self._is_unknown(asking, ino))}
+            count, others = self._native.load_fetched(
+                parent, names, request.inos, left_out, bytes(fetched.items), bytes(payload)
+            )
+            added += count - len(others) + sum(self._add(asking, directories[one[0]], *one[1:]) for one in others)
+            counters["scanned_files"] += count
+            counters["scanned_decoded"] += len(others)
+            del inos[: max(1, count)]
         return added
 
-    def _is_current(self, asking: Asking, named: NamedFile, inode: m.Inode) -> bool:
+    def _is_busy(self, asking: Asking, ino: InodeId) -> bool:
+        """Whether the inode has changed since the request, or an open needs Python."""
+        core, handles = self._core, self._core.handles
+        if ino in asking.inodes or ino in handles.registered or ino in handles.unlinking or ino in core.releases:
+            return True
+        return ino in self._pending or self._pending.has_changed(ino) or core.kernel.is_forgetting(ino)
+
+    def _is_unknown(self, asking: Asking, ino: InodeId) -> bool:
+        """Whether there is nothing here to compare the reply with."""
+        core = self._core
+        if ino in core.pages or core.cache.inode(ino) is not None or core.files.find(ino) is not None:
+            return False
+        if self._access_times is not None and self._access_times.is_unsent(ino):
+            return False
+        return not core.handles.is_held(ino) and not self._is_busy(asking, ino)
+
+    def _is_current(self, asking: Asking, inode: m.Inode) -> bool:
         """Whether the reply is what programs here have to see, and an open needs nothing of Python."""
         core, handles, ino = self._core, self._core.handles, inode.ino
-        if not inode.nlink or ino in asking.inodes or not asking.may_learn_name(named.directory, named.name):
-            return False
-        if ino in handles.registered or ino in handles.unlinking or ino in core.releases:
-            return False
-        if ino in self._pending or self._pending.has_changed(ino) or core.kernel.is_forgetting(ino):
+        if not inode.nlink or self._is_busy(asking, ino):
             return False
         known, file = core.cache.inode(ino), core.files.find(ino)
         if file is not None and (file.is_dirty or file.is_mixed or file.is_lost):
@@ -195,10 +219,15 @@ class DirectoryLoader(FileScans):
             return not handles.is_held(ino)
         return not core.pages.are_older(inode) and self._admit(inode)
 
-    def _add(self, named: NamedFile, inode: m.Inode, data: bytes, extents: Sequence[m.Extent]) -> None:
+    def _add(self, asking: Asking, directory: InodeId, name: bytes, packed: bytes, data: bytes) -> bool:
+        item = _FETCHED.decode(packed)
+        inode, extents = item.inode, item.extents
+        if not (item.leased and inode and asking.may_learn_name(directory, name) and self._is_current(asking, inode)):
+            return False
+        self._core.session.permits.learn(m.FetchedMany((item,)))
         self._native.load(
-            self._core.handles.node_of(named.directory),
-            named.name,
+            self._core.handles.node_of(directory),
+            name,
             inode if self._access_times is None else self._access_times.shown(inode),
             inode.data_version,
             self._core.pages.still_good(inode),
@@ -207,6 +236,7 @@ class DirectoryLoader(FileScans):
             data,
             self._pack(extents, 0, inode.size_bytes) if extents else b"",
         )
+        return True
 
 
 def _end_pass(directory: _Directory) -> None:

@@ -188,6 +188,7 @@ def test_python_is_not_entered_for_each_file_of_an_epoch(site, options):
         with Reader(site, is_narrowed=True, cache="64MiB", options=options) as reader:
             for name in random.Random(count).sample(sorted(contents), count):
                 assert (reader.point / name).read_bytes() == contents[name]
+            assert 0 < events("scanned_decoded") <= 60
             entered[count] = python_requests("lookup", "getattr", "getxattr", "open", "read", "flush", "release")
     assert 0 < entered[150] <= 60
     assert entered[1_500] <= entered[150] + 60

@@ -4,7 +4,7 @@
 
 /* First bytes. Where a type has several widths, each is twice that before it. FIX types have their length in the low bits. */
 enum {
-    FIX_MAP = 0x80, FIX_ARRAY = 0x90, FIX_STR = 0xa0, NIL = 0xc0, UNUSED = 0xc1, BIN_8 = 0xc4, EXT_8 = 0xc7, FLOAT_32 = 0xca,
+    FIX_MAP = 0x80, FIX_ARRAY = 0x90, FIX_STR = 0xa0, NIL = 0xc0, UNUSED = 0xc1, TRUE = 0xc3, BIN_8 = 0xc4, EXT_8 = 0xc7, FLOAT_32 = 0xca,
     UINT_8 = 0xcc, INT_8 = 0xd0, FIX_EXT_1 = 0xd4, STR_8 = 0xd9, ARRAY_16 = 0xdc, MAP_16 = 0xde, FIX_NEGATIVE = 0xe0,
 };
 
@@ -92,6 +92,14 @@ void unpack_skip(struct unpacker *from, size_t count)
 {
     for (uint64_t due = count; due && !from->failed; due--)
         due += due <= from->left ? skip_one(from) : fail(from);
+}
+
+bool unpack_is_true(struct unpacker *from)
+{
+    bool is_true = !from->failed && from->left && *from->at == TRUE;
+
+    unpack_skip(from, 1);
+    return is_true;
 }
 
 static void put(struct packer *to, const void *bytes, size_t size)

@@ -21,6 +21,8 @@ struct unpacker {
 };
 
 uint64_t unpack_uint(struct unpacker *from);
+/* Takes a value of any type. */
+bool unpack_is_true(struct unpacker *from);
 /* The number of items that follow, which is at most ``left``. */
 size_t unpack_array(struct unpacker *from);
 /* Points into the input. */

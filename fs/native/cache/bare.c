@@ -65,11 +65,10 @@ bool attributes_here(const struct fuse_in_header *header, const void *body, size
 static const char offer_bare_doc[] = "offer_bare(nodes)\n\n"
     "Report from now on that these inodes have no extended attributes and no access control list.";
 
-static PyObject *offer_bare(PyObject *self, PyObject *args)
+static PyObject *offer_bare(PyObject *Py_UNUSED(self), PyObject *args)
 {
     PyObject *given, *nodes;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "O", &given))
         return NULL;
     nodes = PySequence_Fast(given, "nodes: a sequence of numbers");
@@ -89,12 +88,11 @@ static PyObject *offer_bare(PyObject *self, PyObject *args)
 static const char withdraw_bare_doc[] = "withdraw_bare(node)\n\n"
     "Python answers for the inode's extended attributes again.";
 
-static PyObject *withdraw_bare(PyObject *self, PyObject *args)
+static PyObject *withdraw_bare(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
     void *entry;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "K", &node))
         return NULL;
     entry = node_table_find(&bare, node);
@@ -105,10 +103,8 @@ static PyObject *withdraw_bare(PyObject *self, PyObject *args)
 
 static const char withdraw_all_bare_doc[] = "withdraw_all_bare()\n\nAs withdraw_bare(), for every inode.";
 
-static PyObject *withdraw_all_bare(PyObject *self, PyObject *args)
+static PyObject *withdraw_all_bare(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
-    (void)self;
-    (void)args;
     bare_end();
     Py_RETURN_NONE;
 }
@@ -116,10 +112,8 @@ static PyObject *withdraw_all_bare(PyObject *self, PyObject *args)
 static const char found_bare_doc[] = "found_bare() -> int\n\n"
     "How many requests for extended attributes the extension has answered.";
 
-static PyObject *found_bare(PyObject *self, PyObject *args)
+static PyObject *found_bare(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
-    (void)self;
-    (void)args;
     return PyLong_FromUnsignedLongLong(answered);
 }
 

@@ -10,10 +10,6 @@
 
 #include "core/name_table.h"
 
-#define BLOCK_SIZE_BYTES (64 * 1024) /* fs/native/protocol.py */
-#define SECTOR_BYTES 512
-#define NS 1000000000LL
-
 /* How long the kernel may cache the name and the attributes. */
 struct valid {
     uint64_t seconds;

@@ -8,6 +8,10 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+#define BLOCK_SIZE_BYTES (64 * 1024) /* fs/native/protocol.py */
+#define SECTOR_BYTES 512
+#define NS 1000000000LL
+
 struct listed_entry {
     const char *name; /* valid as long as the Python object that it came from */
     size_t length;

@@ -44,11 +44,10 @@ void kept_opens_end(void)
 static const char keep_opens_doc[] = "keep_opens(memory)\n\n"
     "From now on, record each handle that the extension opens in this mapping.";
 
-static PyObject *keep_opens(PyObject *self, PyObject *args)
+static PyObject *keep_opens(PyObject *Py_UNUSED(self), PyObject *args)
 {
     Py_buffer given;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "w*", &given))
         return NULL;
     if ((size_t)given.len < sizeof(struct kept_open) || (uintptr_t)given.buf % _Alignof(struct kept_open)) {

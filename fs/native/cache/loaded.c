@@ -161,23 +161,37 @@ static struct loaded *add(const struct loaded *fields, const void *extents)
     return NULL;
 }
 
+void loaded_put(const struct loaded *fields, const void *extents, const char *data, size_t size)
+{
+    struct loaded *file = loaded_find(fields->attr.ino);
+    struct loaded_directory *directory;
+
+    if (!file && (loaded_find_name(fields->key.parent, fields->key.bytes, fields->key.length) || !(file = add(fields, extents))))
+        return;
+    directory = loaded_use(file);
+    if (size && size == file->attr.size && fields->data_version == file->data_version && !file->data && (file->data = malloc(size))) {
+        memcpy(file->data, data, size);
+        table.bytes += size;
+        directory->data_bytes += size;
+    }
+}
+
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
 static const char load_doc[] = "load(parent, name, inode, data_version, keep, is_bare, in_cache, data, extents)\n\n"
     "Add a file, with all its bytes or with all its extents, packed as struct extent. keep: the kernel's pages of it are "
     "current. A file that is there already gets only its bytes back. Without memory nothing is added.";
 
-static PyObject *load(PyObject *self, PyObject *args)
+static PyObject *load(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long parent, data_version;
     int keep, is_bare, in_cache;
     const char *name, *data;
     Py_ssize_t length, size;
     PyObject *inode, *extents;
-    struct loaded fields = {0}, *file;
+    struct loaded fields = {0};
     size_t count;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "Ky#OKpppy#S", &parent, &name, &length, &inode, &data_version, &keep, &is_bare, &in_cache,
                           &data, &size, &extents) || !attributes_parse(inode, &fields.attr))
         return NULL;
@@ -190,45 +204,17 @@ static PyObject *load(PyObject *self, PyObject *args)
     fields.keep = keep;
     fields.is_bare = is_bare;
     fields.in_cache = in_cache;
-    file = loaded_find(fields.attr.ino);
-    if (!file && count <= UINT8_MAX && !loaded_find_name(parent, name, (size_t)length))
-        file = add(&fields, PyBytes_AS_STRING(extents));
-    if (file) {
-        struct loaded_directory *directory = loaded_use(file);
-
-        if (size && (uint64_t)size == file->attr.size && data_version == file->data_version && !file->data &&
-            (file->data = malloc((size_t)size))) {
-            memcpy(file->data, data, (size_t)size);
-            table.bytes += (size_t)size;
-            directory->data_bytes += (size_t)size;
-        }
-    }
+    if (count <= UINT8_MAX)
+        loaded_put(&fields, PyBytes_AS_STRING(extents), data, (size_t)size);
     Py_RETURN_NONE;
-}
-
-static const char is_loaded_doc[] = "is_loaded(node, with_data) -> bool\n\n"
-    "with_data: an inline file counts only if its bytes are still here.";
-
-static PyObject *is_loaded(PyObject *self, PyObject *args)
-{
-    unsigned long long node;
-    int with_data;
-    const struct loaded *file;
-
-    (void)self;
-    if (!PyArg_ParseTuple(args, "Kp", &node, &with_data))
-        return NULL;
-    file = loaded_find(node);
-    return PyBool_FromLong(file && (!with_data || file->data || file->extents_count || !file->attr.size));
 }
 
 static const char unload_doc[] = "unload(node)\n\nPython answers for the file again. Its opens stay counted: see withdraw().";
 
-static PyObject *unload(PyObject *self, PyObject *args)
+static PyObject *unload(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "K", &node))
         return NULL;
     drop(loaded_find(node));
@@ -237,13 +223,12 @@ static PyObject *unload(PyObject *self, PyObject *args)
 
 static const char unload_name_doc[] = "unload_name(parent, name)\n\nAs unload(), by name; None: all files of the directory.";
 
-static PyObject *unload_name(PyObject *self, PyObject *args)
+static PyObject *unload_name(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long parent;
     const char *name;
     Py_ssize_t length;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "Kz#", &parent, &name, &length))
         return NULL;
     if (name)
@@ -255,11 +240,10 @@ static PyObject *unload_name(PyObject *self, PyObject *args)
 
 static const char unload_unread_doc[] = "unload_unread(before_s)\n\nUnload the files with an earlier access time.";
 
-static PyObject *unload_unread(PyObject *self, PyObject *args)
+static PyObject *unload_unread(PyObject *Py_UNUSED(self), PyObject *args)
 {
     long long before_s;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "L", &before_s))
         return NULL;
     for (struct loaded_directory *directory = TAILQ_FIRST(&table.order), *next; directory; directory = next) {
@@ -273,13 +257,12 @@ static const char unload_idle_doc[] = "unload_idle(idle_s, bytes_max) -> int\n\n
     "Of directories that were not used for so long, unload the files whose inline bytes are here; and all files, as long "
     "as the table takes more than bytes_max. Returns the bytes that it takes now.";
 
-static PyObject *unload_idle(PyObject *self, PyObject *args)
+static PyObject *unload_idle(PyObject *Py_UNUSED(self), PyObject *args)
 {
     double idle_s, now_s = lease_now_s();
     unsigned long long bytes_max;
     struct loaded_directory *directory, *next;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "dK", &idle_s, &bytes_max))
         return NULL;
     for (directory = TAILQ_FIRST(&table.order); directory && now_s - directory->used_s >= idle_s; directory = next) {
@@ -292,12 +275,11 @@ static PyObject *unload_idle(PyObject *self, PyObject *args)
 
 static const char loaded_name_doc[] = "loaded_name(node) -> (parent, name, nlink) | None";
 
-static PyObject *loaded_name(PyObject *self, PyObject *args)
+static PyObject *loaded_name(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
     const struct loaded *file;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "K", &node))
         return NULL;
     if (!(file = loaded_find(node)))
@@ -308,7 +290,6 @@ static PyObject *loaded_name(PyObject *self, PyObject *args)
 PyMethodDef loaded_methods[] = {
     {"loaded_name", loaded_name, METH_VARARGS, loaded_name_doc},
     {"load", load, METH_VARARGS, load_doc},
-    {"is_loaded", is_loaded, METH_VARARGS, is_loaded_doc},
     {"unload", unload, METH_VARARGS, unload_doc},
     {"unload_name", unload_name, METH_VARARGS, unload_name_doc},
     {"unload_unread", unload_unread, METH_VARARGS, unload_unread_doc},

@@ -47,10 +47,12 @@ struct loaded *loaded_find(uint64_t node);
 struct loaded *loaded_find_name(uint64_t parent, const char *bytes, size_t length);
 /* Its directory, which counts as used now. */
 struct loaded_directory *loaded_use(const struct loaded *file);
+/* As load() for Python. */
+void loaded_put(const struct loaded *fields, const void *extents, const char *data, size_t size);
 void loaded_drop_data(struct loaded *file);
 void loaded_end(void);
 
-extern PyMethodDef loaded_methods[];
+extern PyMethodDef loaded_methods[], loaded_replies_methods[];
 
 /* --- loaded_requests.c: its answers --- */
 

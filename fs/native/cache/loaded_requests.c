@@ -137,12 +137,10 @@ void loaded_requests_end(void)
 static const char unload_all_doc[] = "unload_all() -> list[int]\n\n"
     "Unload every file. Returns the inodes whose attributes the kernel may have cached while they were loaded.";
 
-static PyObject *unload_all(PyObject *self, PyObject *args)
+static PyObject *unload_all(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
     PyObject *list = PyList_New(0);
 
-    (void)self;
-    (void)args;
     loaded_end();
     for (int i = 0; i < 2; i++) {
         for (uint64_t *node = NULL; list && (node = node_table_next(i ? &newer.nodes : &older.nodes, node));) {
@@ -161,7 +159,7 @@ static PyObject *unload_all(PyObject *self, PyObject *args)
 static const char prefetch_loaded_doc[] = "prefetch_loaded(parent, name) -> bool\n\n"
     "Fetch the chunks of a small file that is about to be read. False: it is not loaded.";
 
-static PyObject *prefetch_loaded(PyObject *self, PyObject *args)
+static PyObject *prefetch_loaded(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long parent;
     const char *name;
@@ -169,7 +167,6 @@ static PyObject *prefetch_loaded(PyObject *self, PyObject *args)
     struct range ranges[RANGES_MAX];
     struct loaded *file;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "Ky#", &parent, &name, &length))
         return NULL;
     if ((file = loaded_find_name(parent, name, (size_t)length)))
@@ -180,12 +177,11 @@ static PyObject *prefetch_loaded(PyObject *self, PyObject *args)
 static const char opened_file_doc[] = "opened_file(node) -> tuple | None\n\n"
     "The fields of `OpenedFile` in fs/native/interface.py, if the file is loaded and the kernel's pages of it are current.";
 
-static PyObject *opened_file(PyObject *self, PyObject *args)
+static PyObject *opened_file(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
     const struct loaded *file;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "K", &node))
         return NULL;
     if (!(file = loaded_find(node)) || !file->keep)
@@ -196,12 +192,11 @@ static PyObject *opened_file(PyObject *self, PyObject *args)
 
 static const char set_loaded_atime_doc[] = "set_loaded_atime(node, atime_ns)\n\nIf the file is loaded.";
 
-static PyObject *set_loaded_atime(PyObject *self, PyObject *args)
+static PyObject *set_loaded_atime(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node, atime_ns;
     struct loaded *file;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "KK", &node, &atime_ns))
         return NULL;
     if ((file = loaded_find(node))) {
@@ -213,10 +208,8 @@ static PyObject *set_loaded_atime(PyObject *self, PyObject *args)
 
 static const char loaded_counts_doc[] = "loaded_counts() -> (lookups, first_opens)\n\nOf loaded files.";
 
-static PyObject *loaded_counts(PyObject *self, PyObject *args)
+static PyObject *loaded_counts(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
-    (void)self;
-    (void)args;
     return Py_BuildValue("KK", (unsigned long long)lookups, (unsigned long long)first_opens);
 }
 

@@ -187,14 +187,13 @@ static const char offer_name_doc[] = "offer_name(parent, name, attributes) -> bo
     "are empty. The extension answers its lookups until the name or the attributes are withdrawn; only once if the "
     "kernel caches names. False if there is no memory.";
 
-static PyObject *offer_name(PyObject *self, PyObject *args)
+static PyObject *offer_name(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long parent;
     const char *bytes, *attributes;
     Py_ssize_t length, size;
     struct fuse_attr attr = {0};
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "Ky#y#", &parent, &bytes, &length, &attributes, &size))
         return NULL;
     if ((size && size != sizeof attr) || !length || length > NAME_BYTES_MAX || memchr(bytes, 0, (size_t)length))
@@ -210,14 +209,13 @@ static PyObject *offer_name(PyObject *self, PyObject *args)
 static const char offer_attributes_doc[] = "offer_attributes(node, attributes)\n\n"
     "Set the attributes of the inode, a struct fuse_attr.";
 
-static PyObject *offer_attributes(PyObject *self, PyObject *args)
+static PyObject *offer_attributes(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
     const char *attributes;
     Py_ssize_t size;
     struct fuse_attr attr;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "Ky#", &node, &attributes, &size))
         return NULL;
     if (size != sizeof attr)
@@ -230,12 +228,11 @@ static PyObject *offer_attributes(PyObject *self, PyObject *args)
 static const char offer_listed_doc[] = "offer_listed(parent, entries)\n\n"
     "Offer name and attributes of each entry for which the kernel may cache both. entries: as for pack_entries().";
 
-static PyObject *offer_listed(PyObject *self, PyObject *args)
+static PyObject *offer_listed(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long parent;
     PyObject *entries;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "KO!", &parent, &PyList_Type, &entries))
         return NULL;
     for (Py_ssize_t i = 0; i < PyList_GET_SIZE(entries) && !PyErr_Occurred(); i++) {
@@ -255,13 +252,12 @@ static PyObject *offer_listed(PyObject *self, PyObject *args)
 static const char withdraw_name_doc[] = "withdraw_name(parent, name)\n\n"
     "Python answers for the name again, and for the attributes of its directory, which change with it.";
 
-static PyObject *withdraw_name(PyObject *self, PyObject *args)
+static PyObject *withdraw_name(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long parent;
     const char *bytes;
     Py_ssize_t length;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "Ky#", &parent, &bytes, &length))
         return NULL;
     names_forget(parent, bytes, (size_t)length);
@@ -272,11 +268,10 @@ static PyObject *withdraw_name(PyObject *self, PyObject *args)
 static const char withdraw_names_doc[] = "withdraw_names(parent)\n\n"
     "As withdraw_name(), for every name in the directory.";
 
-static PyObject *withdraw_names(PyObject *self, PyObject *args)
+static PyObject *withdraw_names(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long parent;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "K", &parent))
         return NULL;
     forget_all_in(parent);
@@ -287,11 +282,10 @@ static PyObject *withdraw_names(PyObject *self, PyObject *args)
 static const char withdraw_attributes_doc[] = "withdraw_attributes(node)\n\n"
     "Python answers for the inode's attributes again.";
 
-static PyObject *withdraw_attributes(PyObject *self, PyObject *args)
+static PyObject *withdraw_attributes(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "K", &node))
         return NULL;
     node_attributes_withdraw(node);
@@ -301,20 +295,16 @@ static PyObject *withdraw_attributes(PyObject *self, PyObject *args)
 static const char withdraw_all_names_doc[] = "withdraw_all_names()\n\n"
     "Withdraw every name, and the attributes of every inode.";
 
-static PyObject *withdraw_all_names(PyObject *self, PyObject *args)
+static PyObject *withdraw_all_names(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
-    (void)self;
-    (void)args;
     names_end();
     Py_RETURN_NONE;
 }
 
 static const char looked_up_doc[] = "looked_up() -> int\n\nHow many lookups the extension has answered.";
 
-static PyObject *looked_up(PyObject *self, PyObject *args)
+static PyObject *looked_up(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
-    (void)self;
-    (void)args;
     return PyLong_FromUnsignedLongLong(names.answered);
 }
 

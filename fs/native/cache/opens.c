@@ -202,7 +202,7 @@ static PyObject *own(PyObject *data, const char **bytes, size_t *size)
     return view;
 }
 
-static PyObject *offer_open(PyObject *self, PyObject *args)
+static PyObject *offer_open(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
     int keep;
@@ -211,7 +211,6 @@ static PyObject *offer_open(PyObject *self, PyObject *args)
     size_t size = 0;
     struct open_entry *entry;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "Kp|O", &node, &keep, &data))
         return NULL;
     if (data != Py_None && !(owner = own(data, &bytes, &size)))
@@ -233,12 +232,11 @@ static const char withdraw_doc[] = "withdraw(node) -> int\n\n"
     "End the offer. Returns the number of handles that the extension has opened and that are still open; Python owns "
     "them from now on.";
 
-static PyObject *withdraw(PyObject *self, PyObject *args)
+static PyObject *withdraw(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
     struct open_entry taken;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "K", &node))
         return NULL;
     taken = open_table_withdraw(node);
@@ -262,12 +260,10 @@ static void append_open(const struct open_entry *entry, void *list)
 static const char withdraw_all_doc[] = "withdraw_all() -> list[tuple[int, int]]\n\n"
     "As withdraw(), for every inode. Returns the open inodes, each with its number of handles.";
 
-static PyObject *withdraw_all(PyObject *self, PyObject *args)
+static PyObject *withdraw_all(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
     PyObject *list = PyList_New(0);
 
-    (void)self;
-    (void)args;
     if (list)
         open_table_each(append_open, list);
     if (PyErr_Occurred()) {
@@ -283,12 +279,10 @@ static PyObject *withdraw_all(PyObject *self, PyObject *args)
 static const char just_opened_doc[] = "just_opened() -> list[int]\n\n"
     "Inodes that the extension has opened since the last call, except with O_NOATIME; each once, in no order.";
 
-static PyObject *just_opened(PyObject *self, PyObject *args)
+static PyObject *just_opened(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
     PyObject *list = PyList_New((Py_ssize_t)opens.just_opened_count);
 
-    (void)self;
-    (void)args;
     for (size_t i = 0; list && i < opens.just_opened_count; i++) {
         PyObject *node = PyLong_FromUnsignedLongLong(opens.just_opened[i]);
 
@@ -306,19 +300,15 @@ static PyObject *just_opened(PyObject *self, PyObject *args)
 static const char any_open_doc[] = "any_open() -> bool\n\n"
     "Whether a handle that the extension has opened is still open.";
 
-static PyObject *any_open(PyObject *self, PyObject *args)
+static PyObject *any_open(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
-    (void)self;
-    (void)args;
     return PyBool_FromLong(opens.held != 0);
 }
 
 static const char opened_doc[] = "opened() -> int\n\nHow many opens were answered here.";
 
-static PyObject *opened(PyObject *self, PyObject *args)
+static PyObject *opened(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
-    (void)self;
-    (void)args;
     return PyLong_FromUnsignedLongLong(opens.opened);
 }
 
@@ -326,10 +316,8 @@ static const char refuse_doc[] = "refuse_opens()\n\n"
     "Make the kernel send no OPEN and RELEASE for files; a program that changes something gets EROFS. The handle of a "
     "READ, LSEEK or FSYNC is then derived from the inode number.";
 
-static PyObject *refuse_opens(PyObject *self, PyObject *args)
+static PyObject *refuse_opens(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
-    (void)self;
-    (void)args;
     opens.refused = true;
     Py_RETURN_NONE;
 }

@@ -25,12 +25,11 @@ void references_end(void)
     node_table_clear(&table);
 }
 
-static PyObject *drop_references(PyObject *self, PyObject *args)
+static PyObject *drop_references(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node, count, dropped = 0;
     struct references *one;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "KK", &node, &count))
         return NULL;
     if ((one = node_table_find(&table, node))) {
@@ -41,13 +40,12 @@ static PyObject *drop_references(PyObject *self, PyObject *args)
     return PyLong_FromUnsignedLongLong(count - dropped);
 }
 
-static PyObject *take_references(PyObject *self, PyObject *args)
+static PyObject *take_references(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
     struct references *first;
     PyObject *list;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "K", &node) || !(list = PyList_New(0)))
         return NULL;
     first = node ? node_table_find(&table, node) : node_table_next(&table, NULL);

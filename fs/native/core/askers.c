@@ -31,11 +31,10 @@ void askers_end(void)
 static const char listen_to_doc[] = "listen_to(thread) -> int\n\n"
     "Start recording the thread's requests. Returns the current counter, for has_asked().";
 
-static PyObject *listen_to(PyObject *self, PyObject *args)
+static PyObject *listen_to(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned int thread;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "I", &thread))
         return NULL;
     if (thread && !node_table_put(&askers, thread)) {
@@ -48,13 +47,12 @@ static PyObject *listen_to(PyObject *self, PyObject *args)
 static const char has_asked_doc[] = "has_asked(thread, since) -> bool\n\n"
     "Whether the thread is known to have sent a synchronous request since that value of the counter.";
 
-static PyObject *has_asked(PyObject *self, PyObject *args)
+static PyObject *has_asked(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned int thread;
     unsigned long long since;
     struct asker *asker;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "IK", &thread, &since))
         return NULL;
     asker = node_table_find(&askers, thread);

@@ -175,7 +175,7 @@ PyDoc_STRVAR(install_doc, "install(take, opcodes, flags, max_background)\n\n"
     "Pass requests with these opcodes to take(opcode, unique, nodeid, uid, gid, pid, body) -> bool; False passes the "
     "request on to libfuse. Those flags that the kernel supports are added to the reply to INIT.");
 
-static PyObject *install(PyObject *self, PyObject *args)
+static PyObject *install(PyObject *Py_UNUSED(self), PyObject *args)
 {
     PyObject *take;
     Py_buffer opcodes;
@@ -183,7 +183,6 @@ static PyObject *install(PyObject *self, PyObject *args)
     unsigned short background;
     bool taken[OPCODES] = {false};
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "Oy*KH", &take, &opcodes, &flags, &background))
         return NULL;
     for (Py_ssize_t i = 0; i < opcodes.len; i++) {
@@ -206,10 +205,8 @@ static PyObject *install(PyObject *self, PyObject *args)
 PyDoc_STRVAR(detach_doc, "detach()\n\n"
     "End the session: intercept no more requests, and never write to its descriptor again.");
 
-static PyObject *detach(PyObject *self, PyObject *args)
+static PyObject *detach(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
-    (void)self;
-    (void)args;
     serve_end();
     reads_end();
     shim.fd = -1;
@@ -235,13 +232,12 @@ PyDoc_STRVAR(reply_doc, "reply(unique, error, body) -> bool\n\n"
                         "Answer a request that was taken, once. False if the kernel does not wait for it any more. "
                         "Raises OSError.");
 
-static PyObject *reply(PyObject *self, PyObject *args)
+static PyObject *reply(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long unique;
     int error, failure;
     Py_buffer body;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "Kiy*", &unique, &error, &body))
         return NULL;
     failure = send_reply(unique, error, body.buf, (size_t)body.len);
@@ -258,10 +254,8 @@ PyDoc_STRVAR(current_doc, "current() -> (opcode, unique, nodeid, body) | None\n\
     "The request that libfuse is processing, with at most 64 bytes of its body. Valid in a handler until its first "
     "await.");
 
-static PyObject *current(PyObject *self, PyObject *args)
+static PyObject *current(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
-    (void)self;
-    (void)args;
     if (!shim.last.len)
         Py_RETURN_NONE;
     return Py_BuildValue("IKKy#", (unsigned int)shim.last.opcode, (unsigned long long)shim.last.unique,
@@ -272,10 +266,8 @@ PyDoc_STRVAR(granted_doc, "granted() -> int | None\n\n"
     "The flags that were added to the reply to INIT. None if the extension has seen no INIT: then pyfuse3's calls "
     "bypass it.");
 
-static PyObject *granted(PyObject *self, PyObject *args)
+static PyObject *granted(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
-    (void)self;
-    (void)args;
     if (shim.fd < 0)
         Py_RETURN_NONE;
     return PyLong_FromUnsignedLongLong(shim.terms.granted);
@@ -285,11 +277,10 @@ PyDoc_STRVAR(serve_doc, "serve(limit) -> int\n\n"
     "Answer at most this many requests. Returns 1: a request waits for pyfuse3; 0: there is none; 2: there may be "
     "more; -1: unknown, because libfuse receives the requests.");
 
-static PyObject *serve(PyObject *self, PyObject *args)
+static PyObject *serve(PyObject *Py_UNUSED(self), PyObject *args)
 {
     int limit;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "i", &limit))
         return NULL;
     return PyLong_FromLong(serve_some(limit));
@@ -299,12 +290,11 @@ PyDoc_STRVAR(idle_doc, "idle(events, wake, timeout_s)\n\n"
     "Call instead of letting the event loop sleep on its epoll descriptor: answers requests until the loop has work "
     "or the timeout ends. A request that needs Python makes the eventfd wake readable until serve() is called.");
 
-static PyObject *idle(PyObject *self, PyObject *args)
+static PyObject *idle(PyObject *Py_UNUSED(self), PyObject *args)
 {
     int events, wake;
     double timeout_s;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "iid", &events, &wake, &timeout_s))
         return NULL;
     Py_BEGIN_ALLOW_THREADS
@@ -316,13 +306,12 @@ static PyObject *idle(PyObject *self, PyObject *args)
 PyDoc_STRVAR(linger_doc, "linger(events, timeout_s) -> bool\n\n"
     "As idle(), but inside a task. True: a request waits for pyfuse3. False: the event loop has work.");
 
-static PyObject *linger(PyObject *self, PyObject *args)
+static PyObject *linger(PyObject *Py_UNUSED(self), PyObject *args)
 {
     int events;
     double timeout_s;
     bool is_there;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "id", &events, &timeout_s))
         return NULL;
     Py_BEGIN_ALLOW_THREADS
@@ -334,11 +323,10 @@ static PyObject *linger(PyObject *self, PyObject *args)
 PyDoc_STRVAR(use_threads_doc, "use_threads(count)\n\n"
     "After INIT: let so many threads receive requests while most are reads of leased files.");
 
-static PyObject *use_threads(PyObject *self, PyObject *args)
+static PyObject *use_threads(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned count;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "I", &count))
         return NULL;
     serve_in_threads(count);
@@ -371,6 +359,7 @@ PyMODINIT_FUNC PyInit__fuse_shim(void)
         kept_opens_methods,
         lease_clock_methods,
         loaded_methods,
+        loaded_replies_methods,
         loaded_requests_methods,
         made_handover_methods,
         makes_methods,

@@ -55,9 +55,8 @@ void lease_clock_end(void)
 static const char believe_until_doc[] = "believe_until(boottime_s)\n\n"
     "Set when the leases expire, in seconds of CLOCK_BOOTTIME. After that the extension answers nothing.";
 
-static PyObject *believe_until(PyObject *self, PyObject *args)
+static PyObject *believe_until(PyObject *Py_UNUSED(self), PyObject *args)
 {
-    (void)self;
     if (!PyArg_ParseTuple(args, "d", &leases.until_s))
         return NULL;
     Py_RETURN_NONE;
@@ -67,9 +66,8 @@ static const char keep_names_doc[] = "keep_names(entry_s, attr_s)\n\n"
     "Set how long the kernel may cache the extension's replies, within the leases. 0: it must cache no name, and none "
     "is offered.";
 
-static PyObject *keep_names(PyObject *self, PyObject *args)
+static PyObject *keep_names(PyObject *Py_UNUSED(self), PyObject *args)
 {
-    (void)self;
     if (!PyArg_ParseTuple(args, "dd", &leases.entry_s, &leases.attr_s))
         return NULL;
     Py_RETURN_NONE;

@@ -99,13 +99,12 @@ PyDoc_STRVAR(take_trace_doc, "take_trace(for_s) -> (records, weight)\n\n"
     "The requests that were answered since the last call; each record stands for weight of them. Tracing goes on for "
     "for_s seconds.");
 
-static PyObject *take_trace(PyObject *self, PyObject *args)
+static PyObject *take_trace(PyObject *Py_UNUSED(self), PyObject *args)
 {
     double for_s;
     PyObject *records;
     unsigned weight;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "d", &for_s))
         return NULL;
     pthread_mutex_lock(&lock);
@@ -121,12 +120,11 @@ static PyObject *take_trace(PyObject *self, PyObject *args)
 PyDoc_STRVAR(claim_traced_doc, "claim_traced(unique) -> (uid, thread, offset) | None\n\n"
     "Python times this request itself. None if it is not being traced.");
 
-static PyObject *claim_traced(PyObject *self, PyObject *args)
+static PyObject *claim_traced(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long unique;
     struct traced found;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "K", &unique))
         return NULL;
     pthread_mutex_lock(&lock);

@@ -112,13 +112,12 @@ static const char begin_reads_doc[] = "begin_reads(engine, extents, returned, se
     "Pass READs to this engine, and keep at most so many offered extents. Two eventfds are signalled until the session "
     "ends: returned when a READ waits to be served again, seen when seen_reads() has entries.";
 
-static PyObject *begin_reads(PyObject *self, PyObject *args)
+static PyObject *begin_reads(PyObject *Py_UNUSED(self), PyObject *args)
 {
     PyObject *object, *capsule;
     unsigned extents;
     int returned, seen;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "OIii", &object, &extents, &returned, &seen) ||
         !(capsule = PyObject_CallMethod(object, "capsule", NULL)))
         return NULL;
@@ -136,10 +135,8 @@ static PyObject *begin_reads(PyObject *self, PyObject *args)
 
 static const char end_reads_doc[] = "end_reads()\n\nAs the end of the session: READs in progress are answered with EIO.";
 
-static PyObject *end_reads(PyObject *self, PyObject *args)
+static PyObject *end_reads(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
-    (void)self;
-    (void)args;
     reads_end();
     Py_RETURN_NONE;
 }
@@ -167,14 +164,13 @@ static bool replace(struct contents *file, const struct extent *offered, size_t 
 static const char offer_pieces_doc[] = "offer_pieces(node, size, extents) -> bool\n\n"
     "Set the file's size, and some of its extents, which are packed as struct extent. False if the table is full.";
 
-static PyObject *offer_pieces(PyObject *self, PyObject *args)
+static PyObject *offer_pieces(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node, size;
     PyObject *packed;
     struct file *file;
     size_t bytes;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "KKS", &node, &size, &packed))
         return NULL;
     if (!(bytes = (size_t)PyBytes_GET_SIZE(packed)) || !extents_are_valid(PyBytes_AS_STRING(packed), bytes))
@@ -192,11 +188,10 @@ static PyObject *offer_pieces(PyObject *self, PyObject *args)
 static const char withdraw_pieces_doc[] = "withdraw_pieces(node)\n\n"
     "No further READ of the file is taken. Those in progress go on: see is_reading().";
 
-static PyObject *withdraw_pieces(PyObject *self, PyObject *args)
+static PyObject *withdraw_pieces(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "K", &node))
         return NULL;
     forget_file(node);
@@ -205,10 +200,8 @@ static PyObject *withdraw_pieces(PyObject *self, PyObject *args)
 
 static const char withdraw_all_pieces_doc[] = "withdraw_all_pieces()\n\nAs withdraw_pieces() of every file.";
 
-static PyObject *withdraw_all_pieces(PyObject *self, PyObject *args)
+static PyObject *withdraw_all_pieces(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
-    (void)self;
-    (void)args;
     forget_files();
     Py_RETURN_NONE;
 }
@@ -216,11 +209,10 @@ static PyObject *withdraw_all_pieces(PyObject *self, PyObject *args)
 static const char is_reading_doc[] = "is_reading(node) -> bool\n\n"
     "Whether a READ of the file is in progress here. The kernel has its pages locked.";
 
-static PyObject *is_reading(PyObject *self, PyObject *args)
+static PyObject *is_reading(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "K", &node))
         return NULL;
     return PyBool_FromLong(in_flight_has(node));
@@ -228,21 +220,17 @@ static PyObject *is_reading(PyObject *self, PyObject *args)
 
 static const char seen_reads_doc[] = "seen_reads() -> list[tuple]\n\nREADs of large files since the last call: read_log.h.";
 
-static PyObject *seen_reads(PyObject *self, PyObject *args)
+static PyObject *seen_reads(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
-    (void)self;
-    (void)args;
     return read_log_take();
 }
 
 static const char read_counts_doc[] = "read_counts() -> (answered, bytes, returned)\n\nOf the READs that were taken here.";
 
-static PyObject *read_counts(PyObject *self, PyObject *args)
+static PyObject *read_counts(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
     struct read_counts counts = in_flight_counts();
 
-    (void)self;
-    (void)args;
     return Py_BuildValue("KKK", (unsigned long long)counts.answered, (unsigned long long)counts.answered_bytes,
                          (unsigned long long)counts.returned);
 }

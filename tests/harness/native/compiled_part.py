@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
@@ -16,7 +17,7 @@ from shoalfs.fs.meta.open_handles import OPENED_NATIVELY
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import Shown
 from shoalfs.fs.vfs.vfs import Vfs
-from shoalfs.mds.messages import ROOT_CREDENTIALS, Inode, SetAttr
+from shoalfs.mds.messages import ROOT_CREDENTIALS, Fetched, Inode, SetAttr
 
 MADE_NATIVELY = 1 << 62
 MADE_FILES_MAX = 256
@@ -198,7 +199,30 @@ class CompiledPart:
     def _unload_if(self, goes: Callable[[LoadedFile], bool]) -> None:
         self.loaded = {node: file for node, file in self.loaded.items() if not goes(file)}
 
-    def is_loaded(self, node: int, with_data: bool, /) -> bool:
+    def not_loaded(self, names, with_data, /):
+        names = msgspec.msgpack.decode(names)
+        return (
+            [ino for _, _, ino in names if not self._is_loaded(ino, with_data)],
+            len(names),
+            names[-1][0] if names else 0,
+        )
+
+    def load_fetched(self, parent, names, inos, left_out, items, payload, /):
+        names, items, others = (
+            iter(msgspec.msgpack.decode(names)),
+            msgspec.msgpack.decode(items, type=list[Fetched]),
+            [],
+        )
+        for ino, item in zip(inos, items, strict=False):
+            own_parent, name, _ = next(one for one in names if one[2] == ino)
+            data, payload = payload[: item.data_bytes], payload[item.data_bytes :]
+            if ino not in left_out and item.leased and item.inode and item.inode.nlink:
+                self.load(parent or own_parent, name, item.inode, 0, False, True, False, data, b"")
+            else:
+                others.append((parent or own_parent, name, msgspec.msgpack.encode(item), data))
+        return len(items), others
+
+    def _is_loaded(self, node: int, with_data: bool, /) -> bool:
         file = self.loaded.get(node)
         return file is not None and bool(not with_data or file.inode.extents or len(file.data) == file.inode.size_bytes)
 

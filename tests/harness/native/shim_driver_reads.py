@@ -15,6 +15,8 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+import msgspec
+
 from harness.faults import gated_hashes
 from harness.native import engine_checks
 from harness.native.engine_checks import CHUNKS, KIB, MIB, SMALL, until
@@ -38,7 +40,7 @@ from shoalfs.fs import engine
 from shoalfs.fs.engine.interface import EXTENT
 from shoalfs.fs.native.protocol import attributes
 from shoalfs.fs.native.read_interface import Seen
-from shoalfs.mds.messages import Inode
+from shoalfs.mds.messages import Extent, Fetched, Inode
 
 NODE, DIRECTORY = 7, 3
 EXTENTS_MAX = 20
@@ -205,6 +207,75 @@ def check_scan(rig: Mount) -> None:
     assert rig.shim.withdraw(106) == 1
 
 
+def fetched_file(rig: Mount, rng: random.Random, chunk: int) -> Fetched:
+    size = len(SMALL[chunk])
+    numbers = [rng.getrandbits(rng.choice((7, 16, 32))) for _ in range(3)]
+    times = [rng.getrandbits(rng.choice((7, 40, 63))) for _ in range(4)]
+    inode = Inode(
+        200 + chunk,
+        0o100640,
+        2,
+        *numbers,
+        size,
+        size,
+        *times,
+        1,
+        chunk,
+        in_cache=chunk % 2 == 0,
+        acl=b"a" * (chunk % 5 == 0),
+        xattr_bytes=int(chunk % 7 == 0),
+    )
+    whole = Extent(0, size, chunk, 0, size, rig.range(chunk)[6])
+    return (
+        Fetched(inode, 0, (whole.part(0, 1), whole.part(1, size)), True, rig.range(chunk)[7:] * 2)
+        if chunk % 3
+        else Fetched(inode, size, (), True)
+    )
+
+
+def check_packed_replies(rig: Mount, rounds: int) -> None:
+    shim, rng, pack = rig.shim, random.Random(1), msgspec.msgpack.encode
+    items = {chunk: fetched_file(rig, rng, chunk) for chunk in list(SMALL)[:10]}
+    names, inos = pack([(chunk, b"p%d" % chunk, 200 + chunk) for chunk in items]), tuple(200 + chunk for chunk in items)
+    packed, payload = pack([*items.values()]), b"".join(SMALL[chunk][: items[chunk].data_bytes] for chunk in items)
+    assert shim.not_loaded(names, True) == ([*inos], 10, max(items))
+    assert shim.load_fetched(DIRECTORY, names, inos, set(), packed, payload) == (10, [])
+    assert not shim.not_loaded(names, True)[0]
+    for chunk, item in items.items():
+        inode = item.inode
+        assert rig.ask(LOOKUP, DIRECTORY, b"p%d\0" % chunk).endswith(attributes(inode))
+        assert (rig.ask(GETXATTR, inode.ino, bytes(8) + b"system.posix_acl_access\0") is not None) == inode.is_bare
+        assert rig.ask(OPEN, inode.ino, open_body())
+        assert rig.pread(0, node=inode.ino) == SMALL[chunk]
+        assert shim.opened_file(inode.ino)[::4] == (chunk, inode.in_cache)
+    shim.withdraw_all()
+    shim.unload_all()
+    item, replace = items[7], msgspec.structs.replace
+    for left_out, unusual in (
+        ({207}, item),
+        (set(), Fetched()),
+        (set(), items[8]),
+        (set(), replace(item, leased=False)),
+        *((set(), replace(item, inode=replace(item.inode, **odd))) for odd in ({"nlink": 0}, {"mtime_ns": -1})),
+        *((set(), replace(item, extents=(one,), permits=())) for one in item.extents),
+        (set(), replace(item, extents=[replace(one, fragments=b"f") for one in item.extents])),
+    ):
+        assert shim.load_fetched(0, names, (207,), left_out, pack([unusual]), b"") == (
+            1,
+            [(7, b"p7", pack(unusual), b"")],
+        )
+        assert not shim.loaded_name(207)
+    for _ in range(30 * rounds):
+        spoiled = [bytearray(names), bytearray(packed)]
+        for one in rng.choices(spoiled, (1, 4), k=rng.randint(1, 3)):
+            at = rng.randrange(len(one))
+            one[at : at + rng.choice((0, 1, 1, 1, 1000))] = rng.randbytes(1)
+        with suppress(ValueError):
+            shim.not_loaded(bytes(spoiled[0]), True)
+            shim.load_fetched(0, bytes(spoiled[0]), inos, set(), bytes(spoiled[1]), payload)
+        shim.unload_all()
+
+
 def check_receivers(rig: Mount) -> None:
     """Threads answer while Python does not serve, and while it changes the tables. They keep the order of the rest."""
     shim, session, buf = rig.shim, rig.session, Buf()
@@ -298,6 +369,7 @@ def main(path: str, directory: Path, rounds: int) -> None:
     with Mount(module, path) as rig:
         for check in (check_bytes, check_readahead, check_conditions, check_damage, check_loaded, check_scan):
             check(rig)
+        check_packed_replies(rig, rounds)
         check_receivers(rig)
         check_references(rig)
         check_in_flight(rig, gate)
