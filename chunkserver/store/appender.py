@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from shoalfs.base.buffers import Buffer
-from shoalfs.base.checksum import block_hashes, chunk_hash
+from shoalfs.base.checksum import chunk_hash
 from shoalfs.base.errors import BadMessage, ChunkCorrupt
 from shoalfs.base.fragments import Fragment
 from shoalfs.base.ids import ChunkId, InodeId
@@ -32,14 +32,14 @@ class NewChunk:
     chunk_bytes: int = 0
     record_bytes: int = 0
 
-    def verify(self) -> None:
-        """Raises BadMessage, and ChunkCorrupt if the bytes do not match the hash."""
+    def verify(self, hashes: bytes) -> None:
+        """``hashes``: of the blocks of ``data``. Raises BadMessage, and ChunkCorrupt if they do not match the hash."""
         length, fragment = sum(map(len, self.data)), self.fragment
         if not 0 < length <= CHUNK_BYTES_MAX:
             raise BadMessage(f"a chunk has 1 to {CHUNK_BYTES_MAX} bytes, not {length}")
         if fragment is not None and (not fragment.fits(length) or fragment.hash != self.chunk_hash):
             raise BadMessage(f"chunk {self.chunk:#x} is not the fragment that it is said to be")
-        self.hashes, self.chunk_bytes, self.record_bytes = block_hashes(self.data), length, record.record_bytes(length)
+        self.hashes, self.chunk_bytes, self.record_bytes = hashes, length, record.record_bytes(length)
         if chunk_hash(self.hashes) != self.chunk_hash:
             raise ChunkCorrupt(f"the bytes that arrived for chunk {self.chunk:#x} do not match their hash")
 

@@ -50,6 +50,7 @@ from shoalfs.chunkserver.store.saved_rows import SavedRows
 from shoalfs.chunkserver.store.segments import RecordSlot, Segments
 from shoalfs.chunkserver.store.storage import Usage
 from shoalfs.chunkserver.store.target_dir import ScrubFile, TargetDirectory
+from shoalfs.transport.carriers.payloads import hash_blocks
 
 SEGMENT_BYTES_MAX: Final = 1024 * MIB  # a segment is sealed at this size
 
@@ -161,7 +162,7 @@ class ChunkStore:
         """
         new = NewChunk(chunk, ino, offset_bytes, data, expected_hash, fragment)
         try:
-            new.verify()
+            new.verify(*hash_blocks([data]))
         except ChunkCorrupt:
             self.counters["puts_corrupt"] += 1
             raise
@@ -192,8 +193,8 @@ class ChunkStore:
     def put_new(self, chunks: Sequence[NewChunk]) -> set[int]:
         """Store several small chunks together. Returns the segments to sync. Raises as :meth:`put` if that would for
         any of them, and ChunkConflict if one is here already: then put each by itself, to learn its own result."""
-        for new in chunks:
-            new.verify()
+        for new, hashes in zip(chunks, hash_blocks([new.data for new in chunks]), strict=True):
+            new.verify(hashes)
         self._require_healthy()
         with self._writing():
             if self._index.has_any(new.chunk for new in chunks):

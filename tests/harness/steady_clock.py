@@ -7,6 +7,7 @@ and the time in which all threads had nothing to do. So a call that blocks the l
 """
 
 import math
+import os
 import threading
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -81,14 +82,17 @@ class JumpingClock(SteadyClock):
 
 def _a_thread_is_busy() -> bool:
     """Whether another one runs, or waits for a processor or a disk. One that a test holds up does neither."""
-    others = (thread for thread in threading.enumerate() if thread is not threading.current_thread())
+    try:
+        others = set(map(int, os.listdir("/proc/self/task"))) - {threading.get_native_id()}  # native ones, too
+    except OSError:
+        return False
     return any(_state(thread) in (b"R", b"D") for thread in others)
 
 
-def _state(thread: threading.Thread) -> bytes:
+def _state(thread: int) -> bytes:
     """As in proc_pid_stat(5); empty if it has ended, or a test has taken all descriptors."""
     try:
-        with open(f"/proc/self/task/{thread.native_id}/stat", "rb", buffering=0) as file:
+        with open(f"/proc/self/task/{thread}/stat", "rb", buffering=0) as file:
             return file.read(128).rpartition(b") ")[2][:1]
     except OSError:
         return b""

@@ -1,7 +1,7 @@
 """A link over a connected stream socket, for the unix and the tcp carrier.
 
 It calls recv_into and sendmsg on the non-blocking socket itself: receiving through a stream object costs a copy of the
-payload and about 6 us more per round trip.
+payload and about 6 us more per round trip. Native threads move large payloads (payloads.py).
 """
 
 import os
@@ -13,7 +13,8 @@ import trio
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PeerUnreachable
-from shoalfs.transport.wire.link import LinkInfo, stall_limit, unsent_part
+from shoalfs.transport.carriers.payloads import Kind, Result, is_job, run_job, stop_jobs
+from shoalfs.transport.wire.link import LinkInfo, size_of, stall_limit, unsent_part
 
 _BUFFERS_PER_SEND: Final = 1024  # IOV_MAX of Linux
 _SOCKET_BUFFER_BYTES: Final = 4 << 20  # asked for; the kernel's wmem_max and rmem_max may allow less
@@ -46,6 +47,8 @@ class SocketLink:
         await trio.lowlevel.checkpoint()
 
     async def receive_into(self, view: memoryview) -> int:
+        if is_job(len(view)) and self._meet is None and (count := (await self.move(Kind.RECEIVE, [view])).done_bytes):
+            return count
         if not self._emptied:
             await trio.lowlevel.checkpoint()
         while True:
@@ -65,6 +68,12 @@ class SocketLink:
 
     def send_now(self, buffers: Sequence[Buffer]) -> bool:
         assert not self._unsent
+        if is_job(sum(map(len, buffers))):
+            self._unsent = list(buffers)
+            return False
+        return self._send(buffers)
+
+    def _send(self, buffers: Sequence[Buffer]) -> bool:
         try:
             sent = self._sock.sendmsg(buffers[:_BUFFERS_PER_SEND])
         except BlockingIOError:
@@ -78,10 +87,20 @@ class SocketLink:
         while self._unsent:
             with stall_limit(self):
                 await trio.lowlevel.wait_writable(self._sock)
-            buffers, self._unsent = self._unsent, []
-            self.send_now(buffers)
+            if is_job(size_of(self._unsent)) and (sent := (await self.move(Kind.SEND, self._unsent)).done_bytes):
+                self._unsent = unsent_part(self._unsent, sent)
+            else:
+                self._send(self._unsent)
+
+    async def move(self, kind: Kind, buffers: Sequence[Buffer], session: object = None) -> Result:
+        """Send or fill the buffers in a job, as far as that gets; with a ``session``, over TLS."""
+        result = await run_job(kind, buffers[:_BUFFERS_PER_SEND], self._sock.fileno(), session)
+        if result.failure:
+            raise PeerUnreachable(f"{self._name}: {result.failure}")
+        return result
 
     def close(self) -> None:
+        stop_jobs(self._sock.fileno())
         trio.lowlevel.notify_closing(self._sock)
         self._sock.close()
 

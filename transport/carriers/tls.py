@@ -3,7 +3,7 @@
 A peer is accepted if the cluster's authority has signed its certificate. The dialler also checks that the listener's
 certificate has the name or IP address that it dialled. ssl.SSLObject does no I/O, so the link below moves the bytes,
 and they are decrypted into the caller's buffer. Once the peer has accepted the session, a native extension encrypts and
-decrypts in its place, if there is one (tls_records.c).
+decrypts in its place, if there is one (tls_records.c), and its threads move large payloads (payloads.py).
 """
 
 import logging
@@ -20,12 +20,15 @@ from shoalfs.base.buffers import Buffer
 from shoalfs.base.certificate import ends_at
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, ShoalError, UserError
 from shoalfs.base.limits import KIB
-from shoalfs.transport.carriers.tls_records import records
+from shoalfs.transport.carriers.payloads import JOB_BYTES_MIN, Kind, extension, is_job
+from shoalfs.transport.carriers.socket_link import SocketLink
 from shoalfs.transport.wire.link import Link, LinkInfo, unsent_part
 
 log: Final = logging.getLogger("shoal.transport.tls")
 _PORTION_BYTES: Final = 256 * KIB  # plain text that is encrypted and sent at a time; the same is received at a time
 _WRONG_NAME: Final = (62, 64)  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH
+
+assert _PORTION_BYTES < JOB_BYTES_MIN  # a job of the link below would wait for a whole portion
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,7 +201,7 @@ class TlsLink:
 
     def __init__(self, below: Link, context: ssl.SSLContext, server_name: str | None) -> None:
         self._below = below
-        self._records = records()
+        self._records = extension()
         self._session: object | None = None  # once the extension has it
         self._unused = memoryview(b"")  # received for the extension, and not decrypted yet
         self._has_ended = False
@@ -245,9 +248,19 @@ class TlsLink:
             self._unused = self._unused[used:]
             if count or self._has_ended:
                 return count
+            if (below := self._below_for_job(len(view))) is not None:
+                count, rest, _ = await below.move(Kind.RECEIVE, [view], self._session)
+                self._unused = memoryview(rest)
+                if count:
+                    return count
             self._unused = self._cipher[: await self._below.receive_into(self._cipher)]
             self._has_ended = not self._unused
         return 0
+
+    def _below_for_job(self, size_bytes: int) -> SocketLink | None:
+        """The link below, if a job should move so many bytes."""
+        is_worth = is_job(size_bytes) and self._session is not None
+        return self._below if is_worth and isinstance(self._below, SocketLink) else None
 
     def _hand_to_extension(self) -> None:
         """Not before the first bytes: in their place a dialler may get the alert that refuses its certificate."""
@@ -262,12 +275,24 @@ class TlsLink:
     def send_now(self, buffers: Sequence[Buffer]) -> bool:
         assert not self._plain
         self._plain = list(buffers)
-        return self._encrypt()
+        return self._below_for_job(sum(map(len, buffers))) is None and self._encrypt()
 
     async def drain(self) -> None:
         await self._below.drain()
-        while not self._encrypt():
+        while self._plain:
+            if not await self._send_in_job():
+                self._encrypt()
             await self._below.drain()
+
+    async def _send_in_job(self) -> bool:
+        """False: nothing was sent."""
+        if (below := self._below_for_job(sum(map(len, self._plain)))) is None:
+            return False
+        count, rest, _ = await below.move(Kind.SEND, self._plain, self._session)
+        self._plain = unsent_part(self._plain, count)
+        if rest:
+            below.send_now([rest])
+        return count > 0
 
     def close(self) -> None:
         self._below.close()

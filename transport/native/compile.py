@@ -48,9 +48,9 @@ def _run(*command: str | Path) -> str:
 MOUNT = Extension("fs/native", "_fuse_shim", "fuse3")
 CHUNKSERVER = Extension("chunkserver/native", "_chunk_reads")
 READ_ENGINE = Extension("fs/engine", "_read_engine")
-TLS_RECORDS = Extension("transport/carriers", "_tls_records")
+PAYLOADS = Extension("transport/carriers", "_payloads")
 VERBS = Extension("transport/rdma", "_verbs_channel", "libibverbs")
-EXTENSIONS = (MOUNT, READ_ENGINE, CHUNKSERVER, TLS_RECORDS)
+EXTENSIONS = (MOUNT, READ_ENGINE, CHUNKSERVER, PAYLOADS)
 
 
 def for_this_machine() -> tuple[Extension, ...]:

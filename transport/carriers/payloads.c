@@ -1,0 +1,298 @@
+/*
+ * Jobs that hash, send or receive a large payload without the interpreter, each in a thread of its own. A job parses nothing
+ * and decides nothing: it ends early when its socket is quiet, and Python goes on from there.
+ *
+ * A job holds its buffers and its session until it is freed. Between its start and the join only its thread changes it.
+ */
+#include "payloads.h"
+
+#include <poll.h>
+#include <pthread.h>
+#include <signal.h>
+#include <stdatomic.h>
+#include <sys/eventfd.h>
+#include <sys/socket.h>
+
+#include "transport/native/checksum.h"
+#include "transport/native/stream.h"
+
+#define PORTION_BYTES (128u << 10) /* of plain text at a time; it stays in the processor's cache */
+#define STACK_BYTES (256u << 10)
+#define QUIET_MS 20  /* a slow peer keeps no thread */
+#define TURN_MS 100 /* so that Python sees that the peer is alive */
+
+enum kind { HASH, SEND, RECEIVE };
+
+struct job {
+    int kind, socket;
+    int wake; /* an eventfd: the thread writes to it at its end, and Python to make it end */
+    pid_t process;
+    pthread_t thread;
+    bool has_thread;
+    atomic_bool is_stopped;
+    int64_t until_ms;
+    PyObject *session_owner;
+    struct session *session; /* NULL: no TLS */
+
+    size_t done_bytes;
+    struct window rest; /* in ``scratch``: the hashes, or cipher text that is not sent or not decrypted */
+    int error;
+    const char *tls_failure;
+
+    char *scratch;
+    Py_ssize_t count;
+    Py_buffer buffers[];
+};
+
+/* --- without the interpreter's lock --- */
+
+static void add_hash(struct job *job, const char *block, size_t size)
+{
+    uint64_t canonical = htobe64(checksum_of(block, size));
+
+    memcpy(job->rest.at + job->rest.left, &canonical, sizeof canonical);
+    job->rest.left += sizeof canonical;
+}
+
+/* An empty buffer ends a chunk. A block that lies in several buffers is joined at the start of ``scratch``. */
+static void hash_all(struct job *job)
+{
+    size_t joined = 0;
+
+    job->rest = (struct window){job->scratch + BLOCK_BYTES, 0};
+    for (Py_ssize_t i = 0; i < job->count; i++) {
+        bool is_last = i + 1 == job->count || !job->buffers[i + 1].len;
+
+        for (struct window from = {job->buffers[i].buf, job->buffers[i].len}; from.left;) {
+            size_t size = Py_MIN(from.left, BLOCK_BYTES - joined);
+            bool ends_block = is_last || joined + size == BLOCK_BYTES;
+
+            if (joined || !ends_block)
+                memcpy(job->scratch + joined, from.at, size);
+            if (ends_block)
+                add_hash(job, joined ? job->scratch : from.at, joined + size);
+            joined = ends_block ? 0 : joined + size;
+            advance(&from, size);
+        }
+    }
+}
+
+/* Sends or receives some bytes, and returns how many. 0: the job has to end. */
+static size_t move_some(struct job *job, char *at, size_t size)
+{
+    struct pollfd watched[] = {{job->socket, job->kind == SEND ? POLLOUT : POLLIN, 0}, {job->wake, POLLIN, 0}};
+
+    while (!job->is_stopped && stream_now_ms() < job->until_ms) {
+        ssize_t count = job->kind == SEND ? send(job->socket, at, size, MSG_DONTWAIT | MSG_NOSIGNAL)
+                                          : recv(job->socket, at, size, MSG_DONTWAIT);
+
+        if (count >= 0)
+            return count;
+        if (errno != EAGAIN && errno != EINTR)
+            job->error = errno;
+        if (job->error || poll(watched, 2, QUIET_MS) <= 0)
+            break;
+    }
+    return 0;
+}
+
+/* These three return whether the job may go on with the next buffer. */
+static bool move_all(struct job *job, struct window *bytes)
+{
+    for (size_t count; bytes->left && (count = move_some(job, bytes->at, bytes->left));)
+        advance(bytes, count);
+    return !bytes->left;
+}
+
+static bool send_encrypted(struct job *job, struct window *plain)
+{
+    while (plain->left) {
+        struct window cipher = {job->scratch, CIPHER_BYTES_MAX(PORTION_BYTES)};
+
+        if ((job->tls_failure = session_encrypt(job->session, plain, Py_MIN(plain->left, PORTION_BYTES), &cipher)))
+            return false;
+        job->rest = (struct window){job->scratch, cipher.at - job->scratch};
+        if (!move_all(job, &job->rest))
+            return false;
+    }
+    return true;
+}
+
+static bool receive_encrypted(struct job *job, struct window *plain)
+{
+    for (bool has_ended = false;;) {
+        job->tls_failure = session_decrypt(job->session, &job->rest, plain, &has_ended);
+        if (job->tls_failure || has_ended || !plain->left)
+            return !plain->left;
+        job->rest = (struct window){job->scratch, move_some(job, job->scratch, PORTION_BYTES)};
+        if (!job->rest.left)
+            return false;
+    }
+}
+
+static void move_buffers(struct job *job)
+{
+    bool goes_on = true;
+
+    job->until_ms = stream_now_ms() + TURN_MS;
+    for (Py_ssize_t i = 0; goes_on && i < job->count; i++) {
+        struct window plain = {job->buffers[i].buf, job->buffers[i].len};
+
+        goes_on = (!job->session ? move_all : job->kind == SEND ? send_encrypted : receive_encrypted)(job, &plain);
+        job->done_bytes += job->buffers[i].len - plain.left;
+    }
+}
+
+static void *work(void *argument)
+{
+    struct job *job = argument;
+
+    pthread_setname_np(pthread_self(), "shoal-payload");
+    (job->kind == HASH ? hash_all : move_buffers)(job);
+    eventfd_write(job->wake, 1);
+    return NULL;
+}
+
+/* --- for Python --- */
+
+/* False: this is a forked child, which has a copy of the job in any state, and not its thread. */
+static bool join(struct job *job)
+{
+    if (job->process != getpid())
+        return false;
+    if (job->has_thread) {
+        job->is_stopped = true;
+        eventfd_write(job->wake, 1);
+        pthread_join(job->thread, NULL);
+        job->has_thread = false;
+    }
+    return true;
+}
+
+static void job_free(struct job *job)
+{
+    if (!join(job))
+        return;
+    while (job->count)
+        PyBuffer_Release(&job->buffers[--job->count]);
+    Py_XDECREF(job->session_owner);
+    free(job->scratch);
+    free(job);
+}
+
+static void drop(PyObject *capsule)
+{
+    job_free(PyCapsule_GetPointer(capsule, "job"));
+}
+
+/* NULL: an exception is set. */
+static struct job *job_new(int kind, PyObject *buffers)
+{
+    Py_ssize_t count = PyTuple_GET_SIZE(buffers);
+    struct job *job = calloc(1, sizeof *job + count * sizeof *job->buffers);
+    size_t hashes_bytes = 0;
+
+    if (!job)
+        return (void *)PyErr_NoMemory();
+    job->kind = kind;
+    job->process = getpid();
+    for (Py_buffer *next = job->buffers; job->count < count; job->count++, next++) {
+        if (PyObject_GetBuffer(PyTuple_GET_ITEM(buffers, job->count), next, kind == RECEIVE ? PyBUF_WRITABLE : PyBUF_SIMPLE)) {
+            job_free(job);
+            return NULL;
+        }
+        hashes_bytes += checksum_hashes_bytes(next->len);
+    }
+    if ((job->rest.at = job->scratch = malloc(kind == HASH ? BLOCK_BYTES + hashes_bytes : CIPHER_BYTES_MAX(PORTION_BYTES))))
+        return job;
+    job_free(job);
+    return (void *)PyErr_NoMemory();
+}
+
+/* Returns an errno, or 0. The thread blocks all signals, which are for the interpreter. */
+static int start_thread(struct job *job)
+{
+    pthread_attr_t attributes;
+    sigset_t all, before;
+    int error = pthread_attr_init(&attributes);
+
+    if (error)
+        return error;
+    pthread_attr_setstacksize(&attributes, STACK_BYTES);
+    sigfillset(&all);
+    pthread_sigmask(SIG_SETMASK, &all, &before);
+    job->has_thread = !(error = pthread_create(&job->thread, &attributes, work, job));
+    pthread_sigmask(SIG_SETMASK, &before, NULL);
+    pthread_attr_destroy(&attributes);
+    return error;
+}
+
+static PyObject *start(PyObject *Py_UNUSED(module), PyObject *arguments)
+{
+    PyObject *buffers, *owner, *capsule;
+    struct session *session = NULL;
+    int kind, socket, wake;
+    struct job *job;
+
+    if (!PyArg_ParseTuple(arguments, "iO!iOi", &kind, &PyTuple_Type, &buffers, &socket, &owner, &wake) ||
+        (owner != Py_None && !as_session(owner, &session)))
+        return NULL;
+    if (kind < HASH || kind > RECEIVE)
+        return PyErr_Format(PyExc_ValueError, "there is no job of kind %d", kind);
+    if (!(job = job_new(kind, buffers)))
+        return NULL;
+    job->socket = socket;
+    job->wake = wake;
+    job->session = session;
+    job->session_owner = Py_NewRef(owner);
+    if (!(capsule = PyCapsule_New(job, "job", drop))) {
+        job_free(job);
+    } else if ((errno = start_thread(job))) {
+        PyErr_SetFromErrno(PyExc_OSError);
+        Py_CLEAR(capsule);
+    }
+    return capsule;
+}
+
+static PyObject *finish(PyObject *Py_UNUSED(module), PyObject *capsule)
+{
+    struct job *job = PyCapsule_GetPointer(capsule, "job");
+
+    if (!job)
+        return NULL;
+    if (!join(job))
+        return Py_BuildValue("iys", 0, "", "the connection belongs to the parent process");
+    return Py_BuildValue("ny#z", job->done_bytes, job->rest.at, job->rest.left, job->error ? strerror(job->error) : job->tls_failure);
+}
+
+static PyObject *hash_here(PyObject *Py_UNUSED(module), PyObject *arguments)
+{
+    PyObject *buffers, *hashes;
+    struct job *job;
+
+    if (!PyArg_ParseTuple(arguments, "O!", &PyTuple_Type, &buffers) || !(job = job_new(HASH, buffers)))
+        return NULL;
+    Py_BEGIN_ALLOW_THREADS
+    hash_all(job);
+    Py_END_ALLOW_THREADS
+    hashes = PyBytes_FromStringAndSize(job->rest.at, job->rest.left);
+    job_free(job);
+    return hashes;
+}
+
+static PyMethodDef methods[] = {
+    {"take", take_session, METH_VARARGS, NULL},
+    {"decrypt", decrypt_records, METH_VARARGS, NULL},
+    {"encrypt", encrypt_records, METH_VARARGS, NULL},
+    {"hash", hash_here, METH_VARARGS, NULL},
+    {"start", start, METH_VARARGS, NULL},
+    {"finish", finish, METH_O, NULL},
+    {0},
+};
+
+static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_payloads", .m_size = -1, .m_methods = methods};
+
+PyMODINIT_FUNC PyInit__payloads(void)
+{
+    return records_prepare() ? PyModule_Create(&definition) : PyErr_NoMemory();
+}

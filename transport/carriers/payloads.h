@@ -1,0 +1,36 @@
+/* What the files of this extension share. payloads.py documents the functions that Python calls. */
+#pragma once
+
+#define PY_SSIZE_T_CLEAN
+#include <Python.h>
+#include <stdbool.h>
+
+/* A record adds 22 bytes, and a peer may ask for records of 512. The rest is for a KeyUpdate. */
+#define CIPHER_BYTES_MAX(plain_bytes) ((plain_bytes) + (plain_bytes) / 16 + 128)
+
+/* The part of a buffer that is not read, or not written, yet. */
+struct window {
+    char *at;
+    size_t left;
+};
+
+static inline void advance(struct window *window, size_t count)
+{
+    window->at += count;
+    window->left -= count;
+}
+
+/* --- tls_records.c --- */
+
+struct session;
+
+bool records_prepare(void);
+/* A converter for "O&". */
+int as_session(PyObject *capsule, struct session **session);
+/* One thread may encrypt while another decrypts. Both advance the windows, and return why TLS has failed, or NULL. */
+const char *session_encrypt(struct session *session, struct window *plain, size_t size, struct window *cipher);
+const char *session_decrypt(struct session *session, struct window *cipher, struct window *plain, bool *has_ended);
+
+PyObject *take_session(PyObject *module, PyObject *arguments);
+PyObject *decrypt_records(PyObject *module, PyObject *arguments);
+PyObject *encrypt_records(PyObject *module, PyObject *arguments);

@@ -1,0 +1,135 @@
+"""Hashes, encrypts, sends and receives payloads in the native extension (payloads.c, tls_records.c).
+
+Work on a large payload is a *job*, which has a native thread while its task waits. A job is optional: if there is no
+extension or no thread, or if it ends early, its caller does the rest in the event loop.
+"""
+
+import enum
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import cache
+from typing import Final, NamedTuple, Protocol, TypeAlias, cast
+
+import trio
+
+from shoalfs.base.buffers import Buffer
+from shoalfs.base.checksum import BLOCK_HASH_BYTES, block_count, block_hashes
+from shoalfs.base.limits import KIB
+from shoalfs.transport.native import loading
+
+JOB_BYTES_MIN: Final = 384 * KIB  # less work does not pay for a thread
+JOBS_MAX: Final = 32  # of one process at a time
+
+Chunk: TypeAlias = Sequence[Buffer]
+
+_running: Final[dict[object, int]] = {}  # the socket of each job
+os.register_at_fork(after_in_child=_running.clear)
+
+
+class Kind(enum.IntEnum):
+    HASH = 0
+    SEND = 1
+    RECEIVE = 2
+
+
+class Result(NamedTuple):
+    """``done_bytes`` of the buffers were taken or filled. ``rest``: cipher text that is still to be sent or decrypted,
+    or the hashes. After a ``failure`` the link is broken."""
+
+    done_bytes: int = 0
+    rest: bytes = b""
+    failure: str | None = None
+
+
+class Extension(Protocol):
+    def take(self, binding: bytes, is_server: bool, /) -> object | None:
+        """The session with this channel binding, whose SSLObject must not read or write any more. None: this Python has
+        an OpenSSL of its own."""
+
+    def decrypt(self, session: object, cipher: Buffer, plain: memoryview, /) -> tuple[int, int, bool]:
+        """Decrypt until ``plain`` is full or ``cipher`` is used up. Returns the bytes used, the bytes filled, and
+        whether the peer has ended the session. Raises ConnectionError."""
+
+    def encrypt(self, session: object, plain: Buffer, /) -> bytes:
+        """Raises ConnectionError."""
+
+    def hash(self, buffers: tuple[Buffer, ...], /) -> bytes:
+        """The hashes of all blocks of these chunks, which empty buffers separate."""
+
+    def start(self, kind: int, buffers: tuple[Buffer, ...], socket: int, session: object, wake: int, /) -> object:
+        """Start a job, which writes to the eventfd ``wake`` at its end. Both descriptors must stay open until
+        :meth:`finish`. Raises OSError."""
+
+    def finish(self, job: object, /) -> tuple[int, bytes, str | None]:
+        """Stop the job without waiting for its peer, and return its :class:`Result`. This may be repeated."""
+
+
+@cache
+def extension() -> Extension | None:
+    """None if it cannot be loaded. It finds only those sessions that are created after the first call."""
+    return cast("Extension | None", loading.load("shoalfs.transport.carriers._payloads", Extension)[0])
+
+
+def is_job(size_bytes: int) -> bool:
+    """Whether work on so many bytes should get a thread now."""
+    return size_bytes >= JOB_BYTES_MIN and len(_running) < JOBS_MAX and extension() is not None
+
+
+async def run_job(kind: Kind, buffers: Sequence[Buffer], socket: int = -1, session: object = None) -> Result:
+    """Call this only if :func:`is_job`. A job that is cancelled once it has begun returns what it has done, so that no
+    byte is lost; the caller's next wait is cancelled."""
+    await trio.lowlevel.checkpoint_if_cancelled()
+    native, wake = cast("Extension", extension()), -1
+    try:
+        try:
+            wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+            job = native.start(kind, tuple(buffers), socket, session, wake)
+        except OSError:  # the process is at a limit
+            return Result()
+        try:
+            _running[job] = socket
+            with suppress(trio.Cancelled):
+                await trio.lowlevel.wait_readable(wake)
+        finally:
+            result = native.finish(job)
+            _running.pop(job, None)
+        return Result(*result)
+    finally:
+        if wake >= 0:
+            os.close(wake)
+
+
+def stop_jobs(socket: int) -> None:
+    """The socket is about to be closed, and its number may be reused."""
+    for job, used in _running.copy().items():
+        if used == socket >= 0:
+            cast("Extension", extension()).finish(job)
+
+
+def hash_blocks(chunks: Sequence[Chunk]) -> list[bytes]:
+    """The block hashes of each chunk. This thread computes them, and releases the interpreter's lock once for all."""
+    if (native := extension()) is None:
+        return [block_hashes(chunk) for chunk in chunks]
+    return _by_chunk(native.hash(_separated(chunks)), chunks)
+
+
+async def hash_blocks_in_job(chunks: Sequence[Chunk]) -> list[bytes]:
+    """As :func:`hash_blocks`, in a native thread if that pays."""
+    buffers = _separated(chunks)
+    if is_job(sum(map(len, buffers))) and (hashes := (await run_job(Kind.HASH, buffers)).rest):
+        return _by_chunk(hashes, chunks)
+    return hash_blocks(chunks)
+
+
+def _separated(chunks: Sequence[Chunk]) -> tuple[Buffer, ...]:
+    return tuple([buffer for chunk in chunks for buffer in (*filter(None, chunk), b"")])
+
+
+def _by_chunk(hashes: bytes, chunks: Sequence[Chunk]) -> list[bytes]:
+    each, end = [], 0
+    for chunk in chunks:
+        start, end = end, end + block_count(sum(map(len, chunk))) * BLOCK_HASH_BYTES
+        each.append(hashes[start:end])
+    assert end == len(hashes)
+    return each
