@@ -13,7 +13,7 @@ import msgspec
 import trio
 
 from shoalfs.base.buffers import Payload
-from shoalfs.base.checksum import block_hashes, chunk_hash, damaged_block, hashes_fit
+from shoalfs.base.checksum import chunk_hash, damaged_block, hashes_fit
 from shoalfs.base.errors import (
     ChunkCorrupt,
     PeerUnreachable,
@@ -50,6 +50,7 @@ from shoalfs.chunkserver.client.messages import (
     GetChunks,
     GetServerStatus,
     ListChunks,
+    Put,
     PutChain,
     PutChunk,
     PutChunks,
@@ -60,10 +61,11 @@ from shoalfs.chunkserver.client.messages import (
     Wanted,
 )
 from shoalfs.chunkserver.client.node_cache import NodeCache
-from shoalfs.chunkserver.client.put_batcher import Put, PutBatcher
+from shoalfs.chunkserver.client.put_batcher import PutBatcher
 from shoalfs.mds.client.permits import Permits
 from shoalfs.mds.messages import OBJECT_STORE, CopyOrder, CopySource, Receipt, Target
 from shoalfs.transport.carriers.bare_link import Bare
+from shoalfs.transport.carriers.payloads import hash_blocks
 from shoalfs.transport.rpc.client_pool import Network
 from shoalfs.transport.rpc.server import Reply
 from shoalfs.transport.wire.link import buffers_of, size_of
@@ -81,8 +83,8 @@ async def hash_chunk(payload: Payload) -> bytes:
     """The hash that PUT and the extent of a chunk with these bytes carry."""
     buffers = buffers_of(payload)
     if sum(map(len, buffers)) <= HASH_INLINE_BYTES_MAX:
-        return chunk_hash(block_hashes(buffers))
-    return chunk_hash(await trio.to_thread.run_sync(block_hashes, buffers))
+        return chunk_hash(*hash_blocks([buffers]))
+    return chunk_hash(*await trio.to_thread.run_sync(hash_blocks, [buffers]))
 
 
 class Fetched(NamedTuple):
@@ -148,10 +150,19 @@ class ChunkClient:
             raise error_of(result)
         else:
             receipt = result.receipt
-        _check_receipts(target, (chunk,), (receipt,), durable=durable)
-        if receipt.chunk_hash != chunk_hash:
-            raise ProtocolViolation(f"{target.address} stored other bytes than it was sent")
+        _check_receipt(target, request, receipt)
         return receipt
+
+    async def put_many(self, target: Target, puts: Sequence[Put]) -> list[Receipt | ShoalError]:
+        """As :meth:`put` for each, with one request, within the limits of GET_MANY."""
+        if permits := self._permits.of_all([put.chunk for put, _ in puts]):
+            pairs = zip(puts, permits, strict=True)
+            puts = [(msgspec.structs.replace(put, permit=permit), buffers) for (put, buffers), permit in pairs]
+        results = await self._batcher.put_all(target, puts)
+        for (put, _), result in zip(puts, results, strict=True):
+            if result.receipt is not None:
+                _check_receipt(target, put, result.receipt)
+        return [result.receipt or error_of(result) for result in results]
 
     async def _put_many(self, target: Target, puts: Sequence[Put]) -> Sequence[ChainLink]:
         if len(puts) == 1:
@@ -277,6 +288,13 @@ class ChunkClient:
     async def status(self, address: str) -> ServerStatus:
         """The status of this chunkserver."""
         return (await self.call(address, SERVER_STATUS, GetServerStatus())).body
+
+
+def _check_receipt(target: Target, put: PutChunk, receipt: Receipt) -> None:
+    if receipt.chunk != put.chunk or receipt.target != target.id or receipt.durable < put.durable:
+        raise ProtocolViolation(f"{target.address} sent receipts for something else")
+    if receipt.chunk_hash != put.chunk_hash:
+        raise ProtocolViolation(f"{target.address} stored other bytes than it was sent")
 
 
 def _check_receipts(target: Target, chunks: Sequence[ChunkId], receipts: Sequence[Receipt], *, durable: bool) -> None:

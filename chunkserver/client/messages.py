@@ -1,7 +1,9 @@
 """The requests that a chunkserver serves, and its answers. Pure: data only."""
 
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from shoalfs.base.buffers import Buffer
 from shoalfs.base.fragments import Fragment
 from shoalfs.base.ids import ChunkId, InodeId, TargetId
 from shoalfs.base.limits import CHUNK_BYTES_MAX, GET_MANY_BYTES_MAX, PAYLOAD_BYTES_MAX
@@ -21,6 +23,10 @@ class PutChunk(Message, frozen=True):
     durable: bool  # answer only when it is on disk
     fragment: Fragment | None = None  # set if this is a fragment; stored beside it
     permit: bytes = b""  # of a restricted client: base/permit.py
+
+
+Put = tuple[PutChunk, Sequence[Buffer]]
+"""A request with its payload."""
 
 
 class ChunkStored(Message, frozen=True):

@@ -15,13 +15,12 @@ from shoalfs.base.errors import ShoalError, UnknownMethod
 from shoalfs.base.ids import TargetId
 from shoalfs.base.limits import GET_MANY_BYTES_MAX, GET_MANY_CHUNKS_MAX
 from shoalfs.chunkserver.client.chain import failed
-from shoalfs.chunkserver.client.messages import ChainLink, PutChunk
+from shoalfs.chunkserver.client.messages import ChainLink, Put, PutChunk
 from shoalfs.mds.messages import Target
 from shoalfs.transport.wire.link import size_of
 
 GATHER_MS: Final = 20
 
-Put = tuple[PutChunk, Sequence[Buffer]]
 Send = Callable[[Target, Sequence[Put]], Awaitable[Sequence[ChainLink]]]
 
 
@@ -66,6 +65,26 @@ class PutBatcher:
         else:
             await self._lead(target, key, batch)
         return batch.results[place] if batch.results else None
+
+    async def put_all(self, target: Target, puts: Sequence[Put]) -> Sequence[ChainLink]:
+        """Send chunks that the caller has gathered; to a chunkserver of an older release, each alone."""
+        if self._too_old.get(target.id) != target.epoch:
+            try:
+                return await self._send(target, puts)
+            except UnknownMethod:
+                self._too_old[target.id] = target.epoch
+        results: dict[int, ChainLink] = {}
+
+        async def send_alone(at: int) -> None:
+            try:
+                (results[at],) = await self._send(target, [puts[at]])
+            except ShoalError as error:
+                results[at] = failed(target.id, error)
+
+        async with trio.open_nursery() as nursery:
+            for at in range(len(puts)):
+                nursery.start_soon(send_alone, at)
+        return [results[at] for at in range(len(puts))]
 
     async def _lead(self, target: Target, key: tuple[TargetId, bool], batch: _Batch) -> None:
         try:

@@ -15,7 +15,7 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.base.fragments import Fragment
 from shoalfs.base.ids import ChunkId, InodeId, SessionId, TargetId
 from shoalfs.base.method import A, Message, Method, Q
-from shoalfs.chunkserver.client.messages import ChainLink, PutChain, Wanted
+from shoalfs.chunkserver.client.messages import ChainLink, Put, PutChain, Wanted
 from shoalfs.mds.messages import ClusterMap, Inode, Op, Receipt, Target
 
 BodyT = TypeVar("BodyT", bound=msgspec.Struct, covariant=True)
@@ -104,6 +104,9 @@ class Chunks(Protocol):
         timeout_ms: int,
     ) -> Receipt:
         """Store a chunk, or a fragment of one, on one target. The buffers must not change until this returns."""
+
+    async def put_many(self, target: Target, puts: Sequence[Put]) -> list[Receipt | ShoalError]:
+        """Store small chunks on one target with one request. Returns the result of each, in their order."""
 
     async def put_chain(
         self, target: Target, request: PutChain, payload: Buffer | Sequence[Buffer]

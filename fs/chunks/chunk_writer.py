@@ -5,11 +5,12 @@ failed attempt may leave a chunk that no file uses: the metadata service deletes
 So that those stay few, a target that was full gets a chunk before the others of its group do.
 
 At most PUTS_IN_FLIGHT_MAX chunks are being stored at a time for the whole mount, and SMALL_PUTS_IN_FLIGHT_MAX small
-ones, which travel together.
+ones, which travel together. A batch of small ones (:meth:`ChunkWriter.store_many`) counts as one large chunk.
 """
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -17,17 +18,18 @@ import trio
 
 from shoalfs.base.errors import ChunkMissing, PosixError, Retry, ShoalError, TargetDown, TargetFull
 from shoalfs.base.ids import ChunkId, PoolId, TargetId, chunk_id
-from shoalfs.base.limits import CLOSED_BYTES_MAX, GET_MANY_CHUNK_BYTES_MAX, KIB
+from shoalfs.base.limits import CLOSED_BYTES_MAX, GET_MANY_BYTES_MAX, GET_MANY_CHUNK_BYTES_MAX, GET_MANY_CHUNKS_MAX, KIB
+from shoalfs.chunkserver.client.messages import PutChunk
 from shoalfs.fs.base.backoff import Backoff
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.interfaces import Chunks, Metadata, Stored
 from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
 from shoalfs.fs.chunks.block_cache import Cache, Run
-from shoalfs.fs.chunks.encoding import Pieces, prepare
+from shoalfs.fs.chunks.encoding import Pieces, hash_chunks, prepare
 from shoalfs.fs.chunks.failed_targets import FailedTargets
 from shoalfs.fs.chunks.placement import Placement
-from shoalfs.fs.chunks.replication import Copies, Replication, Replicator
-from shoalfs.mds.messages import Inode, PlacementGroup, Receipt, TargetState
+from shoalfs.fs.chunks.replication import Copies, Outcome, Replication, Replicator
+from shoalfs.mds.messages import Inode, PlacementGroup, Receipt, Target, TargetState
 
 STORE_ATTEMPTS_MAX: Final = 32  # groups tried for one chunk, with pauses if targets do not answer
 PUTS_IN_FLIGHT_MAX: Final = 16  # chunks that one mount stores at one time; 64 MiB of default chunks fill 10 Gbit/s
@@ -44,8 +46,16 @@ class Unsynced(NamedTuple):
     need: int
 
 
+class Write(NamedTuple):
+    """The payload of one chunk, and where it belongs."""
+
+    inode: Inode
+    offset_bytes: int
+    payload: Sequence[memoryview]
+
+
 class ChunkWriter:
-    """``cache``, if there is one, gets the chunks of small files."""
+    """``cache``, if there is one, gets the chunks of small files. ``natively``: native threads hash them."""
 
     def __init__(
         self,
@@ -55,8 +65,12 @@ class ChunkWriter:
         counters: Counter[str],
         replication: Replication = "fanout",
         cache: Cache | None = None,
+        *,
+        natively: bool = False,
     ) -> None:
         self._cache = cache
+        self._natively = natively
+        self._fans_out = replication == "fanout"
         self._metadata = metadata
         self._bad = bad
         self._chunks = chunks
@@ -106,7 +120,7 @@ class ChunkWriter:
                     await self._recover(errors, pauses)
                     continue
                 if pieces is None:
-                    pieces = await prepare(payload, self._current().pool(inode.pool))
+                    pieces = await prepare(payload, self._current().pool(inode.pool), natively=self._natively)
                 chunk = chunk_id(group.id, await self._metadata.chunk_sequence())
                 receipts, errors = await self._put(group, chunk, inode, offset_bytes, pieces, durable=durable)
                 has_room = not any(isinstance(error, TargetFull) for error in errors)
@@ -115,6 +129,55 @@ class ChunkWriter:
                     return Stored(chunk, pieces.chunk_hash, receipts, pieces.fragments)
                 await self._recover(errors, pauses)
         raise errors[0] if errors else TargetDown("too few targets answered for min_ack")
+
+    async def store_many(self, writes: Sequence[Write], *, durable: bool) -> list[Stored | ShoalError]:
+        """As :meth:`store` for each, all at once. Small chunks go in batches, each with one group, and one request to
+        each of its targets. What a batch has not stored is stored by itself, with the usual retries."""
+        results: dict[int, Stored | ShoalError] = {}
+
+        async def store_batch(batch: dict[int, Write]) -> None:
+            if len(batch) > 1:
+                with suppress(ShoalError):  # each meets it again below
+                    async with self._slots:
+                        results.update(await self._store_together(batch, durable=durable))
+            left = {at: partial(self.store, *one, durable=durable) for at, one in batch.items() if at not in results}
+            results.update(zip(left, await settle_all([*left.values()]), strict=True))
+
+        await settle_all([partial(store_batch, batch) for batch in _batches(writes)])
+        return [results[at] for at in range(len(writes))]
+
+    async def _store_together(self, batch: Mapping[int, Write], *, durable: bool) -> dict[int, Stored]:
+        """One attempt. Returns those that are stored: none if they need fragments or a chain, or a target was full."""
+        first = next(iter(batch.values()))
+        pool = self._current().pool(first.inode.pool)
+        if pool.data > 1 or not self._fans_out:
+            return {}
+        digests = await hash_chunks([write.payload for write in batch.values()], natively=self._natively)
+        group = await self._group(first.inode, first.offset_bytes // first.inode.chunk_bytes)
+        if not self._was_full.isdisjoint(group.targets):
+            return {}
+        chunks = [chunk_id(group.id, await self._metadata.chunk_sequence()) for _ in batch]
+
+        async def put(target: Target) -> list[Outcome]:
+            puts = [
+                (PutChunk(target.id, chunk, inode.ino, offset_bytes, digest, durable), payload)
+                for chunk, digest, (inode, offset_bytes, payload) in zip(chunks, digests, batch.values(), strict=True)
+            ]
+            return await self._chunks.put_many(target, puts)
+
+        targets = [target for _, target in self._current().targets(group)]
+        answers = await settle_all([partial(put, target) for target in targets])
+        by_target = [[one] * len(batch) if isinstance(one, ShoalError) else one for one in answers]
+        stored, need = {}, self._current().min_ack(pool.id)
+        for (at, write), chunk, digest, *outcomes in zip(batch.items(), chunks, digests, *by_target, strict=True):
+            receipts = tuple([outcome for outcome in outcomes if isinstance(outcome, Receipt)])
+            errors = self._note_errors(targets, outcomes) if len(receipts) < len(outcomes) else ()
+            if len(receipts) >= need and not any(isinstance(error, TargetFull) for error in errors):
+                pieces = Pieces(digest, b"", ((write.payload, digest),), pool, sum(map(len, write.payload)))
+                self._keep(chunk, write.offset_bytes, pieces)
+                stored[at] = Stored(chunk, digest, receipts)
+        self._counters["chunks_stored_together"] += len(stored)
+        return stored
 
     def _keep(self, chunk: ChunkId, offset_bytes: int, pieces: Pieces) -> None:
         """Of larger files the kernel keeps the pages (`fs/fuse/written_pages.py`)."""
@@ -238,14 +301,19 @@ class ChunkWriter:
         else:
             members = first + [member for member in members if member not in first]
             outcomes += await self._replicator.store(copies, members[len(first) :])
+        errors = self._note_errors([target for _, target in members], outcomes)
+        return tuple(outcome for outcome in outcomes if isinstance(outcome, Receipt)), errors
+
+    def _note_errors(self, targets: Sequence[Target], outcomes: Sequence[Outcome]) -> list[ShoalError]:
+        """Remember which targets are full or have failed. Returns their errors."""
         errors: list[ShoalError] = []
-        for (_, target), outcome in zip(members, outcomes, strict=True):
+        for target, outcome in zip(targets, outcomes, strict=True):
             (self._was_full.add if isinstance(outcome, TargetFull) else self._was_full.discard)(target.id)
             if isinstance(outcome, ShoalError):
                 (self._full if isinstance(outcome, TargetFull) else self._failed).add(target)
                 errors.append(outcome)
         self._counters["puts_failed"] += len(errors)
-        return tuple(outcome for outcome in outcomes if isinstance(outcome, Receipt)), errors
+        return errors
 
     async def _recover(self, errors: list[ShoalError], pauses: "Backoff") -> None:
         """Prepare for an attempt with another group. Raises an error that no other group can fix.
@@ -276,6 +344,23 @@ class ChunkWriter:
                 *await self._sync_batch(target, chunks[:half]),
                 *await self._sync_batch(target, chunks[half:]),
             ]
+
+
+def _batches(writes: Sequence[Write]) -> Iterator[dict[int, Write]]:
+    """The writes that fit into one request, by their places. A large one is alone."""
+    filling: dict[PoolId, tuple[dict[int, Write], int]] = {}
+    for at, write in enumerate(writes):
+        size_bytes = sum(map(len, write.payload))
+        if size_bytes > GET_MANY_CHUNK_BYTES_MAX:
+            yield {at: write}
+            continue
+        batch, batch_bytes = filling.get(write.inode.pool) or ({}, 0)
+        if len(batch) == GET_MANY_CHUNKS_MAX or batch_bytes + size_bytes > GET_MANY_BYTES_MAX:
+            yield batch
+            batch, batch_bytes = {}, 0
+        batch[at] = write
+        filling[write.inode.pool] = batch, batch_bytes + size_bytes
+    yield from (batch for batch, _ in filling.values())
 
 
 def _joined(payload: Sequence[memoryview]) -> bytes:

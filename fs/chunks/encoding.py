@@ -10,11 +10,12 @@ from typing import Final, NamedTuple
 import trio
 
 from shoalfs.base import erasure
-from shoalfs.base.checksum import block_hashes, chunk_hash
+from shoalfs.base.checksum import chunk_hash
 from shoalfs.base.errors import PosixError
 from shoalfs.base.fragments import Fragment
 from shoalfs.chunkserver.client.chunk_client import hash_chunk
 from shoalfs.mds.messages import Pool
+from shoalfs.transport.carriers.payloads import hash_blocks, hash_blocks_in_job
 from shoalfs.transport.wire.link import size_of
 
 _log: Final = logging.getLogger("shoal.fs.chunks.encoding")
@@ -41,10 +42,17 @@ class Pieces(NamedTuple):
         return self.each[place] if self.fragments else self.each[0]
 
 
-async def prepare(payload: Sequence[memoryview], pool: Pool) -> Pieces:
+async def hash_chunks(payloads: Sequence[Sequence[memoryview]], *, natively: bool) -> list[bytes]:
+    """The hash of each. ``natively``: a native thread may compute them."""
+    if natively:
+        return [*map(chunk_hash, await hash_blocks_in_job(payloads))]
+    return [await hash_chunk(payload) for payload in payloads]
+
+
+async def prepare(payload: Sequence[memoryview], pool: Pool, *, natively: bool = False) -> Pieces:
     """Compute the pieces of a chunk. Raises PosixError(EOPNOTSUPP) if the pool needs a library that is missing."""
     if pool.data == 1:
-        digest = await hash_chunk(payload)
+        (digest,) = await hash_chunks([payload], natively=natively)
         return Pieces(digest, b"", ((payload, digest),), pool, size_of(payload))
     try:
         return await trio.to_thread.run_sync(_encoded, payload, pool)
@@ -55,6 +63,7 @@ async def prepare(payload: Sequence[memoryview], pool: Pool) -> Pieces:
 
 def _encoded(payload: Sequence[memoryview], pool: Pool) -> Pieces:
     encoded = erasure.encode(payload, pool.data, pool.parity)
-    each = tuple(((fragment,), chunk_hash(block_hashes([fragment]))) for fragment in encoded)
+    payloads = [(fragment,) for fragment in encoded]
+    each = tuple(zip(payloads, map(chunk_hash, hash_blocks(payloads)), strict=True))
     fragments = b"".join(digest for _, digest in each)
     return Pieces(chunk_hash(fragments), fragments, each, pool, size_of(payload))

@@ -14,7 +14,7 @@ from shoalfs.base.buffers import Buffer, Payload, aligned
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import ChunkId
 from shoalfs.base.limits import DIRECT_BYTES_MIN
-from shoalfs.chunkserver.client.messages import ChainLink, PutChain, Wanted
+from shoalfs.chunkserver.client.messages import ChainLink, Put, PutChain, Wanted
 from shoalfs.fs.base.interfaces import Chunks
 from shoalfs.fs.chunks.block_cache import Cache, Run
 from shoalfs.mds.messages import Receipt, Target
@@ -33,6 +33,10 @@ class UploadChunks:
         if request.get("fragment") is None:
             self._keep(request["chunk"], buffers_of(request["payload"]))
         return await self._chunks.put(target, **request)
+
+    async def put_many(self, target: Target, puts: Sequence[Put]) -> list[Receipt | ShoalError]:
+        durable = [(msgspec.structs.replace(put, durable=True), buffers) for put, buffers in puts]
+        return await self._chunks.put_many(target, durable)
 
     async def put_chain(self, target: Target, request: PutChain, payload: Payload) -> Sequence[ChainLink]:
         return await self._chunks.put_chain(target, msgspec.structs.replace(request, durable=True), payload)

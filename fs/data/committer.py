@@ -37,7 +37,7 @@ from shoalfs.base.errors import ChunkNotReserved, LayoutConflict, PosixError, Sh
 from shoalfs.base.limits import CREATE_EXTENTS_MAX, FILE_SIZE_BYTES_MAX
 from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.base.interfaces import Metadata
-from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced
+from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced, Write
 from shoalfs.fs.chunks.refused_chunks import discarded_if_refused
 from shoalfs.fs.data.committed_state import CommittedState
 from shoalfs.fs.data.extent_fetcher import ExtentFetcher
@@ -155,22 +155,41 @@ class Committer:
             return None
         units = self._backlog.units
         if not self._fits_inline(self._backlog.end_bytes):
-            return WholeFile(units) if _fit_in_create(units) else None
+            return WholeFile(self, units) if _fit_in_create(units) else None
         if self._in_flight:
             return None
         data = bytearray(self._backlog.end_bytes)
         for offset, view in self._backlog.read(0, len(data)):
             data[offset : offset + len(view)] = view
-        return WholeFile(units, bytes(data))
+        return WholeFile(self, units, bytes(data))
 
-    async def store_whole(self, whole: "WholeFile") -> Held:
-        """Store content that does not fit into the inode on the chunkservers. Raises ShoalError: some of it may be
-        stored."""
-        await self._store_all([*whole.units], durable=False)
-        return Held(extents=_extents(whole.units), receipts=_receipts(whole.units))
+    @staticmethod
+    async def store_wholes(wholes: Sequence["WholeFile"]) -> list[ShoalError | None]:
+        """As :meth:`store` for all units of several files of one mount, together. Returns the error of each file."""
+        units = [(whole.committer, unit) for whole in wholes for unit in whole.units]
+        while busy := [one._in_flight[unit] for one, unit in units if unit in one._in_flight]:
+            await busy[0].wait()
+        errors: dict[Committer, ShoalError] = {}
+        if units := [(one, unit) for one, unit in units if unit.stored is None]:
+            landed = trio.Event()
+            for one, unit in units:
+                one._in_flight[unit] = landed
+            try:
+                writes = [Write(one._contents.inode, unit.offset_bytes, unit.payload) for one, unit in units]
+                results = await wholes[0].committer._writer.store_many(writes, durable=False)
+            finally:
+                for one, unit in units:
+                    del one._in_flight[unit]
+                landed.set()
+            for (one, unit), result in zip(units, results, strict=True):
+                if isinstance(result, ShoalError):
+                    errors.setdefault(one, result)
+                else:
+                    unit.stored = result
+        return [errors.get(whole.committer) for whole in wholes]
 
     def committed_whole(self, whole: "WholeFile", created: Inode) -> None:
-        """The file was created with the content that :meth:`store_whole` returned."""
+        """The file was created with this content."""
         reply = Committed(created, 0, previous_data_version=1)
         if whole.data is None:
             self._contents.committed_extents(reply, _extents(whole.units))
@@ -459,8 +478,13 @@ def divide(extents: Sequence[Extent], reply: Committed) -> tuple[tuple[Extent, .
 class WholeFile(NamedTuple):
     """The content of a new file: the units that were written, and all their bytes if these fit into the inode."""
 
+    committer: Committer
     units: tuple[Unit, ...]
     data: bytes | None = None
+
+    def linked(self) -> Held:
+        """What to send with a file whose units are stored."""
+        return Held(b"", _extents(self.units), _receipts(self.units))
 
 
 def _fit_in_create(units: Sequence[Unit]) -> bool:

@@ -42,7 +42,7 @@ from shoalfs.fs.data.dirty_throttle import DirtyThrottle, Share
 from shoalfs.fs.data.extent_fetcher import GONE, ExtentFetcher
 from shoalfs.fs.data.foreign_writes import ForeignWrites
 from shoalfs.fs.data.merging.merger import Merger
-from shoalfs.fs.data.pending_writes import Backlog, Held, Unit
+from shoalfs.fs.data.pending_writes import Backlog, Unit
 from shoalfs.fs.data.read_merge import gaps_in, join
 from shoalfs.fs.data.readahead import Readahead
 from shoalfs.mds.messages import NOW, Allocate, Cloned, CloneRange, Committed, Entry, Extent, Inode, Op, SetAttr
@@ -464,15 +464,10 @@ class FileData:
                 self._lock.release()
         return whole
 
-    async def store_whole(self, whole: WholeFile) -> Held:
-        """Store content that does not fit into the inode on the chunkservers. Returns what to send with the file.
-        Raises ShoalError."""
-        try:
-            return await self._committer.store_whole(whole)
-        except ShoalError:
-            raise
-        except Exception as error:
-            raise self._fault(error) from error
+    def take_closed(self) -> WholeFile:
+        """The dirty bytes, which must not fit into the inode, so that they can be stored before :meth:`begin_whole`.
+        Raises PosixError(EIO)."""
+        return WholeFile(self._committer, tuple(self._take(self._dirty.take_all)))
 
     def end_whole(self, whole: WholeFile, result: Inode | ShoalError | None) -> None:
         """The file was created with this content, or could not be. None: the outcome is unknown, and it is tried
@@ -515,15 +510,8 @@ class FileData:
 
     async def store_full_windows(self) -> None:
         """Store complete windows on the chunkservers before the commit."""
-        await self._store_early(self._dirty.take_full)
-
-    async def store_closed(self) -> None:
-        """Likewise all that was written, which must not fit into the inode."""
-        await self._store_early(self._dirty.take_all)
-
-    async def _store_early(self, taken: Callable[[], list[Unit]]) -> None:
         try:
-            units = self._take(taken)
+            units = self._take(self._dirty.take_full)
             await all_of([partial(self._committer.store, unit, durable=False) for unit in units])
         except SessionGone as error:
             self.lose(error)

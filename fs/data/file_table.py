@@ -36,6 +36,8 @@ FILES_KEPT_MAX: Final = 16_384  # closed files whose extents or unsynced chunks 
 SPENT_RUNS_MAX: Final = 4  # for readers that follow each other closely, past the page cache
 INLINE_KEPT_BYTES_MAX: Final = 128 * MIB  # of small files, open or closed; beyond, closed files are dropped
 
+_SYNCED_AHEAD: Final = 1_000  # of the files that are next to be dropped, with one request to each target
+
 
 class FileTable:
     """``counters`` are for operators: see docs/internals/data_path.md. ``is_open``: whether a file is open; such files
@@ -75,7 +77,9 @@ class FileTable:
         self.reader = ChunkReader(metadata, chunks, self._bad_replicas, self.counters, self._cache, engine)
         self._services = Services(
             metadata=metadata,
-            writer=ChunkWriter(metadata, chunks, self._bad_replicas, self.counters, replication, written),
+            writer=ChunkWriter(
+                metadata, chunks, self._bad_replicas, self.counters, replication, written, natively=engine is not None
+            ),
             reader=self.reader,
             budget=self._write_back.budget,
             counters=self.counters,
@@ -170,16 +174,16 @@ class FileTable:
         """Commit all dirty bytes, once (syncfs, unmount); with ``durable`` also sync what was committed before. Returns
         the errors of the files that failed."""
         if durable:
-            await self._sync_together()
+            await self._sync_together(self._files.values())
         return await _flush_each(
             [file for file in self._files.values() if (file.needs_fsync if durable else file.is_dirty)],
             durable=durable,
         )
 
-    async def _sync_together(self) -> None:
-        """Sync what all files have committed. Chunks for which that fails are left to the files' own syncs, which raise
-        the error."""
-        files = [file for file in self._files.values() if file.needs_fsync]
+    async def _sync_together(self, among: Iterable[FileData]) -> None:
+        """Sync what these files have committed. Chunks for which that fails are left to the files' own syncs, which
+        raise the error."""
+        files = [file for file in among if file.needs_fsync]
         held: dict[ChunkId, Unsynced] = {}
         for file in files:
             with suppress(ShoalError):
@@ -251,6 +255,10 @@ class FileTable:
                 oldest = list(islice(self._files.values(), FLUSHES_IN_FLIGHT_MAX))
                 left -= len(oldest)
                 closed = [file for file in oldest if not self._is_open(file.ino)]
+                if any(file.needs_fsync for file in closed):
+                    ahead = islice(self._files.values(), min(_SYNCED_AHEAD, len(self._files) // 4))
+                    with suppress(ShoalError):  # their own syncs meet it again
+                        await self._sync_together(ahead)
                 failures = await _flush_each([file for file in closed if file.needs_fsync], durable=True)
                 for file in oldest:
                     if not self._has_too_many():

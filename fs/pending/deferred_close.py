@@ -25,7 +25,6 @@ two batches before the crash.
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Final
 
 import trio
@@ -33,9 +32,8 @@ import trio
 from shoalfs.base.errors import ChunkNotReserved, LayoutConflict, PosixError, ShoalError, StaleReceipt
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CHANGES_TOGETHER_MAX, CLOSE_MS, CLOSED_BYTES_MAX, MIB
-from shoalfs.fs.base.gather import all_of, settle_all
 from shoalfs.fs.base.request_errors import errno_of
-from shoalfs.fs.data.committer import WholeFile
+from shoalfs.fs.data.committer import Committer, WholeFile
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.data.pending_writes import Held
 from shoalfs.fs.pending.step_list import STEPS_MS, StepList
@@ -255,8 +253,12 @@ class DeferredCloses:
         return failures
 
     async def _store_ahead(self, files: Sequence[FileData]) -> None:
-        can_fill = self._steps.can_fill
-        await all_of([file.store_closed for file in files if can_fill(file.ino) and not file.fits_inode])
+        """What fails here is tried again by the commit, which reports the error."""
+        large = [file for file in files if self._steps.can_fill(file.ino) and not file.fits_inode]
+        try:
+            await Committer.store_wholes([file.take_closed() for file in large])
+        except Exception as fault:
+            errno_of("storing closed files", f"{len(large)} inodes", fault)
 
     async def _commit_group(self, files: Sequence[FileData], failures: list[tuple[FileData, ShoalError]]) -> None:
         """Commit up to CHANGES_TOGETHER_MAX files with one request, and those that it cannot take one by one. None
@@ -322,10 +324,10 @@ class DeferredCloses:
         that another task has committed meanwhile."""
         results: dict[InodeId, Created | ShoalError] = {}
         held: dict[InodeId, Held] = {}
-        stored = await settle_all([partial(file.store_whole, whole) for file, whole in wholes.items()])
-        for file, one in zip(wholes, stored, strict=True):
-            if isinstance(one, ShoalError):
-                results[file.ino] = one
+        errors = await Committer.store_wholes([*wholes.values()])
+        for (file, whole), error in zip(wholes.items(), errors, strict=True):
+            if error is not None:
+                results[file.ino] = error
             elif self._steps.can_fill(file.ino):
-                held[file.ino] = one
+                held[file.ino] = whole.linked()
         return results | await self._steps.create(held) if held else results

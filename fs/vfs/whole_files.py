@@ -4,7 +4,7 @@ The chunks are stored and synced first. Then one command for each file carries n
 commands share a request. No file is opened, so none of the state of open files is built.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -15,8 +15,9 @@ from msgspec.structs import replace
 from shoalfs.base.errors import NotAllowed, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CHANGES_TOGETHER_MAX, CLOSED_BYTES_MAX, INLINE_BYTES_MAX, SLOTS_PER_SESSION
-from shoalfs.fs.base.gather import all_of, settle_all
+from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.base.interfaces import Stored
+from shoalfs.fs.chunks.chunk_writer import Write
 from shoalfs.fs.data.pending_writes import Unit
 from shoalfs.fs.meta.core import Core
 from shoalfs.mds import messages as m
@@ -51,8 +52,8 @@ class WholeFiles:
                 numbered = replace(request, ino=InodeId(self._core.session.take_inode_numbers(1)[0]))
                 requests.append(numbered)
                 if len(request.data) > min(directory.inline_bytes_max, INLINE_BYTES_MAX):
-                    chunked[at] = partial(self._stored, directory, numbered)
-            for at, stored in zip(chunked, await settle_all([*chunked.values()]), strict=True):
+                    chunked[at] = replace(directory, ino=numbered.ino), numbered
+            for at, stored in zip(chunked, await self._stored([*chunked.values()]), strict=True):
                 requests[at] = stored
             created = iter(await self._send([one for one in requests if not isinstance(one, ShoalError)]))
             return [one if isinstance(one, ShoalError) else next(created) for one in requests]
@@ -86,17 +87,12 @@ class WholeFiles:
         checks = [partial(in_directory, ino) for ino in {request.parent for request in requests}]
         return all(await all_of([*checks, *(partial(of_owner, account) for account in accounts)]))
 
-    async def _stored(self, directory: m.Inode, request: m.Create) -> m.Create:
-        assert len(request.data) <= CLOSED_BYTES_MAX
-        layout, data = replace(directory, ino=request.ino), memoryview(request.data)
-        extents: list[m.Extent] = []
-        receipts: list[m.Receipt] = []
-        for start in range(0, len(data), directory.chunk_bytes):
-            unit = Unit([(start, data[start : start + directory.chunk_bytes])])
-            unit.stored = await self._core.files.writer.store(layout, start, unit.payload, durable=True)
-            extents += unit.extents()
-            receipts += unit.stored.receipts
-        return replace(request, data=b"", extents=tuple(extents), receipts=tuple(receipts))
+    async def _stored(self, files: Sequence[tuple[m.Inode, m.Create]]) -> list[m.Create | ShoalError]:
+        """Each request with extents in place of its bytes. The inode gives number, pool and chunk size."""
+        units = [(layout, request, _units(request.data, layout.chunk_bytes)) for layout, request in files]
+        writes = [Write(layout, unit.offset_bytes, unit.payload) for layout, _, own in units for unit in own]
+        results = iter(await self._core.files.writer.store_many(writes, durable=True))
+        return [_linked(request, {unit: next(results) for unit in own}) for _, request, own in units]
 
     async def _send(self, requests: Sequence[m.Create]) -> list[m.Inode | ShoalError]:
         async with self._sending:
@@ -109,3 +105,20 @@ class WholeFiles:
                     receipts = tuple(receipt for receipt in request.receipts if receipt.chunk == extent.chunk)
                     self._core.files.writer.committed(Stored(extent.chunk, extent.chunk_hash, receipts))
         return [answer if isinstance(answer, ShoalError) else answer.inode for answer in answers]
+
+
+def _units(data: bytes, chunk_bytes: int) -> list[Unit]:
+    assert len(data) <= CLOSED_BYTES_MAX
+    return [Unit([(at, memoryview(data)[at : at + chunk_bytes])]) for at in range(0, len(data), chunk_bytes)]
+
+
+def _linked(request: m.Create, results: Mapping[Unit, Stored | ShoalError]) -> m.Create | ShoalError:
+    extents: list[m.Extent] = []
+    receipts: list[m.Receipt] = []
+    for unit, result in results.items():
+        if isinstance(result, ShoalError):
+            return result
+        unit.stored = result
+        extents += unit.extents()
+        receipts += result.receipts
+    return replace(request, data=b"", extents=tuple(extents), receipts=tuple(receipts))

@@ -10,7 +10,7 @@
 
 #define NS 1000000000LL
 #define MADE_FILES_MAX 256 /* a power of two */
-#define MADE_BYTES_MAX (256 * 1024)         /* of one file; Python takes over a longer one */
+#define MADE_BYTES_MAX (1024 * 1024) /* of one file; Python takes over a longer one */
 #define MADE_BYTES_ALL_MAX (16 * 1024 * 1024)
 
 struct made_name;

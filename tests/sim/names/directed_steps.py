@@ -253,7 +253,7 @@ async def a_file_that_replaces_another_has_its_bytes(world: StepWorld) -> None:
     async def silent(*_: Any, **__: Any) -> None:
         await trio.sleep_forever()
 
-    changer.mount.vfs.files._file_table._services.writer.store = silent
+    changer.mount.vfs.files._file_table._services.writer._group = silent
     file = await changer.create(top, b"a", LARGE)
     with trio.move_on_after(2 * PAUSE_S):
         await changer.rename(top, b"a", top, b"b")

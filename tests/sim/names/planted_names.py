@@ -6,7 +6,7 @@ from typing import Any
 
 from harness.native.compiled_part import CompiledPart
 from shoalfs.base.ids import SessionId
-from shoalfs.fs.data.file_data import FileData
+from shoalfs.fs.data.committer import WholeFile
 from shoalfs.fs.data.pending_writes import NOTHING
 from shoalfs.fs.meta.lease_table import UNKNOWN, LeaseCache
 from shoalfs.fs.meta.metadata_cache import MetadataCache
@@ -116,11 +116,7 @@ def times_are_told_before_the_commit_that_sets_them(patch: Patch) -> None:
 
 @mistake
 def files_in_chunks_are_told_of_without_them(patch: Patch) -> None:
-    async def store_whole(self: Any, whole: Any) -> Any:
-        await self._committer.store_whole(whole)
-        return NOTHING
-
-    patch.setattr(FileData, "store_whole", store_whole)
+    patch.setattr(WholeFile, "linked", lambda self: NOTHING)
 
 
 @mistake

@@ -32,6 +32,7 @@ from shoalfs.base.ids import ChunkId, InodeId, PgId, PoolId, SessionId, TargetId
 from shoalfs.base.limits import EXTENTS_PER_COMMIT_MAX
 from shoalfs.base.method import Nothing
 from shoalfs.chunkserver.client.messages import ChainLink, PutChain
+from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.mds import messages as m
@@ -89,6 +90,7 @@ class Servers:
         self.gate: trio.Event | None = None
         self.refuse_missing = False
         self.puts: list[tuple[TargetId, ChunkId, bool]] = []
+        self.batches: list[tuple[TargetId, list[int]]] = []
         self.gets: list[tuple[TargetId, ChunkId, int, int]] = []
         self.together: list[tuple[TargetId, tuple[ChunkId, ...]]] = []
         self.syncs: list[tuple[TargetId, tuple[ChunkId, ...]]] = []
@@ -118,6 +120,14 @@ class Servers:
         if durable:
             self.durable[target.id].add(chunk)
         return self.receipt(target.id, chunk)
+
+    async def put_many(self, target, puts) -> list:
+        def alone(put, payload):
+            fields = {name: getattr(put, name) for name in ("chunk", "ino", "offset_bytes", "chunk_hash", "durable")}
+            return lambda: self.put(target, payload=payload, timeout_ms=0, **fields)
+
+        self.batches.append((target.id, [sum(map(len, payload)) for _, payload in puts]))
+        return await settle_all([alone(*one) for one in puts])
 
     async def put_chain(self, target, request: PutChain, payload) -> list[ChainLink]:
         """Who is first passes it on to everybody else, each of whom it may or may not reach."""

@@ -110,3 +110,19 @@ async def test_sizes_that_do_not_fit_are_refused(tmp_path, count, sizes):
     async with running(tmp_path) as cluster:
         with pytest.raises(BadMessage):
             await cluster.client.call("memory:cs", PUT_MANY, request, b"four")
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+async def test_a_batch_of_the_caller_has_a_result_for_each(tmp_path, asked, is_old):
+    async def refuse():
+        raise UnknownMethod
+
+    if is_old:
+        asked.before_many = refuse
+    batch = [(PutChunk(1, chunk, 1, 0, hash_of(data), True), [data]) for chunk, data in CHUNKS.items()]
+    batch[0] = batch[0][0], [b"changed"]
+    async with running(tmp_path) as cluster:
+        wrong, *receipts = await cluster.client.put_many(cluster.mds.target(1), batch)
+        assert isinstance(wrong, ChunkCorrupt)
+        assert [one.chunk for one in receipts if one.durable] == list(CHUNKS)[1:]
+        assert (asked["chunk.put"], asked["chunk.put_many"]) == (len(CHUNKS) * is_old, 1)

@@ -491,19 +491,19 @@ async def test_the_next_group_is_stored_while_one_is_committed(cluster, nothing_
     async with alone(cluster) as (one, directory):
         contents = {b"f%d" % number: bytes([number]) * 30_000 for number in range(4)}
         stored, all_stored = [], trio.Event()
-        store, commit = ChunkWriter.store, one.steps.create
+        store, commit = ChunkWriter.store_many, one.steps.create
 
         async def noted_store(*arguments, **options):
-            stored.append(chunk := await store(*arguments, **options))
+            stored.extend(chunks := await store(*arguments, **options))
             if len(stored) == len(contents):
                 all_stored.set()
-            return chunk
+            return chunks
 
         async def held_commit(files):
             await all_stored.wait()
             return await commit(files)
 
-        monkeypatch.setattr(ChunkWriter, "store", noted_store)
+        monkeypatch.setattr(ChunkWriter, "store_many", noted_store)
         monkeypatch.setattr(one.steps, "create", held_commit)
         for name, data in contents.items():
             await one.write_file(name, data, directory)

@@ -151,6 +151,7 @@ async def test_what_cannot_be_stored_is_not_told_and_is_tried_again(cluster, mou
 
     with monkeypatch.context() as patch:
         patch.setattr(writer, "store", away)
+        patch.setattr(writer, "_store_together", away)
         ino = await one.write_file(b"f", LARGE, directory)
         small = await one.write_file(b"small", b"data", directory)
         assert isinstance(await one.closes.settle(), TargetDown)
@@ -193,13 +194,13 @@ async def test_writes_after_a_lost_answer_are_committed(cluster, mount, monkeypa
 async def test_file_committed_while_its_chunks_are_stored_goes_alone(cluster, mount, monkeypatch):
     one, directory = mount
     writer, gate = one.data_path._services.writer, trio.Event()
-    store = writer.store
+    store = writer._group
 
     async def held(*arguments, **options):
         await gate.wait()
         return await store(*arguments, **options)
 
-    monkeypatch.setattr(writer, "store", held)
+    monkeypatch.setattr(writer, "_group", held)
     sent = counted(one)
     ino = await one.write_file(b"f", LARGE, directory)
     async with trio.open_nursery() as nursery:
@@ -260,6 +261,7 @@ async def test_a_close_that_waits_with_the_others_tells_the_error(cluster, mount
 
     with monkeypatch.context() as patch:
         patch.setattr(one.data_path._services.writer, "store", away)
+        patch.setattr(one.data_path._services.writer, "_store_together", away)
         await one.write_file(b"f0", LARGE, directory)
         ino, number = await one.make(b"f1", directory)
         await one.vfs.files.write(number, 0, LARGE)

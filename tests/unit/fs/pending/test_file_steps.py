@@ -114,13 +114,13 @@ async def test_it_overtakes_a_file_whose_chunks_hang_and_leaves_that_whole(mount
     one, top = mount
     monkeypatch.setattr(step_list, "_HELD_UP_S", 0.0)
     writer, stored = one.data_path._services.writer, trio.Event()
-    real = writer.store
+    real = writer._group
 
     async def late(*arguments, **options):
         await stored.wait()
         return await real(*arguments, **options)
 
-    writer.store = late
+    writer._group = late
     slow, small = taken(one, top, b"slow", bytes(100_000)), taken(one, top, b"small")
     one.steps._hurry.set()
     with trio.fail_after(30):

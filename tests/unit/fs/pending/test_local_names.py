@@ -246,13 +246,13 @@ async def test_a_file_whose_chunks_hang_holds_up_steps_only_for_a_while(cluster,
     monkeypatch.setattr(step_list, "_HELD_UP_S", 0.05)
     async with alone(cluster) as (one, top):
         writer, stored = one.data_path._services.writer, trio.Event()
-        real = writer.store
+        real = writer._group
 
         async def late(*arguments, **options):
             await stored.wait()
             return await real(*arguments, **options)
 
-        writer.store = late
+        writer._group = late
         await one.write_file(b"slow", b"x" * 100_000, top)
         await one.vfs.mkdir(ROOT, top, b"after", 0o755)
         await one.write_file(b"small", b"data", top)
