@@ -5,6 +5,7 @@ implement them over a dictionary and over the real state machine. Both interface
 `base/errors.py`.
 """
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol, TypeVar
 
@@ -87,8 +88,24 @@ class Metadata(Protocol):
         """These times of a file that is empty or has uncommitted bytes must not change with its next commit."""
 
 
+class DiskCache(Protocol):
+    """The cache on this machine's disk (`chunkserver/client/node_cache.py`). It returns None instead of any error."""
+
+    missed_bytes: Counter[TargetId]
+
+    async def get(self, target: TargetId, wanted: Wanted, offset_bytes: int, length_bytes: int) -> memoryview | None:
+        """Exactly this range of a chunk that ``target`` has."""
+
+    async def get_many(self, target: TargetId, wanted: Sequence[Wanted]) -> list[memoryview | None]:
+        """Whole chunks, within the limits of GET_MANY."""
+
+
 class Chunks(Protocol):
     """Requests to the chunkservers."""
+
+    @property
+    def node_cache(self) -> DiskCache | None:
+        """Readers ask it before any target."""
 
     async def put(
         self,

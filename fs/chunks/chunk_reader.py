@@ -15,7 +15,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import repeat, takewhile
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final, TypeAlias
 
 import trio
 
@@ -42,9 +42,6 @@ from shoalfs.fs.chunks.failed_targets import ANSWERS, FailedTargets
 from shoalfs.fs.chunks.placement import Placement
 from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.mds.messages import OBJECT_STORE, Extent, Target
-
-if TYPE_CHECKING:
-    from shoalfs.chunkserver.client.node_cache import NodeCache
 
 GET_BYTES_MAX: Final = CHUNK_BYTES_DEFAULT  # a request costs as much as moving a MiB; a mount reads less at a time
 _BATCHES_IN_FLIGHT: Final = 3  # to one target: its disk reads one while it sends another, and a third is verified here
@@ -74,7 +71,7 @@ class ChunkReader:
         engine: ReadEngine | None = None,
     ) -> None:
         self.cache = cache
-        self.node_cache: NodeCache | None = None  # on this machine's disk: asked before any target
+        self.node_cache: Final = chunks.node_cache
         self.cold = ColdReads(cache.limit_bytes)
         self._engine = engine
         self._bad = bad

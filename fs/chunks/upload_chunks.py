@@ -25,6 +25,7 @@ class UploadChunks:
     """As ``chunks``, but each chunk is on disk when its receipt comes."""
 
     def __init__(self, chunks: Chunks, cache: Cache | None) -> None:
+        self.node_cache = chunks.node_cache
         self._chunks = chunks
         self._cache = cache
 

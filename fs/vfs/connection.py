@@ -99,5 +99,4 @@ async def connect(
         cache = NodeCache(CachePaths(cluster.cache), network, session.permits) if cluster.cache else None
         chunks = ChunkClient(network, session.permits, cache)
         calls.parts = parts = make_parts(session, chunks)
-        parts.core.files.reader.node_cache = cache
         yield Connection(parts, calls)

@@ -49,6 +49,8 @@ async def _at_once(function: Any, *arguments: Any) -> Any:
 class Mover:
     """One process that moves files: the metadata service and the chunkservers as it sees them."""
 
+    node_cache = None
+
     def __init__(self, history: "MoveHistory") -> None:
         self.history, self.world = history, history.world
         nonce = b"mover %10d" % self.world.md.machine.applied_index

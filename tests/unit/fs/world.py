@@ -76,6 +76,8 @@ class Servers:
     while it is set, holds every PUT. ``refuse_missing``: they refuse a SYNC for one chunk that is missing, as old ones
     do."""
 
+    node_cache = None
+
     def __init__(self, cluster_map: m.ClusterMap) -> None:
         self.chunks: dict[TargetId, dict[ChunkId, bytes]] = {t.id: {} for t in cluster_map.targets}
         self.durable: dict[TargetId, set[ChunkId]] = {t.id: set() for t in cluster_map.targets}
