@@ -7,11 +7,14 @@ from pathlib import Path
 
 import pytest
 
+from harness.frozen import require_erofs
 from harness.machine.machines import Machine, eventually, wait_healthy
 from harness.machine.systemd import SystemdMachine, booted
 
 MANUAL = (Path(__file__).parents[2] / "docs/operations/cluster.md").read_text()
 (FSTAB,) = re.findall(r"^    train1# (echo .*/etc/fstab)$", MANUAL, re.MULTILINE)
+GUIDE = (Path(__file__).parents[2] / "docs/guide/datasets.md").read_text()
+(FROZEN_FSTAB,) = re.findall(r"^\| fstab \| `prod(:.*?)`", GUIDE, re.MULTILINE)
 FILES, FILE_BYTES, LARGE_BYTES = 300, 12_000, 3_000_000
 
 # It appends to a log, and writes a checkpoint when it is stopped. It closes its files, and syncs none.
@@ -137,6 +140,29 @@ def test_umount_of_a_mount_that_is_in_use_or_also_elsewhere(machines):
     assert (done.returncode, "still mounted elsewhere" in done.stderr) == (0, True), done
     train1.run("cd /mnt/bound && umount -l /mnt/bound && ls")
     eventually(train1.is_idle, "the mount's process has ended")
+
+
+def test_version_in_fstab_is_there_from_boot_until_its_readers_stop(machines):
+    require_erofs()
+    if tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) < (6, 12):
+        pytest.skip("this kernel needs a loop device, and a guest has none")
+    _, train1 = machines
+    line = "shoal" + FROZEN_FSTAB.replace("_netdev", "_netdev,cache=/var/nvme,cache_size=1GiB")
+    train1.run(f"umask 022 && {job(train1, '/srv/images')} && shoal dataset create images:v1 /srv/images")
+    train1.run(f"echo {line} >>/etc/fstab && systemctl daemon-reload")
+    at_stop = "-p RemainAfterExit=yes -p 'ExecStop=cp -r /data/images /srv/read-last'"
+    train1.run(f"systemd-run -p RequiresMountsFor=/data/images {at_stop} true")
+    train1.reboot()
+
+    verify(train1, "/srv/read-last")
+    train1.run("systemctl start remote-fs.target && mount -a")
+    assert train1.run("findmnt -no FSTYPE /data/images") == "erofs"
+    verify(train1, "/data/images")
+    assert "network-online.target" in train1.run("systemctl show -p After data-images.mount")
+    train1.run("systemctl stop data-images.mount mnt-shoal.mount")
+    train1.run("sed -i /dataset=/d /etc/fstab && systemctl daemon-reload")
+    eventually(train1.is_idle, "the mount's process and the cache server have ended")
+    assert_clean_shutdowns(train1)
 
 
 def test_root_keeps_no_files_where_the_servers_user_can_put_links(machines):

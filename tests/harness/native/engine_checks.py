@@ -4,6 +4,7 @@ import errno
 import os
 import random
 import time
+from contextlib import chdir
 from pathlib import Path
 
 from harness.native.engine_rig import ERROR, Rig, frame
@@ -129,6 +130,39 @@ def check_local(module, gate, path: Path) -> None:
             rig.engine.close()
             assert descriptors_of(path) == 1, "its number must not be given to another file while the thread has it"
     until(lambda: not descriptors_of(path))
+
+
+def check_node_cache(module, gate, directory: Path) -> None:
+    with Rig(module, CHUNKS, threads=1) as rig, chdir(directory):
+        top = "c" * 127  # the longest that the engine takes
+        paths = {chunk: Path(top, "{1:.2}/{0:016x}-{1}".format(chunk, rig.range(chunk)[6].hex())) for chunk in CHUNKS}
+        for chunk, path in paths.items():
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(CHUNKS[chunk] + rig.hashes[chunk])
+            os.utime(path, (0, 0))
+        rig.engine.set_node_cache(top.encode(), 0)
+        assert rig.read((1, 70_000, 110_000), (3, 100_000)) == [CHUNKS[1][70_000:180_000], CHUNKS[3][100_000:]]
+        assert (rig.read(*zip(CHUNKS)), rig.requests) == ([*CHUNKS.values()], [])
+        assert all(path.stat().st_mtime for path in paths.values())
+        right = paths[3].read_bytes()
+        for wrong in (b"", right[:-1], right[:100_000], b"damage" + right[6:], right[:-6] + b"damage"):
+            paths[3].write_bytes(wrong)
+            for pause_ms, expected in ((0, b""), (60_000, CHUNKS[3])):  # left to Python, or from the server
+                rig.engine.clear()
+                rig.engine.set_node_cache(top.encode(), pause_ms)
+                assert rig.read((3,)) == [expected]
+        paths[4].unlink()
+        os.mkfifo(paths[4])
+        assert rig.read((4,)) == [CHUNKS[4]]
+        paths[4].unlink()
+        assert not any(descriptors_of(path.resolve()) for path in paths.values())
+        with gate.closed():
+            rig.submit(1, (2, 0, 9))
+            until(lambda: rig.supply() or gate.is_reached())
+            assert rig.engine.give_up(0) == 1
+            assert rig.result(1) == [CHUNKS[2][:9]], "the server is asked while the disk hangs"
+            rig.engine.close()
+    until(lambda: not descriptors_of(directory / paths[2]))
 
 
 def check_fork(module) -> None:

@@ -365,6 +365,7 @@ def main(path: str, directory: Path, rounds: int) -> None:
     engine_checks.check_next_copy(module)
     engine_checks.check_spoiled_replies(module, rounds)
     engine_checks.check_local(module, gate, directory / "segment")
+    engine_checks.check_node_cache(module, gate, directory)
     engine_checks.check_fork(module)
     with Mount(module, path) as rig:
         for check in (check_bytes, check_readahead, check_conditions, check_damage, check_loaded, check_scan):
