@@ -21,6 +21,7 @@ from shoalfs.base import permit
 from shoalfs.base.errors import NotAllowed, ShoalError, TargetDown, UnknownMethod
 from shoalfs.base.ids import ChunkId
 from shoalfs.base.method import AnyMethod
+from shoalfs.chunkserver.client.cache_messages import CHECK_READER, CheckReader, ReaderChecked
 from shoalfs.chunkserver.client.messages import GET, GET_MANY, PUT, PUT_CHAIN, PUT_MANY, SYNC
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages import CLIENT
@@ -72,6 +73,7 @@ class Gate:
                 partial(self._handle, method, service.handler(method)),
                 None if prompt is None else partial(self._prompt, method, prompt),
             )
+        service.add(CHECK_READER, self._check_reader)  # for restricted clients too: it gives no bytes and no permit
 
     async def run(self) -> None:
         """Follow the leader's rules until cancelled."""
@@ -121,6 +123,14 @@ class Gate:
             return False
         allows = partial(permit.allows, key, name, serials, writes=method in _WRITING)
         return method in SHOWN and all(allows(shown, chunk) for chunk, shown in SHOWN[method](request))
+
+    async def _check_reader(self, call: Call, request: CheckReader, payload: memoryview) -> ReaderChecked:
+        service, name = self._service, request.client_name
+        if request.proved in service.revoked or (request.lacks_role and service.needs_roles):
+            return ReaderChecked(may_read=False)
+        if not name or self.restriction(name) is None:
+            return ReaderChecked(may_read=True, needs_permits=False)
+        return ReaderChecked(may_read=self._allows(GET, name, request))
 
     async def _handle(
         self, method: AnyMethod, handler: Handler[Any, Any], call: Call, request: Any, payload: memoryview

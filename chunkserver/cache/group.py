@@ -1,7 +1,8 @@
 """The file of a group of caches: their addresses, and the key by which they know each other.
 
 The certificates of client machines cannot accept connections, and must not. So a group has an authority of its own,
-which signs one certificate for all members and is then discarded. It gives no right in the cluster.
+which signs one certificate for all members and is then discarded. It gives no right in the cluster. A member
+accepts connections with it, and dials with the certificate of its machine, whose rights decide what it gets.
 """
 
 import re
@@ -42,14 +43,24 @@ def new_group(places: Sequence[str]) -> bytes:
 
 
 class Group:
-    """Also the TLS settings between its members. Raises UserError and OSError."""
+    """Also the TLS settings between its members. ``machine`` None: the cluster has no certificates. Raises UserError
+    and OSError."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, machine: TlsPaths | None = None) -> None:
         with open(path, errors="replace") as file:
             self.addresses = _addresses(re.findall(r"^peer (\S+)$", file.read(MIB), re.MULTILINE), path)
         if everybody_reads(path):
             raise UserError(f"{path}: every user can read the key of this group: chmod 600 {path}")
-        contexts = TlsContexts(TlsPaths(path, path, path))
-        self.acceptor: ssl.SSLContext = contexts.acceptor
-        self.dialler: ssl.SSLContext = contexts.dialler
-        self.dialler.check_hostname = False  # all members have the same certificate
+        machine = machine or TlsPaths(path, path, path)
+        self._accepting = TlsContexts(TlsPaths(machine.ca, path, path))
+        self._dialling = TlsContexts(TlsPaths(path, machine.cert, machine.key))
+
+    @property
+    def acceptor(self) -> "ssl.SSLContext":
+        return self._accepting.acceptor
+
+    @property
+    def dialler(self) -> "ssl.SSLContext":
+        context = self._dialling.dialler
+        context.check_hostname = False  # all members accept with the same certificate
+        return context

@@ -10,6 +10,7 @@ import trio
 
 from shoalfs.base.errors import UserError
 from shoalfs.chunkserver.cache.group import Group
+from shoalfs.chunkserver.cache.rights import PeerRights
 from shoalfs.chunkserver.cache.service import CacheService
 from shoalfs.chunkserver.cache.store import CacheStore
 from shoalfs.chunkserver.client.cache_process import is_locked, locked
@@ -17,7 +18,7 @@ from shoalfs.chunkserver.client.node_cache import CachePaths
 from shoalfs.chunkserver.forwarder import Addresses
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.messages import CLIENT
-from shoalfs.process.config import MountTable
+from shoalfs.process.config import Config
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tcp import TcpCarrier
 from shoalfs.transport.rpc.client_pool import open_network
@@ -32,10 +33,11 @@ _LOOK_S: Final = 1.0
 
 
 async def run(
-    table: MountTable, cluster_id: bytes, carriers: Carriers, *, for_mounts: bool, task_status: trio.TaskStatus[None]
+    config: Config, cluster_id: bytes, carriers: Carriers, *, for_mounts: bool, task_status: trio.TaskStatus[None]
 ) -> None:
     """Serve until cancelled, or the directory is removed; ``for_mounts``: or no mount uses the cache any more. Raises
     UserError, OSError."""
+    table, machine = config.mount, config.tls.paths
     paths = CachePaths(table.cache)
     paths.prepare()
     store = CacheStore(paths, int(table.cache_size or 0), table.cache_idle_ms / 1000)
@@ -51,12 +53,13 @@ async def run(
         except BlockingIOError:
             raise UserError(f"cache: {table.cache}: its server runs already: see `shoal cache status`") from None
         network = await stack.enter_async_context(open_network(carriers, hello))
-        group = Group(table.cache_group) if table.cache_group else None
+        group = Group(table.cache_group, machine) if table.cache_group else None
         among = Carriers(TcpCarrier(group))
         peers = await stack.enter_async_context(open_network(among, hello))
         nursery = await stack.enter_async_context(trio.open_nursery())
         leader = LeaderFinder(network, tuple(map(str, table.mds)), _LEADER_MS)
-        service = CacheService(store, network, Addresses(leader), nursery)
+        targets = Addresses(leader)
+        service = CacheService(store, network, targets, nursery, PeerRights(network, targets) if machine else None)
         nursery.start_soon(leader.learn)
         nursery.start_soon(count)
         with trio.move_on_after(_COUNT_S):

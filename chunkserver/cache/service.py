@@ -1,19 +1,19 @@
 """CacheService: answers GET and GET_MANY from the disk, from the responsible cache of the group, or from a chunkserver.
 
-A miss fetches the whole chunk, once however many wait for it. A request of a peer is never passed on to a third cache,
-so no requests wait for each other in a circle.
+A miss fetches the whole chunk, once however many wait for it.
 
-A request must have the hash of its chunk, which only the leader gives out, to clients that may read the file. No cache
-uses its machine's rights for another: if it lacks what a peer wants, it has that peer fetch the chunk (RELAY).
+A peer gets only what a chunkserver would send it. No cache uses its machine's rights for another: if it lacks what a
+peer wants, it has that peer fetch the chunk (RELAY). A restricted machine has no permit for that, and a full one no
+room. Then it only records who wanted the chunk first (CLAIM), and the others ask there. Such a request waits only for
+a fill that has made its own claim, so no requests wait for each other in a circle.
 """
 
 import logging
 import math
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import filterfalse, islice, takewhile
 from typing import Final
 
@@ -34,8 +34,17 @@ from shoalfs.base.errors import (
 from shoalfs.base.limits import CHUNK_BYTES_MAX, COLD_GET_TIMEOUT_MS, GET_MANY_BYTES_MAX, GET_MANY_CHUNKS_MAX
 from shoalfs.base.method import Method, Nothing
 from shoalfs.chunkserver.cache.peers import ranked, seed_of
+from shoalfs.chunkserver.cache.rights import PeerRights
 from shoalfs.chunkserver.cache.store import CacheStore
-from shoalfs.chunkserver.client.cache_messages import CACHE_CLEAR, CACHE_STATUS, RELAY, CacheStatus
+from shoalfs.chunkserver.client.cache_messages import (
+    CACHE_CLEAR,
+    CACHE_STATUS,
+    CLAIM,
+    RELAY,
+    CacheStatus,
+    Claim,
+    Claimed,
+)
 from shoalfs.chunkserver.client.messages import (
     GET,
     GET_MANY,
@@ -55,6 +64,7 @@ log: Final = logging.getLogger("shoal.cache.service")
 
 _FILLS_MAX: Final = 16  # at a time from peers, and as many from chunkservers
 _OTHERS_SHARE: Final = 0.5  # a cache that is fuller keeps only the chunks that it is responsible for
+_CLAIMS_MAX: Final = 65_536  # the oldest is forgotten, which costs one more fetch
 _PEER_MS: Final = 10_000
 _PEERS_TRIED: Final = 2  # for one chunk
 _ABSENT_S: Final = 2.0  # a peer that refused is left out this long: it may be starting
@@ -66,12 +76,23 @@ class _Fill:
     ended: trio.Event = field(default_factory=trio.Event)
     whole: Blocks | None = None
     is_admitted: bool = False
+    has_claimed: bool = False
+    own: GetChunk | None = None  # once a client of this machine waits for it
 
 
 class CacheService:
-    """``local`` serves this machine, ``remote`` the group. Fills run in ``background``, and outlast their requests."""
+    """``local`` serves this machine, ``remote`` the group. Fills run in ``background``, and outlast their requests.
+    ``rights`` None: the cluster has no certificates, so all its clients may read all chunks."""
 
-    def __init__(self, store: CacheStore, cluster: Network, targets: Addresses, background: trio.Nursery) -> None:
+    def __init__(
+        self,
+        store: CacheStore,
+        cluster: Network,
+        targets: Addresses,
+        background: trio.Nursery,
+        rights: PeerRights | None,
+    ) -> None:
+        self._rights = rights
         self._store = store
         self._cluster = self._group = cluster
         self._targets = targets
@@ -81,15 +102,17 @@ class CacheService:
         self._seeds: dict[str, int] = {}
         self._avoided: dict[str, float] = {}
         self._fills: dict[Wanted, _Fill] = {}
+        self._claims: OrderedDict[Wanted, str] = OrderedDict()
         self._asked: list[GetChunk] = []  # of peers, now
         self._peer_slots, self._origin_slots = trio.CapacityLimiter(_FILLS_MAX), trio.CapacityLimiter(_FILLS_MAX)
         self._counts: Counter[str] = Counter()
         self.local, self.remote = Service(), Service()
-        self.local.add(GET, partial(self._answer, is_peer=False))
+        self.local.add(GET, self._answer)
         self.local.add(GET_MANY, self._answer_many)
         self.local.add(CACHE_STATUS, self._status)
         self.local.add(CACHE_CLEAR, self._clear)
-        self.remote.add(GET, partial(self._answer, is_peer=True))
+        self.remote.add(GET, self._answer_peer)
+        self.remote.add(CLAIM, self._answer_claim)
         self.remote.add(RELAY, self._relay)
 
     def join(self, network: Network, own: str, addresses: Sequence[str]) -> None:
@@ -97,15 +120,25 @@ class CacheService:
 
     # --- requests ----------------------------------------------------------------------------------------------------
 
-    async def _answer(
-        self, call: Call, request: GetChunk, payload: memoryview, *, is_peer: bool
-    ) -> tuple[ChunkRead, Payload]:
-        _check(request)
-        if request.relay not in (self._seeds if is_peer else [""]):
-            raise BadMessage("the request names no cache of this group")
-        blocks = await self._get(request, [] if is_peer else self._peers_for(request))
-        self._counts["to_peers"] += len(blocks.data) if is_peer else 0
+    async def _answer(self, call: Call, request: GetChunk, payload: memoryview) -> tuple[ChunkRead, Payload]:
+        blocks = await self._get(_check(replace(request, relay="")), self._peers_for(request))
         return ChunkRead(blocks_around(request)[1], request.chunk_bytes, blocks.hashes), blocks.data
+
+    async def _answer_peer(self, call: Call, request: GetChunk, payload: memoryview) -> tuple[ChunkRead, Payload]:
+        await self._admit(call, request)
+        blocks = await (self._get(request, []) if request.relay else self._get_claimed(request))
+        self._counts["to_peers"] += len(blocks.data)
+        return ChunkRead(blocks_around(request)[1], request.chunk_bytes, blocks.hashes), blocks.data
+
+    async def _answer_claim(self, call: Call, claim: Claim, payload: memoryview) -> Claimed:
+        await self._admit(call, claim.request)
+        return Claimed(self._claim(claim))
+
+    async def _admit(self, call: Call, request: GetChunk) -> None:
+        if _check(request).relay and request.relay not in self._seeds:
+            raise BadMessage("the request names no cache of this group")
+        if self._rights is not None:
+            await self._rights.require(call, request)
 
     async def _answer_many(self, call: Call, request: GetChunks, payload: memoryview) -> tuple[ChunksRead, Payload]:
         wanted = request.wanted
@@ -123,6 +156,7 @@ class CacheService:
         return ChunksRead(results), [one.data for one in found if one is not None]
 
     async def _relay(self, call: Call, request: GetChunk, payload: memoryview) -> tuple[ChunkRead, Payload]:
+        await self._admit(call, request)
         own = next((one for one in self._asked if blocks_around(one)[0] == blocks_around(request)[0]), None)
         whole = None if own is None else await self._from_chunkserver(_whole(own))
         if whole is None:
@@ -151,6 +185,8 @@ class CacheService:
                 self._fills[wanted] = _Fill()
                 self._background.start_soon(self._fill, _whole(request), peers)
             fill = self._fills[wanted]
+        if not request.relay:
+            fill.own = _whole(request)
         await fill.ended.wait()
         if fill.whole is not None:
             return Blocks(fill.whole.data[start:stop], fill.whole.hashes)
@@ -174,10 +210,30 @@ class CacheService:
                 if request.relay:
                     fill.whole = await self._from_peer(request.relay, RELAY, request)
                 else:
-                    fill.whole = await self._from_peers(request, peers) or await self._from_chunkserver(request)
+                    fill.whole = await self._from_peers(request, peers)
+                if fill.whole is None and fill.own is not None:
+                    fill.has_claimed = True
+                    fill.whole = await self._from_claimant(fill.own, peers) or await self._from_chunkserver(fill.own)
                 await trio.to_thread.run_sync(self._store.settle, wanted, fill.whole)
         del self._fills[wanted]
         fill.ended.set()
+
+    async def _get_claimed(self, request: GetChunk) -> Blocks:
+        """It begins no fill. Raises ChunkMissing."""
+        wanted, start, stop = blocks_around(request)
+        if (fill := self._fills.get(wanted)) is not None and fill.has_claimed:
+            await fill.ended.wait()
+        if blocks := await trio.to_thread.run_sync(self._store.read, wanted, start, stop):
+            return blocks
+        raise ChunkMissing(f"the cache does not have chunk {request.chunk:#x}")
+
+    def _claim(self, claim: Claim) -> str:
+        wanted = blocks_around(claim.request)[0]
+        if self._claims.get(wanted, claim.failed) == claim.failed:
+            self._claims[wanted] = claim.request.relay
+            if len(self._claims) > _CLAIMS_MAX:
+                self._claims.popitem(last=False)
+        return self._claims[wanted]
 
     async def _get_each(self, requests: list[GetChunk]) -> list[Blocks | None]:
         found: list[Blocks | None] = [None] * len(requests)
@@ -228,7 +284,7 @@ class CacheService:
         return trio.current_time() < self._avoided.get(peer, -math.inf)
 
     async def _from_peers(self, request: GetChunk, peers: list[str]) -> Blocks | None:
-        passed = replace(request, permit=b"", relay=self._own)
+        passed = replace(request, relay=self._own)
         self._asked.append(request)
         try:
             for peer in filterfalse(self._is_avoided, peers):
@@ -237,6 +293,25 @@ class CacheService:
             return None
         finally:
             self._asked.remove(request)
+
+    async def _from_claimant(self, request: GetChunk, peers: list[str]) -> Blocks | None:
+        """None: this cache has to fetch the chunk."""
+        responsible, claimant = next(filterfalse(self._is_avoided, peers), None), ""
+        for _ in range(_PEERS_TRIED if self._seeds else 0):
+            claim = Claim(replace(request, relay=self._own), failed=claimant)
+            try:
+                if responsible is None:
+                    claimant = self._claim(claim)
+                else:
+                    claimant = (await self._group.call(responsible, CLAIM, claim, timeout_ms=_PEER_MS)).body.address
+            except (ShoalError, UserError) as error:
+                log.debug("chunk %#x was not claimed at %s: %s", request.chunk, responsible, error)
+                break
+            if claimant == self._own or claimant not in self._seeds:
+                break
+            if not self._is_avoided(claimant) and (blocks := await self._from_peer(claimant, GET, request)):
+                return blocks
+        return None
 
     async def _from_peer(self, peer: str, method: Method[GetChunk, ChunkRead], request: GetChunk) -> Blocks | None:
         began = trio.current_time()

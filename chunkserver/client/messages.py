@@ -84,7 +84,7 @@ class GetChunk(Message, frozen=True):
     may_be_unverified: bool = False
     chunk_bytes: int = 0  # this and the hash: for a cache, which has no other way to know them
     chunk_hash: bytes = b""
-    relay: str = ""  # between caches: the address of the one that asks
+    relay: str = ""  # between caches: the address of the one that asks, if it would fetch the chunk for the other
 
 
 class ChunkRead(Message, frozen=True):

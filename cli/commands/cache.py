@@ -87,7 +87,7 @@ def run(
     loaded = load(config, parse_options(options) | {"mount.mds": list(reach.mds)})
     if not loaded.mount.cache:
         raise UserError("cache run: no directory: add -o cache=DIR,cache_size=SIZE")
-    serve = partial(server.run, loaded.mount, reach.cluster_id, carriers_of(loaded), for_mounts=for_mounts)
+    serve = partial(server.run, loaded, reach.cluster_id, carriers_of(loaded), for_mounts=for_mounts)
     daemon.run(serve, context.obj)
 
 

@@ -8,9 +8,11 @@ import signal
 import socket
 import struct
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from harness.cluster import COMMAND_S, require_fuse, shoal, wait_until
 from harness.daemons.certified import Certified, own_host
@@ -21,8 +23,10 @@ from shoalfs.chunkserver.client import node_cache
 from shoalfs.chunkserver.client.cache_messages import RELAY
 from shoalfs.chunkserver.client.cache_process import is_locked
 from shoalfs.chunkserver.client.messages import GET, GetChunk
+from shoalfs.mds import messages as m
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tcp import TcpCarrier
+from shoalfs.transport.carriers.tls import TlsPaths
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
 
@@ -130,26 +134,46 @@ def test_group_fetches_once_also_for_restricted_machines(site):
     assert [len(chunks(cache)) for cache in caches] == [80] * 3
     assert len(MODEL) <= sum(status(cache)["from_chunkservers_bytes"] for cache in caches) <= 1.5 * len(MODEL)
 
-    async def ask():
-        number, known = chunks(caches[0])[0].name.split("-")
-        address = f"tcp:{places[0]}"
-        right, guess = (
-            GetChunk(1, int(number, 16), 0, 1, b"", False, 262_144, one, f"tcp:{places[1]}")
-            for one in (bytes.fromhex(known), bytes(16))
-        )
-        async with open_network(
-            Carriers(TcpCarrier(Group(str(group)))), Hello(cluster_id=bytes(range(16)), role="client")
-        ) as member:
-            assert bytes((await member.call(address, GET, right)).payload) in MODEL
-            for method, request in ((GET, guess), (RELAY, right)):
-                with pytest.raises(ChunkMissing):
-                    await member.call(address, method, request)
-        async with site.network(names[1]) as outsider:
-            with pytest.raises(ShoalError, match="certificate"):
-                await outsider.call(address, GET, right)
-
-    trio.run(ask)
     os.kill(server_of(caches[0]), signal.SIGKILL)
     assert [(points[1] / os.path.basename(path)).read_bytes() for path in SMALL] == list(SMALL.values())
     for point in points:
         site.umount(point)
+
+
+def test_member_gets_only_what_a_chunkserver_would_send_it(site):
+    group, places = site.root / "pair", [f"{own_host()}:{19_760 + number}" for number in range(2)]
+    assert shoal("cache", "group", group, *places).returncode == 0
+    reader, other, caches = site.machine(), site.machine(), [site.root / "first", site.root / "second"]
+    options = f"cache_size=1GiB,cache_group={group}"
+    point = mount(site, caches[0], options)
+    (point / "other").mkdir()
+    site.allow(reader, "/data")
+    site.allow(other, "/other")
+    elsewhere = mount(site, caches[1], f"{options},subdir=/other", other)
+    assert (point / "data/model").read_bytes() == MODEL
+    assert [len(chunks(cache)) for cache in caches] == [80, 0]
+
+    async def request_of_reader(ino):
+        async with site.session(reader) as session:
+            first = (await session.read(m.GET_EXTENTS, m.GetExtents(ino, 0, 1))).body.extents[0]
+            permit = session.permits.of(first.chunk)
+        return GetChunk(1, first.chunk, 0, 1, permit, False, first.chunk_bytes, first.chunk_hash, f"tcp:{places[1]}")
+
+    async def gets(name, request, method=GET):
+        machine = name and TlsPaths(*(f"{site.root}/{file}" for file in ("ca.pem", f"{name}.pem", f"{name}.key")))
+        hello = Hello(cluster_id=bytes(range(16)), role="client")
+        async with open_network(Carriers(TcpCarrier(Group(str(group), machine))), hello) as member:
+            with suppress(ChunkMissing if name else ShoalError):
+                return (await member.call(f"tcp:{places[0]}", method, request)).payload == MODEL[:65_536]
+        return False
+
+    right = trio.run(request_of_reader, (point / "data/model").stat().st_ino)
+    assert trio.run(gets, reader, right)
+    assert not trio.run(gets, reader, replace(right, permit=b""))
+    assert not trio.run(gets, other, right), "with the permit of another machine"
+    assert not trio.run(gets, None, right), "with the key of the group alone"
+    assert not trio.run(gets, "admin", right, RELAY), "the cache has not asked for it"
+    site.run("client", "revoke", reader)
+    wait_until(lambda: not trio.run(gets, reader, right), "the cache refuses a revoked member", COMMAND_S)
+    site.umount(elsewhere)
+    site.umount(point)

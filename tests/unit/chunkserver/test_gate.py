@@ -4,10 +4,11 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from harness.in_process.gated_server import Leader, certified
+from harness.in_process.gated_server import Leader, certified, gated_server, until
 from harness.in_process.verbs import SimulatedDevices, be_patient
 from shoalfs.base import permit
 from shoalfs.base.errors import NotAllowed, PeerUnreachable, TargetDown, UnknownMethod
+from shoalfs.chunkserver.client.cache_messages import CHECK_READER, CheckReader
 from shoalfs.chunkserver.client.messages import GET, ChunkRead, GetChunk
 from shoalfs.chunkserver.gate import Gate
 from shoalfs.mds.client.roster import single_error
@@ -67,3 +68,18 @@ async def test_gate_is_shut_until_it_has_heard_the_leader_and_then_keeps_its_rul
 async def test_gate_is_open_under_a_leader_that_knows_no_grants(gated):
     async with gated(Leader(UnknownMethod())) as get:
         await get(8, b"")
+
+
+async def test_gate_judges_the_peers_of_a_cache_as_its_own(tmp_path):
+    async with gated_server(tmp_path, "tls") as server:
+
+        async def check(proved, name, shown=b"", lacks_role=False):
+            answer, _ = await server.ask(CHECK_READER, CheckReader(proved, name, lacks_role, 7, shown), server.ordinary)
+            return answer.may_read and ("this chunk" if answer.needs_permits else "all")
+
+        server.leader.answer = ChunkRules(GrantPolicy(KEY, 1, is_enforced=True), RULES.restricted)
+        await until(lambda: server.service.needs_roles)
+        server.service.revoke(frozenset({"revoked"}))
+        assert [await check("valid", "gpu", PERMIT), await check("valid", "")] == ["this chunk", "all"]
+        for refused in (("revoked", "gpu", PERMIT), ("revoked", ""), ("valid", "new"), ("valid", "", b"", True)):
+            assert not await check(*refused)
