@@ -75,7 +75,7 @@ class ReadEngine:
         self._waiters: dict[int, _Waiter] = {}
         self._tickets = count()
         if (node_cache := chunks.node_cache) is not None:
-            node_cache.on_pause = partial(self.native.set_node_cache, os.fsencode(node_cache.chunks))
+            node_cache.on_pause = partial(self.native.set_node_cache, os.fsencode(node_cache.chunks), has_page_cache)
             node_cache.on_pause(0)
 
     # --- reading -----------------------------------------------------------------------------------------------------

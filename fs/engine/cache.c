@@ -30,17 +30,19 @@ struct run *cache_find(struct engine *engine, const struct range *of, size_t off
     return run;
 }
 
-struct run *cache_add(struct engine *engine, const struct range *of, size_t offset)
+struct run *cache_add(struct engine *engine, const struct range *of, size_t offset, size_t unit)
 {
     struct bucket *bucket = bucket_of(engine, of, offset);
-    size_t start = offset / BLOCK_BYTES * BLOCK_BYTES;
-    size_t end = smaller(round_up(of->offset + of->length, BLOCK_BYTES), of->chunk_bytes);
+    size_t start = offset / unit * unit;
+    size_t end = smaller(round_up(of->offset + of->length, unit), of->chunk_bytes);
     struct run *run;
 
     end = smaller(end, round_up(start + 1, RUN_BYTES_MAX));
     LIST_FOREACH(run, bucket, in_bucket)
-        if (is_of(run, of) && run->at.offset > start)
+        if (is_of(run, of) && run->at.offset > offset)
             end = smaller(end, run->at.offset);
+        else if (is_of(run, of) && run->at.offset + run->at.length > start)
+            start = (run->at.offset + run->at.length) / BLOCK_BYTES * BLOCK_BYTES;
     if (!(run = malloc(sizeof *run)))
         return NULL;
     *run = (struct run){.at = *of, .users = 1, .is_indexed = true, .unread_bytes = end - start};
@@ -97,7 +99,7 @@ static void shelve(struct engine *engine, struct run *run, enum shelf shelf)
     engine->shelves[shelf].bytes += buffer_capacity(run->at.length);
     while (engine->shelves[shelf].bytes > engine->shelves[shelf].bytes_max)
         evict(engine, oldest(engine, shelf));
-    shrink(engine, engine->api.cache_bytes);
+    shrink(engine, engine->shelves[FETCHED].bytes_max);
 }
 
 void cache_fill(struct engine *engine, struct run *run, char *data, enum shelf shelf)
@@ -126,6 +128,13 @@ void cache_use(struct engine *engine, struct run *run, size_t read_bytes)
     }
     run->unread_bytes -= smaller(run->unread_bytes, read_bytes);
     shelve(engine, run, run->unread_bytes ? run->shelf : SPENT);
+}
+
+void cache_keep_neighbours(struct engine *engine, size_t bytes)
+{
+    engine->unit_bytes = bytes ? RUN_BYTES_MAX / 2 : BLOCK_BYTES; /* one huge page */
+    engine->shelves[FETCHED].bytes_max = bytes > engine->api.cache_bytes ? bytes : engine->api.cache_bytes;
+    shrink(engine, engine->shelves[FETCHED].bytes_max);
 }
 
 void cache_clear(struct engine *engine)

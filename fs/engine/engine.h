@@ -149,6 +149,7 @@ struct engine {
         size_t bytes, bytes_max;
     } shelves[SHELVES];
     size_t pending_bytes;
+    size_t unit_bytes; /* a read fetches whole ones: blocks, or more */
     uint64_t uses;
     void *spares[SIZE_CLASSES];
     size_t spare_bytes;
@@ -165,6 +166,7 @@ struct engine {
 
     struct {
         char directory[128]; /* empty: there is none */
+        bool is_direct;
         int64_t no_fills_until_ms, avoid_until_ms;
     } node_cache;
     struct queue unlocated, disks;
@@ -201,12 +203,13 @@ void buffers_free(struct engine *engine);
 
 /* The run with this byte of the chunk, pending or ready; NULL if there is none. */
 struct run *cache_find(struct engine *engine, const struct range *of, size_t offset);
-/* A pending run from the block with ``offset`` on, up to the end of the range or the next run. NULL: there is no memory. */
-struct run *cache_add(struct engine *engine, const struct range *of, size_t offset);
+/* A pending run from ``offset`` to the range's end, in whole units as far as other runs allow. NULL: there is no memory. */
+struct run *cache_add(struct engine *engine, const struct range *of, size_t offset, size_t unit);
 /* Ends a pending run that is in no queue: with its verified bytes, or with NULL. */
 void cache_fill(struct engine *engine, struct run *run, char *data, enum shelf shelf);
 /* The run was used, and a program has got so many of its bytes. */
 void cache_use(struct engine *engine, struct run *run, size_t read_bytes);
+void cache_keep_neighbours(struct engine *engine, size_t bytes);
 void cache_clear(struct engine *engine);
 void run_release(struct engine *engine, struct run *run);
 

@@ -72,8 +72,12 @@ class Engine(Protocol):
 
     def recall_segments(self) -> None: ...
 
-    def set_node_cache(self, directory: bytes, pause_ms: int, /) -> None:
-        """Look for chunks there first. For ``pause_ms`` misses go to the servers; afterwards they fail."""
+    def set_node_cache(self, directory: bytes, direct: bool, pause_ms: int, /) -> None:
+        """Look for chunks there first. For ``pause_ms`` misses go to the servers; afterwards they fail.
+        ``direct``: reads of more than a block do not fill the page cache."""
+
+    def keep_neighbours(self, size_bytes: int, /) -> None:
+        """A read fetches the 2 MiB around it, and the cache holds at least so much. 0: as in a new engine."""
 
     def give_up(self, waited_ms: int, /) -> int:
         """Request from the servers what has waited so long for a local disk. Returns the number of such reads."""

@@ -228,12 +228,25 @@ static PyObject *method_set_node_cache(PyObject *self, PyObject *args)
     const char *directory;
     struct engine *engine;
     unsigned pause_ms;
+    int is_direct;
 
-    if (!PyArg_ParseTuple(args, "yI", &directory, &pause_ms))
+    if (!PyArg_ParseTuple(args, "ypI", &directory, &is_direct, &pause_ms))
         return NULL;
     engine = locked(self);
     strcpy(engine->node_cache.directory, strlen(directory) < sizeof engine->node_cache.directory ? directory : "");
+    engine->node_cache.is_direct = is_direct;
     engine->node_cache.no_fills_until_ms = stream_now_ms() + pause_ms;
+    return unlocked(engine);
+}
+
+static PyObject *method_keep_neighbours(PyObject *self, PyObject *args)
+{
+    unsigned long long bytes;
+    struct engine *engine;
+
+    if (!PyArg_ParseTuple(args, "K", &bytes))
+        return NULL;
+    cache_keep_neighbours(engine = locked(self), bytes);
     return unlocked(engine);
 }
 
@@ -321,7 +334,7 @@ static PyTypeObject engine_type = {
         METHOD(no_link, METH_VARARGS), METHOD(close_links, METH_VARARGS),
         METHOD(unlocated, METH_VARARGS), METHOD(set_location, METH_VARARGS), METHOD(located, METH_VARARGS),
         METHOD(add_segment, METH_VARARGS), METHOD(recall_segments, METH_NOARGS), METHOD(give_up, METH_VARARGS),
-        METHOD(set_node_cache, METH_VARARGS),
+        METHOD(set_node_cache, METH_VARARGS), METHOD(keep_neighbours, METH_VARARGS),
         METHOD(limit_threads, METH_VARARGS), METHOD(take_counts, METH_NOARGS), METHOD(capsule, METH_NOARGS),
         METHOD(close, METH_NOARGS), {NULL, NULL, 0, NULL},
     },

@@ -13,9 +13,23 @@
 #include <unistd.h>
 
 #define TOUCH_S 600 /* as in Python */
+#define CACHESTAT 451 /* the system call, since Linux 6.5 */
+
+/* False also if the page cache has the bytes, as after a fill, or the filesystem cannot read past it. */
+static bool read_directly(int fd, const struct range *at, char *buffer)
+{
+    uint64_t range[] = {at->offset, at->length / PAGE_BYTES * PAGE_BYTES}, pages[5];
+
+    if ((!syscall(CACHESTAT, fd, range, pages, 0) && pages[0] * PAGE_BYTES >= range[1]) || fcntl(fd, F_SETFL, O_DIRECT))
+        return false;
+    if (pread(fd, buffer, round_up(at->length, PAGE_BYTES), at->offset) >= (ssize_t)at->length)
+        return true;
+    fcntl(fd, F_SETFL, 0);
+    return false;
+}
 
 /* Without the lock. A file of another user could be forged. */
-static bool read_verified(const char *path, const struct range *at, char *buffer)
+static bool read_verified(const char *path, const struct range *at, bool is_direct, char *buffer)
 {
     size_t hashes_bytes = checksum_hashes_bytes(at->chunk_bytes);
     int fd = open(path, O_RDONLY | O_CLOEXEC | O_NOFOLLOW | O_NONBLOCK);
@@ -28,7 +42,7 @@ static bool read_verified(const char *path, const struct range *at, char *buffer
     is_read = !fstat(fd, &found) && found.st_uid == geteuid() &&
               pread(fd, hashes, hashes_bytes, at->chunk_bytes) == (ssize_t)hashes_bytes &&
               checksum_hashes_fit(hashes, hashes_bytes, at->hash) &&
-              pread(fd, buffer, at->length, at->offset) == (ssize_t)at->length &&
+              ((is_direct && read_directly(fd, at, buffer)) || pread(fd, buffer, at->length, at->offset) == (ssize_t)at->length) &&
               checksum_blocks_fit(buffer, at->length, hashes + checksum_hashes_bytes(at->offset));
     if (is_read && llabs(time(NULL) - found.st_mtime) > TOUCH_S)
         futimens(fd, NULL);
@@ -41,7 +55,7 @@ void node_cache_fetch(struct engine *engine, struct worker *worker)
     struct run *run = queue_first(&engine->disks);
     struct range at = run->at; /* the run may be taken away, and freed */
     char *buffer = buffer_take(engine, at.length), path[sizeof engine->node_cache.directory + 64], *end = path;
-    bool is_read;
+    bool is_read, is_direct = engine->node_cache.is_direct && at.length > BLOCK_BYTES; /* a block may have many small files */
 
     end += sprintf(end, "%s/%02x/%016llx-", engine->node_cache.directory, at.hash[0], (unsigned long long)at.chunk);
     for (size_t i = 0; i < CHUNK_HASH_BYTES; i++)
@@ -50,7 +64,7 @@ void node_cache_fetch(struct engine *engine, struct worker *worker)
     worker->on_disk = run;
     worker->since_ms = stream_now_ms();
     engine_unlock(engine);
-    is_read = buffer && read_verified(path, &at, buffer);
+    is_read = buffer && read_verified(path, &at, is_direct, buffer);
     engine_lock(engine);
     if (!worker->on_disk || !is_read)
         buffer_return(engine, buffer, at.length);

@@ -174,7 +174,7 @@ PyObject *method_spend(PyObject *self, PyObject *args)
 static void put(struct engine *engine, const struct range *of, const char *bytes, enum shelf shelf)
 {
     for (size_t at = of->offset; at < of->chunk_bytes && !engine->is_closed;) {
-        struct run *found = cache_find(engine, of, at), *run = found ? found : cache_add(engine, of, at);
+        struct run *found = cache_find(engine, of, at), *run = found ? found : cache_add(engine, of, at, BLOCK_BYTES);
         char *buffer;
 
         if (!run)

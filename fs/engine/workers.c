@@ -198,7 +198,7 @@ struct engine *engine_new(size_t cache_bytes, size_t spent_bytes_max, unsigned t
     pthread_cond_init(&engine->link_returned, NULL);
     for (int shelf = 0; shelf < SHELVES; shelf++)
         TAILQ_INIT(&engine->shelves[shelf].runs);
-    engine->shelves[FETCHED].bytes_max = cache_bytes;
+    cache_keep_neighbours(engine, 0);
     engine->shelves[WRITTEN].bytes_max = cache_bytes / WRITTEN_SHARE;
     engine->shelves[SPENT].bytes_max = spent_bytes_max;
     STAILQ_INIT(&engine->answerable);

@@ -31,6 +31,7 @@ from shoalfs.fs.fuse import metrics, profile_socket, request_loop, takeover
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.handlers import Operations
+from shoalfs.fs.fuse.image_memory import ImageMemory
 from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.fuse.kernel_inodes import KernelInodes
 from shoalfs.fs.fuse.mapped_files import MappedFiles
@@ -319,7 +320,8 @@ async def _commit_last(parts: Parts, options: MountOptions) -> None:
 def _reading_natively(options: MountOptions, core: Core) -> AbstractAsyncContextManager[None]:
     if loader.shim is None or core.files.engine is None:
         return nullcontext()
-    reads = NativeReads(loader.shim, core.files.engine, core, reports_opens=not options.no_open)
+    images = ImageMemory(core.files.engine.native, options.budget) if options.table.read_only else None
+    reads = NativeReads(loader.shim, core.files.engine, core, images, reports_opens=not options.no_open)
     # The page cache that it fills would count against the ceiling.
     mapped = None if options.memory_bytes else MappedFiles(options.mountpoint, core, core.handles)
     return reads.running(options.budget.share, mapped)

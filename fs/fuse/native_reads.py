@@ -20,6 +20,7 @@ from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.chunks.read_engine import ReadEngine
+from shoalfs.fs.fuse.image_memory import ImageMemory
 from shoalfs.fs.fuse.mapped_files import MappedFiles
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.read_interface import Reads, Seen
@@ -39,7 +40,10 @@ _OFFERS_AT_ONCE: Final = 64
 class NativeReads:
     """``reports_opens`` False: READs have to record the version that they read (`fs/fuse/no_open.py`)."""
 
-    def __init__(self, native: Reads, engine: ReadEngine, core: Core, *, reports_opens: bool) -> None:
+    def __init__(
+        self, native: Reads, engine: ReadEngine, core: Core, images: ImageMemory | None, *, reports_opens: bool
+    ) -> None:
+        self._images = images
         self._native = native
         self._engine = engine
         self._core = core
@@ -56,6 +60,8 @@ class NativeReads:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._watch_seen, seen, nursery, mapped)
                 nursery.start_soon(self._watch_returned, returned)
+                if self._images is not None:
+                    nursery.start_soon(self._images.run, lambda: self._native.read_counts()[0])
                 yield
                 nursery.cancel_scope.cancel()
         finally:
@@ -103,6 +109,8 @@ class NativeReads:
         file, inode = self._core.files.find(ino), self._unchanging(ino)
         if file is None or inode is None or offset_bytes >= inode.size_bytes:
             return False
+        if self._images is not None:
+            self._images.note(inode)
         window_bytes = inode.size_bytes * _WINDOW_EXTENTS // inode.extents + 1
         start = offset_bytes - offset_bytes % window_bytes
         end = min(start + window_bytes, inode.size_bytes)

@@ -29,6 +29,7 @@ def check_concurrent_ranges(module, rounds: int) -> None:
     with Rig(module, CHUNKS, cache_bytes=MIB) as rig:
         for _ in range(rounds // 20):
             ranges = []
+            rig.engine.keep_neighbours(rng.choice((0, 0, 1, 3 * MIB)))
             for ticket in range(20):
                 chunk = rng.choice((1, 1, 2, rng.choice([*CHUNKS])))
                 offset = rng.randrange(len(CHUNKS[chunk]))
@@ -39,6 +40,7 @@ def check_concurrent_ranges(module, rounds: int) -> None:
                 rig.engine.spend(chunk, 0, offset, offset + 70_000)
             for ticket, (chunk, offset, length) in enumerate(ranges):
                 assert rig.result(ticket) == [CHUNKS[chunk][offset : offset + length]]
+        rig.engine.keep_neighbours(0)
         assert rig.read((1,)) == [CHUNKS[1]]
         assert sum(rig.engine.peek(1, 0, at, at + 1) is not None for at in range(0, 5 * MIB, 64 * KIB)) <= 16
 
@@ -53,6 +55,16 @@ def check_requests(module) -> None:
     assert rig.read((3,)) == [b""]
     del rig
     assert view == CHUNKS[2][: 64 * KIB], "it outlives the engine"
+
+
+def check_neighbours(module) -> None:
+    with Rig(module, CHUNKS, cache_bytes=MIB) as rig:
+        rig.read((1, MIB, 1))
+        rig.engine.keep_neighbours(6 * MIB)
+        for at in random.Random(3).sample(range(0, 5_200_000, 100_000), 52):
+            assert rig.read((1, at, 100_000)) == [CHUNKS[1][at : at + 100_000]]
+        assert len(rig.requests) <= 5
+        assert sum(request.length_bytes for request in rig.requests) == len(CHUNKS[1])
 
 
 def check_next_copy(module) -> None:
@@ -140,7 +152,7 @@ def check_node_cache(module, gate, directory: Path) -> None:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(CHUNKS[chunk] + rig.hashes[chunk])
             os.utime(path, (0, 0))
-        rig.engine.set_node_cache(top.encode(), 0)
+        rig.engine.set_node_cache(top.encode(), True, 0)
         assert rig.read((1, 70_000, 110_000), (3, 100_000)) == [CHUNKS[1][70_000:180_000], CHUNKS[3][100_000:]]
         assert (rig.read(*zip(CHUNKS)), rig.requests) == ([*CHUNKS.values()], [])
         assert all(path.stat().st_mtime for path in paths.values())
@@ -149,7 +161,7 @@ def check_node_cache(module, gate, directory: Path) -> None:
             paths[3].write_bytes(wrong)
             for pause_ms, expected in ((0, b""), (60_000, CHUNKS[3])):  # left to Python, or from the server
                 rig.engine.clear()
-                rig.engine.set_node_cache(top.encode(), pause_ms)
+                rig.engine.set_node_cache(top.encode(), True, pause_ms)
                 assert rig.read((3,)) == [expected]
         paths[4].unlink()
         os.mkfifo(paths[4])

@@ -362,6 +362,7 @@ def main(path: str, directory: Path, rounds: int) -> None:
     module = importlib.import_module("shoalfs.fs.engine._read_engine")
     engine_checks.check_concurrent_ranges(module, rounds)
     engine_checks.check_requests(module)
+    engine_checks.check_neighbours(module)
     engine_checks.check_next_copy(module)
     engine_checks.check_spoiled_replies(module, rounds)
     engine_checks.check_local(module, gate, directory / "segment")

@@ -1,0 +1,63 @@
+"""ImageMemory: a mount that serves only frozen data sets keeps the neighbours of each file that is read, if all fit.
+
+An epoch reads every file of an image once, at random. Fetched alone, a file costs a request, and the blocks at its
+edges come twice. Large runs cost less than half as much, but only if each stays in memory until all its files have been
+read. The engine frees it then (fs/engine/cache.c).
+"""
+
+from collections.abc import Callable
+from typing import Final, Never
+
+import trio
+
+from shoalfs.base.limits import READ_CACHE_BYTES_DEFAULT
+from shoalfs.fs.base.memory import Budget
+from shoalfs.fs.engine.interface import Engine
+from shoalfs.fs.fuse import page_helper
+from shoalfs.mds.messages import Inode
+
+_SHARE: Final = 4  # of the available memory; the page cache needs as much again
+_IMAGES_MAX: Final = 64
+_LOOK_S: Final = 0.5
+_IDLE_S: Final = 60.0
+
+
+class ImageMemory:
+    """It exceeds the read cache only if the user has set no limit."""
+
+    def __init__(self, engine: Engine, budget: Budget, room_bytes: Callable[[], int] = page_helper.room_bytes) -> None:
+        self._engine = engine
+        self._cache_bytes = budget.cache_bytes
+        self._may_grow = not budget.ceiling_bytes and budget.cache_bytes == READ_CACHE_BYTES_DEFAULT
+        self._room_bytes = room_bytes
+        self._sizes: dict[int, int] = {}  # by inode
+        self._has_other_files = False
+        self._held_bytes = 0
+
+    def note(self, inode: Inode) -> None:
+        """This file is being read."""
+        if self._has_other_files or inode.ino in self._sizes:
+            return
+        self._has_other_files = not inode.is_sealed or len(self._sizes) == _IMAGES_MAX
+        self._sizes = {} if self._has_other_files else self._sizes | {inode.ino: inode.used_bytes}
+        self._decide()
+
+    async def run(self, count_reads: Callable[[], int]) -> Never:
+        """Frees the memory when the machine needs it, or no program reads."""
+        reads, read_s = count_reads(), trio.current_time()
+        while True:
+            await trio.sleep(_LOOK_S)
+            self._decide()
+            if reads != (reads := count_reads()):
+                read_s = trio.current_time()
+            elif self._held_bytes > self._cache_bytes and trio.current_time() > read_s + _IDLE_S:
+                self._engine.clear()
+
+    def _decide(self) -> None:
+        wanted = sum(self._sizes.values())
+        needed_room = wanted if wanted == self._held_bytes else _SHARE * wanted
+        if wanted > self._cache_bytes and not (self._may_grow and needed_room <= self._room_bytes()):
+            wanted = 0
+        if wanted != self._held_bytes:
+            self._held_bytes = wanted
+            self._engine.keep_neighbours(wanted)
