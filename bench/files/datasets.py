@@ -1,4 +1,4 @@
-"""Frozen data sets and node caches: freezing, epochs from another host over TLS, and many hosts that load one model.
+"""Frozen data sets and node caches: freezing, epochs beside MooseFS and a local disk, and hosts that load one model.
 
 It sets up hosts and epochs as `python -m bench peers` does, and empties this machine's page cache. Needs root.
 """
@@ -6,23 +6,28 @@ It sets up hosts and epochs as `python -m bench peers` does, and empties this ma
 import argparse
 import json
 import os
+import re
+import shutil
 import subprocess
 import sys
+import tarfile
 import time
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from bench.ladder.place import drop_kernel_caches
 from bench.peers import programs, workloads
 from bench.peers.__main__ import running
 from bench.peers.hosts import open_hosts, wait_for
-from bench.peers.systems import Shoalfs, System
+from bench.peers.systems import MooseFS, Shoalfs, System
 from bench.peers.workloads import Row
 
 SHOAL = Path(sys.executable).with_name("shoal")
 MIB = 1 << 20
+WARM_TURNS = 3  # they are short, so the median counts
 
 
 class Frozen(Shoalfs):
@@ -44,15 +49,18 @@ class Frozen(Shoalfs):
         return json.loads(self.servers[0].run(SHOAL, "status", "--json"))["counters"]["questions"]
 
 
-def epoch(system: System, title: str, files: dict, *, cold: bool = True) -> None:
+def measure(system: System, title: str, row: Row, beside: tuple[str, float] | None = None) -> tuple[str, float]:
+    """Prints a line, and returns its title and rate. ``beside``: those of an earlier line."""
     is_frozen = isinstance(system, Frozen)
     sent, asked = (system.sent_bytes(), system.leader_requests()) if is_frozen else (0, 0)
-    result = workloads.measure(system, Row(title, "files", programs.epoch, files, 8, ("write",) * cold), 3600)
-    line = f"  {title:34}{result.amount / result.seconds:9,.0f} files/s"
-    line += f"{sum(times.get('cpu', 0) for times in result.us.values()):7.0f} us of CPU each"
+    turns = [workloads.measure(system, row, 3600) for _ in range(1 if row.is_cold else WARM_TURNS)]
+    result = sorted(turns, key=lambda turn: turn.seconds)[len(turns) // 2]
+    rate = result.amount / result.seconds
+    line = f"  {title:38}{rate:9,.0f} files/s{sum(us.get('cpu', 0) for us in result.us.values()):6.0f} us of CPU each"
     if is_frozen:
-        line += f"{(system.sent_bytes() - sent) / MIB:8.0f} MiB sent{system.leader_requests() - asked:6} at the leader"
-    print(line, flush=True)
+        line += f"{(system.sent_bytes() - sent) / MIB:6.0f} MiB sent{system.leader_requests() - asked:4} at the leader"
+    print(line + (f"{rate / beside[1]:7.2f} x {beside[0]}" if beside else ""), flush=True)
+    return title, rate
 
 
 def freeze(system: Frozen, title: str, version: str) -> None:
@@ -60,35 +68,90 @@ def freeze(system: Frozen, title: str, version: str) -> None:
     system.client.run(SHOAL, "dataset", "create", version, system.point)
     seconds = time.monotonic() - began
     new_bytes = json.loads(system.client.run(SHOAL, "dataset", "show", version, "--json"))["new_bytes"]
-    print(f"  {title:34}{seconds:9.1f} s{new_bytes / MIB:9.1f} MiB of new contents", flush=True)
+    print(f"  {title:38}{seconds:9.1f} s{new_bytes / MIB:9.1f} MiB of new contents", flush=True)
 
 
 def epochs(directory: str, kib: int, count: int) -> None:
+    if not all(map(shutil.which, MooseFS.TOOLS)):
+        sys.exit(f"MooseFS is missing: apt install {MooseFS.PACKAGES}")
     files = {"kib": kib, "count": count}
     write = Row("write", "files", programs.write_files, files, 4)
+    warm, stat = Row("epoch", "files", programs.epoch, files, 8), Row("stat", "files", programs.stat_files, files)
+    cold = warm._replace(needs=("write",))
     print(f"{count:,} files of {kib} KiB")
-    with running(System, directory, 1) as local:
-        workloads.measure(local, write, 3600)
-        epoch(local, "local disk, cold", files)
-        epoch(local, "local disk, warm", files, cold=False)
+    with running(MooseFS, directory, 1) as system:
+        workloads.measure(system, write, 3600)
+        peer = measure(system, "MooseFS, cold", cold)
+    rows = {"cold": cold, "warm": warm, "stat": stat}
+    with running(System, directory, 1) as system:
+        workloads.measure(system, write, 3600)
+        local = {name: measure(system, f"local disk, {name}", row) for name, row in rows.items()}
     with running(partial(Frozen, SHOAL, ""), directory, 1) as system:
         workloads.measure(system, write, 3600)
+        system.remount()
         freeze(system, "freeze", "/set:v1")
         for path, _, size in programs.data_set(kib, count)[::100]:
             (system.point / path).write_bytes(os.urandom(size))
+        system.remount()
         freeze(system, "freeze with 1 % changed", "/set:v2")
-        image_bytes, system.version = (system.point / "set/v1").stat().st_size, "/set:v1"
-        epoch(system, "frozen, cold", files)
-        epoch(system, "frozen, warm", files, cold=False)
+        image_kib, system.version = (system.point / "set/v1").stat().st_size // 1024, "/set:v1"
+        for name, row in rows.items():
+            measure(system, f"frozen, {name}", row, peer if row.is_cold else local[name])
+        whole = f"cache={system.client.home}/whole,cache_size={2 * image_kib}KiB"
+        half = f"cache={system.client.home}/half,cache_size={image_kib // 2}KiB"
+        scarce = f"cache_bytes={max(16_384, image_kib // 16)}KiB"  # as for a set that is larger than the memory
+        for title, options, beside in (
+            ("cold, little memory", scarce, peer),
+            ("filling the node's cache", whole, peer),
+            ("from the node's cache", whole, local["cold"]),
+            ("from the node's cache, little memory", f"{whole},{scarce}", local["cold"]),
+            ("filling a cache for half of it", half, peer),
+            ("with a cache for half of it", half, peer),
+        ):
+            system.options = ["-o", options]
+            measure(system, title, cold, beside)
+
+
+def tiny_archive(count: int) -> Iterator[bytes]:
+    for path in map(programs.tiny_path, range(count)):
+        member = tarfile.TarInfo(path)
+        member.size = len(path)
+        yield member.tobuf(tarfile.USTAR_FORMAT) + path.encode().ljust(tarfile.BLOCKSIZE, b"\0")
+    yield bytes(2 * tarfile.BLOCKSIZE)
+
+
+def watch_memory(system: Frozen, *words: object, given: Iterable[bytes] = ()) -> None:
+    """Anonymous memory only: the kernel can take back the pages of the mapped list of files."""
+
+    def watch() -> int:
+        peak_kib = 0
+        while process.poll() is None:
+            found = re.findall(r"RssAnon:\s*(\d+)", Path(f"/proc/{process.pid}/status").read_text())
+            peak_kib = max([peak_kib, *map(int, found)])
+            time.sleep(0.05)
+        return peak_kib
+
+    began, command = time.monotonic(), [*system.client.prefix, SHOAL, "dataset", *words]
+    process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
+    with ThreadPoolExecutor(1) as thread, process.stdin:
+        peak_kib = thread.submit(watch)
+        process.stdin.writelines(given)
+    if process.returncode:
+        sys.exit(f"shoal dataset {words[0]} has failed: see above")
+    print(f"  {words[0]:38}{time.monotonic() - began:9.1f} s{peak_kib.result() / 1024:9.0f} MiB of memory", flush=True)
+
+
+def many(directory: str, readers: int, count: int) -> None:
+    print(f"{count:,} tiny files from a tar stream")
+    with running(partial(Frozen, SHOAL, ""), directory, 1) as system:
         system.unmount()
-        drop_kernel_caches()
-        system.options, began = ["--preload"], time.monotonic()
-        system.mount()
-        epoch(system, f"after {time.monotonic() - began:.1f} s of mount --preload", files, cold=False)
-        for name, size in (("whole", 2 * image_bytes), ("half", image_bytes // 2)):
-            system.options = ["-o", f"cache={system.client.home}/{name},cache_size={size // 1024}KiB"]
-            epoch(system, f"cache for the {name}: first epoch", files)
-            epoch(system, f"cache for the {name}: later, cold", files)
+        system.version = "many:v1"
+        watch_memory(system, "create", system.version, "-", given=tiny_archive(count))
+        watch_memory(system, "show", system.version, "--files", "--json")
+        watch_memory(system, "verify", system.version)
+        watch_memory(system, "mount", system.version, system.point)
+        epoch = Row("epoch", "files", programs.tiny_epoch, {"count": count}, readers, ("create",))
+        measure(system, "frozen, cold", epoch)
 
 
 def model(directory: str, count: int, mib: int) -> None:
@@ -119,11 +182,16 @@ def model(directory: str, count: int, mib: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser("python -m bench datasets", description=__doc__)
-    parser.add_argument("--only", choices=["images", "small", "model"])
+    parser.add_argument("--only", choices=["images", "small", "many", "model"])
     parser.add_argument("--scale", type=float, default=1.0, help="times the files, and the model's size")
     parser.add_argument("--directory", default="/var/tmp", help="on the disk to use; default: %(default)s")
     given = parser.parse_args()
-    parts = {"images": (epochs, 110, 20_000), "small": (epochs, 4, 50_000), "model": (model, 8, 1024)}
+    parts = {
+        "images": (epochs, 110, 20_000),
+        "small": (epochs, 4, 50_000),
+        "many": (many, 2, 1_000_000),
+        "model": (model, 8, 1024),
+    }
     for name, (part, kind, amount) in parts.items():
         if given.only in (None, name):
             part(given.directory, kind, max(1, round(amount * given.scale)))

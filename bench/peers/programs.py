@@ -74,6 +74,25 @@ def epoch(kib, count, rank, ranks, seconds):
     yield sum(check(read(file[0]), *file) for file in within(seconds, files))
 
 
+def stat_files(kib, count, rank, ranks, **_):
+    files = shuffled(kib, count, rank, ranks)
+    yield
+    assert all(os.stat(path).st_size == size for path, _, size in files)
+    yield len(files)
+
+
+def tiny_path(number):
+    """Such a file contains its path."""
+    return f"{number // FILES_PER_DIRECTORY:05}/{number:08}.jpg"
+
+
+def tiny_epoch(count, rank, ranks, **_):
+    numbers = random.Random(2).sample(range(count), count)[rank::ranks]
+    yield
+    assert all(read(path) == path.encode() for path in map(tiny_path, numbers))
+    yield len(numbers)
+
+
 def read_many(kib, count, rank, ranks, seconds):
     import shoalfs
 
