@@ -13,6 +13,7 @@ import json
 import os
 import sys
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -71,6 +72,15 @@ def print_json(value: object) -> None:
     """Print JSON. In text that is not UTF-8, as a file name may be, U+FFFD replaces invalid bytes. The exact bytes are
     under the same key with ``_base64`` appended."""
     _echo(json.dumps(_unicode(value), indent=2))
+
+
+def print_json_list(values: Iterable[object]) -> None:
+    """As :func:`print_json` of a list, without holding it in memory."""
+    left, pending = iter(values), ""
+    while batch := list(islice(left, 1000)):
+        _echo(f"{pending}," if pending else "[")
+        pending = json.dumps(_unicode(batch), indent=2).removeprefix("[\n").removesuffix("\n]")
+    _echo(f"{pending}\n]" if pending else "[]")
 
 
 def _unicode(value: object) -> object:

@@ -1,6 +1,7 @@
 """`shoal dataset`: frozen versions of data sets."""
 
 import dataclasses
+import gc
 import os
 import stat
 import sys
@@ -17,7 +18,7 @@ import typer
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.cli.commands import mount as mount_command
 from shoalfs.cli.options import ConfigOption, CredentialsOption, EndpointOption, RegionOption, StateOption
-from shoalfs.cli.output import Format, OutputOption, print_json, print_line, print_rows
+from shoalfs.cli.output import Format, OutputOption, print_json, print_json_list, print_line, print_rows
 from shoalfs.cli.readable import cell, size
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.connect import Target, connect_async
@@ -126,6 +127,7 @@ def create(
 
     mounted = mountinfo.mount_of(os.path.realpath(places[0]), mountinfo.mounts()) if os.path.isdir(places[0]) else None
     is_named = config or state or os.environ.get(MOUNT_ENV)
+    gc.freeze()  # or the collector scans all modules again and again, for the objects of each file
     written = _run(config, state, work, mounted.mds if mounted and mounted.is_shoal and not is_named else None)
     stored = f"{size(written.header.new_bytes)} new" if written.is_new else "this version existed already"
     say(f"{reference}: {written.header.files} files, {size(written.header.size_bytes)}; {stored}")
@@ -184,7 +186,7 @@ async def _manifest(image: Image) -> Manifest:
 
 def _print_paths(output: Format, key: str, rows: Iterable[tuple[str, bytes]]) -> None:
     if output is Format.JSON:
-        print_json([{key: value, "path": os.fsdecode(path)} for value, path in rows])
+        print_json_list({key: value, "path": os.fsdecode(path)} for value, path in rows)
     else:
         for value, path in rows:
             print_line(f"{value:7}  {os.fsdecode(path)}")

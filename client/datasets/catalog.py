@@ -129,16 +129,32 @@ async def versions(client: AsyncClient, dataset: Reference) -> list[Listed]:
         if (digest := digest_in(entry.name)) and entry.status.is_file:
             own = tuple(tag for tag, target in tagged if target == digest)
             known = dataset.name, digest, own, entry.status.mtime_ns, entry.status.uid
-            try:
-                first = await client.read(dataset.at(digest).image_path, 0, BLOCK)
-                header = Header.decode(first, entry.status.size_bytes)
-            except OSError as error:
-                if not isinstance(error, PermissionError | FileNotFoundError | BadImage) and error.errno != errno.EIO:
-                    raise
-                found.append(Listed(*known, problem=str(error.strerror)))
+            header = await _header(client, dataset.at(digest), entry.status.size_bytes)
+            if isinstance(header, str):
+                found.append(Listed(*known, problem=header))
             else:
                 found.append(Listed(*known, header.files, header.size_bytes, header.new_bytes))
     return sorted(found, key=lambda one: one.created_ns)
+
+
+async def newest_of(client: AsyncClient, dataset: Reference, uid: int) -> Reference | None:
+    """This user's newest version whose header can be read."""
+    for entry in sorted(await client.scandir(dataset.directory), key=lambda entry: entry.status.mtime_ns)[::-1]:
+        if (digest := digest_in(entry.name)) and entry.status.is_file and entry.status.uid == uid:
+            version = dataset.at(digest)
+            if isinstance(await _header(client, version, entry.status.size_bytes), Header):
+                return version
+    return None
+
+
+async def _header(client: AsyncClient, version: Reference, image_bytes: int) -> Header | str:
+    """Or why this image has none that can be read."""
+    try:
+        return Header.decode(await client.read(version.image_path, 0, BLOCK), image_bytes)
+    except OSError as error:
+        if not isinstance(error, PermissionError | FileNotFoundError | BadImage) and error.errno != errno.EIO:
+            raise
+        return str(error.strerror)
 
 
 async def all_versions(client: AsyncClient) -> list[Listed]:

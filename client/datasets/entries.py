@@ -49,7 +49,7 @@ def open_entries() -> Iterator["Entries"]:
 class Entries:
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
-        self._run = database.execute
+        self._run = database.cursor().execute  # so each result has to be read before the next statement
         self._base: Manifest | None = None
         self._directory = b""  # exists, with all above it
         self._count = 0
@@ -58,12 +58,10 @@ class Entries:
     def build_on(self, base: Manifest) -> None:
         """The contents of ``base`` can be used at the blocks that they have there."""
         self._base = base
-        for start in base.numbers[::4096]:
-            rows = {number: base.row(number) for number in base.numbers[start : start + 4096]}
-            contents = [(row.sha256, row.block) for row in rows.values()]
-            self._database.executemany("INSERT OR IGNORE INTO contents VALUES (?, ?)", contents)
-            stamps = [(row.stamp, number) for number, row in rows.items() if row.stamp]
-            self._database.executemany("INSERT OR IGNORE INTO stamps VALUES (?, ?)", stamps)
+        contents = ((content[3], place[0]) for content, place in base.unchecked_rows())  # checked in the new image
+        self._database.executemany("INSERT OR IGNORE INTO contents VALUES (?, ?)", contents)
+        stamps = ((stamp, number) for number, (_, (_, stamp)) in enumerate(base.unchecked_rows()) if stamp)
+        self._database.executemany("INSERT OR IGNORE INTO stamps VALUES (?, ?)", stamps)
 
     def unchanged(self, path: bytes, stamp: int) -> Row | None:
         """The base's entry with this path and stamp."""

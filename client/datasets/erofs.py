@@ -101,14 +101,15 @@ class _Index:
 
     def _inodes(self, directories: Iterator[int]) -> Iterator[bytes]:
         yield bytes(_ROOT_SLOT * _COMPACT.size)
-        for number in self._manifest.numbers:
-            (mode, size_bytes, _, block, _), slot, links = self._manifest.row(number), self._slots[number], 1
+        rows = self._manifest.unchecked_rows()  # the constructor has checked each
+        for number, ((_, mode, size_bytes, _), place) in enumerate(rows):
+            slot, block, size, links = self._slots[number], place[0], size_bytes, 1
             if mode == DIRECTORY:
-                block, size_bytes, links = next(directories), next(directories), next(directories)
+                block, size, links = next(directories), next(directories), next(directories)
             if mode == DIRECTORY or size_bytes >= 1 << 32:
-                inode = _EXTENDED.pack(1, mode, size_bytes, block, slot, self._manifest.header.created_s, links)
+                inode = _EXTENDED.pack(1, mode, size, block, slot, self._manifest.header.created_s, links)
             else:
-                inode = _COMPACT.pack(mode, links, size_bytes, block, slot)
+                inode = _COMPACT.pack(mode, links, size, block, slot)
             yield inode.ljust((self._slots[number + 1] - slot) * _COMPACT.size, b"\0")
         yield bytes(-self._slots[-1] * _COMPACT.size % BLOCK)
 

@@ -14,7 +14,8 @@ import struct
 from array import array
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
-from typing import Final, NamedTuple, Self
+from itertools import chain
+from typing import Any, Final, NamedTuple, Self
 
 from shoalfs.base.limits import NAME_BYTES_MAX, PATH_BYTES_MAX
 
@@ -33,6 +34,7 @@ PLACE: Final = struct.Struct("<Iq")  # first block, stamp
 _KEY_END: Final = struct.Struct("<Q")
 _HEADER: Final = struct.Struct("<8s32s32s8Q")
 _MAGIC: Final = b"shoalds1"
+_ROWS_AT_A_TIME: Final = 4096
 _SYMLINKS_MAX: Final = 40  # MAXSYMLINKS of Linux
 
 
@@ -159,6 +161,15 @@ class Manifest:
         if not is_valid:
             raise BadImage(f"the mode, size or place of entry {number} of the image is out of range")
         return Row(mode, size_bytes, sha256, block, stamp)
+
+    def unchecked_rows(self) -> Iterator[tuple[tuple[int, int, int, bytes], tuple[int, int]]]:
+        """CONTENT and PLACE of all entries, at a fraction of the cost of :meth:`row`."""
+        return zip(self._column(CONTENT, 0), self._column(PLACE, self._places_at), strict=True)
+
+    def _column(self, layout: struct.Struct, start: int) -> Iterator[Any]:
+        end, step = start + self.header.entries * layout.size, _ROWS_AT_A_TIME * layout.size
+        pieces = (self._data[at : min(at + step, end)] for at in range(start, end, step))
+        return chain.from_iterable(map(layout.iter_unpack, pieces))
 
     def find(self, path: bytes) -> int | None:
         """The entry with exactly this path."""

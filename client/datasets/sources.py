@@ -153,7 +153,7 @@ class LiveTree:
         if mode == DIRECTORY:
             writer.put(path, DIRECTORY_ROW)
         elif row := writer.entries.unchanged(path, stamp):
-            writer.put(path, row._replace(mode=mode))
+            writer.put(path, row if row.mode == mode else row._replace(mode=mode))
         elif mode == SYMLINK:
             await writer.add(path, mode, await self._client.readlink(self._top + path), stamp)
         elif status.size_bytes > LARGE_BYTES:

@@ -54,9 +54,7 @@ async def open_writer(
         await _seal(probe)  # a cluster that cannot do it says so before the work
         owner = (await probe.status()).uid
     if base is None and not full:
-        # Not one of another user: the hashes of a base are believed.
-        own = [one for one in await catalog.versions(client, dataset) if one.uid == owner and not one.problem]
-        base = dataset.at(own[-1].digest) if own else None
+        base = await catalog.newest_of(client, dataset, owner)  # not another user's: the hashes of a base are believed
     async with AsyncExitStack() as stack:
         entries = stack.enter_context(open_entries())
         image = None if base is None else await stack.enter_async_context(open_image(client, base))
