@@ -235,7 +235,8 @@ class MountTable(_Table, frozen=True, kw_only=True):
     dirty_bytes: ByteSize = ByteSize(DIRTY_BYTES_DEFAULT)
     """Memory for written data that is not stored yet. Writers block when it is full."""
     cache_bytes: ByteSize = ByteSize(READ_CACHE_BYTES_DEFAULT)
-    """Memory for the read cache and read-ahead. Small files that were just written use at most a quarter of it."""
+    """Memory for the read cache and read-ahead. Small files that were just written use at most a quarter of it.
+    With the default, a mounted data set may use more (docs/guide/datasets.md)."""
     cache: str = ""
     """Directory on a local disk for a cache of chunks, which outlasts restarts and is shared by the clients that name
     it (docs/guide/node_cache.md). Empty: none."""
