@@ -1,6 +1,7 @@
 """Frozen data sets and node caches: freezing, epochs beside MooseFS and a local disk, and hosts that load one model.
 
-It sets up hosts and epochs as `python -m bench peers` does, and empties this machine's page cache. Needs root.
+It sets up hosts and epochs as `python -m bench peers` does, and empties this machine's page cache. Needs root, curl
+and MooseFS.
 """
 
 import argparse
@@ -33,11 +34,14 @@ WARM_TURNS = 3  # they are short, so the median counts
 class Frozen(Shoalfs):
     """Mounts ``version`` instead of the cluster, once there is one."""
 
-    version = ""
+    version = cache_options = ""
+    metrics_port = 9742
 
     def mount(self) -> None:
         if self.version:
-            self.client.run(SHOAL, "dataset", "mount", self.version, self.point, *self.options)
+            self.metrics_port += 1  # the last mount's process may still be ending
+            options = f"metrics=127.0.0.1:{self.metrics_port},{self.cache_options}"
+            self.client.run(SHOAL, "dataset", "mount", self.version, self.point, "-o", options)
         else:
             super().mount()
 
@@ -46,19 +50,22 @@ class Frozen(Shoalfs):
         return json.loads(self.servers[0].run("ip", "-j", "-s", "link", "show", "eth0"))[0]["stats64"]["tx"]["bytes"]
 
     def leader_requests(self) -> int:
-        return json.loads(self.servers[0].run(SHOAL, "status", "--json"))["counters"]["questions"]
+        """Since the version was mounted, except those that keep its session alive: they go by time."""
+        text = self.client.run("curl", "-sSf", "--noproxy", "*", f"http://127.0.0.1:{self.metrics_port}/metrics")
+        counts = re.findall(r'^shoal_rpc_called_seconds_count\{.*method="mds\.(\w+)".* (\S+)$', text, re.MULTILINE)
+        return round(sum(float(count) for method, count in counts if method != "renew"))
 
 
 def measure(system: System, title: str, row: Row, beside: tuple[str, float] | None = None) -> tuple[str, float]:
     """Prints a line, and returns its title and rate. ``beside``: those of an earlier line."""
     is_frozen = isinstance(system, Frozen)
-    sent, asked = (system.sent_bytes(), system.leader_requests()) if is_frozen else (0, 0)
+    sent = system.sent_bytes() if is_frozen else 0
     turns = [workloads.measure(system, row, 3600) for _ in range(1 if row.is_cold else WARM_TURNS)]
     result = sorted(turns, key=lambda turn: turn.seconds)[len(turns) // 2]
     rate = result.amount / result.seconds
     line = f"  {title:38}{rate:9,.0f} files/s{sum(us.get('cpu', 0) for us in result.us.values()):6.0f} us of CPU each"
     if is_frozen:
-        line += f"{(system.sent_bytes() - sent) / MIB:6.0f} MiB sent{system.leader_requests() - asked:4} at the leader"
+        line += f"{(system.sent_bytes() - sent) / MIB:6.0f} MiB sent{system.leader_requests():4} at the leader"
     print(line + (f"{rate / beside[1]:7.2f} x {beside[0]}" if beside else ""), flush=True)
     return title, rate
 
@@ -108,7 +115,7 @@ def epochs(directory: str, kib: int, count: int) -> None:
             ("filling a cache for half of it", half, peer),
             ("with a cache for half of it", half, peer),
         ):
-            system.options = ["-o", options]
+            system.cache_options = options
             measure(system, title, cold, beside)
 
 
