@@ -74,7 +74,7 @@ class Engine(Protocol):
 
     def set_node_cache(self, directory: bytes, direct: bool, pause_ms: int, /) -> None:
         """Look for chunks there first. For ``pause_ms`` misses go to the servers; afterwards they fail.
-        ``direct``: reads of more than a block do not fill the page cache."""
+        ``direct``: reads of more than 16 KiB do not fill the page cache."""
 
     def keep_neighbours(self, size_bytes: int, /) -> None:
         """A read fetches the 2 MiB around it, and the cache holds at least so much. 0: as in a new engine."""

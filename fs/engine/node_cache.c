@@ -55,7 +55,8 @@ void node_cache_fetch(struct engine *engine, struct worker *worker)
     struct run *run = queue_first(&engine->disks);
     struct range at = run->at; /* the run may be taken away, and freed */
     char *buffer = buffer_take(engine, at.length), path[sizeof engine->node_cache.directory + 64], *end = path;
-    bool is_read, is_direct = engine->node_cache.is_direct && at.length > BLOCK_BYTES; /* a block may have many small files */
+    size_t wanted = at.length > BLOCK_BYTES || SLIST_EMPTY(&run->waiters) ? at.length : SLIST_FIRST(&run->waiters)->request->bytes;
+    bool is_read, is_direct = engine->node_cache.is_direct && wanted > BLOCK_BYTES / 4; /* small files share their blocks */
 
     end += sprintf(end, "%s/%02x/%016llx-", engine->node_cache.directory, at.hash[0], (unsigned long long)at.chunk);
     for (size_t i = 0; i < CHUNK_HASH_BYTES; i++)

@@ -81,10 +81,17 @@ static void forget_file(uint64_t node)
 size_t read_returned(void *message)
 {
     struct read_request request;
+    struct file *file;
+    size_t at;
 
     if (!in_flight_take_returned(&request))
         return 0;
-    forget_file(request.header.nodeid); /* merges and moves replace chunks without a recall */
+    /* Merges and moves replace chunks without a recall. The gap makes Python offer the extents around it again. */
+    file = node_table_find(&files, request.header.nodeid);
+    if (file && (at = contents_search(&file->contents, request.body.offset)) < file->contents.count) {
+        memmove(&file->contents.extents[at], &file->contents.extents[at + 1], (--file->contents.count - at) * sizeof(struct extent));
+        extents_count--;
+    }
     memcpy(message, &request, sizeof request);
     return sizeof request;
 }

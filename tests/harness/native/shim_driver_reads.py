@@ -161,6 +161,7 @@ def check_damage(rig: Mount) -> None:
     assert rig.shim.read_counts()[2] == 1
     rig.answer = right
     assert rig.pread(0) is None, "the chunk may have been replaced: Python has to offer the extents again"
+    assert rig.pread(len(rig.content) - 10, 10) == rig.content[-10:], "those of other chunks stay"
     rig.offer()
     assert rig.pread(0) == rig.content[:4096]
 
