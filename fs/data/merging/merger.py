@@ -73,7 +73,8 @@ class Merger:
         else:
             is_due = before // compaction_policy.PIECES_MIN != inode.extents // compaction_policy.PIECES_MIN
         if is_due:
-            self._ragged = max(0, extents[0].offset_bytes - MERGED_BYTES_MAX), last.end_bytes + MERGED_BYTES_MAX
+            start = min(extents[0].offset_bytes, last.offset_bytes)  # they are in the order of writing
+            self._ragged = max(0, start - MERGED_BYTES_MAX), last.end_bytes + MERGED_BYTES_MAX
 
     def ragged(self) -> tuple[int, int] | None:
         """The range to check for small extents, if commits since the last call have made many more."""
