@@ -44,11 +44,16 @@ class RangeMap(Generic[V]):
     def set(self, start: int, end: int, value: V) -> None:
         """Set the value of [start, end), replacing others there."""
         assert start < end, (start, end)
-        self._replace(start, end, [(start, end, value)])
+        if self._ends and start < self._ends[-1]:
+            self._replace(start, end, [(start, end, value)])
+        else:
+            self._starts.append(start)
+            self._ends.append(end)
+            self._values.append(value)
 
     def clear(self, start: int, end: int) -> None:
         """Remove all values in [start, end)."""
-        if start < end:
+        if start < end and self._ends:
             self._replace(start, end, [])
 
     def covering(self, start: int, end: int) -> V | None:
@@ -68,10 +73,10 @@ class RangeMap(Generic[V]):
     def gaps(self, start: int, end: int) -> list[tuple[int, int]]:
         """The parts of [start, end) without a value, in order."""
         found: list[tuple[int, int]] = []
-        for piece in self.pieces(start, end):
-            if start < piece.start:
-                found.append((start, piece.start))
-            start = piece.end
+        for index in range(bisect_right(self._ends, start), bisect_left(self._starts, end)):
+            if start < self._starts[index]:
+                found.append((start, self._starts[index]))
+            start = self._ends[index]
         if start < end:
             found.append((start, end))
         return found

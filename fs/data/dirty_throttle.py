@@ -66,9 +66,9 @@ class DirtyThrottle:
         self.used_bytes += change_bytes
         self.aside_bytes += aside_bytes
         assert 0 <= self.aside_bytes <= self.used_bytes, (self.aside_bytes, self.used_bytes)
-        if self.is_pressed and change_bytes > 0:
+        if change_bytes > 0 and self.is_pressed:
             self._press()
-        if self.has_room:
+        if self._waiters and self.has_room:
             self._wake(None)
 
     def refuse(self, error: ShoalError) -> None:
@@ -97,4 +97,5 @@ class Share:
         aside_bytes = cost_bytes if aside else 0
         change, aside_change = cost_bytes - self.cost_bytes, aside_bytes - self._aside_bytes
         self.cost_bytes, self._aside_bytes = cost_bytes, aside_bytes
-        self._budget.charge(change, aside_change)
+        if change or aside_change:
+            self._budget.charge(change, aside_change)

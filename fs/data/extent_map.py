@@ -108,7 +108,9 @@ class ExtentMap:
         self._known = RangeMap()
 
     def _inline_in(self, start: int, end: int) -> int:
-        pieces = self._extents.pieces(start, end) if self._inline_bytes else ()
+        if not self._inline_bytes:
+            return 0
+        pieces = self._extents.pieces(start, end)
         return sum(piece.end - piece.start for piece in pieces if piece.value.is_inline)
 
     def _count(self, change_bytes: int) -> None:

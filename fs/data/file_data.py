@@ -90,6 +90,7 @@ class FileData:
     """
 
     def __init__(self, services: Services, inode: Inode) -> None:
+        self.ino: InodeId = inode.ino
         contents, backlog = CommittedState(inode, kept=services.inline_kept), Backlog()
         self._fetcher = ExtentFetcher(services.metadata, contents)
         watch = partial(services.watch_tail, self)
@@ -112,10 +113,6 @@ class FileData:
         self._is_refusal_reported = False  # a close has returned the error, so the bytes may be dropped
 
     # --- state ----------------------------------------------------------------------------------------------
-
-    @property
-    def ino(self) -> InodeId:
-        return self._contents.inode.ino
 
     @property
     def committed_inode(self) -> Inode:
@@ -150,9 +147,9 @@ class FileData:
 
     @property
     def is_solid(self) -> bool:
-        """Whether all its bytes are still dirty here, without holes."""
+        """Whether all its bytes are still uncommitted here, without holes or appends."""
         size_bytes = self.size_bytes
-        return sum(len(data) for _, data in self._dirty.read(0, size_bytes)) == size_bytes
+        return not size_bytes or not (self._appends or self._in_memory(0, size_bytes)[1])
 
     @property
     def dated_inode(self) -> Inode:
@@ -455,7 +452,8 @@ class FileData:
             if self._written_ns or not self.size_bytes:
                 # Otherwise files would be ordered by the times of their commits.
                 self._services.metadata.keep_times(self.inode)
-            self._take(self._dirty.take_all)
+            if self._dirty:
+                self._take(self._dirty.take_all)
             whole = self._committer.whole()
         except PosixError:
             return None  # the file is lost; the next flush reports it

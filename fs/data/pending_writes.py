@@ -144,6 +144,9 @@ class Backlog:
                 continue  # the file was lost meanwhile, and all its units with it
             del self._units[unit]
             self.cost_bytes -= unit.cost_bytes
+            if not self._units:
+                self._visible = RangeMap()
+                return
             for part in unit.parts:
                 for piece in list(self._visible.pieces(part.offset_bytes, part.end_bytes)):
                     if piece.value[0] is unit:

@@ -25,6 +25,7 @@ two batches before the crash.
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Final
 
 import trio
@@ -82,6 +83,8 @@ class DeferredCloses:
         self._under_way: dict[InodeId, _Closed] = {}
         self._waiting_bytes = 0  # of the files added since the last batch began
         self._landed = trio.Event()  # set when the current batch has ended
+        self._unstored: dict[InodeId, FileData] = {}  # of both: those that wait behind a commit, in their order
+        self._has_unstored = trio.Event()
         self._work = trio.Event()
         self._hurry = trio.Event()
         self.ended = False
@@ -153,6 +156,8 @@ class DeferredCloses:
         if closed is None or self.ended:
             return False
         closed.handles += 1
+        if self._under_way and ino in self._waiting and not self._failing:
+            self._store_soon([closed.file])
         return True
 
     def failed(self, file: FileData) -> None:
@@ -202,17 +207,22 @@ class DeferredCloses:
     async def run(self) -> None:
         """Commit until cancelled. Other files then stay dirty, with their handles open, and no task waits for them."""
         try:
-            while True:
-                await self._work.wait()
-                self._work = trio.Event()
-                while self._waiting:
-                    await self._pause(_AGAIN_S if self._failing else _PAUSE_S)
-                    if self.can_wait:
-                        await self._pause(_LONGER_S)
-                    await self._commit_waiting()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._store_ahead)
+                await self._commit_batches()
         finally:
             self.ended = True
             self._landed.set()
+
+    async def _commit_batches(self) -> None:
+        while True:
+            await self._work.wait()
+            self._work = trio.Event()
+            while self._waiting:
+                await self._pause(_AGAIN_S if self._failing else _PAUSE_S)
+                if self.can_wait:
+                    await self._pause(_LONGER_S)
+                await self._commit_waiting()
 
     async def _pause(self, pause_s: float) -> None:
         with trio.move_on_after(pause_s):
@@ -242,23 +252,32 @@ class DeferredCloses:
                 self._released(file)
 
     async def _commit_all(self, files: Sequence[FileData]) -> list[tuple[FileData, ShoalError]]:
-        """Commit files in groups, and return the failures. The chunks of the next group are stored meanwhile, so that
-        chunkservers and metadata service work at the same time."""
+        """Commit files in groups, and return the failures."""
         failures: list[tuple[FileData, ShoalError]] = []
-        async with trio.open_nursery() as nursery:
-            for start in range(0, len(files), CHANGES_TOGETHER_MAX):
-                end = start + CHANGES_TOGETHER_MAX
-                nursery.start_soon(self._store_ahead, files[end : end + CHANGES_TOGETHER_MAX])
-                await self._commit_group(files[start:end], failures)
+        self._store_soon(files[CHANGES_TOGETHER_MAX:])
+        for start in range(0, len(files), CHANGES_TOGETHER_MAX):
+            group = files[start : start + CHANGES_TOGETHER_MAX]
+            for file in group:
+                self._unstored.pop(file.ino, None)
+            await self._commit_group(group, failures)
         return failures
 
-    async def _store_ahead(self, files: Sequence[FileData]) -> None:
-        """What fails here is tried again by the commit, which reports the error."""
-        large = [file for file in files if self._steps.can_fill(file.ino) and not file.fits_inode]
-        try:
-            await Committer.store_wholes([file.take_closed() for file in large])
-        except Exception as fault:
-            errno_of("storing closed files", f"{len(large)} inodes", fault)
+    def _store_soon(self, files: Iterable[FileData]) -> None:
+        self._unstored |= {file.ino: file for file in files}
+        self._has_unstored.set()
+
+    async def _store_ahead(self) -> None:
+        """Store the chunks of files that wait behind a commit, so that chunkservers and metadata service work at the
+        same time. What fails here is tried again by the file's commit, which reports the error."""
+        while True:
+            await self._has_unstored.wait()
+            self._has_unstored = trio.Event()
+            while inos := list(islice(self._unstored, CHANGES_TOGETHER_MAX)):
+                files = [file for file in map(self._unstored.pop, inos) if self._steps.can_fill(file.ino)]
+                try:
+                    await Committer.store_wholes([file.take_closed() for file in files if not file.fits_inode])
+                except Exception as fault:
+                    errno_of("storing closed files", f"{len(files)} inodes", fault)
 
     async def _commit_group(self, files: Sequence[FileData], failures: list[tuple[FileData, ShoalError]]) -> None:
         """Commit up to CHANGES_TOGETHER_MAX files with one request, and those that it cannot take one by one. None

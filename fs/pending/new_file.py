@@ -54,7 +54,9 @@ class NewFile:
     def begin_attempt(self, held: Held = NOTHING) -> Attempt:
         has_content = held != NOTHING
         assert self.can_fill if has_content else self.attempt is None, self.request.ino
-        request = msgspec.structs.replace(self.request, **held._asdict()) if has_content else self.request
+        request = self.request
+        if has_content:
+            request = msgspec.structs.replace(request, data=held.data, extents=held.extents, receipts=held.receipts)
         self.attempt, self.was_sent = Attempt(request, has_content), True
         self.content_sent |= has_content
         return self.attempt
