@@ -30,6 +30,7 @@ from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.data.merging.compactor import Compactor
 from shoalfs.fs.data.prefetch import Prefetcher
 from shoalfs.fs.data.writeback import WriteBack
+from shoalfs.fs.data.written_files import WrittenFiles
 from shoalfs.mds.messages import Extent, Inode
 
 FILES_KEPT_MAX: Final = 16_384  # closed files whose extents or unsynced chunks are remembered
@@ -64,6 +65,7 @@ class FileTable:
         self._make = make
         self.counters: Counter[str] = Counter() if engine is None else engine.counters
         self._write_back = WriteBack(budget.dirty_bytes)
+        self.pressed = self._write_back.pressed
         self._prefetcher = Prefetcher(self.counters)
         self._merger = Compactor(self.counters)
         self._bad_replicas = BadReplicaReports(metadata)
@@ -71,6 +73,8 @@ class FileTable:
         self._is_open = is_open
         self._inline_bytes = 0  # of all files here
         self._crowded = trio.Event()
+        files_max, bytes_max = int(FILES_KEPT_MAX * budget.share), int(INLINE_KEPT_BYTES_MAX * budget.share)
+        self.written = WrittenFiles(files_max, bytes_max // 2, self._inline_kept)  # none of them has a FileData
         spent_runs_max = SPENT_RUNS_MAX if has_page_cache else None
         self._cache = BlockCache(budget.cache_bytes, spent_runs_max) if engine is None else engine.cache
         written = self._cache if has_page_cache else None
@@ -105,6 +109,7 @@ class FileTable:
     def drop_cached(self) -> None:
         """Drop the read cache, and what is cached of the bytes of files that have nothing uncommitted."""
         self._cache.clear()
+        self.written.clear()
         for file in self._files.values():
             if not file.is_dirty:
                 file.forget()
@@ -124,6 +129,9 @@ class FileTable:
         file = self._files.get(inode.ino)
         if file is None:
             file = self._make(self._services, inode)
+            if (data := self.written.get(inode)) is not None:
+                file.refresh(inode, data)
+            self.written.drop(inode.ino)
         self._keep(file)
         return file
 
@@ -133,6 +141,7 @@ class FileTable:
 
     def removed(self, ino: InodeId) -> None:
         """The file has lost its last name and is not open: nothing of it is needed any more."""
+        self.written.drop(ino)
         file = self._files.pop(ino, None)
         if file is not None:
             for extent in file.known_extents:
@@ -219,6 +228,7 @@ class FileTable:
 
     def lose_all(self, error: ShoalError) -> None:
         """The session has ended: uncommitted bytes can never be committed."""
+        self.written.clear()
         for file in self._files.values():
             file.lose(error)
 

@@ -66,6 +66,10 @@ class WriteBack:
             nursery.start_soon(self._relieve)
         raise AssertionError("the duties never end")
 
+    async def pressed(self) -> None:
+        """Wait until writers use more than half of the budget."""
+        await self._pressed.wait()
+
     def _press(self) -> None:
         self._pressed.set()
 

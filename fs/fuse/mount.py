@@ -51,7 +51,7 @@ from shoalfs.fs.vfs.connection import Cluster, Connection, connect
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.file_ranges import FileRanges
 from shoalfs.fs.vfs.mapped_pages import MappedPages
-from shoalfs.fs.vfs.memory_guard import MemoryGuard
+from shoalfs.fs.vfs.memory_guard import MemoryGuard, keep_heap_while_writing
 from shoalfs.fs.vfs.parts import PartOptions, Parts
 from shoalfs.host import mountinfo, shutdown_order, unmounting
 from shoalfs.host.previous_session import session_file
@@ -275,6 +275,8 @@ async def _serve(mount: _Mount, connection: Connection) -> None:
         nursery.start_soon(kernel.run)
         if budget.ceiling_bytes:
             nursery.start_soon(MemoryGuard(budget.ceiling_bytes, core.cache, core.files).run)
+        else:
+            nursery.start_soon(keep_heap_while_writing, core.files, budget.dirty_bytes)
         try:
             async with mount.guarding():
                 if held is None:

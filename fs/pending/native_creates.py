@@ -226,11 +226,12 @@ class NativeCreates:
                 log.error("inode %d, created in directory %d, is lost", made.ino, made.parent_node)
 
     def _adopt_one(self, made: Made, directory: m.Inode, *, is_done: bool) -> None:
-        inode = self._make_step(made.whole_request(directory.ino)) if is_done else None
+        is_step = is_done and len(made.data) <= directory.inline_bytes_max
+        inode = self._make_step(made.whole_request(directory.ino)) if is_step else None
         if inode is None:
             self._adopt_pending(made, self._make_pending(directory, made))
         else:
-            self._files.file(inode).refresh(inode, made.data)  # programs often read what they have just written
+            self._files.written.add(inode, made.data)
             self._pages.valid_at(inode.ino, inode.data_version)
 
     def _adopt_pending(self, made: Made, inode: m.Inode) -> None:

@@ -8,6 +8,7 @@ gives free heap back, and lets one chunk at a time be fetched: readers wait, and
 import logging
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 import trio
@@ -23,6 +24,7 @@ _HIGH: Final = 0.85  # of the ceiling: the guard acts
 _LOW: Final = 0.75  # it lets readers go again
 _LOOK_S: Final = 0.1
 _AGAIN_S: Final = 1.0  # between two drops: what is left after one is in use
+_WRITING_S: Final = 5.0  # without pressure, until the heap is given back
 _WARN_EVERY_S: Final = 600.0
 
 
@@ -30,6 +32,21 @@ def resident_bytes() -> int:
     """The memory of this process, with the pages of its program."""
     with open("/proc/self/statm", "rb") as file:
         return int(file.read().split()[1]) * os.sysconf("SC_PAGESIZE")
+
+
+async def keep_heap_while_writing(files: FileTable, dirty_bytes_max: int) -> None:
+    """For a mount without a ceiling, until cancelled. Each commit of a large file frees more than the heap usually
+    keeps, and the next writes would fault all of it in again."""
+    while True:
+        await files.pressed()
+        heap.reuse_large_buffers(heap.KEPT_BYTES + dirty_bytes_max)
+        with suppress(trio.TooSlowError):
+            while True:
+                with trio.fail_after(_WRITING_S):
+                    await files.pressed()
+                await trio.sleep(_AGAIN_S)
+        heap.reuse_large_buffers()
+        heap.give_back()
 
 
 class MemoryGuard:

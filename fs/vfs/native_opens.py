@@ -20,15 +20,20 @@ class NativeOpens:
         The conditions are those of :meth:`OpenFiles.open`."""
         inode = self._metadata.known(ino)
         file = self._file_table.find(ino)
-        if inode is None or file is None or not inode.is_file or not inode.nlink:
+        if inode is None or not inode.is_file or not inode.nlink:
             return
         if ino in self._handles.unlinking or self._handles.holders(ino):
             return
         if ino in self._releases or ino in self._handles.registered or ino in self._pending:
             return
-        if file.is_dirty or file.is_mixed or not file.is_complete(inode) or not self._pages.still_good(inode):
+        if not self._pages.still_good(inode):
             return
-        if not (self._durable_close and file.needs_fsync):
+        if file is None:
+            if (data := self._file_table.written.get(inode)) is not None:
+                self._handles.offer(ino, data=data)
+        elif file.is_dirty or file.is_mixed or not file.is_complete(inode):
+            return
+        elif not (self._durable_close and file.needs_fsync):
             self._handles.offer(ino, data=file.inline)
 
     def has_all(self, ino: InodeId) -> bool:

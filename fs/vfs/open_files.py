@@ -132,7 +132,7 @@ class OpenFiles:
         """Whether everything else is known that an open would fetch."""
         fetched = self._scans.take(inode)  # in any case: only a FileData notices that a chunk has moved
         file = self._file_table.find(inode.ino)
-        if file is not None and file.is_complete(inode):
+        if (file is not None and file.is_complete(inode)) or self._file_table.written.get(inode) is not None:
             return True
         if fetched is None or not inode.is_file:
             return False

@@ -193,6 +193,9 @@ class Parts:
 
     def _release_sent(self, ino: InodeId) -> None:
         self._opens.offer(ino)
+        file = self.core.files.find(ino)
+        if file is not None and file.has_own_pages and (inode := self.core.metadata.known(ino)) is not None:
+            self.vfs.repeats.written(inode)
         if not self.core.releases.is_queued(ino):
             self._handover.release_sent(ino)
 

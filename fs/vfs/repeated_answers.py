@@ -38,6 +38,13 @@ class RepeatedAnswers:
         if self._is_steady(inode.ino):
             self._handles.offer_attributes(inode.ino, wire.attributes(inode))
 
+    def written(self, inode: Inode) -> None:
+        """This mount has written, closed and committed the leased file. After a write every kernel asks for the
+        attributes again."""
+        if inode.nlink and self._is_steady(inode.ino):
+            seen = self._attributes.view(self._attributes.seen(inode))
+            self._handles.offer_attributes(inode.ino, wire.attributes(seen))
+
     def listed(self, directory: InodeId, shown: list[Shown]) -> None:
         """The directory has these entries."""
         self._handles.offer_listed(directory, [one for one in shown if not self._handles.is_held(one[1].ino)])

@@ -1,6 +1,8 @@
 """Closes of new files that do not fit into their inodes: their chunks are stored together, and then one request tells
 of all of them with their extents (fs/pending/deferred_close.py)."""
 
+import os
+
 import msgspec
 import pytest
 import trio
@@ -8,6 +10,7 @@ import trio.testing
 
 from harness.in_process.vfs_world import world
 from shoalfs.base.errors import DeadlineExceeded, StaleReceipt, TargetDown
+from shoalfs.fs.native import protocol as wire
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.pending.test_deferred_close import requests, wait_until
@@ -279,3 +282,42 @@ async def test_file_due_for_commit_is_not_committed_for_its_age(cluster, mount):
     await wait_until(lambda: still_open not in one.new_files)
     assert closed in one.new_files
     await one.close(number)
+
+
+@pytest.mark.parametrize("more", [b"", b"more"], ids=["left alone", "overwritten"])
+async def test_a_file_closed_during_a_commit_is_stored_meanwhile(cluster, mount, monkeypatch, more):
+    one, directory = mount
+    is_sending, may_send = trio.Event(), trio.Event()
+
+    async def held(mutate, told):
+        is_sending.set()
+        await may_send.wait()
+        return await mutate(told)
+
+    telling(one, monkeypatch, held)
+    await one.write_file(b"f0", LARGE, directory)
+    one.closes.hurry()
+    await is_sending.wait()
+    file = one.data_path.find(await one.write_file(b"f1", LARGE, directory))
+    await wait_until(lambda: any(unit.stored for unit in file._backlog.units))
+    seen = await one.vfs.attributes.getattr(file.ino)
+    if more:
+        number, _ = await one.vfs.files.open(ROOT, file.ino, os.O_WRONLY)
+        await one.vfs.files.write(number, 0, more)
+        await one.close(number)
+    may_send.set()
+    assert await one.closes.settle() is None
+    there = (await one.session.read(m.GETATTR, m.GetAttr(file.ino))).body.inode
+    assert ((there.mtime_ns, there.ctime_ns) == (seen.mtime_ns, seen.ctime_ns)) is not bool(more)
+    await is_there(cluster, directory, {b"f0": LARGE, b"f1": more + LARGE[len(more) :]})
+
+
+async def test_the_extension_has_the_attributes_until_they_change(cluster, mount):
+    one, directory = mount
+    ino = await one.write_file(b"f", LARGE, directory)
+    await one.closes.settle()
+    await wait_until(lambda: ino in one.compiled.attributes)
+    async with cluster.client() as two:
+        assert one.compiled.attributes[ino] == wire.attributes(await two.vfs.attributes.getattr(ino))
+        await two.vfs.attributes.setattr(m.SetAttr(ROOT, ino, mode=0o600))
+    assert ino not in one.compiled.attributes

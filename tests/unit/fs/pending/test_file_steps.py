@@ -199,3 +199,24 @@ async def test_a_link_is_applied_before_the_leader_forgets_the_range_of_its_file
         one.session.take_inode_numbers(1 << 20)
         await one.commits.prepare()
     assert ino not in one.steps
+
+
+async def test_its_kept_bytes_are_not_read_after_another_client_has_written(cluster, mount):  # noqa: F811
+    one, top = mount
+    ino = taken(one, top, b"f")
+    async with cluster.client() as two:
+        assert await two.read_file(b"f", top) == b"data"
+        number, _ = await two.vfs.files.open(ROOT, ino, os.O_WRONLY)
+        await two.vfs.files.write(number, 0, b"DA")
+        await two.close(number)
+    assert one.data_path.find(ino) is None
+    assert await one.read_file(b"f", top) == b"DAta"
+
+
+@pytest.mark.parametrize(("bound", "value"), [("_files_max", 2), ("_bytes_max", 9)])
+async def test_beyond_a_bound_its_bytes_come_from_the_leader(mount, monkeypatch, bound, value):
+    one, top = mount
+    monkeypatch.setattr(one.data_path.written, bound, value)
+    inodes = [await one.vfs.attributes.getattr(taken(one, top, name)) for name in (b"x1", b"x2", b"x3")]
+    assert [*map(one.data_path.written.get, inodes)] == [None, b"data", b"data"]
+    assert await one.read_file(b"x1", top) == b"data"

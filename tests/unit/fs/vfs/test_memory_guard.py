@@ -8,8 +8,10 @@ import trio
 from harness.in_process.vfs_world import world
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.base.memory import Budget
-from shoalfs.fs.vfs.memory_guard import MemoryGuard, resident_bytes
+from shoalfs.fs.vfs.memory_guard import MemoryGuard, keep_heap_while_writing, resident_bytes
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from shoalfs.process import heap
+from unit.fs.world import World, new_file
 
 MIB = 1 << 20
 
@@ -67,3 +69,19 @@ async def test_near_the_ceiling_caches_are_dropped_and_readers_wait_but_nothing_
         used[0] = 70
         await until(lambda: reader._slots.total_tokens == 32)
         nursery.cancel_scope.cancel()
+
+
+async def test_the_heap_is_given_back_when_writing_has_ended(monkeypatch, nursery, autojump_clock):
+    calls, fake = [], World()
+    monkeypatch.setattr(heap, "reuse_large_buffers", lambda kept_bytes=heap.KEPT_BYTES: calls.append(kept_bytes))
+    monkeypatch.setattr(heap, "give_back", lambda: calls.append("back"))
+    mount = fake.mount(dirty_bytes=MIB)
+    nursery.start_soon(mount.run)
+    nursery.start_soon(keep_heap_while_writing, mount, MIB)
+    file = await new_file(fake, mount)
+    for _ in range(6):
+        await trio.sleep(2)
+        await file.write(0, bytes(MIB))
+    assert calls == [heap.KEPT_BYTES + MIB]
+    await trio.sleep(60)
+    assert calls[1:] == [heap.KEPT_BYTES, "back"]

@@ -1,0 +1,46 @@
+"""WrittenFiles: the bytes of small new files that no program has opened since their close. Pure.
+
+Programs often read what they have just written. Most such files are never opened again, though, and a FileData for each
+would cost more than creating them does.
+"""
+
+from collections import OrderedDict
+from collections.abc import Callable
+
+from shoalfs.base.ids import InodeId
+from shoalfs.mds.messages import Inode, Storage
+
+
+class WrittenFiles:
+    """A cache: the oldest are dropped beyond either bound. ``kept`` is called with each change in the bytes held."""
+
+    def __init__(self, files_max: int, bytes_max: int, kept: Callable[[int], None]) -> None:
+        self._files_max = files_max
+        self._bytes_max = bytes_max
+        self._kept = kept
+        self._files: OrderedDict[InodeId, tuple[int, bytes]] = OrderedDict()  # with their data versions
+        self._bytes = 0
+
+    def add(self, inode: Inode, data: bytes) -> None:
+        """All bytes of a new file."""
+        self._files[inode.ino] = inode.data_version, data
+        self._count(len(data))
+        while len(self._files) > self._files_max or self._bytes > self._bytes_max:
+            self.drop(next(iter(self._files)))
+
+    def get(self, inode: Inode) -> bytes | None:
+        """None if they are not here, or the file has changed."""
+        version, data = self._files.get(inode.ino, (0, None))
+        return data if version == inode.data_version and inode.storage == Storage.INLINE else None
+
+    def drop(self, ino: InodeId) -> None:
+        if (found := self._files.pop(ino, None)) is not None:
+            self._count(-len(found[1]))
+
+    def clear(self) -> None:
+        self._files.clear()
+        self._count(-self._bytes)
+
+    def _count(self, change_bytes: int) -> None:
+        self._bytes += change_bytes
+        self._kept(change_bytes)
