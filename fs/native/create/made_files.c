@@ -48,7 +48,7 @@ bool made_files_write(struct made_files *files, struct made_file *file, const vo
     if (!size || end > MADE_BYTES_MAX)
         return false;
     if (end > file->room) {
-        size_t wanted = file->room ? 2 * end : end; /* most files get a single write */
+        size_t wanted = end > 2 * file->room ? end : 2 * file->room; /* most files get a single write */
         size_t room = wanted < MADE_BYTES_MAX ? wanted : MADE_BYTES_MAX;
         char *grown = files->bytes + room <= MADE_BYTES_ALL_MAX + file->room ? realloc(file->data, room) : NULL;
         if (!grown)

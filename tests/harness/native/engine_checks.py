@@ -4,7 +4,7 @@ import errno
 import os
 import random
 import time
-from contextlib import chdir
+from contextlib import chdir, suppress
 from pathlib import Path
 
 from harness.native.engine_rig import ERROR, Rig, frame
@@ -120,7 +120,11 @@ def with_segment(rig: Rig, path: Path) -> None:
 
 
 def descriptors_of(path: Path) -> int:
-    return sum(os.path.realpath(link) == str(path) for link in Path("/proc/self/fd").iterdir())
+    count = 0
+    for link in Path("/proc/self/fd").iterdir():
+        with suppress(FileNotFoundError):  # another thread has closed it
+            count += link.readlink() == path
+    return count
 
 
 def check_local(module, gate, path: Path) -> None:

@@ -239,7 +239,7 @@ def _check_what_is_not_made(maker: Maker) -> None:
             (WRITE, lambda handle: write_body(handle, 2, b"a page", flags=1)),
             (WRITE, lambda handle: write_body(handle + 1, 2, b"another handle")),
             (WRITE, lambda handle: write_body(handle, 2, b"cut")[:-1]),
-            (WRITE, lambda handle: write_body(handle, 2, bytes((1 << 18) - 1))),
+            (WRITE, lambda handle: write_body(handle, 2, bytes((1 << 20) - 1))),
             (READ, lambda handle: write_body(handle, 0, b"")),
             (OPEN, lambda handle: bytes(8)),
             (FSYNC, lambda handle: struct.pack("=QII", handle, 0, 0)),

@@ -66,7 +66,7 @@ class Mover:
         with self.life, patch.object(chunk_writer, "prepare", self.prepare), patch("trio.to_thread.run_sync", _at_once):
             self.outcomes = await mover.move(inodes, pool, Control())
 
-    async def prepare(self, payload: Sequence[memoryview], pool: m.Pool) -> encoding.Pieces:
+    async def prepare(self, payload: Sequence[memoryview], pool: m.Pool, **_: Any) -> encoding.Pieces:
         pieces = await encoding.prepare(payload, pool)
         self.history.payloads[pieces.chunk_hash] = b"".join(payload)
         return pieces

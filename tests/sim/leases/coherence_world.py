@@ -15,6 +15,7 @@ import random
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Any
 
 import trio
@@ -98,7 +99,8 @@ class Mount(Hindered):
         handles, options = OpenHandles(), PartOptions(creates_locally=False, clock=trio.current_time)
 
         def make(session: MdsClient) -> Parts:
-            return Parts(session, None, handles, self.kernel, options)  # no file has chunks
+            chunks = SimpleNamespace(node_cache=None)  # no file has any
+            return Parts(session, chunks, handles, self.kernel, options)
 
         calls = Dispatcher(handles, NoLedger())
         async with (
