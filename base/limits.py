@@ -115,6 +115,7 @@ CLOSE_MS: Final = 10  # new files that are closed within this time are committed
 INODE_RANGE_MAX: Final = 4_096  # inode numbers reserved by one request
 INODE_RANGES_KEPT: Final = 2  # of a session: the one in use, and the one before, whose files may not be committed yet
 READDIR_ENTRIES_MAX: Final = 1_000
+READDIR_NAMES_MAX: Final = 16_384  # in a page without attributes
 FETCH_BATCH_MAX: Final = 256  # files in one FETCH_FILES; large inline files take more than one answer
 LISTING_BYTES_MAX: Final = 768 * KIB  # a page of a listing ends here, so that it fits CONTROL_BYTES_MAX
 REAP_EXTENTS_MAX: Final = 1_000  # removed by one command, so that deleting a huge file does not delay other commands

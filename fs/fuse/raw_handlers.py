@@ -202,7 +202,8 @@ class NativeOps:
     # --- directories -------------------------------------------------------------------------------------------------
 
     async def _readdir(self, request: wire.Request) -> bytes:
-        return await self._pages.names_after(*wire.readdirplus(request.body))
+        asked = wire.readdirplus(request.body)
+        return self._shim.pack_names(*await self._pages.names_after(*asked), asked.size_bytes)
 
     async def _readdirplus(self, request: wire.Request) -> bytes:
         asked = wire.readdirplus(request.body)

@@ -11,10 +11,12 @@ from typing import NamedTuple
 from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import Shown
+from shoalfs.fs.vfs.directory_stream import FIRST_ENTRIES, Names, names_of
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.messages import DirEntry, Inode
 
 _DOT, _DOTDOT = 1, 2  # cookies of "." and ".."; those of the metadata service begin after them
+_DIRENT_BYTES_MIN = 32
 
 
 class Timeouts(NamedTuple):
@@ -54,6 +56,7 @@ class DirectoryPages:
         ``thread``: the one that requested them, if known. Raises ShoalError."""
         directory = self._vfs.dir_inode(handle)
         self._vfs.listings_in_flight.taken_in(handle)
+        self._vfs.listings.get(handle).wants_attributes = cookie > 0
         dots: list[Shown] = []
         if cookie < _DOT:
             dots.append(_dot(b".", self._vfs.attributes.view(await self._vfs.attributes.getattr(directory)), _DOT))
@@ -81,15 +84,19 @@ class DirectoryPages:
             self._vfs.listings_in_flight.sent(handle, directory, thread)
         return Part(dots + shown, min(self._timeouts.entry_s, left_s), attr_s)
 
-    async def names_after(self, handle: int, cookie: int, size_bytes: int) -> bytes:
-        """The reply to a READDIR, of which the kernel caches nothing. Raises ShoalError."""
-        directory = self._vfs.dir_inode(handle)
+    async def names_after(self, handle: int, cookie: int, size_bytes: int) -> Names:
+        """For the reply to a READDIR, of which the kernel caches nothing. Not all may fit. Raises ShoalError."""
+        listing = self._vfs.listings.get(handle)
         self._vfs.listings_in_flight.taken_in(handle)
         if cookie < _DOTDOT:
-            dots = [(_DOT, b".", directory), (_DOTDOT, b"..", (await self._vfs.parent_of(directory)).ino)][cookie:]
-            return wire.dirents(dots, [stat.S_IFDIR >> 12] * len(dots), size_bytes)
-        names, kinds = await self._vfs.listings.get(handle).names_after(cookie if cookie > _DOTDOT else 0)
-        return wire.dirents(names, kinds, size_bytes)
+            dots = ((_DOT, b".", listing.ino), (_DOTDOT, b"..", (await self._vfs.parent_of(listing.ino)).ino))[cookie:]
+            return dots, bytes([stat.S_IFDIR >> 12] * len(dots))
+        cookie, count = cookie if cookie > _DOTDOT else 0, size_bytes // _DIRENT_BYTES_MIN
+        if not listing.has_attributes(cookie):
+            return await listing.names_after(cookie, count)
+        entries = (await self._vfs.readdir(handle, cookie))[:count]
+        self._vfs.offer_listed(listing.ino, entries)  # du(1) looks them up once it has all names
+        return names_of(entries)
 
     def add_reference(self, shown: Shown) -> None:
         """The kernel gets a reference to the inode with this entry."""
@@ -104,6 +111,8 @@ class DirectoryPages:
                 if room_bytes < 0:
                     return fitting
                 fitting.append(entry)
+            if not cookie and len(fitting) >= FIRST_ENTRIES:
+                break  # the program may not need the attributes of the next page
             cookie = entries[-1].cookie
         return fitting
 

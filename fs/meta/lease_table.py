@@ -176,7 +176,7 @@ class LeaseCache:
         if asking.everything:
             return
         for inode in inodes:
-            if inode.ino not in asking.inodes:
+            if inode.ino not in asking.inodes and self._inodes.setdefault(inode.ino, inode) is not inode:
                 self._put_inode(inode)
         self._trim_inodes()
 
@@ -191,8 +191,12 @@ class LeaseCache:
         if not names or asking.everything or directory in asking.directories:
             return
         known = self._names.setdefault(directory, {})
+        is_plain = not asking.names and directory not in self._complete
         for name, ino in names:
-            if not asking.names or (directory, name) not in asking.names:
+            if is_plain and name not in known:
+                known[name] = ino
+                self._names_count += 1
+            elif not asking.names or (directory, name) not in asking.names:
                 self._put_name(directory, known, name, ino)
         self._make_room(directory)
 

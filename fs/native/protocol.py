@@ -6,7 +6,6 @@ longer than what is read of them here (the kernel adds at the end); shorter ones
 
 import enum
 import struct
-from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from shoalfs.base.errors import BadMessage
@@ -240,8 +239,6 @@ _STATX_REPLY = struct.Struct("=QII16x" + "IIQIIIH2xQQQQ" + 4 * "qI4x" + "IIII112
 _STATX_BASIC_AND_BIRTH = 0xFFF  # STATX_BASIC_STATS | STATX_BTIME
 _OPEN_DIRECT_IO, _OPEN_KEEP_CACHE = 1 << 0, 1 << 1
 _NS = 1_000_000_000
-_DIRENT = struct.Struct("=QQII")  # struct fuse_dirent
-_PADDING = bytes(8)
 _DIRENTPLUS_BYTES = 152  # without the name
 _U64 = (1 << 64) - 1
 
@@ -315,18 +312,6 @@ def statx(inode: Inode, attr_timeout_s: float) -> bytes:
 def entry_bytes(name: bytes) -> int:
     """How much of a reply to READDIRPLUS an entry takes: struct fuse_direntplus, the name, and up to the next eight."""
     return (_DIRENTPLUS_BYTES + len(name) + 7) & ~7
-
-
-def dirents(names: Iterable[tuple[int, bytes, int]], kinds: Iterable[int], size_bytes: int) -> bytes:
-    """The reply to a READDIR: as many as fit of ``names``, which are cookie, name and inode number."""
-    packed = []
-    for (cookie, name, ino), kind in zip(names, kinds, strict=True):
-        entry = _DIRENT.pack(ino, cookie, len(name), kind) + name + _PADDING[: -len(name) % 8]
-        size_bytes -= len(entry)
-        if size_bytes < 0:
-            break
-        packed.append(entry)
-    return b"".join(packed)
 
 
 def space(found: FsStat) -> tuple[int, int, int, int, int, int, int, int]:

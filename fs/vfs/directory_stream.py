@@ -17,11 +17,12 @@ from dataclasses import dataclass, field
 from operator import attrgetter, itemgetter
 from typing import Final, NamedTuple
 
+import msgspec
 import trio
 
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import ROOT_INODE, InodeId
-from shoalfs.base.limits import READDIR_ENTRIES_MAX
+from shoalfs.base.limits import READDIR_ENTRIES_MAX, READDIR_NAMES_MAX
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.changes import PendingChanges
@@ -29,7 +30,16 @@ from shoalfs.mds import messages as m
 
 _AHEAD_MAX: Final = 16  # pages that are being fetched ahead at a time
 _KEPT_MAX: Final = 32_768  # entries of whole listings, about 100 bytes each; a directory counts as one more
+FIRST_ENTRIES: Final = 32  # of a directory of several pages: enough for the kernel to see whether attributes are used
 _NOTHING: Final = m.Listing((), eof=False)
+
+Names = tuple[tuple[tuple[int, bytes, InodeId], ...], bytes]
+"""``names`` and ``kinds`` of a Listing."""
+
+
+def names_of(entries: Sequence[m.DirEntry]) -> Names:
+    names = [(entry.cookie, entry.name, entry.inode.ino) for entry in entries]
+    return tuple(names), bytes([entry.inode.mode >> 12 for entry in entries])
 
 
 @dataclass(slots=True, eq=False)
@@ -58,6 +68,8 @@ class Listing:
         self.losses_seen = losses_seen  # see `fs/pending/lost_steps.py`
         self._listings = listings
         self.who = who
+        # The kernel has requested them beyond the start. One that caches no names does so only for every other part.
+        self.wants_attributes = False
         self._page = _NOTHING
         self._page_after = 0  # the cookie after which it begins
         self._ahead: _Ahead | None = None
@@ -76,21 +88,29 @@ class Listing:
             self._fetch_ahead(self._page.entries[-1].cookie, names_only=False)
         return self._page.entries, True
 
-    async def names_after(self, cookie: int) -> tuple[Sequence[tuple[int, bytes, InodeId]], bytes]:
-        """As :meth:`after`, without attributes: ``names`` and ``kinds`` of a Listing."""
+    def has_attributes(self, cookie: int) -> bool:
+        """Whether those of the entries after ``cookie`` are here, or will be needed."""
         page = self._page
-        last = page.entries[-1].cookie if page.entries else page.names[-1][0] if page.names else 0
-        if cookie and page.eof and cookie == last:
+        return self.wants_attributes or not cookie or (page.eof and not page.names and self._page_after <= cookie)
+
+    async def names_after(self, cookie: int, count: int) -> Names:
+        """As :meth:`after`, without attributes, and at most ``count``."""
+        names, kinds = self._names()
+        last = names[-1][0] if names else 0
+        if self._page.eof and cookie == last:
             return (), b""
-        if not cookie or not self._page_after <= cookie < last:
+        if not self._page_after <= cookie < last:
             await self._turn_to(cookie, names_only=True)
-        page = self._page
-        names = page.names or [(entry.cookie, entry.name, entry.inode.ino) for entry in page.entries]
-        kinds = page.kinds or bytes([entry.inode.mode >> 12 for entry in page.entries])
+            names, kinds = self._names()
         if names:
             self._fetch_ahead(names[-1][0], names_only=True)
         first = bisect_right(names, cookie, key=itemgetter(0))
-        return names[first:], kinds[first:]
+        return names[first : first + count], kinds[first : first + count]
+
+    def _names(self) -> Names:
+        """A leader before 0.3.0 always sends attributes."""
+        page = self._page
+        return names_of(page.entries) if page.entries else (page.names, page.kinds)
 
     def _fetch_ahead(self, cookie: int, *, names_only: bool) -> None:
         if self._ahead is None and not self._page.eof:
@@ -106,7 +126,8 @@ class Listing:
         self._page, self._page_after = listing or await self._listings.first_page(self._request(0, False)), cookie
 
     def _request(self, cookie: int, names_only: bool) -> m.ReadDir:
-        return m.ReadDir(self.who, self.ino, cookie, READDIR_ENTRIES_MAX, names_only=names_only, with_kinds=names_only)
+        count = READDIR_NAMES_MAX if names_only else READDIR_ENTRIES_MAX
+        return m.ReadDir(self.who, self.ino, cookie, count, names_only=names_only, with_kinds=names_only)
 
 
 class DirectoryStreams:
@@ -149,9 +170,11 @@ class DirectoryStreams:
         if (listing := self._from_memory(request)) is not None:
             return listing
         is_root = self._handles.node_of(request.ino) == ROOT_INODE
-        directory = None if is_root else self._cache.inode(request.ino)
+        directory = self._cache.inode(request.ino)
+        if directory is not None and directory.size_bytes > request.count > FIRST_ENTRIES:
+            request = msgspec.structs.replace(request, count=FIRST_ENTRIES)
         listing = await self.metadata.readdir(request)
-        if directory is not None and listing.eof and not any(entry.damaged for entry in listing.entries):
+        if directory is not None and not is_root and listing.eof and not any(one.damaged for one in listing.entries):
             entries = tuple([(entry.cookie, entry.name, entry.inode.ino) for entry in listing.entries])
             self._keep(_Whole(request.who, directory, entries))
         return listing

@@ -44,7 +44,7 @@ from shoalfs.mds.query.usage import get_usage, list_quotas, list_usage, within_q
 from shoalfs.mds.raft.interfaces import ReplicatedLog
 from shoalfs.mds.redundancy.target_owners import check_registrations, check_reports
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 from shoalfs.transport.rpc.service import Call, Done, Prompt, Service
 
 Q = TypeVar("Q", bound=msgspec.Struct)
@@ -103,7 +103,7 @@ class MdsService:
         self.counters: Counter[str] = Counter()
 
     def install(self, service: Service) -> None:
-        answers: list[tuple[Method[Any, Any], Callable[[ReadTxn, Any], Any]]] = [
+        answers: list[tuple[Method[Any, Any], Callable[[BulkTxn, Any], Any]]] = [
             (m.LOOKUP, self._lookup),
             (m.LOOKUP_MANY, self._lookup_many),
             (m.GETATTR, self._getattr),
@@ -150,7 +150,7 @@ class MdsService:
 
     # --- answering with and without waiting --------------------------------------------------------------------------
 
-    def _reader(self, function: Callable[[ReadTxn, Q], Any]) -> Callable[[Call, Q, memoryview], Any]:
+    def _reader(self, function: Callable[[BulkTxn, Q], Any]) -> Callable[[Call, Q, memoryview], Any]:
         """Answers from one consistent view of the store, once this is known to have everything that was acknowledged
         before."""
 
@@ -166,7 +166,7 @@ class MdsService:
 
         return handle
 
-    def _prompt_reader(self, function: Callable[[ReadTxn, Q], Any]) -> Prompt[Q, Any]:
+    def _prompt_reader(self, function: Callable[[BulkTxn, Q], Any]) -> Prompt[Q, Any]:
         """As :meth:`_reader`, but without waiting, while the lease holds."""
 
         def answer(call: Call, request: Q, payload: memoryview, done: Done[Any]) -> bool:
@@ -205,7 +205,7 @@ class MdsService:
                 if self._log.term_as_leader() != term:
                     await self._lead()
 
-    def _read(self, function: Callable[[ReadTxn, Q], Any], call: Call, request: Q) -> Any:
+    def _read(self, function: Callable[[BulkTxn, Q], Any], call: Call, request: Q) -> Any:
         self.counters["reads"] += 1
         self._hear_asking(call, request)
         with self._store.read() as txn:
@@ -277,11 +277,11 @@ class MdsService:
         inode = reads.getattr_(txn, request).inode
         return m.Entry(inode, self._coherence.lease(request.session, inode))
 
-    def _readdir(self, txn: ReadTxn, request: m.ReadDir) -> StoredListing:
+    def _readdir(self, txn: BulkTxn, request: m.ReadDir) -> StoredListing:
         self.counters["questions"] += 1
         return self._coherence.listed(request, reads.readdir(txn, request))
 
-    def _fetch_files(self, txn: ReadTxn, request: m.FetchFiles) -> tuple[StoredFetchedMany, Payload]:
+    def _fetch_files(self, txn: BulkTxn, request: m.FetchFiles) -> tuple[StoredFetchedMany, Payload]:
         self.counters["questions"] += 1
         answer, payload = reads.fetch_files(txn, request)
         return self._coherence.fetched(request, answer), payload

@@ -18,7 +18,7 @@ for later:
 
 import errno
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
 
 import msgspec
@@ -32,7 +32,7 @@ from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import Bounds
 from shoalfs.mds.store.records import ChunkUse, GarbageRow
-from shoalfs.mds.store.txn import ReadTxn, Txn
+from shoalfs.mds.store.txn import BulkTxn, ReadTxn, Txn
 
 
 class ChunkDelta:
@@ -105,13 +105,10 @@ def visible(txn: ReadTxn, inode: Inode, first_bytes: int, end_bytes: int) -> Ite
         yield from _overlapping(txn, inode.ino, before, first_bytes, end_bytes)
 
 
-def first_few(txn: ReadTxn, inode: Inode, count: int) -> tuple[Extent, ...]:
-    """The first visible extents of the file. Most files have one, which takes no cursor."""
-    if inode.extents == 1 and inode.cut_off_bytes == NOT_CUT_OFF:
-        only = records.EXTENT.load(txn, keys.extent(inode.ino, 0))
-        if only is not None:
-            return (only,)
-    return tuple(islice(visible(txn, inode, 0, FILE_SIZE_BYTES_MAX), count))
+def only_ones(txn: BulkTxn, files: Iterable[Inode]) -> dict[InodeId, Extent | None]:
+    """The extent of each file that has just one, as most have. None: it is damaged, or lies behind a hole."""
+    inos = [file.ino for file in files if file.extents == 1 and file.cut_off_bytes == NOT_CUT_OFF]
+    return dict(zip(inos, records.EXTENT.decode_intact(txn.get_many(keys.first_extents(inos))), strict=True))
 
 
 def _before(txn: ReadTxn, ino: InodeId, first_bytes: int) -> Extent | None:

@@ -11,14 +11,13 @@ from typing import Final
 
 import msgspec
 
-from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError
+from shoalfs.base.errors import BadMessage, PosixError, ShoalError
 from shoalfs.base.ids import ROOT_INODE, InodeId, chunk_pg
 from shoalfs.base.limits import (
     FETCH_BATCH_MAX,
     FILE_SIZE_BYTES_MAX,
     LISTING_BYTES_MAX,
     PATH_BYTES_MAX,
-    READDIR_ENTRIES_MAX,
 )
 from shoalfs.base.method import Nothing
 from shoalfs.base.versions import INLINE_EXTENTS, LINK_STEPS
@@ -26,10 +25,9 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.model import dentry, extents, inline, layout, permission, xattr
 from shoalfs.mds.model import inode as inodes
-from shoalfs.mds.query import scans
+from shoalfs.mds.query import listings, scans
 from shoalfs.mds.query import usage as usages
 from shoalfs.mds.query.stored_replies import (
-    StoredEntry,
     StoredFetched,
     StoredFetchedMany,
     StoredFound,
@@ -37,7 +35,7 @@ from shoalfs.mds.query.stored_replies import (
     StoredListing,
 )
 from shoalfs.mds.store import keys, records
-from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 
 LOOKUP_BATCH_MAX: Final = 1_000
 FETCH_EXTENTS_MAX: Final = 4  # of one file in that answer
@@ -138,7 +136,7 @@ def resolve(txn: ReadTxn, request: m.ResolvePath) -> m.Entry:
     return m.Entry(inode)
 
 
-def readdir(txn: ReadTxn, request: m.ReadDir) -> StoredListing:
+def readdir(txn: BulkTxn, request: m.ReadDir) -> StoredListing:
     """Raises ESTALE, ENOTDIR, EACCES."""
     directory = inodes.load(txn, request.ino)
     if not directory.is_dir:
@@ -146,49 +144,7 @@ def readdir(txn: ReadTxn, request: m.ReadDir) -> StoredListing:
     permission.check(request.who, directory, permission.READ)
     if not 0 <= request.cookie < keys.U64_MAX:
         raise PosixError(errno.EINVAL)
-    count = max(1, min(request.count, READDIR_ENTRIES_MAX))
-    entries: list[StoredEntry] = []
-    size_bytes = 0
-    first, (_, end) = keys.listing(directory.ino, request.cookie + 1), keys.under(b"E", directory.ino)
-    if request.names_only:
-        return _names(txn, request, list(islice(txn.range(first, end), count + 1)), count)
-    for key, value in txn.range(first, end):
-        if len(entries) == count:
-            return StoredListing(tuple(entries), eof=False)
-        row = records.LISTING.decode(key, value)
-        damaged = False
-        try:
-            stored = _stored_inode(txn, row.ino)
-        except DamagedRecord:
-            stored, damaged = _unknown_inode(txn, directory, row), True
-        size_bytes += len(row.name) + len(stored) + _ITEM_BYTES
-        if size_bytes > LISTING_BYTES_MAX:
-            return StoredListing(tuple(entries), eof=False)
-        entries.append(StoredEntry(keys.second_field(key), row.name, msgspec.Raw(stored), damaged))
-    return StoredListing(tuple(entries), eof=True)
-
-
-def _names(txn: ReadTxn, request: m.ReadDir, rows: list[tuple[bytes, bytes]], count: int) -> StoredListing:
-    """READDIR_ENTRIES_MAX names always fit a reply."""
-    pairs = zip(rows, records.LISTING.decode_all(rows[:count]), strict=False)
-    names = tuple([(keys.second_field(key), row.name, row.ino) for (key, _), row in pairs])
-    kinds = bytes([_kind(txn, request.ino, name) for _, name, _ in names] if request.with_kinds else ())
-    return StoredListing((), eof=len(rows) <= count, names=names, kinds=kinds)
-
-
-def _kind(txn: ReadTxn, directory: InodeId, name: bytes) -> int:
-    """DT_UNKNOWN if the entry is damaged: the name stays visible, and its lookup gets the error."""
-    try:
-        return records.DENTRY.require(txn, keys.dentry(directory, name)).kind >> 12
-    except DamagedRecord:
-        return 0
-
-
-def _unknown_inode(txn: ReadTxn, directory: m.Inode, row: records.ListingRow) -> bytes:
-    """A substitute for a damaged inode, so that its name, and the names after it, stay visible."""
-    kind = dentry.require(txn, directory, row.name).kind
-    unknown = m.Inode(row.ino, kind, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, version=0, data_version=0)
-    return records.INODE.encode(unknown)
+    return (listings.names_only if request.names_only else listings.with_attributes)(txn, directory, request)
 
 
 # --- inodes -------------------------------------------------------------------------------------------------
@@ -225,7 +181,7 @@ def open_(txn: ReadTxn, request: m.Open) -> tuple[m.Opened, bytes]:
     return m.Opened(inode), _inline_bytes(txn, inode)
 
 
-def fetch_files(txn: ReadTxn, request: m.FetchFiles) -> tuple[StoredFetchedMany, list[bytes]]:
+def fetch_files(txn: BulkTxn, request: m.FetchFiles) -> tuple[StoredFetchedMany, list[bytes]]:
     """As many of the files as fit the reply, at least one. The client checks permissions with the attributes that come
     with the bytes, as for everything that it caches. Files with a name are marked for the caller to lease."""
     if len(request.inos) > FETCH_BATCH_MAX:
@@ -233,27 +189,34 @@ def fetch_files(txn: ReadTxn, request: m.FetchFiles) -> tuple[StoredFetchedMany,
     found: list[StoredFetched] = []
     payload: list[bytes] = []
     payload_bytes = size_bytes = 0
-    for ino in request.inos:
-        item, data = _fetched(txn, ino)
+    rows = txn.get_many(keys.inodes(request.inos))
+    files = records.INODE.decode_intact(rows)
+    only_extents = extents.only_ones(txn, filter(None, files))
+    for stored, inode in zip(rows, files, strict=True):
+        if stored is None or inode is None:
+            item, data = StoredFetched(), b""  # the client gets the error when it opens the file
+        elif (only := only_extents.get(inode.ino)) is not None and not only.is_inline:
+            item, data = StoredFetched(msgspec.Raw(stored), 0, (only,), inode.nlink > 0), b""
+        else:
+            item, data = _fetched(txn, stored, inode)
         payload_bytes += len(data)
-        size_bytes += len(bytes(item.inode or b"")) + len(item.extents) * _EXTENT_BYTES + _ITEM_BYTES
+        size_bytes += len(stored or b"") + len(item.extents) * _EXTENT_BYTES + _ITEM_BYTES
         if found and (payload_bytes > m.FETCH_FILES.reply_payload_bytes_max or size_bytes > LISTING_BYTES_MAX):
             break
         found.append(item)
-        payload.append(data)
+        if data:
+            payload.append(data)
     return StoredFetchedMany(tuple(found)), payload
 
 
-def _fetched(txn: ReadTxn, ino: InodeId) -> tuple[StoredFetched, bytes]:
+def _fetched(txn: ReadTxn, stored: bytes, inode: m.Inode) -> tuple[StoredFetched, bytes]:
+    if not inode.is_file:
+        return StoredFetched(), b""
     try:
-        stored = _stored_inode(txn, ino)
-        inode = records.INODE.decode(keys.inode(ino), stored)
-        if not inode.is_file:
-            return StoredFetched(), b""
-        if _is_inline(inode):
-            data = inline.load(txn, ino)
+        if inode.storage is m.Storage.INLINE:
+            data = inline.load(txn, inode.ino)
             return StoredFetched(msgspec.Raw(stored), len(data), (), inode.nlink > 0), data
-        linked = extents.first_few(txn, inode, FETCH_EXTENTS_MAX + 1)
+        linked = tuple(islice(extents.visible(txn, inode, 0, FILE_SIZE_BYTES_MAX), FETCH_EXTENTS_MAX + 1))
     except ShoalError:
         return StoredFetched(), b""  # the client gets the error when it opens the file
     if len(linked) > FETCH_EXTENTS_MAX or any(extent.is_inline for extent in linked):

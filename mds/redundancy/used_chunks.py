@@ -157,7 +157,7 @@ def _runs(txn: ReadTxn, part: InventoryPart) -> Iterator[_Run]:
         rows = txn.range(keys.chunk_use(ChunkId(first)), keys.chunk_use(ChunkId(last)) + b"\0")
         while some := list(islice(rows, _RUN_CHUNKS_MAX)):
             chunks = struct.unpack(">" + "xQ" * len(some), b"".join([key for key, _ in some]))
-            uses = records.CHUNK_USE.decode_all(some)
+            uses = records.CHUNK_USE.decode_all([key for key, _ in some], [value for _, value in some])
             if data == 1:
                 yield _Run(group, chunks, [use.chunk_bytes for use in uses], [use.chunk_hash for use in uses])
             else:

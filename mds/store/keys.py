@@ -38,6 +38,9 @@ key   fields (bits)                  value
 """
 
 import struct
+from collections.abc import Iterable
+from itertools import repeat
+from operator import itemgetter
 from typing import Final
 
 from shoalfs.base.ids import ChunkId, InodeId, PgId, PoolId, SessionId, TargetId
@@ -199,3 +202,26 @@ def account_of(key: bytes) -> tuple[int, int]:
 def name_of(key: bytes) -> bytes:
     """The name at the end of a ``D`` or ``A`` key."""
     return key[9:]
+
+
+# --- many at a time, without bytecode for each --------------------------------------------------------------
+
+
+def dentries(parent: InodeId, names: Iterable[bytes]) -> list[bytes]:
+    return list(map(dentry(parent, b"").__add__, names))
+
+
+def inodes(inos: Iterable[InodeId]) -> list[bytes]:
+    return list(map(_U64.pack, repeat(b"I"), inos))
+
+
+def first_extents(inos: Iterable[InodeId]) -> list[bytes]:
+    return list(map(_U64_U64.pack, repeat(b"X"), inos, repeat(0)))
+
+
+def second_fields(keys: Iterable[bytes]) -> list[int]:
+    return list(map(int.from_bytes, map(itemgetter(slice(9, 17)), keys)))
+
+
+def names_of(keys: Iterable[bytes]) -> list[bytes]:
+    return list(map(itemgetter(slice(9, None)), keys))

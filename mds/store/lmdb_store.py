@@ -30,18 +30,19 @@ must not keep a transaction open for long, because it pins pages as a checkpoint
 """
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import islice, repeat, takewhile
 from typing import Any, Final
 
 import lmdb
 
-from shoalfs.base.errors import StorageFailed
+from shoalfs.base.errors import DamagedRecord, StorageFailed
 from shoalfs.base.limits import STORE_BYTES_MAX_DEFAULT, XATTR_VALUE_BYTES_MAX
 from shoalfs.mds.messages import StoreRoom
 from shoalfs.mds.store import capacity, keys, lmdb_meta, long_values, records, store_files
-from shoalfs.mds.store.row_checksum import SEAL_BYTES, seal, unseal
+from shoalfs.mds.store.row_checksum import SEAL_BYTES, seal, unseal, unseal_all
 from shoalfs.mds.store.store_files import DATA_FILE, SavedMeta, SyncFailed
 from shoalfs.mds.store.txn import Txn
 from shoalfs.mds.store.undo_log import RecordingTxn, UndoLog
@@ -89,6 +90,33 @@ class LmdbTxn:
                         yield key, unseal(key, long_values.whole(txn, key, stored))
         except lmdb.Error as error:
             raise _failed("read from", error) from error
+
+    def get_many(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
+        try:
+            with self._txn.cursor() as cursor:  # it finds a neighbour of the last key without a search from the root
+                stored = list(map(cursor.get, keys, repeat(b"")))
+        except lmdb.Error as error:
+            raise _failed("read from", error) from error
+        return unseal_all(keys, stored) or list(map(self._get_intact, keys))  # long values take this way, too
+
+    def _get_intact(self, key: bytes) -> bytes | None:
+        try:
+            return self.get(key)
+        except DamagedRecord:
+            return None
+
+    def page(self, first: bytes, end: bytes, count: int) -> tuple[list[bytes], list[bytes]]:
+        is_inside = min(end, long_values.PIECES).__gt__
+        try:
+            with self._txn.cursor() as cursor:
+                if not cursor.set_range(first):
+                    return [], []
+                found = list(takewhile(is_inside, islice(cursor.iternext(values=False), count)))
+                cursor.set_range(first)
+                stored = list(islice(cursor.iternext(keys=False), len(found)))
+        except lmdb.Error as error:
+            raise _failed("read from", error) from error
+        return found, unseal_all(found, stored) or [value for _, value in islice(self.range(first, end), len(found))]
 
     def put(self, key: bytes, value: bytes) -> None:
         assert 0 < len(key) <= _KEY_BYTES_MAX, key

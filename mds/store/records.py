@@ -5,7 +5,8 @@ value whose checksum matches but that does not decode was written by another pro
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Generic, TypeVar
+from contextlib import suppress
+from typing import Any, Final, Generic, TypeVar, cast
 
 import msgspec
 
@@ -22,7 +23,7 @@ from shoalfs.mds.store.txn import ReadTxn, Txn
 T = TypeVar("T", bound=Message)
 
 
-class Dentry(Message, frozen=True):
+class Dentry(Message, frozen=True, gc=False):
     """Invariants: ``kind`` is the inode's type bits; ``cookie`` is the key of the matching listing row."""
 
     ino: InodeId
@@ -30,7 +31,7 @@ class Dentry(Message, frozen=True):
     cookie: int
 
 
-class ListingRow(Message, frozen=True):
+class ListingRow(Message, frozen=True, gc=False):
     name: bytes
     ino: InodeId
 
@@ -160,12 +161,19 @@ class Codec(Generic[T]):
         except msgspec.DecodeError as error:
             raise DamagedRecord(f"the metadata record {readable(key)} does not decode: {error}", key) from error
 
-    def decode_all(self, rows: Sequence[tuple[bytes, bytes]]) -> list[T]:
-        """As :meth:`decode`, for keys and values."""
+    def decode_all(self, keys: Sequence[bytes], values: Sequence[bytes]) -> list[T]:
+        """As :meth:`decode`, for many."""
         try:
-            return [self._decode(value) for _, value in rows]
+            return list(map(self._decode, values))
         except msgspec.DecodeError:
-            return [self.decode(key, value) for key, value in rows]  # raises, with the key
+            return list(map(self.decode, keys, values))  # raises, with the key
+
+    def decode_intact(self, values: Sequence[bytes | None]) -> Sequence[T | None]:
+        """For the result of :meth:`BulkTxn.get_many`. None also for what does not decode."""
+        if all(values):
+            with suppress(msgspec.DecodeError):
+                return list(map(self._decode, cast("Sequence[bytes]", values)))
+        return [self.decode_intact([value])[0] for value in values] if len(values) > 1 else [None]
 
     def load(self, txn: ReadTxn, key: bytes) -> T | None:
         """The record, if there is one. Raises DamagedRecord."""

@@ -6,6 +6,8 @@ noticed; the key's length is the seed, so bytes cannot move between key and valu
 It detects damage (a bad disk, a bad page, a stray write), not deliberate changes.
 """
 
+from collections.abc import Sequence
+from operator import add, itemgetter
 from typing import Final
 
 from xxhash import xxh3_64_digest
@@ -13,6 +15,7 @@ from xxhash import xxh3_64_digest
 from shoalfs.base.errors import DamagedRecord
 
 SEAL_BYTES: Final = 8
+_value_of: Final = itemgetter(slice(SEAL_BYTES, None))
 
 
 def seal(key: bytes, value: bytes) -> bytes:
@@ -27,6 +30,13 @@ def unseal(key: bytes, stored: bytes) -> bytes:
     if not stored.startswith(xxh3_64_digest(key + value, len(key))):
         raise DamagedRecord(f"the metadata record {readable(key)} does not match its checksum", key)
     return value
+
+
+def unseal_all(keys: Sequence[bytes], stored: Sequence[bytes]) -> list[bytes] | None:
+    """As :func:`unseal`, without bytecode for each row. None if any of them does not match."""
+    values = list(map(_value_of, stored))
+    digests = map(xxh3_64_digest, map(add, keys, values), map(len, keys))
+    return values if all(map(bytes.startswith, stored, digests)) else None
 
 
 def readable(key: bytes) -> str:

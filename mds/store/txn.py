@@ -5,7 +5,7 @@ store. Keys and values are bytes. A key has at most 509 bytes, of which the firs
 plus a record's header. These are the limits over LMDB; every implementation asserts them.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
@@ -26,6 +26,16 @@ class ReadTxn(Protocol):
 
         Raises DamagedRecord at a pair that does not match its checksum. The caller must not write while it iterates.
         """
+
+
+class BulkTxn(ReadTxn, Protocol):
+    """A view that also reads many rows in one call, at a fraction of the cost."""
+
+    def get_many(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
+        """The values. None for a row that is missing or damaged: :meth:`get` says which."""
+
+    def page(self, first: bytes, end: bytes, count: int) -> tuple[list[bytes], list[bytes]]:
+        """The keys and the values of the first ``count`` pairs of :meth:`range`. Raises DamagedRecord."""
 
 
 class Txn(ReadTxn, Protocol):

@@ -188,7 +188,47 @@ static PyObject *pack_entries(PyObject *self, PyObject *args)
     return reply;
 }
 
+static const char pack_names_doc[] = "pack_names(names, kinds, size_bytes) -> bytes\n\n"
+    "The body of the reply to a READDIR: as many as fit of names, a tuple of (cookie, name, inode number). "
+    "kinds: the d_type of each.";
+
+static PyObject *pack_names(PyObject *self, PyObject *args)
+{
+    PyObject *names, *reply;
+    const unsigned char *kinds;
+    Py_ssize_t count, room, size = 0;
+
+    (void)self;
+    if (!PyArg_ParseTuple(args, "O!y#n", &PyTuple_Type, &names, &kinds, &count, &room))
+        return NULL;
+    if (count != PyTuple_GET_SIZE(names) || room < 0)
+        return PyErr_Format(PyExc_ValueError, "a kind for each name, and a size");
+    reply = PyBytes_FromStringAndSize(NULL, room);
+    for (Py_ssize_t i = 0; reply && i < count; i++) {
+        unsigned long long cookie, ino;
+        const char *name;
+        char *end = PyBytes_AS_STRING(reply) + size;
+        Py_ssize_t length, taken;
+
+        if (!PyArg_ParseTuple(PyTuple_GET_ITEM(names, i), "Ky#K", &cookie, &name, &length, &ino)) {
+            Py_DECREF(reply);
+            return NULL;
+        }
+        taken = (Py_ssize_t)FUSE_DIRENT_ALIGN(FUSE_NAME_OFFSET + (size_t)length);
+        if (taken > room - size)
+            break;
+        memset(end, 0, (size_t)taken);
+        memcpy(end, &(struct fuse_dirent){ino, cookie, (uint32_t)length, kinds[i]}, FUSE_NAME_OFFSET);
+        memcpy(end + FUSE_NAME_OFFSET, name, (size_t)length);
+        size += taken;
+    }
+    if (reply)
+        _PyBytes_Resize(&reply, size);
+    return reply;
+}
+
 PyMethodDef entries_methods[] = {
+    {"pack_names", pack_names, METH_VARARGS, pack_names_doc},
     {"pack_entries", pack_entries, METH_VARARGS, pack_entries_doc},
     {NULL, NULL, 0, NULL},
 };

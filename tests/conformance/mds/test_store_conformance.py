@@ -1,5 +1,7 @@
 """Both stores keep the promises of the Txn port."""
 
+from itertools import product
+
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -138,6 +140,25 @@ def test_a_damaged_row_is_never_returned(store):
         with pytest.raises(DamagedRecord):
             next(rows)
         assert [v for _, v in txn.range(b"I" + bytes(7) + b"\x06\0", b"J")] == [b"third"]
+
+
+@pytest.mark.parametrize("size_bytes", [0, 5, 4072, 10_000])
+def test_bulk_reads_agree_with_single_ones(store, size_bytes):
+    rows = {b"a": b"1", b"b": bytes(size_bytes), b"c": b"3", b"d": b"4"}
+    with store.write() as txn:
+        for key, value in rows.items():
+            txn.put(key, value)
+    with store.read() as txn:
+        for wanted in ([], [b"d", b"b", b"b"], [b"bb", b"c", b"z", b"a"]):
+            assert txn.get_many(wanted) == list(map(rows.get, wanted))
+        for first, end, count in product((b"a", b"bb", b"z"), (b"c", b"\xff\xff"), (0, 2, 9)):
+            assert list(zip(*txn.page(first, end, count), strict=True)) == list(txn.range(first, end))[:count]
+    damage(store, b"b")
+    with store.read() as txn:
+        assert txn.get_many([b"a", b"b", b"c"]) == [b"1", None, b"3"]
+        assert txn.page(b"a", b"z", 1) == ([b"a"], [b"1"])
+        with pytest.raises(DamagedRecord):
+            txn.page(b"a", b"z", 2)
 
 
 def test_a_row_under_another_key_is_damaged(store):

@@ -3,12 +3,14 @@
 Rows have checksums as in the real store. Readers keep their view: a writer copies the rows first if there are readers.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from itertools import islice
 from typing import Any, Final
 
 from sortedcontainers import SortedDict
 
+from shoalfs.base.errors import DamagedRecord
 from shoalfs.mds.store.row_checksum import seal, unseal
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
@@ -29,6 +31,17 @@ class MemoryTxn:
     def range(self, first: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         for key in self._rows.irange(first, end, inclusive=(True, False), reverse=reverse):
             yield key, unseal(key, self._rows[key])
+
+    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        found = {}
+        for key in keys:
+            with suppress(DamagedRecord):
+                found[key] = self.get(key)
+        return list(map(found.get, keys))
+
+    def page(self, first: bytes, end: bytes, count: int) -> tuple[list[bytes], list[bytes]]:
+        rows = dict(islice(self.range(first, end), count))
+        return list(rows), list(rows.values())
 
     def put(self, key: bytes, value: bytes) -> None:
         self._undo.setdefault(key, self._rows.get(key))

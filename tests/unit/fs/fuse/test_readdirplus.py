@@ -278,6 +278,7 @@ def test_what_is_no_timeout_is_refused(timeout_s):
 @pytest.mark.parametrize("plus_share", [0, 0.5])
 async def test_readdir_fetches_no_attributes_and_mixes_with_readdirplus(cluster, monkeypatch, plus_share):
     monkeypatch.setattr("shoalfs.fs.vfs.directory_stream.READDIR_ENTRIES_MAX", 7)
+    monkeypatch.setattr("shoalfs.fs.vfs.directory_stream.READDIR_NAMES_MAX", 11)
     async with cluster.client() as one, cluster.client() as two:
         files = dict.fromkeys(await filled(one), 8)
         await one.vfs.mkdir(ROOT, ROOT_INODE, b"directory", 0o755)
@@ -292,7 +293,7 @@ async def test_readdir_fetches_no_attributes_and_mixes_with_readdirplus(cluster,
                     found.append((name, inode.mode >> 12))
                     cookie = at
                 continue
-            reply = await pages.names_after(handle, cookie, 130)
+            reply = loader.shim.pack_names(*await pages.names_after(handle, cookie, 130), 130)
             assert len(reply) <= 130
             while reply:
                 _, cookie, length, kind = struct.unpack_from("=QQII", reply)
@@ -300,3 +301,34 @@ async def test_readdir_fetches_no_attributes_and_mixes_with_readdirplus(cluster,
                 reply = reply[24 + length + -length % 8 :]
         assert sorted(found) == sorted([*files.items(), (b".", 4), (b"..", 4), (b"directory", 4), (b"link", 10)])
         assert plus_share or len(two.cache) <= 1 + 7, "the directory, and its first page"
+
+
+def test_names_are_packed_as_the_kernel_reads_them():
+    rng = random.Random(1)
+    for _ in range(200):
+        names = tuple((rng.getrandbits(63), rng.randbytes(rng.randint(1, 255)), rng.getrandbits(64)) for _ in range(5))
+        kinds, size_bytes, expected = rng.randbytes(5), rng.randrange(1000), b""
+        for (cookie, name, ino), kind in zip(names, kinds, strict=True):
+            entry = struct.pack("=QQII", ino, cookie, len(name), kind) + name + bytes(-len(name) % 8)
+            if len(expected + entry) > size_bytes:
+                break
+            expected += entry
+        assert loader.shim.pack_names(names, kinds, size_bytes) == expected
+    with pytest.raises(ValueError, match="a kind for each"):
+        loader.shim.pack_names(names, b"", 1000)
+
+
+async def test_alternating_readdir_and_readdirplus_fetch_each_page_once(cluster, monkeypatch):
+    """As for `ls -l` on a kernel that caches no names."""
+    monkeypatch.setattr("shoalfs.fs.vfs.directory_stream.READDIR_ENTRIES_MAX", 7)
+    async with cluster.client() as one:
+        await filled(one)
+        pages, handle, metadata = pages_of(one), one.vfs.opendir(ROOT, ROOT_INODE), one.vfs.listings.metadata
+        asked, readdir = [], metadata.readdir
+        monkeypatch.setattr(metadata, "readdir", lambda request: asked.append(request) or readdir(request))
+        cookie = (await pages.after(handle, 0, 500)).entries[-1][2]
+        while entries := (await pages.after(handle, cookie, 500)).entries:
+            names, _ = await pages.names_after(handle, entries[-1][2], 100)
+            cookie = names[-1][0] if names else entries[-1][2]
+        assert len(asked) == len({request.cookie for request in asked}) > 2
+        assert not any(request.names_only for request in asked)
