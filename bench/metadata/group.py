@@ -25,6 +25,7 @@ import trio
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import MdsClient, caches_nothing, open_session
+from shoalfs.mds.raft.journal_format import decode_header, scan_segment
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
@@ -63,8 +64,9 @@ class Nodes:
         return spent
 
     def log_bytes(self) -> int:
-        """Of the first node's log."""
-        return sum(path.stat().st_size for path in (self.directory / "1" / "log").glob("*.log"))
+        """Of the records in the first node's log. Its files are longer, because zeros are written ahead."""
+        segments = (path.read_bytes() for path in (self.directory / "1" / "log").glob("*.log"))
+        return sum(scan_segment(data, decode_header(data)).end_offset for data in segments)
 
     def anonymous_bytes(self) -> int:
         """Memory of the first node that is its own: not the mapped store, which the kernel may drop."""
