@@ -11,6 +11,7 @@ import trio
 from shoalfs.base.limits import CHECKPOINT_LOG_BYTES
 from shoalfs.mds.model.store_format import load_applied
 from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.process.shared_timer import next_period
 
 CHECKPOINT_MS: Final = 30_000  # between checkpoints of the store; bounds the log that is replayed after a power loss
 
@@ -28,7 +29,7 @@ async def run(store: LmdbStore, log: Log) -> None:
     """Make checkpoints until cancelled. Raises StorageFailed."""
     applied, appended_bytes, due = -1, log.appended_bytes, trio.current_time() + CHECKPOINT_MS / 1000
     while True:
-        await trio.sleep(_LOOK_S)
+        await next_period(_LOOK_S)
         await trio.to_thread.run_sync(store.look_at_disk, abandon_on_cancel=True)
         has_grown = log.appended_bytes - appended_bytes >= CHECKPOINT_LOG_BYTES or store.has_grown_much()
         if not has_grown and trio.current_time() < due:

@@ -37,6 +37,7 @@ from shoalfs.mds.messages.roster import (
     Token,
 )
 from shoalfs.process.machine_files import MachineFiles
+from shoalfs.process.shared_timer import next_period
 from shoalfs.transport.carriers import signing
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tcp import TcpCarrier
@@ -197,7 +198,7 @@ def _holder(machine: Machine, public_key: bytes) -> signing.Holder:
 async def _close_lingering(service: Service) -> None:
     since: dict[Connection, float] = {}  # the oldest first
     while True:
-        await trio.sleep(_SWEEP_S)
+        await next_period(_SWEEP_S)
         now = trio.current_time()
         since = {one: since.get(one, now) for one in sorted(service.accepted, key=lambda one: one.number)}
         for position, (connection, began) in enumerate(since.items()):

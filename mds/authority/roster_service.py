@@ -5,8 +5,6 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-import trio
-
 from shoalfs.base.errors import DamagedRecord
 from shoalfs.base.method import Nothing
 from shoalfs.mds.messages.roster import (
@@ -19,6 +17,7 @@ from shoalfs.mds.messages.roster import (
 )
 from shoalfs.mds.model.access import roster
 from shoalfs.mds.store.txn import Store
+from shoalfs.process.shared_timer import next_period
 from shoalfs.transport.rpc.service import Call, Service
 
 log: Final = logging.getLogger("shoal.mds.authority")
@@ -38,7 +37,7 @@ class RosterService:
     async def run(self) -> None:
         """Follow the store until cancelled; followers, too."""
         while True:
-            await trio.sleep(REVOCATION_MS / 1000)
+            await next_period(REVOCATION_MS / 1000)
             self._enforce()
 
     def _enforce(self) -> None:

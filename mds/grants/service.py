@@ -44,6 +44,7 @@ from shoalfs.mds.model.access import grants, roster
 from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn, Store
+from shoalfs.process.shared_timer import next_period
 from shoalfs.transport.rpc.service import Call, Service
 
 if TYPE_CHECKING:
@@ -79,7 +80,7 @@ class GrantService:
         """Follow the policy in the store until cancelled; followers, too."""
         async with trio.open_nursery() as self._evictions:
             while True:
-                await trio.sleep(REVOCATION_MS / 1000)
+                await next_period(REVOCATION_MS / 1000)
                 self._follow_policy()
 
     def _follow_policy(self) -> None:

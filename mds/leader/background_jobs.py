@@ -9,8 +9,6 @@ import logging
 from collections.abc import Sequence
 from contextlib import closing
 
-import trio
-
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import SessionId
 from shoalfs.base.method import Message
@@ -19,6 +17,7 @@ from shoalfs.mds.leader.background_plan import BackgroundPlan
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.raft.interfaces import ReplicatedLog
+from shoalfs.process.shared_timer import next_period
 
 log = logging.getLogger("shoal.mds.background_jobs")
 
@@ -36,7 +35,7 @@ class BackgroundJobs:
     async def run(self) -> None:
         """One pass every ROUND_MS while this node leads, until cancelled."""
         while True:
-            await trio.sleep(ROUND_MS / 1000)
+            await next_period(ROUND_MS / 1000)
             try:
                 if await self._leads():
                     await self.one_round()

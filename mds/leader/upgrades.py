@@ -23,6 +23,7 @@ from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.state_machine import Machine
 from shoalfs.mds.raft.node import RaftNode
 from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.process.shared_timer import next_period
 from shoalfs.transport.rpc.client_pool import Network
 from shoalfs.transport.rpc.service import Call, Service
 from shoalfs.transport.wire.session import Hello
@@ -31,7 +32,7 @@ from shoalfs.version import __version__
 log: Final = logging.getLogger("shoal.mds.upgrades")
 
 _ASK_MS: Final = 2_000
-_LOOK_S: Final = 0.25
+_LOOK_S: Final = 0.2
 _TEXT_CHARS_MAX: Final = 100  # of what a peer says about itself
 
 
@@ -54,7 +55,7 @@ class Upgrades:
         self.service.require(self.machine.cluster_version)
         task_status.started()
         while True:
-            await trio.sleep(_LOOK_S)
+            await next_period(_LOOK_S)
             self.service.require(self.machine.cluster_version)
 
     async def _status(self, call: Call, request: Nothing, payload: memoryview) -> Versions:

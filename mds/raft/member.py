@@ -400,6 +400,8 @@ class RaftMember:
 
     def take_outgoing(self) -> list[Outgoing]:
         """Messages that may be sent now."""
+        if not self._held and not self._out:
+            return []
         durable = self._journal.durable_position
         held = []
         for position, outgoing in self._held:

@@ -44,6 +44,7 @@ from shoalfs.mds.raft.messages import PEER, PeerMessage, peer_name
 from shoalfs.mds.raft.progress import Follower
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
 from shoalfs.mds.raft.reports import Reports
+from shoalfs.process.shared_timer import next_period, until_next_period
 from shoalfs.process.short_call import short_call
 from shoalfs.transport.rpc.service import Call
 
@@ -53,10 +54,11 @@ log: Final = logging.getLogger("shoal.mds.raft")
 
 _TICK_SECONDS: Final = 0.02  # a fifth of a heartbeat
 _RESTING_TICK_SECONDS: Final = 0.05  # of a leader without proposals: it has no timer but that of its heartbeats
+_LONE_TICK_SECONDS: Final = 0.2  # of the only member of a group: it has no timer but that of its read lease
 _SHORT_SYNC_SECONDS: Final = 0.001
 _OVERDUE_SECONDS: Final = 0.03  # since a tick was due; far from an election
 _COMPACT_SECONDS: Final = 5.0
-_MEMBERS_SECONDS: Final = 0.1
+_MEMBERS_SECONDS: Final = 0.2
 _FAREWELL_SECONDS: Final = 1.0  # a removed node still answers the request, and sends the rest to its followers
 
 
@@ -162,7 +164,8 @@ class RaftNode:
         waiter = self._waiting[key] = _Waiter()
         try:
             self._unsynced.set()
-            self._unsent.set()  # wakes the flush loop after all tasks that are about to propose now
+            if self._guard.followers:
+                self._unsent.set()  # wakes the flush loop after all tasks that are about to propose now
             await waiter.done.wait()
         finally:
             self._waiting.pop(key, None)
@@ -358,7 +361,12 @@ class RaftNode:
                 now = self._clock()
                 self._guard.tick(now)
                 self._settle()
-                pause_s = _RESTING_TICK_SECONDS if self._leading_term and not self._waiting else _TICK_SECONDS
+                if not self._leading_term or self._waiting:
+                    pause_s = _TICK_SECONDS
+                elif len(self.members.members) > 1 or self._journal.position > self._journal.durable_position:
+                    pause_s = _RESTING_TICK_SECONDS
+                else:
+                    pause_s = until_next_period(_LONE_TICK_SECONDS)
                 self._tick_at = now + pause_s
                 self._look_at_sync(pause_s)
                 await trio.sleep(pause_s)
@@ -429,7 +437,7 @@ class RaftNode:
         """Make learners voters once they have caught up, and bind members to their logs. End this node if it cannot be
         a member."""
         while True:
-            await trio.sleep(_MEMBERS_SECONDS)
+            await next_period(_MEMBERS_SECONDS)
             self._reports.look(self._clock())
             if self._guard.unfit:
                 raise UserError(f"mds: {self._guard.unfit}")

@@ -30,11 +30,12 @@ from shoalfs.mds.messages.snapshot import (
 )
 from shoalfs.mds.snapshot.install import RECEIVING, stage
 from shoalfs.mds.store.lmdb_store import DATA_FILE
+from shoalfs.process.shared_timer import next_period
 from shoalfs.transport.rpc.server import Reply
 
 log: Final = logging.getLogger("shoal.mds.snapshot.fetch")
 
-_LOOK_SECONDS: Final = 0.25  # every node looks all the time
+_LOOK_SECONDS: Final = 0.2  # every node looks all the time
 _BYTES_PER_S: Final = 100_000_000
 
 
@@ -61,7 +62,7 @@ async def run(
     while True:
         address = source()
         if address is None:
-            await trio.sleep(_LOOK_SECONDS)
+            await next_period(_LOOK_SECONDS)
             continue
         began = trio.current_time()
         try:

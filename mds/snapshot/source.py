@@ -22,6 +22,7 @@ from shoalfs.base.limits import SNAPSHOT_CHUNK_BYTES, SNAPSHOT_LEASE_MS
 from shoalfs.mds.messages.snapshot import OpenSnapshot, ReadSnapshot, SnapshotOffer, SnapshotPiece
 from shoalfs.mds.raft.messages import peer_name
 from shoalfs.mds.store.lmdb_store import Image, LmdbStore
+from shoalfs.process.shared_timer import next_period
 from shoalfs.transport.rpc.service import Call
 
 SNAPSHOTS_KEPT_MAX: Final = 2  # on one node at one time; Overloaded beyond
@@ -102,7 +103,7 @@ class SnapshotSource:
         """Until cancelled, end snapshots whose lease has expired, and all if the store needs their pages."""
         try:
             while True:
-                await trio.sleep(_SWEEP_SECONDS)
+                await next_period(_SWEEP_SECONDS)
                 for node, kept in list(self._kept.items()):
                     if kept.until < trio.current_time():
                         self._remove(node)
