@@ -28,7 +28,7 @@ from shoalfs.mds.model import usage
 from shoalfs.mds.query import scans, trash
 from shoalfs.mds.redundancy import deletion_guard, map_planner, trash_reclaim
 from shoalfs.mds.redundancy.map_change import Change
-from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 
 TRASH_YIELD_MS: Final = 5_000  # pause between two steps of this purge
 COUNT_OPEN_MS: Final = 3_000  # a removed file that is open for so long counts again; unused leases end before
@@ -85,7 +85,7 @@ def _with_pauses(planning: map_planner.Planning) -> Generator[Proposal, Sequence
 class Readable(Protocol):
     """What this module needs of a store."""
 
-    def read(self) -> AbstractContextManager[ReadTxn]: ...
+    def read(self) -> AbstractContextManager[BulkTxn]: ...
 
 
 @dataclass(frozen=True)

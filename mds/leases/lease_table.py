@@ -450,10 +450,8 @@ def _discard(holders: dict[InodeId, set[SessionId]], ino: InodeId, session: Sess
 
 def _take(marks: Counter[T], marked: Iterable[T]) -> None:
     for each in marked:
-        if marks[each] == 1:
-            del marks[each]
-        else:
-            marks[each] -= 1
+        if left := marks.pop(each) - 1:
+            marks[each] = left
 
 
 def _oldest(held: Iterable[InodeId], count: int, marked: Counter[InodeId]) -> list[InodeId]:

@@ -17,7 +17,6 @@ for later:
 """
 
 import errno
-from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
 
@@ -39,13 +38,13 @@ class ChunkDelta:
     """Changes to the number of extents of each chunk, and the chunks' length and hashes."""
 
     def __init__(self) -> None:
-        self._extents: Counter[ChunkId] = Counter()
+        self._extents: dict[ChunkId, int] = {}
         self._chunks: dict[ChunkId, tuple[int, bytes, bytes]] = {}  # length, hash, hashes of its fragments
 
     def count(self, extent: Extent, change: int) -> None:
         """The extent was added (1) or dropped (-1). An inline one has no chunk to count."""
         if not extent.is_inline:
-            self._extents[extent.chunk] += change
+            self._extents[extent.chunk] = self._extents.get(extent.chunk, 0) + change
             self._chunks[extent.chunk] = (extent.chunk_bytes, extent.chunk_hash, extent.fragments)
 
     def settle(self, txn: Txn, now_ns: int, *, merged: bool, removed: bool, scratch: bool) -> None:
@@ -68,7 +67,8 @@ class ChunkDelta:
             elif use is None or extents != use.extents:
                 row = ChunkUse(extents, *self._chunks[chunk])
                 records.CHUNK_USE.store(txn, keys.chunk_use(chunk), row)
-        add_garbage(txn, unused, now_ns, merged=merged, removed=removed, scratch=scratch)
+        if unused:
+            add_garbage(txn, unused, now_ns, merged=merged, removed=removed, scratch=scratch)
 
 
 def add_garbage(

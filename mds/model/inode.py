@@ -31,7 +31,9 @@ def load(txn: ReadTxn, ino: InodeId) -> Inode:
 def store(txn: Txn, inode: Inode) -> None:
     """Store the record, and change the usage of directories, owner and group by what differs from the one before."""
     key = keys.inode(inode.ino)
-    usage.count(txn, records.INODE.load(txn, key), inode, inode.ctime_ns)
+    before = records.INODE.load(txn, key)
+    if before is None or usage.counted_fields(before) != usage.counted_fields(inode):
+        usage.count(txn, before, inode, inode.ctime_ns)
     records.INODE.store(txn, key, inode)
 
 
@@ -47,7 +49,10 @@ def content_changed(inode: Inode, now_ns: int, *, written_ns: int | None = None,
     mtime_ns = now_ns if written_ns is None else written_ns
     if written_ns is not None and inode.mtime_ns <= inode.ctime_ns:
         mtime_ns = max(written_ns, inode.mtime_ns)
-    return changed(inode, now_ns, mtime_ns=mtime_ns, data_version=inode.data_version + 1, **fields)
+    version, data_version = inode.version + 1, inode.data_version + 1
+    return msgspec.structs.replace(
+        inode, version=version, data_version=data_version, ctime_ns=now_ns, mtime_ns=mtime_ns, **fields
+    )
 
 
 def store_changed(txn: Txn, inode: Inode, now_ns: int, **fields: object) -> Inode:

@@ -11,7 +11,6 @@ promised.
 The functions that check may write the overdraft. So an operation calls them last before its first write.
 """
 
-import dataclasses
 import errno
 import stat
 from collections.abc import Callable
@@ -105,7 +104,7 @@ def _overdraft(before: int, more: int, left: int | None) -> int:
 
 def checked(context: Context) -> Context:
     """For the parts of an operation that was checked as a whole."""
-    return dataclasses.replace(context, quotas=Quotas.CHECKED)
+    return replace(context, quotas=Quotas.CHECKED)
 
 
 def new_file(parent: Inode, uid: int, gid: int) -> Inode:

@@ -4,13 +4,14 @@ An inode counts for its owner, for its group, and in its ``parent`` and each dir
 row for each level, and so does the move of a directory, which takes its own row's sums along. A row of zeros is not
 stored.
 
-The commands of a batch mostly change file after file in one place. The way up is gone for the first; the others add to
+The commands of a batch mostly change file after file in a few places. The way up is gone once for each; changes add to
 its rows in memory, with the same result.
 
 An inode without a name counts only if it ``is_held``. A removed directory passes nothing on to those above it.
 """
 
 from collections.abc import Iterator
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 import msgspec
@@ -31,7 +32,12 @@ Attribution = tuple[InodeId, int, int]
 NOTHING: Final = Usage()
 ZERO: Final = (0, 0, 0)
 _DIRECTORY, _USER, _GROUP = map(int, AccountKind)
+_files: Final = attrgetter("files")
+_TABLE: Final = ord("V")
 _UNCHANGED: Final = ((InodeId(0), 0, 0), 0, 0)
+
+counted_fields: Final = attrgetter("used_bytes", "nlink", "parent", "uid", "gid", "is_held")
+"""The fields of an inode on which usage depends, besides those that never change."""
 
 
 class _Known(NamedTuple):
@@ -168,30 +174,36 @@ def count(txn: Txn, before: Inode | None, after: Inode | None, now_ns: int) -> N
         apply(txn, _shifts(txn, before, after), now_ns)
         return
     place, size_bytes, files = change
-    known = _known(txn).get(place)
-    if known is not None and (files >= 0 or all(row.files > 1 for row in known.rows)):
+    known = _known(txn).get(place) or _keep(txn, place)
+    if known is not None and (files >= 0 or min(map(_files, known.rows)) > 1):
         for row in known.rows:
             row.size_bytes += size_bytes
             row.files += files
         for key in known.soft:
             _bring_up(txn, key, now_ns)
         return
+    apply(txn, dict.fromkeys(_keys_of(txn, place), (size_bytes, files, 0)), now_ns)
+
+
+def _keep(txn: Txn, place: Attribution) -> _Known | None:
+    """Have the rows of this place saved with the batch, and keep them until then. Places share the rows that they have
+    in common. None: an account has no file yet."""
+    if not isinstance(txn, WriteBatch):
+        return None
     changed = _keys_of(txn, place)
-    apply(txn, dict.fromkeys(changed, (size_bytes, files, 0)), now_ns)
-    _keep(txn, place, changed)
-
-
-def _keep(txn: ReadTxn, place: Attribution, changed: list[bytes]) -> None:
-    """Keep the rows that were just stored for the next change in this place."""
-    if not isinstance(txn, WriteBatch) or not all(key in txn.decoded for key in changed):
-        return
+    rows = [load(txn, key) for key in changed]
+    if not all(row.files > 0 for row in rows):
+        return None
+    for key, row in zip(changed, rows, strict=True):
+        records.USAGE.store(txn, key, row)
     quotas = {key: quota for key in changed if (quota := quota_of(txn, key)) is not None} if has_quotas(txn) else {}
     soft = [key for key, one in quotas.items() if (one.limits.soft_size_bytes, one.limits.soft_files) != (None, None)]
-    txn.derived[place] = _Known([txn.decoded[key] for key in changed], list(quotas), soft)
+    known = _known(txn)[place] = _Known(rows, list(quotas), soft)
+    return known
 
 
 def _known(txn: ReadTxn) -> dict[Attribution, _Known]:
-    return txn.derived if isinstance(txn, WriteBatch) else {}
+    return txn.derived[_TABLE] if isinstance(txn, WriteBatch) else {}
 
 
 def forget(txn: Txn) -> None:

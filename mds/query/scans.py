@@ -11,7 +11,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.chunk_ranges import reserved_by
 from shoalfs.mds.store import keys, records
-from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.mds.store.txn import BulkTxn, ReadTxn
 
 
 def counts(txn: ReadTxn) -> records.Counters:
@@ -30,10 +30,10 @@ def session_owners(txn: ReadTxn) -> dict[SessionId, str]:
     return {SessionId(keys.first_field(key)): records.SESSION.decode(key, value).owner for key, value in rows}
 
 
-def orphans(txn: ReadTxn, count: int, after: int = 0) -> list[InodeId]:
+def orphans(txn: BulkTxn, count: int, after: int = 0) -> list[InodeId]:
     """The first ``count`` inodes without a name whose numbers are above ``after``."""
-    rows = txn.range(keys.orphan(InodeId(after)) + b"\0", keys.all_of(b"O")[1])
-    return [InodeId(keys.first_field(key)) for key, _ in islice(rows, count)]
+    found, _ = txn.page(keys.orphan(InodeId(after)) + b"\0", keys.all_of(b"O")[1], count)
+    return [InodeId(keys.first_field(key)) for key in found]
 
 
 def not_held(txn: ReadTxn, inos: Iterable[InodeId]) -> Iterator[InodeId]:

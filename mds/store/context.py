@@ -2,7 +2,8 @@
 
 import enum
 import errno
-from dataclasses import dataclass, field
+
+import msgspec
 
 from shoalfs.base.errors import BadMessage, PosixError
 from shoalfs.base.ids import SessionId
@@ -20,17 +21,16 @@ class Quotas(enum.Enum):
     CHECKED = enum.auto()  # it is a part of one that was checked as a whole
 
 
-@dataclass(frozen=True, slots=True)
-class Context:
+class Context(msgspec.Struct, frozen=True, gc=False):
     now_ns: int  # monotone over the whole log
     session: SessionId  # a live one; 0 for commands of the leader, a chunkserver or an operator
-    cluster_version: int = field(default=NEWEST_VERSION, kw_only=True)  # says which features are switched on
     bounds: Bounds = BOUNDS
     is_full: bool = False
     has_v6_rules: bool = True  # False for entries of programs that do not know whiteouts and times of writes
     has_large_pools: bool = True  # False for entries of programs that make the groups of all pools by one rule
     has_grants: bool = True  # False for entries of programs that know no grants
     quotas: Quotas = Quotas.STRICT
+    cluster_version: int = NEWEST_VERSION  # says which features are switched on
 
     def written_ns(self, asked_ns: int | None) -> int | None:
         """When a program wrote what is committed, as the request says; None: now. Raises BadMessage."""

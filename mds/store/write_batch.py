@@ -4,6 +4,7 @@ Commands of one batch change the same few rows: a directory that gets thousands 
 Each sees what those before it have done, decoded and in memory; the store below gets the last version.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
@@ -20,22 +21,22 @@ class WriteBatch:
 
     Invariants: a record in ``decoded`` is the present value of its key, whatever ``_rows`` has. A key in ``_unsaved``
     is in ``decoded`` or in ``_rows``. ``derived`` is for callers that change unsaved records in place, and is emptied
-    when these are saved.
+    when these are saved. Both are by table, the first byte of the keys: a range needs only its own table saved.
     """
 
     def __init__(self, below: Txn) -> None:
         self.below = below
         self._rows: dict[bytes, Any] = {}  # bytes, or _ABSENT
         self.decoded: dict[bytes, Any] = {}
-        self._unsaved: dict[bytes, Callable[[Any], bytes] | None] = {}  # how a decoded record is encoded
-        self.derived: dict[Any, Any] = {}
+        # With the function that encodes a decoded record.
+        self._unsaved: defaultdict[int, dict[bytes, Callable[[Any], bytes] | None]] = defaultdict(dict)
+        self.derived: defaultdict[int, dict[Any, Any]] = defaultdict(dict)
         self.writes = 0  # to check that refused operations wrote nothing
 
     def get(self, key: bytes) -> bytes | None:
-        value = self._rows.get(key, _UNKNOWN)
-        encode = self._unsaved.get(key)
-        if encode is not None and key in self.decoded:
+        if key in self.decoded and (encode := self._unsaved[key[0]].get(key)) is not None:
             return encode(self.decoded[key])
+        value = self._rows.get(key, _UNKNOWN)
         if value is _UNKNOWN:
             found = self.below.get(key)
             self._rows[key] = _ABSENT if found is None else found
@@ -43,26 +44,29 @@ class WriteBatch:
         return None if value is _ABSENT else value
 
     def range(self, first: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        self.save()
+        if first and first[:1] == end[:1]:
+            self._save(first[0])
+        else:
+            self.save()
         return self.below.range(first, end, reverse=reverse)
 
     def put(self, key: bytes, value: bytes) -> None:
         self.writes += 1
         self.decoded.pop(key, None)
         self._rows[key] = value
-        self._unsaved[key] = None
+        self._unsaved[key[0]][key] = None
 
     def put_record(self, key: bytes, record: Any, encode: Callable[[Any], bytes]) -> None:
         self.writes += 1
         self.decoded[key] = record
-        self._unsaved[key] = encode
+        self._unsaved[key[0]][key] = encode
 
     def delete(self, key: bytes) -> bool:
         self.writes += 1
         found = key in self.decoded or self.get(key) is not None
         self.decoded.pop(key, None)
         self._rows[key] = _ABSENT
-        self._unsaved[key] = None
+        self._unsaved[key[0]][key] = None
         return found
 
     def between_commands(self) -> None:
@@ -78,14 +82,17 @@ class WriteBatch:
 
     def save(self) -> None:
         """Write all changes to the transaction below."""
-        below = self.below
-        for key, encode in self._unsaved.items():
+        for table in list(self._unsaved):
+            self._save(table)
+
+    def _save(self, table: int) -> None:
+        rows, put = self._rows, self.below.put
+        for key, encode in self._unsaved.pop(table, {}).items():
             if encode is not None:
-                self._rows[key] = encode(self.decoded[key])
-            value = self._rows[key]
+                rows[key] = encode(self.decoded[key])
+            value = rows[key]
             if value is _ABSENT:
-                below.delete(key)
+                self.below.delete(key)
             else:
-                below.put(key, value)
-        self._unsaved.clear()
-        self.derived.clear()
+                put(key, value)
+        self.derived.pop(table, None)

@@ -129,6 +129,8 @@ def check_first(
 ) -> None:
     """Check whether a file of ``pool`` may be created with these extents (CREATE). Raises what COMMIT_EXTENTS raises,
     and StaleReceipt also for a chunk of another pool: the directory's was closing, which the client did not know."""
+    if not placed:
+        return
     if len(placed) > CREATE_EXTENTS_MAX:
         raise BadMessage(f"a file is made with at most {CREATE_EXTENTS_MAX} extents")
     if any(one.end_bytes > other.offset_bytes for one, other in pairwise(placed)):

@@ -9,7 +9,6 @@ if the chunks of a new file are not accepted.
   Only new files do not depend on each other: a run of them is tried to its end.
 """
 
-import dataclasses
 import errno
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -50,7 +49,7 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
     """Raises BadMessage if there are too many. The refusal of a step is an outcome in the reply."""
     if len(request.steps) > m.STEPS_TOGETHER_MAX:
         raise BadMessage(f"at most {m.STEPS_TOGETHER_MAX} steps travel together")
-    context = dataclasses.replace(context, quotas=Quotas.PROMISED)
+    context = msgspec.structs.replace(context, quotas=Quotas.PROMISED)
     outcomes: list[m.Outcome] = []
     has_name: dict[InodeId, bool] = {}  # of each inode that was changed
     made: dict[InodeId, bool] = {}  # whether each is a directory
@@ -80,7 +79,7 @@ def _try(txn: Txn, context: Context, step: m.Step, has_name: dict[InodeId, bool]
     writes = batch.writes
     if step.at_ns is not None:
         at_ns = min(max(step.at_ns, context.now_ns - EARLIER_NS_MAX, 0), context.now_ns)
-        context = dataclasses.replace(context, now_ns=at_ns)
+        context = msgspec.structs.replace(context, now_ns=at_ns)
     try:
         request = request_of(step, context.cluster_version)
         inodes = _apply(txn, context, step, request)
@@ -128,7 +127,7 @@ def _link(txn: Txn, context: Context, request: m.Link) -> m.Inode:
     """A reserved inode number pays for two names, so a full store takes the second, too, and still grows by a bounded
     amount."""
     if context.is_full and is_reserved(txn, context, request.ino) and load(txn, request.ino).nlink == 1:
-        context = dataclasses.replace(context, is_full=False)
+        context = msgspec.structs.replace(context, is_full=False)
     return link(txn, context, request).inode
 
 

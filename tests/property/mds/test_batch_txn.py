@@ -89,3 +89,12 @@ def test_what_is_written_many_times_is_put_once() -> None:
     assert txn.writes == 100
     txn.flush()
     assert puts == [b"e"]
+
+
+def test_range_saves_only_its_own_table() -> None:
+    with MemoryStore().write() as below:
+        txn = WriteBatch(below)
+        txn.put(b"a1", b"1")
+        txn.put(b"b1", b"2")
+        assert list(txn.range(b"b", b"b9")) == [(b"b1", b"2")]
+        assert below.get(b"a1") is None
