@@ -14,8 +14,12 @@ from dataclasses import dataclass
 from pathlib import PurePath
 from typing import Final, NamedTuple, Self
 
+import msgspec
+
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.datasets.manifest import BLOCK, BadImage, Header
+from shoalfs.host.mount_attributes import INODE, Described
+from shoalfs.mds.messages import Inode
 
 HOME: Final = "/frozen"  # of the data sets whose names are no absolute paths
 SUFFIX: Final = ".erofs"
@@ -129,7 +133,7 @@ async def versions(client: AsyncClient, dataset: Reference) -> list[Listed]:
         if (digest := digest_in(entry.name)) and entry.status.is_file:
             own = tuple(tag for tag, target in tagged if target == digest)
             known = dataset.name, digest, own, entry.status.mtime_ns, entry.status.uid
-            header = await _header(client, dataset.at(digest), entry.status.size_bytes)
+            header = await _header(client, dataset.at(digest))
             if isinstance(header, str):
                 found.append(Listed(*known, problem=header))
             else:
@@ -142,15 +146,24 @@ async def newest_of(client: AsyncClient, dataset: Reference, uid: int) -> Refere
     for entry in sorted(await client.scandir(dataset.directory), key=lambda entry: entry.status.mtime_ns)[::-1]:
         if (digest := digest_in(entry.name)) and entry.status.is_file and entry.status.uid == uid:
             version = dataset.at(digest)
-            if isinstance(await _header(client, version, entry.status.size_bytes), Header):
+            if isinstance(await _header(client, version), Header):
                 return version
     return None
 
 
-async def _header(client: AsyncClient, version: Reference, image_bytes: int) -> Header | str:
+def sealed_inode(described: bytes) -> Inode:
+    """From the attribute INODE of an image. Raises BadImage."""
+    inode = msgspec.json.decode(described, type=Described).inode
+    if not inode.is_sealed:
+        raise BadImage("the image is not sealed, as after a plain copy, so it could change")
+    return inode
+
+
+async def _header(client: AsyncClient, version: Reference) -> Header | str:
     """Or why this image has none that can be read."""
     try:
-        return Header.decode(await client.read(version.image_path, 0, BLOCK), image_bytes)
+        first = await client.read(version.image_path, 0, BLOCK)
+        return Header.decode(first, sealed_inode(await client.get_xattr(version.image_path, INODE.decode())).size_bytes)
     except OSError as error:
         if not isinstance(error, PermissionError | FileNotFoundError | BadImage) and error.errno != errno.EIO:
             raise

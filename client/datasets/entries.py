@@ -5,7 +5,6 @@ import mmap
 import os
 import sqlite3
 import stat
-import tempfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import Final
@@ -23,6 +22,7 @@ from shoalfs.client.datasets.manifest import (
     is_path,
     key_of,
 )
+from shoalfs.client.datasets.temporary import list_file
 
 DIRECTORY_ROW: Final = Row(DIRECTORY, 0, NO_BYTES, 0, 0)
 
@@ -109,7 +109,7 @@ class Entries:
     def manifest(self, block: int, new_bytes: int, created_s: int) -> tuple[Header, mmap.mmap]:
         """The manifest that begins at ``block``, with its header."""
         keys_bytes = files = total_bytes = 0
-        with tempfile.TemporaryFile() as local:
+        with list_file() as local:
             for length, mode, size, sha256 in self._run(
                 "SELECT length(key), mode, size, sha256 FROM entries ORDER BY key"
             ):

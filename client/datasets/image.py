@@ -4,14 +4,11 @@ import errno
 import hashlib
 import mmap
 import os
-import tempfile
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from contextlib import aclosing, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
-
-import msgspec
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import BLOCK_BYTES
@@ -21,10 +18,11 @@ from shoalfs.client.datasets.catalog import Reference
 from shoalfs.client.datasets.erofs import kernel_parts
 from shoalfs.client.datasets.manifest import BLOCK, BadImage, Header, Manifest, Row
 from shoalfs.client.datasets.order import GROUP_BYTES, Groups
+from shoalfs.client.datasets.temporary import list_file
 from shoalfs.client.file import AsyncFile
 from shoalfs.client.mounted.system_calls import in_thread
 from shoalfs.fs.base.gather import all_of
-from shoalfs.host.mount_attributes import INODE, Described
+from shoalfs.host.mount_attributes import INODE
 
 LARGE_BYTES: Final = GROUP_BYTES  # larger files are streamed, smaller ones held in memory
 _READS_AT_A_TIME: Final = 32
@@ -42,14 +40,12 @@ def named(version: Reference) -> Iterator[None]:
 async def load_manifest(file: AsyncFile, version: Reference) -> Manifest:
     """It lies in an unnamed local file, so the kernel decides how much is in memory, and forked workers share it."""
     with named(version):
-        inode = msgspec.json.decode(await file.get_xattr(INODE.decode()), type=Described).inode
-        if not inode.is_sealed:
-            raise BadImage("the image is not sealed, so it could change")
+        inode = catalog.sealed_inode(await file.get_xattr(INODE.decode()))
         header = Header.decode(bytes(await file.read_at(0, BLOCK)), inode.size_bytes)
         if header.digest.hex() != version.digest or header.manifest_bytes > inode.used_bytes:
             raise BadImage("the image is not the one that its name says")
         start = header.manifest_block * BLOCK
-        with tempfile.TemporaryFile() as local:
+        with list_file() as local:
             async with aclosing(file.stream(start, start + header.manifest_bytes)) as pieces:
                 async for piece in pieces:
                     local.write(piece)

@@ -17,10 +17,11 @@ from shoalfs.base.limits import MIB
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.datasets import catalog
 from shoalfs.client.datasets.catalog import Reference
-from shoalfs.client.datasets.image import Image, hash_range, open_image
+from shoalfs.client.datasets.image import Image, hash_range, named, open_image
 from shoalfs.client.datasets.manifest import BLOCK, BadImage, Row
 from shoalfs.client.datasets.writer import Writer, open_writer
 from shoalfs.client.file import AsyncFile
+from shoalfs.host.mount_attributes import INODE
 
 STEP_BYTES = 32 * MIB  # requested at once, which fills a long link, and kept for the next attempt
 _PARTIAL: Final = ".partial"
@@ -41,12 +42,17 @@ async def mirror(
         wanted = {(await catalog.resolve(source, reference)).digest: tuple(filter(None, [reference.tag]))}
     else:
         wanted = {one.digest: one.tags for one in await catalog.versions(source, reference) if one.tags}
+    if not wanted:
+        raise FileNotFoundError(errno.ENOENT, f"{reference}: the source has no tagged version: check the name")
     present = await catalog.tags(target, reference) if await target.exists(reference.directory) else {}
     for digest, tags in wanted.items():
         version = reference.at(digest)
         is_missing = not await target.exists(version.image_path)
         sent_bytes = await _copy(source, target, version, advance) if is_missing else 0
         moved = tuple(tag for tag in tags if present.get(tag) != digest)
+        if moved:
+            with named(version):  # another program may have put the file there
+                catalog.sealed_inode(await target.get_xattr(version.image_path, INODE.decode()))
         for tag in moved:
             await catalog.set_tag(target, version, tag, move=True)
         if is_missing or moved:

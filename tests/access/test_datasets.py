@@ -118,6 +118,7 @@ def test_commands_list_compare_verify_and_export(cluster, mnt, tree, dataset, tm
     subprocess.run(
         ["sha256sum", "-c", "--quiet"], input=dataset("show", second, "--files").stdout, text=True, cwd=mnt, check=True
     )
+    assert len(json.loads(dataset("show", second, "--files", "--json").stdout)) == 42
     compared = dataset("diff", first, second)
     assert (compared.returncode, compared.stdout) == (1, "added    moved\nremoved  twin\nchanged  class 3/3.jpg\n")
     assert "all 42 files are intact" in dataset("verify", second).stderr

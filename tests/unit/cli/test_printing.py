@@ -76,3 +76,12 @@ def test_a_table_is_printed_whatever_the_terminal_takes(encoding):
     )
     assert done.stderr == b""
     assert done.stdout.split()[-1] == b"last"
+
+
+@pytest.mark.parametrize("count", [0, 1, 1000, 2001])
+def test_streamed_json_is_that_of_the_whole_list(capsys, count):
+    rows = [{"path": f"\udcff{number}"} for number in range(count)]
+    output.print_json(rows)
+    whole = capsys.readouterr().out
+    output.print_json_list(iter(rows))
+    assert capsys.readouterr().out == whole

@@ -2,6 +2,8 @@
 
 import os
 import random
+import tempfile
+from functools import partial
 
 import pytest
 
@@ -205,3 +207,30 @@ async def test_mirror_resumes_and_moves_the_tag_last(client, site, monkeypatch, 
     assert await sent(client, site) == [7]
     assert await catalog.tags(site, SET) == await catalog.tags(client, SET)
     assert not await site.exists("/frozen/set/.partial")
+
+
+async def test_plain_copy_of_an_image_is_not_taken_for_a_version(client, site):
+    path = (await create(client, SMALL)).version.image_path
+    await site.makedirs(SET.directory)
+    await site.write(path, await client.read(path))
+    assert "not sealed" in (await catalog.versions(site, SET))[0].problem
+    with pytest.raises(OSError, match="not sealed"):
+        await anext(mirror.mirror(client, site, SET, lambda count: None))
+    await create(site, {b"c": b"three"}, "v2")
+    assert list(await catalog.tags(site, SET)) == ["v2"]
+
+
+async def test_mirror_of_a_set_without_tags_is_an_error(client, site):
+    await client.makedirs(SET.directory)
+    with pytest.raises(FileNotFoundError, match="no tagged version"):
+        await anext(mirror.mirror(client, site, SET, lambda count: None))
+
+
+async def test_full_temporary_directory_is_named(client, monkeypatch):
+    version = (await create(client, SMALL)).version
+    monkeypatch.setattr(tempfile, "TemporaryFile", partial(open, "/dev/full", "wb"))
+    with pytest.raises(OSError, match="set TMPDIR"):
+        await files_of(client, version)
+    with pytest.raises(OSError, match="set TMPDIR"):
+        async with open_writer(client, SET, full=True) as writer:
+            await writer.finish()
