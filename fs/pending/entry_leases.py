@@ -2,13 +2,15 @@
 
 A step changes the inode behind a name, too, and other mounts may have cached it. So a mount that is busy changing names
 or attributes requests the write leases that one call needs, together with those of as many other entries of the
-directory as it is likely to use. It gets those that no other mount caches: nothing is recalled. `rm -r` sends one such
-request for each directory. Each lease is released _HELD_S later, or as soon as it is out of use then.
+directory as it is likely to use. It gets those that no other mount caches: nothing is recalled. Once `rm -r` has
+removed a directory, the request includes the cached entries of its siblings. Each lease is released _HELD_S later, or
+as soon as it is out of use then.
 """
 
 import logging
+import math
 from collections import OrderedDict
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from itertools import islice
 from typing import Final
 
@@ -27,6 +29,7 @@ ENTRIES_LEASED_MAX: Final = LEASES_PER_SESSION_MAX // 2  # the rest is for open 
 log = logging.getLogger("shoal.fs.entry_leases")
 
 _HELD_S: Final = 2.0
+_SIBLINGS_MAX: Final = 32
 _LOOK_S: Final = 0.25
 
 
@@ -44,6 +47,7 @@ class EntryLeases:
         # if the lease was refused or recalled.
         self._until_s: OrderedDict[InodeId, float] = OrderedDict()
         self._work = trio.Event()
+        self._pruned = InodeId(0), -math.inf  # where a step last removed a directory, and when
 
     @property
     def has_room(self) -> bool:
@@ -52,6 +56,9 @@ class EntryLeases:
     def born(self, ino: InodeId) -> None:
         """A step has made the inode, with its write lease."""
         self._keep((ino,))
+
+    def removed_directory(self, parent: InodeId) -> None:
+        self._pruned = parent, trio.current_time()
 
     async def ask(self, needed: Collection[InodeId], directory: InodeId) -> None:
         """Request these write leases, and those of other entries of the directory, if that is likely to pay."""
@@ -64,7 +71,7 @@ class EntryLeases:
         if any(ino in self._releases for ino in needed):
             return  # the release would arrive after the request
         cache = self._cache
-        others = (ino for ino in cache.names(directory).values() if ino is not None and self._is_worth(ino))
+        others = (ino for ino in self._likely(directory) if ino is not None and self._is_worth(ino))
         wanted = tuple(islice(others, count))
         self._keep(wanted)
         with cache.asking() as asking:
@@ -77,6 +84,16 @@ class EntryLeases:
             self._keep(reply.body.granted)
             for ino in reply.body.granted:
                 cache.learn_write(asking, ino)
+
+    def _likely(self, directory: InodeId) -> Iterator[InodeId | None]:
+        """The entries that are likely to be changed next."""
+        names, known = self._cache.names, self._cache.inode(directory)
+        yield from names(directory).values()
+        parent, pruned_s = self._pruned
+        if known is not None and known.parent == parent and trio.current_time() - pruned_s < _HELD_S:
+            for sibling in islice(names(parent).values(), _SIBLINGS_MAX):
+                if sibling is not None and sibling != directory:
+                    yield from islice(names(sibling).values(), m.LEASED_TOGETHER_MAX)
 
     def _may_ask(self, ino: InodeId) -> bool:
         return ino not in self._until_s and not self._is_in_use(ino)

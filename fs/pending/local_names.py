@@ -158,6 +158,8 @@ class LocalNames:
         removed = effects.unlinked(inode, at_ns)
         changed = (removed, effects.with_entries(parent, at_ns, -1, -is_rmdir))
         self._add(step_of(m.Op.RMDIR if is_rmdir else m.Op.UNLINK, request, inode.ino, at_ns), changed, {name: None})
+        if is_rmdir:
+            self._entries.removed_directory(parent.ino)
         return removed
 
     async def rename(self, request: m.Rename, *, is_synced: bool) -> m.Renamed | None:

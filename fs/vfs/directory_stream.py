@@ -8,6 +8,7 @@ and the kernel caches those that it gets. So callers that pass an entry on must 
 A directory of one page is listed again from memory while it and all its entries are leased and its names are unchanged:
 rm(1) lists each directory twice, and Python's imports and `git status` list the same ones again and again. The root
 of the mount is not, because commands list it to learn whether the mount reaches the leader (`host/mountpoint.py`).
+Directories that a walk of a tree will reach soon are fetched into that memory, and used by the same rule.
 """
 
 from bisect import bisect_right
@@ -26,6 +27,7 @@ from shoalfs.base.limits import READDIR_ENTRIES_MAX, READDIR_NAMES_MAX
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.changes import PendingChanges
+from shoalfs.fs.vfs.tree_walks import TreeWalks
 from shoalfs.mds import messages as m
 
 _AHEAD_MAX: Final = 16  # pages that are being fetched ahead at a time
@@ -142,6 +144,8 @@ class DirectoryStreams:
         self._fetching = 0  # at most _AHEAD_MAX
         self._open: dict[int, Listing] = {}
         self._wholes: OrderedDict[InodeId, _Whole] = OrderedDict()  # the least recently used first
+        self._walks = TreeWalks()
+        self._coming: dict[InodeId, _Ahead] = {}  # first pages that are being fetched for a walk
         self._kept = 0  # as _KEPT_MAX counts them
         self._last_number = (
             last_number  # numbers increase and are never reused, as those of files (fs/meta/open_handles.py)
@@ -167,8 +171,24 @@ class DirectoryStreams:
 
     async def first_page(self, request: m.ReadDir) -> m.Listing:
         """Raises ShoalError."""
-        if (listing := self._from_memory(request)) is not None:
-            return listing
+        if (coming := self._coming.get(request.ino)) is not None:
+            await coming.done.wait()
+        listing = self._from_memory(request) or await self._from_leader(request)
+        children = [entry.inode.ino for entry in listing.entries if entry.inode.is_dir]
+        for ino in self._walks.listed(request.ino, children, trio.current_time()):
+            if self._is_worth_fetching(ino) and (ahead := self.fetch_ahead(msgspec.structs.replace(request, ino=ino))):
+                self._coming[ino] = ahead
+        return listing
+
+    def _is_worth_fetching(self, ino: InodeId) -> bool:
+        """A directory that is cached has no writer elsewhere, whose lease the request would recall."""
+        directory, whole = self._cache.inode(ino), self._wholes.get(ino)
+        if directory is None or ino in self._coming or self._pending.has_changed(ino):
+            return False
+        fits = directory.size_bytes <= READDIR_ENTRIES_MAX * self._cache.share
+        return fits and (whole is None or whole.directory is not directory)
+
+    async def _from_leader(self, request: m.ReadDir) -> m.Listing:
         is_root = self._handles.node_of(request.ino) == ROOT_INODE
         directory = self._cache.inode(request.ino)
         if directory is not None and directory.size_bytes > request.count > FIRST_ENTRIES:
@@ -213,13 +233,15 @@ class DirectoryStreams:
 
     async def _fetch(self, request: m.ReadDir, ahead: _Ahead) -> None:
         try:
-            ahead.listing = await self.metadata.readdir(request)
+            ahead.listing = await (self.metadata.readdir if request.cookie else self._from_leader)(request)
         except ShoalError:
             pass  # the reader requests the page again, and gets the error
         except Exception as error:
             errno_of("listing ahead", f"inode {request.ino}", error)  # logs it; the reader requests the page again
         finally:
             self._fetching -= 1
+            if not request.cookie:
+                del self._coming[request.ino]
             ahead.done.set()
 
     async def run(self) -> None:

@@ -196,6 +196,25 @@ async def test_a_tree_of_another_mount_is_removed_with_one_request_for_each_dire
         assert not await listed(one, top)
 
 
+async def test_entries_of_cached_siblings_are_leased_together_once_a_directory_was_removed(cluster):
+    async with cluster.client() as maker:
+        await leased(maker)
+        top = (await maker.vfs.mkdir(ROOT, ROOT_INODE, b"tree", 0o755)).ino
+        inner = [(await maker.vfs.mkdir(ROOT, top, b"%d" % number, 0o755)).ino for number in range(6)]
+        for directory in inner:
+            await at_rest(maker, b"f", directory)
+    async with alone(cluster) as (one, _):
+        await one.vfs.lookup(ROOT, ROOT_INODE, b"tree")
+        for directory in (top, *inner):
+            await listed(one, directory)
+        sent = counted(one)
+        for number, directory in enumerate(inner):
+            await one.vfs.unlink(ROOT, directory, b"f")
+            await one.vfs.rmdir(ROOT, top, b"%d" % number)
+        assert sent.count("mds.lease_free") == 3, "for the first, for the top, and for all others"
+        assert not await listed(one, top)
+
+
 async def test_attributes_of_many_files_are_set_with_one_request_for_their_leases(cluster):
     async with cluster.client() as maker:
         await leased(maker)

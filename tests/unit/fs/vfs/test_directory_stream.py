@@ -241,3 +241,19 @@ async def test_the_listings_in_memory_are_bounded(listed, monkeypatch):
     sent = counted(one)
     assert await names() == [b"f"]
     assert "mds.readdir" in sent
+
+
+async def test_walk_fetches_directories_ahead_and_sees_later_changes(cluster, monkeypatch):
+    monkeypatch.setattr("shoalfs.fs.vfs.tree_walks._PAUSE_S", 3600.0)
+    async with cluster.client() as one, cluster.client() as two:
+        inner = [(await two.vfs.mkdir(ROOT, ROOT_INODE, b"%d" % number, 0o755)).ino for number in range(PAGE)]
+        await leased(one)
+        asked, readdir = [], one.metadata.readdir
+        one.metadata.readdir = lambda request: asked.append(request.ino) or readdir(request)
+        for directory in (ROOT_INODE, *inner[:5]):
+            await rest(one, one.vfs.opendir(ROOT, directory))
+        await trio.testing.wait_all_tasks_blocked()
+        assert sorted(asked) == [ROOT_INODE, *inner[:8]], "as far ahead as the walk had come"
+        await two.vfs.mkdir(ROOT, inner[6], b"new", 0o755)
+        assert [await rest(one, one.vfs.opendir(ROOT, ino)) for ino in inner[5:]] == [[], [b"new"], [], [], []]
+        assert all(asked.count(ino) == 1 for ino in inner if ino != inner[6])
