@@ -42,7 +42,9 @@ INLINE_EXTENTS: Final = Feature("inline-extents", 6)
 LINK_STEPS: Final = Feature("link-steps", 6)
 SCRATCH: Final = Feature("scratch", 7)
 SEALED_FILES: Final = Feature("sealed-files", 7)
-FEATURES: Final[tuple[Feature, ...]] = (INLINE_EXTENTS, LINK_STEPS, SCRATCH, SEALED_FILES)  # after the first version
+WHOLE_FILES: Final = Feature("whole-files", 8)
+# Those after the first version.
+FEATURES: Final[tuple[Feature, ...]] = (INLINE_EXTENTS, LINK_STEPS, SCRATCH, SEALED_FILES, WHOLE_FILES)
 
 OLDEST_VERSION: Final = FIRST_VERSION
 NEWEST_VERSION: Final = max((feature.version for feature in FEATURES), default=OLDEST_VERSION)

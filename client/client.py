@@ -61,7 +61,7 @@ class AsyncClient:
         shared = dataclasses.replace(self.shared, walker=self.shared.walker.confined())
         return AsyncClient(shared, self.user, self.umask)
 
-    def _umask(self) -> int:
+    def effective_umask(self) -> int:
         return _process_umask() if self.umask is None else self.umask
 
     # --- looking -----------------------------------------------------------------------------------------------------
@@ -194,7 +194,7 @@ class AsyncClient:
                     raise PosixError(errno.ENOENT)
                 self._check_creation(place)
                 made, number, _ = await self._vfs.create(
-                    self.user, place.parent.ino, place.name, stat.S_IMODE(mode), flags, umask=self._umask()
+                    self.user, place.parent.ino, place.name, stat.S_IMODE(mode), flags, umask=self.effective_umask()
                 )
                 ino = made.ino
             elif is_new_only:
@@ -218,7 +218,7 @@ class AsyncClient:
             above = await self.shared.walker.inode(self.user, directory)
             permission.check(self.user, above, permission.WRITE | permission.EXECUTE)
             made, number, _ = await self._vfs.tmpfile(
-                self.user, above.ino, stat.S_IMODE(mode), os.O_RDWR, self._umask()
+                self.user, above.ino, stat.S_IMODE(mode), os.O_RDWR, self.effective_umask()
             )
             return AsyncFile(self.shared, self.user, made.ino, number, directory, os.O_RDWR, commit_at_close=True)
 
@@ -312,7 +312,9 @@ class AsyncClient:
     async def mkdir(self, path: Path, mode: int = 0o777) -> None:
         with os_errors(path):
             place = await self._new_name(path)
-            await self._vfs.mkdir(self.user, place.parent.ino, place.name, stat.S_IMODE(mode), umask=self._umask())
+            await self._vfs.mkdir(
+                self.user, place.parent.ino, place.name, stat.S_IMODE(mode), umask=self.effective_umask()
+            )
 
     async def makedirs(self, path: Path, mode: int = 0o777) -> None:
         """Make a directory with those above it; it may exist."""

@@ -5,6 +5,7 @@ A path can lead elsewhere at each use if others may write to a directory on it. 
 
 import errno
 import stat
+from collections.abc import Callable
 from typing import Final
 
 from shoalfs.base.errors import PosixError
@@ -12,6 +13,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.errors import os_errors
 from shoalfs.client.file import AsyncFile
+from shoalfs.client.status import FileStatus
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
 
@@ -43,6 +45,24 @@ async def move(directory: AsyncClient, name: bytes, files: AsyncClient, path: by
         permission.check(files.user, new.parent, permission.WRITE | permission.EXECUTE)
         flags = m.RenameFlags.NONE if replace else m.RenameFlags.NOREPLACE
         await files.shared.vfs.rename(files.user, directory.shared.walker.root, name, new.parent.ino, new.name, flags)
+
+
+async def put_file(
+    files: AsyncClient, path: bytes, data: bytes, xattr_of: Callable[[int], tuple[bytes, bytes]], *, replace: bool
+) -> FileStatus | None:
+    """Create a durable file with one command. ``xattr_of`` gets its inode number. None: the leader has refused it.
+    Raises OSError."""
+    vfs = files.shared.vfs
+    with os_errors(path):
+        await files.shared.watch.confirm()
+        new = await files.shared.walker.find(files.user, path, follow=False)
+        permission.check(files.user, new.parent, permission.WRITE | permission.EXECUTE)
+        ino, umask = await vfs.whole_files.take_number(), files.effective_umask()
+        request = m.PutFile(
+            files.user, new.parent.ino, new.name, 0o666, not replace, umask, ino, data, xattrs=(xattr_of(ino),)
+        )
+        made = await vfs.put_file(new.parent, request)
+    return None if made is None else FileStatus.of(made)
 
 
 async def inherit(files: AsyncClient, file: AsyncFile, directory: int) -> None:

@@ -2,11 +2,12 @@
 
 import errno
 import logging
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from typing import Protocol
 
 from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.ids import ChunkId
 from shoalfs.base.limits import CHUNK_LIST_MAX
 from shoalfs.base.method import Nothing
 from shoalfs.fs.base.interfaces import Metadata, Stored
@@ -37,6 +38,10 @@ async def _discard(metadata: Metadata, units: Iterable[Storable]) -> None:
         if unit.stored is not None:
             chunks.append(unit.stored.chunk)
             unit.stored = None
+    await discard(metadata, chunks)
+
+
+async def discard(metadata: Metadata, chunks: Sequence[ChunkId]) -> None:
     try:
         for at in range(0, len(chunks), CHUNK_LIST_MAX):
             await metadata.mutate(Op.DISCARD_CHUNKS, DiscardChunks(tuple(chunks[at : at + CHUNK_LIST_MAX])), Nothing)

@@ -37,6 +37,9 @@ def effects(request: Message, reply: Any) -> Effects:
     """The effects of a mutation that succeeded."""
     if isinstance(request, m.Rename):
         return _renamed(request, reply)
+    if isinstance(request, m.PutFile):
+        updated = (reply.moved,) if reply.other is None else (reply.moved, reply.other)
+        return Effects({(request.parent, request.name): request.ino}, {request.parent}, updated)
     inode = getattr(reply, "inode", None)
     if inode is None:
         return Effects()

@@ -133,6 +133,18 @@ class Vfs:
                 renamed = await self._metadata.mutate(m.Op.RENAME, request, m.Renamed)
         if not self._metadata.keeps_name(new_parent, new_name, renamed.moved.ino):
             self._kernel.forget_names()  # the kernel has moved the entry with its timeout
+        await self._replaced(renamed)
+
+    async def put_file(self, directory: m.Inode, request: m.PutFile) -> m.Inode | None:
+        """As :meth:`WholeFiles.put`. For clients without a kernel."""
+        async with self.files.unlinked_here(request.who, request.parent, request.name):
+            reply = await self.whole_files.put(directory, request)
+        if reply is None:
+            return None
+        await self._replaced(reply)
+        return reply.moved
+
+    async def _replaced(self, renamed: m.Renamed) -> None:
         self.attributes.seen(renamed.moved)
         if renamed.other is not None:
             await self.files.report_open(renamed.other.ino)

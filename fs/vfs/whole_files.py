@@ -12,12 +12,21 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from shoalfs.base.errors import NotAllowed, ShoalError
+from shoalfs.base.errors import (
+    BadMessage,
+    ChunkNotReserved,
+    LayoutConflict,
+    NotAllowed,
+    PosixError,
+    ShoalError,
+    StaleReceipt,
+)
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CHANGES_TOGETHER_MAX, CLOSED_BYTES_MAX, INLINE_BYTES_MAX, SLOTS_PER_SESSION
 from shoalfs.fs.base.gather import all_of
 from shoalfs.fs.base.interfaces import Stored
 from shoalfs.fs.chunks.chunk_writer import Write
+from shoalfs.fs.chunks.refused_chunks import discard
 from shoalfs.fs.data.pending_writes import Unit
 from shoalfs.fs.meta.core import Core
 from shoalfs.mds import messages as m
@@ -48,8 +57,7 @@ class WholeFiles:
             requests: list[m.Create | ShoalError] = []
             chunked = {}
             for at, (directory, request) in enumerate(files):
-                await self._reserve()
-                numbered = replace(request, ino=InodeId(self._core.session.take_inode_numbers(1)[0]))
+                numbered = replace(request, ino=await self.take_number())
                 requests.append(numbered)
                 if len(request.data) > min(directory.inline_bytes_max, INLINE_BYTES_MAX):
                     chunked[at] = replace(directory, ino=numbered.ino), numbered
@@ -61,9 +69,30 @@ class WholeFiles:
             self._coming_bytes -= size_bytes
             self._coming_files -= len(files)
 
-    async def _reserve(self) -> None:
+    @property
+    def can_put(self) -> bool:
+        return self._core.session.takes_whole_files
+
+    async def put(self, directory: m.Inode, request: m.Create) -> m.Renamed | None:
+        """Apply a PutFile that has all its bytes in ``data``. None: the leader has refused it, and nothing is changed.
+        Raises ShoalError."""
+        if len(request.data) > min(directory.inline_bytes_max, INLINE_BYTES_MAX):
+            (stored,) = await self._stored([(replace(directory, ino=request.ino), request)])
+            if isinstance(stored, ShoalError):
+                raise stored
+            request = stored
+        try:
+            reply = await self._core.metadata.mutate(m.Op.PUT_FILE, request, m.Renamed)
+        except (PosixError, BadMessage, ChunkNotReserved, LayoutConflict, StaleReceipt):
+            await discard(self._core.metadata, [extent.chunk for extent in request.extents])
+            return None
+        self._committed(request)
+        return reply
+
+    async def take_number(self) -> InodeId:
         while not self._core.session.has_inode_numbers:
             await self._core.session.reserve_inodes()
+        return InodeId(self._core.session.take_inode_numbers(1)[0])
 
     async def _has_room(self, requests: Sequence[m.Create]) -> bool:
         size_bytes, files, read = self._coming_bytes, self._coming_files, self._core.metadata.read
@@ -101,10 +130,13 @@ class WholeFiles:
             if not isinstance(answer, ShoalError):  # the leader counts a new file as open
                 self._core.metadata.closed(request.ino)
                 self._core.releases.add(request.ino)
-                for extent in request.extents:
-                    receipts = tuple(receipt for receipt in request.receipts if receipt.chunk == extent.chunk)
-                    self._core.files.writer.committed(Stored(extent.chunk, extent.chunk_hash, receipts))
+                self._committed(request)
         return [answer if isinstance(answer, ShoalError) else answer.inode for answer in answers]
+
+    def _committed(self, request: m.Create) -> None:
+        for extent in request.extents:
+            receipts = tuple(receipt for receipt in request.receipts if receipt.chunk == extent.chunk)
+            self._core.files.writer.committed(Stored(extent.chunk, extent.chunk_hash, receipts))
 
 
 def _units(data: bytes, chunk_bytes: int) -> list[Unit]:

@@ -183,6 +183,7 @@ class MdsClient:
         self.leased_until = 0.0  # see the module's description; on boot_time()
         self.takes_steps = False  # whether the leader knows STEPS
         self.takes_links = False  # whether a step may be a LINK
+        self.takes_whole_files = False
         self.voters = 0  # as in Renewed
         self._map = opened.map
         self._slots = _Slots(self._ledger.opened(opened.session))
@@ -367,7 +368,7 @@ class MdsClient:
                 continue
             opens, writes = None, ()
             self.ttl_ms, self.takes_steps, self.voters = reply.body.ttl_ms, reply.body.takes_steps, reply.body.voters
-            self.takes_links = reply.body.takes_links
+            self.takes_links, self.takes_whole_files = reply.body.takes_links, reply.body.takes_whole_files
             self.leased_until = sent + self.ttl_ms * LEASE_TTLS / 1000
             if reply.body.map_update is not None:
                 self._map = map_updates.updated(self._map, reply.body.map_update)

@@ -318,6 +318,7 @@ class MdsService:
             takes_steps=True,
             voters=self._state.setting(txn, reads.inline_voters),
             takes_links=self._state.setting(txn, reads.takes_links),
+            takes_whole_files=self._state.setting(txn, reads.takes_whole_files),
             map_update=self._state.map_changes(txn, request.map_epoch) if lacks_map else None,
             pause_ms=peer_pace.renewal_pause_ms(self._now_ms(), sessions.count, sessions.ttl_ms),
         )

@@ -86,6 +86,13 @@ class Create(Message, frozen=True):
     attributes: NewAttributes | None = None
 
 
+class PutFile(Create, frozen=True):
+    """Create a file with its contents and ``xattrs`` of the user's namespace. Unless ``exclusive``, it replaces what
+    has the name. It needs ``ino``, takes no ``attributes``, and is not open afterwards. The reply is a Renamed."""
+
+    xattrs: tuple[tuple[bytes, bytes], ...] = ()
+
+
 class Created(Message, frozen=True):
     inode: Inode
     created: bool  # False: it existed already

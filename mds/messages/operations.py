@@ -35,6 +35,7 @@ class Op(enum.IntEnum):
     TMPFILE = 22
     NOTE_READS = 23
     STEPS = 24
+    PUT_FILE = 25
     COMMIT_INLINE = 30
     COMMIT_EXTENTS = 31
     ALLOCATE = 32
@@ -132,6 +133,7 @@ FOOTPRINTS: Final[dict[Op, Footprint]] = {
     Op.UNLINK: Footprint(namespace.Unlink, Effect.REMOVES_NAMES, (_NAME,), is_step=True),
     Op.RMDIR: Footprint(namespace.Rmdir, Effect.REMOVES_NAMES, (_NAME,), is_step=True),
     Op.RENAME: Footprint(namespace.Rename, Effect.REMOVES_NAMES, (_NAME, _NEW_NAME), is_step=True),
+    Op.PUT_FILE: Footprint(namespace.PutFile, Effect.REMOVES_NAMES, (_NAME,)),
     Op.SETATTR: Footprint(namespace.SetAttr, Effect.ATTRIBUTES, inodes=("ino",), is_step=True),
     Op.SETXATTR: Footprint(namespace.SetXattr, Effect.ATTRIBUTES, inodes=("ino",)),
     Op.REMOVEXATTR: Footprint(namespace.RemoveXattr, Effect.ATTRIBUTES, inodes=("ino",)),

@@ -33,6 +33,7 @@ class Renewed(Message, frozen=True):
     takes_links: bool = False  # a step may be a LINK
     map_update: MapUpdate | None = None  # to ``map_epoch``, if that is short; otherwise the mount sends GET_MAP
     pause_ms: int = 0  # from the sending of this renewal to the next; 0: the usual one
+    takes_whole_files: bool = False  # the cluster knows PUT_FILE
 
 
 LOCK_END: Final = (1 << 63) - 1

@@ -14,6 +14,7 @@ An entry is a version byte, then msgpack. Each version adds something to the one
 8      quotas; grants and realms; the roster has room of its own
 9      inline extents; a step may be a link
 10     scratch and cache directories
+11     whole files in one command
 ====== ====================================================================================================
 
 Version 8 is written in a cluster of the first version (:mod:`shoalfs.base.versions`). Each later

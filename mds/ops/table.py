@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from shoalfs.base.method import Message, Nothing
-from shoalfs.base.versions import SCRATCH, Feature
+from shoalfs.base.versions import SCRATCH, WHOLE_FILES, Feature
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import ChangeGrants, MarkRealm
 from shoalfs.mds.ops.access.change_grants import change_grants
@@ -40,6 +40,7 @@ from shoalfs.mds.ops.namespace.mkdir import mkdir
 from shoalfs.mds.ops.namespace.mknod import mknod
 from shoalfs.mds.ops.namespace.note_reads import note_reads
 from shoalfs.mds.ops.namespace.purge_trash import purge_trash
+from shoalfs.mds.ops.namespace.put_file import put_file
 from shoalfs.mds.ops.namespace.reap import reap
 from shoalfs.mds.ops.namespace.removexattr import removexattr
 from shoalfs.mds.ops.namespace.rename import rename
@@ -109,6 +110,7 @@ OPERATIONS: Final[dict[m.Op, Row]] = {
     m.Op.REMOVEXATTR: Row(m.RemoveXattr, m.Entry, removexattr, m.CLIENTS, ALWAYS),
     m.Op.TMPFILE: Row(m.Tmpfile, m.Entry, tmpfile, m.CLIENTS, ALWAYS),
     m.Op.STEPS: Row(m.Steps, m.Stepped, steps, m.CLIENTS, ALWAYS),
+    m.Op.PUT_FILE: Row(m.PutFile, m.Renamed, put_file, m.CLIENTS, ALWAYS, WHOLE_FILES),
     m.Op.NOTE_READS: Row(m.NoteReads, Nothing, note_reads, LEADER_ONLY, NEVER),
     m.Op.COMMIT_INLINE: Row(m.CommitInline, m.Committed, commit_inline, m.CLIENTS, ALWAYS),
     m.Op.COMMIT_EXTENTS: Row(m.CommitExtents, m.Committed, commit_extents, m.CLIENTS, ALWAYS),

@@ -20,7 +20,7 @@ from shoalfs.base.limits import (
     PATH_BYTES_MAX,
 )
 from shoalfs.base.method import Nothing
-from shoalfs.base.versions import INLINE_EXTENTS, LINK_STEPS
+from shoalfs.base.versions import INLINE_EXTENTS, LINK_STEPS, WHOLE_FILES
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.model import dentry, extents, inline, layout, permission, xattr
@@ -327,6 +327,10 @@ def inline_voters(txn: ReadTxn) -> int:
 def takes_links(txn: ReadTxn) -> bool:
     """See :class:`~shoalfs.mds.messages.sessions.Renewed`."""
     return LINK_STEPS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
+
+
+def takes_whole_files(txn: ReadTxn) -> bool:
+    return WHOLE_FILES.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
 
 
 def statfs(txn: ReadTxn, space_of: Callable[[m.Pool], tuple[int, int]]) -> m.FsStat:

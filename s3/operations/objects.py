@@ -94,7 +94,7 @@ class Objects:
                 if error.errno != errno.ENODATA:
                     raise
                 kept = EMPTY
-            self._keep(status, kept)
+            self.keep(status, kept)
         return StoredObject(status, kept)
 
     async def record(self, files: AsyncClient, path: bytes, status: FileStatus) -> Record:
@@ -105,7 +105,7 @@ class Objects:
             if isinstance(value, OSError):
                 raise value
             kept = EMPTY if value is None else record.decode(value)
-            self._keep(status, kept)
+            self.keep(status, kept)
         return kept
 
     async def of_many(self, files: AsyncClient, statuses: Sequence[FileStatus]) -> list[StoredObject]:
@@ -117,7 +117,7 @@ class Objects:
             stored = visible(value)
             if not isinstance(value, OSError):
                 came[status.ino] = EMPTY if stored is None else record.decode(stored)
-                self._keep(status, came[status.ino])
+                self.keep(status, came[status.ino])
         return [StoredObject(status, self._known(status) or came.get(status.ino, EMPTY)) for status in statuses]
 
     def held(self, status: FileStatus) -> StoredObject | None:
@@ -134,7 +134,7 @@ class Objects:
         self._kept.move_to_end(status.ino)
         return kept
 
-    def _keep(self, status: FileStatus, kept: Record) -> None:
+    def keep(self, status: FileStatus, kept: Record) -> None:
         if status.xattr_bytes:
             self._kept[status.ino] = (status.version, kept)
             self._kept.move_to_end(status.ino)

@@ -5,7 +5,7 @@ file is made in the directory where it will be, or the nearest one above that ex
 access control list.
 
 No single operation gives a file without a name the name of another. So a replacement first gets a spare name in its
-user's directory of uploads, and is renamed from there.
+user's directory of uploads, and is renamed from there. A small object needs neither: one command creates all of it.
 """
 
 import errno
@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Final
 
+import msgspec
 import trio
 
 from shoalfs.client.client import AsyncClient
@@ -107,11 +108,7 @@ class Publisher:
     async def publish(self, files: AsyncClient, draft: Draft, path: bytes, headers: Mapping[str, str]) -> None:
         """Give the file its name, if the conditions in ``headers`` hold. What had the name before is replaced. Raises
         S3Error, OSError."""
-        only_new = conditions.is_only_new(headers)
-        is_conditional = "if-match" in headers or (not only_new and "if-none-match" in headers)
-        async with self.hold(path) if is_conditional else self.locks.hold(path):
-            if is_conditional or only_new:
-                conditions.check_write(headers, await self._objects.find_at(files, path))
+        async with self._under_conditions(files, path, headers) as only_new:
             for _ in range(_RETRIES_MAX):
                 try:
                     return await self.put(files, draft, path, only_new=only_new)
@@ -120,6 +117,39 @@ class Publisher:
                 except NotADirectoryError:
                     raise names.conflict(f"A parent of {os.fsdecode(path)} is an object") from None
             raise S3Error(Code.SlowDown, "The directory of this object keeps being removed by concurrent requests.")
+
+    async def publish_whole(
+        self, files: AsyncClient, path: bytes, content: bytes, described: Record, headers: Mapping[str, str]
+    ) -> bool:
+        """Store a small object with one command. False: nothing is changed, and it needs a draft, which makes missing
+        directories, tries again, or finds the error. Raises S3Error, OSError."""
+
+        def record_of(ino: int) -> Record:
+            return msgspec.structs.replace(described, bytes_of=(ino, 2 if content else 1))
+
+        def xattr_of(ino: int) -> tuple[bytes, bytes]:
+            return record.ATTRIBUTE.encode(), record.encode(record_of(ino))
+
+        async with self._under_conditions(files, path, headers) as only_new:
+            try:
+                status = await by_inode.put_file(files, path, content, xattr_of, replace=not only_new)
+            except (FileNotFoundError, NotADirectoryError):
+                return False
+        if status is not None:
+            self._objects.keep(status, record_of(status.ino))
+        return status is not None
+
+    @asynccontextmanager
+    async def _under_conditions(
+        self, files: AsyncClient, path: bytes, headers: Mapping[str, str]
+    ) -> AsyncIterator[bool]:
+        """Check the conditions, and exclude other writers. Yields whether the name must be free."""
+        only_new = conditions.is_only_new(headers)
+        is_conditional = "if-match" in headers or (not only_new and "if-none-match" in headers)
+        async with self.hold(path) if is_conditional else self.locks.hold(path):
+            if is_conditional or only_new:
+                conditions.check_write(headers, await self._objects.find_at(files, path))
+            yield only_new
 
     @asynccontextmanager
     async def hold(self, path: bytes) -> AsyncIterator[None]:

@@ -17,11 +17,12 @@ from shoalfs.s3.messages import XML, Body, Request, Response
 from shoalfs.s3.operations import conditions, headers, names, record
 from shoalfs.s3.operations.headers import TAGS_MAX
 from shoalfs.s3.operations.objects import NOWHERE, Objects
-from shoalfs.s3.operations.placing import Publisher
+from shoalfs.s3.operations.placing import Publisher, nearest_directory
 from shoalfs.s3.operations.reads import check_version
 from shoalfs.s3.operations.record import Record, StoredObject
 
 CONTENT_BYTES_MAX: Final = 16 * KIB  # of an object that is a directory
+_WHOLE_BYTES_MAX: Final = 256 * KIB  # of an object that is received into memory
 _DELETES_AT_A_TIME: Final = 32
 _COMMITTED_ONCE: Final = 2
 
@@ -80,8 +81,15 @@ class Writes:
             described = _with_digests(described, request.body)
             await self.put_directory(request, files, path, msgspec.structs.replace(described, content=content))
             return _stored(described)
-        async with self._publisher.new_file(files, path, request.body.size_bytes) as draft:
-            await receive(draft.file, request.body)
+        size_bytes, whole = request.body.size_bytes, None
+        if size_bytes is not None and size_bytes <= _WHOLE_BYTES_MAX and files.shared.vfs.whole_files.can_put:
+            await nearest_directory(files, path)  # refuses before the client sends the body
+            whole = await request.body.read_all(_WHOLE_BYTES_MAX)
+            described = _with_digests(described, request.body)
+            if await self._publisher.publish_whole(files, path, whole, described, request.headers):
+                return _stored(described)
+        async with self._publisher.new_file(files, path, size_bytes) as draft:
+            await (receive(draft.file, request.body) if whole is None else draft.file.write_at(0, whole))
             described = _with_digests(described, request.body)
             await finish(draft.file, described)
             await self._publisher.publish(files, draft, path, request.headers)

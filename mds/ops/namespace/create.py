@@ -54,7 +54,7 @@ def create(txn: Txn, context: Context, request: Create) -> Created:
             raise PosixError(errno.EISDIR)
         return Created(inodes.load(txn, found.ino), created=False)
     dentry.check_insert(who, parent, subdirectory=False)
-    _check_number(txn, context, request, parent)
+    check_contents(txn, context, request, parent)
     context = _admitted(txn, context, request, parent, None)
     mode = stat.S_IFREG | request.mode & make_entry.PERMISSION_BITS
     child = make_entry.make(txn, context, who, parent, request.name, mode, umask=request.umask, ino=request.ino)
@@ -77,7 +77,7 @@ def _check_attributes(request: Create) -> None:
         raise PosixError(errno.EPERM)
 
 
-def _check_number(txn: ReadTxn, context: Context, request: Create, parent: Inode) -> None:
+def check_contents(txn: ReadTxn, context: Context, request: Create, parent: Inode) -> None:
     """Check before the first write that the number is free and reserved for the session, that the bytes fit, and that
     the chunks exist."""
     if not request.ino:
@@ -112,7 +112,7 @@ def _is_empty(child: Inode) -> bool:
 
 
 def _complete(txn: Txn, context: Context, request: Create, child: Inode) -> Inode:
-    child = _filled(txn, context, request, child)
+    child = filled(txn, context, request, child)
     given = request.attributes
     if given is None:
         return child
@@ -135,7 +135,7 @@ def _are_times(given: NewAttributes) -> bool:
     return given.mode is None and given.uid is None and given.gid is None
 
 
-def _filled(txn: Txn, context: Context, request: Create, child: Inode) -> Inode:
+def filled(txn: Txn, context: Context, request: Create, child: Inode) -> Inode:
     """The file with the contents in the request, unless it has contents already."""
     if not _is_empty(child):
         return child

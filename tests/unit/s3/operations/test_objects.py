@@ -9,6 +9,8 @@ import trio
 
 from harness.in_process.clients import connected
 from harness.s3.s3_operations import Gateway
+from shoalfs.mds.messages import Op
+from shoalfs.mds.ops import state_machine
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.operations.table import Operations
 
@@ -35,7 +37,25 @@ async def test_an_object_is_a_file_for_other_clients_at_once(cluster, s3):
             assert (looked.body, looked.length, looked.headers) == (b"", len(data), read.headers)
 
 
-async def test_upload_in_pieces_is_committed_once(s3):
+@pytest.mark.parametrize("size_bytes", [0, 100, 200_000])
+async def test_small_object_takes_one_command_once_the_cluster_is_upgraded(
+    cluster, s3, monkeypatch, size_bytes, is_whole
+):
+    await s3("PUT", "bbb/f", LARGE[-50_000:])
+    ops, execute, data = [], state_machine._execute, LARGE[:size_bytes]
+    monkeypatch.setattr(state_machine, "_execute", lambda *given: ops.append(given[2]) or execute(*given))
+    async with connected(cluster) as other, await s3.files.open("/bbb/f") as old:
+        await other.read("/bbb/f")
+        stored = await s3("PUT", "bbb/f", data, x_amz_meta_a="1")
+        assert (ops.count(Op.PUT_FILE), ops.count(Op.TMPFILE)) == (is_whole, not is_whole)
+        assert await other.read("/bbb/f") == data
+        assert md5(data).hexdigest().encode() in await other.get_xattr("/bbb/f", "user.s3.object")
+        assert await old.read_at(0, 50_000) == LARGE[-50_000:]
+    read = await s3("GET", "bbb/f")
+    assert (read.body, read.headers["etag"], read.headers["x-amz-meta-a"]) == (data, stored.headers["etag"], "1")
+
+
+async def test_upload_in_pieces_is_committed_once(s3, is_whole):
     await s3("PUT", "bbb/f", [b"piece"] * 5)
     assert (await s3.files.stat("/bbb/f")).data_version == 2, "1 when it is created, and one more for each commit"
 
@@ -100,13 +120,13 @@ async def test_an_upload_that_breaks_leaves_nothing(cluster, s3):
         assert await other.scandir("/.shoal-s3/uploads/0") == [] if await other.exists("/.shoal-s3/uploads/0") else True
 
 
-async def test_replaced_object_is_a_new_file_and_readers_keep_the_old(s3):
+async def test_replaced_object_is_a_new_file_and_readers_keep_the_old(s3, is_whole):
     await s3("PUT", "bbb/f", LARGE)
     async with await s3.files.open("/bbb/f") as before:
         await s3("PUT", "bbb/f", b"new")
         assert bytes(await before.read_at(8_000_000, 100)) == LARGE[8_000_000:8_000_100]
     assert (await s3("GET", "bbb/f")).body == b"new"
-    assert await s3.files.scandir("/.shoal-s3/uploads/0") == []
+    assert is_whole or await s3.files.scandir("/.shoal-s3/uploads/0") == []
 
 
 async def test_headers_metadata_and_tags_come_back_as_they_were(s3):
@@ -223,7 +243,7 @@ async def test_delete_with_false_size_or_time_deletes_nothing(s3):
     assert (await one("0", date)).status == 204
 
 
-async def test_no_conditional_write_of_several_gateways_is_lost(cluster, s3):
+async def test_no_conditional_write_of_several_gateways_is_lost(cluster, s3, is_whole):
     """Each counts up an object, and tries again if somebody was faster."""
     await s3("PUT", "bbb/counter", b"0")
 
@@ -241,7 +261,7 @@ async def test_no_conditional_write_of_several_gateways_is_lost(cluster, s3):
         for files in (s3.files, second, third):
             nursery.start_soon(count, Gateway(Operations(files), files))
     assert (await s3("GET", "bbb/counter")).body == b"36"
-    assert await s3.files.scandir("/.shoal-s3/uploads/0") == []
+    assert is_whole or await s3.files.scandir("/.shoal-s3/uploads/0") == []
 
 
 async def test_only_one_of_many_writers_makes_a_new_object(s3):

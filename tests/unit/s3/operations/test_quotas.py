@@ -113,7 +113,7 @@ async def source(s3):
     return "bbb/source"
 
 
-async def test_object_is_replaced_in_a_full_directory(cluster, user):
+async def test_object_is_replaced_in_a_full_directory(cluster, user, is_whole):
     await user("PUT", "bbb/f", bytes(4 * PART))
     await limit(cluster, user, "/bbb", 4)
     whole = b"".join(PARTS)
@@ -138,7 +138,7 @@ async def test_parts_have_the_pool_and_group_of_their_object(cluster, s3, user):
     assert (await s3.files.get_xattr(part, "trusted.shoal.pool"), (await s3.files.stat(part)).gid) == (b"other", 77)
 
 
-async def test_granted_bucket_takes_replacements_and_parts(cluster, user):
+async def test_granted_bucket_takes_replacements_and_parts(cluster, user, is_whole):
     await grant(cluster, user, "/bbb")
     for content in (b"first", b"second"):
         await user("PUT", "bbb/d/f", content)
@@ -158,6 +158,7 @@ async def test_spare_name_in_a_granted_bucket_is_hidden_and_swept(cluster, user,
     async def killed(*_):
         raise RuntimeError("the gateway ends here")
 
+    monkeypatch.setattr("shoalfs.fs.vfs.whole_files.WholeFiles.can_put", False)  # as for a large object
     with monkeypatch.context() as patched, pytest.raises(RuntimeError):
         patched.setattr(AsyncClient, "rename", killed)
         await user("PUT", "bbb/f", b"second")
