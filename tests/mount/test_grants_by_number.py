@@ -162,6 +162,7 @@ async def test_mutations_by_number_change_nothing_foreign(site, name):
     async with site.session(name) as session:
         for request in [
             m.Create(ROOT, other.dir, b"small", 0o644, False),
+            m.PutFile(ROOT, other.dir, b"small", 0o644, False, ino=1 << 40),
             m.Tmpfile(ROOT, other.dir, 0o644, True),
             m.Mknod(ROOT, other.dir, b"new", 0o10644, 0),
             m.Mkdir(ROOT, ROOT_INODE, b"new", 0o755),
@@ -231,6 +232,7 @@ async def test_foreign_chunk_is_not_read_synced_overwritten_or_linked(site, name
             m.CommitExtents(site.team.large, (foreign,), receipts),
             m.MergeExtents(site.team.large, (own.part(0, 1), own.part(1, own.end_bytes)), foreign, receipts),
             m.Create(ROOT, site.team.dir, b"new", 0o644, True, ino=1 << 40, extents=(foreign,), receipts=receipts),
+            m.PutFile(ROOT, site.team.dir, b"new", 0o644, True, ino=1 << 40, extents=(foreign,), receipts=receipts),
         ):
             assert isinstance(await refusal(session, request), ChunkNotReserved), request
 
