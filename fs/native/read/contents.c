@@ -94,6 +94,8 @@ void contents_read_ahead(struct engine_api *engine, uint64_t node, const struct 
     stream->next = end;
     if (stream->asked < end)
         stream->asked = end;
+    if (stream->first && offset - stream->first < 4 * LARGE_BYTES) /* it may be one small file of an image or archive */
+        return;
     while (step > BLOCK_BYTES && step > window / 2)
         step /= 2;
     until = least((end + window) / step * step, file->size);

@@ -129,6 +129,11 @@ def check_readahead(rig: Mount) -> None:
     rig.engine.clear()
     rig.requests.clear()
     rig.offer(node=NODE + 1)
+    for offset in range(MIB, MIB + 256 * KIB, 64 * KIB):
+        assert rig.pread(offset, 64 * KIB, NODE + 1)
+    assert sum(request.length_bytes for request in rig.requests) <= 320 * KIB, "a small file in an image is no stream"
+    rig.engine.clear()
+    rig.requests.clear()
     for offset in range(0, len(rig.content), 32 * KIB):
         assert rig.pread(offset, 32 * KIB, NODE + 1) == rig.content[offset : offset + 32 * KIB]
     assert len(rig.requests) < 30, "of 88 blocks"
