@@ -190,6 +190,8 @@ class CacheService:
         await fill.ended.wait()
         if fill.whole is not None:
             return Blocks(fill.whole.data[start:stop], fill.whole.hashes)
+        if fill.is_admitted and not fill.has_claimed and not request.relay:  # it joined a peer's fill that had failed
+            return await self._get(request, peers)
         if not fill.is_admitted and (blocks := await self._from_peers(request, peers)):
             return blocks
         if fill.is_admitted or self._seeds:
