@@ -63,7 +63,7 @@ class KernelInodes(NothingNative):
         return sum(map(self._take, self._shim.take_references(node)))
 
     def withdraw_all(self) -> list[tuple[int, int]]:
-        """Only what :meth:`unload_all` has left. Until then the files are leased, and nobody needs to list them."""
+        """Only what :meth:`unload_all` has left. Until then the files are leased, and need not be listed."""
         unloaded, self._unloaded = self._unloaded, []
         return unloaded
 

@@ -16,7 +16,7 @@ import os
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
@@ -174,9 +174,8 @@ async def run(
 
     def make_parts(session: MdsClient, chunks: ChunkClient) -> Parts:
         engine = make_engine(session, chunks, options.budget, has_page_cache=True)
-        return Parts(
-            session, chunks, handles, kernel, options.of_parts, shim, held, engine, inodes.admit if inodes else None
-        )
+        of_parts = replace(options.of_parts, admit=inodes.admit if inodes else None)
+        return Parts(session, chunks, handles, kernel, of_parts, shim, held, engine)
 
     async with _until_cancelled() as end:
         if held is not None and held.mounted is not None:

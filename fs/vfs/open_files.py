@@ -245,7 +245,8 @@ class OpenFiles:
             return await self._write_waiting(handle, offset_bytes, data)
         count = await self._put(handle.file, offset_bytes, data)
         if not self._metadata.has_write_lease(handle.file.ino):
-            await self._commit_write(handle)  # the lease was recalled while this waited for memory
+            with self._handles.waiting_write(handle.file.ino):  # the lease was recalled while this waited for memory
+                await handle.file.flush(durable=False)
         return count
 
     async def _append(self, handle: FileHandle, data: Buffer) -> int:
@@ -278,10 +279,6 @@ class OpenFiles:
             if handle.sync or not self._metadata.has_write_lease(handle.file.ino):
                 await handle.file.flush(durable=handle.sync)
         return count
-
-    async def _commit_write(self, handle: FileHandle) -> None:
-        with self._handles.waiting_write(handle.file.ino):
-            await handle.file.flush(durable=False)
 
     async def _drop_set_id(self, inode: m.Inode) -> None:
         """Clear the set-id bits before a write. The commit would do that too, but later. The kernel leaves it to the

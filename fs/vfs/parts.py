@@ -54,6 +54,7 @@ class PartOptions:
     notes_reads: bool | None = None  # whether reads change access times; None: these are not tracked
     has_page_cache: bool = True  # the kernel caches what programs read
     reports_opens: bool = True  # the kernel reports when files are opened and closed
+    admit: Callable[[Inode], bool] | None = None  # if it does not: see DirectoryLoader
     clock: Callable[[], float] = boot_time  # of leases
 
 
@@ -78,8 +79,7 @@ class Handover:
 
 
 class Parts:
-    """:meth:`run` must be running. ``native``: the extension, if it may take files over. ``admit``: see
-    :class:`DirectoryLoader`."""
+    """:meth:`run` must be running. ``native``: the extension, if it may take files over."""
 
     def __init__(
         self,
@@ -91,7 +91,6 @@ class Parts:
         native: Active | None = None,
         handover: Handover | None = None,
         engine: ReadEngine | None = None,
-        admit: Callable[[Inode], bool] | None = None,
     ) -> None:
         self._handover = handover or Handover()
         self.core: Core = self._make_core(session, chunks, handles, kernel, options, engine)
@@ -108,7 +107,7 @@ class Parts:
         self._access_times = None if notes is None else AccessTimes(core, self.pending, notes=notes)
         attributes = Attributes(core, self.pending, self._access_times)
         self._opens = NativeOpens(core, self.pending, durable_close=options.durable_close)
-        self._scans: FileScans = self._make_scans(attributes, native, budget, admit)
+        self._scans: FileScans = self._make_scans(attributes, native, budget, options.admit)
         self._name_scans: NameScans = NameScans(
             core.metadata,
             self._scans,
