@@ -81,6 +81,7 @@ def test_without_s3_only_cold_reads_fail_and_within_the_limit(tiered: Cluster, s
         (point / "new").write_bytes(hot)
         assert not any(reader.done() for reader in readers), "none of this has waited for the cold reads"
         wait_until(lambda: "cannot be reached" in target(tiered)["failed"], "the reason is shown", 60)
+        wait_until(lambda: target(tiered)["state"] == "down", "the leader has acted on that heartbeat")
         with open(point / "cold/log", "ab", buffering=0) as file:
             file.write(b"more")
             os.fsync(file.fileno())

@@ -155,7 +155,9 @@ def test_a_forked_child_leaves_the_job_to_its_parent():
     native, wake = payloads.extension(), os.eventfd(0)
     job = native.start(Kind.HASH, (DATA,), -1, None, wake)
     if not (child := os.fork()):
-        os._exit("parent" not in str(native.finish(job)[2]))
+        # At an exit, ThreadSanitizer would count the parent's thread as leaked if it had ended before the fork.
+        status = int("parent" not in str(native.finish(job)[2]))
+        os.execve("/bin/sh", ["sh", "-c", f"exit {status}"], {})
     assert os.waitpid(child, 0)[1] == 0
     assert native.finish(job) == (0, block_hashes([DATA]), None)
     os.close(wake)
