@@ -15,7 +15,7 @@ WITH_MOUNTS = ("mount", "access", "chaos")
 @dataclass(frozen=True)
 class Step:
     """``command`` None: pytest, on the tier of this name and the tests that ``markers`` choose. ``workers``: processes
-    that work at once. ``yields``: it has no real time limits, so it runs at the lowest priority beside the others.
+    that work at once. ``yields``: it has no real time limits, so it runs at a low priority beside the others.
     ``is_urgent``: it misses its time limits unless it has a core to itself."""
 
     name: str
