@@ -8,10 +8,13 @@ import stat
 from collections.abc import Callable
 from typing import NamedTuple
 
+import msgspec
+
 from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import Shown
-from shoalfs.fs.vfs.directory_stream import FIRST_ENTRIES, Names, names_of
+from shoalfs.fs.vfs.directory_stream import FIRST_ENTRIES
+from shoalfs.fs.vfs.name_page import NamePage
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.messages import DirEntry, Inode
 
@@ -84,19 +87,27 @@ class DirectoryPages:
             self._vfs.listings_in_flight.sent(handle, directory, thread)
         return Part(dots + shown, min(self._timeouts.entry_s, left_s), attr_s)
 
-    async def names_after(self, handle: int, cookie: int, size_bytes: int) -> Names:
-        """For the reply to a READDIR, of which the kernel caches nothing. Not all may fit. Raises ShoalError."""
+    def names_at_hand(self, handle: int, cookie: int, size_bytes: int) -> bytes | None:
+        """As :meth:`names_after`, or None if that may have to wait."""
+        if cookie <= _DOTDOT or handle not in self._vfs.listings:
+            return None
+        self._vfs.listings_in_flight.taken_in(handle)
+        listing = self._vfs.listings.get(handle)
+        return None if listing.has_attributes(cookie) else listing.names_at_hand(cookie, size_bytes)
+
+    async def names_after(self, handle: int, cookie: int, size_bytes: int) -> bytes:
+        """The reply to a READDIR, of which the kernel caches nothing. Raises ShoalError."""
         listing = self._vfs.listings.get(handle)
         self._vfs.listings_in_flight.taken_in(handle)
         if cookie < _DOTDOT:
-            dots = ((_DOT, b".", listing.ino), (_DOTDOT, b"..", (await self._vfs.parent_of(listing.ino)).ino))[cookie:]
-            return dots, bytes([stat.S_IFDIR >> 12] * len(dots))
-        cookie, count = cookie if cookie > _DOTDOT else 0, size_bytes // _DIRENT_BYTES_MIN
+            dots = (_DOT, b".", listing.ino), (_DOTDOT, b"..", (await self._vfs.parent_of(listing.ino)).ino)
+            return NamePage(msgspec.msgpack.encode(dots), bytes([stat.S_IFDIR >> 12] * 2)).reply(cookie, size_bytes)
+        cookie = cookie if cookie > _DOTDOT else 0
         if not listing.has_attributes(cookie):
-            return await listing.names_after(cookie, count)
-        entries = (await self._vfs.readdir(handle, cookie))[:count]
+            return await listing.names_after(cookie, size_bytes)
+        entries = (await self._vfs.readdir(handle, cookie))[: size_bytes // _DIRENT_BYTES_MIN]
         self._vfs.offer_listed(listing.ino, entries)  # du(1) looks them up once it has all names
-        return names_of(entries)
+        return NamePage.of(entries).reply(cookie, size_bytes)
 
     def add_reference(self, shown: Shown) -> None:
         """The kernel gets a reference to the inode with this entry."""

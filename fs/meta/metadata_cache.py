@@ -206,7 +206,7 @@ class MetadataCache:
                 return inode
         with self._cache.asking() as asking:
             request = m.Lookup(who, parent, name, self.session)
-            found = (await self._repeated(m.LOOKUP, request)).body
+            found = (await self.read_in_session(m.LOOKUP, request)).body
             if found.name_leased:
                 self._cache.learn_name(asking, parent, name, None if found.inode is None else found.inode.ino)
             if found.leased and found.inode is not None:
@@ -239,7 +239,7 @@ class MetadataCache:
                 self.hits += 1
                 return known
             with self._cache.asking() as asking:
-                entry = (await self._repeated(m.GETATTR, m.GetAttr(ino, self.session))).body
+                entry = (await self.read_in_session(m.GETATTR, m.GetAttr(ino, self.session))).body
                 if entry.leased:
                     self._learn(asking, entry.inode)
             left -= 1
@@ -272,7 +272,7 @@ class MetadataCache:
                 count += len(listing.entries)
 
     async def _listed(self, asking: Asking, request: m.ReadDir) -> m.Listing:
-        listing = (await self._repeated(m.READDIR, msgspec.structs.replace(request, session=self.session))).body
+        listing = (await self.read_in_session(m.READDIR, msgspec.structs.replace(request, session=self.session))).body
         readable = [entry for entry in listing.entries if not entry.damaged]
         if listing.leased:
             self._cache.learn_names(asking, request.ino, [(entry.name, entry.inode.ino) for entry in readable])
@@ -289,7 +289,7 @@ class MetadataCache:
         """The content of those of these files that are leased now, for later opens. May return fewer results: then
         request the rest. Raises ShoalError."""
         with self._cache.asking() as asking:
-            reply = await self._repeated(m.FETCH_FILES, m.FetchFiles(self.session, inos))
+            reply = await self.read_in_session(m.FETCH_FILES, m.FetchFiles(self.session, inos))
             found, start = [], 0
             for item in reply.body.items:
                 data = bytes(reply.payload[start : start + item.data_bytes])
@@ -304,7 +304,7 @@ class MetadataCache:
     async def open(self, request: m.Open) -> Reply[m.Opened]:
         """Open a file at the leader. Raises ShoalError."""
         with self._cache.asking() as asking:
-            reply = await self._repeated(m.OPEN, request)
+            reply = await self.read_in_session(m.OPEN, request)
             if reply.body.leased:
                 self._learn(asking, reply.body.inode)
             if reply.body.write_leased:
@@ -338,7 +338,7 @@ class MetadataCache:
         self._cache.drop_write(ino)
         self._through_until.pop(ino, None)
 
-    async def _repeated(self, method: Method[Q, A], request: Q) -> Reply[A]:
+    async def read_in_session(self, method: Method[Q, A], request: Q) -> Reply[A]:
         """Send a read request. If the session has ended meanwhile, the request is sent again under the new session,
         which does no harm."""
         await self._listener.settle(request)
@@ -364,7 +364,7 @@ class MetadataCache:
         self._asking_to_write[ino] = answered = trio.Event()
         try:
             with self._cache.asking() as asking:
-                answer = (await self._repeated(m.LEASE_WRITE, m.LeaseWrite(self.session, ino))).body
+                answer = (await self.read_in_session(m.LEASE_WRITE, m.LeaseWrite(self.session, ino))).body
                 self._cache.has_quotas = answer.has_quotas
                 if self._handles.holders(ino):
                     self._handles.registered.add(ino)

@@ -70,61 +70,89 @@ class Made(NamedTuple):
 
 
 class Opens(Protocol):
-    """``opens.c``. The docstrings of all these functions are in the C files."""
+    """``opens.c``."""
 
-    def offer(self, node: int, keep: bool, data: bytes | memoryview | None = None, /) -> bool: ...
+    def offer(self, node: int, keep: bool, data: bytes | memoryview | None = None, /) -> bool:
+        """From now on the extension opens the inode for reading, flushes and closes it. keep: the kernel's cached pages
+        of it are current. data: all its contents, as bytes or a memoryview, so that the extension answers its reads
+        too; None releases earlier data. False if the table is full."""
 
-    def withdraw(self, node: int, /) -> int: ...
+    def withdraw(self, node: int, /) -> int:
+        """End the offer. Returns the number of handles that the extension has opened and that are still open; Python
+        owns them from now on."""
 
-    def withdraw_all(self) -> list[tuple[int, int]]: ...
+    def withdraw_all(self) -> list[tuple[int, int]]:
+        """As withdraw(), for every inode. Returns the open inodes, each with its number of handles."""
 
-    def just_opened(self) -> list[int]: ...
+    def just_opened(self) -> list[int]:
+        """Inodes that the extension has opened since the last call, except with O_NOATIME; each once, in no order."""
 
-    def any_open(self) -> bool: ...
+    def any_open(self) -> bool:
+        """Whether a handle that the extension has opened is still open."""
 
 
 class Names(Protocol):
     """``names.c``: names, and the attributes of inodes."""
 
-    def offer_name(self, parent: int, name: bytes, attributes: bytes, /) -> bool: ...
+    def offer_name(self, parent: int, name: bytes, attributes: bytes, /) -> bool:
+        """From now on the name refers to the inode with these attributes (a struct fuse_attr), or does not exist if
+        they are empty. The extension answers its lookups until the name or the attributes are withdrawn; only once if
+        the kernel caches names. False if there is no memory."""
 
-    def offer_attributes(self, node: int, attributes: bytes, /) -> None: ...
+    def offer_attributes(self, node: int, attributes: bytes, /) -> None:
+        """Set the attributes of the inode, a struct fuse_attr."""
 
-    def offer_listed(self, parent: int, entries: list[Shown], /) -> None: ...
+    def offer_listed(self, parent: int, entries: list[Shown], /) -> None:
+        """Offer name and attributes of each entry for which the kernel may cache both. entries: as for
+        pack_entries()."""
 
-    def withdraw_name(self, parent: int, name: bytes, /) -> None: ...
+    def withdraw_name(self, parent: int, name: bytes, /) -> None:
+        """Python answers for the name again, and for the attributes of its directory, which change with it."""
 
-    def withdraw_names(self, parent: int, /) -> None: ...
+    def withdraw_names(self, parent: int, /) -> None:
+        """As withdraw_name(), for every name in the directory."""
 
-    def withdraw_attributes(self, node: int, /) -> None: ...
+    def withdraw_attributes(self, node: int, /) -> None:
+        """Python answers for the inode's attributes again."""
 
-    def withdraw_all_names(self) -> None: ...
+    def withdraw_all_names(self) -> None:
+        """Withdraw every name, and the attributes of every inode."""
 
 
 class Bare(Protocol):
     """``bare.c``: inodes without extended attributes."""
 
-    def offer_bare(self, nodes: Sequence[int], /) -> None: ...
+    def offer_bare(self, nodes: Sequence[int], /) -> None:
+        """Report from now on that these inodes have no extended attributes and no access control list."""
 
-    def withdraw_bare(self, node: int, /) -> None: ...
+    def withdraw_bare(self, node: int, /) -> None:
+        """Python answers for the inode's extended attributes again."""
 
-    def withdraw_all_bare(self) -> None: ...
+    def withdraw_all_bare(self) -> None:
+        """As withdraw_bare(), for every inode."""
 
 
 class Unloading(Protocol):
     """``loaded.c`` and ``loaded_requests.c``, for the parts that keep loaded files current."""
 
-    def unload(self, node: int, /) -> None: ...
+    def unload(self, node: int, /) -> None:
+        """Python answers for the file again. Its opens stay counted: see withdraw()."""
 
-    def unload_name(self, parent: int, name: bytes | None, /) -> None: ...
+    def unload_name(self, parent: int, name: bytes | None, /) -> None:
+        """As unload(), by name; None: all files of the directory."""
 
-    def unload_unread(self, before_s: int, /) -> None: ...
+    def unload_unread(self, before_s: int, /) -> None:
+        """Unload the files with an earlier access time."""
 
-    def unload_all(self) -> list[int]: ...
+    def unload_all(self) -> list[int]:
+        """Unload every file. Returns the inodes whose attributes the kernel may have cached while they were loaded."""
 
-    def opened_file(self, node: int, /) -> OpenedFile | None: ...
+    def opened_file(self, node: int, /) -> OpenedFile | None:
+        """The fields of `OpenedFile` in fs/native/interface.py, if the file is loaded and the kernel's pages of it are
+        current."""
 
-    def set_loaded_atime(self, node: int, atime_ns: int, /) -> None: ...
+    def set_loaded_atime(self, node: int, atime_ns: int, /) -> None:
+        """If the file is loaded."""
 
 
 class Loading(Protocol):
@@ -142,7 +170,9 @@ class Loading(Protocol):
         data: bytes,
         extents: bytes,
         /,
-    ) -> None: ...
+    ) -> None:
+        """Add a file, with all its bytes or with all its extents, packed as struct extent. keep: the kernel's pages of
+        it are current. A file that is there already gets only its bytes back. Without memory nothing is added."""
 
     def not_loaded(self, names: bytes, with_data: bool, /) -> tuple[list[InodeId], int, int]:
         """Of the packed ``names`` of a Listing: the inodes that are not loaded, the number of names, and the last
@@ -162,50 +192,74 @@ class Loading(Protocol):
         ``parent`` 0: each name has its own in place of the cookie. Returns the number of items, and parent, name, item
         and inline bytes of those that were left out or are unusual. Raises ValueError."""
 
-    def unload_idle(self, idle_s: float, bytes_max: int, /) -> int: ...
+    def unload_idle(self, idle_s: float, bytes_max: int, /) -> int:
+        """Of directories that were not used for so long, unload the files whose inline bytes are here; and all files,
+        as long as the table takes more than bytes_max. Returns the bytes that it takes now."""
 
-    def prefetch_loaded(self, parent: int, name: bytes, /) -> bool: ...
+    def prefetch_loaded(self, parent: int, name: bytes, /) -> bool:
+        """Fetch the chunks of a small file that is about to be read. False: it is not loaded."""
 
     def loaded_name(self, node: int, /) -> tuple[int, bytes, int] | None:
         """The directory, the name and the number of names of a file, if it is loaded."""
 
-    def loaded_counts(self) -> tuple[int, int]: ...
+    def loaded_counts(self) -> tuple[int, int]:
+        """Lookups and first opens of loaded files."""
 
 
 class Threads(Protocol):
     """``askers.c``."""
 
-    def listen_to(self, thread: int, /) -> int: ...
+    def listen_to(self, thread: int, /) -> int:
+        """Start recording the thread's requests. Returns the current counter, for has_asked()."""
 
-    def has_asked(self, thread: int, since: int, /) -> bool: ...
+    def has_asked(self, thread: int, since: int, /) -> bool:
+        """Whether the thread is known to have sent a synchronous request since that value of the counter."""
 
 
 class Creates(Protocol):
     """``makes.c`` and ``made_handover.c``."""
 
-    def on_made(self, take: Callable[[int, bool], None], /) -> None: ...
+    def on_made(self, take: Callable[[int, bool], None], /) -> None:
+        """Register take(node, over). It is called before Python gets a request that concerns files created here: one
+        file, all files of a directory, or all files (0). It must call take_made(). over: the extension creates no more
+        files in that directory until it is granted again."""
 
-    def make_in(self, node: int, names: Sequence[bytes], uid: int, /) -> bool: ...
+    def make_in(self, node: int, names: Sequence[bytes], uid: int, /) -> bool:
+        """From now on the extension creates files in this directory for root and for this user. names: all that exist
+        in the directory or may exist. False if the table is full, or the directory is granted already."""
 
-    def may_exist(self, node: int, name: bytes, /) -> None: ...
+    def may_exist(self, node: int, name: bytes, /) -> None:
+        """Record that the name may exist in this directory, if that is granted."""
 
-    def make_no_more(self, node: int, /) -> None: ...
+    def make_no_more(self, node: int, /) -> None:
+        """End the grant of this directory. The caller must take over the files created there."""
 
-    def describe(self, node: int, attributes: bytes | None, /) -> None: ...
+    def describe(self, node: int, attributes: bytes | None, /) -> None:
+        """Set the attributes of a granted directory, a struct fuse_attr with all changes that Python knows. The
+        extension adds its own creates. None: they are unknown, and Python answers."""
 
-    def give_numbers(self, first: int, count: int, /) -> None: ...
+    def give_numbers(self, first: int, count: int, /) -> None:
+        """Provide inode numbers for new files. They replace the unused ones."""
 
-    def numbers_left(self) -> int: ...
+    def numbers_left(self) -> int:
+        """How many inode numbers are unused."""
 
-    def take_made(self, node: int, /) -> list[tuple[Any, ...]]: ...
+    def take_made(self, node: int, /) -> list[tuple[Any, ...]]:
+        """Take over this file, the files of this directory, or all files (0). Closed ones come first, in the order of
+        their closes. Each is (parent, name, node, handle, mode, umask, flags, uid, gid, closed, made_ns, written_ns,
+        data, attributes). attributes: None, or (mode, uid, gid, atime_ns, mtime_ns, ctime_ns) with the values that a
+        program has set or seen."""
 
-    def take_closed(self, limit: int, before_ns: int, /) -> list[tuple[Any, ...]]: ...
+    def take_closed(self, limit: int, before_ns: int, /) -> list[tuple[Any, ...]]:
+        """As take_made(), for at most `limit` closed files, and also for open ones that were created before that
+        time."""
 
 
 class Tables(Opens, Names, Bare, Unloading, Threads, Protocol):
     """What is answered without Python because it was offered before."""
 
-    def believe_until(self, boottime_s: float, /) -> None: ...
+    def believe_until(self, boottime_s: float, /) -> None:
+        """Set when the leases expire, in seconds of CLOCK_BOOTTIME. After that the extension answers nothing."""
 
 
 class Active(Creates, Loading, Protocol):
@@ -247,27 +301,40 @@ class Shim(Tables, Active, Reads, Protocol):
 
     def linger(self, events: int, timeout_s: float, /) -> bool: ...
 
-    def keep_names(self, entry_s: float, attr_s: float, /) -> None: ...
+    def keep_names(self, entry_s: float, attr_s: float, /) -> None:
+        """Set how long the kernel may cache the extension's replies, within the leases. 0: it must cache no name, and
+        none is offered."""
 
-    def refuse_opens(self) -> None: ...
+    def refuse_opens(self) -> None:
+        """Make the kernel send no OPEN and RELEASE for files; a program that changes something gets EROFS. The handle
+        of a READ, LSEEK or FSYNC is then derived from the inode number."""
 
     def drop_references(self, node: int, count: int, /) -> int: ...
 
     def take_references(self, node: int, /) -> list[References]: ...
 
-    def keep_opens(self, memory: mmap, /) -> None: ...
+    def keep_opens(self, memory: mmap, /) -> None:
+        """From now on, record each handle that the extension opens in this mapping."""
 
-    def opened(self) -> int: ...
+    def opened(self) -> int:
+        """How many opens were answered here."""
 
-    def looked_up(self) -> int: ...
+    def looked_up(self) -> int:
+        """How many lookups the extension has answered."""
 
-    def made(self) -> int: ...
+    def made(self) -> int:
+        """How many files the extension has created."""
 
-    def found_bare(self) -> int: ...
+    def found_bare(self) -> int:
+        """How many requests for extended attributes the extension has answered."""
 
-    def pack_names(self, names: tuple[tuple[int, bytes, int], ...], kinds: bytes, size_bytes: int, /) -> bytes: ...
+    def pack_dirents(self, names: bytes, kinds: bytes, /) -> tuple[bytes, bytes]:
+        """The packed ``names`` of a Listing as replies to READDIR have them, and the cookie and the end of each as
+        numbers of 64 bits. Raises ValueError."""
 
-    def pack_entries(self, entries: list[Shown], entry_s: float, attr_s: float, /) -> bytes: ...
+    def pack_entries(self, entries: list[Shown], entry_s: float, attr_s: float, /) -> bytes:
+        """The body of the reply to a READDIRPLUS. entries: a list of (name, inode, cookie, keeps_name,
+        keeps_attributes); where these are true, the kernel may keep the name and the attributes for so long."""
 
 
 class NothingNative(Tables):

@@ -1,4 +1,4 @@
-"""The interface between Python and ``reads.c``. The docstrings of the functions are there. Pure."""
+"""The interface between Python and ``reads.c``. Pure."""
 
 from typing import NamedTuple, Protocol
 
@@ -17,25 +17,35 @@ class Seen(NamedTuple):
 
 
 class Withdrawals(Protocol):
-    def withdraw_pieces(self, node: int, /) -> None: ...
+    def withdraw_pieces(self, node: int, /) -> None:
+        """No further READ of the file is taken. Those in progress go on: see is_reading()."""
 
-    def withdraw_all_pieces(self) -> None: ...
+    def withdraw_all_pieces(self) -> None:
+        """As withdraw_pieces() of every file."""
 
 
 class Reads(Withdrawals, Protocol):
-    def begin_reads(self, engine: Engine, extents: int, returned: int, seen: int, /) -> None: ...
+    def begin_reads(self, engine: Engine, extents: int, returned: int, seen: int, /) -> None:
+        """Pass READs to this engine, and keep at most so many offered extents. Two eventfds are signalled until the
+        session ends: returned when a READ waits to be served again, seen when seen_reads() has entries."""
 
     def believe_until(self, boottime_s: float, /) -> None: ...
 
-    def end_reads(self) -> None: ...
+    def end_reads(self) -> None:
+        """As the end of the session: READs in progress are answered with EIO."""
 
-    def offer_pieces(self, node: int, size_bytes: int, extents: bytes, /) -> bool: ...
+    def offer_pieces(self, node: int, size_bytes: int, extents: bytes, /) -> bool:
+        """Set the file's size, and some of its extents, which are packed as struct extent. False if the table is
+        full."""
 
-    def is_reading(self, node: int, /) -> bool: ...
+    def is_reading(self, node: int, /) -> bool:
+        """Whether a READ of the file is in progress here. The kernel has its pages locked."""
 
-    def seen_reads(self) -> list[tuple[int, int, int, int, bool]]: ...
+    def seen_reads(self) -> list[tuple[int, int, int, int, bool]]:
+        """READs of large files since the last call: read_log.h."""
 
-    def read_counts(self) -> tuple[int, int, int]: ...
+    def read_counts(self) -> tuple[int, int, int]:
+        """Of the READs that were taken here: how many were answered, their bytes, and how many were returned."""
 
 
 class NoPieces(Withdrawals):

@@ -13,9 +13,8 @@ Directories that a walk of a tree will reach soon are fetched into that memory, 
 
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Sequence
 from dataclasses import dataclass, field
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 import msgspec
@@ -27,6 +26,8 @@ from shoalfs.base.limits import READDIR_ENTRIES_MAX, READDIR_NAMES_MAX
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.changes import PendingChanges
+from shoalfs.fs.vfs import packed_replies
+from shoalfs.fs.vfs.name_page import NamePage
 from shoalfs.fs.vfs.tree_walks import TreeWalks
 from shoalfs.mds import messages as m
 
@@ -34,14 +35,6 @@ _AHEAD_MAX: Final = 16  # pages that are being fetched ahead at a time
 _KEPT_MAX: Final = 32_768  # entries of whole listings, about 100 bytes each; a directory counts as one more
 FIRST_ENTRIES: Final = 32  # of a directory of several pages: enough for the kernel to see whether attributes are used
 _NOTHING: Final = m.Listing((), eof=False)
-
-Names = tuple[tuple[tuple[int, bytes, InodeId], ...], bytes]
-"""``names`` and ``kinds`` of a Listing."""
-
-
-def names_of(entries: Sequence[m.DirEntry]) -> Names:
-    names = [(entry.cookie, entry.name, entry.inode.ino) for entry in entries]
-    return tuple(names), bytes([entry.inode.mode >> 12 for entry in entries])
 
 
 @dataclass(slots=True, eq=False)
@@ -51,6 +44,7 @@ class _Ahead:
     request: m.ReadDir
     done: trio.Event = field(default_factory=trio.Event)
     listing: m.Listing | None = None  # None: not received
+    names: NamePage | None = None  # in its place, if only names were requested
 
 
 class _Whole(NamedTuple):
@@ -75,56 +69,66 @@ class Listing:
         self._page = _NOTHING
         self._page_after = 0  # the cookie after which it begins
         self._ahead: _Ahead | None = None
+        self._names: NamePage | None = None
+        self._names_ahead: _Ahead | None = None
 
     async def after(self, cookie: int) -> tuple[tuple[m.DirEntry, ...], bool]:
         """The entries after ``cookie`` (0: from the start), none at the end; and whether they were received just now.
         Raises ShoalError. Cancelling it has no effect."""
         page = self._page.entries if cookie else ()  # rewinddir(3) must show files that were created since
         if page and self._page_after <= cookie < page[-1].cookie:
-            self._fetch_ahead(page[-1].cookie, names_only=False)
+            self._fetch_ahead(page[-1].cookie)
             return page[bisect_right(page, cookie, key=attrgetter("cookie")) :], False
         if page and self._page.eof and cookie == page[-1].cookie:
             return (), False
-        await self._turn_to(cookie, names_only=False)
+        await self._turn_to(cookie)
         if cookie and self._page.entries:  # the kernel requests the first attributes whether or not they are needed
-            self._fetch_ahead(self._page.entries[-1].cookie, names_only=False)
+            self._fetch_ahead(self._page.entries[-1].cookie)
         return self._page.entries, True
 
     def has_attributes(self, cookie: int) -> bool:
         """Whether those of the entries after ``cookie`` are here, or will be needed."""
         page = self._page
-        return self.wants_attributes or not cookie or (page.eof and not page.names and self._page_after <= cookie)
+        return self.wants_attributes or not cookie or (page.eof and self._page_after <= cookie)
 
-    async def names_after(self, cookie: int, count: int) -> Names:
-        """As :meth:`after`, without attributes, and at most ``count``."""
-        names, kinds = self._names()
-        last = names[-1][0] if names else 0
-        if self._page.eof and cookie == last:
-            return (), b""
-        if not self._page_after <= cookie < last:
-            await self._turn_to(cookie, names_only=True)
-            names, kinds = self._names()
-        if names:
-            self._fetch_ahead(names[-1][0], names_only=True)
-        first = bisect_right(names, cookie, key=itemgetter(0))
-        return names[first : first + count], kinds[first : first + count]
+    def rewind_names(self) -> None:
+        """The kernel begins at the start. In a large directory it will request only names after the first entries,
+        unless the program uses their attributes."""
+        is_large = self._listings.is_large(self.ino)
+        self._names = None
+        self._names_ahead = self._listings.fetch_ahead(self._request(0, True)) if is_large else None
 
-    def _names(self) -> Names:
-        """A leader before 0.3.0 always sends attributes."""
-        page = self._page
-        return names_of(page.entries) if page.entries else (page.names, page.kinds)
+    def names_at_hand(self, cookie: int, size_bytes: int) -> bytes | None:
+        """The reply to a READDIR, if its page is here."""
+        page = self._names
+        if page is None or not page.covers(cookie):
+            return None
+        if self._names_ahead is None and not page.eof:
+            self._names_ahead = self._listings.fetch_ahead(self._request(page.last, True))
+        return page.reply(cookie, size_bytes)
 
-    def _fetch_ahead(self, cookie: int, *, names_only: bool) -> None:
+    async def names_after(self, cookie: int, size_bytes: int) -> bytes:
+        """The reply to a READDIR. Raises ShoalError."""
+        if (reply := self.names_at_hand(cookie, size_bytes)) is not None:
+            return reply
+        ahead, self._names_ahead, page = self._names_ahead, None, None
+        if ahead is not None and ahead.request.cookie <= cookie:
+            await ahead.done.wait()
+            page = ahead.names
+        self._names = page if page and page.covers(cookie) else await self._listings.names(self._request(cookie, True))
+        return self.names_at_hand(cookie, size_bytes) or b""
+
+    def _fetch_ahead(self, cookie: int) -> None:
         if self._ahead is None and not self._page.eof:
-            self._ahead = self._listings.fetch_ahead(self._request(cookie, names_only))
+            self._ahead = self._listings.fetch_ahead(self._request(cookie, False))
 
-    async def _turn_to(self, cookie: int, *, names_only: bool) -> None:
+    async def _turn_to(self, cookie: int) -> None:
         ahead, self._ahead, listing = self._ahead, None, None
-        if cookie and ahead and ahead.request.cookie == cookie and (names_only or not ahead.request.names_only):
+        if cookie and ahead and ahead.request.cookie == cookie:
             await ahead.done.wait()
             listing = ahead.listing
         if listing is None and cookie:
-            listing = await self._listings.metadata.readdir(self._request(cookie, names_only))
+            listing = await self._listings.metadata.readdir(self._request(cookie, False))
         self._page, self._page_after = listing or await self._listings.first_page(self._request(0, False)), cookie
 
     def _request(self, cookie: int, names_only: bool) -> m.ReadDir:
@@ -168,6 +172,19 @@ class DirectoryStreams:
 
     def close(self, number: int) -> None:
         del self._open[number]
+
+    def is_large(self, ino: InodeId) -> bool:
+        """Whether the directory is known to have several pages."""
+        directory = self._cache.inode(ino)
+        return directory is not None and directory.size_bytes > READDIR_ENTRIES_MAX
+
+    async def names(self, request: m.ReadDir) -> NamePage:
+        """Raises ShoalError."""
+        request = msgspec.structs.replace(request, session=self.metadata.session)
+        page = (await self.metadata.read_in_session(packed_replies.READDIR, request)).body
+        if page.entries:  # a leader before 0.3.0 always sends attributes
+            return NamePage.of(page.entries, request.cookie, eof=page.eof)
+        return NamePage(page.packed_names(), page.kinds, request.cookie, eof=page.eof)
 
     async def first_page(self, request: m.ReadDir) -> m.Listing:
         """Raises ShoalError."""
@@ -233,14 +250,17 @@ class DirectoryStreams:
 
     async def _fetch(self, request: m.ReadDir, ahead: _Ahead) -> None:
         try:
-            ahead.listing = await (self.metadata.readdir if request.cookie else self._from_leader)(request)
+            if request.names_only:
+                ahead.names = await self.names(request)
+            else:
+                ahead.listing = await (self.metadata.readdir if request.cookie else self._from_leader)(request)
         except ShoalError:
             pass  # the reader requests the page again, and gets the error
         except Exception as error:
             errno_of("listing ahead", f"inode {request.ino}", error)  # logs it; the reader requests the page again
         finally:
             self._fetching -= 1
-            if not request.cookie:
+            if not request.cookie and not request.names_only:
                 del self._coming[request.ino]
             ahead.done.set()
 

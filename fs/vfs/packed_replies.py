@@ -18,6 +18,7 @@ class PackedListing(Message, frozen=True):
     leased: bool = False
     unleased: tuple[InodeId, ...] = ()
     names: msgspec.Raw = msgspec.Raw()
+    kinds: bytes = b""
 
     def packed_names(self) -> bytes:
         """Leaders before 0.3.0 send entries, also if only names were requested."""

@@ -37,6 +37,7 @@ from shoalfs.mds.locks.service import LockService
 from shoalfs.mds.messages.insight import LIST_USAGE
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.usage import has_quotas
+from shoalfs.mds.native.loader import extension
 from shoalfs.mds.ops.namespace.note_reads import is_news
 from shoalfs.mds.query import reads, scans, trash
 from shoalfs.mds.query.stored_replies import StoredFetchedMany, StoredFoundMany, StoredListing, StoredMutated
@@ -279,7 +280,7 @@ class MdsService:
 
     def _readdir(self, txn: BulkTxn, request: m.ReadDir) -> StoredListing:
         self.counters["questions"] += 1
-        return self._coherence.listed(request, reads.readdir(txn, request))
+        return self._coherence.listed(request, reads.readdir(txn, request, extension))
 
     def _fetch_files(self, txn: BulkTxn, request: m.FetchFiles) -> tuple[StoredFetchedMany, Payload]:
         self.counters["questions"] += 1

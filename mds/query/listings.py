@@ -1,7 +1,8 @@
 """The pages of a directory's listing, with attributes or without. Pure.
 
 Rows are read, checked and decoded a column at a time, by ``map`` over functions in C: that is several times as fast as
-a loop over the entries. Only damaged rows are looked at one by one.
+a loop over the entries. Only damaged rows are looked at one by one. Where the native extension is, it packs pages
+without attributes, unless they have such a row.
 """
 
 from bisect import bisect_right
@@ -19,6 +20,7 @@ from shoalfs.base.limits import LISTING_BYTES_MAX, READDIR_ENTRIES_MAX, READDIR_
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.native.interface import Extension
 from shoalfs.mds.query.stored_replies import StoredEntry, StoredListing
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import BulkTxn
@@ -27,7 +29,7 @@ _ENTRY_BYTES: Final = 24  # in a reply, besides its name and its inode
 _LOOKED_UP_MAX: Final = READDIR_NAMES_MAX // 4  # names in a page, if each takes a second row
 _KIND_SHIFT: Final = 12  # from S_IFMT to d_type of readdir(3)
 _UNKNOWN: Final = records.Dentry(InodeId(0), 0, 0)  # the name stays visible, and its lookup gets the error
-_name, _ino, _kind, _cookie = map(attrgetter, ("name", "ino", "kind", "cookie"))
+_name, _ino, _kind = map(attrgetter, ("name", "ino", "kind"))
 
 
 class _Page(NamedTuple):
@@ -50,13 +52,14 @@ def with_attributes(txn: BulkTxn, directory: m.Inode, request: m.ReadDir) -> Sto
     return StoredListing(tuple(entries), page.eof and count == len(stored))
 
 
-def names_only(txn: BulkTxn, directory: m.Inode, request: m.ReadDir) -> StoredListing:
+def names_only(txn: BulkTxn, directory: m.Inode, request: m.ReadDir, native: Extension | None) -> StoredListing:
     """Raises DamagedRecord."""
+    count_max = _LOOKED_UP_MAX if request.with_kinds else READDIR_NAMES_MAX
+    if native is not None and (packed := _packed(native, txn, directory, request, count_max)) is not None:
+        return packed
+    page = _by_cookie(txn, request, count_max)
     if not request.with_kinds:
-        return _listing(_by_cookie(txn, request, READDIR_NAMES_MAX), ())
-    if directory.size_bytes <= min(request.count, READDIR_NAMES_MAX) and (rest := _by_name(txn, directory, request)):
-        return rest
-    page = _by_cookie(txn, request, _LOOKED_UP_MAX)
+        return _listing(page, ())
     entries = records.DENTRY.decode_intact(txn.get_many(keys.dentries(directory.ino, page.names)))
     return _listing(page, entries if all(entries) else [entry or _UNKNOWN for entry in entries])
 
@@ -68,21 +71,28 @@ def _by_cookie(txn: BulkTxn, request: m.ReadDir, count_max: int) -> _Page:
     return _Page(keys.second_fields(found[:count]), list(map(_name, rows)), list(map(_ino, rows)), len(found) <= count)
 
 
-def _by_name(txn: BulkTxn, directory: m.Inode, request: m.ReadDir) -> StoredListing | None:
-    """The rows ``D`` have all that a listing needs, but in another order, so all of them must be read. None: some are
-    damaged or lost."""
-    try:
-        found, values = txn.page(*keys.under(b"D", directory.ino), directory.size_bytes + 1)
-        entries = records.DENTRY.decode_all(found, values)
-    except DamagedRecord:
+def _packed(
+    native: Extension, txn: BulkTxn, directory: m.Inode, request: m.ReadDir, count_max: int
+) -> StoredListing | None:
+    """None: a row is damaged, or the store is no file."""
+    if (commit := txn.file_and_commit()) is None:
         return None
-    if len(entries) != directory.size_bytes:
-        return None
-    cookie_at = list(map(_cookie, entries)).__getitem__
-    order = sorted(range(len(entries)), key=cookie_at)
-    del order[: bisect_right(order, request.cookie, key=cookie_at)]
-    entries, names = list(map(entries.__getitem__, order)), keys.names_of(map(found.__getitem__, order))
-    return _listing(_Page(list(map(cookie_at, order)), names, list(map(_ino, entries)), eof=True), entries)
+
+    def pack(first: bytes, count: int, *, finds_kinds: bool) -> tuple[StoredListing | None, int]:
+        room_bytes = LISTING_BYTES_MAX * 31 // 32  # the rest is for the kinds
+        found = native.pack_names(commit, first, finds_kinds, request.cookie, count, room_bytes)
+        if found is None:
+            return None, 0
+        names, kinds, seen, eof = found
+        return StoredListing((), eof, names=msgspec.Raw(names), kinds=kinds if request.with_kinds else b""), seen
+
+    if request.with_kinds and directory.size_bytes <= min(request.count, READDIR_NAMES_MAX):
+        # The rows D have the kinds too, but are in another order, so all of them must be read.
+        rest, seen = pack(keys.dentry(directory.ino, b""), directory.size_bytes, finds_kinds=False)
+        if rest is not None and rest.eof and seen == directory.size_bytes:
+            return rest
+    first = keys.listing(request.ino, request.cookie + 1)
+    return pack(first, max(1, min(request.count, count_max)), finds_kinds=request.with_kinds)[0]
 
 
 def _listing(page: _Page, entries: Sequence[records.Dentry | None]) -> StoredListing:

@@ -25,6 +25,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.model import dentry, extents, inline, layout, permission, xattr
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.native.interface import Extension
 from shoalfs.mds.query import listings, scans
 from shoalfs.mds.query import usage as usages
 from shoalfs.mds.query.stored_replies import (
@@ -136,7 +137,7 @@ def resolve(txn: ReadTxn, request: m.ResolvePath) -> m.Entry:
     return m.Entry(inode)
 
 
-def readdir(txn: BulkTxn, request: m.ReadDir) -> StoredListing:
+def readdir(txn: BulkTxn, request: m.ReadDir, native: Extension | None = None) -> StoredListing:
     """Raises ESTALE, ENOTDIR, EACCES."""
     directory = inodes.load(txn, request.ino)
     if not directory.is_dir:
@@ -144,7 +145,9 @@ def readdir(txn: BulkTxn, request: m.ReadDir) -> StoredListing:
     permission.check(request.who, directory, permission.READ)
     if not 0 <= request.cookie < keys.U64_MAX:
         raise PosixError(errno.EINVAL)
-    return (listings.names_only if request.names_only else listings.with_attributes)(txn, directory, request)
+    if request.names_only:
+        return listings.names_only(txn, directory, request, native)
+    return listings.with_attributes(txn, directory, request)
 
 
 # --- inodes -------------------------------------------------------------------------------------------------

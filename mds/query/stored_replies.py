@@ -24,7 +24,7 @@ class StoredListing(Message, frozen=True):
     eof: bool
     leased: bool = False
     unleased: tuple[InodeId, ...] = ()
-    names: tuple[tuple[int, bytes, InodeId], ...] = ()
+    names: tuple[tuple[int, bytes, InodeId], ...] | msgspec.Raw = ()
     kinds: bytes = b""
 
 

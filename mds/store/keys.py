@@ -221,7 +221,3 @@ def first_extents(inos: Iterable[InodeId]) -> list[bytes]:
 
 def second_fields(keys: Iterable[bytes]) -> list[int]:
     return list(map(int.from_bytes, map(itemgetter(slice(9, 17)), keys)))
-
-
-def names_of(keys: Iterable[bytes]) -> list[bytes]:
-    return list(map(itemgetter(slice(9, None)), keys))

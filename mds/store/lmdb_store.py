@@ -61,8 +61,9 @@ class LmdbTxn:
 
     decoded: Final = None
 
-    def __init__(self, txn: "lmdb.Transaction[bytes] | RecordingTxn") -> None:
+    def __init__(self, txn: "lmdb.Transaction[bytes] | RecordingTxn", view: "LmdbView | None" = None) -> None:
         self._txn = txn
+        self._view = view
 
     def get(self, key: bytes) -> bytes | None:
         try:
@@ -118,6 +119,9 @@ class LmdbTxn:
             raise _failed("read from", error) from error
         return found, unseal_all(found, stored) or [value for _, value in islice(self.range(first, end), len(found))]
 
+    def file_and_commit(self) -> tuple[bytes, int] | None:
+        return None if self._view is None else self._view.file_and_commit()
+
     def put(self, key: bytes, value: bytes) -> None:
         assert 0 < len(key) <= _KEY_BYTES_MAX, key
         assert key < long_values.PIECES, key
@@ -150,7 +154,10 @@ class LmdbView:
             self._txn = self._env.begin(buffers=False)
         except lmdb.Error as error:
             raise _failed("read from", error) from error
-        return LmdbTxn(self._txn)
+        return LmdbTxn(self._txn, self)
+
+    def file_and_commit(self) -> tuple[bytes, int]:
+        return os.fsencode(os.path.join(self._env.path(), DATA_FILE)), self._txn.id()
 
     def __exit__(self, *_: object) -> None:
         self._txn.abort()

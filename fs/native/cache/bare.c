@@ -62,9 +62,6 @@ bool attributes_here(const struct fuse_in_header *header, const void *body, size
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-static const char offer_bare_doc[] = "offer_bare(nodes)\n\n"
-    "Report from now on that these inodes have no extended attributes and no access control list.";
-
 static PyObject *offer_bare(PyObject *Py_UNUSED(self), PyObject *args)
 {
     PyObject *given, *nodes;
@@ -85,9 +82,6 @@ static PyObject *offer_bare(PyObject *Py_UNUSED(self), PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char withdraw_bare_doc[] = "withdraw_bare(node)\n\n"
-    "Python answers for the inode's extended attributes again.";
-
 static PyObject *withdraw_bare(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
@@ -101,16 +95,11 @@ static PyObject *withdraw_bare(PyObject *Py_UNUSED(self), PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char withdraw_all_bare_doc[] = "withdraw_all_bare()\n\nAs withdraw_bare(), for every inode.";
-
 static PyObject *withdraw_all_bare(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
     bare_end();
     Py_RETURN_NONE;
 }
-
-static const char found_bare_doc[] = "found_bare() -> int\n\n"
-    "How many requests for extended attributes the extension has answered.";
 
 static PyObject *found_bare(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
@@ -118,9 +107,9 @@ static PyObject *found_bare(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args)
 }
 
 PyMethodDef bare_methods[] = {
-    {"offer_bare", offer_bare, METH_VARARGS, offer_bare_doc},
-    {"withdraw_bare", withdraw_bare, METH_VARARGS, withdraw_bare_doc},
-    {"withdraw_all_bare", withdraw_all_bare, METH_NOARGS, withdraw_all_bare_doc},
-    {"found_bare", found_bare, METH_NOARGS, found_bare_doc},
+    {"offer_bare", offer_bare, METH_VARARGS, NULL},
+    {"withdraw_bare", withdraw_bare, METH_VARARGS, NULL},
+    {"withdraw_all_bare", withdraw_all_bare, METH_NOARGS, NULL},
+    {"found_bare", found_bare, METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

@@ -9,6 +9,7 @@
 #include <linux/fuse.h>
 
 #include "core/name_table.h"
+#include "transport/native/msgpack.h"
 
 /* How long the kernel may cache the name and the attributes. */
 struct valid {
@@ -153,18 +154,12 @@ static size_t pack_entry(PyObject *given, struct valid entry_valid, struct valid
     return size;
 }
 
-static const char pack_entries_doc[] = "pack_entries(entries, entry_s, attr_s) -> bytes\n\n"
-                                "The body of the reply to a READDIRPLUS. entries: a list of (name, inode, cookie, "
-                                "keeps_name, keeps_attributes); where these are true, the kernel may keep the name and the "
-                                "attributes for so long.";
-
-static PyObject *pack_entries(PyObject *self, PyObject *args)
+static PyObject *pack_entries(PyObject *Py_UNUSED(self), PyObject *args)
 {
     PyObject *entries, *reply;
     double entry_s, attr_s;
     size_t size = 0;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "O!dd", &PyList_Type, &entries, &entry_s, &attr_s))
         return NULL;
     if (!(entry_s >= 0 && attr_s >= 0 && entry_s < 1e9 && attr_s < 1e9)) {
@@ -188,47 +183,41 @@ static PyObject *pack_entries(PyObject *self, PyObject *args)
     return reply;
 }
 
-static const char pack_names_doc[] = "pack_names(names, kinds, size_bytes) -> bytes\n\n"
-    "The body of the reply to a READDIR: as many as fit of names, a tuple of (cookie, name, inode number). "
-    "kinds: the d_type of each.";
-
-static PyObject *pack_names(PyObject *self, PyObject *args)
+static PyObject *pack_dirents(PyObject *Py_UNUSED(self), PyObject *args)
 {
-    PyObject *names, *reply;
+    struct unpacker from = {0};
     const unsigned char *kinds;
-    Py_ssize_t count, room, size = 0;
+    Py_ssize_t count, packed_bytes, size = 0;
 
-    (void)self;
-    if (!PyArg_ParseTuple(args, "O!y#n", &PyTuple_Type, &names, &kinds, &count, &room))
+    if (!PyArg_ParseTuple(args, "y#y#", &from.at, &packed_bytes, &kinds, &count))
         return NULL;
-    if (count != PyTuple_GET_SIZE(names) || room < 0)
-        return PyErr_Format(PyExc_ValueError, "a kind for each name, and a size");
-    reply = PyBytes_FromStringAndSize(NULL, room);
-    for (Py_ssize_t i = 0; reply && i < count; i++) {
-        unsigned long long cookie, ino;
-        const char *name;
-        char *end = PyBytes_AS_STRING(reply) + size;
-        Py_ssize_t length, taken;
+    from.left = (size_t)packed_bytes;
+    if (unpack_array(&from) != (size_t)count)
+        return PyErr_Format(PyExc_ValueError, "a kind for each name");
+    PyObject *dirents = PyBytes_FromStringAndSize(NULL, packed_bytes + count * (FUSE_NAME_OFFSET + 8));
+    PyObject *index = dirents ? PyBytes_FromStringAndSize(NULL, count * sizeof(uint64_t[2])) : NULL;
 
-        if (!PyArg_ParseTuple(PyTuple_GET_ITEM(names, i), "Ky#K", &cookie, &name, &length, &ino)) {
-            Py_DECREF(reply);
-            return NULL;
-        }
-        taken = (Py_ssize_t)FUSE_DIRENT_ALIGN(FUSE_NAME_OFFSET + (size_t)length);
-        if (taken > room - size)
+    for (Py_ssize_t i = 0; index && i < count; i++) {
+        size_t length, fields = unpack_array(&from);
+        uint64_t cookie = unpack_uint(&from);
+        const unsigned char *name = unpack_bytes(&from, &length);
+        struct fuse_dirent head = {unpack_uint(&from), cookie, (uint32_t)length, kinds[i]};
+
+        if ((from.failed |= fields != 3 || length > NAME_BYTES_MAX))
             break;
-        memset(end, 0, (size_t)taken);
-        memcpy(end, &(struct fuse_dirent){ino, cookie, (uint32_t)length, kinds[i]}, FUSE_NAME_OFFSET);
-        memcpy(end + FUSE_NAME_OFFSET, name, (size_t)length);
-        size += taken;
+        memset(mempcpy(mempcpy(PyBytes_AS_STRING(dirents) + size, &head, FUSE_NAME_OFFSET), name, length), 0, 8);
+        size += FUSE_DIRENT_SIZE(&head);
+        memcpy(PyBytes_AS_STRING(index) + i * sizeof(uint64_t[2]), (uint64_t[]){cookie, size}, sizeof(uint64_t[2]));
     }
-    if (reply)
-        _PyBytes_Resize(&reply, size);
-    return reply;
+    if (index && !from.failed && !_PyBytes_Resize(&dirents, size))
+        return Py_BuildValue("NN", dirents, index);
+    Py_XDECREF(dirents);
+    Py_XDECREF(index);
+    return PyErr_Occurred() ? NULL : PyErr_Format(PyExc_ValueError, "not the names of a listing");
 }
 
 PyMethodDef entries_methods[] = {
-    {"pack_names", pack_names, METH_VARARGS, pack_names_doc},
-    {"pack_entries", pack_entries, METH_VARARGS, pack_entries_doc},
+    {"pack_dirents", pack_dirents, METH_VARARGS, NULL},
+    {"pack_entries", pack_entries, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

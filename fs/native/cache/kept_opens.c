@@ -41,9 +41,6 @@ void kept_opens_end(void)
     memory.buf = NULL;
 }
 
-static const char keep_opens_doc[] = "keep_opens(memory)\n\n"
-    "From now on, record each handle that the extension opens in this mapping.";
-
 static PyObject *keep_opens(PyObject *Py_UNUSED(self), PyObject *args)
 {
     Py_buffer given;
@@ -60,6 +57,6 @@ static PyObject *keep_opens(PyObject *Py_UNUSED(self), PyObject *args)
 }
 
 PyMethodDef kept_opens_methods[] = {
-    {"keep_opens", keep_opens, METH_VARARGS, keep_opens_doc},
+    {"keep_opens", keep_opens, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

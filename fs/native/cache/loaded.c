@@ -178,10 +178,6 @@ void loaded_put(const struct loaded *fields, const void *extents, const char *da
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-static const char load_doc[] = "load(parent, name, inode, data_version, keep, is_bare, in_cache, data, extents)\n\n"
-    "Add a file, with all its bytes or with all its extents, packed as struct extent. keep: the kernel's pages of it are "
-    "current. A file that is there already gets only its bytes back. Without memory nothing is added.";
-
 static PyObject *load(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long parent, data_version;
@@ -209,8 +205,6 @@ static PyObject *load(PyObject *Py_UNUSED(self), PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char unload_doc[] = "unload(node)\n\nPython answers for the file again. Its opens stay counted: see withdraw().";
-
 static PyObject *unload(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
@@ -220,8 +214,6 @@ static PyObject *unload(PyObject *Py_UNUSED(self), PyObject *args)
     drop(loaded_find(node));
     Py_RETURN_NONE;
 }
-
-static const char unload_name_doc[] = "unload_name(parent, name)\n\nAs unload(), by name; None: all files of the directory.";
 
 static PyObject *unload_name(PyObject *Py_UNUSED(self), PyObject *args)
 {
@@ -238,8 +230,6 @@ static PyObject *unload_name(PyObject *Py_UNUSED(self), PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char unload_unread_doc[] = "unload_unread(before_s)\n\nUnload the files with an earlier access time.";
-
 static PyObject *unload_unread(PyObject *Py_UNUSED(self), PyObject *args)
 {
     long long before_s;
@@ -252,10 +242,6 @@ static PyObject *unload_unread(PyObject *Py_UNUSED(self), PyObject *args)
     }
     Py_RETURN_NONE;
 }
-
-static const char unload_idle_doc[] = "unload_idle(idle_s, bytes_max) -> int\n\n"
-    "Of directories that were not used for so long, unload the files whose inline bytes are here; and all files, as long "
-    "as the table takes more than bytes_max. Returns the bytes that it takes now.";
 
 static PyObject *unload_idle(PyObject *Py_UNUSED(self), PyObject *args)
 {
@@ -289,10 +275,10 @@ static PyObject *loaded_name(PyObject *Py_UNUSED(self), PyObject *args)
 
 PyMethodDef loaded_methods[] = {
     {"loaded_name", loaded_name, METH_VARARGS, loaded_name_doc},
-    {"load", load, METH_VARARGS, load_doc},
-    {"unload", unload, METH_VARARGS, unload_doc},
-    {"unload_name", unload_name, METH_VARARGS, unload_name_doc},
-    {"unload_unread", unload_unread, METH_VARARGS, unload_unread_doc},
-    {"unload_idle", unload_idle, METH_VARARGS, unload_idle_doc},
+    {"load", load, METH_VARARGS, NULL},
+    {"unload", unload, METH_VARARGS, NULL},
+    {"unload_name", unload_name, METH_VARARGS, NULL},
+    {"unload_unread", unload_unread, METH_VARARGS, NULL},
+    {"unload_idle", unload_idle, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

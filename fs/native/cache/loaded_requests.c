@@ -134,9 +134,6 @@ void loaded_requests_end(void)
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-static const char unload_all_doc[] = "unload_all() -> list[int]\n\n"
-    "Unload every file. Returns the inodes whose attributes the kernel may have cached while they were loaded.";
-
 static PyObject *unload_all(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
     PyObject *list = PyList_New(0);
@@ -156,9 +153,6 @@ static PyObject *unload_all(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args)
     return list;
 }
 
-static const char prefetch_loaded_doc[] = "prefetch_loaded(parent, name) -> bool\n\n"
-    "Fetch the chunks of a small file that is about to be read. False: it is not loaded.";
-
 static PyObject *prefetch_loaded(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long parent;
@@ -174,9 +168,6 @@ static PyObject *prefetch_loaded(PyObject *Py_UNUSED(self), PyObject *args)
     return PyBool_FromLong(file != NULL);
 }
 
-static const char opened_file_doc[] = "opened_file(node) -> tuple | None\n\n"
-    "The fields of `OpenedFile` in fs/native/interface.py, if the file is loaded and the kernel's pages of it are current.";
-
 static PyObject *opened_file(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
@@ -189,8 +180,6 @@ static PyObject *opened_file(PyObject *Py_UNUSED(self), PyObject *args)
     return Py_BuildValue("KLIii", (unsigned long long)file->data_version, (long long)file->attr.atime, file->attr.atimensec,
                          file->extents_count, file->in_cache);
 }
-
-static const char set_loaded_atime_doc[] = "set_loaded_atime(node, atime_ns)\n\nIf the file is loaded.";
 
 static PyObject *set_loaded_atime(PyObject *Py_UNUSED(self), PyObject *args)
 {
@@ -206,18 +195,16 @@ static PyObject *set_loaded_atime(PyObject *Py_UNUSED(self), PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char loaded_counts_doc[] = "loaded_counts() -> (lookups, first_opens)\n\nOf loaded files.";
-
 static PyObject *loaded_counts(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
     return Py_BuildValue("KK", (unsigned long long)lookups, (unsigned long long)first_opens);
 }
 
 PyMethodDef loaded_requests_methods[] = {
-    {"unload_all", unload_all, METH_NOARGS, unload_all_doc},
-    {"prefetch_loaded", prefetch_loaded, METH_VARARGS, prefetch_loaded_doc},
-    {"opened_file", opened_file, METH_VARARGS, opened_file_doc},
-    {"set_loaded_atime", set_loaded_atime, METH_VARARGS, set_loaded_atime_doc},
-    {"loaded_counts", loaded_counts, METH_NOARGS, loaded_counts_doc},
+    {"unload_all", unload_all, METH_NOARGS, NULL},
+    {"prefetch_loaded", prefetch_loaded, METH_VARARGS, NULL},
+    {"opened_file", opened_file, METH_VARARGS, NULL},
+    {"set_loaded_atime", set_loaded_atime, METH_VARARGS, NULL},
+    {"loaded_counts", loaded_counts, METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

@@ -182,11 +182,6 @@ static void offer_attr(uint64_t node, const struct fuse_attr *attr)
         node_attributes_offer(node, attr);
 }
 
-static const char offer_name_doc[] = "offer_name(parent, name, attributes) -> bool\n\n"
-    "From now on the name refers to the inode with these attributes (a struct fuse_attr), or does not exist if they "
-    "are empty. The extension answers its lookups until the name or the attributes are withdrawn; only once if the "
-    "kernel caches names. False if there is no memory.";
-
 static PyObject *offer_name(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long parent;
@@ -206,9 +201,6 @@ static PyObject *offer_name(PyObject *Py_UNUSED(self), PyObject *args)
     Py_RETURN_TRUE;
 }
 
-static const char offer_attributes_doc[] = "offer_attributes(node, attributes)\n\n"
-    "Set the attributes of the inode, a struct fuse_attr.";
-
 static PyObject *offer_attributes(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
@@ -224,9 +216,6 @@ static PyObject *offer_attributes(PyObject *Py_UNUSED(self), PyObject *args)
     offer_attr(node, &attr);
     Py_RETURN_NONE;
 }
-
-static const char offer_listed_doc[] = "offer_listed(parent, entries)\n\n"
-    "Offer name and attributes of each entry for which the kernel may cache both. entries: as for pack_entries().";
 
 static PyObject *offer_listed(PyObject *Py_UNUSED(self), PyObject *args)
 {
@@ -249,9 +238,6 @@ static PyObject *offer_listed(PyObject *Py_UNUSED(self), PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char withdraw_name_doc[] = "withdraw_name(parent, name)\n\n"
-    "Python answers for the name again, and for the attributes of its directory, which change with it.";
-
 static PyObject *withdraw_name(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long parent;
@@ -265,9 +251,6 @@ static PyObject *withdraw_name(PyObject *Py_UNUSED(self), PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char withdraw_names_doc[] = "withdraw_names(parent)\n\n"
-    "As withdraw_name(), for every name in the directory.";
-
 static PyObject *withdraw_names(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long parent;
@@ -279,9 +262,6 @@ static PyObject *withdraw_names(PyObject *Py_UNUSED(self), PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char withdraw_attributes_doc[] = "withdraw_attributes(node)\n\n"
-    "Python answers for the inode's attributes again.";
-
 static PyObject *withdraw_attributes(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
@@ -292,16 +272,11 @@ static PyObject *withdraw_attributes(PyObject *Py_UNUSED(self), PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char withdraw_all_names_doc[] = "withdraw_all_names()\n\n"
-    "Withdraw every name, and the attributes of every inode.";
-
 static PyObject *withdraw_all_names(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
     names_end();
     Py_RETURN_NONE;
 }
-
-static const char looked_up_doc[] = "looked_up() -> int\n\nHow many lookups the extension has answered.";
 
 static PyObject *looked_up(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
@@ -309,13 +284,13 @@ static PyObject *looked_up(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 }
 
 PyMethodDef names_methods[] = {
-    {"offer_name", offer_name, METH_VARARGS, offer_name_doc},
-    {"offer_attributes", offer_attributes, METH_VARARGS, offer_attributes_doc},
-    {"offer_listed", offer_listed, METH_VARARGS, offer_listed_doc},
-    {"withdraw_name", withdraw_name, METH_VARARGS, withdraw_name_doc},
-    {"withdraw_names", withdraw_names, METH_VARARGS, withdraw_names_doc},
-    {"withdraw_attributes", withdraw_attributes, METH_VARARGS, withdraw_attributes_doc},
-    {"withdraw_all_names", withdraw_all_names, METH_NOARGS, withdraw_all_names_doc},
-    {"looked_up", looked_up, METH_NOARGS, looked_up_doc},
+    {"offer_name", offer_name, METH_VARARGS, NULL},
+    {"offer_attributes", offer_attributes, METH_VARARGS, NULL},
+    {"offer_listed", offer_listed, METH_VARARGS, NULL},
+    {"withdraw_name", withdraw_name, METH_VARARGS, NULL},
+    {"withdraw_names", withdraw_names, METH_VARARGS, NULL},
+    {"withdraw_attributes", withdraw_attributes, METH_VARARGS, NULL},
+    {"withdraw_all_names", withdraw_all_names, METH_NOARGS, NULL},
+    {"looked_up", looked_up, METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

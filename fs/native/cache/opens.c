@@ -173,11 +173,6 @@ void opens_end(void)
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-static const char offer_doc[] = "offer(node, keep, data=None) -> bool\n\n"
-    "From now on the extension opens the inode for reading, flushes and closes it. keep: the kernel's cached pages of "
-    "it are current. data: all its contents, as bytes or a memoryview, so that the extension answers its reads too; "
-    "None releases earlier data. False if the table is full.";
-
 /* The object's bytes, which keep their address and contents as long as the returned owner lives. For a memoryview
  * the owner is a new view, since other code may release the one that was given. */
 static PyObject *own(PyObject *data, const char **bytes, size_t *size)
@@ -228,10 +223,6 @@ static PyObject *offer_open(PyObject *Py_UNUSED(self), PyObject *args)
     Py_RETURN_TRUE;
 }
 
-static const char withdraw_doc[] = "withdraw(node) -> int\n\n"
-    "End the offer. Returns the number of handles that the extension has opened and that are still open; Python owns "
-    "them from now on.";
-
 static PyObject *withdraw(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
@@ -257,9 +248,6 @@ static void append_open(const struct open_entry *entry, void *list)
     Py_XDECREF(pair);
 }
 
-static const char withdraw_all_doc[] = "withdraw_all() -> list[tuple[int, int]]\n\n"
-    "As withdraw(), for every inode. Returns the open inodes, each with its number of handles.";
-
 static PyObject *withdraw_all(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
     PyObject *list = PyList_New(0);
@@ -275,9 +263,6 @@ static PyObject *withdraw_all(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(arg
     opens.held = 0;
     return list;
 }
-
-static const char just_opened_doc[] = "just_opened() -> list[int]\n\n"
-    "Inodes that the extension has opened since the last call, except with O_NOATIME; each once, in no order.";
 
 static PyObject *just_opened(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
@@ -297,24 +282,15 @@ static PyObject *just_opened(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args
     return list;
 }
 
-static const char any_open_doc[] = "any_open() -> bool\n\n"
-    "Whether a handle that the extension has opened is still open.";
-
 static PyObject *any_open(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
     return PyBool_FromLong(opens.held != 0);
 }
 
-static const char opened_doc[] = "opened() -> int\n\nHow many opens were answered here.";
-
 static PyObject *opened(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
     return PyLong_FromUnsignedLongLong(opens.opened);
 }
-
-static const char refuse_doc[] = "refuse_opens()\n\n"
-    "Make the kernel send no OPEN and RELEASE for files; a program that changes something gets EROFS. The handle of a "
-    "READ, LSEEK or FSYNC is then derived from the inode number.";
 
 static PyObject *refuse_opens(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
@@ -323,12 +299,12 @@ static PyObject *refuse_opens(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(arg
 }
 
 PyMethodDef opens_methods[] = {
-    {"offer", offer_open, METH_VARARGS, offer_doc},
-    {"withdraw", withdraw, METH_VARARGS, withdraw_doc},
-    {"withdraw_all", withdraw_all, METH_NOARGS, withdraw_all_doc},
-    {"just_opened", just_opened, METH_NOARGS, just_opened_doc},
-    {"any_open", any_open, METH_NOARGS, any_open_doc},
-    {"opened", opened, METH_NOARGS, opened_doc},
-    {"refuse_opens", refuse_opens, METH_NOARGS, refuse_doc},
+    {"offer", offer_open, METH_VARARGS, NULL},
+    {"withdraw", withdraw, METH_VARARGS, NULL},
+    {"withdraw_all", withdraw_all, METH_NOARGS, NULL},
+    {"just_opened", just_opened, METH_NOARGS, NULL},
+    {"any_open", any_open, METH_NOARGS, NULL},
+    {"opened", opened, METH_NOARGS, NULL},
+    {"refuse_opens", refuse_opens, METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

@@ -28,9 +28,6 @@ void askers_end(void)
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-static const char listen_to_doc[] = "listen_to(thread) -> int\n\n"
-    "Start recording the thread's requests. Returns the current counter, for has_asked().";
-
 static PyObject *listen_to(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned int thread;
@@ -43,9 +40,6 @@ static PyObject *listen_to(PyObject *Py_UNUSED(self), PyObject *args)
     }
     return PyLong_FromUnsignedLongLong(moment);
 }
-
-static const char has_asked_doc[] = "has_asked(thread, since) -> bool\n\n"
-    "Whether the thread is known to have sent a synchronous request since that value of the counter.";
 
 static PyObject *has_asked(PyObject *Py_UNUSED(self), PyObject *args)
 {
@@ -60,7 +54,7 @@ static PyObject *has_asked(PyObject *Py_UNUSED(self), PyObject *args)
 }
 
 PyMethodDef askers_methods[] = {
-    {"listen_to", listen_to, METH_VARARGS, listen_to_doc},
-    {"has_asked", has_asked, METH_VARARGS, has_asked_doc},
+    {"listen_to", listen_to, METH_VARARGS, NULL},
+    {"has_asked", has_asked, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

@@ -52,19 +52,12 @@ void lease_clock_end(void)
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-static const char believe_until_doc[] = "believe_until(boottime_s)\n\n"
-    "Set when the leases expire, in seconds of CLOCK_BOOTTIME. After that the extension answers nothing.";
-
 static PyObject *believe_until(PyObject *Py_UNUSED(self), PyObject *args)
 {
     if (!PyArg_ParseTuple(args, "d", &leases.until_s))
         return NULL;
     Py_RETURN_NONE;
 }
-
-static const char keep_names_doc[] = "keep_names(entry_s, attr_s)\n\n"
-    "Set how long the kernel may cache the extension's replies, within the leases. 0: it must cache no name, and none "
-    "is offered.";
 
 static PyObject *keep_names(PyObject *Py_UNUSED(self), PyObject *args)
 {
@@ -74,7 +67,7 @@ static PyObject *keep_names(PyObject *Py_UNUSED(self), PyObject *args)
 }
 
 PyMethodDef lease_clock_methods[] = {
-    {"believe_until", believe_until, METH_VARARGS, believe_until_doc},
-    {"keep_names", keep_names, METH_VARARGS, keep_names_doc},
+    {"believe_until", believe_until, METH_VARARGS, NULL},
+    {"keep_names", keep_names, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

@@ -37,16 +37,10 @@ void made_handover_end(void)
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-static const char on_made_doc[] = "on_made(take)\n\n"
-    "Register take(node, over). It is called before Python gets a request that concerns files created here: one file, "
-    "all files of a directory, or all files (0). It must call take_made(). over: the extension creates no more files "
-    "in that directory until it is granted again.";
-
-static PyObject *on_made(PyObject *self, PyObject *args)
+static PyObject *on_made(PyObject *Py_UNUSED(self), PyObject *args)
 {
     PyObject *take;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "O", &take))
         return NULL;
     Py_XSETREF(taker, Py_NewRef(take));
@@ -108,18 +102,11 @@ static bool hand_over_some(PyObject *list, struct made_list *from, uint64_t node
     return true;
 }
 
-static const char take_made_doc[] = "take_made(node) -> list[tuple]\n\n"
-    "Take over this file, the files of this directory, or all files (0). Closed ones come first, in the order of "
-    "their closes. Each is (parent, name, node, handle, mode, umask, flags, uid, gid, closed, made_ns, written_ns, "
-    "data, attributes). attributes: None, or (mode, uid, gid, atime_ns, mtime_ns, ctime_ns) with the values that a "
-    "program has set or seen.";
-
-static PyObject *take_made(PyObject *self, PyObject *args)
+static PyObject *take_made(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
     PyObject *list;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "K", &node))
         return NULL;
     list = PyList_New(0);
@@ -130,17 +117,12 @@ static PyObject *take_made(PyObject *self, PyObject *args)
     return list;
 }
 
-static const char take_closed_doc[] = "take_closed(limit, before_ns) -> list[tuple]\n\n"
-                              "As take_made(), for at most `limit` closed files, and also for open ones that were created "
-                              "before that time.";
-
-static PyObject *take_closed(PyObject *self, PyObject *args)
+static PyObject *take_closed(PyObject *Py_UNUSED(self), PyObject *args)
 {
     Py_ssize_t limit;
     long long before_ns;
     PyObject *list;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "nL", &limit, &before_ns))
         return NULL;
     list = PyList_New(0);
@@ -152,8 +134,8 @@ static PyObject *take_closed(PyObject *self, PyObject *args)
 }
 
 PyMethodDef made_handover_methods[] = {
-    {"on_made", on_made, METH_VARARGS, on_made_doc},
-    {"take_made", take_made, METH_VARARGS, take_made_doc},
-    {"take_closed", take_closed, METH_VARARGS, take_closed_doc},
+    {"on_made", on_made, METH_VARARGS, NULL},
+    {"take_made", take_made, METH_VARARGS, NULL},
+    {"take_closed", take_closed, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

@@ -122,18 +122,13 @@ static bool note_names(struct grant *grant, PyObject *names)
     return done;
 }
 
-static const char make_in_doc[] = "make_in(node, names, uid) -> bool\n\n"
-    "From now on the extension creates files in this directory for root and for this user. names: all that exist in "
-    "the directory or may exist. False if the table is full, or the directory is granted already.";
-
-static PyObject *make_in(PyObject *self, PyObject *args)
+static PyObject *make_in(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
     unsigned int uid;
     PyObject *names;
     struct grant *grant;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "KOI", &node, &names, &uid))
         return NULL;
     grant = made_files_have_taker() ? granted_add(node, uid) : NULL;
@@ -148,17 +143,13 @@ static PyObject *make_in(PyObject *self, PyObject *args)
     Py_RETURN_FALSE;
 }
 
-static const char may_exist_doc[] = "may_exist(node, name)\n\n"
-    "Record that the name may exist in this directory, if that is granted.";
-
-static PyObject *may_exist(PyObject *self, PyObject *args)
+static PyObject *may_exist(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
     const char *bytes;
     Py_ssize_t length;
     struct grant *grant;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "Ky#", &node, &bytes, &length))
         return NULL;
     grant = granted_find(node);
@@ -167,15 +158,11 @@ static PyObject *may_exist(PyObject *self, PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char make_no_more_doc[] = "make_no_more(node)\n\n"
-    "End the grant of this directory. The caller must take over the files created there.";
-
-static PyObject *make_no_more(PyObject *self, PyObject *args)
+static PyObject *make_no_more(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
     struct grant *grant;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "K", &node))
         return NULL;
     grant = granted_find(node);
@@ -184,18 +171,13 @@ static PyObject *make_no_more(PyObject *self, PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char describe_doc[] = "describe(node, attributes)\n\n"
-    "Set the attributes of a granted directory, a struct fuse_attr with all changes that Python knows. The extension "
-    "adds its own creates. None: they are unknown, and Python answers.";
-
-static PyObject *describe_granted(PyObject *self, PyObject *args)
+static PyObject *describe_granted(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
     const char *attributes;
     Py_ssize_t size;
     struct grant *grant;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "Kz#", &node, &attributes, &size))
         return NULL;
     if (attributes && size != sizeof grant->attr)
@@ -209,14 +191,10 @@ static PyObject *describe_granted(PyObject *self, PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char give_numbers_doc[] = "give_numbers(first, count)\n\n"
-    "Provide inode numbers for new files. They replace the unused ones.";
-
-static PyObject *give_numbers(PyObject *self, PyObject *args)
+static PyObject *give_numbers(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long first, count;
 
-    (void)self;
     if (!PyArg_ParseTuple(args, "KK", &first, &count))
         return NULL;
     makes.next = first;
@@ -224,31 +202,25 @@ static PyObject *give_numbers(PyObject *self, PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char numbers_left_doc[] = "numbers_left() -> int\n\nHow many inode numbers are unused.";
-
-static PyObject *numbers_left(PyObject *self, PyObject *args)
+static PyObject *numbers_left(PyObject *Py_UNUSED(self), PyObject *args)
 {
-    (void)self;
     (void)args;
     return PyLong_FromUnsignedLongLong(makes.end - makes.next);
 }
 
-static const char made_doc[] = "made() -> int\n\nHow many files the extension has created.";
-
-static PyObject *made(PyObject *self, PyObject *args)
+static PyObject *made(PyObject *Py_UNUSED(self), PyObject *args)
 {
-    (void)self;
     (void)args;
     return PyLong_FromUnsignedLongLong(makes.handles);
 }
 
 PyMethodDef makes_methods[] = {
-    {"make_in", make_in, METH_VARARGS, make_in_doc},
-    {"may_exist", may_exist, METH_VARARGS, may_exist_doc},
-    {"make_no_more", make_no_more, METH_VARARGS, make_no_more_doc},
-    {"describe", describe_granted, METH_VARARGS, describe_doc},
-    {"give_numbers", give_numbers, METH_VARARGS, give_numbers_doc},
-    {"numbers_left", numbers_left, METH_NOARGS, numbers_left_doc},
-    {"made", made, METH_NOARGS, made_doc},
+    {"make_in", make_in, METH_VARARGS, NULL},
+    {"may_exist", may_exist, METH_VARARGS, NULL},
+    {"make_no_more", make_no_more, METH_VARARGS, NULL},
+    {"describe", describe_granted, METH_VARARGS, NULL},
+    {"give_numbers", give_numbers, METH_VARARGS, NULL},
+    {"numbers_left", numbers_left, METH_NOARGS, NULL},
+    {"made", made, METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

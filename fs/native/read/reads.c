@@ -115,10 +115,6 @@ void reads_end(void)
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-static const char begin_reads_doc[] = "begin_reads(engine, extents, returned, seen)\n\n"
-    "Pass READs to this engine, and keep at most so many offered extents. Two eventfds are signalled until the session "
-    "ends: returned when a READ waits to be served again, seen when seen_reads() has entries.";
-
 static PyObject *begin_reads(PyObject *Py_UNUSED(self), PyObject *args)
 {
     PyObject *object, *capsule;
@@ -139,8 +135,6 @@ static PyObject *begin_reads(PyObject *Py_UNUSED(self), PyObject *args)
     in_flight_begin(returned);
     Py_RETURN_NONE;
 }
-
-static const char end_reads_doc[] = "end_reads()\n\nAs the end of the session: READs in progress are answered with EIO.";
 
 static PyObject *end_reads(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
@@ -168,9 +162,6 @@ static bool replace(struct contents *file, const struct extent *offered, size_t 
     return true;
 }
 
-static const char offer_pieces_doc[] = "offer_pieces(node, size, extents) -> bool\n\n"
-    "Set the file's size, and some of its extents, which are packed as struct extent. False if the table is full.";
-
 static PyObject *offer_pieces(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node, size;
@@ -192,9 +183,6 @@ static PyObject *offer_pieces(PyObject *Py_UNUSED(self), PyObject *args)
     Py_RETURN_TRUE;
 }
 
-static const char withdraw_pieces_doc[] = "withdraw_pieces(node)\n\n"
-    "No further READ of the file is taken. Those in progress go on: see is_reading().";
-
 static PyObject *withdraw_pieces(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
@@ -205,16 +193,11 @@ static PyObject *withdraw_pieces(PyObject *Py_UNUSED(self), PyObject *args)
     Py_RETURN_NONE;
 }
 
-static const char withdraw_all_pieces_doc[] = "withdraw_all_pieces()\n\nAs withdraw_pieces() of every file.";
-
 static PyObject *withdraw_all_pieces(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
     forget_files();
     Py_RETURN_NONE;
 }
-
-static const char is_reading_doc[] = "is_reading(node) -> bool\n\n"
-    "Whether a READ of the file is in progress here. The kernel has its pages locked.";
 
 static PyObject *is_reading(PyObject *Py_UNUSED(self), PyObject *args)
 {
@@ -225,14 +208,10 @@ static PyObject *is_reading(PyObject *Py_UNUSED(self), PyObject *args)
     return PyBool_FromLong(in_flight_has(node));
 }
 
-static const char seen_reads_doc[] = "seen_reads() -> list[tuple]\n\nREADs of large files since the last call: read_log.h.";
-
 static PyObject *seen_reads(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
     return read_log_take();
 }
-
-static const char read_counts_doc[] = "read_counts() -> (answered, bytes, returned)\n\nOf the READs that were taken here.";
 
 static PyObject *read_counts(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
@@ -243,13 +222,13 @@ static PyObject *read_counts(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args
 }
 
 PyMethodDef reads_methods[] = {
-    {"begin_reads", begin_reads, METH_VARARGS, begin_reads_doc},
-    {"end_reads", end_reads, METH_NOARGS, end_reads_doc},
-    {"offer_pieces", offer_pieces, METH_VARARGS, offer_pieces_doc},
-    {"withdraw_pieces", withdraw_pieces, METH_VARARGS, withdraw_pieces_doc},
-    {"withdraw_all_pieces", withdraw_all_pieces, METH_NOARGS, withdraw_all_pieces_doc},
-    {"is_reading", is_reading, METH_VARARGS, is_reading_doc},
-    {"seen_reads", seen_reads, METH_NOARGS, seen_reads_doc},
-    {"read_counts", read_counts, METH_NOARGS, read_counts_doc},
+    {"begin_reads", begin_reads, METH_VARARGS, NULL},
+    {"end_reads", end_reads, METH_NOARGS, NULL},
+    {"offer_pieces", offer_pieces, METH_VARARGS, NULL},
+    {"withdraw_pieces", withdraw_pieces, METH_VARARGS, NULL},
+    {"withdraw_all_pieces", withdraw_all_pieces, METH_NOARGS, NULL},
+    {"is_reading", is_reading, METH_VARARGS, NULL},
+    {"seen_reads", seen_reads, METH_NOARGS, NULL},
+    {"read_counts", read_counts, METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

@@ -277,6 +277,8 @@ def check_packed_replies(rig: Mount, rounds: int) -> None:
             at = rng.randrange(len(one))
             one[at : at + rng.choice((0, 1, 1, 1, 1000))] = rng.randbytes(1)
         with suppress(ValueError):
+            shim.pack_dirents(bytes(spoiled[0]), bytes(10))
+        with suppress(ValueError):
             shim.not_loaded(bytes(spoiled[0]), True)
             shim.load_fetched(0, bytes(spoiled[0]), inos, set(), bytes(spoiled[1]), payload)
         shim.unload_all()

@@ -3,6 +3,7 @@
 import random
 import struct
 
+import msgspec
 import pytest
 import trio
 from msgspec.structs import replace
@@ -15,8 +16,9 @@ from shoalfs.base.limits import TIME_NS_MAX, TIME_NS_MIN
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
 from shoalfs.fs.native import loader
 from shoalfs.fs.native import protocol as wire
+from shoalfs.fs.vfs.name_page import NamePage
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.mds.messages import DirEntry, SetAttr
+from shoalfs.mds.messages import DirEntry, ReadDir, SetAttr
 from unit.fs.meta.test_metadata_cache import leased
 
 TIMEOUTS = Timeouts(1.5, 0.25)
@@ -293,7 +295,7 @@ async def test_readdir_fetches_no_attributes_and_mixes_with_readdirplus(cluster,
                     found.append((name, inode.mode >> 12))
                     cookie = at
                 continue
-            reply = loader.shim.pack_names(*await pages.names_after(handle, cookie, 130), 130)
+            reply = pages.names_at_hand(handle, cookie, 130) or await pages.names_after(handle, cookie, 130)
             assert len(reply) <= 130
             while reply:
                 _, cookie, length, kind = struct.unpack_from("=QQII", reply)
@@ -306,16 +308,16 @@ async def test_readdir_fetches_no_attributes_and_mixes_with_readdirplus(cluster,
 def test_names_are_packed_as_the_kernel_reads_them():
     rng = random.Random(1)
     for _ in range(200):
-        names = tuple((rng.getrandbits(63), rng.randbytes(rng.randint(1, 255)), rng.getrandbits(64)) for _ in range(5))
+        names = sorted((rng.getrandbits(63), rng.randbytes(rng.randint(1, 255)), rng.getrandbits(64)) for _ in range(5))
         kinds, size_bytes, expected = rng.randbytes(5), rng.randrange(1000), b""
         for (cookie, name, ino), kind in zip(names, kinds, strict=True):
             entry = struct.pack("=QQII", ino, cookie, len(name), kind) + name + bytes(-len(name) % 8)
             if len(expected + entry) > size_bytes:
                 break
             expected += entry
-        assert loader.shim.pack_names(names, kinds, size_bytes) == expected
+        assert NamePage(msgspec.msgpack.encode(names), kinds).reply(0, size_bytes) == expected
     with pytest.raises(ValueError, match="a kind for each"):
-        loader.shim.pack_names(names, b"", 1000)
+        NamePage(msgspec.msgpack.encode(names), b"")
 
 
 async def test_alternating_readdir_and_readdirplus_fetch_each_page_once(cluster, monkeypatch):
@@ -324,11 +326,29 @@ async def test_alternating_readdir_and_readdirplus_fetch_each_page_once(cluster,
     async with cluster.client() as one:
         await filled(one)
         pages, handle, metadata = pages_of(one), one.vfs.opendir(ROOT, ROOT_INODE), one.vfs.listings.metadata
-        asked, readdir = [], metadata.readdir
-        monkeypatch.setattr(metadata, "readdir", lambda request: asked.append(request) or readdir(request))
+        asked, readdir = [], metadata.read_in_session
+        monkeypatch.setattr(
+            metadata,
+            "read_in_session",
+            lambda how, what: (isinstance(what, ReadDir) and asked.append(what)) or readdir(how, what),
+        )
         cookie = (await pages.after(handle, 0, 500)).entries[-1][2]
         while entries := (await pages.after(handle, cookie, 500)).entries:
-            names, _ = await pages.names_after(handle, entries[-1][2], 100)
-            cookie = names[-1][0] if names else entries[-1][2]
+            reply = await pages.names_after(handle, entries[-1][2], 100)
+            cookie = struct.unpack_from("=QQ", reply)[1] if reply else entries[-1][2]
         assert len(asked) == len({request.cookie for request in asked}) > 2
         assert not any(request.names_only for request in asked)
+
+
+async def test_rewinding_forgets_the_names_that_were_fetched(cluster, monkeypatch):
+    monkeypatch.setattr("shoalfs.fs.vfs.directory_stream.READDIR_ENTRIES_MAX", 7)
+    async with cluster.client() as one, cluster.client() as two:
+        await filled(one)
+        await leased(two)
+        pages, handle = pages_of(two), two.vfs.opendir(ROOT, ROOT_INODE)
+        for name in (b"first-new", b"second-new"):
+            await one.vfs.mkdir(ROOT, ROOT_INODE, name, 0o755)
+            await two.vfs.attributes.getattr(ROOT_INODE)
+            two.vfs.listings.get(handle).rewind_names()
+            cookie = (await pages.after(handle, 0, 500)).entries[-1][2]
+            assert name in await pages.names_after(handle, cookie, 1 << 20)

@@ -10,7 +10,6 @@ from shoalfs.base.errors import BadMessage, PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.mds import messages as m
 from shoalfs.mds.query import listings, reads
-from shoalfs.mds.store import keys
 
 E = errno
 
@@ -124,42 +123,6 @@ def test_listing_bounds(md, monkeypatch):
         cookie = page.entries[-1].cookie
     assert seen == [b"%d" % n for n in range(50)]
     assert pages > 4
-
-
-def all_names(md, count):
-    found, eof = [], False
-    while not eof:
-        request = m.ReadDir(ROOT, ROOT_INODE, found[-1][0] if found else 0, count, names_only=True, with_kinds=True)
-        page = md.read(reads.readdir, request)
-        assert len(page.names) <= count
-        assert len(msgspec.msgpack.encode(page)) <= listings.LISTING_BYTES_MAX
-        found += [(*name, kind) for name, kind in zip(page.names, page.kinds, strict=True)]
-        eof = page.eof
-    return found
-
-
-@pytest.mark.parametrize("count", [1, 7, 29, 30, 1000])
-@pytest.mark.parametrize("bytes_max", [600, 1 << 19])
-def test_listing_without_attributes_has_the_same_entries(md, monkeypatch, count, bytes_max):
-    assert all_names(md, count) == []
-    for number in range(31):
-        (md.create if number % 3 else md.mkdir)(b"%d" % (number * 17 % 31) + b"n" * 8 * number)
-    md.do(m.Rmdir(ROOT, ROOT_INODE, b"0"))
-    expected = [(one.cookie, one.name, one.inode.ino, one.inode.mode >> 12) for one in listing(md).entries]
-    monkeypatch.setattr(listings, "LISTING_BYTES_MAX", bytes_max)
-    assert all_names(md, count) == expected
-
-
-@pytest.mark.parametrize("harm", ["checksum", "encoding", "lost"])
-def test_name_with_damaged_entry_is_listed_with_unknown_kind(md, harm):
-    for name in (b"c", b"b", b"a"):
-        md.create(name)
-    key = keys.dentry(ROOT_INODE, b"b")
-    with md.store.write() as txn:
-        txn.delete(key) if harm == "lost" else txn.put(key, b"\xc1")
-    if harm == "checksum":
-        md.store.rows[key] = bytes(12)
-    assert [(name, kind) for _, name, _, kind in all_names(md, 10)] == [(b"c", 8), (b"b", 0), (b"a", 8)]
 
 
 def test_listing_permissions(md):

@@ -1,0 +1,154 @@
+/* Packs rows of the store into the ``names`` of a Listing. Python reads the rows again if one is damaged (mds/query/listings.py). */
+#define PY_SSIZE_T_CLEAN
+#include <Python.h>
+#include <endian.h>
+#include <fcntl.h>
+#include <xxhash.h>
+
+#include "transport/native/lmdb_file.h"
+#include "transport/native/msgpack.h"
+
+enum { PREFIX_BYTES = 9, SEAL_BYTES = 8, ROW_BYTES_MAX = 512, KIND_SHIFT = 12, SLOTS = 32 };
+
+/* A row D or E of mds/store/keys.py. ``name`` points into ``bytes``, which has key and value. */
+struct row {
+    uint64_t cookie, ino, kind;
+    const unsigned char *name;
+    size_t length;
+    unsigned char bytes[ROW_BYTES_MAX];
+};
+struct packed { uint64_t cookie; uint32_t at; uint16_t size; unsigned char kind; };
+
+/* Compares the checksum as mds/store/row_checksum.py does. */
+static bool parse(const struct lmdb_cursor *at, struct row *row)
+{
+    size_t first = at->key_bytes, second = at->value_bytes - SEAL_BYTES;
+
+    if (at->value_bytes < SEAL_BYTES || first + second > ROW_BYTES_MAX)
+        return false;
+    memcpy(mempcpy(row->bytes, at->key, first), at->value + SEAL_BYTES, second);
+    uint64_t seal = htobe64(XXH3_64bits_withSeed(row->bytes, first + second, first));
+    struct unpacker from = {.at = row->bytes + first, .left = second};
+    size_t fields = unpack_array(&from);
+
+    if (row->bytes[0] == 'D' && fields == 3) {
+        row->name = row->bytes + PREFIX_BYTES, row->length = first - PREFIX_BYTES;
+        row->ino = unpack_uint(&from), row->kind = unpack_uint(&from), row->cookie = unpack_uint(&from);
+    } else if (row->bytes[0] == 'E' && fields == 2 && first == PREFIX_BYTES + 8) {
+        memcpy(&row->cookie, row->bytes + PREFIX_BYTES, 8);
+        row->cookie = be64toh(row->cookie), row->kind = 0;
+        row->name = unpack_bytes(&from, &row->length), row->ino = unpack_uint(&from);
+    } else
+        return false;
+    return !from.failed && !from.left && !memcmp(&seal, at->value, SEAL_BYTES);
+}
+
+/* A row E has no kind: take it from the row D of its name. False: that is missing or damaged. */
+static bool add_kind(struct lmdb_cursor *finder, struct row *row)
+{
+    struct row other;
+
+    memcpy(mempcpy(other.bytes, row->bytes, PREFIX_BYTES), row->name, row->length);
+    other.bytes[0] = 'D';
+    if (lmdb_seek(finder, other.bytes, PREFIX_BYTES + row->length) != FOUND || !parse(finder, &other))
+        return false;
+    row->kind = other.kind;
+    return true;
+}
+
+static int by_cookie(const void *one, const void *other)
+{
+    const struct packed *a = one, *b = other;
+
+    return (a->cookie > b->cookie) - (a->cookie < b->cookie);
+}
+
+struct listing {
+    const char *first;
+    Py_ssize_t first_bytes;
+    unsigned long long commit, after;
+    int finds_kinds, count_max, bytes_max, seen, count, is_full, is_unsorted;
+    struct packed *index;
+    unsigned char *bytes;
+};
+
+/* False: something is damaged. */
+static bool read_rows(struct listing *page, struct lmdb_cursor rows)
+{
+    struct packer to = {.at = page->bytes, .left = page->bytes_max};
+    struct lmdb_cursor finder = rows;
+    enum lookup found = lmdb_seek(&rows, page->first, page->first_bytes);
+    struct row row;
+
+    finder.pages += LMDB_PAGE_BYTES_MAX / sizeof *rows.pages, finder.slots = SLOTS;
+    if (found == ABSENT && rows.key)
+        found = memcmp(rows.key, page->first, Py_MIN(rows.key_bytes, (size_t)page->first_bytes)) < 0 ? lmdb_next(&rows) : FOUND;
+    for (; found == FOUND && rows.key_bytes >= PREFIX_BYTES && !memcmp(rows.key, page->first, PREFIX_BYTES); found = lmdb_next(&rows)) {
+        unsigned char *at = to.at;
+
+        if ((page->is_full = page->seen++ == page->count_max))
+            return true;
+        if (!parse(&rows, &row) || (page->finds_kinds && !add_kind(&finder, &row)))
+            return false;
+        if (row.cookie <= page->after)
+            continue;
+        pack_array(&to, 3), pack_uint(&to, row.cookie), pack_bytes(&to, row.name, row.length), pack_uint(&to, row.ino);
+        if ((page->is_full = to.failed))
+            return true;
+        page->is_unsorted |= page->count && page->index[page->count - 1].cookie > row.cookie;
+        page->index[page->count++] = (struct packed){row.cookie, at - page->bytes, to.at - at, row.kind >> KIND_SHIFT};
+    }
+    return found != UNKNOWN;
+}
+
+static bool read_file(struct listing *page, const char *path)
+{
+    struct lmdb_cursor rows = {.fd = open(path, O_RDONLY | O_CLOEXEC), .slots = 1};
+    struct lmdb_meta meta;
+    bool is_read = false;
+
+    if (lmdb_read_meta(rows.fd, &meta) && meta.commit == page->commit) {
+        rows.page_bytes = meta.free_pages.page_bytes, rows.root = meta.tables.root;
+        is_read = (rows.pages = calloc(1, LMDB_PAGE_BYTES_MAX + page->finds_kinds * SLOTS * rows.page_bytes)) && read_rows(page, rows);
+        free(rows.pages);
+    }
+    if (rows.fd >= 0)
+        close(rows.fd);
+    if (page->is_unsorted)
+        qsort(page->index, page->count, sizeof *page->index, by_cookie);
+    return is_read;
+}
+
+static PyObject *pack_names(PyObject *Py_UNUSED(self), PyObject *args)
+{
+    struct listing page = {0};
+    const char *path;
+
+    if (!PyArg_ParseTuple(args, "(yK)y#pKii", &path, &page.commit, &page.first, &page.first_bytes, &page.finds_kinds, &page.after,
+                          &page.count_max, &page.bytes_max))
+        return NULL;
+    if (page.first_bytes < PREFIX_BYTES || page.count_max < 0 || page.bytes_max < 0)
+        return PyErr_Format(PyExc_ValueError, "a key in a directory, and limits");
+    if (!(page.index = malloc(page.count_max * (sizeof *page.index + 1) + 2 * (size_t)page.bytes_max + PACKED_LENGTH_BYTES_MAX)))
+        return PyErr_NoMemory();
+    page.bytes = (unsigned char *)(page.index + page.count_max);
+    unsigned char *kinds = page.bytes + page.bytes_max, *names = kinds + page.count_max;
+    struct packer to = {.at = names, .left = PACKED_LENGTH_BYTES_MAX};
+    bool is_read = read_file(&page, path);
+
+    pack_array(&to, page.count);
+    for (int i = 0; i < page.count; i++)
+        to.at = mempcpy(to.at, page.bytes + page.index[i].at, page.index[i].size), kinds[i] = page.index[i].kind;
+    PyObject *result = Py_BuildValue(is_read ? "y#y#iO" : "", names, to.at - names, kinds, (Py_ssize_t)page.count, page.seen,
+                                     page.is_full ? Py_False : Py_True);
+    free(page.index);
+    return result;
+}
+
+static PyMethodDef methods[] = {{"pack_names", pack_names, METH_VARARGS, NULL}, {0}};
+static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_listings", .m_size = -1, .m_methods = methods};
+
+PyMODINIT_FUNC PyInit__listings(void)
+{
+    return PyModule_Create(&definition);
+}

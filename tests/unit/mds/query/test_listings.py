@@ -1,0 +1,152 @@
+"""Listings without attributes, with the native extension and without."""
+
+import mmap
+import os
+import random
+import tempfile
+from contextlib import closing
+
+import msgspec
+import pytest
+
+from harness.in_process.metadata import ROOT, Metadata
+from shoalfs.base.errors import DamagedRecord
+from shoalfs.base.ids import ROOT_INODE
+from shoalfs.mds import messages as m
+from shoalfs.mds.native.loader import extension
+from shoalfs.mds.query import listings, reads
+from shoalfs.mds.store import keys
+from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.mds.store.row_checksum import seal, unseal
+
+
+@pytest.fixture
+def md(tmp_path):
+    with closing(LmdbStore.open(str(tmp_path))) as store:
+        yield Metadata(store)
+
+
+def overwrite(md, key, stored):
+    with md.store._env.begin(write=True) as txn:
+        txn.put(key, stored)
+
+
+@pytest.fixture(params=[None, extension], ids=["python", "native"])
+def native(request):
+    return request.param
+
+
+def as_received(md, native, request):
+    with md.store.read() as txn:
+        return msgspec.msgpack.decode(msgspec.msgpack.encode(reads.readdir(txn, request, native)), type=m.Listing)
+
+
+def all_names(md, native, count):
+    found, eof = [], False
+    while not eof:
+        request = m.ReadDir(ROOT, ROOT_INODE, found[-1][0] if found else 0, count, names_only=True, with_kinds=True)
+        page = as_received(md, native, request)
+        assert len(page.names) <= count
+        assert len(msgspec.msgpack.encode(page)) <= listings.LISTING_BYTES_MAX
+        found += [(*name, kind) for name, kind in zip(page.names, page.kinds, strict=True)]
+        eof = page.eof
+    return found
+
+
+@pytest.mark.parametrize("count", [1, 7, 29, 30, 1000])
+@pytest.mark.parametrize("bytes_max", [600, 1 << 19])
+def test_listing_without_attributes_has_the_same_entries(md, native, monkeypatch, count, bytes_max):
+    assert all_names(md, native, count) == []
+    for number in range(31):
+        (md.create if number % 3 else md.mkdir)(b"%d" % (number * 17 % 31) + b"n" * 8 * number)
+    md.do(m.Rmdir(ROOT, ROOT_INODE, b"0"))
+    expected = [
+        (one.cookie, one.name, one.inode.ino, one.inode.mode >> 12)
+        for one in as_received(md, None, m.ReadDir(ROOT, ROOT_INODE, 0, 100)).entries
+    ]
+    monkeypatch.setattr(listings, "LISTING_BYTES_MAX", bytes_max)
+    assert all_names(md, native, count) == expected
+
+
+@pytest.mark.parametrize("harm", ["checksum", "encoding", "lost"])
+def test_name_with_damaged_entry_is_listed_with_unknown_kind(md, native, harm):
+    for name in (b"c", b"b", b"a"):
+        md.create(name)
+    key = keys.dentry(ROOT_INODE, b"b")
+    with md.store.write() as txn:
+        txn.delete(key) if harm == "lost" else txn.put(key, b"\xc1")
+    if harm == "checksum":
+        overwrite(md, key, bytes(12))
+    assert [(name, kind) for _, name, _, kind in all_names(md, native, 10)] == [(b"c", 8), (b"b", 0), (b"a", 8)]
+
+
+@pytest.mark.parametrize(("count", "with_kinds"), [(1, True), (9, True), (9, False)])
+def test_intact_rows_are_packed_natively(md, count, with_kinds):
+    md.create(b"n" * 255)
+    md.mkdir(b"d")
+    request = m.ReadDir(ROOT, ROOT_INODE, 0, count, names_only=True, with_kinds=with_kinds)
+    with md.store.read() as txn:
+        assert isinstance(reads.readdir(txn, request, extension).names, msgspec.Raw)
+    assert as_received(md, extension, request) == as_received(md, None, request)
+
+
+def test_mutated_rows_give_what_python_gives(md):
+    def outcome(native, request):
+        try:
+            return as_received(md, native, request)
+        except DamagedRecord as error:
+            return str(error)
+
+    for number in range(6):
+        md.create(b"%d" % (9 - number) * (1 + 50 * number))
+    with md.store._env.begin() as txn:
+        rows, rng = dict(iter(txn.cursor())), random.Random(1)
+    for key in rng.choices([key for key in rows if key[:1] in b"DE"], k=1500):
+        intact = rows[key]
+        value = bytearray(unseal(key, intact))
+        at = rng.randrange(len(value))
+        value[at : at + rng.choice([0, 1, 1, 999])] = rng.randbytes(rng.choice([0, 1, 1, 600]))
+        stored = seal(key, bytes(value)) if rng.random() < 0.7 else (intact[:8] + value)[: rng.randrange(40)]
+        overwrite(md, key, stored)
+        request = m.ReadDir(ROOT, ROOT_INODE, rng.randrange(3, 9), 5, names_only=True, with_kinds=rng.random() < 0.7)
+        assert outcome(extension, request) == outcome(None, request), stored
+        overwrite(md, key, intact)
+
+
+def thinned_directory(md, rng):
+    """Three levels of pages, whose first keys have been removed."""
+    names = [b"%d" % rng.getrandbits(40) + b"n" * rng.randrange(240) for _ in range(600)]
+    for name in names:
+        md.create(name)
+    for name in rng.sample(names, 250):
+        md.do(m.Unlink(ROOT, ROOT_INODE, name))
+
+
+def test_pages_begin_anywhere_in_a_deep_tree(md):
+    thinned_directory(md, rng := random.Random(1))
+    for cookie in range(610):
+        request = m.ReadDir(ROOT, ROOT_INODE, cookie, rng.choice([1, 40, 999]), names_only=True, with_kinds=True)
+        with md.store.read() as txn:
+            assert isinstance(reads.readdir(txn, request, extension).names, msgspec.Raw)
+        assert as_received(md, extension, request) == as_received(md, None, request)
+
+
+def test_view_does_not_see_later_commits(md):
+    with md.store.read() as txn:
+        md.create(b"later")
+        assert reads.readdir(txn, m.ReadDir(ROOT, ROOT_INODE, 0, 9, names_only=True), extension).names == ()
+
+
+def test_damaged_pages_give_no_wrong_name(md):
+    thinned_directory(md, rng := random.Random(1))
+    right, refused = {entry[:3] for entry in all_names(md, None, 999)}, 0
+    md.store._env.copy(place := tempfile.mkdtemp(dir=md.store._env.path()), compact=True)
+    with open(f"{place}/data.mdb", "r+b") as file, mmap.mmap(file.fileno(), 0) as pages:
+        for _ in range(1000):
+            at = rng.randrange(0, len(pages), mmap.PAGESIZE) + rng.randrange(rng.choice([64, mmap.PAGESIZE]))
+            pages[at] ^= (bits := rng.randrange(1, 256))
+            found = extension.pack_names((os.fsencode(file.name), 1), keys.listing(ROOT_INODE, 0), True, 0, 999, 99_999)
+            assert found is None or set(map(tuple, msgspec.msgpack.decode(found[0]))) <= right
+            refused += found is None
+            pages[at] ^= bits
+    assert 100 < refused < 900
