@@ -16,7 +16,6 @@ from tests.runner.steps import Step, chosen, steps_of
 LOGS = Path(".shoal/check")
 # Tests wait about as long as they compute, so two of them fill a core.
 WORKERS_MAX = 2 * len(os.sched_getaffinity(0))
-_YIELDING = 5  # a quarter of a core beside a busy program; at 19 a step would hardly move on such a machine
 _PROGRESS_S = 30.0
 _END_S = 60.0  # for fixtures to stop their clusters
 _CANNOT_RUN = 75  # EX_TEMPFAIL, by which a script says that the machine lacks something
@@ -83,7 +82,7 @@ def _set_priority(step: Step) -> None:
     """Linux may share the processors out by sessions first, so the session gets the priority, too."""
     if not step.yields and not (step.is_urgent and os.geteuid() == 0):
         return
-    niceness = _YIELDING if step.yields else -12
+    niceness = step.niceness if step.yields else -12
     os.nice(niceness)
     group = Path("/proc/self/autogroup")
     for _ in range(20 if group.exists() else 0):

@@ -23,6 +23,7 @@ class Step:
     markers: str = ""
     workers: int = 1
     yields: bool = False
+    niceness: int = 5  # if it yields: a quarter of a core beside a busy program, where it would hardly move at 19
     is_urgent: bool = False
     needs_fuse: bool = False
 
@@ -49,7 +50,8 @@ def tier(name: str, part: str) -> Step:
     if name in WITH_MOUNTS:
         return Step(name, markers=markers, workers=1 if part == "quick" else 3, needs_fuse=True)
     workers = {"unit": 3, "sim": 2}.get(name, 1)
-    return Step(name, markers=markers, workers=workers, yields=name == "sim")
+    niceness = Step.niceness if part == "quick" else 19  # long simulations run beside tests with time limits
+    return Step(name, markers=markers, workers=workers, yields=name == "sim", niceness=niceness)
 
 
 def steps_of(part: str) -> list[Step]:
