@@ -98,7 +98,8 @@ static bool read_rows(struct listing *page, struct lmdb_cursor rows)
         page->is_unsorted |= page->count && page->index[page->count - 1].cookie > row.cookie;
         page->index[page->count++] = (struct packed){row.cookie, at - page->bytes, to.at - at, row.kind >> KIND_SHIFT};
     }
-    return found != UNKNOWN;
+    /* A key that sorts before the directory is damaged, and not its end. */
+    return found == ABSENT || (found == FOUND && memcmp(rows.key, page->first, Py_MIN(rows.key_bytes, (size_t)PREFIX_BYTES)) > 0);
 }
 
 static bool read_file(struct listing *page, const char *path)

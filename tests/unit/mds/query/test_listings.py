@@ -150,3 +150,14 @@ def test_damaged_pages_give_no_wrong_name(md):
             refused += found is None
             pages[at] ^= bits
     assert 100 < refused < 900
+
+
+def test_key_that_damage_sorts_too_early_does_not_end_the_listing(md, tmp_path):
+    for number in range(8):
+        md.create(b"%d" % number)
+    key = keys.listing(ROOT_INODE, all_names(md, None, 9)[-1][0])
+    damaged = tmp_path / "damaged"
+    damaged.write_bytes((tmp_path / "data.mdb").read_bytes().replace(key, b"E" + bytes(8) + key[9:]))
+    with md.store.read() as txn:
+        commit = os.fsencode(damaged), txn.file_and_commit()[1]
+    assert extension.pack_names(commit, keys.listing(ROOT_INODE, 0), False, 0, 99, 9999) is None
