@@ -1,4 +1,3 @@
-#define _GNU_SOURCE
 #include "disk.h"
 
 #include <errno.h>

@@ -1,4 +1,3 @@
-#define _GNU_SOURCE
 #include "index_file.h"
 
 #include <endian.h>

@@ -2,7 +2,6 @@
  * What Python calls; interface.py describes each function. Servers, connections and disks are capsules. The context of a server's
  * capsule is the set of its connections, and NULL once it has stopped; that of a connection's is its channel.
  */
-#define PY_SSIZE_T_CLEAN
 #include <Python.h>
 
 #include "server.h"

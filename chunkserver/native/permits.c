@@ -1,4 +1,3 @@
-#define _GNU_SOURCE
 #include "permits.h"
 
 #include <endian.h>

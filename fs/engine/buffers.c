@@ -1,5 +1,4 @@
 /* Buffers are used again, because faulting in new pages costs more than receiving into them. */
-#define _GNU_SOURCE
 #include "engine.h"
 
 #include <stdlib.h>

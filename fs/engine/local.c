@@ -2,7 +2,6 @@
  * Reads runs from the segments of a chunkserver on this machine (chunkserver/client/local_reads.py). Locations are neither
  * trusted nor recalled: a record that was moved, deleted or damaged has wrong hashes, and is then requested from the server.
  */
-#define _GNU_SOURCE
 #include "engine.h"
 
 #include <fcntl.h>

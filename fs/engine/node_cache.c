@@ -2,7 +2,6 @@
  * Reads runs from the files of the node's cache (chunkserver/client/node_cache.py). A miss is left to Python, which has the
  * cache server fetch the whole chunk; while that server takes no misses, it goes to the chunkservers.
  */
-#define _GNU_SOURCE
 #include "engine.h"
 
 #include <fcntl.h>

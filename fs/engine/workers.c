@@ -1,5 +1,4 @@
 /* The life of an engine and of its threads, which are started when there is work and never enter the interpreter. */
-#define _GNU_SOURCE
 #include "engine.h"
 
 #include <signal.h>

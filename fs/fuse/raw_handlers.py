@@ -145,8 +145,6 @@ class NativeOps:
             if number in self._waiting:
                 self._waiting[number].cancel()
             return number in self._open
-        if opcode == Opcode.READDIR and self._readdir_at_once(unique, body):
-            return True
         assert self._nursery is not None
         self._open.add(unique)
         if opcode == Opcode.SETLKW:
@@ -202,15 +200,6 @@ class NativeOps:
         return wire.statfs(await self._vfs.statfs(self._ino(request.ino)))
 
     # --- directories -------------------------------------------------------------------------------------------------
-
-    def _readdir_at_once(self, unique: int, body: bytes) -> bool:
-        """Answer from a page that is here: a task would cost more than the kernel's work on these names. Not while the
-        handler is replaced, as by the profiler."""
-        is_own = self._handlers[Opcode.READDIR] == self._readdir
-        reply = self._pages.names_at_hand(*wire.readdirplus(body)) if is_own else None
-        if reply is not None:
-            self._answer(unique, 0, reply)
-        return reply is not None
 
     async def _readdir(self, request: wire.Request) -> bytes:
         return await self._pages.names_after(*wire.readdirplus(request.body))

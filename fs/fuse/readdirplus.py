@@ -87,14 +87,6 @@ class DirectoryPages:
             self._vfs.listings_in_flight.sent(handle, directory, thread)
         return Part(dots + shown, min(self._timeouts.entry_s, left_s), attr_s)
 
-    def names_at_hand(self, handle: int, cookie: int, size_bytes: int) -> bytes | None:
-        """As :meth:`names_after`, or None if that may have to wait."""
-        if cookie <= _DOTDOT or handle not in self._vfs.listings:
-            return None
-        self._vfs.listings_in_flight.taken_in(handle)
-        listing = self._vfs.listings.get(handle)
-        return None if listing.has_attributes(cookie) else listing.names_at_hand(cookie, size_bytes)
-
     async def names_after(self, handle: int, cookie: int, size_bytes: int) -> bytes:
         """The reply to a READDIR, of which the kernel caches nothing. Raises ShoalError."""
         listing = self._vfs.listings.get(handle)
@@ -104,7 +96,7 @@ class DirectoryPages:
             return NamePage(msgspec.msgpack.encode(dots), bytes([stat.S_IFDIR >> 12] * 2)).reply(cookie, size_bytes)
         cookie = cookie if cookie > _DOTDOT else 0
         if not listing.has_attributes(cookie):
-            return await listing.names_after(cookie, size_bytes)
+            return (await listing.names_after(cookie)).reply(cookie, size_bytes, handle)
         entries = (await self._vfs.readdir(handle, cookie))[: size_bytes // _DIRENT_BYTES_MIN]
         self._vfs.offer_listed(listing.ino, entries)  # du(1) looks them up once it has all names
         return NamePage.of(entries).reply(cookie, size_bytes)

@@ -276,11 +276,15 @@ class Shim(Tables, Active, Reads, Protocol):
         flags: int,
         max_background: int,
         /,
-    ) -> None: ...
+    ) -> None:
+        """Pass requests with these opcodes to take(opcode, unique, nodeid, uid, gid, pid, body) -> bool; False passes
+        the request on to libfuse. Those flags that the kernel supports are added to the reply to INIT."""
 
-    def detach(self) -> None: ...
+    def detach(self) -> None:
+        """End the session: intercept no more requests, and never write to its descriptor again."""
 
-    def reply(self, unique: int, error: int, body: bytes, /) -> bool: ...
+    def reply(self, unique: int, error: int, body: bytes, /) -> bool:
+        """Answer a request that was taken, once. False if the kernel does not wait for it any more. Raises OSError."""
 
     def take_trace(self, for_s: float, /) -> tuple[bytes, int]:
         """The requests that were answered since the last call, and for how many each stands (core/trace.h). Tracing
@@ -289,17 +293,28 @@ class Shim(Tables, Active, Reads, Protocol):
     def claim_traced(self, unique: int, /) -> tuple[int, int, int] | None:
         """Python times this request itself. Returns its user, its thread and the offset of a READ, if it is traced."""
 
-    def current(self) -> tuple[int, int, int, bytes] | None: ...
+    def current(self) -> tuple[int, int, int, bytes] | None:
+        """The request that libfuse is processing, with at most 64 bytes of its body. Valid in a handler until its first
+        await."""
 
-    def granted(self) -> int | None: ...
+    def granted(self) -> int | None:
+        """The flags that were added to the reply to INIT. None if the extension has seen no INIT: then pyfuse3's calls
+        bypass it."""
 
-    def use_threads(self, count: int, /) -> None: ...
+    def use_threads(self, count: int, /) -> None:
+        """After INIT: let so many threads receive requests while most are reads of leased files."""
 
-    def serve(self, limit: int, /) -> int: ...
+    def serve(self, limit: int, /) -> int:
+        """Answer at most this many requests. Returns 1: a request waits for pyfuse3; 0: there is none; 2: there may be
+        more; -1: unknown, because libfuse receives the requests."""
 
-    def idle(self, events: int, wake: int, timeout_s: float, /) -> None: ...
+    def idle(self, events: int, wake: int, timeout_s: float, /) -> None:
+        """Call instead of letting the event loop sleep on its epoll descriptor: answers requests until the loop has
+        work or the timeout ends. A request that needs Python makes the eventfd wake readable until serve() is
+        called."""
 
-    def linger(self, events: int, timeout_s: float, /) -> bool: ...
+    def linger(self, events: int, timeout_s: float, /) -> bool:
+        """As idle(), but inside a task. True: a request waits for pyfuse3. False: the event loop has work."""
 
     def keep_names(self, entry_s: float, attr_s: float, /) -> None:
         """Set how long the kernel may cache the extension's replies, within the leases. 0: it must cache no name, and
@@ -328,9 +343,11 @@ class Shim(Tables, Active, Reads, Protocol):
     def found_bare(self) -> int:
         """How many requests for extended attributes the extension has answered."""
 
-    def pack_dirents(self, names: bytes, kinds: bytes, /) -> tuple[bytes, bytes]:
-        """The packed ``names`` of a Listing as replies to READDIR have them, and the cookie and the end of each as
-        numbers of 64 bits. Raises ValueError."""
+    def pack_dirents(
+        self, names: bytes, kinds: bytes, cookie: int, size_bytes: int, handle: int = 0, eof: bool = False, /
+    ) -> tuple[bytes, int]:
+        """The reply to a READDIR from the packed ``names`` of a Listing, and the cookie of the entry before it, or 0.
+        With a ``handle`` the extension may answer the requests that read on (cache/dirents.h). Raises ValueError."""
 
     def pack_entries(self, entries: list[Shown], entry_s: float, attr_s: float, /) -> bytes:
         """The body of the reply to a READDIRPLUS. entries: a list of (name, inode, cookie, keeps_name,

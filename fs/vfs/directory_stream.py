@@ -98,25 +98,21 @@ class Listing:
         self._names = None
         self._names_ahead = self._listings.fetch_ahead(self._request(0, True)) if is_large else None
 
-    def names_at_hand(self, cookie: int, size_bytes: int) -> bytes | None:
-        """The reply to a READDIR, if its page is here."""
-        page = self._names
-        if page is None or not page.covers(cookie):
-            return None
-        if self._names_ahead is None and not page.eof:
-            self._names_ahead = self._listings.fetch_ahead(self._request(page.last, True))
-        return page.reply(cookie, size_bytes)
-
-    async def names_after(self, cookie: int, size_bytes: int) -> bytes:
-        """The reply to a READDIR. Raises ShoalError."""
-        if (reply := self.names_at_hand(cookie, size_bytes)) is not None:
-            return reply
-        ahead, self._names_ahead, page = self._names_ahead, None, None
+    async def names_after(self, cookie: int) -> NamePage:
+        """The page that has them. Raises ShoalError."""
+        page, ahead = self._names, self._names_ahead
+        if page and page.covers(cookie):
+            return page
+        self._names_ahead = None
         if ahead is not None and ahead.request.cookie <= cookie:
             await ahead.done.wait()
             page = ahead.names
-        self._names = page if page and page.covers(cookie) else await self._listings.names(self._request(cookie, True))
-        return self.names_at_hand(cookie, size_bytes) or b""
+        if not (page and page.covers(cookie)):
+            page = await self._listings.names(self._request(cookie, True))
+        if not page.eof:
+            self._names_ahead = self._listings.fetch_ahead(self._request(page.last, True))
+        self._names = page
+        return page
 
     def _fetch_ahead(self, cookie: int) -> None:
         if self._ahead is None and not self._page.eof:

@@ -1,5 +1,4 @@
 /* Packs rows of the store into the ``names`` of a Listing. Python reads the rows again if one is damaged (mds/query/listings.py). */
-#define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include <endian.h>
 #include <fcntl.h>
@@ -46,11 +45,15 @@ static bool parse(const struct lmdb_cursor *at, struct row *row)
 /* A row E has no kind: take it from the row D of its name. False: that is missing or damaged. */
 static bool add_kind(struct lmdb_cursor *finder, struct row *row)
 {
+    size_t size = PREFIX_BYTES + row->length;
     struct row other;
 
     memcpy(mempcpy(other.bytes, row->bytes, PREFIX_BYTES), row->name, row->length);
     other.bytes[0] = 'D';
-    if (lmdb_seek(finder, other.bytes, PREFIX_BYTES + row->length) != FOUND || !parse(finder, &other))
+    /* Names are often created in their order. */
+    bool is_next = lmdb_next(finder) == FOUND && finder->key_bytes == size && !memcmp(finder->key, other.bytes, size);
+
+    if ((!is_next && lmdb_seek(finder, other.bytes, size) != FOUND) || !parse(finder, &other))
         return false;
     row->kind = other.kind;
     return true;
@@ -104,12 +107,12 @@ static bool read_rows(struct listing *page, struct lmdb_cursor rows)
 
 static bool read_file(struct listing *page, const char *path)
 {
-    struct lmdb_cursor rows = {.fd = open(path, O_RDONLY | O_CLOEXEC), .slots = 1};
+    struct lmdb_cursor rows = {.fd = open(path, O_RDONLY | O_CLOEXEC)};
     struct lmdb_meta meta;
     bool is_read = false;
 
     if (lmdb_read_meta(rows.fd, &meta) && meta.commit == page->commit) {
-        rows.page_bytes = meta.free_pages.page_bytes, rows.root = meta.tables.root;
+        rows.page_bytes = meta.free_pages.page_bytes, rows.root = meta.tables.root, rows.slots = LMDB_PAGE_BYTES_MAX / rows.page_bytes;
         is_read = (rows.pages = calloc(1, LMDB_PAGE_BYTES_MAX + page->finds_kinds * SLOTS * rows.page_bytes)) && read_rows(page, rows);
         free(rows.pages);
     }

@@ -26,7 +26,7 @@ from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import BulkTxn
 
 _ENTRY_BYTES: Final = 24  # in a reply, besides its name and its inode
-_LOOKED_UP_MAX: Final = READDIR_NAMES_MAX // 4  # names in a page, if each takes a second row
+_LOOKED_UP_MAX: Final = READDIR_NAMES_MAX // 2  # names in a page, if each takes a second row
 _KIND_SHIFT: Final = 12  # from S_IFMT to d_type of readdir(3)
 _UNKNOWN: Final = records.Dentry(InodeId(0), 0, 0)  # the name stays visible, and its lookup gets the error
 _name, _ino, _kind = map(attrgetter, ("name", "ino", "kind"))

@@ -1,7 +1,6 @@
 /* What the files of this extension share. payloads.py documents the functions that Python calls. */
 #pragma once
 
-#define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include <stdbool.h>
 

@@ -11,7 +11,19 @@ from pathlib import Path
 from typing import NamedTuple
 
 ROOT = Path(__file__).parents[2]
-_FLAGS = ("-O2", "-g", "-Wall", "-Wextra", "-fPIC", "-shared", "-pthread", "-fvisibility=hidden", "-std=c11")
+LANGUAGE = ("-std=c11", "-D_GNU_SOURCE", "-DPY_SSIZE_T_CLEAN")
+_FLAGS = (
+    *LANGUAGE,
+    "-O2",
+    "-flto=auto",
+    "-g",
+    "-Wall",
+    "-Wextra",
+    "-fPIC",
+    "-shared",
+    "-pthread",
+    "-fvisibility=hidden",
+)
 _LIBRARIES = ("-lssl", "-lcrypto", "-lxxhash", "-ldl")
 
 

@@ -1,4 +1,3 @@
-#define _GNU_SOURCE
 #include "transport/native/frame.h"
 
 #include <endian.h>

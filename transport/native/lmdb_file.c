@@ -1,4 +1,3 @@
-#define _GNU_SOURCE
 #include "transport/native/lmdb_file.h"
 
 #include <endian.h>

@@ -23,7 +23,7 @@ struct lmdb_meta {
 
 enum lookup { FOUND, ABSENT, UNKNOWN /* the file is damaged, unreadable, of another format, or changes too fast */ };
 
-/* Set the fields up to ``pages``: room for ``slots`` pages, each beginning with 8 zeros. It is of no use after UNKNOWN. */
+/* Set the fields up to ``pages``: room for ``slots`` pages, each beginning with 8 zeros. After UNKNOWN, seek again. */
 struct lmdb_cursor {
     int fd;
     uint64_t page_bytes, root, slots, *pages;

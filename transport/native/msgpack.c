@@ -25,7 +25,7 @@ static const unsigned char *take(struct unpacker *from, uint64_t size)
     return from->at - size;
 }
 
-static uint64_t take_number(struct unpacker *from, size_t size)
+static inline uint64_t take_number(struct unpacker *from, size_t size)
 {
     const unsigned char *bytes = take(from, size);
     uint64_t number = 0;
@@ -112,16 +112,17 @@ static void put(struct packer *to, const void *bytes, size_t size)
 }
 
 /* The number in the narrowest width that holds it. ``type`` is the one with ``width`` bytes. */
-static void put_number(struct packer *to, unsigned type, size_t width, uint64_t number)
+static inline void put_number(struct packer *to, unsigned type, size_t width, uint64_t number)
 {
-    unsigned char bytes[PACKED_UINT_BYTES_MAX];
-
     for (; width < sizeof number && number >> 8 * width; width *= 2)
         type++;
-    bytes[0] = type;
-    for (size_t at = width; at; at--, number >>= 8)
-        bytes[at] = number & 0xff;
-    put(to, bytes, 1 + width);
+    if ((to->failed |= width >= to->left))
+        return;
+    unsigned char *at = to->at;
+
+    to->at += 1 + width, to->left -= 1 + width;
+    for (*at = type; width; width--, number >>= 8)
+        at[width] = number & 0xff;
 }
 
 void pack_uint(struct packer *to, uint64_t number)

@@ -2,7 +2,6 @@
  * OpenSSL reads and writes one record of 16 KiB at a time. A BIO of our own puts a buffer in between, so that one system call
  * moves many records. That for output belongs to the thread, so that idle connections stay small.
  */
-#define _GNU_SOURCE
 #include "transport/native/stream.h"
 
 #include <errno.h>

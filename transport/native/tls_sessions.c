@@ -1,4 +1,3 @@
-#define _GNU_SOURCE
 #include "transport/native/tls_sessions.h"
 
 #include <openssl/ssl.h>

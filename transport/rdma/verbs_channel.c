@@ -1,4 +1,3 @@
-#define _GNU_SOURCE
 #include "transport/rdma/verbs_channel.h"
 
 #include <endian.h>

@@ -1,7 +1,6 @@
 /*
  * What Python calls; native_channel.py describes it. The context of a channel's capsule is the function that destroys its pair.
  */
-#define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include <fcntl.h>
 

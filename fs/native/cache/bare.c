@@ -66,10 +66,7 @@ static PyObject *offer_bare(PyObject *Py_UNUSED(self), PyObject *args)
 {
     PyObject *given, *nodes;
 
-    if (!PyArg_ParseTuple(args, "O", &given))
-        return NULL;
-    nodes = PySequence_Fast(given, "nodes: a sequence of numbers");
-    if (!nodes)
+    if (!PyArg_ParseTuple(args, "O", &given) || !(nodes = PySequence_Fast(given, "nodes: a sequence of numbers")))
         return NULL;
     for (Py_ssize_t i = 0; i < PySequence_Fast_GET_SIZE(nodes) && !PyErr_Occurred(); i++) {
         unsigned long long node = PyLong_AsUnsignedLongLong(PySequence_Fast_GET_ITEM(nodes, i));

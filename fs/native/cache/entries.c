@@ -1,15 +1,10 @@
 #include "cache/entries.h"
 
-#include <stdbool.h>
 #include <stddef.h> /* before linux/fuse.h, which uses it */
-#include <stdint.h>
 #include <string.h>
 #include <sys/stat.h>
 
-#include <linux/fuse.h>
-
 #include "core/name_table.h"
-#include "transport/native/msgpack.h"
 
 /* How long the kernel may cache the name and the attributes. */
 struct valid {
@@ -183,41 +178,7 @@ static PyObject *pack_entries(PyObject *Py_UNUSED(self), PyObject *args)
     return reply;
 }
 
-static PyObject *pack_dirents(PyObject *Py_UNUSED(self), PyObject *args)
-{
-    struct unpacker from = {0};
-    const unsigned char *kinds;
-    Py_ssize_t count, packed_bytes, size = 0;
-
-    if (!PyArg_ParseTuple(args, "y#y#", &from.at, &packed_bytes, &kinds, &count))
-        return NULL;
-    from.left = (size_t)packed_bytes;
-    if (unpack_array(&from) != (size_t)count)
-        return PyErr_Format(PyExc_ValueError, "a kind for each name");
-    PyObject *dirents = PyBytes_FromStringAndSize(NULL, packed_bytes + count * (FUSE_NAME_OFFSET + 8));
-    PyObject *index = dirents ? PyBytes_FromStringAndSize(NULL, count * sizeof(uint64_t[2])) : NULL;
-
-    for (Py_ssize_t i = 0; index && i < count; i++) {
-        size_t length, fields = unpack_array(&from);
-        uint64_t cookie = unpack_uint(&from);
-        const unsigned char *name = unpack_bytes(&from, &length);
-        struct fuse_dirent head = {unpack_uint(&from), cookie, (uint32_t)length, kinds[i]};
-
-        if ((from.failed |= fields != 3 || length > NAME_BYTES_MAX))
-            break;
-        memset(mempcpy(mempcpy(PyBytes_AS_STRING(dirents) + size, &head, FUSE_NAME_OFFSET), name, length), 0, 8);
-        size += FUSE_DIRENT_SIZE(&head);
-        memcpy(PyBytes_AS_STRING(index) + i * sizeof(uint64_t[2]), (uint64_t[]){cookie, size}, sizeof(uint64_t[2]));
-    }
-    if (index && !from.failed && !_PyBytes_Resize(&dirents, size))
-        return Py_BuildValue("NN", dirents, index);
-    Py_XDECREF(dirents);
-    Py_XDECREF(index);
-    return PyErr_Occurred() ? NULL : PyErr_Format(PyExc_ValueError, "not the names of a listing");
-}
-
 PyMethodDef entries_methods[] = {
-    {"pack_dirents", pack_dirents, METH_VARARGS, NULL},
     {"pack_entries", pack_entries, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

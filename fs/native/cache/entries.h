@@ -1,7 +1,6 @@
 /* Packs the reply to a READDIRPLUS. Python decides what each entry says (fs/fuse/readdirplus.py). */
 #pragma once
 
-#define PY_SSIZE_T_CLEAN
 #include <Python.h>
 
 #include <linux/fuse.h>

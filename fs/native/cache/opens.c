@@ -1,4 +1,3 @@
-#define _GNU_SOURCE
 #include "cache/opens.h"
 
 #include <errno.h>

@@ -15,8 +15,6 @@
  *
  * Messages: linux/fuse.h. Interposition: dlsym(3), RTLD_NEXT.
  */
-#define PY_SSIZE_T_CLEAN
-#define _GNU_SOURCE
 #include <Python.h>
 
 #include <dlfcn.h>
@@ -29,6 +27,7 @@
 
 #include "core/askers.h"
 #include "cache/bare.h"
+#include "cache/dirents.h"
 #include "cache/entries.h"
 #include "core/handshake.h"
 #include "cache/kept_opens.h"
@@ -171,10 +170,6 @@ __attribute__((visibility("default"))) int fuse_session_receive_buf(struct fuse_
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
 
-PyDoc_STRVAR(install_doc, "install(take, opcodes, flags, max_background)\n\n"
-    "Pass requests with these opcodes to take(opcode, unique, nodeid, uid, gid, pid, body) -> bool; False passes the "
-    "request on to libfuse. Those flags that the kernel supports are added to the reply to INIT.");
-
 static PyObject *install(PyObject *Py_UNUSED(self), PyObject *args)
 {
     PyObject *take;
@@ -202,9 +197,6 @@ static PyObject *install(PyObject *Py_UNUSED(self), PyObject *args)
     Py_RETURN_NONE;
 }
 
-PyDoc_STRVAR(detach_doc, "detach()\n\n"
-    "End the session: intercept no more requests, and never write to its descriptor again.");
-
 static PyObject *detach(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
     serve_end();
@@ -223,14 +215,11 @@ static PyObject *detach(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
     references_end();
     lease_clock_end();
     bare_end();
+    dirents_end();
     askers_end();
     Py_CLEAR(shim.take);
     Py_RETURN_NONE;
 }
-
-PyDoc_STRVAR(reply_doc, "reply(unique, error, body) -> bool\n\n"
-                        "Answer a request that was taken, once. False if the kernel does not wait for it any more. "
-                        "Raises OSError.");
 
 static PyObject *reply(PyObject *Py_UNUSED(self), PyObject *args)
 {
@@ -250,10 +239,6 @@ static PyObject *reply(PyObject *Py_UNUSED(self), PyObject *args)
     return PyErr_SetFromErrno(PyExc_OSError);
 }
 
-PyDoc_STRVAR(current_doc, "current() -> (opcode, unique, nodeid, body) | None\n\n"
-    "The request that libfuse is processing, with at most 64 bytes of its body. Valid in a handler until its first "
-    "await.");
-
 static PyObject *current(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
     if (!shim.last.len)
@@ -262,20 +247,12 @@ static PyObject *current(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
                          (unsigned long long)shim.last.nodeid, (const char *)shim.body, (Py_ssize_t)shim.body_size);
 }
 
-PyDoc_STRVAR(granted_doc, "granted() -> int | None\n\n"
-    "The flags that were added to the reply to INIT. None if the extension has seen no INIT: then pyfuse3's calls "
-    "bypass it.");
-
 static PyObject *granted(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
     if (shim.fd < 0)
         Py_RETURN_NONE;
     return PyLong_FromUnsignedLongLong(shim.terms.granted);
 }
-
-PyDoc_STRVAR(serve_doc, "serve(limit) -> int\n\n"
-    "Answer at most this many requests. Returns 1: a request waits for pyfuse3; 0: there is none; 2: there may be "
-    "more; -1: unknown, because libfuse receives the requests.");
 
 static PyObject *serve(PyObject *Py_UNUSED(self), PyObject *args)
 {
@@ -285,10 +262,6 @@ static PyObject *serve(PyObject *Py_UNUSED(self), PyObject *args)
         return NULL;
     return PyLong_FromLong(serve_some(limit));
 }
-
-PyDoc_STRVAR(idle_doc, "idle(events, wake, timeout_s)\n\n"
-    "Call instead of letting the event loop sleep on its epoll descriptor: answers requests until the loop has work "
-    "or the timeout ends. A request that needs Python makes the eventfd wake readable until serve() is called.");
 
 static PyObject *idle(PyObject *Py_UNUSED(self), PyObject *args)
 {
@@ -302,9 +275,6 @@ static PyObject *idle(PyObject *Py_UNUSED(self), PyObject *args)
     Py_END_ALLOW_THREADS
     Py_RETURN_NONE;
 }
-
-PyDoc_STRVAR(linger_doc, "linger(events, timeout_s) -> bool\n\n"
-    "As idle(), but inside a task. True: a request waits for pyfuse3. False: the event loop has work.");
 
 static PyObject *linger(PyObject *Py_UNUSED(self), PyObject *args)
 {
@@ -320,9 +290,6 @@ static PyObject *linger(PyObject *Py_UNUSED(self), PyObject *args)
     return PyBool_FromLong(is_there);
 }
 
-PyDoc_STRVAR(use_threads_doc, "use_threads(count)\n\n"
-    "After INIT: let so many threads receive requests while most are reads of leased files.");
-
 static PyObject *use_threads(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned count;
@@ -334,27 +301,26 @@ static PyObject *use_threads(PyObject *Py_UNUSED(self), PyObject *args)
 }
 
 static PyMethodDef methods[] = {
-    {"use_threads", use_threads, METH_VARARGS, use_threads_doc},
-    {"install", install, METH_VARARGS, install_doc},
-    {"detach", detach, METH_NOARGS, detach_doc},
-    {"reply", reply, METH_VARARGS, reply_doc},
-    {"current", current, METH_NOARGS, current_doc},
-    {"granted", granted, METH_NOARGS, granted_doc},
-    {"serve", serve, METH_VARARGS, serve_doc},
-    {"idle", idle, METH_VARARGS, idle_doc},
-    {"linger", linger, METH_VARARGS, linger_doc},
+    {"use_threads", use_threads, METH_VARARGS, NULL},
+    {"install", install, METH_VARARGS, NULL},
+    {"detach", detach, METH_NOARGS, NULL},
+    {"reply", reply, METH_VARARGS, NULL},
+    {"current", current, METH_NOARGS, NULL},
+    {"granted", granted, METH_NOARGS, NULL},
+    {"serve", serve, METH_VARARGS, NULL},
+    {"idle", idle, METH_VARARGS, NULL},
+    {"linger", linger, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };
 
-static struct PyModuleDef definition = {
-    PyModuleDef_HEAD_INIT, "_fuse_shim", "In front of libfuse.", -1, methods, NULL, NULL, NULL, NULL,
-};
+static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_fuse_shim", .m_size = -1, .m_methods = methods};
 
 PyMODINIT_FUNC PyInit__fuse_shim(void)
 {
     PyMethodDef *parts[] = {
         askers_methods,
         bare_methods,
+        dirents_methods,
         entries_methods,
         kept_opens_methods,
         lease_clock_methods,

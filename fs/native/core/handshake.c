@@ -1,4 +1,3 @@
-#define _GNU_SOURCE
 #include "core/handshake.h"
 
 #include <errno.h>

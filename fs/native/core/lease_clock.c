@@ -1,4 +1,3 @@
-#define _GNU_SOURCE
 #include "core/lease_clock.h"
 
 #include <stdint.h>

@@ -1,7 +1,6 @@
 /* Makes Python call the functions of the extension's tables with tables_lock(), so that none can forget it. */
 #pragma once
 
-#define PY_SSIZE_T_CLEAN
 #include <Python.h>
 
 #include <stdbool.h>

@@ -1,4 +1,3 @@
-#define _GNU_SOURCE
 #include "core/receivers.h"
 
 #include <errno.h>

@@ -1,4 +1,4 @@
-#include "core/trace.h" /* first, because it includes Python.h */
+#include "core/trace.h"
 #include "core/reply.h"
 
 #include <errno.h>

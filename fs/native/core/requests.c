@@ -1,5 +1,3 @@
-#define _GNU_SOURCE
-#include "cache/bare.h" /* first, because it includes Python.h */
 #include "core/requests.h"
 
 #include <errno.h>
@@ -8,6 +6,8 @@
 #include "core/askers.h"
 #include "create/made_requests.h"
 #include "create/makes.h"
+#include "cache/bare.h"
+#include "cache/dirents.h"
 #include "cache/loaded.h"
 #include "cache/names.h"
 #include "cache/opens.h"
@@ -65,8 +65,8 @@ static const struct request_kind kinds[] = {
     [FUSE_FLUSH]           = {{close_here}, close_made,  .concerns = ITS_FILE},
     [FUSE_INIT]            = {{0},                       .concerns = ITS_FILE},
     [FUSE_OPENDIR]         = {{0},                       .concerns = ITS_FILE, WAITED_FOR},
-    [FUSE_READDIR]         = {{0},                       .concerns = ITS_DIRECTORY, WAITED_FOR},
-    [FUSE_RELEASEDIR]      = {{0},                       .concerns = ITS_FILE},
+    [FUSE_READDIR]         = {{list_here},               .concerns = ITS_DIRECTORY, WAITED_FOR},
+    [FUSE_RELEASEDIR]      = {{list_here},               .concerns = ITS_FILE},
     [FUSE_FSYNCDIR]        = {{0},                       .concerns = ITS_DIRECTORY},
     [FUSE_GETLK]           = {{0},                       .concerns = ITS_FILE},
     [FUSE_SETLK]           = {{0},                       .concerns = ITS_FILE},
@@ -78,7 +78,7 @@ static const struct request_kind kinds[] = {
     [FUSE_POLL]            = {{0},                       .concerns = ITS_FILE},
     [FUSE_BATCH_FORGET]    = {{0},                       .concerns = NO_FILE},
     [FUSE_FALLOCATE]       = {{0},                       .concerns = ITS_FILE, CHANGES},
-    [FUSE_READDIRPLUS]     = {{0},                       .concerns = ITS_DIRECTORY, WAITED_FOR},
+    [FUSE_READDIRPLUS]     = {{list_here},               .concerns = ITS_DIRECTORY, WAITED_FOR},
     [FUSE_RENAME2]         = {{0},                       .concerns = A_RENAME, NAME_BEHIND(fuse_rename2_in), CHANGES},
     [FUSE_LSEEK]           = {{0},                       .concerns = ITS_FILE},
     [FUSE_COPY_FILE_RANGE] = {{0},                       .concerns = EVERY_FILE, CHANGES},

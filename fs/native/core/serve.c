@@ -1,5 +1,4 @@
-#define _GNU_SOURCE
-#include "read/reads.h" /* first, because it includes Python.h */
+#include "read/reads.h"
 #include "core/serve.h"
 
 #include <errno.h>

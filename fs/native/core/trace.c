@@ -95,10 +95,6 @@ void trace_reply(uint64_t unique, size_t size)
     pthread_mutex_unlock(&lock);
 }
 
-PyDoc_STRVAR(take_trace_doc, "take_trace(for_s) -> (records, weight)\n\n"
-    "The requests that were answered since the last call; each record stands for weight of them. Tracing goes on for "
-    "for_s seconds.");
-
 static PyObject *take_trace(PyObject *Py_UNUSED(self), PyObject *args)
 {
     double for_s;
@@ -116,9 +112,6 @@ static PyObject *take_trace(PyObject *Py_UNUSED(self), PyObject *args)
     pthread_mutex_unlock(&lock);
     return records ? Py_BuildValue("NI", records, weight) : NULL;
 }
-
-PyDoc_STRVAR(claim_traced_doc, "claim_traced(unique) -> (uid, thread, offset) | None\n\n"
-    "Python times this request itself. None if it is not being traced.");
 
 static PyObject *claim_traced(PyObject *Py_UNUSED(self), PyObject *args)
 {
@@ -138,7 +131,7 @@ static PyObject *claim_traced(PyObject *Py_UNUSED(self), PyObject *args)
 }
 
 PyMethodDef trace_methods[] = {
-    {"take_trace", take_trace, METH_VARARGS, take_trace_doc},
-    {"claim_traced", claim_traced, METH_VARARGS, claim_traced_doc},
+    {"take_trace", take_trace, METH_VARARGS, NULL},
+    {"claim_traced", claim_traced, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

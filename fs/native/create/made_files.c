@@ -1,4 +1,3 @@
-#define _GNU_SOURCE
 #include "create/made_files.h"
 
 #include <stdlib.h>

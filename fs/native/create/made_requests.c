@@ -1,5 +1,4 @@
-#define _GNU_SOURCE
-#include "core/lease_clock.h" /* first, because it includes Python.h */
+#include "core/lease_clock.h"
 #include "create/made_requests.h"
 
 #include <errno.h>

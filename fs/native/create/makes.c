@@ -1,4 +1,3 @@
-#define _GNU_SOURCE
 #include "create/makes.h"
 
 #include <fcntl.h>

@@ -43,6 +43,7 @@ from shoalfs.fs.native.read_interface import Seen
 from shoalfs.mds.messages import Extent, Fetched, Inode
 
 NODE, DIRECTORY = 7, 3
+READDIR, RELEASEDIR, READDIRPLUS = 28, 29, 44
 EXTENTS_MAX = 20
 
 
@@ -61,7 +62,7 @@ class Mount(Rig):
         self.shim, library = load(path)
         self.session = begun(self.shim, library, lambda *request: True)
         self.session.kernel.settimeout(60)
-        taken = bytes([READ, LOOKUP, GETATTR, GETXATTR, OPEN, RELEASE])
+        taken = bytes([READ, LOOKUP, GETATTR, GETXATTR, OPEN, RELEASE, READDIR, RELEASEDIR, READDIRPLUS])
         self.shim.install(lambda *request: self.passed_on.append(request[1]) or True, taken, 0, 0)
         self.content, self.extents, self.ends = b"", [], []
         for chunk in range(1, 8):
@@ -277,11 +278,37 @@ def check_packed_replies(rig: Mount, rounds: int) -> None:
             at = rng.randrange(len(one))
             one[at : at + rng.choice((0, 1, 1, 1, 1000))] = rng.randbytes(1)
         with suppress(ValueError):
-            shim.pack_dirents(bytes(spoiled[0]), bytes(10))
+            shim.pack_dirents(bytes(spoiled[0]), bytes(10), 0, 100, 1)
+            rig.ask(READDIR, DIRECTORY, struct.pack("=QQI20x", 1, rng.randrange(10), 4096))
         with suppress(ValueError):
             shim.not_loaded(bytes(spoiled[0]), True)
             shim.load_fetched(0, bytes(spoiled[0]), inos, set(), bytes(spoiled[1]), payload)
         shim.unload_all()
+
+
+def check_listings(rig: Mount) -> None:
+    names = msgspec.msgpack.encode([(cookie, b"%08d" % cookie, cookie) for cookie in range(10, 20_000, 2)])
+
+    def begin(handle=5, eof=True):
+        rig.shim.pack_dirents(names, bytes(9995), 8, 64, handle, eof)
+
+    def after(cookie, opcode=READDIR, handle=5, size=100):
+        reply = rig.ask(opcode, DIRECTORY, struct.pack("=QQI20x", handle, cookie, size))
+        return None if reply is None else [int(name) for (name,) in struct.iter_unpack("24x8s", reply)]
+
+    begin()
+    assert after(12, handle=6) is after(12, handle=21) is None
+    assert (after(12), after(14), after(101)) == ([14, 16, 18], [16, 18, 20], [102, 104, 106])
+    assert after(106, size=1 << 20) == [*range(108, 108 + 2 * 4095, 2)]
+    assert (after(19_996), after(19_998)) == ([19_998], [])
+    begin(eof=False)
+    assert after(19_998) is None, "the end of a page is not that of the directory"
+    for other in ((0,), (7,), (12, READDIRPLUS), (12, RELEASEDIR), (12, READDIR, 5, 31)):
+        begin()
+        assert after(*other) is after(12) is None
+    begin()
+    begin(handle=21)
+    assert (after(12), after(12, handle=21)) == (None, [14, 16, 18])
 
 
 def check_receivers(rig: Mount) -> None:
@@ -380,6 +407,7 @@ def main(path: str, directory: Path, rounds: int) -> None:
         for check in (check_bytes, check_readahead, check_conditions, check_damage, check_loaded, check_scan):
             check(rig)
         check_packed_replies(rig, rounds)
+        check_listings(rig)
         check_receivers(rig)
         check_references(rig)
         check_in_flight(rig, gate)

@@ -2,7 +2,6 @@
  * Plays the device for transport/rdma/verbs_channel.c, with a peer that now and then sends anything. All memory is allocated to
  * size, so the sanitizers see each overrun. Prints the bytes moved, and the connections that ended with a violation.
  */
-#define _GNU_SOURCE
 #include <assert.h>
 #include <stdio.h>
 #include <stdlib.h>

@@ -295,7 +295,7 @@ async def test_readdir_fetches_no_attributes_and_mixes_with_readdirplus(cluster,
                     found.append((name, inode.mode >> 12))
                     cookie = at
                 continue
-            reply = pages.names_at_hand(handle, cookie, 130) or await pages.names_after(handle, cookie, 130)
+            reply = await pages.names_after(handle, cookie, 130)
             assert len(reply) <= 130
             while reply:
                 _, cookie, length, kind = struct.unpack_from("=QQII", reply)
@@ -317,14 +317,15 @@ def test_names_are_packed_as_the_kernel_reads_them():
             expected += entry
         assert NamePage(msgspec.msgpack.encode(names), kinds).reply(0, size_bytes) == expected
     with pytest.raises(ValueError, match="a kind for each"):
-        NamePage(msgspec.msgpack.encode(names), b"")
+        NamePage(msgspec.msgpack.encode(names), b"").reply(0, 100)
 
 
 async def test_alternating_readdir_and_readdirplus_fetch_each_page_once(cluster, monkeypatch):
     """As for `ls -l` on a kernel that caches no names."""
     monkeypatch.setattr("shoalfs.fs.vfs.directory_stream.READDIR_ENTRIES_MAX", 7)
-    async with cluster.client() as one:
-        await filled(one)
+    async with cluster.client() as writer, cluster.client() as one:
+        await filled(writer)  # it lists the directory in the background, for its write lease
+        await leased(one)
         pages, handle, metadata = pages_of(one), one.vfs.opendir(ROOT, ROOT_INODE), one.vfs.listings.metadata
         asked, readdir = [], metadata.read_in_session
         monkeypatch.setattr(

@@ -7,7 +7,7 @@ import pytest
 
 from harness.programs import ROOT
 from shoalfs.base import limits
-from shoalfs.transport.native.compile import VERBS, for_this_machine
+from shoalfs.transport.native.compile import LANGUAGE, VERBS, for_this_machine
 
 
 def test_constants_are_those_of_python():
@@ -20,7 +20,7 @@ def test_fuzzed_messages_under_sanitizers(tmp_path):
     if VERBS not in for_this_machine():
         pytest.skip("the package libibverbs-dev is not installed")
     sources = [ROOT / "tests/harness/native/verbs_fuzz.c", ROOT / "transport/rdma/verbs_channel.c"]
-    flags = ["-O1", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all", f"-I{ROOT}"]
+    flags = [*LANGUAGE, "-O1", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all", f"-I{ROOT}"]
     subprocess.run(["gcc", *flags, *sources, "-libverbs", "-o", tmp_path / "fuzz"], check=True)
     # The sanitizers of gcc 12 need addresses that newer kernels choose only without randomisation.
     output = subprocess.check_output(["setarch", "-R", tmp_path / "fuzz", "3000"])

@@ -1,0 +1,111 @@
+#include "cache/dirents.h"
+
+#include <stddef.h>
+
+#include "core/name_table.h"
+#include "core/reply.h"
+#include "transport/native/msgpack.h"
+
+#define PAGES 16 /* a handle's number chooses one, so a directory that stays open cannot keep it from others */
+
+/* The ``count`` entries that follow the cookie ``after``. */
+struct entries {
+    struct unpacker names;
+    const unsigned char *kinds;
+    size_t count;
+    uint64_t after;
+};
+
+/* ``entries`` begin where the last reply did, because the kernel may have used only a part of that. */
+static struct page { uint64_t handle; struct entries entries; bool eof; unsigned char *memory; } pages[PAGES];
+static char reply[128 * 1024];
+
+/* Drops the entries up to ``cookie``, and packs the next ones into ``reply``. Returns their size; -1: they are malformed. */
+static ssize_t pack(struct entries *entries, uint64_t cookie, size_t room)
+{
+    struct unpacker from = entries->names;
+    size_t size = 0;
+
+    for (const unsigned char *kind = entries->kinds, *end = kind + entries->count; kind < end; kind++) {
+        size_t length, fields = unpack_array(&from);
+        uint64_t own = unpack_uint(&from);
+        const unsigned char *name = unpack_bytes(&from, &length);
+        struct fuse_dirent head = {unpack_uint(&from), own, (uint32_t)length, *kind};
+
+        if (from.failed || fields != 3 || length > NAME_BYTES_MAX)
+            return -1;
+        if (own <= cookie) {
+            *entries = (struct entries){from, kind + 1, end - kind - 1, own};
+            continue;
+        }
+        if (size + FUSE_DIRENT_SIZE(&head) > Py_MIN(room, sizeof reply - 8))
+            break;
+        memset(mempcpy(mempcpy(reply + size, &head, FUSE_NAME_OFFSET), name, length), 0, 8);
+        size += FUSE_DIRENT_SIZE(&head);
+    }
+    return size;
+}
+
+static void drop(struct page *page)
+{
+    free(page->memory);
+    *page = (struct page){0};
+}
+
+void dirents_end(void)
+{
+    for (struct page *page = pages; page < pages + PAGES; page++)
+        drop(page);
+}
+
+bool list_here(const struct fuse_in_header *header, const void *body, size_t size)
+{
+    struct fuse_read_in asked = {0}; /* the body of a RELEASEDIR begins with the handle, too */
+
+    memcpy(&asked, body, Py_MIN(size, sizeof asked));
+    struct page *page = &pages[asked.fh % PAGES];
+
+    if (!page->memory || page->handle != asked.fh)
+        return false;
+    bool reads_on = header->opcode == FUSE_READDIR && asked.offset >= page->entries.after;
+    ssize_t filled = reads_on ? pack(&page->entries, asked.offset, asked.size) : -1;
+    bool is_answered = filled > 0 || (!filled && page->eof && !page->entries.count);
+
+    if (is_answered)
+        send_reply(header->unique, 0, reply, filled);
+    if (filled <= 0)
+        drop(page);
+    return is_answered;
+}
+
+static void keep(uint64_t handle, struct entries entries, bool eof)
+{
+    unsigned char *memory = malloc(entries.names.left + entries.count + 1);
+
+    drop(&pages[handle % PAGES]);
+    if (!memory)
+        return;
+    entries.kinds = memcpy(memory, entries.kinds, entries.count);
+    entries.names.at = memcpy(memory + entries.count, entries.names.at, entries.names.left);
+    pages[handle % PAGES] = (struct page){handle, entries, eof, memory};
+}
+
+static PyObject *pack_dirents(PyObject *Py_UNUSED(self), PyObject *args)
+{
+    struct entries entries = {0};
+    unsigned long long cookie, handle = 0;
+    unsigned room;
+    int eof = false;
+    ssize_t size;
+
+    if (!PyArg_ParseTuple(args, "y#y#KI|Kp", &entries.names.at, &entries.names.left, &entries.kinds, &entries.count, &cookie, &room,
+                          &handle, &eof))
+        return NULL;
+    if (unpack_array(&entries.names) != entries.count || entries.names.failed || (size = pack(&entries, cookie, room)) < 0)
+        return PyErr_Format(PyExc_ValueError, "not the names of a listing, with a kind for each");
+    if (handle)
+        keep(handle, (struct entries){entries.names, entries.kinds, entries.count, cookie}, eof);
+    return Py_BuildValue("y#K", reply, size, (unsigned long long)entries.after);
+}
+
+PyMethodDef dirents_methods[] = {{"pack_dirents", pack_dirents, METH_VARARGS, NULL}, {0}};
