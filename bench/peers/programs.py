@@ -164,7 +164,7 @@ def create_names(count, **_):
 
 def list_names(count, **_):
     yield
-    assert len(os.listdir("names")) == count
+    assert sum(1 for _ in os.scandir("names")) == count
     yield count
 
 

@@ -60,7 +60,7 @@ def rows(scale: float, archive: Path) -> dict[str, Row]:
 
     images, small = {"kib": 110, "count": many(20_000)}, {"kib": 4, "count": many(50_000)}
     large, shards = {"name": "large", "mib": some(1024)}, {"name": "shard", "mib": some(256)}
-    names = {"count": many(10_000)}
+    names = {"count": many(20_000)}
     of_images, of_small = ("{count:,} files of {kib} KiB".format(**files) for files in (images, small))
     return {
         "write": Row(f"write {of_images}, 4 writers", "files", p.write_files, images, 4),
