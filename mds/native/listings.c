@@ -2,6 +2,7 @@
 #include <Python.h>
 #include <endian.h>
 #include <fcntl.h>
+#define XXH_INLINE_ALL
 #include <xxhash.h>
 
 #include "transport/native/lmdb_file.h"
@@ -76,7 +77,7 @@ struct listing {
 };
 
 /* False: something is damaged. */
-static bool read_rows(struct listing *page, struct lmdb_cursor rows)
+__attribute__((flatten)) static bool read_rows(struct listing *page, struct lmdb_cursor rows)
 {
     struct packer to = {.at = page->bytes, .left = page->bytes_max};
     struct lmdb_cursor finder = rows;

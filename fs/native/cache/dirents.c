@@ -16,33 +16,34 @@ struct entries {
     uint64_t after;
 };
 
-/* ``entries`` begin where the last reply did, because the kernel may have used only a part of that. */
-static struct page { uint64_t handle; struct entries entries; bool eof; unsigned char *memory; } pages[PAGES];
+/* ``entries`` begin where the last reply did, because the kernel may have used only a part of that; ``rest`` where it ended. */
+static struct page { uint64_t handle; struct entries entries, rest; bool eof; unsigned char *memory; } pages[PAGES];
 static char reply[128 * 1024];
 
 /* Drops the entries up to ``cookie``, and packs the next ones into ``reply``. Returns their size; -1: they are malformed. */
-static ssize_t pack(struct entries *entries, uint64_t cookie, size_t room)
+__attribute__((flatten)) static ssize_t pack(struct page *page, uint64_t cookie, size_t room)
 {
-    struct unpacker from = entries->names;
+    struct entries rest = page->entries = cookie >= page->rest.after ? page->rest : page->entries;
     size_t size = 0;
 
-    for (const unsigned char *kind = entries->kinds, *end = kind + entries->count; kind < end; kind++) {
+    for (struct unpacker from = rest.names; rest.count;) {
         size_t length, fields = unpack_array(&from);
         uint64_t own = unpack_uint(&from);
         const unsigned char *name = unpack_bytes(&from, &length);
-        struct fuse_dirent head = {unpack_uint(&from), own, (uint32_t)length, *kind};
+        struct fuse_dirent head = {unpack_uint(&from), own, (uint32_t)length, *rest.kinds};
 
         if (from.failed || fields != 3 || length > NAME_BYTES_MAX)
             return -1;
-        if (own <= cookie) {
-            *entries = (struct entries){from, kind + 1, end - kind - 1, own};
-            continue;
-        }
-        if (size + FUSE_DIRENT_SIZE(&head) > Py_MIN(room, sizeof reply - 8))
+        if (own > cookie && size + FUSE_DIRENT_SIZE(&head) > Py_MIN(room, sizeof reply - 8))
             break;
-        memset(mempcpy(mempcpy(reply + size, &head, FUSE_NAME_OFFSET), name, length), 0, 8);
-        size += FUSE_DIRENT_SIZE(&head);
+        rest = (struct entries){from, rest.kinds + 1, rest.count - 1, own};
+        if (own > cookie) {
+            memset(mempcpy(mempcpy(reply + size, &head, FUSE_NAME_OFFSET), name, length), 0, 8);
+            size += FUSE_DIRENT_SIZE(&head);
+        } else
+            page->entries = rest;
     }
+    page->rest = rest;
     return size;
 }
 
@@ -68,7 +69,7 @@ bool list_here(const struct fuse_in_header *header, const void *body, size_t siz
     if (!page->memory || page->handle != asked.fh)
         return false;
     bool reads_on = header->opcode == FUSE_READDIR && asked.offset >= page->entries.after;
-    ssize_t filled = reads_on ? pack(&page->entries, asked.offset, asked.size) : -1;
+    ssize_t filled = reads_on ? pack(page, asked.offset, asked.size) : -1;
     bool is_answered = filled > 0 || (!filled && page->eof && !page->entries.count);
 
     if (is_answered)
@@ -87,25 +88,25 @@ static void keep(uint64_t handle, struct entries entries, bool eof)
         return;
     entries.kinds = memcpy(memory, entries.kinds, entries.count);
     entries.names.at = memcpy(memory + entries.count, entries.names.at, entries.names.left);
-    pages[handle % PAGES] = (struct page){handle, entries, eof, memory};
+    pages[handle % PAGES] = (struct page){handle, entries, entries, eof, memory};
 }
 
 static PyObject *pack_dirents(PyObject *Py_UNUSED(self), PyObject *args)
 {
-    struct entries entries = {0};
+    struct page page = {0};
+    struct entries *all = &page.rest, *left = &page.entries;
     unsigned long long cookie, handle = 0;
     unsigned room;
     int eof = false;
     ssize_t size;
 
-    if (!PyArg_ParseTuple(args, "y#y#KI|Kp", &entries.names.at, &entries.names.left, &entries.kinds, &entries.count, &cookie, &room,
-                          &handle, &eof))
+    if (!PyArg_ParseTuple(args, "y#y#KI|Kp", &all->names.at, &all->names.left, &all->kinds, &all->count, &cookie, &room, &handle, &eof))
         return NULL;
-    if (unpack_array(&entries.names) != entries.count || entries.names.failed || (size = pack(&entries, cookie, room)) < 0)
+    if (unpack_array(&all->names) != all->count || all->names.failed || (size = pack(&page, cookie, room)) < 0)
         return PyErr_Format(PyExc_ValueError, "not the names of a listing, with a kind for each");
     if (handle)
-        keep(handle, (struct entries){entries.names, entries.kinds, entries.count, cookie}, eof);
-    return Py_BuildValue("y#K", reply, size, (unsigned long long)entries.after);
+        keep(handle, (struct entries){left->names, left->kinds, left->count, cookie}, eof);
+    return Py_BuildValue("y#K", reply, size, (unsigned long long)left->after);
 }
 
 PyMethodDef dirents_methods[] = {{"pack_dirents", pack_dirents, METH_VARARGS, NULL}, {0}};
