@@ -18,7 +18,7 @@ COPY_FILE_RANGE, SYNCFS, COPY_FILE_RANGE_64 = 47, 50, 53
 ATTR = struct.Struct("=QQQQQQIIIIIIIIII")
 ENTRY = struct.Struct("=QQQQII")
 ATTR_OUT = struct.Struct("=QII")
-OWNER = 1000  # as shim_driver.request has it
+OWNER = 1000  # as shim_session.request has it
 DIRECTORY, ELSEWHERE = 50, 51
 FIRST, COUNT = 70_000, 5_000
 ALL = 0

@@ -21,7 +21,7 @@ from harness.faults import gated_hashes
 from harness.native import engine_checks
 from harness.native.engine_checks import CHUNKS, KIB, MIB, SMALL, until
 from harness.native.engine_rig import Rig, frame
-from harness.native.shim_driver import (
+from harness.native.shim_session import (
     FOREVER_S,
     GETATTR,
     GETXATTR,

@@ -15,8 +15,8 @@ import sys
 from collections import Counter
 
 from harness.native import shim_driver_makes as k
-from harness.native.shim_driver import FOREVER_S, HEADER, INIT, IOCTL, NATIVE, attributes, begun, load
 from harness.native.shim_driver_reads import load_file
+from harness.native.shim_session import FOREVER_S, HEADER, INIT, IOCTL, NATIVE, attributes, begun, load
 from shoalfs.fs.native.interface import Made
 
 _OPCODES = bytes(opcode for opcode in range(128) if opcode != INIT)
