@@ -9,7 +9,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages import Finding
 from shoalfs.mds.store.records import Codec
-from shoalfs.mds.store.txn import ReadTxn
+from shoalfs.mds.store.txn import ReadTxn, readable_rows
 
 T = TypeVar("T", bound=Message)
 
@@ -61,16 +61,11 @@ class Findings:
 
     def rows(self, txn: ReadTxn, first: bytes, end: bytes, ino: InodeId | None = None) -> Iterator[tuple[bytes, bytes]]:
         """The readable rows of a range. A damaged one is reported for the inode in its key, or for ``ino``."""
-        while True:
-            try:
-                yield from txn.range(first, end)
-            except DamagedRecord as error:
-                damaged = error.key
-                assert first <= damaged < end, damaged
-                self.add_damage(error, InodeId(int.from_bytes(damaged[1:9], "big")) if ino is None else ino)
-                first = damaged + b"\0"
-            else:
-                return
+
+        def report(error: DamagedRecord) -> None:
+            self.add_damage(error, InodeId(int.from_bytes(error.key[1:9], "big")) if ino is None else ino)
+
+        return readable_rows(txn, first, end, report)
 
     def get(self, txn: ReadTxn, key: bytes, ino: InodeId) -> bytes | None:
         """The value; None if it does not exist or is damaged."""

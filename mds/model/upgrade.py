@@ -29,7 +29,7 @@ from shoalfs.mds.messages import Storage
 from shoalfs.mds.model import links, usage
 from shoalfs.mds.model.store_format import FORMAT_VERSION
 from shoalfs.mds.store import keys, records
-from shoalfs.mds.store.txn import ReadTxn, Txn
+from shoalfs.mds.store.txn import ReadTxn, Txn, readable_rows
 
 log = logging.getLogger("shoal.mds.upgrade")
 
@@ -75,7 +75,7 @@ def _in_steps(store: Upgradable, prefix: bytes, change: Callable[[Txn, Rows], No
     first, end = keys.all_of(prefix)
     while True:
         with store.write() as txn:
-            rows = list(islice(_readable(txn, first, end), _INODES_PER_STEP))
+            rows = list(islice(readable_rows(txn, first, end, _log_skipped), _INODES_PER_STEP))
             change(txn, rows)
         if len(rows) < _INODES_PER_STEP:
             return
@@ -83,15 +83,8 @@ def _in_steps(store: Upgradable, prefix: bytes, change: Callable[[Txn, Rows], No
         yield
 
 
-def _readable(txn: ReadTxn, first: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-    while True:
-        try:
-            yield from txn.range(first, end)
-        except DamagedRecord as error:
-            log.error("the upgrade skips a damaged record: %s; run `shoal fsck` afterwards", error)
-            first = error.key + b"\0"
-        else:
-            return
+def _log_skipped(error: DamagedRecord) -> None:
+    log.error("the upgrade skips a damaged record: %s; run `shoal fsck` afterwards", error)
 
 
 def _count_extents(txn: Txn, rows: Rows) -> None:

@@ -76,6 +76,11 @@ struct listing {
     unsigned char *bytes;
 };
 
+static bool is_past(const struct listing *page, const struct lmdb_cursor *at, enum lookup found)
+{
+    return found == ABSENT || (found == FOUND && memcmp(at->key, page->first, Py_MIN(at->key_bytes, (size_t)PREFIX_BYTES)) > 0);
+}
+
 /* False: something is damaged. */
 __attribute__((flatten)) static bool read_rows(struct listing *page, struct lmdb_cursor rows)
 {
@@ -102,8 +107,8 @@ __attribute__((flatten)) static bool read_rows(struct listing *page, struct lmdb
         page->is_unsorted |= page->count && page->index[page->count - 1].cookie > row.cookie;
         page->index[page->count++] = (struct packed){row.cookie, at - page->bytes, to.at - at, row.kind >> KIND_SHIFT};
     }
-    /* A key that sorts before the directory is damaged, and not its end. */
-    return found == ABSENT || (found == FOUND && memcmp(rows.key, page->first, Py_MIN(rows.key_bytes, (size_t)PREFIX_BYTES)) > 0);
+    /* A damaged key is not the directory's end: two in a row must sort after it. */
+    return is_past(page, &rows, found) && (found == ABSENT || is_past(page, &rows, lmdb_next(&rows)));
 }
 
 static bool read_file(struct listing *page, const char *path)

@@ -82,15 +82,23 @@ class LmdbTxn:
                         return
                     for key, stored in cursor.iternext():
                         if key >= end:
+                            if cursor.next() and cursor.key() < end:
+                                self._verify(key, stored)
                             return
                         yield key, unseal(key, long_values.whole(txn, key, stored))
                 elif cursor.prev() if cursor.set_range(end) else cursor.last():
                     for key, stored in cursor.iterprev():
                         if key < first:
+                            if cursor.prev() and cursor.key() >= first:
+                                self._verify(key, stored)
                             return
                         yield key, unseal(key, long_values.whole(txn, key, stored))
         except lmdb.Error as error:
             raise _failed("read from", error) from error
+
+    def _verify(self, key: bytes, stored: bytes) -> None:
+        """For a row that seems to end a range, although the next one is inside: one of the two keys is damaged."""
+        unseal(key, long_values.whole(self._txn, key, stored))
 
     def get_many(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
         try:
@@ -113,6 +121,8 @@ class LmdbTxn:
                 if not cursor.set_range(first):
                     return [], []
                 found = list(takewhile(is_inside, islice(cursor.iternext(values=False), count)))
+                if len(found) < count and (last := cursor.item())[0] and cursor.next() and is_inside(cursor.key()):
+                    self._verify(*last)
                 cursor.set_range(first)
                 stored = list(islice(cursor.iternext(keys=False), len(found)))
         except lmdb.Error as error:

@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
+from shoalfs.base.errors import DamagedRecord
+
 
 class ReadTxn(Protocol):
     """A consistent view of the store."""
@@ -61,3 +63,19 @@ class Store(Protocol):
     def write(self) -> AbstractContextManager[Txn]: ...
 
     def durable_applied(self) -> int: ...
+
+
+def readable_rows(
+    txn: ReadTxn, first: bytes, end: bytes, report: Callable[[DamagedRecord], None]
+) -> Iterator[tuple[bytes, bytes]]:
+    """A range without its damaged rows. Raises DamagedRecord if a key lies outside: it gives no place to go on from."""
+    while True:
+        try:
+            yield from txn.range(first, end)
+            return
+        except DamagedRecord as error:
+            if not first <= error.key < end:
+                remedy = "replace this node (`shoal mds join`), or load a dump"
+                raise DamagedRecord(f"{error}, and is out of order: {remedy}", error.key) from error
+            report(error)
+            first = error.key + b"\0"

@@ -1,9 +1,5 @@
 #include "cache/bare.h"
 
-#include <errno.h>
-#include <stdint.h>
-#include <string.h>
-
 #include "cache/loaded.h"
 #include "core/lease_clock.h"
 #include "core/node_table.h"

@@ -1,7 +1,5 @@
 #include "cache/entries.h"
 
-#include <stddef.h> /* before linux/fuse.h, which uses it */
-#include <string.h>
 #include <sys/stat.h>
 
 #include "core/name_table.h"

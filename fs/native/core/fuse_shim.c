@@ -18,12 +18,10 @@
 #include <Python.h>
 
 #include <dlfcn.h>
-#include <errno.h>
 #include <linux/fuse.h>
 #include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
-#include <string.h>
 
 #include "core/askers.h"
 #include "cache/bare.h"

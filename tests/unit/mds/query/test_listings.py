@@ -18,6 +18,7 @@ from shoalfs.mds.query import listings, reads
 from shoalfs.mds.store import keys
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.row_checksum import seal, unseal
+from shoalfs.mds.store.txn import readable_rows
 
 
 @pytest.fixture
@@ -161,3 +162,19 @@ def test_key_that_damage_sorts_too_early_does_not_end_the_listing(md, tmp_path):
     with md.store.read() as txn:
         commit = os.fsencode(damaged), txn.file_and_commit()[1]
     assert extension.pack_names(commit, keys.listing(ROOT_INODE, 0), False, 0, 99, 9999) is None
+
+
+@pytest.mark.parametrize("other", [bytes(8), b"\x7f" * 8], ids=["earlier", "later"])
+def test_damaged_key_amid_a_range_is_not_its_end(md, native, tmp_path, other):
+    for number in range(8):
+        md.create(b"%d" % number)
+    key = keys.listing(ROOT_INODE, all_names(md, None, 9)[4][0])
+    with open(tmp_path / "data.mdb", "r+b") as file:
+        os.pwrite(file.fileno(), file.read().replace(key, b"E" + other + key[9:]), 0)
+    for names_only in (False, True):
+        with pytest.raises(DamagedRecord):
+            as_received(md, native, m.ReadDir(ROOT, ROOT_INODE, 0, 99, names_only=names_only))
+    with md.store.read() as txn, pytest.raises(DamagedRecord):
+        list(txn.range(*keys.under(b"E", ROOT_INODE), reverse=not any(other)))  # so that the key seems past the end
+    with md.store.read() as txn, pytest.raises(DamagedRecord, match="out of order"):
+        list(readable_rows(txn, *keys.under(b"E", ROOT_INODE), pytest.fail))
