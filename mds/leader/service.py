@@ -8,7 +8,7 @@ recorded in the same task step as the read to which it belongs, so that no unlin
 import errno
 import time
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -18,7 +18,7 @@ import trio
 
 from shoalfs.base.buffers import Payload
 from shoalfs.base.errors import NotAllowed, NotLeader, PosixError, SessionGone, ShoalError
-from shoalfs.base.ids import InodeId, SessionId
+from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.base.limits import READS_NOTED_MAX
 from shoalfs.base.method import Method, Nothing
 from shoalfs.mds import messages as m
@@ -64,13 +64,24 @@ _LEASING = {m.Lookup, m.LookupMany, m.GetAttr, m.ReadDir}
 """Requests that ask for leases if they name a session."""
 
 
-def _settled_before(request: Any) -> tuple[SessionId, Collection[InodeId]]:
+def _settled_before(store: LmdbStore, request: Any) -> tuple[SessionId, Iterable[InodeId]]:
     """The session, and the inodes whose changes by other sessions must be committed first."""
     if type(request) is m.Lookup:
         return request.session, (request.parent,)
     if type(request) is m.LookupMany and request.session:
         return request.session, {parent for parent, _ in request.items}
+    if type(request) is m.ResolvePath:
+        return SessionId(0), _directories_of(store, request.path)
     return (request.session, (request.ino,)) if type(request) in _SETTLING else (SessionId(0), ())
+
+
+def _directories_of(store: LmdbStore, path: bytes) -> Iterator[InodeId]:
+    """Each is looked up only after the caller has settled the one before. Raises PosixError."""
+    ino = ROOT_INODE
+    for name in reads.names_of(path):
+        yield ino
+        with store.read() as txn:
+            ino = reads.lookup(txn, m.Lookup(m.ROOT_CREDENTIALS, ino, name)).inode.ino
 
 
 def _find(store: LmdbStore, ino: InodeId) -> m.Inode | None:
@@ -157,7 +168,7 @@ class MdsService:
 
         async def handle(call: Call, request: Q, payload: memoryview) -> Any:
             await self._lead_with_room(request)
-            session, concerned = _settled_before(request)
+            session, concerned = _settled_before(self._store, request)
             for ino in concerned:
                 if self._coherence.must_settle(session, ino):
                     self._hear_asking(call, request)
@@ -177,7 +188,7 @@ class MdsService:
                 return False
             if self._must_make_room(request):
                 return False
-            session, concerned = _settled_before(request)
+            session, concerned = _settled_before(self._store, request)
             for ino in concerned:
                 if self._coherence.must_settle(session, ino):
                     return False

@@ -127,12 +127,16 @@ def _stored_inode(txn: ReadTxn, ino: InodeId) -> bytes:
     return stored
 
 
+def names_of(path: bytes) -> Iterable[bytes]:
+    if len(path) > PATH_BYTES_MAX:
+        raise PosixError(errno.ENAMETOOLONG)
+    return filter(None, path.split(b"/"))
+
+
 def resolve(txn: ReadTxn, request: m.ResolvePath) -> m.Entry:
     """Follow a path from the root as user root, without following symlinks. Raises ENOENT, ENOTDIR, ENAMETOOLONG."""
-    if len(request.path) > PATH_BYTES_MAX:
-        raise PosixError(errno.ENAMETOOLONG)
     inode = inodes.load(txn, ROOT_INODE)
-    for name in filter(None, request.path.split(b"/")):
+    for name in names_of(request.path):
         inode = _find(txn, m.ROOT_CREDENTIALS, inode.ino, name)
     return m.Entry(inode)
 

@@ -9,12 +9,14 @@ import msgspec
 import pytest
 import trio
 
-from harness.in_process.vfs_world import world
+from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.pending import directory_leases, entry_leases, step_list
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from shoalfs.transport.rpc.client_pool import open_network
+from shoalfs.transport.wire.session import Hello
 from unit.fs.meta.test_metadata_cache import leased
 from unit.fs.pending.test_directory_leases import changes, listed, opens_are
 from unit.fs.pending.test_write_leases import counted
@@ -335,3 +337,15 @@ async def test_closed_files_are_not_created_empty_when_their_directory_is_releas
             while one.directories.owns(top):
                 await trio.sleep(0.01)
         assert changes(sent) == [m.Op.CREATE] * 5
+
+
+async def test_an_operators_path_leads_through_pending_changes(cluster):
+    """As in `mv new old; mkdir -p new/inner; shoal quota set new/inner`."""
+    async with alone(cluster) as (one, top), open_network(cluster.carriers, Hello(role=m.ADMIN)) as network:
+        await one.vfs.mkdir(ROOT, top, b"new", 0o755)
+        await sync(one)
+        sent = counted(one)
+        await one.vfs.rename(ROOT, top, b"new", top, b"old", 0)
+        inner = await one.vfs.mkdir(ROOT, (await one.vfs.mkdir(ROOT, top, b"new", 0o755)).ino, b"inner", 0o755)
+        assert not changes(sent)
+        assert (await network.call(MDS, m.RESOLVE, m.ResolvePath(b"/d/new/inner"))).body.inode.ino == inner.ino
