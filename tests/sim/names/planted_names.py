@@ -38,7 +38,9 @@ def mistake(plant: Plant) -> Plant:
 def lookups_do_not_wait_for_the_holder(patch: Patch) -> None:
     real = service._settled_before
     nothing = (SessionId(0), ())
-    patch.setattr(service, "_settled_before", lambda asked: nothing if isinstance(asked, m.Lookup) else real(asked))
+    patch.setattr(
+        service, "_settled_before", lambda store, asked: nothing if isinstance(asked, m.Lookup) else real(store, asked)
+    )
 
 
 @mistake
