@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from harness.cluster import require_fuse, wait_until
+from harness.cluster import require_fuse
 from harness.daemons.data_cluster import DataCluster, data_cluster
 from harness.faults.data_nemesis import DataLoad, DataNemesis
 from harness.machine.hosts import require_hosts
@@ -35,9 +35,7 @@ def finish(nemesis: DataNemesis) -> None:
     assert report["counts"]["fsyncs"] >= 5
     assert not report["counts"].get("lost")
     assert not report["counts"].get("wrong")
-    # Copies that are missing are being made again, and a leader that is new learns of them page by page.
-    wait_until(lambda: "fsck: clean" in nemesis.cluster.command("fsck", "--deep", check=False), "fsck is clean", 60.0)
-    nemesis.cluster.command("fsck", "--deep")
+    nemesis.cluster.wait_fsck_clean()
 
 
 def test_power_is_cut_from_one_server_and_then_from_all(nemesis: DataNemesis):

@@ -156,6 +156,17 @@ class DataCluster:
         wait_until(self.is_whole, "everything has all its copies", timeout_s)
         return time.monotonic() - began
 
+    def wait_fsck_clean(self) -> None:
+        """Missing copies are being made again, and a new leader learns of them page by page. Text and exit code are
+        of one run: rebalancing may begin before the next, which finds copies missing on the new member."""
+
+        def is_clean() -> bool:
+            done = shoal("fsck", "--deep", "--config", self.config("mount"), netns=self.hosts.client.netns)
+            assert ("fsck: clean" in done.stdout) == (done.returncode == 0), done.stdout[-2000:] + done.stderr
+            return done.returncode == 0
+
+        wait_until(is_clean, "fsck is clean", 60.0)
+
     def used_bytes(self) -> int:
         """Of all targets together."""
         return sum(row["used_bytes"] or 0 for rows in self.targets().values() for row in rows)
