@@ -18,6 +18,7 @@ from shoalfs.mds.store.records import Dentry, ListingRow
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
 DOTS = (b".", b"..")
+_SLASH = ord("/")  # a number is found in bytes several times as fast
 
 
 def search(txn: ReadTxn, who: Credentials, parent: InodeId) -> Inode:
@@ -33,7 +34,7 @@ def check_name(name: bytes) -> None:
     """Raises ENAMETOOLONG, or EINVAL for an invalid name. "." and ".." are valid here."""
     if len(name) > NAME_BYTES_MAX:
         raise PosixError(errno.ENAMETOOLONG)
-    if not name or b"/" in name or b"\0" in name:
+    if not name or _SLASH in name or 0 in name:
         raise PosixError(errno.EINVAL)
 
 
@@ -84,14 +85,19 @@ def insert(txn: Txn, parent: Inode, name: bytes, child: Inode, now_ns: int) -> I
 
 def remove(txn: Txn, parent: Inode, name: bytes, entry: Dentry, now_ns: int) -> Inode:
     """Delete the rows of an entry. Returns ``parent`` changed; the caller stores it."""
-    txn.delete(keys.dentry(parent.ino, name))
-    txn.delete(keys.listing(parent.ino, entry.cookie))
+    delete_rows(txn, parent, name, entry)
     return content_changed(
         parent,
         now_ns,
         size_bytes=parent.size_bytes - 1,
         nlink=parent.nlink - (entry.kind == stat.S_IFDIR),
     )
+
+
+def delete_rows(txn: Txn, parent: Inode, name: bytes, entry: Dentry) -> None:
+    """Delete both rows of an entry. Does not change ``parent``."""
+    txn.delete(keys.dentry(parent.ino, name))
+    txn.delete(keys.listing(parent.ino, entry.cookie))
 
 
 def put_rows(txn: Txn, parent: Inode, name: bytes, child: Inode, cookie: int) -> None:

@@ -172,10 +172,14 @@ def count(txn: Txn, before: Inode | None, after: Inode | None, now_ns: int) -> N
         return
     if change is None:
         apply(txn, _shifts(txn, before, after), now_ns)
-        return
-    place, size_bytes, files = change
+    else:
+        count_files(txn, *change, now_ns)
+
+
+def count_files(txn: Txn, place: Attribution, size_bytes: int, files: int, now_ns: int) -> None:
+    """As :func:`count`: the place has this many more bytes and files."""
     known = _known(txn).get(place) or _keep(txn, place)
-    if known is not None and (files >= 0 or min(map(_files, known.rows)) > 1):
+    if known is not None and (files >= 0 or min(map(_files, known.rows)) > -files):
         for row in known.rows:
             row.size_bytes += size_bytes
             row.files += files

@@ -79,10 +79,12 @@ def steps(_: ReadTxn, request: m.Steps, found: WriteSet) -> None:
             names = m.names_of(request_of(step))
         except BadMessage:
             continue  # it will be refused
-        found.names.update(names)
-        found.inodes.update(directory for directory, _ in names)
+        for name in names:
+            found.names.add(name)
+            found.inodes.add(name[0])
         found.inodes.add(step.ino)
-        _add(found, step.replaced or None)
+        if step.replaced:
+            found.inodes.add(step.replaced)
 
 
 def _add(found: WriteSet, ino: InodeId | None) -> None:

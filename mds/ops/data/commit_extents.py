@@ -133,7 +133,7 @@ def check_first(
         return
     if len(placed) > CREATE_EXTENTS_MAX:
         raise BadMessage(f"a file is made with at most {CREATE_EXTENTS_MAX} extents")
-    if any(one.end_bytes > other.offset_bytes for one, other in pairwise(placed)):
+    if len(placed) > 1 and any(one.end_bytes > other.offset_bytes for one, other in pairwise(placed)):
         raise BadMessage("the extents that a file is made with lie one behind the other")
     request = CommitExtents(InodeId(0), tuple(placed), receipts)
     _check_extents(request, list(placed), 0)

@@ -2,7 +2,7 @@
 
 A session that creates files locally (docs/internals/leases.md) commits them here, with their contents and the
 attributes that were set since. Everything is checked before the first write: a file that is refused because of its
-chunks does not exist.
+chunks does not exist. `mds/ops/namespace/file_run.py` must give the same result.
 """
 
 import errno
@@ -24,18 +24,13 @@ from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
 _PLAIN_BITS: Final = make_entry.PERMISSION_BITS & ~(stat.S_ISUID | stat.S_ISGID)
-_NO_ATTRIBUTES: Final = NewAttributes()
+NO_ATTRIBUTES: Final = NewAttributes()
 
 
 def create(txn: Txn, context: Context, request: Create) -> Created:
     """Does not check permission to open an existing file: the OPEN that follows does."""
     who = request.who
-    if request.data and request.extents:
-        raise BadMessage("a file has its bytes in the inode or in chunks")
-    if not request.ino and (request.data or request.extents):
-        raise BadMessage("a file that is made with bytes has a number")
-    inodes.check_credentials(who)
-    _check_attributes(request)
+    check_request(request)
     parent = dentry.search(txn, who, request.parent)
     dentry.check_name(request.name)
     if request.name in dentry.DOTS:
@@ -61,18 +56,25 @@ def create(txn: Txn, context: Context, request: Create) -> Created:
     return Created(_complete(txn, context, request, child), created=True)
 
 
-def _check_attributes(request: Create) -> None:
-    """Raises unless the file's creator may set these attributes, so that :func:`setattr_` will not refuse them."""
+def check_request(request: Create) -> None:
+    """Raises unless it is valid by itself, and the file's creator may set its attributes, so that :func:`setattr_` will
+    not refuse them."""
     asked, who = request.attributes, request.who
+    if request.data and request.extents:
+        raise BadMessage("a file has its bytes in the inode or in chunks")
+    if not request.ino and (request.data or request.extents):
+        raise BadMessage("a file that is made with bytes has a number")
+    inodes.check_credentials(who)
     if asked is None:
         return
     if not request.ino or (asked.mode is not None and asked.mode & ~_PLAIN_BITS):
         raise BadMessage("attributes of a new file: of one with a number, and no set-id bits")
-    if any(number is not None and not inodes.is_id(number) for number in (asked.uid, asked.gid)):
-        raise PosixError(errno.EINVAL)
-    times = (asked.atime_ns, asked.mtime_ns, asked.ctime_ns)
-    if any(t is not None and not TIME_NS_MIN <= t <= TIME_NS_MAX for t in times):
-        raise PosixError(errno.EINVAL)
+    for number in (asked.uid, asked.gid):
+        if number is not None and not inodes.is_id(number):
+            raise PosixError(errno.EINVAL)
+    for time_ns in (asked.atime_ns, asked.mtime_ns, asked.ctime_ns):
+        if time_ns is not None and not TIME_NS_MIN <= time_ns <= TIME_NS_MAX:
+            raise PosixError(errno.EINVAL)
     if who.uid != 0 and (asked.uid not in (None, who.uid) or asked.gid not in (None, who.gid)):
         raise PosixError(errno.EPERM)
 
@@ -93,7 +95,7 @@ def _admitted(txn: Txn, context: Context, request: Create, parent: Inode, child:
     it exists already. Returns the context for making it. Raises EDQUOT."""
     if not request.ino or not quota.applies(txn, context):
         return context
-    who, given = request.who, request.attributes or _NO_ATTRIBUTES
+    who, given = request.who, request.attributes or NO_ATTRIBUTES
     file = child or quota.new_file(parent, who.uid, permission.inherited(who, parent, stat.S_IFREG)[1])
     size_bytes = len(request.data) + sum(extent.length_bytes for extent in request.extents)
     after = msgspec.structs.replace(

@@ -29,7 +29,10 @@ def check_new(txn: ReadTxn, who: Credentials, parent: InodeId, name: bytes, *, s
 def is_reserved(txn: ReadTxn, context: Context, ino: int) -> bool:
     """Whether the inode number is in one of the session's ranges, used or not."""
     row = records.SESSION.load(txn, keys.session(context.session))
-    return row is not None and any(first <= ino < end for first, end in row.inodes)
+    for first, end in () if row is None else row.inodes:  # noqa: SIM110 - any() takes three times as long
+        if first <= ino < end:
+            return True
+    return False
 
 
 def check_number(txn: ReadTxn, context: Context, ino: int) -> None:

@@ -1,8 +1,8 @@
 """STEPS: apply, in their order, changes that a mount has made under write leases and has shown to its programs.
 
 All of them are one command, so they are applied once however often they are sent. Each is applied by the function of
-its own operation, with all its checks. The leases decide the outcome, so a step is refused only if they were lost, or
-if the chunks of a new file are not accepted.
+its own operation, with all its checks, or with the same result in a run (`mds/ops/namespace/file_run.py`). The leases
+decide the outcome, so a step is refused only if they were lost, or if the chunks of a new file are not accepted.
 
 * A step names the inodes that it means. One that comes late never removes a newer file of the same name.
 * What follows a refused step is not tried, because a program may have removed the original of a copy that was refused.
@@ -22,6 +22,7 @@ from shoalfs.mds.model import dentry
 from shoalfs.mds.model.inode import load
 from shoalfs.mds.model.step import request_of
 from shoalfs.mds.ops.namespace.create import create
+from shoalfs.mds.ops.namespace.file_run import FileRun
 from shoalfs.mds.ops.namespace.link import link
 from shoalfs.mds.ops.namespace.make_entry import is_reserved
 from shoalfs.mds.ops.namespace.mkdir import mkdir
@@ -41,6 +42,7 @@ EARLIER_NS_MAX: Final = 60_000_000_000  # a mount's clock cannot date a step fur
 _TEXT_MAX: Final = 100  # characters of a refusal
 # No step is tried once the outcomes are this large. The rest is room for one more inode, and for the lists of numbers.
 _OUTCOMES_BYTES_MAX: Final = OUTCOME_BYTES_MAX // 2
+_MAKES_DIRECTORY: Final[dict[int, bool]] = {m.Op.CREATE: False, m.Op.MKDIR: True, m.Op.SYMLINK: False}
 _DONE: Final = m.Outcome(0)
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -54,18 +56,20 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
     has_name: dict[InodeId, bool] = {}  # of each inode that was changed
     made: dict[InodeId, bool] = {}  # whether each is a directory
     size_bytes, was_refused = 0, False
+    run = FileRun(txn, context)
     for step in request.steps:
         if size_bytes > _OUTCOMES_BYTES_MAX or (was_refused and step.op != m.Op.CREATE):
             break
-        outcome = _try(txn, context, step, has_name)
+        outcome = _try(txn, context, step, run, has_name)
         outcomes.append(outcome)
         size_bytes += len(outcome.body) + len(outcome.text.encode())
         if outcome.code:
             was_refused = True
             if step.op != m.Op.CREATE:
                 break
-        elif step.op in (m.Op.CREATE, m.Op.MKDIR, m.Op.SYMLINK):
-            made[step.ino] = step.op == m.Op.MKDIR
+        elif step.op in _MAKES_DIRECTORY:
+            made[step.ino] = _MAKES_DIRECTORY[step.op]
+    run.save()
     return m.Stepped(
         tuple(outcomes),
         changed=tuple(ino for ino, named in has_name.items() if named),
@@ -74,15 +78,22 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
     )
 
 
-def _try(txn: Txn, context: Context, step: m.Step, has_name: dict[InodeId, bool]) -> m.Outcome:
+def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, has_name: dict[InodeId, bool]) -> m.Outcome:
     batch = cast("WriteBatch", txn)  # the state machine applies all commands in one
-    writes = batch.writes
-    if step.at_ns is not None:
-        at_ns = min(max(step.at_ns, context.now_ns - EARLIER_NS_MAX, 0), context.now_ns)
-        context = msgspec.structs.replace(context, now_ns=at_ns)
+    writes, at_ns = batch.writes, context.now_ns
+    if step.at_ns is not None and step.at_ns < at_ns:
+        at_ns = max(step.at_ns, at_ns - EARLIER_NS_MAX, 0)
     try:
         request = request_of(step, context.cluster_version)
-        inodes = _apply(txn, context, step, request)
+        if type(request) is m.Create and request.ino == step.ino and (file := run.create(request, at_ns)):
+            has_name[request.parent] = has_name[step.ino] = True
+            return _created(file)
+        if type(request) is m.Unlink and run.unlink(request, step.ino, at_ns):
+            has_name[request.parent], has_name[step.ino] = True, False
+            return _DONE
+        run.save()
+        writes = batch.writes
+        inodes = _apply(txn, msgspec.structs.replace(context, now_ns=at_ns), step, request)
     except DamagedRecord:
         raise
     except ShoalError as error:
@@ -92,9 +103,11 @@ def _try(txn: Txn, context: Context, step: m.Step, has_name: dict[InodeId, bool]
         has_name[directory] = True
     for inode in inodes:
         has_name[inode.ino] = bool(inode.nlink)
-    if step.op == m.Op.CREATE:
-        return m.Outcome(0, "", msgspec.Raw(_encode(m.Created(inodes[0], created=True))))
-    return _DONE
+    return _created(inodes[0]) if step.op == m.Op.CREATE else _DONE
+
+
+def _created(file: m.Inode) -> m.Outcome:
+    return m.Outcome(0, "", msgspec.Raw(_encode(m.Created(file, created=True))))
 
 
 def _apply(txn: Txn, context: Context, step: m.Step, request: Any) -> tuple[m.Inode, ...]:

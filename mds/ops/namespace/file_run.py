@@ -1,0 +1,202 @@
+"""FileRun: consecutive steps that create or remove ordinary files, applied together. Pure.
+
+CREATE stores a new inode three times, and like UNLINK it updates the directory, the counters and the usage for each
+file. A run stores each inode once, and adds up the rest until :meth:`FileRun.save`.
+
+**The rows and replies are exactly those of the two operations.** A run refuses nothing: it leaves to them every step
+that would fail, or that involves a quota, inherited rights, set-id bits or a further name.
+"""
+
+import stat
+from collections import defaultdict
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec.structs import replace
+
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import InodeId, PoolId
+from shoalfs.base.limits import INLINE_BYTES_MAX
+from shoalfs.mds import messages as m
+from shoalfs.mds.model import dentry, extents, links, permission, scratch, trash, usage
+from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.ops.data.commit_extents import check_first
+from shoalfs.mds.ops.namespace.create import NO_ATTRIBUTES, check_request
+from shoalfs.mds.ops.namespace.make_entry import PERMISSION_BITS, check_number
+from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.context import Context
+from shoalfs.mds.store.txn import Txn
+
+_SET_ID: Final = stat.S_ISUID | stat.S_ISGID
+_WRITE_AND_SEARCH: Final = permission.WRITE | permission.EXECUTE
+
+
+@dataclass(slots=True)
+class _Directory:
+    """``inode``: as before the run. The last two are looked up when they are first needed."""
+
+    inode: m.Inode
+    created: int = 0
+    removed: int = 0
+    changed_ns: int = 0
+    blank: m.Inode | None = None  # a new file in it
+    is_scratch: bool | None = None
+
+
+class FileRun:
+    """:meth:`save` must be called before anything else uses the transaction."""
+
+    def __init__(self, txn: Txn, context: Context) -> None:
+        self._txn = txn
+        self._context = context
+        self._directories: dict[InodeId, _Directory] = {}
+        self._usage: defaultdict[usage.Attribution, list[int]] = defaultdict(lambda: [0, 0])  # bytes and files
+        self._inline_files = self._inline_bytes = self._orphans = 0
+
+    def _directory(self, request: m.Create | m.Unlink) -> _Directory | None:
+        """That of the request, if the run may change the name there. Raises ShoalError."""
+        directory = self._directories.get(request.parent)
+        if directory is None:
+            inode = inodes.load(self._txn, request.parent)
+            if not inode.is_dir or not inode.nlink or usage.has_quotas(self._txn):
+                return None
+            directory = self._directories[request.parent] = _Directory(inode)
+        dentry.check_name(request.name)
+        is_allowed = permission.permits(request.who, directory.inode, _WRITE_AND_SEARCH)
+        return directory if is_allowed and request.name not in dentry.DOTS else None
+
+    def create(self, request: m.Create, now_ns: int) -> m.Inode | None:
+        """The new file, whose number is in the request. None: nothing was written, and CREATE has to decide."""
+        txn, ino, name = self._txn, request.ino, request.name
+        try:
+            if (directory := self._directory(request)) is None:
+                return None
+            parent = directory.inode
+            if directory.blank is None:
+                pool = inodes.pool_below(txn, parent)
+                directory.blank = m.new_inode(parent, ino=0, mode=0, uid=0, gid=0, now_ns=0, pool=pool)
+            if not self._is_ordinary(request, parent, directory.blank.pool):
+                return None
+        except ShoalError:
+            return None
+        file = _new_file(directory.blank, request, now_ns)
+        if request.extents:
+            edit = extents.Edit(txn, file, self._context.bounds.rows_max)
+            for extent in request.extents:
+                edit.put(extent)
+            size_bytes = request.extents[-1].end_bytes
+            file = replace(file, size_bytes=size_bytes, storage=m.Storage.EXTENTS, **edit.settle(now_ns))
+        elif request.data:
+            txn.put(keys.inline(ino), request.data)
+            self._inline_files += 1
+            self._inline_bytes += file.used_bytes
+        records.INODE.store(txn, keys.inode(ino), file)
+        dentry.put_rows(txn, parent, name, file, parent.next_cookie + directory.created)
+        directory.created += 1
+        directory.changed_ns = now_ns
+        self._count(file, 1)
+        return file
+
+    def _is_ordinary(self, request: m.Create, parent: m.Inode, pool: PoolId) -> bool:
+        """Raises ShoalError."""
+        txn, size_bytes = self._txn, len(request.data)
+        if parent.default_acl or (parent.mode | request.mode) & _SET_ID:
+            return False
+        if size_bytes > parent.inline_bytes_max or size_bytes > INLINE_BYTES_MAX:
+            return False
+        check_request(request)
+        check_number(txn, self._context, request.ino)
+        check_first(txn, self._context.session, pool, request.extents, request.receipts)
+        if size_bytes and txn.get(keys.inline(request.ino)) is not None:
+            return False  # left behind in a damaged store
+        return txn.get(keys.dentry(parent.ino, request.name)) is None
+
+    def unlink(self, request: m.Unlink, ino: InodeId, now_ns: int) -> m.Inode | None:
+        """The file ``ino`` without its only name. None: nothing was written, and UNLINK has to decide."""
+        txn = self._txn
+        try:
+            if (directory := self._directory(request)) is None:
+                return None
+            parent = directory.inode
+            entry, file = dentry.require(txn, parent, request.name), inodes.load(txn, ino)
+            permission.check_sticky(request.who, parent, file)
+        except ShoalError:
+            return None
+        if entry.ino != ino or entry.kind == stat.S_IFDIR or file.is_dir or file.nlink != 1 or file.is_held:
+            return None
+        if directory.is_scratch is None:
+            directory.is_scratch = scratch.covers(txn, parent.ino)
+        dentry.delete_rows(txn, parent, request.name, entry)
+        directory.removed += 1
+        directory.changed_ns = now_ns
+        self._count(file, -1)
+        version, is_scratch = file.version + 1, file.is_scratch or directory.is_scratch
+        file = replace(file, nlink=0, ctime_ns=now_ns, version=version, parent=links.NOWHERE, is_scratch=is_scratch)
+        records.INODE.store(txn, keys.inode(ino), file)
+        if directory.is_scratch or not trash.keep(txn, file, now_ns, parent.ino, request.name):
+            txn.put(keys.orphan(ino), b"")
+            self._orphans += 1
+        return file
+
+    def _count(self, file: m.Inode, sign: int) -> None:
+        sums = self._usage[file.parent, file.uid, file.gid]
+        sums[0] += sign * file.used_bytes
+        sums[1] += sign
+
+    def save(self) -> None:
+        """Store what was added up, and begin a new run."""
+        txn, directories, self._directories = self._txn, self._directories.values(), {}
+        if not self._usage:
+            return
+        for directory in directories:
+            if directory.created or directory.removed:
+                records.INODE.store(txn, keys.inode(directory.inode.ino), _after(directory))
+        for place, (size_bytes, files) in self._usage.items():
+            usage.count_files(txn, place, size_bytes, files, self._context.now_ns)
+        before = inodes.load_counters(txn)
+        counters = replace(
+            before,
+            inodes=before.inodes + sum([directory.created for directory in directories]),
+            inline_files=before.inline_files + self._inline_files,
+            inline_bytes=before.inline_bytes + self._inline_bytes,
+            orphans=before.orphans + self._orphans,
+        )
+        inodes.store_counters(txn, counters)
+        self._usage.clear()
+        self._inline_files = self._inline_bytes = self._orphans = 0
+
+
+def _new_file(blank: m.Inode, request: m.Create, now_ns: int) -> m.Inode:
+    """Without its extents. Contents count as one change of the inode, and attributes besides the ctime as another."""
+    given, who, size_bytes = request.attributes or NO_ATTRIBUTES, request.who, len(request.data)
+    data_version = 2 if size_bytes or request.extents else 1
+    has_attributes = (given.mtime_ns, given.atime_ns, given.mode, given.uid, given.gid) != (None,) * 5
+    bits = request.mode & PERMISSION_BITS & ~(request.umask & 0o777) if given.mode is None else given.mode
+    return replace(
+        blank,
+        ino=request.ino,
+        mode=stat.S_IFREG | bits,
+        uid=who.uid if given.uid is None else given.uid,
+        gid=who.gid if given.gid is None else given.gid,
+        size_bytes=size_bytes,
+        used_bytes=size_bytes,
+        atime_ns=now_ns if given.atime_ns is None else given.atime_ns,
+        mtime_ns=now_ns if given.mtime_ns is None else given.mtime_ns,
+        ctime_ns=now_ns if given.ctime_ns is None else min(given.ctime_ns, now_ns),
+        btime_ns=now_ns,
+        version=data_version + has_attributes,
+        data_version=data_version,
+    )
+
+
+def _after(directory: _Directory) -> m.Inode:
+    inode, changes = directory.inode, directory.created + directory.removed
+    return replace(
+        inode,
+        size_bytes=inode.size_bytes + directory.created - directory.removed,
+        mtime_ns=directory.changed_ns,
+        ctime_ns=directory.changed_ns,
+        version=inode.version + changes,
+        data_version=inode.data_version + changes,
+        next_cookie=inode.next_cookie + directory.created,
+    )
