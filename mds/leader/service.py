@@ -115,6 +115,7 @@ class MdsService:
         self.counters: Counter[str] = Counter()
 
     def install(self, service: Service) -> None:
+        self._service = service
         answers: list[tuple[Method[Any, Any], Callable[[BulkTxn, Any], Any]]] = [
             (m.LOOKUP, self._lookup),
             (m.LOOKUP_MANY, self._lookup_many),
@@ -421,8 +422,9 @@ class MdsService:
         if request.session:
             self._hear(call, request.session)
         elif call.peer.role == m.CHUNKSERVER:
+            who, revoked = call.connection.proved, self._service.revoked
             with self._store.read() as txn:
-                check_registrations(txn, request, self._state.targets, self._now_ms(), call.connection.proved)
+                check_registrations(txn, request, self._state.targets, self._now_ms(), who, revoked)
 
     def _submit(
         self, request: m.Mutate, admission: Admission, done: Callable[[StoredMutated | ShoalError], None]

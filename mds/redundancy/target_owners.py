@@ -32,12 +32,14 @@ def known_target(txn: ReadTxn, command: m.Command) -> m.Target | None:
     return records.TARGET.load(txn, keys.target(TargetId(int.from_bytes(number, "big")))) if number else None
 
 
-def check_registrations(txn: ReadTxn, request: m.Mutate, heard: TargetTable, now_ms: int, who: str) -> None:
+def check_registrations(
+    txn: ReadTxn, request: m.Mutate, heard: TargetTable, now_ms: int, who: str, revoked: frozenset[str]
+) -> None:
     """Raises NotAllowed if ``who``, the sender's proved identity, registers what another server serves. ``heard``: the
-    leader's memory."""
+    leader's memory. The ``revoked`` identities can send no more heartbeats."""
     for command in request.commands:
         target = known_target(txn, command)
-        if target is None or not holders_differ(target.owner, who):
+        if target is None or target.owner in revoked or not holders_differ(target.owner, who):
             continue
         usage = heard.usage(target.id)
         if usage is not None and usage.failed:  # its server does not serve it

@@ -14,6 +14,7 @@ from shoalfs.base.ids import ROOT_INODE, SessionId
 from shoalfs.base.method import Method
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.session import caches_nothing, open_session
+from shoalfs.mds.leader.service import MdsService
 from shoalfs.mds.server import run
 from shoalfs.transport.carriers.addresses import Carriers
 from shoalfs.transport.carriers.tls import TlsPaths
@@ -185,6 +186,20 @@ async def test_nobody_speaks_for_the_target_of_another(tmp_path, machines, monke
         monkeypatch.undo()
         with pytest.raises(NotAllowed):
             await register(one, address, uuid, "one")
+
+
+async def test_a_reinstalled_server_does_not_wait_for_its_revoked_self(tmp_path, machines, monkeypatch):
+    uuid, install, services = b"u" * 16, MdsService.install, []
+    monkeypatch.setattr(MdsService, "install", lambda self, service: (services.append(service), install(self, service)))
+    async with (
+        node(tmp_path, machines) as address,
+        network(machines, "gpu-1", m.CHUNKSERVER) as before,
+        network(machines, "gpu-2", m.CHUNKSERVER) as after,
+    ):
+        mine = await register(before, address, uuid, "one")
+        await before.call(address, m.HEARTBEAT, beat(mine))
+        services[0].revoke(frozenset({mine.owner}))
+        assert (await register(after, address, uuid, "one")).epoch == 2
 
 
 async def test_another_server_may_take_over_what_its_own_cannot_serve(tmp_path, machines):
