@@ -1,6 +1,6 @@
 """`shoal status`: shows the cluster on one screen, and its health in one word."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -11,7 +11,7 @@ import typer
 
 from shoalfs.base.errors import DeadlineExceeded, NotLeader, PeerUnreachable, ShoalError
 from shoalfs.base.ids import TargetId
-from shoalfs.base.limits import STORE_FULL_PERCENT
+from shoalfs.base.limits import HEARTBEAT_MS_MAX, STORE_FULL_PERCENT, TARGET_DOWN_MS
 from shoalfs.cli.commands import pool, raft, session
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, console, print_json, print_line, print_rows
@@ -31,11 +31,12 @@ from shoalfs.cli.reports.risks import risks
 from shoalfs.host.connection import Operator, Reach, call, locate, own_name
 from shoalfs.host.operator_calls import ask_status, machines_of
 from shoalfs.mds.client.availability import unreadable_groups
-from shoalfs.mds.messages import STATUS, GetStatus, MdsStatus, Target, TargetUsage
+from shoalfs.mds.messages import STATUS, GetStatus, MdsStatus, Target, TargetState, TargetUsage
 from shoalfs.mds.messages.backups import BackupStatus
 from shoalfs.transport.wire.link_status import Links
 
 _ASK_MS: Final = 2_000  # a member that does not respond by then counts as down
+_AGAIN_MS: Final = 250
 
 
 @dataclass(frozen=True)
@@ -97,8 +98,27 @@ async def _ask_all(
     reach: Reach, operator: Operator
 ) -> tuple[MdsStatus, dict[int, bool], dict[connections.Server, Links], Nodes]:
     found, members, dumps = await ask_nodes(reach, operator)
+    if _has_unheard(found):
+        await ask_settled(partial(ask_status, operator))
+        found, members, dumps = await ask_nodes(reach, operator)
     nodes = Nodes(dumps, await machines_of(operator, found))
     return found, members, await connections.ask(operator, connections.servers(found, members)), nodes
+
+
+def _has_unheard(found: MdsStatus) -> bool:
+    heard = {entry.target for entry in found.usage}
+    return any(
+        one.id not in heard and one.state not in (TargetState.DOWN, TargetState.OUT) for one in found.map.targets
+    )
+
+
+async def ask_settled(ask_leader: Callable[[], Awaitable[MdsStatus]]) -> MdsStatus:
+    """A new leader counts targets as up before it has heard of them. Wait until it has, or has declared them down."""
+    for _ in range((TARGET_DOWN_MS + HEARTBEAT_MS_MAX) // _AGAIN_MS):
+        await trio.sleep(_AGAIN_MS / 1000)
+        if not _has_unheard(found := await ask_leader()):
+            break
+    return found
 
 
 async def ask_nodes(reach: Reach, operator: Operator) -> tuple[MdsStatus, dict[int, bool], dict[int, BackupStatus]]:

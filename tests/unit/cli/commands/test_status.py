@@ -2,8 +2,9 @@
 
 import msgspec
 import pytest
+import trio
 
-from shoalfs.cli.commands.status import as_json, assess, redundancy
+from shoalfs.cli.commands.status import as_json, ask_settled, assess, redundancy
 from shoalfs.cli.readable import size
 from shoalfs.mds.messages import (
     ClusterMap,
@@ -184,3 +185,17 @@ def test_the_line_about_redundancy(states, repair, line):
 )
 def test_sizes_for_people(size_bytes, text):
     assert size(size_bytes) == text
+
+
+@pytest.mark.parametrize(
+    ("later", "word", "seconds"),
+    [(cluster(UP), "healthy", 3), (cluster(UP, DOWN), "degraded", 3), (cluster(UP, UP), "healthy", 8)],
+)
+async def test_a_new_leader_has_time_to_hear_of_each_target(autojump_clock, later, word, seconds):
+    """Else an operator who restarts one machine after the other would go on while a disk is still away."""
+
+    async def ask():
+        return cluster(UP, UP) if trio.current_time() < 3 else later
+
+    assert assess(await ask_settled(ask), BOTH).word == word
+    assert round(trio.current_time()) == seconds
