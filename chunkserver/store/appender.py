@@ -1,6 +1,6 @@
 """Writes new records and enters them in the index: steps 2 and 3 of a PUT (chunk_store.py), for one chunk or many.
 
-Records that lie side by side share one write, and all share one commit of the index.
+The records of a batch lie side by side, and share one place in a segment, one write and one commit of the index.
 """
 
 from collections.abc import Callable, Sequence
@@ -13,6 +13,7 @@ from shoalfs.base.fragments import Fragment
 from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import CHUNK_BYTES_MAX
 from shoalfs.chunkserver.store import record
+from shoalfs.chunkserver.store.direct_io import in_one_buffer
 from shoalfs.chunkserver.store.index import Addition, Index, IndexDamaged, Row, row_of
 from shoalfs.chunkserver.store.saved_rows import SavedRows
 from shoalfs.chunkserver.store.segments import RecordSlot, Segments
@@ -58,53 +59,51 @@ class Appender:
     def append(self, chunks: Sequence[NewChunk], *, large: bool = False, replaces: Row | None = None) -> list[Row]:
         """Store verified chunks. Returns the row of each in the index: its own, or that of a PUT that was first.
 
-        ``large`` and ``replaces`` are for a single chunk. Raises OSError and IndexDamaged; then none is stored.
+        ``large``: write them past the page cache. ``replaces`` is for a single chunk. Raises OSError and IndexDamaged;
+        then none is stored.
         """
-        places: list[RecordSlot] = []
+        sizes_bytes = [new.record_bytes for new in chunks]
+        place = self.segments.allocate(sum(sizes_bytes), large=large)
         try:
-            for new in chunks:
-                places.append(self.segments.allocate(new.record_bytes, large=large))
-            rows = self._write(chunks, places)
-            watermarks = {number: self.segments.watermark(number) for number in {row.segment for row in rows}}
-            pairs = zip(chunks, rows, strict=True)
-            winners = self.index.add(
-                [Addition(new.chunk, row, watermarks[row.segment], replaces) for new, row in pairs]
-            )
+            rows = self._write(chunks, place)
+            watermark = self.segments.watermarks()[place.segment]
+            pairs = [(new.chunk, row) for new, row in zip(chunks, rows, strict=True)]
+            winners = self.index.add([Addition(chunk, row, watermark, replaces) for chunk, row in pairs])
         except (OSError, IndexDamaged):
-            for place in reversed(places):  # so that the segment ends where it did
-                self.withdraw(place)
+            self.withdraw(place)
             raise
-        for new, place, row, winner in zip(chunks, places, rows, winners, strict=True):
+        if winners == rows:
+            self.saved.add_all(place.segment, pairs, place.size_bytes)
+            self.segments.finish(place)
+            return winners
+        for (chunk, row), part, winner in zip(pairs, self.segments.split(place, sizes_bytes), winners, strict=True):
             if winner == row:
-                self.saved.add(new.chunk, row)
-                self.segments.finish(place)
+                self.saved.add(chunk, row)
+                self.segments.finish(part)
             else:
-                self.withdraw(place)
+                self.withdraw(part)
         return winners
 
-    def _write(self, chunks: Sequence[NewChunk], places: Sequence[RecordSlot]) -> list[Row]:
+    def _write(self, chunks: Sequence[NewChunk], place: RecordSlot) -> list[Row]:
         rows: list[Row] = []
         buffers: list[Buffer] = []
-        first, size_bytes = places[0], 0
-        for new, place in zip(chunks, places, strict=True):
-            if place.segment != first.segment or place.position_bytes != first.position_bytes + size_bytes:
-                self.segments.write(first._replace(size_bytes=size_bytes), buffers)
-                first, size_bytes, buffers = place, 0, []
+        position_bytes, stored_ns = place.position_bytes, self.clock_ns()
+        for new in chunks:
             header = record.Header(
                 record.State.LIVE,
                 place.segment,
-                place.position_bytes,
+                position_bytes,
                 self.cluster_id,
                 new.chunk,
                 new.ino,
                 new.offset_bytes,
                 new.chunk_bytes,
                 new.chunk_hash,
-                self.clock_ns(),
+                stored_ns,
             )
             head = record.head(header, new.hashes, new.fragment)
-            buffers += [head, *new.data, bytes(place.size_bytes - len(head) - new.chunk_bytes)]
-            size_bytes += place.size_bytes
+            buffers += [head, *new.data, bytes(new.record_bytes - len(head) - new.chunk_bytes)]
+            position_bytes += new.record_bytes
             rows.append(row_of(header))
-        self.segments.write(first._replace(size_bytes=size_bytes), buffers)
+        self.segments.write(place, [in_one_buffer(buffers)] if place.direct and len(chunks) > 1 else buffers)
         return rows

@@ -200,7 +200,7 @@ class ChunkStore:
             if self._index.has_any(new.chunk for new in chunks):
                 raise ChunkConflict("one of the chunks is here already")
             self._require_room(sum(new.record_bytes for new in chunks))
-            rows = self._appender.append(chunks)
+            rows = self._appender.append(chunks, large=sum(new.chunk_bytes for new in chunks) >= self._direct_bytes_min)
         if any(row.chunk_hash != new.chunk_hash for new, row in zip(chunks, rows, strict=True)):
             raise ChunkConflict("one of the chunks is here with other bytes")
         self.counters["puts"] += len(chunks)

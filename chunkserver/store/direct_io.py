@@ -2,13 +2,14 @@
 
 The kernel then takes the bytes from the caller's memory. Each buffer must begin at a page boundary, in memory and in
 the file, and be whole pages long. A received chunk lies so (base/buffers.py). The head of its record and the
-end of its last page do not, and are copied.
+end of its last page do not, and are copied. So are the chunks of a batch, which arrive without gaps.
 """
 
 from collections.abc import Sequence
 from typing import Final
 
 from shoalfs.base.buffers import Buffer, aligned, is_aligned
+from shoalfs.base.huge_pages import HUGE_PAGE_BYTES
 from shoalfs.base.limits import KIB, PAGE_BYTES
 
 _COPIED_BYTES_MAX: Final = 64 * KIB  # of one record; beyond, a write through the page cache is cheaper
@@ -35,12 +36,18 @@ def in_pages(buffers: Sequence[Buffer]) -> list[memoryview] | None:
     return [*pieces, *_joined(loose, loose_bytes)]
 
 
+def in_one_buffer(buffers: Sequence[Buffer]) -> memoryview:
+    """A copy in a huge page. The page cache would copy them too, and into memory that it has to allocate first."""
+    return _copied(buffers, aligned(max(sum(map(len, buffers)), HUGE_PAGE_BYTES)))
+
+
 def _joined(loose: Sequence[memoryview], size_bytes: int) -> list[memoryview]:
-    if not size_bytes:
-        return []
-    copy = aligned(size_bytes)
-    at = 0
-    for view in loose:
-        copy[at : at + len(view)] = view
-        at += len(view)
-    return [copy]
+    return [_copied(loose, aligned(size_bytes))] if size_bytes else []
+
+
+def _copied(buffers: Sequence[Buffer], memory: memoryview) -> memoryview:
+    end = 0
+    for buffer in buffers:
+        start, end = end, end + len(buffer)
+        memory[start:end] = buffer
+    return memory[:end]

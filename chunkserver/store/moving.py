@@ -20,8 +20,9 @@ One step empties one segment, of which at most a quarter is alive. What cannot b
 import logging
 import threading
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Final
+
+from msgspec.structs import replace
 
 from shoalfs.base.ids import ChunkId
 from shoalfs.base.limits import MIB

@@ -19,10 +19,11 @@ the end of a page are not verified, and have no meaning.
 
 import enum
 import struct
-from dataclasses import dataclass, replace
 from typing import Final
 
+import msgspec
 import xxhash
+from msgspec.structs import replace
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.checksum import BLOCK_HASH_BYTES, CHUNK_HASH_BYTES, block_count
@@ -48,8 +49,7 @@ class State(enum.IntEnum):
     DEAD = 2  # deleted: its data may have been punched out
 
 
-@dataclass(frozen=True, slots=True)
-class Header:
+class Header(msgspec.Struct, frozen=True):
     """``segment`` and ``position_bytes`` say where the record lies. ``ino`` and ``offset_bytes`` say where the file has
     the chunk; they are kept for a rescue without the metadata service."""
 
@@ -112,11 +112,11 @@ def encode(header: Header) -> bytes:
 def head(header: Header, hashes: bytes, fragment: Fragment | None = None) -> bytes:
     """All of the record before its data."""
     assert len(hashes) == block_count(header.chunk_bytes) * BLOCK_HASH_BYTES
-    begun = encode(header) + hashes
+    begun, size_bytes = encode(header) + hashes, aligned(HEADER_BYTES + len(hashes))
     tail = b"" if fragment is None else _tail(header.chunk, fragment)
-    if len(begun) + len(tail) > header.data_offset:
+    if len(begun) + len(tail) > size_bytes:
         tail = b""
-    return begun.ljust(header.data_offset - len(tail), b"\0") + tail
+    return begun.ljust(size_bytes - len(tail), b"\0") + tail
 
 
 def _tail(chunk: ChunkId, fragment: Fragment) -> bytes:

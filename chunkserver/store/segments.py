@@ -5,7 +5,8 @@ written, so that several threads can write in parallel. The next segment is star
 
 Large records are written past the page cache (:meth:`Disk.pwritev_direct`), one at a time, each behind all others of
 its file. What is being written lies behind the end of the file, so the system has no page that holds some of it.
-Therefore no change elsewhere, such as marking a record as deleted, can meet it.
+Therefore no change elsewhere, such as marking a record as deleted, can meet it. A large batch of small records counts
+as one large record.
 
 Files are ``00000012.open`` while their bytes may not be on disk and ``00000012.seg`` afterwards.
 
@@ -31,6 +32,7 @@ from collections import OrderedDict
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cache
+from itertools import accumulate
 from typing import Final, NamedTuple
 
 from shoalfs.base.buffers import Buffer
@@ -84,7 +86,7 @@ def process_descriptors() -> Descriptors:
 
 
 class RecordSlot(NamedTuple):
-    """Space for one record. ``direct``: for a large one."""
+    """Space for one record, or for a batch. ``direct``: for a large one."""
 
     segment: int
     position_bytes: int
@@ -240,6 +242,17 @@ class Segments:
         segment = self._unsealed[number] = _Unsealed(fd, 0, direct_fd)
         return segment
 
+    def split(self, place: RecordSlot, sizes_bytes: Sequence[int]) -> list[RecordSlot]:
+        """Divide the place of a batch that is written. The caller ends each part, in their order: the last one lets
+        the next large record in."""
+        starts = accumulate(sizes_bytes, initial=place.position_bytes)
+        *parts, last = [
+            RecordSlot(place.segment, at, size, False) for at, size in zip(starts, sizes_bytes, strict=False)
+        ]
+        with self._lock:
+            self._unsealed[place.segment].in_flight |= {part.position_bytes: part.size_bytes for part in (*parts, last)}
+        return [*parts, last._replace(direct=place.direct)]
+
     def write(self, place: RecordSlot, buffers: Sequence[Buffer]) -> None:
         """Write the record for which the place was allocated."""
         segment = self._unsealed[place.segment]
@@ -259,13 +272,8 @@ class Segments:
         with self.use(number) as fd:
             return self._disk.size(fd)
 
-    def watermark(self, number: int) -> int:
-        """Below this, no record is on its way into the index."""
-        with self._lock:
-            return self._unsealed[number].watermark_bytes
-
     def watermarks(self) -> dict[int, int]:
-        """The watermarks of all unsealed segments."""
+        """Of each unsealed segment: below this, no record is on its way into the index."""
         with self._lock:
             return {number: segment.watermark_bytes for number, segment in self._unsealed.items()}
 

@@ -25,7 +25,7 @@ import contextlib
 import logging
 import threading
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Never, TypeVar
@@ -240,15 +240,7 @@ class Target:
             replaces_other=replaces_other,
             fragment=fragment,
         )
-        with self._held(sum(map(len, data))) as size_bytes:
-            if size_bytes <= PUT_QUEUED_BYTES_MAX:
-                segment = await self._small_puts.run(store)
-            elif size_bytes < DIRECT_BYTES_MIN:
-                segment = await self._in_thread(store)
-            else:
-                segment = await self._in_thread(store, limiter=self._direct_threads)
-            if durable:
-                await self._join_round(segment).wait()
+        await self._write(lambda: {store()}, sum(map(len, data)), durable=durable)
         return self._receipt(chunk, chunk_hash, durable=durable)
 
     async def put_new(self, chunks: Sequence[NewChunk], *, durable: bool) -> list[Receipt] | None:
@@ -256,19 +248,14 @@ class Target:
         if not isinstance(self._store, ChunkStore):
             return None
         self._check_changing()
-        store = partial(self._store.put_new, chunks)
-        with self._held(sum(len(part) for new in chunks for part in new.data)) as size_bytes:
-            is_small = size_bytes <= PUT_QUEUED_BYTES_MAX
-            segments = await (self._small_puts.run(store) if is_small else self._in_thread(store))
-            for round_ in [self._join_round(segment) for segment in segments if durable]:
-                await round_.wait()
+        size_bytes = sum([len(part) for new in chunks for part in new.data])
+        await self._write(partial(self._store.put_new, chunks), size_bytes, durable=durable)
         return [self._receipt(new.chunk, new.chunk_hash, durable=durable) for new in chunks]
 
-    @contextlib.contextmanager
-    def _held(self, size_bytes: int) -> Iterator[int]:
-        """Count ``size_bytes`` as waiting for the disk. Raises TargetDown if the disk has not answered for DISK_SHED_MS
-        and much is waiting already: otherwise stuck requests would take the memory that the server's other disks need.
-        """
+    async def _write(self, store: Callable[[], set[int]], size_bytes: int, *, durable: bool) -> None:
+        """``store`` returns the segments that it has written to. Raises TargetDown if the disk has not answered for
+        DISK_SHED_MS and much is waiting already: otherwise stuck requests would take the memory that the server's other
+        disks need."""
         if (
             self._held_bytes + size_bytes > STALLED_BYTES_MAX
             and self._held_bytes
@@ -277,7 +264,13 @@ class Target:
             raise TargetDown(f"{self.path}: its disk has not answered for {DISK_SHED_MS} ms, and its queue is full")
         self._held_bytes += size_bytes
         try:
-            yield size_bytes
+            if size_bytes <= PUT_QUEUED_BYTES_MAX:
+                segments = await self._small_puts.run(store)
+            else:
+                limiter = self._direct_threads if size_bytes >= DIRECT_BYTES_MIN else None
+                segments = await self._in_thread(store, limiter=limiter)
+            for round_ in [self._join_round(segment) for segment in segments if durable]:
+                await round_.wait()
         finally:
             self._held_bytes -= size_bytes
 

@@ -3,8 +3,9 @@
 import json
 import os
 import shutil
-from dataclasses import replace
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from shoalfs.base.checksum import block_hashes, chunk_hash
 from shoalfs.base.errors import ChunkCorrupt

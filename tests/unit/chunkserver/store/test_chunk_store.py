@@ -18,6 +18,7 @@ from shoalfs.base.errors import BadMessage, ChunkConflict, ChunkCorrupt, ChunkMi
 from shoalfs.base.fragments import Fragment
 from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import BLOCK_BYTES
+from shoalfs.chunkserver.store.appender import NewChunk
 from shoalfs.chunkserver.store.disk import Space
 from shoalfs.chunkserver.store.index import Row
 from shoalfs.chunkserver.store.record import record_bytes
@@ -643,3 +644,16 @@ def test_a_fragment_that_is_not_what_it_is_said_to_be_is_refused(rig):
             put(fragment=msgspec.structs.replace(good, **changes))
     put(fragment=good)
     assert rig.get(5) == data
+
+
+@pytest.mark.parametrize("size", [100, 400_001], ids=["cached", "direct"])
+@pytest.mark.parametrize("numbers", [(1, 1, 2), (1, 2, 2)])
+def test_a_batch_with_a_chunk_twice_keeps_one_record(rig, size, numbers):
+    data = {number: content(number, size) for number in numbers}
+    rig.store.put_new([NewChunk(number, 7, 0, [data[number]], hash_of(data[number])) for number in numbers])
+    data[3] = content(3, 3 * size)
+    rig.put(3, data[3])
+    assert len({row.segment for _, row in rig.rows()}) == 1, "a large batch goes where large chunks go"
+    assert rig.store._segments.in_flight_bytes == 0
+    assert rig.store.live_bytes == 2 * record_bytes(size) + record_bytes(3 * size)
+    assert {number: rig.get(number) for number in data} == data

@@ -1,7 +1,6 @@
-from dataclasses import replace
-
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from chunkserver_support import CLUSTER
 from shoalfs.base.checksum import BLOCK_HASH_BYTES, block_count
