@@ -17,7 +17,7 @@ from shoalfs.base.fragments import Fragment
 from shoalfs.base.ids import ChunkId, InodeId, SessionId, TargetId
 from shoalfs.base.method import A, Message, Method, Q
 from shoalfs.chunkserver.client.messages import ChainLink, Put, PutChain, Wanted
-from shoalfs.mds.messages import ClusterMap, Inode, Op, Receipt, Target
+from shoalfs.mds.messages import ClusterMap, Extent, Inode, Op, Receipt, Target
 
 BodyT = TypeVar("BodyT", bound=msgspec.Struct, covariant=True)
 M = TypeVar("M", bound=Message)
@@ -38,6 +38,10 @@ class Stored(NamedTuple):
     @property
     def holders(self) -> tuple[TargetId, ...]:
         return tuple(receipt.target for receipt in self.receipts)
+
+    def extent(self, size_bytes: int) -> Extent:
+        """Of a file that consists of this chunk."""
+        return Extent(0, size_bytes, self.chunk, 0, size_bytes, self.chunk_hash, self.fragments)
 
     def is_current(self, epochs: Mapping[TargetId, int]) -> bool:
         """Whether each receipt has its target's current epoch. ``epochs``: those in the cluster map."""

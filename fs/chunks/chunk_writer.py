@@ -47,11 +47,12 @@ class Unsynced(NamedTuple):
 
 
 class Write(NamedTuple):
-    """The payload of one chunk, and where it belongs."""
+    """The payload of one chunk, and where it belongs. ``is_cached`` False: the caller keeps the bytes for readers."""
 
     inode: Inode
     offset_bytes: int
     payload: Sequence[memoryview]
+    is_cached: bool = True
 
 
 class ChunkWriter:
@@ -140,7 +141,9 @@ class ChunkWriter:
                 with suppress(ShoalError):  # each meets it again below
                     async with self._slots:
                         results.update(await self._store_together(batch, durable=durable))
-            left = {at: partial(self.store, *one, durable=durable) for at, one in batch.items() if at not in results}
+            left = {
+                at: partial(self.store, *one[:3], durable=durable) for at, one in batch.items() if at not in results
+            }
             results.update(zip(left, await settle_all([*left.values()]), strict=True))
 
         await settle_all([partial(store_batch, batch) for batch in _batches(writes)])
@@ -161,7 +164,9 @@ class ChunkWriter:
         async def put(target: Target) -> list[Outcome]:
             puts = [
                 (PutChunk(target.id, chunk, inode.ino, offset_bytes, digest, durable), payload)
-                for chunk, digest, (inode, offset_bytes, payload) in zip(chunks, digests, batch.values(), strict=True)
+                for chunk, digest, (inode, offset_bytes, payload, _) in zip(
+                    chunks, digests, batch.values(), strict=True
+                )
             ]
             return await self._chunks.put_many(target, puts)
 
@@ -173,11 +178,17 @@ class ChunkWriter:
             receipts = tuple([outcome for outcome in outcomes if isinstance(outcome, Receipt)])
             errors = self._note_errors(targets, outcomes) if len(receipts) < len(outcomes) else ()
             if len(receipts) >= need and not any(isinstance(error, TargetFull) for error in errors):
-                pieces = Pieces(digest, b"", ((write.payload, digest),), pool, sum(map(len, write.payload)))
-                self._keep(chunk, write.offset_bytes, pieces)
                 stored[at] = Stored(chunk, digest, receipts)
+                if write.is_cached:
+                    pieces = Pieces(digest, b"", ((write.payload, digest),), pool, sum(map(len, write.payload)))
+                    self._keep(chunk, write.offset_bytes, pieces)
         self._counters["chunks_stored_together"] += len(stored)
         return stored
+
+    def cache(self, stored: Stored, data: bytes) -> None:
+        """Cache the chunk of a write without ``is_cached`` after all. Fragments are cached in any case."""
+        if self._cache is not None and not stored.fragments and (stored.chunk, 0) not in self._cache:
+            self._cache.put_written(Run(stored.chunk, 0, memoryview(data)))
 
     def _keep(self, chunk: ChunkId, offset_bytes: int, pieces: Pieces) -> None:
         """Of larger files the kernel keeps the pages (`fs/fuse/written_pages.py`)."""

@@ -35,7 +35,7 @@ class CommitLock:
 
     def __init__(
         self,
-        lock: trio.Lock,
+        lock: trio.Semaphore,
         check: Callable[[], None],
         failed: Callable[[ShoalError], None],
         broken: Callable[[Exception], PosixError],

@@ -28,7 +28,7 @@ from shoalfs.base.errors import PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
 from shoalfs.fs.base.gather import all_of
-from shoalfs.fs.base.interfaces import Metadata
+from shoalfs.fs.base.interfaces import Metadata, Stored
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.chunks.chunk_reader import ChunkReader
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced
@@ -105,7 +105,7 @@ class FileData:
         self._services = services
         self.committed = CommittedReads(services.metadata, services.reader, services.counters, contents, self._fetcher)
         self._readahead = Readahead()
-        self._lock = trio.Lock()
+        self._lock = trio.Semaphore(1, max_value=1)  # a trio.Lock could not be released by another task
         self._appends_waiting = 0  # calls of :meth:`append` in progress
         self._share = Share(services.budget)  # Invariant: it has ``_cost_bytes`` when a method here returns
         self._lost: ShoalError | None = None  # once set, all calls fail with EIO or ESTALE, until the file is closed
@@ -140,10 +140,6 @@ class FileData:
     def is_young(self) -> bool:
         """Whether nothing of the file is committed and little was written."""
         return self._contents.inode.data_version == 1 and self.is_dirty and self.size_bytes <= YOUNG_BYTES_MAX
-
-    @property
-    def fits_inode(self) -> bool:
-        return self.size_bytes <= self._contents.inode.inline_bytes_max
 
     @property
     def is_solid(self) -> bool:
@@ -372,8 +368,8 @@ class FileData:
             self._services.metadata.keep_times(self.inode)
 
     def fill(self, data: bytes, written_ns: int) -> None:
-        """Take over what the native extension accepted for an empty file, with the time of the write. The extension
-        bounds its memory, so this waits for none."""
+        """Take over what the native extension accepted for an empty file, with the time of the write (0: the
+        inode has it). The extension bounds its memory, so this waits for none."""
         self._put(0, data, written_ns)
 
     def append_in_memory(self, data: Buffer) -> bool:
@@ -381,7 +377,7 @@ class FileData:
         appends = self._appends
         if self._dirty or self._backlog or self._lost or self._refused or not self._services.budget.has_room:
             return False
-        if self._appends_waiting or (self._lock.locked() and not appends.is_committing):
+        if self._appends_waiting or (not self._lock.value and not appends.is_committing):
             return False  # the end may be about to move
         if len(appends) + len(data) > APPENDED_BYTES_MAX or self.size_bytes + len(data) > FILE_SIZE_BYTES_MAX:
             return False
@@ -438,9 +434,8 @@ class FileData:
             self._look_at_pieces()
 
     def begin_whole(self) -> WholeFile | None:
-        """All content of a file that the metadata service does not know, for the request that creates it. The same task
-        must call :meth:`end_whole`; until then no other task commits anything of the file. None: it has to be
-        flushed."""
+        """All content of a file that the metadata service does not know, for the request that creates it. Until
+        :meth:`end_whole` nothing else of the file is committed. None: it has to be flushed."""
         if self._lost is not None or self._appends:
             return None
         try:
@@ -480,6 +475,13 @@ class FileData:
             self.break_off(error)
         finally:
             self._lock.release()
+
+    def created_with(self, stored: Stored) -> None:
+        """This mount has created the file with this one chunk, and has not synced it."""
+        contents = self._contents
+        contents.learn_page(contents.inode, (stored.extent(contents.inode.size_bytes),), 0, None)
+        contents.is_own, contents.foreign_changes = True, 0
+        self._committer.undurable[stored.chunk] = stored.holders
 
     async def commit_young(self) -> None:
         """Commit a file that was just written before a program gets its times. Git and other programs take a file for

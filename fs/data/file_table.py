@@ -1,7 +1,8 @@
 """FileTable: creates the parts that store and read the bytes of one mount, and keeps the data of its files.
 
 There is one FileData per inode as long as anything of it is worth keeping: dirty bytes, chunks that may not be on disk,
-or cached extents. So a file that is opened again finds what its last close left.
+or cached extents. So a file that is opened again finds what its last close left. New files get theirs when they
+are first used (`fs/data/plain_files.py`, `fs/data/written_files.py`).
 """
 
 from collections import Counter, OrderedDict
@@ -28,6 +29,7 @@ from shoalfs.fs.chunks.replication import Replication
 from shoalfs.fs.data.extent_mover import ExtentMover
 from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.data.merging.compactor import Compactor
+from shoalfs.fs.data.plain_files import PlainFiles
 from shoalfs.fs.data.prefetch import Prefetcher
 from shoalfs.fs.data.writeback import WriteBack
 from shoalfs.fs.data.written_files import WrittenFiles
@@ -96,6 +98,7 @@ class FileTable:
         )
         self._services.reader.limit_gets(budget.gets)
         self.writer = self._services.writer
+        self.plain = PlainFiles(self._services, self.written, self.file)
 
     @contextmanager
     def fetching_singly(self) -> Iterator[None]:
@@ -128,20 +131,28 @@ class FileTable:
         ``refresh``."""
         file = self._files.get(inode.ino)
         if file is None:
-            file = self._make(self._services, inode)
-            if (data := self.written.get(inode)) is not None:
-                file.refresh(inode, data)
+            file = self._make(self._services, self.plain.first_inode(inode))
+            self.plain.restore(file)
+            file.refresh(inode, self.written.get(inode))
             self.written.drop(inode.ino)
         self._keep(file)
         return file
 
     def find(self, ino: InodeId) -> FileData | None:
-        """The data of this file if it is kept, open or not. A rename uses it to find out what needs an fsync."""
-        return self._files.get(ino)
+        """The data of this file if it is kept, open or not. It always is if the file has uncommitted bytes."""
+        plain = self.plain.dirty.get(ino)
+        return self._files.get(ino) if plain is None else self.file(plain.inode)
+
+    async def sync(self, inode: Inode) -> None:
+        """Make durable what this mount wrote to the file, open or closed. Raises ShoalError."""
+        file = self.file(inode) if inode.ino in self.plain.unsynced else self.find(inode.ino)
+        if file is not None and file.needs_fsync:
+            await file.flush(durable=True)
 
     def removed(self, ino: InodeId) -> None:
         """The file has lost its last name and is not open: nothing of it is needed any more."""
         self.written.drop(ino)
+        self.plain.unsynced.pop(ino, None)
         file = self._files.pop(ino, None)
         if file is not None:
             for extent in file.known_extents:
@@ -182,7 +193,9 @@ class FileTable:
     async def flush_all(self, *, durable: bool) -> list[ShoalError]:
         """Commit all dirty bytes, once (syncfs, unmount); with ``durable`` also sync what was committed before. Returns
         the errors of the files that failed."""
+        self.plain.restore_dirty()
         if durable:
+            await self.plain.sync(len(self.plain.unsynced))
             await self._sync_together(self._files.values())
         return await _flush_each(
             [file for file in self._files.values() if (file.needs_fsync if durable else file.is_dirty)],
@@ -205,30 +218,31 @@ class FileTable:
     def is_dirty(self, ino: InodeId) -> bool:
         """Whether this mount has uncommitted bytes of the file."""
         file = self._files.get(ino)
-        return file is not None and file.is_dirty
+        return ino in self.plain.dirty if file is None else file.is_dirty
 
     async def write_back(self, ino: InodeId) -> bool:
         """Commit what was written to the file before this call. False: that failed, and write-back tries again."""
-        file = self._files.get(ino)
+        file = self.find(ino)
         if file is None:
             return True
         return not await _flush_each([file], durable=False)
 
     def created(self, inode: Inode) -> None:
         """The leader has committed a file that was created locally, with these attributes."""
-        file = self._files.get(inode.ino)
+        file = self.find(inode.ino)
         if file is not None:
             file.refresh(inode)
 
     def refuse(self, ino: InodeId, error: ShoalError) -> None:
         """The leader has rejected a file that was created locally."""
-        file = self._files.get(ino)
+        file = self.find(ino)
         if file is not None:
             file.refuse(error)
 
     def lose_all(self, error: ShoalError) -> None:
         """The session has ended: uncommitted bytes can never be committed."""
         self.written.clear()
+        self.plain.restore_dirty()
         for file in self._files.values():
             file.lose(error)
 
@@ -245,7 +259,7 @@ class FileTable:
 
     def _inline_kept(self, change_bytes: int) -> None:
         self._inline_bytes += change_bytes
-        if self._has_too_many():
+        if self._has_too_many() or len(self.plain.unsynced) > FILES_KEPT_MAX * self._share:
             self._crowded.set()
 
     def _has_too_many(self) -> bool:
@@ -260,6 +274,8 @@ class FileTable:
         while True:
             await self._crowded.wait()
             self._crowded = trio.Event()
+            while len(self.plain.unsynced) > FILES_KEPT_MAX * self._share:
+                await self.plain.sync(_SYNCED_AHEAD)
             left = len(self._files)  # each is checked once
             while self._has_too_many() and left > 0:
                 oldest = list(islice(self._files.values(), FLUSHES_IN_FLIGHT_MAX))

@@ -8,7 +8,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 
 from shoalfs.base.ids import InodeId
-from shoalfs.mds.messages import Inode, Storage
+from shoalfs.mds.messages import Inode
 
 
 class WrittenFiles:
@@ -20,10 +20,16 @@ class WrittenFiles:
         self._kept = kept
         self._files: OrderedDict[InodeId, tuple[int, bytes]] = OrderedDict()  # with their data versions
         self._bytes = 0
+        self._unshared: OrderedDict[InodeId, None] = OrderedDict()  # of those, for :meth:`take_unshared`
+        self._shared: dict[InodeId, Callable[[InodeId], None]] = {}  # of those
+
+    def __contains__(self, ino: InodeId) -> bool:
+        return ino in self._files
 
     def add(self, inode: Inode, data: bytes) -> None:
         """All bytes of a new file."""
         self._files[inode.ino] = inode.data_version, data
+        self._unshared[inode.ino] = None
         self._count(len(data))
         while len(self._files) > self._files_max or self._bytes > self._bytes_max:
             self.drop(next(iter(self._files)))
@@ -31,15 +37,32 @@ class WrittenFiles:
     def get(self, inode: Inode) -> bytes | None:
         """None if they are not here, or the file has changed."""
         version, data = self._files.get(inode.ino, (0, None))
-        return data if version == inode.data_version and inode.storage == Storage.INLINE else None
+        return data if version == inode.data_version else None
+
+    def share(self, inode: Inode, withdraw: Callable[[InodeId], None]) -> bytes | None:
+        """As :meth:`get`, for a caller that keeps the bytes until ``withdraw`` is called."""
+        if (data := self.get(inode)) is not None:
+            self._shared[inode.ino] = withdraw
+        return data
+
+    def unshare(self, ino: InodeId) -> None:
+        """Have :meth:`take_unshared` return this file, which is here, once more."""
+        self._unshared[ino] = None
+
+    def take_unshared(self, count_max: int) -> list[InodeId]:
+        """The oldest files that this has not returned yet."""
+        return [self._unshared.popitem(last=False)[0] for _ in range(min(count_max, len(self._unshared)))]
 
     def drop(self, ino: InodeId) -> None:
         if (found := self._files.pop(ino, None)) is not None:
             self._count(-len(found[1]))
+            self._unshared.pop(ino, None)
+            if ino in self._shared:
+                self._shared.pop(ino)(ino)
 
     def clear(self) -> None:
-        self._files.clear()
-        self._count(-self._bytes)
+        for ino in list(self._files):
+            self.drop(ino)
 
     def _count(self, change_bytes: int) -> None:
         self._bytes += change_bytes

@@ -231,6 +231,7 @@ class Operations(pyfuse3.Operations):
         found = await self._vfs.attributes.stat(self._ino(inode))
         if self._known is not None:
             await self._known.before_open(found)
+        self._vfs.files.native.missed(found.ino)
         seen = self._vfs.attributes.view(found)
         if not self._keeps_names():
             self._vfs.repeats.attributes(seen)

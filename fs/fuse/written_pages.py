@@ -52,8 +52,9 @@ class WrittenPages:
             return
         handle = self._handles.file(number)
         file = handle.file
-        if not handle.write or handle.append or file.size_bytes <= CLOSED_BYTES_MAX or not file.has_own_pages:
-            return  # appends pass the page cache, and the close of a small file need not wait for anything
+        is_cached = handle.write and not handle.append and not handle.is_direct
+        if not is_cached or file.size_bytes <= CLOSED_BYTES_MAX or not file.has_own_pages:
+            return  # the close of a small file need not wait for anything
         touched = self._closing.setdefault(file.ino, trio.Event())
         self._work.set()
         with trio.move_on_after(_WAIT_S):

@@ -37,6 +37,7 @@ class FileHandle:
     sync: bool  # O_SYNC or O_DSYNC: each write is followed by an fsync
     lost: bool = False  # a lock on the file was lost while this was open: its reads and writes are not protected
     losses_seen: int = 0  # see `fs/pending/lost_steps.py`
+    is_direct: bool = False  # the native extension has expected a small file, and lets writes pass the page cache
 
     @classmethod
     def opened(cls, file: FileData, flags: int, losses_seen: int) -> "FileHandle":

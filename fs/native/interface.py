@@ -50,11 +50,12 @@ class Made(NamedTuple):
             self.mode,
             exclusive=bool(self.flags & os.O_EXCL),
             umask=self.umask,
+            ino=self.ino,
             attributes=None if self.attributes is None else m.NewAttributes(*self.attributes),
         )
 
-    def whole_request(self, parent: InodeId) -> m.Create:
-        """As :meth:`request`, of a closed file: with its number, its bytes, and the times that programs have seen."""
+    def whole_request(self, parent: InodeId, data: bytes) -> m.Create:
+        """As :meth:`request`, of a closed file: with these bytes, and the times that programs have seen."""
         mode, uid, gid, atime_ns, mtime_ns, ctime_ns = self.attributes or _NOTHING_SET
         written_ns = max(self.made_ns, self.written_ns)
         given = m.NewAttributes(
@@ -66,7 +67,7 @@ class Made(NamedTuple):
             written_ns if ctime_ns is None else ctime_ns,
         )
         who = m.Credentials(self.uid, self.gid, ())
-        return m.Create(who, parent, self.name, self.mode, True, self.umask, self.ino, self.data, attributes=given)
+        return m.Create(who, parent, self.name, self.mode, True, self.umask, self.ino, data, attributes=given)
 
 
 class Opens(Protocol):

@@ -63,7 +63,7 @@ class PendingChanges:
     def __init__(
         self,
         core: Core,
-        released: Callable[[FileData], None],
+        released: Callable[[InodeId, FileData | None], None],
         native: Creates | None,
         *,
         creates_locally: bool,
@@ -82,7 +82,9 @@ class PendingChanges:
             revoke_native=self.end_native_creates,
         )
         self._steps = steps = StepList(core, hooks, is_ordered=is_ordered and returns_early)
-        self._closes: DeferredCloses = DeferredCloses(steps, lambda file: self.commit(file, durable=False), released)
+        self._closes: DeferredCloses = DeferredCloses(
+            steps, core.files, lambda file: self.commit(file, durable=False), released
+        )
         view = LeasedView(core, steps)
         self._native: NativeCreates = NativeCreates(
             native if returns_early else None,
@@ -92,7 +94,7 @@ class PendingChanges:
             view,
             prepare=lambda: self._commits.prepare(),
             make_step=lambda request: self._names.make_closed(request),
-            make_pending=lambda directory, made: self._creates.adopt(directory, made),
+            make_pending=lambda directory, request, made_ns: self._creates.add(directory, request, made_ns),
         )
         self._commits: Commits = Commits(core, steps, self._closes, self._native)
         self._directories = DirectoryLeases(core, steps, self._native, self._commits)
@@ -214,9 +216,9 @@ class PendingChanges:
                 self._closes.failed(file)
                 return
         except BaseException:
-            self._released(file)
+            self._released(file.ino, file)
             raise
-        self._released(file)
+        self._released(file.ino, file)
 
     def forget(self, ino: InodeId) -> None:
         """No handle on the file counts as open any more."""

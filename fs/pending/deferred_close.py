@@ -34,11 +34,13 @@ from shoalfs.base.errors import ChunkNotReserved, LayoutConflict, PosixError, Sh
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CHANGES_TOGETHER_MAX, CLOSE_MS, CLOSED_BYTES_MAX, MIB
 from shoalfs.fs.base.request_errors import errno_of
-from shoalfs.fs.data.committer import Committer, WholeFile
+from shoalfs.fs.data.committer import WholeFile
 from shoalfs.fs.data.file_data import FileData
+from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.data.pending_writes import Held
+from shoalfs.fs.data.plain_files import PlainFile
 from shoalfs.fs.pending.step_list import STEPS_MS, StepList
-from shoalfs.mds.messages import Created
+from shoalfs.mds.messages import Created, Inode
 
 CLOSED_FILES_MAX: Final = 256  # of one mount, closed and not committed; further closes wait for the commit
 CLOSED_WAITING_BYTES_MAX: Final = 16 * MIB  # likewise; chunkservers with two cores store it in some tenths of a second
@@ -48,8 +50,9 @@ log = logging.getLogger("shoal.fs.deferred_close")
 _PAUSE_S: Final = CLOSE_MS / 1000
 # Where names are ordered, few files wait longer: a batch costs as much processor time as ten files in it.
 _LONGER_S: Final = (STEPS_MS - CLOSE_MS) / 1000
-_ENOUGH_FILES: Final = 32
-_ENOUGH_BYTES: Final = MIB
+_ENOUGH_FILES: Final = CHANGES_TOGETHER_MAX
+_ENOUGH_BYTES: Final = 4 * MIB
+_GROUP_FILES: Final = CLOSED_FILES_MAX // 2  # one group is stored while the other is committed
 _AGAIN_S: Final = 1.0  # between attempts while commits fail
 _TRIED_ALONE: Final = (LayoutConflict, StaleReceipt, ChunkNotReserved)
 """Errors after which a file is committed alone: that commit fetches what has changed, and stores the chunks again."""
@@ -57,10 +60,31 @@ _TRIED_ALONE: Final = (LayoutConflict, StaleReceipt, ChunkNotReserved)
 
 @dataclass(slots=True)
 class _Closed:
-    file: FileData
+    content: FileData | PlainFile
     handles: int = 0  # released handles, which count as open until the commit is done
     tries: int = 0  # attempts that have ended
     error: ShoalError | None = None  # the error of the last attempt
+
+    @property
+    def file(self) -> FileData | None:
+        return self.content.file if isinstance(self.content, PlainFile) else self.content
+
+
+def _by_kind(files: Iterable[_Closed]) -> tuple[list[FileData], list[PlainFile]]:
+    """One that has got its FileData after its PUT began is still committed as a plain file."""
+    others, plain = [], []
+    for closed in files:
+        if isinstance(content := closed.content, FileData):
+            others.append(content)
+        elif content.file is not None and content.storing is None:
+            others.append(content.file)
+        else:
+            plain.append(content)
+    return others, plain
+
+
+def _fits_inode(file: FileData | None) -> bool:
+    return file is not None and file.size_bytes <= file.committed_inode.inline_bytes_max
 
 
 class DeferredCloses:
@@ -72,10 +96,13 @@ class DeferredCloses:
     def __init__(
         self,
         steps: StepList,
+        files: FileTable,
         commit: Callable[[FileData], Awaitable[None]],
-        released: Callable[[FileData], None],
+        released: Callable[[InodeId, FileData | None], None],
     ) -> None:
         self._steps = steps
+        self._files = files
+        self._plain = files.plain
         self._commit = commit
         self._released = released
         # In the order of the closes. Invariant: a file is in at most one of the two.
@@ -83,7 +110,7 @@ class DeferredCloses:
         self._under_way: dict[InodeId, _Closed] = {}
         self._waiting_bytes = 0  # of the files added since the last batch began
         self._landed = trio.Event()  # set when the current batch has ended
-        self._unstored: dict[InodeId, FileData] = {}  # of both: those that wait behind a commit, in their order
+        self._unstored: dict[InodeId, _Closed] = {}  # of both: those that wait behind a commit, in their order
         self._has_unstored = trio.Event()
         self._work = trio.Event()
         self._hurry = trio.Event()
@@ -118,7 +145,7 @@ class DeferredCloses:
         inode does not wait, or later files that are steps would overtake it, and be listed before it."""
         if not self._steps.is_ordered or len(self._waiting) >= _ENOUGH_FILES or self._waiting_bytes >= _ENOUGH_BYTES:
             return False
-        return not any(closed.file.fits_inode for closed in self._waiting.values())
+        return not any(_fits_inode(closed.file) for closed in self._waiting.values())
 
     def hurry(self) -> None:
         """Commit the waiting files now."""
@@ -142,6 +169,15 @@ class DeferredCloses:
         else:
             self.failed(file)
 
+    def add_plain(self, inode: Inode, data: bytes) -> None:
+        """As :meth:`adopt`, for a file without a FileData. Not while :attr:`is_failing`."""
+        self._waiting[inode.ino] = self._unstored[inode.ino] = _Closed(self._plain.add(inode, data), handles=1)
+        batches, self._waiting_bytes = self._waiting_bytes // _ENOUGH_BYTES, self._waiting_bytes + len(data)
+        self._steps.place(inode.ino)
+        self._work.set()
+        if self._under_way and self._waiting_bytes // _ENOUGH_BYTES > batches:
+            self._has_unstored.set()
+
     def _put(self, file: FileData) -> None:
         if file.ino not in self._waiting:
             self._waiting[file.ino] = _Closed(file)
@@ -157,7 +193,7 @@ class DeferredCloses:
             return False
         closed.handles += 1
         if self._under_way and ino in self._waiting and not self._failing:
-            self._store_soon([closed.file])
+            self._store_soon([(ino, closed)])
         return True
 
     def failed(self, file: FileData) -> None:
@@ -212,6 +248,7 @@ class DeferredCloses:
                 await self._commit_batches()
         finally:
             self.ended = True
+            self._plain.abandon(_by_kind(self._waiting.values())[1])
             self._landed.set()
 
     async def _commit_batches(self) -> None:
@@ -233,37 +270,42 @@ class DeferredCloses:
         self._under_way, self._waiting, self._waiting_bytes = self._waiting, {}, 0
         done = self._under_way
         try:
-            failures = dict(await self._commit_all([closed.file for closed in done.values()]))
+            failures = dict(await self._commit_all([*done.items()]))
             self._failing = bool(failures)
+        except BaseException:
+            self._plain.abandon(_by_kind(done.values())[1])
+            raise
         finally:
             self._under_way = {}
             landed, self._landed = self._landed, trio.Event()
             landed.set()
         for ino, closed in done.items():
-            file, closed.tries, closed.error = closed.file, closed.tries + 1, failures.get(closed.file)
+            file = closed.file or self._files.find(ino)  # a plain file may have been opened since its commit
+            closed.content = file or closed.content
+            closed.tries, closed.error = closed.tries + 1, None if file is None else failures.get(file)
             if closed.error is not None:
                 log.error("inode %d: closed, cannot be committed yet: %s", ino, closed.error)
             # Only dirty files are tried again: the others are lost, refused or empty. A file can be dirty without a
             # failure if pages of a mapping were written before its last handle was released.
-            if file.is_dirty and file.committed_inode.nlink and (closed.handles or closed.error):
+            if file is not None and file.is_dirty and file.committed_inode.nlink and (closed.handles or closed.error):
                 self._waiting[ino] = closed
                 continue
             for _ in range(closed.handles):
-                self._released(file)
+                self._released(ino, file)
 
-    async def _commit_all(self, files: Sequence[FileData]) -> list[tuple[FileData, ShoalError]]:
+    async def _commit_all(self, files: Sequence[tuple[InodeId, _Closed]]) -> list[tuple[FileData, ShoalError]]:
         """Commit files in groups, and return the failures."""
         failures: list[tuple[FileData, ShoalError]] = []
-        self._store_soon(files[CHANGES_TOGETHER_MAX:])
-        for start in range(0, len(files), CHANGES_TOGETHER_MAX):
-            group = files[start : start + CHANGES_TOGETHER_MAX]
-            for file in group:
-                self._unstored.pop(file.ino, None)
-            await self._commit_group(group, failures)
+        self._store_soon(files[_GROUP_FILES:])
+        for start in range(0, len(files), _GROUP_FILES):
+            group = dict(files[start : start + _GROUP_FILES])
+            for ino in group:
+                self._unstored.pop(ino, None)
+            await self._commit_group(*_by_kind(group.values()), failures)
         return failures
 
-    def _store_soon(self, files: Iterable[FileData]) -> None:
-        self._unstored |= {file.ino: file for file in files}
+    def _store_soon(self, files: Iterable[tuple[InodeId, _Closed]]) -> None:
+        self._unstored.update(files)
         self._has_unstored.set()
 
     async def _store_ahead(self) -> None:
@@ -272,16 +314,20 @@ class DeferredCloses:
         while True:
             await self._has_unstored.wait()
             self._has_unstored = trio.Event()
-            while inos := list(islice(self._unstored, CHANGES_TOGETHER_MAX)):
-                files = [file for file in map(self._unstored.pop, inos) if self._steps.can_fill(file.ino)]
+            while inos := list(islice(self._unstored, _GROUP_FILES)):
+                taken = {ino: self._unstored.pop(ino) for ino in inos}
+                files, plain = _by_kind(closed for ino, closed in taken.items() if self._steps.can_fill(ino))
                 try:
-                    await Committer.store_wholes([file.take_closed() for file in files if not file.fits_inode])
+                    wholes = [file.take_closed() for file in files if not _fits_inode(file)]
+                    await self._plain.store(plain, wholes)
                 except Exception as fault:
-                    errno_of("storing closed files", f"{len(files)} inodes", fault)
+                    errno_of("storing closed files", f"{len(inos)} inodes", fault)
 
-    async def _commit_group(self, files: Sequence[FileData], failures: list[tuple[FileData, ShoalError]]) -> None:
-        """Commit up to CHANGES_TOGETHER_MAX files with one request, and those that it cannot take one by one. None
-        waits here for another, because a step between them may wait for either."""
+    async def _commit_group(
+        self, files: Sequence[FileData], plain: Sequence[PlainFile], failures: list[tuple[FileData, ShoalError]]
+    ) -> None:
+        """Commit files together, and one by one those that cannot be sent whole. None waits here for another, because a
+        step between them may wait for either."""
         wholes = {
             file: whole
             for file in files
@@ -291,7 +337,7 @@ class DeferredCloses:
             for file in files:
                 if file not in wholes:
                     nursery.start_soon(self._commit_alone, file, failures)
-            for file, error in await self._commit_wholes(wholes):
+            for file, error in await self._commit_wholes(wholes, plain):
                 if error is None or isinstance(error, _TRIED_ALONE):
                     nursery.start_soon(self._commit_alone, file, failures)
                 else:
@@ -306,23 +352,32 @@ class DeferredCloses:
         except Exception as error:
             failures.append((file, PosixError(errno_of("committing a closed file", f"inode {file.ino}", error))))
 
-    async def _commit_wholes(self, wholes: Mapping[FileData, WholeFile]) -> list[tuple[FileData, ShoalError | None]]:
-        """Commit files for which :meth:`FileData.begin_whole` was called. Returns those that are not committed, with
-        the error. None: another task has committed it meanwhile, or an exception has ended the request for all."""
+    async def _commit_wholes(
+        self, wholes: Mapping[FileData, WholeFile], plain: Sequence[PlainFile]
+    ) -> list[tuple[FileData, ShoalError | None]]:
+        """Commit plain files, and those for which :meth:`FileData.begin_whole` was called. Returns those that are not
+        committed, with the error. None: another task has committed it meanwhile, or an exception has ended the request
+        for all."""
         results: dict[InodeId, Created | ShoalError] = {}
         try:
-            await self._commit_small_first(wholes, results)
+            await self._commit_small_first(wholes, plain, results)
         except Exception as fault:
-            errno_of("committing closed files", f"{len(wholes)} inodes", fault)
+            errno_of("committing closed files", f"{len(wholes) + len(plain)} inodes", fault)
         finally:
             for file, whole in wholes.items():
                 result = results.get(file.ino)
                 file.end_whole(whole, result.inode if isinstance(result, Created) else result)
-        found = [(file, results.get(file.ino)) for file in wholes]
+            for one in plain:
+                result = results.get(one.inode.ino)
+                self._plain.end(one, result.inode if isinstance(result, Created) else result)
+        found = [(file, results.get(file.ino)) for file in (*wholes, *(one.file for one in plain if one.file))]
         return [(file, result) for file, result in found if result is None or isinstance(result, ShoalError)]
 
     async def _commit_small_first(
-        self, wholes: Mapping[FileData, WholeFile], results: dict[InodeId, Created | ShoalError]
+        self,
+        wholes: Mapping[FileData, WholeFile],
+        plain: Sequence[PlainFile],
+        results: dict[InodeId, Created | ShoalError],
     ) -> None:
         """Commit the files that fit into their inodes, which wait for no chunkserver, while the others are stored,
         and note in ``results`` what became of each."""
@@ -330,23 +385,30 @@ class DeferredCloses:
         large = {file: whole for file, whole in wholes.items() if whole.data is None}
 
         async def commit_large() -> None:
-            results.update(await self._store_and_commit(large))
+            results.update(await self._store_and_commit(large, plain))
 
         async with trio.open_nursery() as nursery:
-            if large:
+            if large or plain:
                 nursery.start_soon(commit_large)
             if small:
                 results.update(await self._steps.create(small))
 
-    async def _store_and_commit(self, wholes: Mapping[FileData, WholeFile]) -> dict[InodeId, Created | ShoalError]:
+    async def _store_and_commit(
+        self, wholes: Mapping[FileData, WholeFile], plain: Sequence[PlainFile]
+    ) -> dict[InodeId, Created | ShoalError]:
         """Store the chunks of all files, then commit the files with one request. Returns the results, without files
         that another task has committed meanwhile."""
         results: dict[InodeId, Created | ShoalError] = {}
         held: dict[InodeId, Held] = {}
-        errors = await Committer.store_wholes([*wholes.values()])
+        errors = await self._plain.store(plain, [*wholes.values()])
         for (file, whole), error in zip(wholes.items(), errors, strict=True):
             if error is not None:
                 results[file.ino] = error
             elif self._steps.can_fill(file.ino):
                 held[file.ino] = whole.linked()
+        for one in plain:
+            if isinstance(one.stored, ShoalError):
+                results[one.inode.ino] = one.stored
+            elif one.stored is not None and self._steps.can_fill(one.inode.ino):
+                held[one.inode.ino] = one.linked()
         return results | await self._steps.create(held) if held else results

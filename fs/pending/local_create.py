@@ -10,7 +10,6 @@ import msgspec
 
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.core import Core
-from shoalfs.fs.native.interface import Made
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.leased_view import LeasedView
@@ -55,7 +54,7 @@ class LocalCreates:
         assert directory is not None
         self._native.changed(request.parent)
         self._native.may_exist(request.parent, request.name)
-        return self._make(directory, request, self._commits.number(), time.time_ns())
+        return self.add(directory, msgspec.structs.replace(request, ino=self._commits.number()), time.time_ns())
 
     def set_attributes(self, request: m.SetAttr, inode: m.Inode) -> m.Inode | None:
         """Set attributes of a pending file. Returns ``inode`` with them. None: the leader has to set them."""
@@ -139,18 +138,12 @@ class LocalCreates:
     def session_lost(self) -> None:
         self._kept_times_ns.clear()
 
-    def adopt(self, directory: m.Inode, made: Made) -> m.Inode:
-        """Take over a file that the native extension has created in this directory."""
-        return self._make(directory, made.request(directory.ino), InodeId(made.ino), made.made_ns)
-
-    def _make(self, directory: m.Inode, request: m.Create, ino: InodeId, made_ns: int) -> m.Inode:
-        request = msgspec.structs.replace(request, ino=ino)
+    def add(self, directory: m.Inode, request: m.Create, made_ns: int) -> m.Inode:
+        """Add a pending file. ``request`` has its number."""
+        ino = request.ino
         inode = empty_file(directory, request, made_ns)
         self._steps.add_file(request, made_ns, age_s=max(0, time.time_ns() - made_ns) / 1e9)
-        asking = self._cache.ask()
-        self._cache.moved_name(asking, request.parent, request.name, ino)
-        self._cache.learn_inode(asking, inode)
-        self._cache.learn_write(asking, ino)
-        self._cache.answered(asking)
+        self._cache.own_name(request.parent, request.name, ino)
+        self._cache.born(inode)
         self._directories.made(request.parent)
         return inode

@@ -3,7 +3,8 @@ them over.
 
 In a directory under a write lease of this mount, programs create, write and close files without any Python code. The
 mount takes over such files CLOSE_MS after their close, many at a time. Each becomes a step, if it can
-(`fs/pending/local_names.py`), or else a pending file (`fs/pending/new_file.py`).
+(`fs/pending/local_names.py`), or else a pending file (`fs/pending/new_file.py`). If that is closed and has one
+chunk, it gets no FileData (`fs/data/plain_files.py`).
 
 **Code of this package that reads what was created here, or changes who may create files, must first call**
 :meth:`NativeCreates.take` **or** :meth:`NativeCreates.revoke`. For requests of the kernel the native extension does so,
@@ -11,6 +12,7 @@ as it knows what they concern. For recalls, a new leader and a new session `fs/p
 """
 
 import logging
+import os
 import stat
 import sys
 import time
@@ -48,7 +50,7 @@ _NO_USER: Final = 0xFFFF_FFFF  # (uid_t) -1, which means "no change" to chown(2)
 class NativeCreates:
     """:meth:`run` must be running. The native extension bounds the number of directories and files. ``native`` None:
     it creates none. ``prepare``, ``make_step`` and ``make_pending`` are :meth:`Commits.prepare`,
-    :meth:`LocalNames.make_closed` and :meth:`LocalCreates.adopt`."""
+    :meth:`LocalNames.make_closed` and :meth:`LocalCreates.add`."""
 
     def __init__(
         self,
@@ -59,7 +61,7 @@ class NativeCreates:
         view: LeasedView,
         prepare: Callable[[], Awaitable[None]],
         make_step: Callable[[m.Create], m.Inode | None],
-        make_pending: Callable[[m.Inode, Made], m.Inode],
+        make_pending: Callable[[m.Inode, m.Create, int], m.Inode],
     ) -> None:
         self._is_enabled = native is not None
         self._native = cast("Creates", native)  # otherwise no directory is granted, and it is never called
@@ -226,13 +228,18 @@ class NativeCreates:
                 log.error("inode %d, created in directory %d, is lost", made.ino, made.parent_node)
 
     def _adopt_one(self, made: Made, directory: m.Inode, *, is_done: bool) -> None:
-        is_step = is_done and len(made.data) <= directory.inline_bytes_max
-        inode = self._make_step(made.whole_request(directory.ino)) if is_step else None
-        if inode is None:
-            self._adopt_pending(made, self._make_pending(directory, made))
-        else:
-            self._files.written.add(inode, made.data)
+        parent, data = directory.ino, made.data
+        fits_inode = len(data) <= directory.inline_bytes_max
+        if is_done and fits_inode and (inode := self._make_step(made.whole_request(parent, data))) is not None:
+            self._files.written.add(inode, data)
             self._pages.valid_at(inode.ino, inode.data_version)
+        elif is_done and not fits_inode and len(data) <= directory.chunk_bytes and not self._closes.is_failing:
+            inode = self._make_pending(directory, made.whole_request(parent, b""), made.made_ns)
+            self._handles.hold(inode.ino)
+            self._pages.valid_at(inode.ino, inode.data_version + 1)  # that of its commit
+            self._closes.add_plain(inode, data)
+        else:
+            self._adopt_pending(made, self._make_pending(directory, made.request(parent), made.made_ns))
 
     def _adopt_pending(self, made: Made, inode: m.Inode) -> None:
         """Go on as if the file had been created, written and perhaps closed in Python."""
@@ -246,4 +253,6 @@ class NativeCreates:
         if made.is_closed:
             self._closes.adopt(file)
         else:
-            self._handles.adopt(made.handle, FileHandle.opened(file, made.flags, self._steps.losses.count))
+            handle = FileHandle.opened(file, made.flags, self._steps.losses.count)
+            handle.is_direct = bool(made.flags & os.O_DIRECT)
+            self._handles.adopt(made.handle, handle)

@@ -125,11 +125,15 @@ def empty_file(directory: m.Inode, request: m.Create, now_ns: int) -> m.Inode:
 
 def with_attributes(inode: m.Inode, asked: m.NewAttributes, now_ns: int) -> m.Inode:
     """The inode of a new file with these attributes."""
-    fields = {name: value for name, value in msgspec.structs.asdict(asked).items() if value is not None}
-    if asked.mode is not None:
-        fields["mode"] = stat.S_IFMT(inode.mode) | asked.mode
-    fields["ctime_ns"] = max(inode.ctime_ns, now_ns, asked.ctime_ns or 0)
-    return msgspec.structs.replace(inode, **fields)
+    return msgspec.structs.replace(
+        inode,
+        mode=inode.mode if asked.mode is None else stat.S_IFMT(inode.mode) | asked.mode,
+        uid=inode.uid if asked.uid is None else asked.uid,
+        gid=inode.gid if asked.gid is None else asked.gid,
+        atime_ns=inode.atime_ns if asked.atime_ns is None else asked.atime_ns,
+        mtime_ns=inode.mtime_ns if asked.mtime_ns is None else asked.mtime_ns,
+        ctime_ns=max(inode.ctime_ns, now_ns, asked.ctime_ns or 0),
+    )
 
 
 def bytes_of(request: m.CommitInline) -> Held | None:

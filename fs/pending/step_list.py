@@ -11,7 +11,7 @@ or a task waits.
 * No step overtakes anything, and nothing overtakes a step. Only new files may overtake each other.
 * A batch without a reply is sent again as it is, under the same number, until there is one: it is applied once.
 * A place that holds up others for NEW_FILE_MS, because chunkservers do not answer, is filled with the empty file.
-* While the list has only pending files, a batch is a CREATE for each, which leaders take that know no STEPS.
+* While the list has only a few pending files, a batch is a CREATE for each, which leaders take that know no STEPS.
 * With a step or file that the leader refuses, all later steps are lost, as if the mount had died there.
 
 **Invariant**: for each inode that a step here changes, and each directory of a pending file, the leader counts this
@@ -64,6 +64,7 @@ log = logging.getLogger("shoal.fs.step_list")
 
 _PAUSE_S: Final = STEPS_MS / 1000
 _FILES_SOON: Final = FILE_STEPS_MAX // 8  # this many are sent at once, well before creates have to wait
+_PLACES_MANY: Final = 8  # the leader creates so many files faster as steps
 _OPEN_S: Final = NEW_FILE_MS / 1000
 _HELD_UP_S: Final = NEW_FILE_MS / 1000
 _AGAIN_S: Final = 1.0  # after the leader was not reached
@@ -345,7 +346,8 @@ class StepList:
                     with trio.move_on_after(_PAUSE_S):
                         await self._hurry.wait()
                     self._hurry = trio.Event()
-                    await (self._send_steps() if self.steps else self._send_files())
+                    are_many = self.places >= _PLACES_MANY and self._sender.takes_files_as_steps
+                    await (self._send_steps() if self.steps or are_many else self._send_files())
                 self._work, self._hurry = trio.Event(), trio.Event()
         finally:
             self._has_ended = True
@@ -497,6 +499,10 @@ class Sender:
         self._steps = steps
         self._losses = losses
         self._hooks = hooks
+
+    @property
+    def takes_files_as_steps(self) -> bool:
+        return self._session.takes_steps and not self._cache.has_quotas
 
     async def send_steps(self, number: int, steps: Sequence[m.Step]) -> m.Stepped | ShoalError:
         """As :meth:`MdsClient.take_steps`."""

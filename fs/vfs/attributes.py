@@ -15,6 +15,7 @@ class Attributes:
         self._cache = core.cache
         self._metadata = core.metadata
         self._file_table = core.files
+        self._plain = core.files.plain
         self._handles = core.handles
         self._kernel = core.kernel
         self._pending = pending
@@ -34,6 +35,8 @@ class Attributes:
         locked. So are pages that were read without a lease, if they have changed and the attributes do not differ."""
         if self._kernel.is_forgetting(ino) and not self._handles.has_waiting_write(ino):
             await self._kernel.drop_pages((ino,))
+        if ino in self._plain.dirty:
+            return self._metadata.shown(self._plain.shown(ino))
         found = await self.getattr(ino)
         if (file := self._file_table.find(ino)) is not None and file.take_hidden_change():
             if self._handles.has_waiting_write(ino):
@@ -69,7 +72,7 @@ class Attributes:
     def attributes_left_s(self, ino: InodeId) -> float:
         """How long the kernel may cache the attributes that it gets now: while they are leased. It may not cache them
         while this mount has uncommitted bytes, whose times are unknown, or while the kernel may have old pages."""
-        if self._cache.inode(ino) is None or self._kernel.is_forgetting(ino):
+        if self._cache.inode(ino) is None or self._kernel.is_forgetting(ino) or ino in self._plain.dirty:
             return 0.0
         file = self._file_table.find(ino)
         return 0.0 if file is not None and (file.is_dirty or file.is_change_hidden) else self._metadata.left_s()
@@ -87,6 +90,8 @@ class Attributes:
 
     def view(self, inode: m.Inode) -> m.Inode:
         """The inode with uncommitted writes of this mount applied."""
+        if inode.ino in self._plain.dirty:
+            return self._metadata.shown(self._plain.shown(inode.ino))
         file = self._file_table.find(inode.ino)
         seen = inode if file is None else file.shown()
         return seen if self.access_times is None else self.access_times.shown(seen)

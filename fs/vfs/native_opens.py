@@ -1,12 +1,18 @@
 """NativeOpens: lets the native extension open, read and close the files of which all is known here."""
 
+from typing import Final
+
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.changes import PendingChanges
+from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
+
+_WRITTEN_PER_MISS: Final = 256
 
 
 class NativeOpens:
-    def __init__(self, core: Core, pending: PendingChanges, *, durable_close: bool) -> None:
+    def __init__(self, core: Core, pending: PendingChanges, repeats: RepeatedAnswers, *, durable_close: bool) -> None:
+        self._repeats = repeats
         self._metadata = core.metadata
         self._file_table = core.files
         self._handles = core.handles
@@ -29,12 +35,31 @@ class NativeOpens:
         if not self._pages.still_good(inode):
             return
         if file is None:
-            if (data := self._file_table.written.get(inode)) is not None:
+            if (data := self._file_table.written.share(inode, self._handles.withdraw)) is not None:
                 self._handles.offer(ino, data=data)
         elif file.is_dirty or file.is_mixed or not file.is_complete(inode):
             return
         elif not (self._durable_close and file.needs_fsync):
             self._handles.offer(ino, data=file.inline)
+
+    def missed(self, ino: InodeId) -> None:
+        """A stat or an open has needed Python. If the file was just written, others will follow. They are offered no
+        sooner, because most new files are never used again."""
+        if ino in self._file_table.written:
+            for other in self._file_table.written.take_unshared(_WRITTEN_PER_MISS):
+                self.offer(other)
+                if (inode := self._metadata.known(other)) is not None:
+                    self._repeats.written(inode)
+
+    def released(self, ino: InodeId) -> None:
+        """The leader no longer counts the file as open here."""
+        if ino in self._file_table.written:
+            self._file_table.written.unshare(ino)
+            return
+        self.offer(ino)
+        file = self._file_table.find(ino)
+        if file is not None and file.has_own_pages and (inode := self._metadata.known(ino)) is not None:
+            self._repeats.written(inode)
 
     def has_all(self, ino: InodeId) -> bool:
         """Whether the file can be read without a request: its bytes are known here, or the kernel has them."""

@@ -57,7 +57,7 @@ class OpenFiles:
         self._pending = pending
         self._attributes = attributes
         self._scans = scans
-        self._native = native
+        self.native = native
         self._opening: Counter[InodeId] = Counter()  # opens in progress, which hold the inode already
         self.opens_here = 0  # opens without a request to the leader
 
@@ -80,6 +80,7 @@ class OpenFiles:
         self._opening[ino] += 1
         file: FileData | None = None
         try:
+            self.native.missed(ino)
             inode, inline = self._open_here(ino), None
             if inode is None and (coming := self._scans.coming(ino)) is not None:
                 await coming.wait()
@@ -131,12 +132,13 @@ class OpenFiles:
     def _has_bytes(self, inode: m.Inode) -> bool:
         """Whether everything else is known that an open would fetch."""
         fetched = self._scans.take(inode)  # in any case: only a FileData notices that a chunk has moved
-        file = self._file_table.find(inode.ino)
-        if (file is not None and file.is_complete(inode)) or self._file_table.written.get(inode) is not None:
+        table = self._file_table
+        file = table.file(inode) if inode.ino in table.plain.unsynced else table.find(inode.ino)
+        if (file is not None and file.is_complete(inode)) or table.written.get(inode) is not None:
             return True
         if fetched is None or not inode.is_file:
             return False
-        self._file_table.file(inode).fetched(inode, fetched.data, fetched.extents)
+        table.file(inode).fetched(inode, fetched.data, fetched.extents)
         return True
 
     async def _ask_open(self, who: m.Credentials, ino: InodeId, access: int) -> tuple[m.Inode, Buffer]:
@@ -243,7 +245,7 @@ class OpenFiles:
             return len(data)
         if handle.sync or not self._metadata.has_write_lease(handle.file.ino):
             return await self._write_waiting(handle, offset_bytes, data)
-        count = await self._put(handle.file, offset_bytes, data)
+        count = await self._put(handle, offset_bytes, data)
         if not self._metadata.has_write_lease(handle.file.ino):
             with self._handles.waiting_write(handle.file.ino):  # the lease was recalled while this waited for memory
                 await handle.file.flush(durable=False)
@@ -265,9 +267,12 @@ class OpenFiles:
                     return file.size_bytes - len(data)
         return await file.append(data, durable=handle.sync)
 
-    async def _put(self, file: FileData, offset_bytes: int, data: Buffer) -> int:
+    async def _put(self, handle: FileHandle, offset_bytes: int, data: Buffer) -> int:
+        file = handle.file
         count = await file.write(offset_bytes, data)
         self._pending.written(file.ino)  # while this waited for memory, a program may have got older times
+        if handle.is_direct:
+            self._kernel.forget_pages(file.ino)  # other handles may have read some
         return count
 
     async def _write_waiting(self, handle: FileHandle, offset_bytes: int, data: Buffer) -> int:
@@ -275,7 +280,7 @@ class OpenFiles:
         with self._handles.waiting_write(handle.file.ino):
             if not handle.sync:
                 await self._metadata.request_write_lease(handle.file.ino)
-            count = await self._put(handle.file, offset_bytes, data)
+            count = await self._put(handle, offset_bytes, data)
             if handle.sync or not self._metadata.has_write_lease(handle.file.ino):
                 await handle.file.flush(durable=handle.sync)
         return count
@@ -336,7 +341,7 @@ class OpenFiles:
             self._handles.registered.remove(ino)
             self._releases.add(ino)
         elif not is_removed:
-            self._native.offer(ino)
+            self.native.offer(ino)
 
     def removed(self, inode: m.Inode) -> None:
         """This mount has removed a name of the inode."""

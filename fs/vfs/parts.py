@@ -36,6 +36,7 @@ from shoalfs.fs.vfs.directory_stream import DirectoryStreams
 from shoalfs.fs.vfs.name_scans import NameScans
 from shoalfs.fs.vfs.native_opens import NativeOpens
 from shoalfs.fs.vfs.open_files import OpenFiles
+from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
 from shoalfs.fs.vfs.scan_prefetch import SCAN_BYTES_MAX, FileScans, ScanPrefetch
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.client.session import MdsClient, boot_time
@@ -97,7 +98,7 @@ class Parts:
         core, budget = self.core, options.budget
         self.pending: PendingChanges = PendingChanges(
             core,
-            lambda file: self._files.unhold(file.ino, file),
+            lambda ino, file: self._files.unhold(ino, file),
             native if options.reports_opens else None,
             creates_locally=options.creates_locally,
             is_ordered=options.ordered_names,
@@ -106,7 +107,8 @@ class Parts:
         notes = options.notes_reads
         self._access_times = None if notes is None else AccessTimes(core, self.pending, notes=notes)
         attributes = Attributes(core, self.pending, self._access_times)
-        self._opens = NativeOpens(core, self.pending, durable_close=options.durable_close)
+        repeats = RepeatedAnswers(handles, attributes)
+        self._opens = NativeOpens(core, self.pending, repeats, durable_close=options.durable_close)
         self._scans: FileScans = self._make_scans(attributes, native, budget, options.admit)
         self._name_scans: NameScans = NameScans(
             core.metadata,
@@ -191,10 +193,7 @@ class Parts:
         return Core(session, cache, metadata, files, handles, releases, pages, kernel, fetched)
 
     def _release_sent(self, ino: InodeId) -> None:
-        self._opens.offer(ino)
-        file = self.core.files.find(ino)
-        if file is not None and file.has_own_pages and (inode := self.core.metadata.known(ino)) is not None:
-            self.vfs.repeats.written(inode)
+        self._opens.released(ino)
         if not self.core.releases.is_queued(ino):
             self._handover.release_sent(ino)
 

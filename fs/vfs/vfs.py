@@ -155,9 +155,8 @@ class Vfs:
         """Make durable what this mount wrote to the file with that name, open or closed."""
         # Not lookup(), because the kernel does not get this reply.
         found = await self._metadata.lookup(who, parent, name)
-        file = None if found is None else self._file_table.find(found.ino)
-        if file is not None and file.needs_fsync:
-            await file.flush(durable=True)
+        if found is not None:
+            await self._file_table.sync(found)
 
     # --- the rest of inodes ------------------------------------------------------------------------------------------
 

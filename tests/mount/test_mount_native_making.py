@@ -383,3 +383,22 @@ def test_a_stat_of_what_was_just_closed_stays_true(mnt: Path, there: Path):
         assert (after.st_mtime_ns, after.st_mode) == (seen.st_mtime_ns, seen.st_mode) == (8, 0o100640)
         assert not (there / f"d/f{number}").exists()
         assert (there / f"d/g{number}").read_bytes() == b"x" * number * 300
+
+
+def test_readers_see_writes_that_pass_the_page_cache(mnt: Path):
+    """After many small files in a directory the next one is expected to be small, too."""
+    directory = own(mnt / "d")
+    for number in range(40):
+        (directory / f"f{number}").write_bytes(b"small")
+    os.listdir(directory)
+    data = bytearray(os.urandom(50_000))
+    with open(directory / "large", "wb", buffering=0) as writer:
+        writer.write(data)
+        with open(directory / "large", "rb") as reader, mmap.mmap(reader.fileno(), 0, prot=mmap.PROT_READ) as mapped:
+            assert mapped[:] == data
+            for offset, more in ((7, b"changed"), (len(data), os.urandom(3 << 20))):
+                data[offset : offset + len(more)] = more
+                assert os.pwrite(writer.fileno(), more, offset) == len(more)
+                assert os.pread(reader.fileno(), 4 << 20, 0) == data
+                assert mapped[:] == data[: len(mapped)]
+    assert (directory / "large").read_bytes() == data

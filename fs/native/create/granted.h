@@ -19,6 +19,7 @@ struct made_name {
 struct grant {
     uint64_t node;
     uint32_t uid;            /* the user who may create files in it regardless of groups, besides root */
+    uint32_t small_files;    /* that were closed here since Python last took over an open one */
     bool over;               /* no more creates or negative lookups are answered */
     bool described;          /* the attributes are current */
     struct fuse_attr attr;

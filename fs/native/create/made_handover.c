@@ -67,6 +67,7 @@ static PyObject *attributes_of(const struct made_file *file)
 /* Appends the file to the list, and removes it here. False: an exception is set, and the file stays. */
 static bool hand_over(PyObject *list, struct made_file *file)
 {
+    struct grant *grant = granted_find(file->parent);
     PyObject *one = Py_BuildValue(
         "Ky#KKIIIIINLLy#N", (unsigned long long)file->parent, file->name, (Py_ssize_t)file->length,
         (unsigned long long)file->node, (unsigned long long)file->handle, (unsigned int)file->mode,
@@ -79,6 +80,8 @@ static bool hand_over(PyObject *list, struct made_file *file)
         return false;
     }
     Py_DECREF(one);
+    if (grant)
+        grant->small_files = file->closed ? grant->small_files + 1 : 0;
     if (file->entry)
         file->entry->file = NULL; /* the name stays, and Python answers for it */
     made_files_remove(&made_files, file);

@@ -14,6 +14,7 @@
 #include "core/serve.h"
 
 #define MADE_HERE ((uint64_t)1 << 62) /* set in the handle of every file that was created locally */
+#define SMALL_FILES_MIN 16 /* then writes pass the page cache: the kernel drops the pages of a small file unread */
 
 static struct {
     uint64_t next, end; /* reserved inode numbers */
@@ -24,13 +25,10 @@ bool deny_here(const struct fuse_in_header *header, const void *body, size_t siz
 {
     struct grant *grant = granted_find(header->nodeid);
     struct fuse_entry_out answer = {0};
-    double left_s;
+    double left_s = grant && !grant->over ? lease_left_s() : 0;
     size_t length;
 
-    if (!grant || grant->over || !granted_parse(body, size, &length) || granted_name(grant, body, length))
-        return false;
-    left_s = lease_left_s();
-    if (left_s <= 0)
+    if (left_s <= 0 || !granted_parse(body, size, &length) || granted_name(grant, body, length))
         return false;
     set_entry_validity(&answer, left_s);
     send_reply(header->unique, 0, &answer, sizeof answer);
@@ -56,14 +54,13 @@ bool make_here(const struct fuse_in_header *header, const void *body, size_t siz
     } answer = {0};
     struct made_file *file;
     struct made_name *name;
-    double left_s;
+    double left_s = grant && !grant->over ? lease_left_s() : 0;
     size_t length;
 
-    if (!grant || grant->over || size < sizeof asked || !granted_parse(bytes, size - sizeof asked, &length))
+    if (left_s <= 0 || size < sizeof asked || !granted_parse(bytes, size - sizeof asked, &length))
         return false;
     memcpy(&asked, body, sizeof asked);
-    left_s = lease_left_s();
-    if (!is_plain(grant, header, &asked) || left_s <= 0 || !serve_is_able() || makes.next >= makes.end ||
+    if (!is_plain(grant, header, &asked) || !serve_is_able() || makes.next >= makes.end ||
         !made_files_has_room(&made_files, makes.next) || granted_name(grant, bytes, length))
         return false;
     name = granted_note(grant, bytes, length);
@@ -76,7 +73,7 @@ bool make_here(const struct fuse_in_header *header, const void *body, size_t siz
     file->handle = MADE_HERE | ++makes.handles;
     file->mode = asked.mode & 07777;
     file->umask = asked.umask;
-    file->flags = asked.flags;
+    file->flags = asked.flags | (grant->small_files >= SMALL_FILES_MIN && asked.flags & O_WRONLY ? O_DIRECT : 0);
     file->uid = header->uid;
     file->gid = header->gid;
     file->made_ns = present_ns();
@@ -85,6 +82,7 @@ bool make_here(const struct fuse_in_header *header, const void *body, size_t siz
     made_file_describe(file, &answer.entry.attr);
     set_entry_validity(&answer.entry, left_s);
     answer.open.fh = file->handle;
+    answer.open.open_flags = file->flags & O_DIRECT ? FOPEN_DIRECT_IO : 0;
     if (send_reply(header->unique, 0, &answer, sizeof answer)) { /* the caller no longer waits for the reply */
         made_files_remove(&made_files, file);
         name->file = NULL;
@@ -201,15 +199,13 @@ static PyObject *give_numbers(PyObject *Py_UNUSED(self), PyObject *args)
     Py_RETURN_NONE;
 }
 
-static PyObject *numbers_left(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *numbers_left(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
-    (void)args;
     return PyLong_FromUnsignedLongLong(makes.end - makes.next);
 }
 
-static PyObject *made(PyObject *Py_UNUSED(self), PyObject *args)
+static PyObject *made(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
-    (void)args;
     return PyLong_FromUnsignedLongLong(makes.handles);
 }
 

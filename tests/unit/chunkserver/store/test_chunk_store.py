@@ -653,7 +653,7 @@ def test_a_batch_with_a_chunk_twice_keeps_one_record(rig, size, numbers):
     rig.store.put_new([NewChunk(number, 7, 0, [data[number]], hash_of(data[number])) for number in numbers])
     data[3] = content(3, 3 * size)
     rig.put(3, data[3])
-    assert len({row.segment for _, row in rig.rows()}) == 1, "a large batch goes where large chunks go"
+    assert [*rig.store._segments._active] == [size > 100], "a large batch goes where large chunks go"
     assert rig.store._segments.in_flight_bytes == 0
     assert rig.store.live_bytes == 2 * record_bytes(size) + record_bytes(3 * size)
     assert {number: rig.get(number) for number in data} == data

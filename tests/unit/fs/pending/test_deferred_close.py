@@ -460,7 +460,9 @@ async def test_when_nobody_commits_any_more_nobody_waits(cluster, nothing_by_its
     """The end of a mount that is told to end by a signal: its tasks are cancelled, and requests are still answered."""
     async with alone(cluster) as (one, directory):
         ended, number = trio.CancelScope(), 0
-        closing = one.pending._closes = type(one.closes)(one.steps, one.closes._commit, one.closes._released)
+        closing = one.pending._closes = type(one.closes)(
+            one.steps, one.data_path, one.closes._commit, one.closes._released
+        )
         one.commits._closes = closing
 
         async def run():

@@ -1,0 +1,158 @@
+"""PlainFiles: new files of one chunk that were written and closed in the native extension, and not used since.
+
+Most files of an ingest are never touched again, and a FileData for each would cost more than storing them. So such a
+**plain file** is only its inode and its bytes, and is stored and committed in batches (`fs/pending/deferred_close.py`).
+
+The main rule: a plain file handles no errors and no changes. As soon as anything else concerns it, it gets a FileData
+in the state that it would have had all along: dirty; dirty and locked by its batch; or committed and not synced.
+"""
+
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import islice
+
+import trio
+from msgspec.structs import replace
+
+from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.base.ids import InodeId
+from shoalfs.fs.base.interfaces import Stored
+from shoalfs.fs.chunks.chunk_writer import Unsynced, Write
+from shoalfs.fs.data.committer import Committer, WholeFile
+from shoalfs.fs.data.file_data import FileData, Services
+from shoalfs.fs.data.pending_writes import Held, syncs_needed
+from shoalfs.fs.data.written_files import WrittenFiles
+from shoalfs.mds.messages import Inode
+
+
+@dataclass(slots=True, eq=False)
+class PlainFile:
+    """One that is not committed. ``inode``: of the empty file, with the times that it will keep."""
+
+    inode: Inode
+    data: bytes
+    storing: trio.Event | None = None  # from when a batch has it until :meth:`PlainFiles.end`; set after the PUT
+    stored: Stored | ShoalError | None = None
+    file: FileData | None = None
+    whole: WholeFile | None = None  # if ``file`` is locked for the batch
+
+    def linked(self) -> Held:
+        assert isinstance(self.stored, Stored)
+        return Held(b"", (self.stored.extent(len(self.data)),), self.stored.receipts)
+
+
+class PlainFiles:
+    """``file_of`` is :meth:`FileTable.file`, which calls :meth:`restore`. Invariant: a file is in at most one of
+    ``dirty`` and ``unsynced``, and has no FileData then. The limit on dirty bytes and the table bound them."""
+
+    def __init__(self, services: Services, written: WrittenFiles, file_of: Callable[[Inode], FileData]) -> None:
+        self._writer = services.writer
+        self._budget = services.budget
+        self._counters = services.counters
+        self._written = written
+        self._file_of = file_of
+        self.dirty: dict[InodeId, PlainFile] = {}
+        self.unsynced: OrderedDict[InodeId, tuple[Inode, Stored]] = OrderedDict()  # as they were created
+
+    def add(self, inode: Inode, data: bytes) -> PlainFile:
+        plain = self.dirty[inode.ino] = PlainFile(inode, data)
+        self._budget.charge(len(data))
+        return plain
+
+    def shown(self, ino: InodeId) -> Inode:
+        """The attributes of one in ``dirty``, which its commit will keep."""
+        plain = self.dirty[ino]
+        return replace(plain.inode, size_bytes=len(plain.data), used_bytes=len(plain.data))
+
+    async def store(self, files: Sequence[PlainFile], wholes: Sequence[WholeFile]) -> list[ShoalError | None]:
+        """Store plain files, and others at the same time. Returns the error of each of those. :meth:`end` or
+        :meth:`abandon` must follow."""
+        if not files:
+            return await Committer.store_wholes(wholes)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._store, files)
+            return await Committer.store_wholes(wholes)
+
+    async def _store(self, files: Sequence[PlainFile]) -> None:
+        """Store those that no batch has yet, and wait for the others."""
+        new, storing = [plain for plain in files if plain.storing is None and plain.file is None], trio.Event()
+        for plain in new:
+            plain.storing = storing
+        try:
+            writes = [Write(plain.inode, 0, (memoryview(plain.data),), is_cached=False) for plain in new]
+            for plain, stored in zip(new, await self._writer.store_many(writes, durable=False), strict=True):
+                plain.stored = stored
+        finally:
+            storing.set()
+        for plain in files:
+            if plain.storing is not None and not plain.storing.is_set():
+                await plain.storing.wait()
+
+    def end(self, plain: PlainFile, result: Inode | ShoalError | None) -> None:
+        """As :meth:`FileData.end_whole`. Unless the file was created, it has a FileData afterwards."""
+        stored = plain.stored if isinstance(plain.stored, Stored) else None
+        if plain.file is None and isinstance(result, Inode):
+            assert stored is not None
+            del self.dirty[result.ino]
+            self._budget.charge(-len(plain.data))
+            self._writer.committed(stored)
+            self.unsynced[result.ino] = result, stored
+            self._written.add(result, plain.data)
+            self._counters["plain_files"] += 1
+        else:
+            file = plain.file or self._file_of(plain.inode)
+            if stored is not None:
+                self._writer.cache(stored, plain.data)
+            if plain.whole is not None:
+                plain.whole.units[0].stored = stored
+                file.end_whole(plain.whole, result)
+        plain.storing = plain.whole = None
+
+    def abandon(self, files: Sequence[PlainFile]) -> None:
+        """No batch will commit these."""
+        for plain in files:
+            if plain.storing is not None:
+                self.end(plain, None)
+
+    def first_inode(self, inode: Inode) -> Inode:
+        """The one from which the FileData of this file has to be made."""
+        if (plain := self.dirty.get(inode.ino)) is not None:
+            return plain.inode
+        return self.unsynced.get(inode.ino, (inode,))[0]
+
+    def restore(self, file: FileData) -> None:
+        """Move what is here of the file into its new FileData."""
+        if (plain := self.dirty.pop(file.ino, None)) is not None:
+            plain.file = file
+            self._budget.charge(-len(plain.data))
+            file.refresh(plain.inode, b"")
+            with suppress(PosixError):  # the file is lost, and its calls report that
+                file.fill(plain.data, 0)
+            if plain.storing is not None:
+                plain.whole = file.begin_whole()
+        elif file.ino in self.unsynced:
+            created, stored = self.unsynced.pop(file.ino)
+            file.created_with(stored)
+            if (data := self._written.get(created)) is not None:
+                self._writer.cache(stored, data)
+
+    def restore_dirty(self) -> None:
+        for plain in list(self.dirty.values()):
+            self._file_of(plain.inode)
+
+    async def sync(self, count_max: int) -> None:
+        """Sync the oldest, and forget them. Those for which that fails get a FileData, whose sync raises the error."""
+        oldest, synced = list(islice(self.unsynced.values(), count_max)), set()
+        with suppress(ShoalError):
+            held = {}
+            for inode, stored in oldest:
+                need = syncs_needed(stored.holders, await self._writer.min_ack(inode.pool))
+                held[stored.chunk] = Unsynced({*stored.holders, *self._writer.holders(stored.chunk)}, need)
+            synced = await self._writer.sync_all(held)
+        for inode, stored in oldest:
+            if stored.chunk in synced:
+                self.unsynced.pop(inode.ino, None)
+            elif inode.ino in self.unsynced:
+                self._file_of(inode)

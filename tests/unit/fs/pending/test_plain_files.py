@@ -1,0 +1,166 @@
+"""Files of one chunk that were closed in the native extension get no FileData until they are used."""
+
+# ruff: noqa: F811 - fixtures of other modules
+import os
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from shoalfs.base.errors import DeadlineExceeded, TargetDown
+from shoalfs.fs.native import protocol as wire
+from shoalfs.mds import messages as m
+from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from unit.fs.pending.test_deferred_close import wait_until
+from unit.fs.pending.test_deferred_close_chunks import LARGE, cluster, is_there, nothing_by_itself, telling  # noqa: F401
+from unit.fs.pending.test_directory_leases import changes
+from unit.fs.pending.test_file_steps import taken
+from unit.fs.pending.test_local_names import alone, sync
+from unit.fs.pending.test_native_creates import granted
+from unit.fs.pending.test_write_leases import counted
+
+
+@pytest.fixture
+async def mount(cluster):
+    async with alone(cluster) as (one, top):
+        await granted(one, top)
+        await one.session.chunk_sequence()
+        await sync(one)
+        yield one, top
+
+
+def several(one, top, count=3, prefix=b"f"):
+    files = {prefix + b"%d" % number: LARGE + b"%d" % number for number in range(count)}
+    return files, [taken(one, top, name, data) for name, data in files.items()]
+
+
+async def away(*_, **__):
+    raise TargetDown("no chunkserver answers")
+
+
+async def test_one_request_commits_all_as_programs_saw_them(cluster, mount):
+    one, top = mount
+    sent, table = counted(one), one.data_path
+    files, inos = several(one, top, 30)
+    seen = await one.vfs.attributes.stat(inos[0])
+    assert table.dirty_bytes == sum(map(len, files.values()))
+    assert await one.closes.settle() is None
+    assert (changes(sent), table.dirty_bytes) == ([m.Op.STEPS], 0)
+    assert not any(map(table.find, inos))
+    assert wire.attributes(seen) == wire.attributes((await one.session.read(m.GETATTR, m.GetAttr(inos[0]))).body.inode)
+
+    await one.releases.send_all()
+    assert await one.read_file(b"f0", top) == files[b"f0"]
+    assert set(inos[1:]) <= one.compiled.opens.keys() & one.compiled.attributes.keys()
+    table.drop_cached()
+    assert one.compiled.opens.keys().isdisjoint(inos[1:]), "the extension would keep their bytes"
+    await is_there(cluster, top, files)
+
+
+@pytest.mark.parametrize("moment", ["waiting", "stored ahead", "storing", "sent", "committed"])
+async def test_files_are_used_at_any_moment(cluster, mount, monkeypatch, moment):
+    one, top = mount
+    vfs, table, reached, gate = one.vfs, one.data_path, trio.Event(), trio.Event()
+    store = table.writer.store_many
+
+    async def late(call):
+        result = await call
+        reached.set()
+        await gate.wait()
+        return result
+
+    async def change(ino, flags):
+        number, _ = await vfs.files.open(ROOT, ino, os.O_WRONLY | flags)
+        await vfs.files.write(number, 0, b"new")
+        await vfs.files.fsync(number)
+        await one.close(number)
+
+    if moment == "storing":
+        monkeypatch.setattr(table.writer, "store_many", lambda writes, durable: late(store(writes, durable=durable)))
+    elif moment in ("sent", "stored ahead"):
+        telling(one, monkeypatch, lambda mutate, creates: late(mutate(creates)))
+    if moment == "stored ahead":
+        monkeypatch.setattr("shoalfs.fs.pending.deferred_close._ENOUGH_BYTES", len(LARGE))
+        taken(one, top, b"before", LARGE)
+        one.closes.hurry()
+        await reached.wait()
+    files, inos = several(one, top, 6)
+    if moment == "stored ahead":
+        await wait_until(lambda: table.plain.dirty[inos[-1]].stored)
+    elif moment == "committed":
+        await one.closes.settle()
+    elif moment != "waiting":
+        one.closes.hurry()
+        await reached.wait()
+    assert await one.read_file(b"f5", top) == files[b"f5"]
+    async with trio.open_nursery() as nursery:
+        for ino, flags in zip(inos, (0, os.O_TRUNC, os.O_APPEND), strict=False):
+            nursery.start_soon(change, ino, flags)
+        nursery.start_soon(vfs.unlink, ROOT, top, b"f3")
+        nursery.start_soon(vfs.rename, ROOT, top, b"f4", top, b"moved", 0)
+        await wait_until(lambda: table.plain.dirty.keys().isdisjoint(inos[:3]))
+        gate.set()
+    assert await one.closes.settle() is None
+    files |= {b"f0": b"new" + files[b"f0"][3:], b"f1": b"new", b"f2": files[b"f2"] + b"new", b"moved": files[b"f4"]}
+    del files[b"f3"], files[b"f4"]
+    assert {name: await one.read_file(name, top) for name in files} == files
+    assert table.dirty_bytes == 0
+    await is_there(cluster, top, files)
+
+
+@pytest.mark.parametrize("fault", ["no chunkserver", "old receipts", "lost request", "lost reply"])
+async def test_files_are_committed_after_a_failure(cluster, mount, monkeypatch, fault):
+    one, top = mount
+
+    async def fail(mutate, creates):
+        if fault == "old receipts":
+            old = [tuple(replace(r, target_epoch=r.target_epoch - 1) for r in each.receipts) for each in creates]
+            return await mutate([replace(each, receipts=r) for each, r in zip(creates, old, strict=True)])
+        if fault == "lost reply":
+            await mutate(creates)
+        return [DeadlineExceeded("no answer")] * len(creates)
+
+    with monkeypatch.context() as patch:
+        if fault == "no chunkserver":
+            patch.setattr(one.data_path.writer, "store", away)
+            patch.setattr(one.data_path.writer, "_store_together", away)
+        else:
+            telling(one, patch, fail)
+        files, inos = several(one, top)
+        assert (await one.closes.settle() is None) == (fault == "old receipts")
+    assert await one.closes.settle() is None
+    assert not any(map(one.handles.holders, inos))
+    await is_there(cluster, top, files)
+
+
+async def test_no_chunk_is_forgotten_before_its_sync(mount, monkeypatch):
+    one, top = mount
+    table, synced = one.data_path, []
+    real = table.writer._sync_batch
+
+    async def noted(target, chunks):
+        synced.extend(chunks)
+        return await real(target, chunks)
+
+    monkeypatch.setattr(table.writer, "_sync_batch", noted)
+    _, inos = several(one, top)
+    await one.closes.settle()
+    chunks = [table.plain.unsynced[ino][1].chunk for ino in inos]
+    number, _ = await one.vfs.files.open(ROOT, inos[0], os.O_RDONLY)
+    await one.vfs.files.fsync(number)
+    await one.close(number)
+    assert synced == [chunks[0]] * 2
+    await one.vfs.rename(ROOT, top, b"f1", top, b"f0", 0)
+    assert synced[2:] == [chunks[1]] * 2
+    with monkeypatch.context() as patch:
+        patch.setattr(table.writer, "_sync_batch", away)
+        patch.setattr("shoalfs.fs.chunks.placement.Placement.may_come_back", lambda *_: False)
+        assert len(await table.flush_all(durable=True)) == 1
+    assert not await table.flush_all(durable=True)
+    assert synced[4:] == [chunks[2]] * 2
+
+    monkeypatch.setattr("shoalfs.fs.data.file_table.FILES_KEPT_MAX", 4)
+    several(one, top, 5, b"g")
+    await one.closes.settle()
+    await wait_until(lambda: not table.plain.unsynced)
+    assert len(synced[6:]) == 10
