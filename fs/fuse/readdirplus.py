@@ -16,7 +16,7 @@ from shoalfs.fs.native.interface import Shown
 from shoalfs.fs.vfs.directory_stream import FIRST_ENTRIES
 from shoalfs.fs.vfs.name_page import NamePage
 from shoalfs.fs.vfs.vfs import Vfs
-from shoalfs.mds.messages import DirEntry, Inode
+from shoalfs.mds.messages import DirEntry, Inode, Listing
 
 _DOT, _DOTDOT = 1, 2  # cookies of "." and ".."; those of the metadata service begin after them
 _DIRENT_BYTES_MIN = 32
@@ -93,13 +93,14 @@ class DirectoryPages:
         self._vfs.listings_in_flight.taken_in(handle)
         if cookie < _DOTDOT:
             dots = (_DOT, b".", listing.ino), (_DOTDOT, b"..", (await self._vfs.parent_of(listing.ino)).ino)
-            return NamePage(msgspec.msgpack.encode(dots), bytes([stat.S_IFDIR >> 12] * 2)).reply(cookie, size_bytes)
+            page = Listing((), eof=False, names=msgspec.msgpack.encode(dots), kinds=bytes([stat.S_IFDIR >> 12] * 2))
+            return NamePage(page).reply(cookie, size_bytes)
         cookie = cookie if cookie > _DOTDOT else 0
         if not listing.has_attributes(cookie):
             return (await listing.names_after(cookie)).reply(cookie, size_bytes, handle)
         entries = (await self._vfs.readdir(handle, cookie))[: size_bytes // _DIRENT_BYTES_MIN]
         self._vfs.offer_listed(listing.ino, entries)  # du(1) looks them up once it has all names
-        return NamePage.of(entries).reply(cookie, size_bytes)
+        return NamePage(Listing(entries, eof=False)).reply(cookie, size_bytes)
 
     def add_reference(self, shown: Shown) -> None:
         """The kernel gets a reference to the inode with this entry."""

@@ -346,8 +346,8 @@ class Shim(Tables, Active, Reads, Protocol):
 
     def pack_dirents(
         self, names: bytes, kinds: bytes, cookie: int, size_bytes: int, handle: int = 0, eof: bool = False, /
-    ) -> tuple[bytes, int]:
-        """The reply to a READDIR from the packed ``names`` of a Listing, and the cookie of the entry before it, or 0.
+    ) -> bytes:
+        """The reply to a READDIR from the packed ``names`` of a Listing.
         With a ``handle`` the extension may answer the requests that read on (cache/dirents.h). Raises ValueError."""
 
     def pack_entries(self, entries: list[Shown], entry_s: float, attr_s: float, /) -> bytes:

@@ -26,7 +26,6 @@ from shoalfs.base.limits import READDIR_ENTRIES_MAX, READDIR_NAMES_MAX
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.changes import PendingChanges
-from shoalfs.fs.vfs import packed_replies
 from shoalfs.fs.vfs.name_page import NamePage
 from shoalfs.fs.vfs.tree_walks import TreeWalks
 from shoalfs.mds import messages as m
@@ -177,10 +176,7 @@ class DirectoryStreams:
     async def names(self, request: m.ReadDir) -> NamePage:
         """Raises ShoalError."""
         request = msgspec.structs.replace(request, session=self.metadata.session)
-        page = (await self.metadata.read_in_session(packed_replies.READDIR, request)).body
-        if page.entries:  # a leader before 0.3.0 always sends attributes
-            return NamePage.of(page.entries, request.cookie, eof=page.eof)
-        return NamePage(page.packed_names(), page.kinds, request.cookie, eof=page.eof)
+        return NamePage((await self.metadata.read_in_session(m.READDIR, request)).body, request.cookie)
 
     async def first_page(self, request: m.ReadDir) -> m.Listing:
         """Raises ShoalError."""

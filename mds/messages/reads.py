@@ -120,8 +120,9 @@ class Listing(Message, frozen=True):
     eof: bool
     leased: bool = False  # the session may cache where the names lead, and that there are no others
     unleased: tuple[InodeId, ...] = ()  # if the request has a session: the inodes that it may not cache
-    names: tuple[tuple[int, bytes, InodeId], ...] = ()  # each with its cookie before it
+    names: bytes = b""  # an encoded array of (cookie, name, inode number), which only the native extension parses
     kinds: bytes = b""  # of these, if requested: d_type of readdir(3)
+    last_cookie: int = 0  # of these
 
 
 class Access(Message, frozen=True):

@@ -149,8 +149,8 @@ static PyObject *pack_names(PyObject *Py_UNUSED(self), PyObject *args)
     pack_array(&to, page.count);
     for (int i = 0; i < page.count; i++)
         to.at = mempcpy(to.at, page.bytes + page.index[i].at, page.index[i].size), kinds[i] = page.index[i].kind;
-    PyObject *result = Py_BuildValue(is_read ? "y#y#iO" : "", names, to.at - names, kinds, (Py_ssize_t)page.count, page.seen,
-                                     page.is_full ? Py_False : Py_True);
+    PyObject *result = Py_BuildValue(is_read ? "y#y#KiO" : "", names, to.at - names, kinds, (Py_ssize_t)page.count,
+                                     page.count ? page.index[page.count - 1].cookie : 0ULL, page.seen, page.is_full ? Py_False : Py_True);
     free(page.index);
     return result;
 }

@@ -83,8 +83,8 @@ def _packed(
         found = native.pack_names(commit, first, finds_kinds, request.cookie, count, room_bytes)
         if found is None:
             return None, 0
-        names, kinds, seen, eof = found
-        return StoredListing((), eof, names=msgspec.Raw(names), kinds=kinds if request.with_kinds else b""), seen
+        names, kinds, last, seen, eof = found
+        return StoredListing((), eof, names=names, kinds=kinds if request.with_kinds else b"", last_cookie=last), seen
 
     if request.with_kinds and directory.size_bytes <= min(request.count, READDIR_NAMES_MAX):
         # The rows D have the kinds too, but are in another order, so all of them must be read.
@@ -97,9 +97,10 @@ def _packed(
 
 def _listing(page: _Page, entries: Sequence[records.Dentry | None]) -> StoredListing:
     count = _fitting(list(map(len, page.names)))
-    names = tuple(zip(page.cookies[:count], page.names, page.inos, strict=False))
+    names = msgspec.msgpack.encode(tuple(zip(page.cookies[:count], page.names, page.inos, strict=False)))
+    last = page.cookies[count - 1] if count else 0
     kinds = bytes(map(rshift, map(_kind, entries), repeat(_KIND_SHIFT, count)))
-    return StoredListing((), page.eof and count == len(page.names), names=names, kinds=kinds)
+    return StoredListing((), page.eof and count == len(page.names), names=names, kinds=kinds, last_cookie=last)
 
 
 def _fitting(sizes_bytes: list[int]) -> int:

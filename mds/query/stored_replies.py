@@ -24,8 +24,9 @@ class StoredListing(Message, frozen=True):
     eof: bool
     leased: bool = False
     unleased: tuple[InodeId, ...] = ()
-    names: tuple[tuple[int, bytes, InodeId], ...] | msgspec.Raw = ()
+    names: bytes = b""
     kinds: bytes = b""
+    last_cookie: int = 0
 
 
 class StoredFound(Message, frozen=True):

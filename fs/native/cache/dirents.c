@@ -106,7 +106,7 @@ static PyObject *pack_dirents(PyObject *Py_UNUSED(self), PyObject *args)
         return PyErr_Format(PyExc_ValueError, "not the names of a listing, with a kind for each");
     if (handle)
         keep(handle, (struct entries){left->names, left->kinds, left->count, cookie}, eof);
-    return Py_BuildValue("y#K", reply, size, (unsigned long long)left->after);
+    return PyBytes_FromStringAndSize(reply, size);
 }
 
 PyMethodDef dirents_methods[] = {{"pack_dirents", pack_dirents, METH_VARARGS, NULL}, {0}};
