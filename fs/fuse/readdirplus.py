@@ -93,8 +93,8 @@ class DirectoryPages:
         self._vfs.listings_in_flight.taken_in(handle)
         if cookie < _DOTDOT:
             dots = (_DOT, b".", listing.ino), (_DOTDOT, b"..", (await self._vfs.parent_of(listing.ino)).ino)
-            page = Listing((), eof=False, names=msgspec.msgpack.encode(dots), kinds=bytes([stat.S_IFDIR >> 12] * 2))
-            return NamePage(page).reply(cookie, size_bytes)
+            page = Listing((), eof=False, kinds=bytes([stat.S_IFDIR >> 12] * 2))
+            return NamePage(page, msgspec.msgpack.encode(dots)).reply(cookie, size_bytes)
         cookie = cookie if cookie > _DOTDOT else 0
         if not listing.has_attributes(cookie):
             return (await listing.names_after(cookie)).reply(cookie, size_bytes, handle)

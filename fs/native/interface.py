@@ -176,7 +176,7 @@ class Loading(Protocol):
         it are current. A file that is there already gets only its bytes back. Without memory nothing is added."""
 
     def not_loaded(self, names: bytes, with_data: bool, /) -> tuple[list[InodeId], int, int]:
-        """Of the packed ``names`` of a Listing: the inodes that are not loaded, the number of names, and the last
+        """Of the payload of a Listing: the inodes that are not loaded, the number of names, and the last
         cookie. ``with_data``: an inline file is loaded only if its bytes are still there. Raises ValueError."""
 
     def load_fetched(
@@ -345,9 +345,16 @@ class Shim(Tables, Active, Reads, Protocol):
         """How many requests for extended attributes the extension has answered."""
 
     def pack_dirents(
-        self, names: bytes, kinds: bytes, cookie: int, size_bytes: int, handle: int = 0, eof: bool = False, /
+        self,
+        names: bytes | bytearray | memoryview,
+        kinds: bytes,
+        cookie: int,
+        size_bytes: int,
+        handle: int = 0,
+        eof: bool = False,
+        /,
     ) -> bytes:
-        """The reply to a READDIR from the packed ``names`` of a Listing.
+        """The reply to a READDIR from the payload of a Listing.
         With a ``handle`` the extension may answer the requests that read on (cache/dirents.h). Raises ValueError."""
 
     def pack_entries(self, entries: list[Shown], entry_s: float, attr_s: float, /) -> bytes:

@@ -155,8 +155,8 @@ class DirectoryLoader(FileScans):
         directory.misses -= -(-count // _FILES_PER_MISS)
         with self._core.cache.asking() as asking:
             request = m.ReadDir(m.ROOT_CREDENTIALS, number, directory.cookie, count, metadata.session, names_only=True)
-            page = (await metadata.read(m.READDIR, request)).body
-            names = packed_replies.names_of(page)
+            page, payload = await metadata.read(m.READDIR, request)
+            names = bytes(packed_replies.names_of(page, payload))
             inos, listed, cookie = self._native.not_loaded(names, directory.lacks_data)
             if page.leased:
                 directory.added += await self._load(asking, {self._core.handles.node_of(number): number}, names, inos)

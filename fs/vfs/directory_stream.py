@@ -176,7 +176,7 @@ class DirectoryStreams:
     async def names(self, request: m.ReadDir) -> NamePage:
         """Raises ShoalError."""
         request = msgspec.structs.replace(request, session=self.metadata.session)
-        return NamePage((await self.metadata.read_in_session(m.READDIR, request)).body, request.cookie)
+        return NamePage(*await self.metadata.read_in_session(m.READDIR, request), request.cookie)
 
     async def first_page(self, request: m.ReadDir) -> m.Listing:
         """Raises ShoalError."""

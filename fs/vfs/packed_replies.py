@@ -5,13 +5,14 @@ from typing import Final, cast
 
 import msgspec
 
+from shoalfs.base.buffers import Buffer
 from shoalfs.base.method import Message, Method
 from shoalfs.mds import messages as m
 
 
-def names_of(page: m.Listing) -> bytes:
+def names_of(page: m.Listing, payload: Buffer) -> Buffer:
     """Leaders before 0.3.0 send entries, also if only names were requested."""
-    return page.names or msgspec.msgpack.encode([(entry.cookie, entry.name, entry.inode.ino) for entry in page.entries])
+    return payload or msgspec.msgpack.encode([(entry.cookie, entry.name, entry.inode.ino) for entry in page.entries])
 
 
 class PackedFiles(Message, frozen=True):

@@ -294,7 +294,7 @@ def _check_entry(txn: ReadTxn, directory: Inode, key: bytes, entry: Dentry, find
     try:
         child = records.INODE.load(txn, keys.inode(entry.ino)) if 0 <= entry.ino <= keys.U64_MAX else None
     except DamagedRecord:
-        pass  # reported as an inode
+        child = None  # reported as an inode
     else:
         if child is None:
             text = f"{name!r} refers to inode {entry.ino}, which does not exist"
@@ -307,6 +307,8 @@ def _check_entry(txn: ReadTxn, directory: Inode, key: bytes, entry: Dentry, find
     row = findings.load(records.LISTING, txn, place, directory.ino) if is_place else None
     if row is None or row.name != name:
         findings.add("dentry-not-listed", directory.ino, f"{name!r} is not listed at {entry.cookie}", key)
+    elif row.kind not in (0, entry.kind) and child is not None and stat.S_IFMT(child.mode) == entry.kind:
+        findings.add("wrong-dentry-type", directory.ino, f"{name!r} is listed with the type {row.kind:o}", key)
 
 
 def _check_listing(txn: ReadTxn, directory: Inode, findings: Findings) -> Steps:

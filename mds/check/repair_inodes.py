@@ -177,6 +177,10 @@ def entry_type(view: View, finding: Finding) -> Change:
     change = Change(f"record the type {kind:o} in the directory entry {keys.name_of(finding.key)!r}")
     view.see(change, keys.inode(entry.ino))
     view.put(change, finding.key, records.DENTRY.encode(msgspec.structs.replace(entry, kind=kind)))
+    place = keys.listing(InodeId(keys.first_field(finding.key)), max(entry.cookie, 0))
+    row = records.LISTING.load(view.txn, place)
+    if row is not None and row.ino == entry.ino and row.kind not in (0, kind):
+        view.put(change, place, records.LISTING.encode(msgspec.structs.replace(row, kind=kind)))
     return change
 
 

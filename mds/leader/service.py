@@ -290,9 +290,12 @@ class MdsService:
         inode = reads.getattr_(txn, request).inode
         return m.Entry(inode, self._coherence.lease(request.session, inode))
 
-    def _readdir(self, txn: BulkTxn, request: m.ReadDir) -> StoredListing:
+    def _readdir(self, txn: BulkTxn, request: m.ReadDir) -> tuple[StoredListing, Payload]:
         self.counters["questions"] += 1
-        return self._coherence.listed(request, reads.readdir(txn, request, extension))
+        if not request.names_only:
+            return self._coherence.listed(request, reads.readdir(txn, request)), b""
+        listing, names = reads.read_names(txn, request, extension)
+        return self._coherence.listed(request, listing), names
 
     def _fetch_files(self, txn: BulkTxn, request: m.FetchFiles) -> tuple[StoredFetchedMany, Payload]:
         self.counters["questions"] += 1

@@ -102,7 +102,7 @@ class ReadDir(Message, frozen=True):
     cookie: int
     count: int
     session: SessionId = SessionId(0)  # set: the reply grants leases on the names and their inodes
-    names_only: bool = False  # the reply may have ``names`` instead of entries, and then leases no inode
+    names_only: bool = False  # the reply may have a payload instead of entries, and then leases no inode
     with_kinds: bool = False
 
 
@@ -116,12 +116,13 @@ class DirEntry(Message, frozen=True, gc=False):
 
 
 class Listing(Message, frozen=True):
+    """The payload, if any, is an encoded array of (cookie, name, inode number), which the native extension parses."""
+
     entries: tuple[DirEntry, ...]
     eof: bool
     leased: bool = False  # the session may cache where the names lead, and that there are no others
     unleased: tuple[InodeId, ...] = ()  # if the request has a session: the inodes that it may not cache
-    names: bytes = b""  # an encoded array of (cookie, name, inode number), which only the native extension parses
-    kinds: bytes = b""  # of these, if requested: d_type of readdir(3)
+    kinds: bytes = b""  # of the names in the payload, if requested: d_type of readdir(3)
     last_cookie: int = 0  # of these
 
 

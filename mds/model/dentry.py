@@ -10,6 +10,7 @@ import stat
 from shoalfs.base.errors import DamagedRecord, PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LINK_COUNT_MAX, NAME_BYTES_MAX
+from shoalfs.base.versions import FIRST_VERSION, LISTED_KINDS
 from shoalfs.mds.messages import Credentials, Inode
 from shoalfs.mds.model import permission
 from shoalfs.mds.model.inode import content_changed, load
@@ -70,10 +71,12 @@ def check_remove(who: Credentials, parent: Inode, child: Inode, *, directory: bo
         raise PosixError(errno.EISDIR)
 
 
-def insert(txn: Txn, parent: Inode, name: bytes, child: Inode, now_ns: int) -> Inode:
+def insert(
+    txn: Txn, parent: Inode, name: bytes, child: Inode, now_ns: int, cluster_version: int = FIRST_VERSION
+) -> Inode:
     """Write the rows of a new entry at the end of the listing. Returns ``parent`` changed; the caller stores it."""
     cookie = parent.next_cookie
-    put_rows(txn, parent, name, child, cookie)
+    put_rows(txn, parent, name, child, cookie, cluster_version)
     return content_changed(
         parent,
         now_ns,
@@ -100,11 +103,14 @@ def delete_rows(txn: Txn, parent: Inode, name: bytes, entry: Dentry) -> None:
     txn.delete(keys.listing(parent.ino, entry.cookie))
 
 
-def put_rows(txn: Txn, parent: Inode, name: bytes, child: Inode, cookie: int) -> None:
+def put_rows(
+    txn: Txn, parent: Inode, name: bytes, child: Inode, cookie: int, cluster_version: int = FIRST_VERSION
+) -> None:
     """Write both rows of an entry, with this place in the listing. Does not change ``parent``."""
     entry = Dentry(child.ino, stat.S_IFMT(child.mode), cookie)
     records.DENTRY.store(txn, keys.dentry(parent.ino, name), entry)
-    records.LISTING.store(txn, keys.listing(parent.ino, cookie), ListingRow(name, child.ino))
+    kind = entry.kind if LISTED_KINDS.is_in(cluster_version) else 0
+    records.LISTING.store(txn, keys.listing(parent.ino, cookie), ListingRow(name, child.ino, kind))
 
 
 def is_below(txn: ReadTxn, directory: Inode, ancestor: InodeId) -> bool:

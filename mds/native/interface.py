@@ -5,16 +5,8 @@ from typing import Protocol
 
 class Extension(Protocol):
     def pack_names(
-        self,
-        commit: tuple[bytes, int],
-        first: bytes,
-        finds_kinds: bool,
-        after: int,
-        count_max: int,
-        bytes_max: int,
-        /,
-    ) -> tuple[bytes, bytes, int, int, bool] | None:
-        """Reads a directory's rows ``D`` or ``E`` from the key ``first`` on, within the limits. ``commit``: of an open
-        view, which keeps its pages from being used again. Returns the packed ``names`` and the ``kinds`` after the
-        cookie ``after``, in order; their last cookie; how many rows were read; and whether that was all.
-        None: something is damaged or cannot be read, or the file has a later commit."""
+        self, commit: tuple[bytes, int], first: bytes, finds_kinds: bool, count_max: int, bytes_max: int, /
+    ) -> tuple[bytes, bytes, int, bool] | None:
+        """Reads a directory's rows ``E`` from the key ``first`` on, within the limits. ``commit``: of an open view,
+        which keeps its pages from being used again. Returns the payload, ``kinds``, ``last_cookie`` and ``eof`` of a
+        Listing. None: something is damaged or cannot be read, or the file has a later commit."""

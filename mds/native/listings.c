@@ -1,4 +1,4 @@
-/* Packs rows of the store into the ``names`` of a Listing. Python reads the rows again if one is damaged (mds/query/listings.py). */
+/* Packs rows of the store into the payload of a Listing. Python reads the rows again if one is damaged (mds/query/listings.py). */
 #include <Python.h>
 #include <endian.h>
 #include <fcntl.h>
@@ -17,7 +17,6 @@ struct row {
     size_t length;
     unsigned char bytes[ROW_BYTES_MAX];
 };
-struct packed { uint64_t cookie; uint32_t at; uint16_t size; unsigned char kind; };
 
 /* Compares the checksum as mds/store/row_checksum.py does. */
 static bool parse(const struct lmdb_cursor *at, struct row *row)
@@ -32,18 +31,18 @@ static bool parse(const struct lmdb_cursor *at, struct row *row)
     size_t fields = unpack_array(&from);
 
     if (row->bytes[0] == 'D' && fields == 3) {
-        row->name = row->bytes + PREFIX_BYTES, row->length = first - PREFIX_BYTES;
         row->ino = unpack_uint(&from), row->kind = unpack_uint(&from), row->cookie = unpack_uint(&from);
-    } else if (row->bytes[0] == 'E' && fields == 2 && first == PREFIX_BYTES + 8) {
+    } else if (row->bytes[0] == 'E' && (fields == 2 || fields == 3) && first == PREFIX_BYTES + 8) {
         memcpy(&row->cookie, row->bytes + PREFIX_BYTES, 8);
-        row->cookie = be64toh(row->cookie), row->kind = 0;
+        row->cookie = be64toh(row->cookie);
         row->name = unpack_bytes(&from, &row->length), row->ino = unpack_uint(&from);
+        row->kind = fields == 3 ? unpack_uint(&from) : 0;
     } else
         return false;
     return !from.failed && !from.left && !memcmp(&seal, at->value, SEAL_BYTES);
 }
 
-/* A row E has no kind: take it from the row D of its name. False: that is missing or damaged. */
+/* For a row E without a kind: take it from the row D of its name. False: that is missing or damaged. */
 static bool add_kind(struct lmdb_cursor *finder, struct row *row)
 {
     size_t size = PREFIX_BYTES + row->length;
@@ -60,20 +59,12 @@ static bool add_kind(struct lmdb_cursor *finder, struct row *row)
     return true;
 }
 
-static int by_cookie(const void *one, const void *other)
-{
-    const struct packed *a = one, *b = other;
-
-    return (a->cookie > b->cookie) - (a->cookie < b->cookie);
-}
-
 struct listing {
     const char *first;
     Py_ssize_t first_bytes;
-    unsigned long long commit, after;
-    int finds_kinds, count_max, bytes_max, seen, count, is_full, is_unsorted;
-    struct packed *index;
-    unsigned char *bytes;
+    unsigned long long commit, last_cookie;
+    int finds_kinds, count_max, bytes_max, count, is_full;
+    unsigned char *kinds, *names_end;
 };
 
 static bool is_past(const struct listing *page, const struct lmdb_cursor *at, enum lookup found)
@@ -84,7 +75,7 @@ static bool is_past(const struct listing *page, const struct lmdb_cursor *at, en
 /* False: something is damaged. */
 __attribute__((flatten)) static bool read_rows(struct listing *page, struct lmdb_cursor rows)
 {
-    struct packer to = {.at = page->bytes, .left = page->bytes_max};
+    struct packer to = {.at = page->names_end, .left = page->bytes_max};
     struct lmdb_cursor finder = rows;
     enum lookup found = lmdb_seek(&rows, page->first, page->first_bytes);
     struct row row;
@@ -93,19 +84,15 @@ __attribute__((flatten)) static bool read_rows(struct listing *page, struct lmdb
     if (found == ABSENT && rows.key)
         found = memcmp(rows.key, page->first, Py_MIN(rows.key_bytes, (size_t)page->first_bytes)) < 0 ? lmdb_next(&rows) : FOUND;
     for (; found == FOUND && rows.key_bytes >= PREFIX_BYTES && !memcmp(rows.key, page->first, PREFIX_BYTES); found = lmdb_next(&rows)) {
-        unsigned char *at = to.at;
-
-        if ((page->is_full = page->seen++ == page->count_max))
+        if ((page->is_full = page->count == page->count_max))
             return true;
-        if (!parse(&rows, &row) || (page->finds_kinds && !add_kind(&finder, &row)))
+        if (!parse(&rows, &row) || (page->finds_kinds && !row.kind && !add_kind(&finder, &row)))
             return false;
-        if (row.cookie <= page->after)
-            continue;
         pack_array(&to, 3), pack_uint(&to, row.cookie), pack_bytes(&to, row.name, row.length), pack_uint(&to, row.ino);
         if ((page->is_full = to.failed))
             return true;
-        page->is_unsorted |= page->count && page->index[page->count - 1].cookie > row.cookie;
-        page->index[page->count++] = (struct packed){row.cookie, at - page->bytes, to.at - at, row.kind >> KIND_SHIFT};
+        page->kinds[page->count++] = row.kind >> KIND_SHIFT;
+        page->names_end = to.at, page->last_cookie = row.cookie;
     }
     /* A damaged key is not the directory's end: two in a row must sort after it. */
     return is_past(page, &rows, found) && (found == ABSENT || is_past(page, &rows, lmdb_next(&rows)));
@@ -124,8 +111,6 @@ static bool read_file(struct listing *page, const char *path)
     }
     if (rows.fd >= 0)
         close(rows.fd);
-    if (page->is_unsorted)
-        qsort(page->index, page->count, sizeof *page->index, by_cookie);
     return is_read;
 }
 
@@ -134,24 +119,22 @@ static PyObject *pack_names(PyObject *Py_UNUSED(self), PyObject *args)
     struct listing page = {0};
     const char *path;
 
-    if (!PyArg_ParseTuple(args, "(yK)y#pKii", &path, &page.commit, &page.first, &page.first_bytes, &page.finds_kinds, &page.after,
+    if (!PyArg_ParseTuple(args, "(yK)y#pii", &path, &page.commit, &page.first, &page.first_bytes, &page.finds_kinds,
                           &page.count_max, &page.bytes_max))
         return NULL;
-    if (page.first_bytes < PREFIX_BYTES || page.count_max < 0 || page.bytes_max < 0)
+    if (page.first_bytes < PREFIX_BYTES || *page.first != 'E' || page.count_max < 0 || page.bytes_max < 0)
         return PyErr_Format(PyExc_ValueError, "a key in a directory, and limits");
-    if (!(page.index = malloc(page.count_max * (sizeof *page.index + 1) + 2 * (size_t)page.bytes_max + PACKED_LENGTH_BYTES_MAX)))
+    if (!(page.kinds = malloc((size_t)page.count_max + PACKED_LENGTH_BYTES_MAX + page.bytes_max)))
         return PyErr_NoMemory();
-    page.bytes = (unsigned char *)(page.index + page.count_max);
-    unsigned char *kinds = page.bytes + page.bytes_max, *names = kinds + page.count_max;
-    struct packer to = {.at = names, .left = PACKED_LENGTH_BYTES_MAX};
+    unsigned char head[PACKED_LENGTH_BYTES_MAX], *names = page.names_end = page.kinds + page.count_max + sizeof head;
+    struct packer to = {.at = head, .left = sizeof head};
     bool is_read = read_file(&page, path);
 
     pack_array(&to, page.count);
-    for (int i = 0; i < page.count; i++)
-        to.at = mempcpy(to.at, page.bytes + page.index[i].at, page.index[i].size), kinds[i] = page.index[i].kind;
-    PyObject *result = Py_BuildValue(is_read ? "y#y#KiO" : "", names, to.at - names, kinds, (Py_ssize_t)page.count,
-                                     page.count ? page.index[page.count - 1].cookie : 0ULL, page.seen, page.is_full ? Py_False : Py_True);
-    free(page.index);
+    names = memcpy(names - (to.at - head), head, to.at - head);
+    PyObject *result = Py_BuildValue(is_read ? "y#y#KO" : "", names, page.names_end - names, page.kinds, (Py_ssize_t)page.count,
+                                     page.last_cookie, page.is_full ? Py_False : Py_True);
+    free(page.kinds);
     return result;
 }
 

@@ -9,7 +9,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import accumulate, repeat
-from operator import add, attrgetter, rshift
+from operator import add, attrgetter
 from typing import Final, NamedTuple, cast
 
 import msgspec
@@ -26,16 +26,14 @@ from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import BulkTxn
 
 _ENTRY_BYTES: Final = 24  # in a reply, besides its name and its inode
-_LOOKED_UP_MAX: Final = READDIR_NAMES_MAX // 2  # names in a page, if each takes a second row
 _KIND_SHIFT: Final = 12  # from S_IFMT to d_type of readdir(3)
-_UNKNOWN: Final = records.Dentry(InodeId(0), 0, 0)  # the name stays visible, and its lookup gets the error
-_name, _ino, _kind = map(attrgetter, ("name", "ino", "kind"))
 
 
 class _Page(NamedTuple):
     cookies: Sequence[int]
     names: Sequence[bytes]
     inos: Sequence[InodeId]
+    kinds: Sequence[int]
     eof: bool
 
 
@@ -52,55 +50,44 @@ def with_attributes(txn: BulkTxn, directory: m.Inode, request: m.ReadDir) -> Sto
     return StoredListing(tuple(entries), page.eof and count == len(stored))
 
 
-def names_only(txn: BulkTxn, directory: m.Inode, request: m.ReadDir, native: Extension | None) -> StoredListing:
+def names_only(txn: BulkTxn, request: m.ReadDir, native: Extension | None) -> tuple[StoredListing, bytes]:
     """Raises DamagedRecord."""
-    count_max = _LOOKED_UP_MAX if request.with_kinds else READDIR_NAMES_MAX
-    if native is not None and (packed := _packed(native, txn, directory, request, count_max)) is not None:
+    if native is not None and (packed := _packed(native, txn, request)) is not None:
         return packed
-    page = _by_cookie(txn, request, count_max)
-    if not request.with_kinds:
-        return _listing(page, ())
-    entries = records.DENTRY.decode_intact(txn.get_many(keys.dentries(directory.ino, page.names)))
-    return _listing(page, entries if all(entries) else [entry or _UNKNOWN for entry in entries])
+    page = _by_cookie(txn, request, READDIR_NAMES_MAX)
+    count = _fitting(list(map(len, page.names)))
+    names = msgspec.msgpack.encode(tuple(zip(page.cookies[:count], page.names, page.inos, strict=False)))
+    kinds = _kinds(txn, request.ino, page)[:count] if request.with_kinds else b""
+    last = page.cookies[count - 1] if count else 0
+    return StoredListing((), page.eof and count == len(page.names), kinds=kinds, last_cookie=last), names
 
 
 def _by_cookie(txn: BulkTxn, request: m.ReadDir, count_max: int) -> _Page:
     count = max(1, min(request.count, count_max))
     found, values = txn.page(keys.listing(request.ino, request.cookie + 1), keys.under(b"E", request.ino)[1], count + 1)
     rows = records.LISTING.decode_all(found, values[:count])
-    return _Page(keys.second_fields(found[:count]), list(map(_name, rows)), list(map(_ino, rows)), len(found) <= count)
+    names, inos, kinds = (list(map(attrgetter(field), rows)) for field in ("name", "ino", "kind"))
+    return _Page(keys.second_fields(found[:count]), names, inos, kinds, len(found) <= count)
 
 
-def _packed(
-    native: Extension, txn: BulkTxn, directory: m.Inode, request: m.ReadDir, count_max: int
-) -> StoredListing | None:
+def _packed(native: Extension, txn: BulkTxn, request: m.ReadDir) -> tuple[StoredListing, bytes] | None:
     """None: a row is damaged, or the store is no file."""
     if (commit := txn.file_and_commit()) is None:
         return None
-
-    def pack(first: bytes, count: int, *, finds_kinds: bool) -> tuple[StoredListing | None, int]:
-        room_bytes = LISTING_BYTES_MAX * 31 // 32  # the rest is for the kinds
-        found = native.pack_names(commit, first, finds_kinds, request.cookie, count, room_bytes)
-        if found is None:
-            return None, 0
-        names, kinds, last, seen, eof = found
-        return StoredListing((), eof, names=names, kinds=kinds if request.with_kinds else b"", last_cookie=last), seen
-
-    if request.with_kinds and directory.size_bytes <= min(request.count, READDIR_NAMES_MAX):
-        # The rows D have the kinds too, but are in another order, so all of them must be read.
-        rest, seen = pack(keys.dentry(directory.ino, b""), directory.size_bytes, finds_kinds=False)
-        if rest is not None and rest.eof and seen == directory.size_bytes:
-            return rest
-    first = keys.listing(request.ino, request.cookie + 1)
-    return pack(first, max(1, min(request.count, count_max)), finds_kinds=request.with_kinds)[0]
+    first, count = keys.listing(request.ino, request.cookie + 1), max(1, min(request.count, READDIR_NAMES_MAX))
+    if (found := native.pack_names(commit, first, request.with_kinds, count, LISTING_BYTES_MAX)) is None:
+        return None
+    names, kinds, last, eof = found
+    return StoredListing((), eof, kinds=kinds if request.with_kinds else b"", last_cookie=last), names
 
 
-def _listing(page: _Page, entries: Sequence[records.Dentry | None]) -> StoredListing:
-    count = _fitting(list(map(len, page.names)))
-    names = msgspec.msgpack.encode(tuple(zip(page.cookies[:count], page.names, page.inos, strict=False)))
-    last = page.cookies[count - 1] if count else 0
-    kinds = bytes(map(rshift, map(_kind, entries), repeat(_KIND_SHIFT, count)))
-    return StoredListing((), page.eof and count == len(page.names), names=names, kinds=kinds, last_cookie=last)
+def _kinds(txn: BulkTxn, directory: InodeId, page: _Page) -> bytes:
+    """A name whose type cannot be read stays visible, and its lookup gets the error."""
+    kinds = page.kinds
+    if not all(kinds):
+        entries = records.DENTRY.decode_intact(txn.get_many(keys.dentries(directory, page.names)))
+        kinds = [kind or (entry.kind if entry else 0) for kind, entry in zip(kinds, entries, strict=True)]
+    return bytes([kind >> _KIND_SHIFT & 0xFF for kind in kinds])
 
 
 def _fitting(sizes_bytes: list[int]) -> int:

@@ -141,17 +141,25 @@ def resolve(txn: ReadTxn, request: m.ResolvePath) -> m.Entry:
     return m.Entry(inode)
 
 
-def readdir(txn: BulkTxn, request: m.ReadDir, native: Extension | None = None) -> StoredListing:
-    """Raises ESTALE, ENOTDIR, EACCES."""
+def readdir(txn: BulkTxn, request: m.ReadDir) -> StoredListing:
+    """With attributes. Raises ESTALE, ENOTDIR, EACCES."""
+    return listings.with_attributes(txn, _listable(txn, request), request)
+
+
+def read_names(txn: BulkTxn, request: m.ReadDir, native: Extension | None = None) -> tuple[StoredListing, bytes]:
+    """Without attributes. Raises as :func:`readdir`."""
+    _listable(txn, request)
+    return listings.names_only(txn, request, native)
+
+
+def _listable(txn: ReadTxn, request: m.ReadDir) -> m.Inode:
     directory = inodes.load(txn, request.ino)
     if not directory.is_dir:
         raise PosixError(errno.ENOTDIR)
     permission.check(request.who, directory, permission.READ)
     if not 0 <= request.cookie < keys.U64_MAX:
         raise PosixError(errno.EINVAL)
-    if request.names_only:
-        return listings.names_only(txn, directory, request, native)
-    return listings.with_attributes(txn, directory, request)
+    return directory
 
 
 # --- inodes -------------------------------------------------------------------------------------------------

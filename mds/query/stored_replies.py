@@ -24,7 +24,6 @@ class StoredListing(Message, frozen=True):
     eof: bool
     leased: bool = False
     unleased: tuple[InodeId, ...] = ()
-    names: bytes = b""
     kinds: bytes = b""
     last_cookie: int = 0
 

@@ -7,7 +7,7 @@ The order of the bytes is the order in which the service scans. What each row ho
 key   fields (bits)                  value
 ===== ============================== ========================================================================
 ``D`` parent (64), name              Dentry: inode, type, cookie
-``E`` parent (64), cookie (64)       ListingRow: name, inode. Entries in order of creation
+``E`` parent (64), cookie (64)       ListingRow: name, inode, type. Entries in order of creation
 ``I`` inode (64)                     Inode, in its wire encoding
 ``L`` inode (64)                     inline bytes of a small file (never empty), or the target of a symlink
 ``X`` inode (64), file offset (64)   Extent

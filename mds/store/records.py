@@ -34,6 +34,7 @@ class Dentry(Message, frozen=True, gc=False):
 class ListingRow(Message, frozen=True, gc=False):
     name: bytes
     ino: InodeId
+    kind: int = 0  # as in the Dentry, so that a listing need not look each name up; 0: not recorded
 
 
 class Links(Message, frozen=True):
@@ -206,7 +207,7 @@ TARGET: Final = Codec(Target)
 POOL: Final = Codec(Pool)
 GROUP: Final = Codec(PlacementGroup)
 DENTRY: Final = Codec(Dentry)
-LISTING: Final = Codec(ListingRow)
+LISTING: Final = Codec(ListingRow, optional_from="kind")
 LINKS: Final = Codec(Links)
 USAGE: Final = Codec(Usage)
 QUOTA: Final = Codec(Quota, optional_from="evict_above_bytes")

@@ -99,9 +99,11 @@ static PyObject *pack_dirents(PyObject *Py_UNUSED(self), PyObject *args)
     unsigned room;
     int eof = false;
     ssize_t size;
+    Py_buffer names __attribute__((cleanup(PyBuffer_Release))) = {0};
 
-    if (!PyArg_ParseTuple(args, "y#y#KI|Kp", &all->names.at, &all->names.left, &all->kinds, &all->count, &cookie, &room, &handle, &eof))
+    if (!PyArg_ParseTuple(args, "y*y#KI|Kp", &names, &all->kinds, &all->count, &cookie, &room, &handle, &eof))
         return NULL;
+    all->names = (struct unpacker){.at = names.buf, .left = names.len};
     if (unpack_array(&all->names) != all->count || all->names.failed || (size = pack(&page, cookie, room)) < 0)
         return PyErr_Format(PyExc_ValueError, "not the names of a listing, with a kind for each");
     if (handle)

@@ -91,7 +91,7 @@ class FileRun:
             self._inline_files += 1
             self._inline_bytes += file.used_bytes
         records.INODE.store(txn, keys.inode(ino), file)
-        dentry.put_rows(txn, parent, name, file, parent.next_cookie + directory.created)
+        dentry.put_rows(txn, parent, name, file, parent.next_cookie + directory.created, self._context.cluster_version)
         directory.created += 1
         directory.changed_ns = now_ns
         self._count(file, 1)

@@ -36,5 +36,5 @@ def link(txn: Txn, context: Context, request: Link) -> Entry:
         inodes.adopt_orphan(txn, inode)
     links.move(txn, inode, gained=parent.ino)
     inodes.store(txn, linked)
-    inodes.store(txn, dentry.insert(txn, parent, request.new_name, linked, context.now_ns))
+    inodes.store(txn, dentry.insert(txn, parent, request.new_name, linked, context.now_ns, context.cluster_version))
     return Entry(linked)

@@ -60,7 +60,7 @@ def make(
 ) -> Inode:
     """As :func:`make_inode`, and link the inode under a name that was checked to be free."""
     child = make_inode(txn, context, who, parent, mode, umask=umask, rdev=rdev, size_bytes=size_bytes, ino=ino)
-    inodes.store(txn, dentry.insert(txn, parent, name, child, context.now_ns))
+    inodes.store(txn, dentry.insert(txn, parent, name, child, context.now_ns, context.cluster_version))
     return child
 
 

@@ -46,11 +46,11 @@ def put_file(txn: Txn, context: Context, request: PutFile) -> Renamed:
     for key, value in xattrs.items():
         txn.put(keys.xattr(file.ino, key), value)
     if entry is None or old is None:
-        inodes.store(txn, dentry.insert(txn, parent, name, file, now_ns))
+        inodes.store(txn, dentry.insert(txn, parent, name, file, now_ns, context.cluster_version))
         return Renamed(file, None)
     # Only now, or a usage above a soft limit would dip below it, and begin a new grace period.
     replaced = inodes.unlinked(txn, old, now_ns, parent.ino, name)
-    dentry.put_rows(txn, parent, name, file, entry.cookie)
+    dentry.put_rows(txn, parent, name, file, entry.cookie, context.cluster_version)
     inodes.store(txn, inodes.content_changed(parent, now_ns))
     return Renamed(file, replaced)
 

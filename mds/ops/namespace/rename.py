@@ -72,11 +72,11 @@ def rename(txn: Txn, context: Context, request: Rename) -> Renamed:
         raise PosixError(errno.ENOTEMPTY)
     _check_quotas(txn, context, old, new, exchange=exchange)
     if exchange:
-        return _exchange(txn, old, new, context.now_ns)
+        return _exchange(txn, context, old, new)
     whiteout = None
     if flags & RenameFlags.WHITEOUT:
         whiteout = make_entry.make_inode(txn, context, request.who, old.parent, stat.S_IFCHR)
-    return _move(txn, old, new, context.now_ns, whiteout)
+    return _move(txn, context, old, new, whiteout)
 
 
 # --- checks -------------------------------------------------------------------------------------------------
@@ -151,22 +151,23 @@ def _moved(txn: ReadTxn, source: _Side, target: _Side) -> quota.Pair:
 # --- effects ------------------------------------------------------------------------------------------------
 
 
-def _move(txn: Txn, old: _Side, new: _Side, now_ns: int, whiteout: Inode | None) -> Renamed:
+def _move(txn: Txn, context: Context, old: _Side, new: _Side, whiteout: Inode | None) -> Renamed:
     assert old.entry is not None
     assert old.inode is not None
+    now_ns = context.now_ns
     moved = _with_parent(txn, old, new, now_ns)
     if whiteout is None:
         source = dentry.remove(txn, old.parent, old.name, old.entry, now_ns)
     else:
-        dentry.put_rows(txn, old.parent, old.name, whiteout, old.entry.cookie)
+        dentry.put_rows(txn, old.parent, old.name, whiteout, old.entry.cookie, context.cluster_version)
         source = inodes.content_changed(old.parent, now_ns, nlink=old.parent.nlink - old.inode.is_dir)
     target = source if new.parent.ino == source.ino else new.parent
     if new.entry is None or new.inode is None:
         replaced = None
-        target = dentry.insert(txn, target, new.name, moved, now_ns)
+        target = dentry.insert(txn, target, new.name, moved, now_ns, context.cluster_version)
     else:
         replaced = inodes.unlinked(txn, new.inode, now_ns, new.parent.ino, new.name)
-        dentry.put_rows(txn, target, new.name, moved, new.entry.cookie)
+        dentry.put_rows(txn, target, new.name, moved, new.entry.cookie, context.cluster_version)
         nlink = target.nlink + moved.is_dir - replaced.is_dir
         target = inodes.content_changed(target, now_ns, nlink=nlink)
     inodes.store(txn, target)
@@ -175,15 +176,16 @@ def _move(txn: Txn, old: _Side, new: _Side, now_ns: int, whiteout: Inode | None)
     return Renamed(moved, replaced)
 
 
-def _exchange(txn: Txn, old: _Side, new: _Side, now_ns: int) -> Renamed:
+def _exchange(txn: Txn, context: Context, old: _Side, new: _Side) -> Renamed:
     assert old.entry is not None
     assert old.inode is not None
     assert new.entry is not None
     assert new.inode is not None
+    now_ns = context.now_ns
     moved = _with_parent(txn, old, new, now_ns)
     other = _with_parent(txn, new, old, now_ns)
-    dentry.put_rows(txn, old.parent, old.name, other, old.entry.cookie)
-    dentry.put_rows(txn, new.parent, new.name, moved, new.entry.cookie)
+    dentry.put_rows(txn, old.parent, old.name, other, old.entry.cookie, context.cluster_version)
+    dentry.put_rows(txn, new.parent, new.name, moved, new.entry.cookie, context.cluster_version)
     if old.parent.ino == new.parent.ino:
         inodes.store(txn, inodes.content_changed(old.parent, now_ns))
     else:

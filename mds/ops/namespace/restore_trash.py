@@ -31,5 +31,5 @@ def restore_trash(txn: Txn, context: Context, request: RestoreTrash) -> Entry:
     quota.check(txn, context, (inode, restored))
     trash.take_out(txn, inode.ino, row)
     inodes.store(txn, restored)
-    inodes.store(txn, dentry.insert(txn, parent, place[1], restored, context.now_ns))
+    inodes.store(txn, dentry.insert(txn, parent, place[1], restored, context.now_ns, context.cluster_version))
     return Entry(restored)

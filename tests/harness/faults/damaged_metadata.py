@@ -212,6 +212,11 @@ FAULTS = {
         {"wrong-dentry-type"},
         "d",
     ),
+    "type in a listing": (
+        lambda w: w.change(records.LISTING, keys.listing(w.d, 3), kind=stat.S_IFIFO),
+        {"wrong-dentry-type"},
+        "d",
+    ),
     "dentry gone": (
         lambda w: w.delete(keys.dentry(w.d, b"f")),
         {"listing-without-dentry", "wrong-directory-size", "unreachable-inode"},

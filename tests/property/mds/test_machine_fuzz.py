@@ -94,6 +94,7 @@ _READS = [
     (reads.getattr_, m.GetAttr),
     (reads.readlink, m.ReadLink),
     (reads.readdir, m.ReadDir),
+    (reads.read_names, m.ReadDir),
     (reads.access, m.Access),
     (reads.open_, m.Open),
     (reads.get_extents, m.GetExtents),

@@ -18,7 +18,7 @@ from shoalfs.fs.native import loader
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.vfs.name_page import NamePage
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from shoalfs.mds.messages import DirEntry, ReadDir, SetAttr
+from shoalfs.mds.messages import DirEntry, Listing, ReadDir, SetAttr
 from unit.fs.meta.test_metadata_cache import leased
 
 TIMEOUTS = Timeouts(1.5, 0.25)
@@ -315,9 +315,9 @@ def test_names_are_packed_as_the_kernel_reads_them():
             if len(expected + entry) > size_bytes:
                 break
             expected += entry
-        assert NamePage(msgspec.msgpack.encode(names), kinds).reply(0, size_bytes) == expected
+        assert NamePage(Listing((), False, kinds=kinds), msgspec.msgpack.encode(names)).reply(0, size_bytes) == expected
     with pytest.raises(ValueError, match="a kind for each"):
-        NamePage(msgspec.msgpack.encode(names), b"").reply(0, 100)
+        NamePage(Listing((), False), msgspec.msgpack.encode(names)).reply(0, 100)
 
 
 async def test_alternating_readdir_and_readdirplus_fetch_each_page_once(cluster, monkeypatch):

@@ -3,6 +3,7 @@
 import mmap
 import os
 import random
+import stat
 import tempfile
 from contextlib import closing
 
@@ -12,10 +13,12 @@ import pytest
 from harness.in_process.metadata import ROOT, Metadata
 from shoalfs.base.errors import DamagedRecord
 from shoalfs.base.ids import ROOT_INODE
+from shoalfs.base.versions import LISTED_KINDS
 from shoalfs.mds import messages as m
 from shoalfs.mds.native.loader import extension
+from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.query import listings, reads
-from shoalfs.mds.store import keys
+from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
 from shoalfs.mds.store.row_checksum import seal, unseal
 from shoalfs.mds.store.txn import readable_rows
@@ -24,7 +27,17 @@ from shoalfs.mds.store.txn import readable_rows
 @pytest.fixture
 def md(tmp_path):
     with closing(LmdbStore.open(str(tmp_path))) as store:
+        Metadata(store)
+        with store.write() as txn:
+            made = records.FORMAT.require(txn, keys.FORMAT)
+            older = msgspec.structs.replace(made, cluster_version=LISTED_KINDS.version - 1)
+            records.FORMAT.store(txn, keys.FORMAT, older)
         yield Metadata(store)
+
+
+def upgrade(md):
+    """Names that are created from now on have their type in the listing."""
+    md.apply(encode_entry(0, [], cluster_version=LISTED_KINDS.version))
 
 
 def overwrite(md, key, stored):
@@ -39,17 +52,22 @@ def native(request):
 
 def as_received(md, native, request):
     with md.store.read() as txn:
-        return msgspec.msgpack.decode(msgspec.msgpack.encode(reads.readdir(txn, request, native)), type=m.Listing)
+        page, names = (
+            reads.read_names(txn, request, native) if request.names_only else (reads.readdir(txn, request), b"")
+        )
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(page), type=m.Listing), names
 
 
 def all_names(md, native, count):
     found, eof = [], False
     while not eof:
         request = m.ReadDir(ROOT, ROOT_INODE, found[-1][0] if found else 0, count, names_only=True, with_kinds=True)
-        page = as_received(md, native, request)
-        assert len(page.names) <= count
-        assert len(msgspec.msgpack.encode(page)) <= listings.LISTING_BYTES_MAX
-        found += [(*name, kind) for name, kind in zip(page.names, page.kinds, strict=True)]
+        page, payload = as_received(md, native, request)
+        names = msgspec.msgpack.decode(payload)
+        assert len(names) <= count
+        assert page.last_cookie == (names[-1][0] if names else 0)
+        assert len(payload) <= 3 + listings.LISTING_BYTES_MAX, "with the length of the array"
+        found += [(*name, kind) for name, kind in zip(names, page.kinds, strict=True)]
         eof = page.eof
     return found
 
@@ -59,14 +77,31 @@ def all_names(md, native, count):
 def test_listing_without_attributes_has_the_same_entries(md, native, monkeypatch, count, bytes_max):
     assert all_names(md, native, count) == []
     for number in range(31):
+        if number == 12:
+            upgrade(md)
         (md.create if number % 3 else md.mkdir)(b"%d" % (number * 17 % 31) + b"n" * 8 * number)
     md.do(m.Rmdir(ROOT, ROOT_INODE, b"0"))
     expected = [
         (one.cookie, one.name, one.inode.ino, one.inode.mode >> 12)
-        for one in as_received(md, None, m.ReadDir(ROOT, ROOT_INODE, 0, 100)).entries
+        for one in as_received(md, None, m.ReadDir(ROOT, ROOT_INODE, 0, 100))[0].entries
     ]
     monkeypatch.setattr(listings, "LISTING_BYTES_MAX", bytes_max)
     assert all_names(md, native, count) == expected
+
+
+def test_types_are_recorded_only_after_the_upgrade_and_follow_renames(md, native):
+    def stored():
+        with md.store.read() as txn:
+            return [msgspec.msgpack.decode(row)[2:] for _, row in txn.range(*keys.under(b"E", ROOT_INODE))]
+
+    md.create(b"a")
+    upgrade(md)
+    md.mkdir(b"b")
+    assert stored() == [[], [stat.S_IFDIR]]
+    md.do(m.Rename(ROOT, ROOT_INODE, b"a", ROOT_INODE, b"b", m.RenameFlags.EXCHANGE))
+    assert stored() == [[stat.S_IFDIR], [stat.S_IFREG]]
+    overwrite(md, keys.dentry(ROOT_INODE, b"a"), b"not read")
+    assert [(name, kind) for _, name, _, kind in all_names(md, native, 10)] == [(b"a", 4), (b"b", 8)]
 
 
 @pytest.mark.parametrize("harm", ["checksum", "encoding", "lost"])
@@ -87,7 +122,7 @@ def test_intact_rows_are_packed_natively(md, count, with_kinds):
     md.mkdir(b"d")
     request = m.ReadDir(ROOT, ROOT_INODE, 0, count, names_only=True, with_kinds=with_kinds)
     with md.store.read() as txn:
-        assert isinstance(reads.readdir(txn, request, extension).names, msgspec.Raw)
+        assert listings._packed(extension, txn, request)
     assert as_received(md, extension, request) == as_received(md, None, request)
 
 
@@ -99,6 +134,8 @@ def test_mutated_rows_give_what_python_gives(md):
             return str(error)
 
     for number in range(6):
+        if number == 3:
+            upgrade(md)
         md.create(b"%d" % (9 - number) * (1 + 50 * number))
     with md.store._env.begin() as txn:
         rows, rng = dict(iter(txn.cursor())), random.Random(1)
@@ -128,14 +165,14 @@ def test_pages_begin_anywhere_in_a_deep_tree(md):
     for cookie in range(610):
         request = m.ReadDir(ROOT, ROOT_INODE, cookie, rng.choice([1, 40, 999]), names_only=True, with_kinds=True)
         with md.store.read() as txn:
-            assert isinstance(reads.readdir(txn, request, extension).names, msgspec.Raw)
+            assert listings._packed(extension, txn, request)
         assert as_received(md, extension, request) == as_received(md, None, request)
 
 
 def test_view_does_not_see_later_commits(md):
     with md.store.read() as txn:
         md.create(b"later")
-        assert reads.readdir(txn, m.ReadDir(ROOT, ROOT_INODE, 0, 9, names_only=True), extension).names == ()
+        assert reads.read_names(txn, m.ReadDir(ROOT, ROOT_INODE, 0, 9), extension)[0].last_cookie == 0
 
 
 def test_damaged_pages_give_no_wrong_name(md):
@@ -146,7 +183,7 @@ def test_damaged_pages_give_no_wrong_name(md):
         for _ in range(1000):
             at = rng.randrange(0, len(pages), mmap.PAGESIZE) + rng.randrange(rng.choice([64, mmap.PAGESIZE]))
             pages[at] ^= (bits := rng.randrange(1, 256))
-            found = extension.pack_names((os.fsencode(file.name), 1), keys.listing(ROOT_INODE, 0), True, 0, 999, 99_999)
+            found = extension.pack_names((os.fsencode(file.name), 1), keys.listing(ROOT_INODE, 0), True, 999, 99_999)
             assert found is None or set(map(tuple, msgspec.msgpack.decode(found[0]))) <= right
             refused += found is None
             pages[at] ^= bits
@@ -161,7 +198,7 @@ def test_key_that_damage_sorts_too_early_does_not_end_the_listing(md, tmp_path):
     damaged.write_bytes((tmp_path / "data.mdb").read_bytes().replace(key, b"E" + bytes(8) + key[9:]))
     with md.store.read() as txn:
         commit = os.fsencode(damaged), txn.file_and_commit()[1]
-    assert extension.pack_names(commit, keys.listing(ROOT_INODE, 0), False, 0, 99, 9999) is None
+    assert extension.pack_names(commit, keys.listing(ROOT_INODE, 0), False, 99, 9999) is None
 
 
 @pytest.mark.parametrize("other", [bytes(8), b"\x7f" * 8], ids=["earlier", "later"])
