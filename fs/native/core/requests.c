@@ -35,13 +35,19 @@ static bool deny_ioctl(const struct fuse_in_header *header, const void *body, si
     return true;
 }
 
+/* Only a mount without open requests counts the kernel's references. There is no reply. */
+static bool ignore_forget(const struct fuse_in_header *Py_UNUSED(header), const void *Py_UNUSED(body), size_t Py_UNUSED(size))
+{
+    return !opens_are_refused();
+}
+
 #define NAME_BEHIND(type) .name_at = sizeof(struct type)
 #define CHANGES .changes = true
 #define WAITED_FOR .is_waited_for = true
 
 static const struct request_kind kinds[] = {
     [FUSE_LOOKUP]          = {{lookup_loaded, lookup_here}, deny_here, .concerns = ITS_NAME, WAITED_FOR},
-    [FUSE_FORGET]          = {{0},                       .concerns = NO_FILE},
+    [FUSE_FORGET]          = {{0}, ignore_forget,        .concerns = NO_FILE},
     [FUSE_GETATTR]         = {{stat_loaded, stat_here}, describe_made, .concerns = ITS_DIRECTORY, WAITED_FOR},
     [FUSE_SETATTR]         = {{0}, set_made,             .concerns = ITS_RIGHTS, CHANGES, WAITED_FOR},
     [FUSE_READLINK]        = {{0},                       .concerns = ITS_FILE, WAITED_FOR},
@@ -76,7 +82,7 @@ static const struct request_kind kinds[] = {
     [FUSE_INTERRUPT]       = {{0},                       .concerns = NO_FILE},
     [FUSE_IOCTL]           = {{deny_ioctl},              .concerns = ITS_FILE},
     [FUSE_POLL]            = {{0},                       .concerns = ITS_FILE},
-    [FUSE_BATCH_FORGET]    = {{0},                       .concerns = NO_FILE},
+    [FUSE_BATCH_FORGET]    = {{0}, ignore_forget,        .concerns = NO_FILE},
     [FUSE_FALLOCATE]       = {{0},                       .concerns = ITS_FILE, CHANGES},
     [FUSE_READDIRPLUS]     = {{list_here},               .concerns = ITS_DIRECTORY, WAITED_FOR},
     [FUSE_RENAME2]         = {{0},                       .concerns = A_RENAME, NAME_BEHIND(fuse_rename2_in), CHANGES},

@@ -9,6 +9,7 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "core/lease_clock.h"
 #include "core/receivers.h"
 #include "core/reply.h"
 #include "core/requests.h"
@@ -152,14 +153,6 @@ void serve_take_back(void **memory)
     serving.given_to = NULL;
 }
 
-static double now_s(void)
-{
-    struct timespec now;
-
-    clock_gettime(CLOCK_MONOTONIC, &now);
-    return (double)now.tv_sec + (double)now.tv_nsec / 1e9;
-}
-
 static void wake_trio(int wake)
 {
     uint64_t one = 1;
@@ -185,7 +178,7 @@ static enum waker sleep_for_both(int events, double left_s)
 /* Answers requests until one is for Python (FROM_KERNEL), ``events`` is readable, or the time has passed. */
 static enum waker serve_until(int events, double timeout_s)
 {
-    double until = now_s() + timeout_s, left = timeout_s;
+    double until = lease_now_s() + timeout_s, left = timeout_s;
 
     for (;;) {
         enum waker waker = sleep_for_both(events, left);
@@ -194,7 +187,7 @@ static enum waker serve_until(int events, double timeout_s)
             return waker;
         if (serve_some(BATCH) == SERVE_WAITING)
             return FROM_KERNEL;
-        left = until - now_s();
+        left = until - lease_now_s();
         if (left <= 0)
             return FROM_CLOCK;
     }

@@ -12,13 +12,13 @@
 #define TIME_S_MAX (INT64_MAX / NS)
 #define KILL_SET_ID (1u << 11) /* FATTR_KILL_SUIDGID, missing in older headers; each chown(2) sets it */
 
-/* Only for an open file; Python answers for a closed one. The kernel requests the attributes after each open with
- * O_TRUNC. */
+/* The kernel requests the attributes after each open with O_TRUNC. Python answers for a closed file, except when they are
+ * set: git, rsync and unzip do that after the close. */
 bool describe_made(const struct fuse_in_header *header, const void *body, size_t size)
 {
     struct made_file *file = made_files_find(&made_files, header->nodeid);
     struct fuse_attr_out answer = {0};
-    double left_s = file && !file->closed ? lease_left_s() : 0;
+    double left_s = file && (!file->closed || header->opcode == FUSE_SETATTR) ? lease_left_s() : 0;
 
     (void)body;
     (void)size;
@@ -65,7 +65,7 @@ static bool may_set(const struct fuse_in_header *header, const struct made_file 
 {
     const uint32_t known = FATTR_MODE | FATTR_UID | FATTR_GID | FATTR_ATIME | FATTR_MTIME | FATTR_FH | FATTR_LOCKOWNER;
 
-    if (file->closed || header->uid != file->uid || asked->valid & ~(known | KILL_SET_ID)) /* no file here has such bits */
+    if (header->uid != file->uid || asked->valid & ~(known | KILL_SET_ID)) /* no file here has such bits */
         return false;
     if (!(asked->valid & (FATTR_MODE | FATTR_UID | FATTR_GID | FATTR_ATIME | FATTR_MTIME)))
         return false;

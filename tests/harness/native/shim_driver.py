@@ -37,6 +37,7 @@ from harness.native.shim_session import (
     KILLPRIV_V2,
     LOOKUP,
     LSEEK,
+    NOTIFY_REPLY,
     OPEN,
     READ,
     RELEASE,
@@ -109,7 +110,9 @@ def check_serving(shim, session: Session) -> None:
     session.receive(buf)
     assert session.answer()[0] == 20
     assert shim.withdraw(7) == 5
-    session.send(FORGET, 24, bytes(8))
+    session.send(FORGET, 23, bytes(8))
+    assert shim.serve(64) == 0, "this mount counts no references"
+    session.send(NOTIFY_REPLY, 24, bytes(8))
     assert shim.serve(64) == 1
     session.receive(buf)
     session.process_received(buf)
@@ -321,6 +324,7 @@ def main(path: str) -> None:
     shim.detach()
     check_kept_opens(shim, begun(shim, library, take))
     session = begun(shim, library, take)
+    shim.refuse_opens()
     session.send(FORGET, 30, bytes(8))
     assert shim.serve(64) == 1
     shim.detach()

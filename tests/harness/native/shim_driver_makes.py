@@ -307,7 +307,9 @@ def _check_attributes(maker: Maker) -> None:
     assert made[-1] == (None, None, None, atime_ns, 1, ctime_ns), "as they were told"
     node, handle, _ = maker.create(b"set and closed")
     maker.ask(RELEASE, close_body(handle), node)
-    assert maker.asks_for(SETATTR, set_body(mode=0o100600), node) == [(node, False)]
+    assert told(SETATTR, set_body(mode=0o100600))[9] == 0o100600
+    (made,) = maker.shim.take_closed(10, 0)
+    assert made[-1][0] == 0o600
 
 
 def _check_directory(maker: Maker) -> None:
