@@ -378,7 +378,9 @@ async def _answer_kernel(
     ours = written.device = _begin(options, operations) if resumed is None else resumed.ours
     try:
         descriptor = _fuse_descriptor() if resumed is None else resumed.descriptor
-        request_loop.install(descriptor, loader.shim)
+        waiter = request_loop.install(descriptor, loader.shim)
+        if native is not None:
+            native.run_next = waiter.run_next
         if resumed is None:
             kernel.attach(descriptor, root.node)
         mount.handles.node_of = root.node

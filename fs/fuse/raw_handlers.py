@@ -11,7 +11,8 @@ these operations; docs/reference/posix.md describes it.
 import errno
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
+from functools import partial
 from typing import Final
 
 import trio
@@ -46,6 +47,9 @@ _LOCK_FLAGS: Final = InitFlags.POSIX_LOCKS | InitFlags.FLOCK_LOCKS
 _BACKGROUND_MAX: Final = 768  # reads into the page cache at a time; fewer than the mount has workers
 
 _COPY_MAX: Final = (1 << 31) - (1 << 20)  # the most that the reply to the older of the two requests can hold
+
+# Frequent, and mostly answered from memory: a task for each would cost more than the answer.
+_IN_WORKER: Final = frozenset({Opcode.READDIR, Opcode.READDIRPLUS, Opcode.STATX})
 
 _WHOLE: Final = Root()
 
@@ -97,6 +101,7 @@ class NativeOps:
         }
         if locks is not None:
             self._handlers |= {Opcode.GETLK: self._getlk, Opcode.SETLK: self._setlk, Opcode.SETLKW: self._setlkw}
+        self.run_next: Callable[[Callable[[], Awaitable[None]]], None] | None = None  # of the RequestWaiter
         self._nursery: trio.Nursery | None = None
         # Requests that are not answered yet. Invariant: a request is in here until its answer.
         self._open: set[int] = set()
@@ -150,16 +155,19 @@ class NativeOps:
         if opcode == Opcode.SETLKW:
             self._waiting[unique] = trio.CancelScope()
         request = wire.Request(opcode, unique, ino, uid, gid, pid, body)
-        self._nursery.start_soon(self._carry_out, self._handlers[opcode], request)
+        if opcode in _IN_WORKER and self.run_next is not None:
+            self.run_next(partial(self._carry_out, self._handlers[opcode], request))
+        else:
+            self._nursery.start_soon(self._carry_out, self._handlers[opcode], request)
         return True
 
     async def _carry_out(self, handler: Handler, request: wire.Request) -> None:
         failure, body = errno.EIO, b""
         try:
-            with self._waiting.get(request.unique, trio.CancelScope()) as scope:
+            with self._waiting.get(request.unique) or nullcontext() as scope:
                 body = await handler(request)
                 failure = 0
-            if scope.cancelled_caught:
+            if scope is not None and scope.cancelled_caught:
                 failure = errno.EINTR
         except Exception as error:
             failure = errno_of(Opcode(request.opcode).name.lower(), f"inode {request.ino}", error)

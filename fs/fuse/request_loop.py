@@ -18,6 +18,7 @@ version. One rule: a worker for which ``wait`` returns True must receive exactly
 import os
 import select
 from collections import deque
+from collections.abc import Awaitable, Callable
 from typing import Final, Protocol
 
 import trio
@@ -140,6 +141,12 @@ class RequestWaiter:
         self.reader: trio.lowlevel.Task | None = None
         # True while the reader is in a handler, False while it waits for a request.
         self.handling = False
+        self._handler: Callable[[], Awaitable[None]] | None = None
+
+    def run_next(self, handler: Callable[[], Awaitable[None]]) -> None:
+        """The worker that has just received a request which pyfuse3 does not handle runs this before it waits again."""
+        assert self._handler is None
+        self._handler = handler
 
     async def wait(self) -> bool:
         """Called by each worker before it receives. Returns True if there is a request for it, False if it has to stop.
@@ -147,6 +154,9 @@ class RequestWaiter:
         Cancelled: another worker becomes the reader. But a request that was received already is handled first, in a
         handler that is cancelled too, and answers with an error.
         """
+        if (handler := self._handler) is not None:
+            self._handler = None
+            await handler()
         me = trio.lowlevel.current_task()
         has_suspended = self.reader is not me
         if has_suspended:

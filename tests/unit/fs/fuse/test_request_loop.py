@@ -1,8 +1,10 @@
 """The reader waits in the native extension only while that holds up no other task."""
 
+from types import SimpleNamespace
+
 import trio
 
-from shoalfs.fs.fuse.request_loop import CompiledPart
+from shoalfs.fs.fuse.request_loop import CompiledPart, RequestWaiter, _HandOver
 
 
 class Idle:
@@ -51,3 +53,23 @@ async def test_of_tasks_that_are_woken_together_only_the_last_may_wait(autojump_
             nursery.start_soon(look)
         source.is_there()
     assert counts == [0, 0, 1]
+
+
+async def test_handler_that_waits_in_its_worker_lets_another_read(autojump_clock):
+    waiter, events = RequestWaiter(SimpleNamespace(is_there=lambda: True)), []
+    trio.lowlevel.add_instrument(_HandOver(waiter))
+
+    async def handler() -> None:
+        events.append("begun")
+        await trio.sleep(1)
+        events.append("answered")
+
+    async def work() -> None:
+        await waiter.wait()
+        waiter.run_next(handler)
+        await waiter.wait()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(work)
+        nursery.start_soon(work)
+    assert events == ["begun", "begun", "answered", "answered"]
