@@ -99,6 +99,7 @@ class PendingChanges:
         self._commits: Commits = Commits(core, steps, self._closes, self._native)
         self._directories = DirectoryLeases(core, steps, self._native, self._commits)
         self._entries = EntryLeases(core, steps, self._directories)
+        self.listed_ahead = self._entries.listed_ahead
         below = (core, steps, view, self._native, self._commits)
         self._creates: LocalCreates = LocalCreates(*below, self._directories)
         self._names: LocalNames = LocalNames(*below, self._directories, self._entries)
@@ -136,9 +137,9 @@ class PendingChanges:
 
     async def change_name(self, request: m.Mkdir | m.Symlink | m.Link | m.Unlink | m.Rmdir) -> m.Inode | None:
         """The inode after it has got or lost the name."""
-        if isinstance(request, m.Mkdir | m.Symlink):
-            return await self._names.make(request)
-        return await (self._names.link(request) if isinstance(request, m.Link) else self._names.remove(request))
+        if isinstance(request, (m.Unlink, m.Rmdir)):
+            return await self._names.remove(request)
+        return await (self._names.link(request) if isinstance(request, m.Link) else self._names.make(request))
 
     async def rename(self, request: m.Rename, sync_source: Callable[[], Awaitable[None]]) -> m.Renamed | bool:
         """True: a pending file will be created under the new name. False: the leader has to rename. ``sync_source``

@@ -91,6 +91,10 @@ class DirectoryLeases:
         if (answered := self._asking.get(directory)) is not None:
             await answered.wait()
 
+    def is_wanted(self, directory: InodeId) -> bool:
+        """Whether :meth:`before_change` may wait."""
+        return directory in self._wanted or directory in self._asking
+
     async def _ask_now(self, directory: InodeId) -> None:
         try:
             await self._ask(directory)

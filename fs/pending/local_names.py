@@ -12,8 +12,9 @@ does not wait.
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from operator import attrgetter
 from typing import Final
 
 from shoalfs.base.ids import InodeId
@@ -34,6 +35,7 @@ from shoalfs.fs.pending.step_list import StepList, step_of
 from shoalfs.mds import messages as m
 
 _MAY_BE_STEPS: Final = frozenset({m.Mkdir, m.Symlink, m.Link, m.Unlink, m.Rmdir, m.Rename})
+_ctime_of: Final[Callable[[m.Inode], int]] = attrgetter("ctime_ns")
 
 
 class LocalNames:
@@ -145,9 +147,9 @@ class LocalNames:
     async def remove(self, request: m.Unlink | m.Rmdir) -> m.Inode | None:
         """The inode after it has lost the name."""
         name = (request.parent, request.name)
-        if not self._takes(request.who) or not await self._lease((name,)):
+        if not self._takes(request.who) or not (self._has_leases(name) or await self._lease((name,))):
             return None
-        parent, inode, is_rmdir = self._held(request.parent), self._held_at(name), isinstance(request, m.Rmdir)
+        parent, inode, is_rmdir = self._held(request.parent), self._held_at(name), type(request) is m.Rmdir
         if parent is None or inode is None or inode.is_dir != is_rmdir:
             return None
         if is_rmdir and (inode.size_bytes or inode.ino in self._steps.directories):
@@ -196,6 +198,11 @@ class LocalNames:
         """Not by a pending file, which may be created without its content."""
         is_plain = not (moved.is_dir or replaced.is_dir or moved.ino == replaced.ino)
         return is_plain and moved.ino not in self._steps.files and replaced.ino not in self._steps.files
+
+    def _has_leases(self, name: Name) -> bool:
+        """Whether :meth:`_lease` has nothing to do for this name."""
+        writes = self._cache.writes
+        return name[0] in writes and self._cache.name(*name) in writes and not self._directories.is_wanted(name[0])
 
     async def _lease(self, names: Sequence[Name]) -> bool:
         """Request the write leases that a change of these names needs. False: they would be of no use."""
@@ -276,11 +283,12 @@ class LocalNames:
             if ino is not None:
                 self._native.may_exist(directory, name)
         for inode in changed:
-            self._handles.gone(inode.ino)
             if not inode.nlink:
-                self._cache.drop(inodes=(inode.ino,))
+                self._cache.drop(inodes=(inode.ino,))  # which withdraws it from the native extension
                 self._cache.drop_write(inode.ino)
-            elif inode.is_dir:
+                continue
+            self._handles.gone(inode.ino)
+            if inode.is_dir:
                 self._native.describe(inode)  # the kernel asks for them next
         for directory in {directory for directory, _ in names}:
             self._directories.stepped_in(directory)
@@ -329,4 +337,4 @@ class LocalNames:
 
 def _now_ns(*changed: m.Inode) -> int:
     """The time of a step. No ctime goes back, whatever this machine's clock says."""
-    return max(time.time_ns(), *(inode.ctime_ns for inode in changed))
+    return max(time.time_ns(), *map(_ctime_of, changed))

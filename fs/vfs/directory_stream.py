@@ -254,6 +254,7 @@ class DirectoryStreams:
             self._fetching -= 1
             if not request.cookie and not request.names_only:
                 del self._coming[request.ino]
+                self._pending.listed_ahead(request.ino)
             ahead.done.set()
 
     async def run(self) -> None:

@@ -217,6 +217,28 @@ async def test_entries_of_cached_siblings_are_leased_together_once_a_directory_w
         assert not await listed(one, top)
 
 
+async def test_entries_of_a_tree_that_is_removed_are_leased_ahead(cluster, monkeypatch):
+    monkeypatch.setattr("shoalfs.fs.vfs.tree_walks._PAUSE_S", 3600.0)
+    monkeypatch.setattr(entry_leases, "_LOOK_S", 3600.0)
+    async with cluster.client() as maker:
+        await leased(maker)
+        top = (await maker.vfs.mkdir(ROOT, ROOT_INODE, b"tree", 0o755)).ino
+        inner = [(await maker.vfs.mkdir(ROOT, top, b"%d" % number, 0o755)).ino for number in range(8)]
+        files = [await at_rest(maker, b"f", directory) for directory in inner]
+    async with alone(cluster) as (one, _):
+        await one.vfs.lookup(ROOT, ROOT_INODE, b"tree")
+        await listed(one, top)
+        for number, directory in enumerate(inner):
+            await listed(one, directory)
+            if number == 3:  # from here on the walk is predicted
+                with trio.fail_after(5):
+                    while not all(map(one.metadata.has_write_lease, files[4:])):
+                        await trio.sleep(0.01)
+            await one.vfs.unlink(ROOT, directory, b"f")
+            await one.vfs.rmdir(ROOT, top, b"%d" % number)
+        assert not await listed(one, top)
+
+
 async def test_attributes_of_many_files_are_set_with_one_request_for_their_leases(cluster):
     async with cluster.client() as maker:
         await leased(maker)
