@@ -22,7 +22,8 @@ from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.messages import Checksum
 from shoalfs.s3.signatures import ChunkSignatures
 
-_ASIDE_BYTES: Final = 64 * KIB  # so much at a time is hashed in threads; smaller bodies are hashed at once
+_ASIDE_BYTES: Final = 64 * KIB  # so much at a time is hashed in threads
+_AT_ONCE_BYTES: Final = 256 * KIB  # a body up to this size is hashed at its end: threads would take longer
 _BEHIND: Final = 1  # pieces that may wait for that
 
 _IN_CHUNKS: Final = (
@@ -203,7 +204,8 @@ class RequestBody:
             else:
                 events = decoder.feed(received) if received else decoder.finish()
             self._count(events)
-            if not received or self._unhashed_bytes >= _ASIDE_BYTES:
+            is_small = self.size_bytes is not None and self.size_bytes <= _AT_ONCE_BYTES and decoder is None
+            if not received or (self._unhashed_bytes >= _ASIDE_BYTES and not is_small):
                 await self._hash(digests, is_last=not received)
             if not received:
                 await self._end(digests)
