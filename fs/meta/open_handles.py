@@ -132,8 +132,8 @@ class OpenHandles:
         """The inode is no longer cached, or was replaced by another version."""
         self.native.withdraw_bare(ino)
         self.pieces.withdraw_pieces(ino)
-        self.withdraw_attributes(ino)
         self.withdraw(ino)
+        self.native.withdraw_attributes(self.node_of(ino))
 
     def all_gone(self) -> None:
         """No inode is cached any more."""

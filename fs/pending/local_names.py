@@ -286,10 +286,11 @@ class LocalNames:
             if not inode.nlink:
                 self._cache.drop(inodes=(inode.ino,))  # which withdraws it from the native extension
                 self._cache.drop_write(inode.ino)
-                continue
-            self._handles.gone(inode.ino)
-            if inode.is_dir:
+            elif inode.is_dir:
+                self._handles.withdraw_attributes(inode.ino)
                 self._native.describe(inode)  # the kernel asks for them next
+            else:
+                self._handles.gone(inode.ino)
         for directory in {directory for directory, _ in names}:
             self._directories.stepped_in(directory)
 

@@ -157,7 +157,7 @@ class Parts:
             self.pending.listener.revoke(ino)
 
         def unload(names: Sequence[Name], inodes: Sequence[InodeId], directories: Sequence[InodeId]) -> None:
-            for directory, name in (*names, *zip(directories, repeat(None))):
+            for directory, name in (*names, *zip(directories, repeat(None))) if directories else names:
                 handles.native.unload_name(handles.node_of(directory), name)
             for ino in inodes:
                 handles.withdraw(ino)
