@@ -33,9 +33,10 @@ inodes (`mds/leases/compact_leases.py`). When it comes near,
 more take no place (:meth:`LeaseTable.removed`).
 """
 
-from collections import Counter
 from collections.abc import Iterable, Set
 from dataclasses import dataclass, field
+from itertools import repeat
+from operator import itemgetter
 from typing import Final, TypeVar
 
 from shoalfs.base.ids import InodeId, SessionId
@@ -99,10 +100,10 @@ class LeaseTable:
         self._writers: dict[InodeId, SessionId] = {}
         # What is marked. Invariants: the sum over all changes that have not ended; no zero entries.
         self._changing_names: set[Name] = set()
-        self._names_changing_in: Counter[InodeId] = Counter()
-        self._changing_inodes: Counter[InodeId] = Counter()
-        self._changing_by: Counter[tuple[InodeId, SessionId]] = Counter()  # the same, by the session of the change
-        self._changing_directories: Counter[InodeId] = Counter()
+        self._names_changing_in: dict[InodeId, int] = {}
+        self._changing_inodes: dict[InodeId, int] = {}
+        self._changing_by: dict[tuple[InodeId, SessionId], int] = {}  # the same, by the session of the change
+        self._changing_directories: dict[InodeId, int] = {}
         # Contended directories: until when they are, and which session changed each last.
         self._contended: dict[InodeId, tuple[int, SessionId]] = {}
         # How often the write lease on each was recalled, and since when; bounded as the contended directories are.
@@ -351,8 +352,7 @@ class LeaseTable:
                     self._recall_name(recall, holder, name, session, now_ms)
                     if directory in recall.directories:
                         touched.directories.add(directory)
-        self._mark(touched)
-        self._changing_by.update((ino, session) for ino in touched.inodes)
+        self._mark(change)
         return change
 
     def call_back(self, session: SessionId, surplus: WriteSet) -> Change:
@@ -360,8 +360,7 @@ class LeaseTable:
         assert not surplus.names, surplus
         change = Change(SessionId(0), surplus, {session: surplus})
         self._held_by(session).surplus = surplus
-        self._mark(surplus)
-        self._changing_by.update((ino, change.session) for ino in surplus.inodes)
+        self._mark(change)
         return change
 
     def acknowledged(self, change: Change, session: SessionId) -> None:
@@ -384,11 +383,7 @@ class LeaseTable:
         if change.ended:
             return
         change.ended = True
-        self._changing_names -= change.touched.names
-        _take(self._names_changing_in, (directory for directory, _ in change.touched.names))
-        _take(self._changing_inodes, change.touched.inodes)
-        _take(self._changing_by, ((ino, change.session) for ino in change.touched.inodes))
-        _take(self._changing_directories, change.touched.directories)
+        self._mark(change)
 
     def _held_by(self, session: SessionId) -> _Held:
         held = self._held.get(session)
@@ -427,11 +422,16 @@ class LeaseTable:
         del self._contended[directory]
         return False
 
-    def _mark(self, touched: WriteSet) -> None:
-        self._changing_names |= touched.names
-        self._names_changing_in.update(directory for directory, _ in touched.names)
-        self._changing_inodes.update(touched.inodes)
-        self._changing_directories.update(touched.directories)
+    def _mark(self, change: Change) -> None:
+        """Set its marks or, once it has ended, remove them."""
+        touched, count = change.touched, _take if change.ended else _put
+        self._changing_names ^= touched.names  # no name is marked twice
+        count(self._changing_inodes, touched.inodes)
+        count(self._changing_by, zip(touched.inodes, repeat(change.session)))
+        if touched.names:
+            count(self._names_changing_in, map(itemgetter(0), touched.names))
+        if touched.directories:
+            count(self._changing_directories, touched.directories)
 
 
 def _of(change: Change, session: SessionId) -> WriteSet:
@@ -448,13 +448,18 @@ def _discard(holders: dict[InodeId, set[SessionId]], ino: InodeId, session: Sess
         del holders[ino]
 
 
-def _take(marks: Counter[T], marked: Iterable[T]) -> None:
+def _put(marks: dict[T, int], marked: Iterable[T]) -> None:
+    for each in marked:
+        marks[each] = marks.get(each, 0) + 1
+
+
+def _take(marks: dict[T, int], marked: Iterable[T]) -> None:
     for each in marked:
         if left := marks.pop(each) - 1:
             marks[each] = left
 
 
-def _oldest(held: Iterable[InodeId], count: int, marked: Counter[InodeId]) -> list[InodeId]:
+def _oldest(held: Iterable[InodeId], count: int, marked: dict[InodeId, int]) -> list[InodeId]:
     found: list[InodeId] = []
     for ino in held:
         if len(found) == count:

@@ -197,6 +197,10 @@ class Edit:
             seen_bytes = min(end_bytes, self.cut_off_bytes)
         if first_bytes >= seen_bytes:
             return end_bytes
+        if first_bytes >= self._inode.size_bytes:  # an append: one search shows that nothing is there
+            last = self._before = _before(self._txn, self._inode.ino, seen_bytes)
+            if last is None or last.end_bytes <= first_bytes:
+                return end_bytes
         before = self._before = _before(self._txn, self._inode.ino, first_bytes)
         rows = _overlapping(self._txn, self._inode.ino, before, first_bytes, seen_bytes)
         found = list(islice(rows, self.rows_left + 1))
