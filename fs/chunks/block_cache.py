@@ -20,7 +20,7 @@ PieceId: TypeAlias = ChunkId | tuple[ChunkId, int]
 """A whole chunk, or the fragment of a chunk at a place."""
 
 _LARGE_BYTES: Final = MIB
-_WRITTEN_SHARE: Final = 4
+WRITTEN_SHARE: Final = 4
 
 
 class Run(NamedTuple):
@@ -140,7 +140,7 @@ class BlockCache(Cache):
             self._evict(self._runs.popitem(last=False)[1])
 
     def put_written(self, run: Run) -> None:
-        room_bytes = self.limit_bytes // _WRITTEN_SHARE - len(run.data)
+        room_bytes = self.limit_bytes // WRITTEN_SHARE - len(run.data)
         if room_bytes < 0:
             return
         while self._written_bytes > room_bytes:

@@ -24,7 +24,7 @@ from shoalfs.fs.base.backoff import Backoff
 from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.interfaces import Chunks, Metadata, Stored
 from shoalfs.fs.chunks.bad_replica_reports import BadReplicaReports
-from shoalfs.fs.chunks.block_cache import Cache, Run
+from shoalfs.fs.chunks.block_cache import WRITTEN_SHARE, Cache, Run
 from shoalfs.fs.chunks.encoding import Pieces, hash_chunks, prepare
 from shoalfs.fs.chunks.failed_targets import FailedTargets
 from shoalfs.fs.chunks.placement import Placement
@@ -191,8 +191,13 @@ class ChunkWriter:
             self._cache.put_written(Run(stored.chunk, 0, memoryview(data)))
 
     def _keep(self, chunk: ChunkId, offset_bytes: int, pieces: Pieces) -> None:
-        """Of larger files the kernel keeps the pages (`fs/fuse/written_pages.py`)."""
-        if self._cache is None or not _CACHED_BYTES_MIN <= pieces.chunk_bytes <= CLOSED_BYTES_MAX - offset_bytes:
+        """Of larger files the kernel keeps the pages (`fs/fuse/written_pages.py`), but none that two writes share. So
+        their beginning is kept here, too, if it came in small writes, as from tar(1)."""
+        if self._cache is None or pieces.chunk_bytes < _CACHED_BYTES_MIN:
+            return
+        end_bytes = offset_bytes + pieces.chunk_bytes
+        is_beginning = end_bytes <= self._cache.limit_bytes // WRITTEN_SHARE // 2
+        if end_bytes > CLOSED_BYTES_MAX and not (is_beginning and _is_of_small_writes(pieces)):
             return
         for place, (payload, _) in enumerate(pieces.each[: pieces.pool.data]):
             piece = (chunk, place) if pieces.fragments else chunk
@@ -372,6 +377,12 @@ def _batches(writes: Sequence[Write]) -> Iterator[dict[int, Write]]:
         batch[at] = write
         filling[write.inode.pool] = batch, batch_bytes + size_bytes
     yield from (batch for batch, _ in filling.values())
+
+
+def _is_of_small_writes(pieces: Pieces) -> bool:
+    """Only these are gathered in bytearrays (`fs/data/dirty_ranges.py`)."""
+    gathered_bytes = sum([len(view) for view in pieces.each[0][0] if isinstance(view.obj, bytearray)])
+    return not pieces.fragments and 2 * gathered_bytes > pieces.chunk_bytes
 
 
 def _joined(payload: Sequence[memoryview]) -> bytes:

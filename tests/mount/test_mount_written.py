@@ -91,6 +91,9 @@ def test_small_files_are_read_again_without_chunkservers_also_after_a_checkpoint
     with fresh.unhung():
         for path, content in files.items():
             path.write_bytes(content)
+        with open(fresh.point / "unpacked", "wb", buffering=0) as file:  # as tar(1) does, with pages written in part
+            files[fresh.point / "unpacked"] = LARGE[: 5 * MIB]
+            file.writelines(LARGE[at : at + 10 * KIB] for at in range(0, 5 * MIB, 10 * KIB))
         (fresh.point / "checkpoint").write_bytes(LARGE * 4)  # more than the cache has for what was written
         other = fresh.mount("other")
         assert all((other / path.name).read_bytes() == content for path, content in files.items())
