@@ -1,4 +1,4 @@
-"""The heap of a server that moves chunks."""
+"""The heap of a server that moves chunks, or large log entries."""
 
 import ctypes
 from typing import Final

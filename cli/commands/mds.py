@@ -24,6 +24,7 @@ from shoalfs.mds.snapshot.install import STORE
 from shoalfs.mds.snapshot.join import join as join_group
 from shoalfs.process import daemon, ownership
 from shoalfs.process.config import Address, Config, load
+from shoalfs.process.heap import reuse_large_buffers
 from shoalfs.process.progress import metered
 from shoalfs.process.settings import Settings
 from shoalfs.transport.carriers.addresses import Carriers
@@ -65,6 +66,7 @@ def run(
     others = [str(address) for address in chosen.mount.mds if address != options.listen]
     if options.machine is not None and others and not Path(options.data_dir, STORE).exists():
         serve = partial(_join_and_run, others, options.listen, options, carriers)
+    reuse_large_buffers()
     daemon.run(with_upkeep(serve, options.machine), context.obj, settings, has_short_timers=True)
 
 
@@ -97,6 +99,7 @@ def join(
     address = str(_address("--advertise", advertise)) if advertise else options.listen
     carriers = carriers_of(chosen)
     serve = partial(_join_and_run, asked, address, options, carriers)
+    reuse_large_buffers()
     daemon.run(with_upkeep(serve, options.machine), context.obj, settings, has_short_timers=True)
 
 
