@@ -186,7 +186,7 @@ class OpenHandles:
 
     def holders(self, ino: InodeId) -> int:
         self.withdraw(ino)
-        return self._held[ino]
+        return self._held.get(ino, 0)
 
     def is_held(self, ino: InodeId) -> bool:
         """Whether the inode is open, without native opens: of a file with only these, nothing is kept that could not be

@@ -125,7 +125,7 @@ class SessionTable:
             if len(opens) >= OPENS_PER_SESSION_MAX:
                 return False
             opens.add(ino)
-            self._holders[ino] += 1
+            self._holders[ino] = self._holders.get(ino, 0) + 1
         return True
 
     def release(self, session: SessionId, inos: Iterable[InodeId]) -> None:

@@ -108,15 +108,9 @@ def _found(
     return StoredFound(0, msgspec.Raw(stored), len(data)), data
 
 
-def stored_inodes(txn: ReadTxn, inos: Iterable[InodeId]) -> tuple[msgspec.Raw, ...]:
+def stored_inodes(txn: BulkTxn, inos: Iterable[InodeId]) -> tuple[msgspec.Raw, ...]:
     """The records of those inodes that can be read."""
-    found = []
-    for ino in inos:
-        try:
-            found.append(msgspec.Raw(_stored_inode(txn, ino)))
-        except ShoalError:
-            continue
-    return tuple(found)
+    return tuple(map(msgspec.Raw, filter(None, txn.get_many(keys.inodes(inos)))))
 
 
 def _stored_inode(txn: ReadTxn, ino: InodeId) -> bytes:

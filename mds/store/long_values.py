@@ -43,7 +43,8 @@ def whole(rows: Readable, key: bytes, first: bytes) -> bytes:
 
 
 def put(rows: Rows, key: bytes, value: bytes) -> None:
-    _forget(rows, key)
+    if (before := rows.get(key)) is not None:
+        _forget(rows, key, before)
     if len(value) <= PIECE_BYTES:
         rows.put(key, value)
         return
@@ -53,15 +54,15 @@ def put(rows: Rows, key: bytes, value: bytes) -> None:
 
 
 def delete(rows: Rows, key: bytes) -> bool:
-    _forget(rows, key)
+    if (before := rows.get(key)) is not None:
+        _forget(rows, key, before)
     return rows.delete(key)
 
 
-def _forget(rows: Rows, key: bytes) -> None:
+def _forget(rows: Rows, key: bytes, first: bytes) -> None:
     """Remove all pieces of a value except the first."""
-    before = rows.get(key)
     number = 1
-    if before is not None and len(before) == PIECE_BYTES:
+    if len(first) == PIECE_BYTES:
         while rows.delete(_place(key, number)):
             number += 1
 
