@@ -34,6 +34,7 @@ from shoalfs.mds.messages import NOW, Credentials, Inode, SetAttr
 P = ParamSpec("P")
 T = TypeVar("T")
 
+_LONG_WRITE_BYTES = 256 << 10
 _DOTS = (b".", b"..")
 _PART_BYTES = 4096  # of a listing at a time: pyfuse3 does not expose how large the reply may be
 
@@ -361,6 +362,8 @@ class Operations(pyfuse3.Operations):
         current = _current()
         if current is not None and wire.is_of_a_page(current[3]):
             return await self._mapped.write(fh, off, buf)
+        if len(buf) >= _LONG_WRITE_BYTES:
+            await trio.lowlevel.checkpoint()  # or quick writers starve the tasks that send their bytes
         return await self._vfs.files.write(fh, off, buf)
 
     @_handler
