@@ -174,9 +174,10 @@ def test_reads_go_around_a_stopped_chunkserver(site):
     site.wait_up()
 
 
-@pytest.mark.parametrize("options", ["rw", "ro,nolock"])
-def test_python_is_not_entered_for_each_file_of_an_epoch(site, options):
-    """A directory of ten times the files takes a few more pages of its listing, and nothing for each file."""
+@pytest.mark.parametrize(("options", "is_narrowed"), [("rw", False), ("ro", True), ("ro,nolock", True)])
+def test_python_is_not_entered_for_each_file_of_an_epoch(site, options, is_narrowed):
+    """A directory of ten times the files takes a few more pages of its listing, and nothing for each file. Only for a
+    restricted client does the leader encode the stored records again, with all their fields."""
     entered = {}
     for count in (150, 1_500):
         contents = {f"{options}{count}/{n}": CONTENT[n : n + (30_000 if n % 3 else 3_000)] for n in range(count)}
@@ -185,7 +186,7 @@ def test_python_is_not_entered_for_each_file_of_an_epoch(site, options):
         for name, content in contents.items():
             (writer / "data" / name).write_bytes(content)
         site.umount(writer)
-        with Reader(site, is_narrowed=True, cache="64MiB", options=options) as reader:
+        with Reader(site, is_narrowed=is_narrowed, cache="64MiB", options=options) as reader:
             for name in random.Random(count).sample(sorted(contents), count):
                 assert (reader.point / name).read_bytes() == contents[name]
             assert 0 < events("scanned_decoded") <= 60

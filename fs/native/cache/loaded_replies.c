@@ -6,9 +6,9 @@
 
 #define EXTENTS_MAX 4
 
-/* Places of fields in their messages. */
-enum { INO, MODE, NLINK, UID, GID, RDEV, SIZE, USED, ATIME, MTIME, CTIME, DATA_VERSION = 13, XATTR_BYTES = 20, IN_CACHE = 30 };
-enum { OFFSET, LENGTH, CHUNK, CHUNK_OFFSET, CHUNK_BYTES, HASH, EXTENT_FIELDS = 8, FETCHED_FIELDS = 5, NAME_FIELDS = 3 };
+/* Places of fields in their messages. A stored inode may end before IN_CACHE, and a Fetched before its permits. */
+enum { INO, MODE, NLINK, UID, GID, RDEV, SIZE, USED, ATIME, MTIME, CTIME, DATA_VERSION = 13, XATTR_BYTES = 20, ACL, IN_CACHE = 30 };
+enum { OFFSET, LENGTH, CHUNK, CHUNK_OFFSET, CHUNK_BYTES, HASH, EXTENT_FIELDS = 8, FETCHED_FIELDS = 4, NAME_FIELDS = 3 };
 
 /* Returns how many fields the message has beyond these. */
 static size_t begin(struct unpacker *from, size_t fields)
@@ -43,15 +43,15 @@ static size_t copy_bytes(struct unpacker *from, void *to, size_t size_max)
 
 static void parse_inode(struct unpacker *from, struct loaded *file)
 {
-    size_t further = begin(from, IN_CACHE + 1);
+    size_t further = begin(from, ACL + 1), between = Py_MIN(further, (size_t)(IN_CACHE - ACL - 1));
     uint64_t of[XATTR_BYTES + 1];
 
     for (int i = 0; i <= XATTR_BYTES; i++)
         of[i] = unpack_uint(from);
     file->is_bare = !(of[XATTR_BYTES] | copy_bytes(from, NULL, SIZE_MAX)); /* a file has no default list */
-    unpack_skip(from, IN_CACHE - XATTR_BYTES - 2);
-    file->in_cache = unpack_is_true(from);
-    unpack_skip(from, further);
+    unpack_skip(from, between);
+    file->in_cache = further > between && unpack_is_true(from);
+    unpack_skip(from, further > between ? further - between - 1 : 0);
     file->data_version = of[DATA_VERSION];
     file->attr = (struct fuse_attr){
         .ino = of[INO], .mode = of[MODE], .nlink = of[NLINK], .uid = of[UID], .gid = of[GID], .rdev = of[RDEV],
@@ -85,15 +85,15 @@ static bool load_one(struct unpacker from, struct loaded *file, uint64_t ino, co
     struct extent extents[EXTENTS_MAX];
     size_t count, permits;
     uint64_t end = 0;
+    bool has_permits = begin(&from, FETCHED_FIELDS);
 
-    begin(&from, FETCHED_FIELDS);
     parse_inode(&from, file);
     unpack_skip(&from, 1);
     if ((count = unpack_array(&from)) > EXTENTS_MAX)
         return false;
     for (size_t i = 0; i < count; i++)
         end = parse_extent(&from, &extents[i], end);
-    if (!unpack_is_true(&from) || (permits = unpack_array(&from)) > count)
+    if (!unpack_is_true(&from) || (permits = has_permits ? unpack_array(&from) : 0) > count)
         return false;
     for (size_t i = 0; i < permits; i++)
         extents[i].range.permit_bytes = copy_bytes(&from, extents[i].range.permit, sizeof extents->range.permit);
