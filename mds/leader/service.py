@@ -38,6 +38,7 @@ from shoalfs.mds.messages.insight import LIST_USAGE
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.usage import has_quotas
 from shoalfs.mds.native.loader import extension
+from shoalfs.mds.native.read_ahead import ReadAhead
 from shoalfs.mds.ops.namespace.note_reads import is_news
 from shoalfs.mds.query import reads, scans, trash
 from shoalfs.mds.query.stored_replies import StoredFetchedMany, StoredFoundMany, StoredListing, StoredMutated
@@ -112,6 +113,7 @@ class MdsService:
         self._heartbeats = Heartbeats(state, now_ms, beside)
         self._quotas = QuotaLeases(store.read, state, now_ms)
         self._caches = CacheEviction(store, state, self._apply)
+        self._read_ahead = ReadAhead()
         self.counters: Counter[str] = Counter()
 
     def install(self, service: Service) -> None:
@@ -299,6 +301,7 @@ class MdsService:
 
     def _fetch_files(self, txn: BulkTxn, request: m.FetchFiles) -> tuple[StoredFetchedMany, Payload]:
         self.counters["questions"] += 1
+        self._read_ahead.begin(txn, request.inos)
         answer, payload = reads.fetch_files(txn, request)
         return self._coherence.fetched(request, answer), payload
 

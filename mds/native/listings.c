@@ -1,4 +1,5 @@
-/* Packs rows of the store into the payload of a Listing. Python reads the rows again if one is damaged (mds/query/listings.py). */
+/* Packs rows of the store into the payload of a Listing. Python reads the rows again if one is damaged (mds/query/listings.py).
+ * Also finds the pages that mds/native/read_ahead.py reads ahead. */
 #include <Python.h>
 #include <endian.h>
 #include <fcntl.h>
@@ -8,7 +9,7 @@
 #include "transport/native/lmdb_file.h"
 #include "transport/native/msgpack.h"
 
-enum { PREFIX_BYTES = 9, SEAL_BYTES = 8, ROW_BYTES_MAX = 512, KIND_SHIFT = 12, SLOTS = 32 };
+enum { PREFIX_BYTES = 9, SEAL_BYTES = 8, ROW_BYTES_MAX = 512, KIND_SHIFT = 12, SLOTS = 32, KEYS_MAX = 256 };
 
 /* A row D or E of mds/store/keys.py. ``name`` points into ``bytes``, which has key and value. */
 struct row {
@@ -98,20 +99,41 @@ __attribute__((flatten)) static bool read_rows(struct listing *page, struct lmdb
     return is_past(page, &rows, found) && (found == ABSENT || is_past(page, &rows, lmdb_next(&rows)));
 }
 
-static bool read_file(struct listing *page, const char *path)
+/* Without ``pages`` the file cannot be read, or has another commit. They have room for ``more`` beyond the cursor's own. */
+static struct lmdb_cursor open_rows(const char *path, uint64_t commit, size_t more)
 {
     struct lmdb_cursor rows = {.fd = open(path, O_RDONLY | O_CLOEXEC)};
     struct lmdb_meta meta;
-    bool is_read = false;
 
-    if (lmdb_read_meta(rows.fd, &meta) && meta.commit == page->commit) {
+    if (lmdb_read_meta(rows.fd, &meta) && meta.commit == commit) {
         rows.page_bytes = meta.free_pages.page_bytes, rows.root = meta.tables.root, rows.slots = LMDB_PAGE_BYTES_MAX / rows.page_bytes;
-        is_read = (rows.pages = calloc(1, LMDB_PAGE_BYTES_MAX + page->finds_kinds * SLOTS * rows.page_bytes)) && read_rows(page, rows);
-        free(rows.pages);
+        rows.pages = calloc(1, LMDB_PAGE_BYTES_MAX + more * rows.page_bytes);
     }
-    if (rows.fd >= 0)
-        close(rows.fd);
-    return is_read;
+    return rows;
+}
+
+static PyObject *close_rows(struct lmdb_cursor *rows, PyObject *result)
+{
+    free(rows->pages);
+    if (rows->fd >= 0)
+        close(rows->fd);
+    return result;
+}
+
+static PyObject *own_pages(PyObject *Py_UNUSED(self), PyObject *args)
+{
+    const char *path, *keys;
+    unsigned long long commit, offsets[KEYS_MAX];
+    Py_ssize_t size, count = 0;
+
+    if (!PyArg_ParseTuple(args, "(yK)y#", &path, &commit, &keys, &size))
+        return NULL;
+    struct lmdb_cursor rows = open_rows(path, commit, 0);
+
+    for (; rows.pages && size >= PREFIX_BYTES && count < KEYS_MAX; keys += PREFIX_BYTES, size -= PREFIX_BYTES)
+        if (lmdb_seek(&rows, keys, PREFIX_BYTES) == FOUND && rows.own_page)
+            offsets[count++] = rows.own_page * rows.page_bytes;
+    return close_rows(&rows, PyBytes_FromStringAndSize((char *)offsets, count * sizeof *offsets));
 }
 
 static PyObject *pack_names(PyObject *Py_UNUSED(self), PyObject *args)
@@ -128,17 +150,18 @@ static PyObject *pack_names(PyObject *Py_UNUSED(self), PyObject *args)
         return PyErr_NoMemory();
     unsigned char head[PACKED_LENGTH_BYTES_MAX], *names = page.names_end = page.kinds + page.count_max + sizeof head;
     struct packer to = {.at = head, .left = sizeof head};
-    bool is_read = read_file(&page, path);
+    struct lmdb_cursor rows = open_rows(path, page.commit, page.finds_kinds * SLOTS);
+    bool is_read = rows.pages && read_rows(&page, rows);
 
     pack_array(&to, page.count);
     names = memcpy(names - (to.at - head), head, to.at - head);
     PyObject *result = Py_BuildValue(is_read ? "y#y#KO" : "", names, page.names_end - names, page.kinds, (Py_ssize_t)page.count,
                                      page.last_cookie, page.is_full ? Py_False : Py_True);
     free(page.kinds);
-    return result;
+    return close_rows(&rows, result);
 }
 
-static PyMethodDef methods[] = {{"pack_names", pack_names, METH_VARARGS, NULL}, {0}};
+static PyMethodDef methods[] = {{"pack_names", pack_names, METH_VARARGS, NULL}, {"own_pages", own_pages, METH_VARARGS, NULL}, {0}};
 static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_listings", .m_size = -1, .m_methods = methods};
 
 PyMODINIT_FUNC PyInit__listings(void)

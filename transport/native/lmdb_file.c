@@ -66,7 +66,9 @@ static bool take_row(struct lmdb_cursor *cursor)
     cursor->value_bytes = !node || node->high & OWN_PAGES ? 0 : node->low;
     if (cursor->leaf->flags != LEAF || !node_at(cursor->leaf, cursor->page_bytes, cursor->at, cursor->value_bytes))
         return false;
-    cursor->key = node->key, cursor->key_bytes = node->key_bytes, cursor->value = node->key + node->key_bytes;
+    cursor->key = node->key, cursor->key_bytes = node->key_bytes, cursor->value = node->key + node->key_bytes, cursor->own_page = 0;
+    if (node->high & OWN_PAGES && node_at(cursor->leaf, cursor->page_bytes, cursor->at, sizeof cursor->own_page))
+        memcpy(&cursor->own_page, cursor->value, sizeof cursor->own_page);
     return true;
 }
 

@@ -28,7 +28,7 @@ struct lmdb_cursor {
     int fd;
     uint64_t page_bytes, root, slots, *pages;
     const unsigned char *key, *value; /* NULL: the tree is empty. A value in pages of its own has no bytes here. */
-    size_t key_bytes, value_bytes, at, next_bytes;
+    size_t key_bytes, value_bytes, at, next_bytes, own_page; /* the first of those pages, or 0 */
     const struct page *leaf;
     unsigned char next[512]; /* the least key that the next leaf may have */
 };

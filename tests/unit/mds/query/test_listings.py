@@ -16,6 +16,7 @@ from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.versions import LISTED_KINDS
 from shoalfs.mds import messages as m
 from shoalfs.mds.native.loader import extension
+from shoalfs.mds.native.read_ahead import ReadAhead
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.query import listings, reads
 from shoalfs.mds.store import keys, records
@@ -185,6 +186,7 @@ def test_damaged_pages_give_no_wrong_name(md):
             pages[at] ^= (bits := rng.randrange(1, 256))
             found = extension.pack_names((os.fsencode(file.name), 1), keys.listing(ROOT_INODE, 0), True, 999, 99_999)
             assert found is None or set(map(tuple, msgspec.msgpack.decode(found[0]))) <= right
+            extension.own_pages((os.fsencode(file.name), 1), b"".join(keys.inodes(range(300))))
             refused += found is None
             pages[at] ^= bits
     assert 100 < refused < 900
@@ -215,3 +217,15 @@ def test_damaged_key_amid_a_range_is_not_its_end(md, native, tmp_path, other):
         list(txn.range(*keys.under(b"E", ROOT_INODE), reverse=not any(other)))  # so that the key seems past the end
     with md.store.read() as txn, pytest.raises(DamagedRecord, match="out of order"):
         list(readable_rows(txn, *keys.under(b"E", ROOT_INODE), pytest.fail))
+
+
+def test_long_inline_data_is_read_ahead_in_few_runs(md, tmp_path, monkeypatch):
+    contents, advised = {ino: random.Random(ino).randbytes(30 * ino) for ino in range(1, 200)}, []
+    with md.store.write() as txn:
+        for ino, data in contents.items():
+            txn.put(keys.inline(ino), data)
+    monkeypatch.setattr(os, "posix_fadvise", lambda fd, at, size, _: advised.append(os.pread(fd, size, at)))
+    with md.store.read() as txn:
+        ReadAhead().begin(txn, [*contents, 999])
+    assert len(advised) < 20
+    assert all(data[:99] in b"".join(advised) for data in contents.values() if len(data) > mmap.PAGESIZE // 2)
