@@ -177,6 +177,7 @@ class DirectoryLoader(FileScans):
             counters["scanned_requests"] += 1
             if asking.everything or not metadata.left_s():
                 break
+            self._core.handles.native.believe_until(self._core.session.leased_until)  # its timer may not have yet
             recalled = asking.directories.union(directory for directory, _ in asking.names)
             are_names_current = recalled.isdisjoint(directories.values())
             left_out = {ino for ino in request.inos if not (are_names_current and self._is_unknown(asking, ino))}
