@@ -24,6 +24,7 @@ _NODES = range(1, 7)
 _NAMES = (*(b"n%d" % number for number in range(40)), b"", b".", b"..", b"n" * 255, b"n" * 256)
 _XATTRS = (b"security.capability", b"security.", b"user.a", b"trusted.shoal.pool", b"system.posix_acl_access", b"")
 _EDGES = (0, 1, 255, 10**9, (1 << 31) - 1, 1 << 31, (1 << 32) - 1, (1 << 63) // 10**9 - 1, 1 << 63, (1 << 64) - 1)
+FORGET, BATCH_FORGET = 2, 42  # they get no reply
 
 
 class Fuzzer:
@@ -141,7 +142,7 @@ class Fuzzer:
         body, before = self._spoiled(body), self.passed_on
         length = HEADER.size + len(body) if self.rng.random() < 0.9 else self._edge(32)
         self.session.process(HEADER.pack(length, opcode, unique, node, k.OWNER, 100, 42, 0, 0) + body)
-        if self.passed_on == before:
+        if self.passed_on == before and opcode not in (FORGET, BATCH_FORGET):
             number, error, answer = self.session.answer()
             assert number == unique
             assert not (error and answer)
