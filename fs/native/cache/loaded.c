@@ -259,8 +259,6 @@ static PyObject *unload_idle(PyObject *Py_UNUSED(self), PyObject *args)
     return PyLong_FromSize_t(table.bytes);
 }
 
-static const char loaded_name_doc[] = "loaded_name(node) -> (parent, name, nlink) | None";
-
 static PyObject *loaded_name(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
@@ -274,7 +272,7 @@ static PyObject *loaded_name(PyObject *Py_UNUSED(self), PyObject *args)
 }
 
 PyMethodDef loaded_methods[] = {
-    {"loaded_name", loaded_name, METH_VARARGS, loaded_name_doc},
+    {"loaded_name", loaded_name, METH_VARARGS, NULL},
     {"load", load, METH_VARARGS, NULL},
     {"unload", unload, METH_VARARGS, NULL},
     {"unload_name", unload_name, METH_VARARGS, NULL},

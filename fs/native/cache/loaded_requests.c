@@ -56,14 +56,12 @@ bool lookup_loaded(const struct fuse_in_header *header, const void *body, size_t
     return true;
 }
 
-bool stat_loaded(const struct fuse_in_header *header, const void *body, size_t size)
+bool stat_loaded(const struct fuse_in_header *header, const void *Py_UNUSED(body), size_t Py_UNUSED(size))
 {
     const struct loaded *file = loaded_find(header->nodeid);
     struct fuse_attr_out answer = {0};
     double left_s = show(file);
 
-    (void)body;
-    (void)size;
     if (left_s <= 0)
         return false;
     answer.attr = file->attr;

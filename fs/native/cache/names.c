@@ -149,14 +149,12 @@ bool lookup_here(const struct fuse_in_header *header, const void *body, size_t s
     return true;
 }
 
-bool stat_here(const struct fuse_in_header *header, const void *body, size_t size)
+bool stat_here(const struct fuse_in_header *header, const void *Py_UNUSED(body), size_t Py_UNUSED(size))
 {
     const struct fuse_attr *attr = attributes_now(header->nodeid);
     struct fuse_attr_out answer = {0};
     double left_s = attr ? lease_left_s() : 0;
 
-    (void)body;
-    (void)size;
     if (left_s <= 0)
         return false;
     set_attr_validity(&answer, left_s);

@@ -14,14 +14,12 @@
 
 /* The kernel requests the attributes after each open with O_TRUNC. Python answers for a closed file, except when they are
  * set: git, rsync and unzip do that after the close. */
-bool describe_made(const struct fuse_in_header *header, const void *body, size_t size)
+bool describe_made(const struct fuse_in_header *header, const void *Py_UNUSED(body), size_t Py_UNUSED(size))
 {
     struct made_file *file = made_files_find(&made_files, header->nodeid);
     struct fuse_attr_out answer = {0};
     double left_s = file && (!file->closed || header->opcode == FUSE_SETATTR) ? lease_left_s() : 0;
 
-    (void)body;
-    (void)size;
     if (left_s <= 0)
         return false;
     if (!file->size) /* otherwise the kernel requests them each time, because the file is being written */
