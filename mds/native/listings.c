@@ -1,5 +1,5 @@
 /* Packs rows of the store into the payload of a Listing. Python reads the rows again if one is damaged (mds/query/listings.py).
- * Also finds the pages that mds/native/read_ahead.py reads ahead. */
+ * Also finds the pages that mds/leader/read_ahead.py reads ahead. */
 #include <Python.h>
 #include <endian.h>
 #include <fcntl.h>

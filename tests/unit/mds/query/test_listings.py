@@ -15,8 +15,8 @@ from shoalfs.base.errors import DamagedRecord
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.versions import LISTED_KINDS
 from shoalfs.mds import messages as m
+from shoalfs.mds.leader.read_ahead import ReadAhead
 from shoalfs.mds.native.loader import extension
-from shoalfs.mds.native.read_ahead import ReadAhead
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.query import listings, reads
 from shoalfs.mds.store import keys, records
