@@ -28,7 +28,7 @@ from shoalfs.client.find_many import AT_A_TIME
 from shoalfs.client.paths import Path, ResolvedPath
 from shoalfs.client.read_many import held, prefetch, read_many
 from shoalfs.client.shared import Shared
-from shoalfs.client.status import Entry, FileStatus
+from shoalfs.client.status import Entry, FileStatus, Status
 from shoalfs.client.write_many import write_many
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
@@ -96,18 +96,26 @@ class AsyncClient:
 
     async def scan(self, path: Path = "/") -> AsyncGenerator[Entry, None]:
         """As :meth:`scandir`, page by page: names that exist all the time come exactly once."""
+        async with aclosing(self.scan_pages(path)) as pages:
+            async for page in pages:
+                for name, status in page:
+                    yield Entry(name, FileStatus.of(status))
+
+    async def scan_pages(self, path: Path = "/") -> AsyncGenerator[Sequence[tuple[bytes, Status]], None]:
+        """As :meth:`scan`, many at a time."""
         with os_errors(path):
             directory = await self.shared.walker.inode(self.user, path)
             cookie = 0
             while True:
                 request = m.ReadDir(self.user, directory.ino, cookie, READDIR_ENTRIES_MAX)
                 page = await self.shared.metadata.readdir(request)
-                changing = set(page.unleased)
+                changing, view, found = set(page.unleased), self._vfs.attributes.view, []
                 for entry in page.entries:
                     inode = entry.inode
                     if inode.ino in changing and not entry.damaged:  # another client may have written to it
                         inode = await self._vfs.attributes.getattr(inode.ino)
-                    yield Entry(entry.name, FileStatus.of(self._vfs.attributes.view(inode)))
+                    found.append((entry.name, view(inode)))
+                yield found
                 if page.eof or not page.entries:
                     return
                 cookie = page.entries[-1].cookie
@@ -148,20 +156,9 @@ class AsyncClient:
                 if inode.ino == inode.parent or not inode.nlink:
                     raise PosixError(errno.ENOENT)
                 parent = await self._vfs.attributes.getattr(inode.parent)
-                names.append(await self._name_in(parent.ino, inode.ino))
+                names.append(await _name_in(self.shared, self.user, parent.ino, inode.ino))
                 inode = parent
             return b"/" + b"/".join(reversed(names))
-
-    async def _name_in(self, directory: InodeId, ino: InodeId) -> bytes:
-        cookie = 0
-        while True:
-            page = await self.shared.metadata.readdir(m.ReadDir(self.user, directory, cookie, READDIR_ENTRIES_MAX))
-            for entry in page.entries:
-                if entry.inode.ino == ino:
-                    return entry.name
-            if page.eof or not page.entries:
-                raise PosixError(errno.ENOENT)
-            cookie = page.entries[-1].cookie
 
     async def readlink(self, path: Path) -> bytes:
         with os_errors(path):
@@ -450,3 +447,15 @@ def _process_umask() -> int:
     """os.umask cannot read it without setting it, which would disturb other threads."""
     with open("/proc/self/status", "rb") as status:
         return next(int(line.split()[1], 8) for line in status if line.startswith(b"Umask:"))
+
+
+async def _name_in(shared: Shared, who: m.Credentials, directory: InodeId, ino: InodeId) -> bytes:
+    cookie = 0
+    while True:
+        page = await shared.metadata.readdir(m.ReadDir(who, directory, cookie, READDIR_ENTRIES_MAX))
+        for entry in page.entries:
+            if entry.inode.ino == ino:
+                return entry.name
+        if page.eof or not page.entries:
+            raise PosixError(errno.ENOENT)
+        cookie = page.entries[-1].cookie

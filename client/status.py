@@ -27,7 +27,7 @@ class FileStatus(NamedTuple):
     xattr_bytes: int
 
     @classmethod
-    def of(cls, inode: Inode) -> "FileStatus":
+    def of(cls, inode: "Status") -> "FileStatus":
         return cls(
             inode.ino,
             inode.mode,
@@ -56,6 +56,9 @@ class FileStatus(NamedTuple):
     @property
     def is_symlink(self) -> bool:
         return stat.S_ISLNK(self.mode)
+
+
+Status = FileStatus | Inode  # an inode has all the same fields, and many are quicker to use than to convert
 
 
 class Entry(NamedTuple):

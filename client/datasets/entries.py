@@ -1,37 +1,48 @@
-"""Entries: the files of a version that is being written, sorted in a temporary database so that memory is bounded."""
+"""Entries: the files of a version that is being written, in bounded memory.
+
+A file that is as in the version before, the *base*, is only marked as kept. All others are sorted in a temporary
+database. The new manifest is the merge of both.
+"""
 
 import errno
+import heapq
 import mmap
 import os
 import sqlite3
-import stat
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
-from typing import Final
+from itertools import accumulate, chain, compress, islice
+from typing import Any, Final
 
+from shoalfs.client.datasets.base_index import BaseIndex
 from shoalfs.client.datasets.manifest import (
+    BLOCK,
     CONTENT,
     DIRECTORY,
     ENTRIES_MAX,
+    FILE,
     NO_BYTES,
     PLACE,
+    PROGRAM,
     Header,
     Manifest,
     Row,
     hashes_of,
     is_path,
     key_of,
+    pages_of,
 )
-from shoalfs.client.datasets.temporary import list_file
+from shoalfs.client.datasets.temporary import list_file, zeros
 
 DIRECTORY_ROW: Final = Row(DIRECTORY, 0, NO_BYTES, 0, 0)
 
+_KEPT: Final = 1
+_REPLACED: Final = 2  # the database has its key
 _SCHEMA: Final = """
 PRAGMA journal_mode = OFF;
 PRAGMA cache_size = -65536;
 CREATE TABLE entries (key BLOB PRIMARY KEY, mode, size, sha256, block, stamp) WITHOUT ROWID;
 CREATE TABLE contents (sha256 BLOB PRIMARY KEY, block) WITHOUT ROWID;
-CREATE TABLE stamps (stamp INTEGER PRIMARY KEY, number);
 """
 
 
@@ -50,36 +61,51 @@ class Entries:
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
         self._run = database.cursor().execute  # so each result has to be read before the next statement
-        self._base: Manifest | None = None
+        self._base: BaseIndex | None = None
+        self._marks = bytearray()  # for each entry of the base
         self._directory = b""  # exists, with all above it
-        self._count = 0
+        self._count = self._keys_bytes = 0
         self._put(b"", DIRECTORY_ROW)
 
     def build_on(self, base: Manifest) -> None:
         """The contents of ``base`` can be used at the blocks that they have there."""
-        self._base = base
-        contents = ((content[3], place[0]) for content, place in base.unchecked_rows())  # checked in the new image
-        self._database.executemany("INSERT OR IGNORE INTO contents VALUES (?, ?)", contents)
-        stamps = ((stamp, number) for number, (_, (_, stamp)) in enumerate(base.unchecked_rows()) if stamp)
-        self._database.executemany("INSERT OR IGNORE INTO stamps VALUES (?, ?)", stamps)
+        self._base, self._marks = BaseIndex(base), bytearray(base.header.entries)
 
-    def unchanged(self, path: bytes, stamp: int) -> Row | None:
-        """The base's entry with this path and stamp."""
-        if self._base is None:
-            return None
-        found = self._run("SELECT number FROM stamps WHERE stamp = ?", (stamp,)).fetchone()
-        return self._base.row(found[0]) if found and self._base.key(found[0]) == key_of(path) else None
+    def keep(self, directory: bytes, names: Sequence[bytes], modes: Sequence[int], stamps: Sequence[int]) -> list[int]:
+        """Add those files of a directory that the base has with the same stamp, and return the positions of the others.
+        Mode 0: as in the base. Raises OSError."""
+        if (base := self._base) is None or not names:
+            return list(range(len(names)))
+        prefix, marks, others, kept = directory + b"\0", self._marks, [], []
+        keys = [prefix + name for name in names]
+        for at, number in enumerate(base.find_siblings(keys)):
+            if not stamps[at] or stamps[at] != base.stamps[number]:
+                others.append(at)
+            elif marks[number] or modes[at] not in (0, base.modes[number]):
+                row = base.manifest.row(number)
+                self.add(base.manifest.path(number), row._replace(mode=modes[at] or row.mode))
+            else:
+                marks[number] = _KEPT
+                kept.append(keys[at])
+        if kept:
+            self._count_in(len(kept), sum(map(len, kept)))
+            self._add_directory(directory)
+        return others
 
     def block_of(self, sha256: bytes) -> int | None:
         if sha256 == NO_BYTES:
             return 0
         found = self._run("SELECT block FROM contents WHERE sha256 = ?", (sha256,)).fetchone()
+        if found is None and self._base is not None:
+            return self._base.block_of(sha256)
         return found[0] if found else None
 
     def stored(self, sha256: bytes, block: int) -> None:
         self._run("INSERT INTO contents VALUES (?, ?)", (sha256, block))
 
     def get(self, path: bytes) -> Row | None:
+        if self._base is not None and self._marks[number := self._base.find(key_of(path))] == _KEPT:
+            return self._base.manifest.row(number)
         found = self._run("SELECT * FROM entries WHERE key = ?", (key_of(path),)).fetchone()
         return Row(*found[1:]) if found else None
 
@@ -87,42 +113,73 @@ class Entries:
         """Missing directories above it are added. A later file replaces an earlier one, as in tar. Raises OSError."""
         if not is_path(path):
             raise OSError(errno.EINVAL, "not a path that a data set can have: rename it", path[:200])
-        above = directory = path.rpartition(b"/")[0]
+        self._add_directory(path.rpartition(b"/")[0])
+        self._put(path, row)
+
+    def _add_directory(self, directory: bytes) -> None:
+        above = directory
         while above != self._directory and self._put(above, DIRECTORY_ROW):
             above = above.rpartition(b"/")[0]
         self._directory = directory
-        self._put(path, row)
 
     def _put(self, path: bytes, row: Row) -> bool:
         """Whether the path is new."""
-        values = (key_of(path), *row)
+        key = key_of(path)
+        if self._base is not None and (number := self._base.find(key)):
+            if self._marks[number] == _KEPT:
+                self._run("INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?)", (key, *self._base.manifest.row(number)))
+            self._marks[number] = _REPLACED
+        values = (key, *row)
         if self._run("INSERT OR IGNORE INTO entries VALUES (?, ?, ?, ?, ?, ?)", values).rowcount:
-            self._count += 1
-            if self._count > ENTRIES_MAX:
-                raise OSError(errno.EFBIG, f"more than {ENTRIES_MAX} files: divide them among several data sets")
+            self._count_in(1, len(key))
             return True
         if (self.get(path) == DIRECTORY_ROW) != (row == DIRECTORY_ROW):
             raise OSError(errno.EEXIST, "both a directory and a file have this path: rename one", os.fsdecode(path))
         self._run("REPLACE INTO entries VALUES (?, ?, ?, ?, ?, ?)", values)
         return False
 
+    def _count_in(self, count: int, keys_bytes: int) -> None:
+        self._count += count
+        self._keys_bytes += keys_bytes
+        if self._count > ENTRIES_MAX:
+            raise OSError(errno.EFBIG, f"more than {ENTRIES_MAX} files: divide them among several data sets")
+
+    def _kept_pages(self) -> Iterator[Iterator[tuple[Any, ...]]]:
+        if self._base is not None:
+            base, is_kept = self._base.manifest, self._marks.replace(bytes([_REPLACED]), b"\0")
+            for page in pages_of(base.numbers):
+                yield compress(zip(base.keys(page), *base.columns(page), strict=True), is_kept[page.start : page.stop])
+
     def manifest(self, block: int, new_bytes: int, created_s: int) -> tuple[Header, mmap.mmap]:
         """The manifest that begins at ``block``, with its header."""
-        keys_bytes = files = total_bytes = 0
+        rows = heapq.merge(chain.from_iterable(self._kept_pages()), self._run("SELECT * FROM entries ORDER BY key"))
+        keys_at, counted = self._count * CONTENT.size, zeros(block // 8 + 1)
+        keys_bytes = files = total_bytes = live_blocks = 0
         with list_file() as local:
-            for length, mode, size, sha256 in self._run(
-                "SELECT length(key), mode, size, sha256 FROM entries ORDER BY key"
-            ):
-                keys_bytes += length
-                local.write(CONTENT.pack(keys_bytes, mode, size, sha256))
-                if stat.S_ISREG(mode):
-                    files, total_bytes = files + 1, total_bytes + size
-            local.writelines(key for (key,) in self._run("SELECT key FROM entries ORDER BY key"))
-            local.writelines(PLACE.pack(*place) for place in self._run("SELECT block, stamp FROM entries ORDER BY key"))
+            for page in pages_of(range(self._count)):
+                keys, modes, sizes, sha256s, blocks, stamps = zip(*islice(rows, len(page)), strict=True)
+                ends = list(accumulate(map(len, keys), initial=keys_bytes))
+                for offset, column in (
+                    (page.start * CONTENT.size, map(CONTENT.pack, ends[1:], modes, sizes, sha256s)),
+                    (keys_at + keys_bytes, keys),
+                    (keys_at + self._keys_bytes + page.start * PLACE.size, map(PLACE.pack, blocks, stamps)),
+                ):
+                    local.seek(offset)
+                    local.write(b"".join(column))
+                regular = list(compress(sizes, map({FILE, PROGRAM}.__contains__, modes)))
+                keys_bytes, files, total_bytes = ends[-1], files + len(regular), total_bytes + sum(regular)
+                live_blocks += _count_blocks(counted, blocks, sizes)
             local.flush()
             data = mmap.mmap(local.fileno(), 0, prot=mmap.PROT_READ)
-        (live_blocks,) = self._run(
-            "SELECT sum((size + 4095) / 4096) FROM (SELECT DISTINCT block, size FROM entries)"
-        ).fetchone()
         counts = self._count, keys_bytes, block, live_blocks, files, total_bytes, new_bytes, created_s
         return Header(*hashes_of(data, self._count), *counts), data
+
+
+def _count_blocks(counted: memoryview, blocks: Sequence[int], sizes_bytes: Sequence[int]) -> int:
+    """Each content counts once: ``counted`` has a bit for its first block."""
+    count = 0
+    for block, size_bytes in zip(blocks, sizes_bytes, strict=True):
+        if not counted[at := block >> 3] & (bit := 1 << (block & 7)):
+            counted[at] |= bit
+            count += (size_bytes + BLOCK - 1) // BLOCK
+    return count

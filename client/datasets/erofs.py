@@ -5,11 +5,11 @@ bytes are a stored format that never changes. The structures are those of Linux'
 uncompressed inodes without attributes are used.
 """
 
-import heapq
 import struct
 from array import array
-from collections.abc import Iterable, Iterator
-from itertools import accumulate
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from itertools import accumulate, repeat
 from typing import Final
 
 from shoalfs.base.limits import MIB
@@ -21,8 +21,11 @@ from shoalfs.client.datasets.manifest import (
     PROGRAM,
     SYMLINK,
     BadImage,
+    Columns,
     Manifest,
     blocks_of,
+    names_in,
+    pages_of,
 )
 
 _SUPERBLOCK_AT: Final = 1024
@@ -58,12 +61,17 @@ class _Index:
         self._slots, self._types = array("I"), bytearray()
         self._next_block = manifest.header.index_block
         slot = _ROOT_SLOT
-        for row in map(manifest.row, manifest.numbers):
-            is_extended = row.mode == DIRECTORY or row.size_bytes >= 1 << 32
-            slot += is_extended and slot % 2
-            self._slots.append(slot)
-            self._types.append(_TYPES[row.mode])
-            slot += 1 + is_extended
+        for rows in map(manifest.columns, pages_of(manifest.numbers)):
+            self._types.extend(map(_TYPES.__getitem__, rows.modes))
+            if DIRECTORY not in rows.modes and max(rows.sizes_bytes) < 1 << 32:
+                self._slots.extend(range(slot, slot + len(rows.modes)))
+                slot += len(rows.modes)
+                continue
+            for mode, size_bytes in zip(rows.modes, rows.sizes_bytes, strict=True):
+                is_extended = mode == DIRECTORY or size_bytes >= 1 << 32
+                slot += is_extended and slot % 2
+                self._slots.append(slot)
+                slot += 1 + is_extended
         self._slots.append(slot)
         self._inode_blocks = blocks_of(slot * _COMPACT.size)
 
@@ -83,27 +91,41 @@ class _Index:
 
     def _listing(self, number: int, children: range) -> Iterator[bytes]:
         """The kernel searches by halves, so the dots stand where they sort."""
-        names = ((self._manifest.key(child).partition(b"\0")[2], child) for child in children)
-        entries: dict[bytes, int] = {}
-        used = 0
-        for name, entry in heapq.merge([(b".", number), (b"..", self._parents[number])], names):
-            if used + _DIRENT.size + len(name) > BLOCK:
-                yield self._block(entries)
-                entries, used = {}, 0
-            entries[name] = entry
-            used += _DIRENT.size + len(name)
-        yield self._block(entries)
+        dots = [(b".", number), (b"..", self._parents[number])]
+        names: list[bytes] = []
+        entries: list[int] = []
+        for page in pages_of(children) if children else [children]:
+            names += names_in(self._manifest.keys(page))
+            entries += page
+            while dots and (page.stop == children.stop or dots[0][0] < names[-1]):
+                name, entry = dots.pop(0)
+                names.insert(at := bisect_left(names, name), name)
+                entries.insert(at, entry)
+            used, start = list(accumulate([_DIRENT.size + len(name) for name in names], initial=0)), 0
+            while (end := bisect_right(used, used[start] + BLOCK) - 1) < len(names):
+                yield self._block(names[start:end], entries[start:end])
+                start = end
+            del names[:start], entries[:start]  # the next page may add to the last block
+        yield self._block(names, entries)
 
-    def _block(self, entries: dict[bytes, int]) -> bytes:
-        offsets: Iterable[int] = accumulate(map(len, entries), initial=_DIRENT.size * len(entries))
-        places = zip(entries.values(), offsets, strict=False)
-        return b"".join([*(_DIRENT.pack(self._slots[one], at, self._types[one]) for one, at in places), *entries])
+    def _block(self, names: list[bytes], entries: list[int]) -> bytes:
+        offsets = accumulate(map(len, names), initial=_DIRENT.size * len(names))
+        slots, types = [self._slots[one] for one in entries], [self._types[one] for one in entries]
+        return b"".join([*map(_DIRENT.pack, slots, offsets, types), *names])
 
     def _inodes(self, directories: Iterator[int]) -> Iterator[bytes]:
         yield bytes(_ROOT_SLOT * _COMPACT.size)
-        rows = self._manifest.unchecked_rows()  # the constructor has checked each
-        for number, ((_, mode, size_bytes, _), place) in enumerate(rows):
-            slot, block, size, links = self._slots[number], place[0], size_bytes, 1
+        for page in pages_of(self._manifest.numbers):
+            rows, slots = self._manifest.columns(page), range(self._slots[page.start], self._slots[page.stop])
+            if len(slots) == len(page):  # none is extended, or followed by a gap
+                yield b"".join(map(_COMPACT.pack, rows.modes, repeat(1), rows.sizes_bytes, rows.blocks, slots))
+            else:
+                yield b"".join(self._mixed_inodes(page, rows, directories))
+        yield bytes(-self._slots[-1] * _COMPACT.size % BLOCK)
+
+    def _mixed_inodes(self, page: range, rows: Columns, directories: Iterator[int]) -> Iterator[bytes]:
+        for number, mode, size_bytes, first in zip(page, rows.modes, rows.sizes_bytes, rows.blocks, strict=True):
+            slot, block, size, links = self._slots[number], first, size_bytes, 1
             if mode == DIRECTORY:
                 block, size, links = next(directories), next(directories), next(directories)
             if mode == DIRECTORY or size_bytes >= 1 << 32:
@@ -111,7 +133,6 @@ class _Index:
             else:
                 inode = _COMPACT.pack(mode, links, size, block, slot)
             yield inode.ljust((self._slots[number + 1] - slot) * _COMPACT.size, b"\0")
-        yield bytes(-self._slots[-1] * _COMPACT.size % BLOCK)
 
     def first_block(self) -> bytes:
         """Call this after :meth:`parts`."""

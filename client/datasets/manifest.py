@@ -13,15 +13,17 @@ import stat
 import struct
 from array import array
 from bisect import bisect_left
-from collections.abc import Callable, Iterator
-from itertools import chain
-from typing import Any, Final, NamedTuple, Self
+from collections.abc import Callable, Iterator, Sequence
+from itertools import pairwise, repeat
+from operator import lt
+from typing import Final, NamedTuple, Self
 
 from shoalfs.base.limits import NAME_BYTES_MAX, PATH_BYTES_MAX
 
 BLOCK: Final = 4096
 BLOCKS_MAX: Final = (1 << 32) - 1  # EROFS has block numbers of 32 bits
 ENTRIES_MAX: Final = 100_000_000
+PAGE_ENTRIES: Final = 1024  # handled together, a column at a time: several times as fast as one by one
 
 DIRECTORY: Final = stat.S_IFDIR | 0o555
 FILE: Final = stat.S_IFREG | 0o444
@@ -32,9 +34,9 @@ NO_BYTES: Final = hashlib.sha256().digest()
 CONTENT: Final = struct.Struct("<QHQ32s")  # end of the key, mode, size, SHA-256
 PLACE: Final = struct.Struct("<Iq")  # first block, stamp
 _KEY_END: Final = struct.Struct("<Q")
+_ONLY_KEY_END: Final = struct.Struct("<Q42x")  # of CONTENT
 _HEADER: Final = struct.Struct("<8s32s32s8Q")
 _MAGIC: Final = b"shoalds1"
-_ROWS_AT_A_TIME: Final = 4096
 _SYMLINKS_MAX: Final = 40  # MAXSYMLINKS of Linux
 
 
@@ -60,13 +62,23 @@ def path_of(key: bytes) -> bytes:
     return key.removeprefix(b"\0").replace(b"\0", b"/")
 
 
+def names_in(keys: Sequence[bytes]) -> list[bytes]:
+    return [key.partition(b"\0")[2] for key in keys]
+
+
 def is_path(path: bytes) -> bool:
     """Whether it leads down from the root, and is the only spelling of that."""
-    return len(path) <= PATH_BYTES_MAX and all(map(_is_name, path.split(b"/")))
+    return len(path) <= PATH_BYTES_MAX and _are_names(path.split(b"/"))
 
 
-def _is_name(name: bytes) -> bool:
-    return 0 < len(name) <= NAME_BYTES_MAX and name not in (b".", b"..") and 0 not in name and 0x2F not in name
+def _are_names(names: Sequence[bytes]) -> bool:
+    letters = b"".join(names)
+    is_plain = 0 not in letters and 0x2F not in letters and {b"", b".", b".."}.isdisjoint(names)
+    return is_plain and max(map(len, names)) <= NAME_BYTES_MAX
+
+
+def pages_of(numbers: range) -> Iterator[range]:
+    return (numbers[at : at + PAGE_ENTRIES] for at in range(0, len(numbers), PAGE_ENTRIES))
 
 
 class Header(NamedTuple):
@@ -121,6 +133,16 @@ class Row(NamedTuple):
     stamp: int
 
 
+class Columns(NamedTuple):
+    """The rows of a page."""
+
+    modes: Sequence[int]
+    sizes_bytes: Sequence[int]
+    sha256s: Sequence[bytes]
+    blocks: Sequence[int]
+    stamps: Sequence[int]
+
+
 def hashes_of(data: bytes | mmap.mmap, entries: int) -> tuple[bytes, bytes]:
     """The digest of a manifest, which covers contents and keys, and the hash of its places."""
     with memoryview(data) as view:
@@ -162,14 +184,27 @@ class Manifest:
             raise BadImage(f"the mode, size or place of entry {number} of the image is out of range")
         return Row(mode, size_bytes, sha256, block, stamp)
 
-    def unchecked_rows(self) -> Iterator[tuple[tuple[int, int, int, bytes], tuple[int, int]]]:
-        """CONTENT and PLACE of all entries, at a fraction of the cost of :meth:`row`."""
-        return zip(self._column(CONTENT, 0), self._column(PLACE, self._places_at), strict=True)
+    def keys(self, page: range) -> list[bytes]:
+        """As :meth:`key` of each."""
+        rows = self._data[max(0, page.start - 1) * CONTENT.size : page.stop * CONTENT.size]
+        data, at = self._data, self._keys_at
+        ends = [at] * (not page.start) + [at + end for (end,) in _ONLY_KEY_END.iter_unpack(rows)]
+        if ends == sorted(ends) and ends[-1] <= self._places_at:
+            keys = [data[start:end] for start, end in pairwise(ends) if end - start <= PATH_BYTES_MAX]
+            if len(keys) == len(page):
+                return keys
+        return list(map(self.key, page))
 
-    def _column(self, layout: struct.Struct, start: int) -> Iterator[Any]:
-        end, step = start + self.header.entries * layout.size, _ROWS_AT_A_TIME * layout.size
-        pieces = (self._data[at : min(at + step, end)] for at in range(start, end, step))
-        return chain.from_iterable(map(layout.iter_unpack, pieces))
+    def columns(self, page: range) -> Columns:
+        """As :meth:`row` of each."""
+        contents = struct.unpack_from("<" + CONTENT.format[1:] * len(page), self._data, page.start * CONTENT.size)
+        places_at, end = self._places_at + page.start * PLACE.size, self.header.manifest_block
+        places = struct.unpack_from("<" + PLACE.format[1:] * len(page), self._data, places_at)
+        found = Columns(contents[1::4], contents[2::4], contents[3::4], places[::2], places[1::2])
+        for number, mode, size_bytes, block in zip(page, found.modes, found.sizes_bytes, found.blocks, strict=True):
+            if not (mode == FILE and block and 0 < size_bytes <= (end - block) * BLOCK):
+                self.row(number)  # it has the rules for all other entries
+        return found
 
     def find(self, path: bytes) -> int | None:
         """The entry with exactly this path."""
@@ -187,19 +222,20 @@ class Manifest:
         """Raises BadImage unless the entries are a tree. Returns the number of each entry's directory."""
         if self.key(0) or self.row(0).mode != DIRECTORY:
             raise BadImage("the image has no root")
-        parents, before, directory, parent = array("I", [0]), b"", b"", 0
-        for number in self.numbers[1:]:
-            key = self.key(number)
-            above, _, name = key.partition(b"\0")
-            if key <= before or not _is_name(name):
-                raise BadImage(f"the name of entry {number} of the image is invalid or out of order")
-            if above != directory:
-                found = self.find(above) if is_path(above) else None
-                if found is None or self.row(found).mode != DIRECTORY:
-                    raise BadImage(f"entry {number} of the image is in no directory")
-                directory, parent = above, found
-            parents.append(parent)
-            before = key
+        parents, before = array("I", [0]), b""
+        for page in pages_of(self.numbers[1:]):
+            keys, start = self.keys(page), 0
+            if not all(map(lt, [before, *keys], keys)) or not _are_names(names_in(keys)):
+                raise BadImage(f"a name among the entries {page[0]} to {page[-1]} is invalid or out of order")
+            while start < len(keys):
+                above = keys[start].partition(b"\0")[0]
+                parent = self.find(above) if not above or is_path(above) else None
+                if parent is None or self.row(parent).mode != DIRECTORY:
+                    raise BadImage(f"entry {page[start]} of the image is in no directory")
+                end = bisect_left(keys, above + b"\1", start)
+                parents.extend(repeat(parent, end - start))
+                start = end
+            before = keys[-1]
         return parents
 
     def resolve(self, path: bytes, target_of: Callable[[Row], bytes], *, follow: bool = True) -> int:

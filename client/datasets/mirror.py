@@ -131,7 +131,7 @@ class _Transfer:
         """Add the entry if the target has its content."""
         row = self._image.manifest.row(number)
         if (block := self._writer.entries.block_of(row.sha256)) is not None:
-            self._writer.put(self._image.manifest.path(number), row._replace(block=block, stamp=0))
+            self._writer.entries.add(self._image.manifest.path(number), row._replace(block=block, stamp=0))
         return block is not None
 
     async def _counted(self, pieces: AsyncGenerator[Buffer, None]) -> AsyncGenerator[Buffer, None]:

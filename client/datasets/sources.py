@@ -6,6 +6,8 @@ import stat
 from collections.abc import Callable
 from contextlib import aclosing
 from functools import partial
+from itertools import groupby
+from operator import attrgetter
 from typing import Final
 
 import xxhash
@@ -19,7 +21,7 @@ from shoalfs.client.datasets.image import LARGE_BYTES
 from shoalfs.client.datasets.manifest import DIRECTORY, FILE, PROGRAM, SYMLINK
 from shoalfs.client.datasets.writer import Writer
 from shoalfs.client.mounted.system_calls import in_thread
-from shoalfs.client.status import FileStatus
+from shoalfs.client.status import Status
 from shoalfs.client.transfer.archive import Archives
 from shoalfs.client.transfer.bucket import SCHEMES
 from shoalfs.client.transfer.entries import SMALL_BYTES, Entry, Source
@@ -52,13 +54,13 @@ async def add(client: AsyncClient, writer: Writer, place: str, access: Access, a
 
 async def _add_page(writer: Writer, source: Source, page: list[Entry]) -> None:
     changed: list[tuple[Entry, int]] = []
-    for entry in page:
-        stamp = _stamp(entry.path, entry.etag, entry.size_bytes, entry.mtime_ns) if entry.etag else 0
-        if stamp and (row := writer.entries.unchanged(entry.path, stamp)):
-            _admit(writer, entry.path, entry.mode)
-            writer.put(entry.path, row)
-        else:
-            changed.append((entry, stamp))
+    for directory, group in groupby(page, attrgetter("parent")):
+        siblings = list(group)
+        stamps = [_stamp(one) for one in siblings]
+        others = writer.entries.keep(directory, [one.name for one in siblings], [0] * len(stamps), stamps)
+        changed += [(siblings[at], stamps[at]) for at in others]
+        for mode in {siblings[at].mode for at in set(range(len(siblings))).difference(others)}:
+            _admit(writer, directory, mode)
     files = [entry for entry, _ in changed if entry.is_file and not entry.link and not entry.problem]
     await source.load([entry for entry in files if entry.size_bytes <= SMALL_BYTES])
     await source.describe([entry for entry in files if entry.size_bytes > SMALL_BYTES])
@@ -75,7 +77,7 @@ async def _add_entry(writer: Writer, source: Source, entry: Entry, stamp: int) -
         raise OSError(errno.EINVAL, entry.problem)
     mode = _admit(writer, entry.path, entry.mode)
     if mode == DIRECTORY:
-        writer.put(entry.path, DIRECTORY_ROW)
+        writer.entries.add(entry.path, DIRECTORY_ROW)
     elif mode == SYMLINK:
         if not 0 < len(entry.link) <= PATH_BYTES_MAX:
             raise OSError(errno.EINVAL, "refused: the target of the symlink is empty or too long")
@@ -83,7 +85,7 @@ async def _add_entry(writer: Writer, source: Source, entry: Entry, stamp: int) -
     elif entry.is_hardlink:
         if (row := writer.entries.get(entry.link)) is None or row.mode == DIRECTORY:
             raise OSError(errno.ENOENT, "refused: a hard link to no earlier file")
-        writer.put(entry.path, row._replace(stamp=0))
+        writer.entries.add(entry.path, row._replace(stamp=0))
     elif entry.data is not None:
         await writer.add(entry.path, mode, entry.data, stamp)
     else:
@@ -115,12 +117,20 @@ def _admit(writer: Writer, path: bytes, mode: int) -> int:
     return PROGRAM if mode & stat.S_IXUSR else FILE
 
 
-def _stamp(*state: object) -> int:
-    return xxhash.xxh3_64_intdigest(repr(state).encode()) >> 1 or 1
+def _stamp(entry: Entry) -> int:
+    return _hash(repr((entry.path, entry.etag, entry.size_bytes, entry.mtime_ns)).encode()) if entry.etag else 0
 
 
-def _state(status: FileStatus) -> tuple[int, ...]:
+def _state(status: Status) -> tuple[int, int, int, int]:
     return status.ino, status.data_version, status.size_bytes, status.mtime_ns
+
+
+def _live_stamp(path: bytes, status: Status) -> int:
+    return _hash(b"(%r, (%d, %d, %d, %d))" % (path, *_state(status)))
+
+
+def _hash(state: bytes) -> int:
+    return xxhash.xxh3_64_intdigest(state) >> 1 or 1
 
 
 class LiveTree:
@@ -131,7 +141,7 @@ class LiveTree:
         self._top = os.fsencode(top).rstrip(b"/") + b"/"
         self._writer = writer
         self._advance = advance
-        self._batch: list[tuple[bytes, int, FileStatus]] = []
+        self._batch: list[tuple[bytes, int, Status]] = []
         self._batch_bytes = 0
 
     async def add_all(self, skipped: int) -> None:
@@ -140,25 +150,33 @@ class LiveTree:
         left = [b""]
         while left:
             directory = left.pop()
-            async with aclosing(self._client.scan(self._top + directory)) as entries:
-                async for name, status in entries:
-                    if status.ino != skipped:
-                        left += [directory + name + b"/"] if status.is_dir else []
-                        await self._add(directory + name, status)
-                        self._advance(1)
+            async with aclosing(self._client.scan_pages(self._top + directory)) as pages:
+                async for page in pages:
+                    found = {name: status for name, status in page if status.ino != skipped}
+                    for path, status in self._keep_unchanged(directory, found):
+                        left += [path + b"/"] if status.is_dir else []
+                        await self._add(path, status)
+                    self._advance(len(found))
         await self._add_batch()
 
-    async def _add(self, path: bytes, status: FileStatus) -> None:
-        writer, mode, stamp = self._writer, _admit(self._writer, path, status.mode), _stamp(path, _state(status))
+    def _keep_unchanged(self, directory: bytes, found: dict[bytes, Status]) -> list[tuple[bytes, Status]]:
+        """Returns the others, with all directories: the base has no stamps for those."""
+        paths, statuses = [directory + name for name in found], list(found.values())
+        modes = [status.mode for status in statuses]
+        admitted = {mode: _admit(self._writer, paths[modes.index(mode)], mode) for mode in set(modes)}
+        stamps = list(map(_live_stamp, paths, statuses))
+        others = self._writer.entries.keep(directory[:-1], list(found), [admitted[mode] for mode in modes], stamps)
+        return [(paths[at], statuses[at]) for at in others]
+
+    async def _add(self, path: bytes, status: Status) -> None:
+        writer, mode = self._writer, _admit(self._writer, path, status.mode)
         if mode == DIRECTORY:
-            writer.put(path, DIRECTORY_ROW)
-        elif row := writer.entries.unchanged(path, stamp):
-            writer.put(path, row if row.mode == mode else row._replace(mode=mode))
+            writer.entries.add(path, DIRECTORY_ROW)
         elif mode == SYMLINK:
-            await writer.add(path, mode, await self._client.readlink(self._top + path), stamp)
+            await writer.add(path, mode, await self._client.readlink(self._top + path), _live_stamp(path, status))
         elif status.size_bytes > LARGE_BYTES:
             async with await self._client.open(self._top + path, os.O_RDONLY | os.O_NOFOLLOW) as file:
-                await writer.add_clone(path, mode, file, status.size_bytes, stamp)
+                await writer.add_clone(path, mode, file, status.size_bytes, _live_stamp(path, status))
                 self._check_same(path, status, await file.status())
         else:
             self._batch.append((path, mode, status))
@@ -175,9 +193,9 @@ class LiveTree:
             if isinstance(data, OSError):
                 raise data
             self._check_same(path, status, after)
-            await self._writer.add(path, mode, data, _stamp(path, _state(status)))
+            await self._writer.add(path, mode, data, _live_stamp(path, status))
 
-    def _check_same(self, path: bytes, before: FileStatus, after: FileStatus | OSError) -> None:
+    def _check_same(self, path: bytes, before: Status, after: Status | OSError) -> None:
         if isinstance(after, OSError):
             raise after
         if _state(before) != _state(after):

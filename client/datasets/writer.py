@@ -22,8 +22,8 @@ from shoalfs.client.datasets import catalog
 from shoalfs.client.datasets.catalog import Reference
 from shoalfs.client.datasets.entries import Entries, open_entries
 from shoalfs.client.datasets.erofs import kernel_parts
-from shoalfs.client.datasets.image import Image, hash_range, open_image
-from shoalfs.client.datasets.manifest import BLOCK, BLOCKS_MAX, Header, Manifest, Row, blocks_of
+from shoalfs.client.datasets.image import Image, hash_range, named, open_image
+from shoalfs.client.datasets.manifest import BLOCK, BLOCKS_MAX, Header, Manifest, Row, blocks_of, pages_of
 from shoalfs.client.datasets.order import GROUP_BLOCKS, GROUP_BYTES
 from shoalfs.client.file import AsyncFile
 from shoalfs.client.mounted.system_calls import in_thread
@@ -59,7 +59,8 @@ async def open_writer(
         entries = stack.enter_context(open_entries())
         image = None if base is None else await stack.enter_async_context(open_image(client, base))
         if image is not None and await _is_worth_sharing(image):
-            await in_thread(partial(entries.build_on, image.manifest))
+            with named(image.version):
+                await in_thread(partial(entries.build_on, image.manifest))
         else:
             image = None
         file = await stack.enter_async_context(await client.open_unnamed(dataset.directory))
@@ -72,6 +73,17 @@ async def _is_worth_sharing(base: Image) -> bool:
     data_bytes = status.used_bytes - (status.size_bytes - header.manifest_block * BLOCK)
     is_dense = data_bytes <= 2 * header.live_blocks * BLOCK + GROUP_BYTES
     return is_dense and header.manifest_block - header.live_blocks < BLOCKS_MAX // 2
+
+
+def _used_groups(manifest: Manifest) -> bytearray:
+    """1 for each GROUP_BYTES of the image that an entry uses."""
+    used = bytearray(manifest.header.manifest_block // GROUP_BLOCKS + 1)
+    for rows in map(manifest.columns, pages_of(manifest.numbers)):
+        places = zip(rows.blocks, rows.sizes_bytes, strict=True)
+        spans = {(block // GROUP_BLOCKS, (block * BLOCK + size - 1) // GROUP_BYTES) for block, size in places if size}
+        for first, last in spans:
+            used[first : last + 1] = b"\1" * (last + 1 - first)
+    return used
 
 
 async def _seal(file: AsyncFile) -> None:
@@ -97,7 +109,6 @@ class Writer:
         self.dataset = dataset
         self._base = base
         base_groups = 0 if base is None else -(-base.manifest.header.manifest_block // GROUP_BLOCKS)
-        self._shared = bytearray(base_groups)  # 1 for each GROUP_BYTES of the base that an entry uses
         self.first_bytes = base_groups * GROUP_BYTES or BLOCK  # where new contents begin
         self.written_bytes = self.first_bytes  # where the buffer begins
         self._buffer = bytearray()
@@ -105,13 +116,6 @@ class Writer:
     @property
     def _end_bytes(self) -> int:
         return self.written_bytes + len(self._buffer)
-
-    def put(self, path: bytes, row: Row) -> None:
-        """Add an entry whose content is stored."""
-        self.entries.add(path, row)
-        if row.size_bytes and row.block * BLOCK < self.first_bytes:
-            first, last = row.block // GROUP_BLOCKS, (row.block * BLOCK + row.size_bytes - 1) // GROUP_BYTES
-            self._shared[first : last + 1] = b"\1" * (last + 1 - first)
 
     async def add(self, path: bytes, mode: int, data: Buffer, stamp: int = 0) -> None:
         sha256 = hashlib.sha256(data).digest()
@@ -121,7 +125,7 @@ class Writer:
             self.entries.stored(sha256, block)
             await self._append(data)
             self._pad()
-        self.put(path, Row(mode, len(data), sha256, block, stamp))
+        self.entries.add(path, Row(mode, len(data), sha256, block, stamp))
 
     async def add_stream(self, path: bytes, mode: int, pieces: AsyncGenerator[Buffer, None], stamp: int = 0) -> None:
         start, hasher = self._end_bytes, hashlib.sha256()
@@ -143,7 +147,7 @@ class Writer:
         """Add an entry whose content the caller has put at ``written_bytes``. Only before any other content."""
         assert not self._buffer
         self.entries.stored(row.sha256, self.written_bytes // BLOCK)
-        self.put(path, row._replace(block=self.written_bytes // BLOCK))
+        self.entries.add(path, row._replace(block=self.written_bytes // BLOCK))
         self.written_bytes += blocks_of(row.size_bytes) * BLOCK
 
     async def _keep(self, path: bytes, row: Row) -> None:
@@ -157,7 +161,7 @@ class Writer:
                 await self.file.truncate(start)
                 self.written_bytes = start
             del self._buffer[start - self.written_bytes :]
-        self.put(path, row if block is None else row._replace(block=block))
+        self.entries.add(path, row if block is None else row._replace(block=block))
 
     def _pad(self) -> None:
         self._buffer += bytes(-self._end_bytes % BLOCK)
@@ -189,8 +193,9 @@ class Writer:
                 for start in range(0, len(data), GROUP_BYTES):
                     await self._append(data[start : start + GROUP_BYTES])
                 self._pad()
-                await self._write_index(await in_thread(partial(Manifest, header, data)))
-                await self._share_base()
+                manifest = await in_thread(partial(Manifest, header, data))
+                await self._write_index(manifest)
+                await self._share_base(manifest)
                 is_new = await self._publish(version)
         if not is_new:
             async with open_image(self._client, version) as present:
@@ -205,12 +210,15 @@ class Writer:
         await self.flush()
         await self.file.write_at(*part)
 
-    async def _share_base(self) -> None:
-        if self._base is None or not any(self._shared):
+    async def _share_base(self, manifest: Manifest) -> None:
+        if self._base is None:
+            return
+        shared = (await in_thread(partial(_used_groups, manifest)))[: self.first_bytes // GROUP_BYTES]
+        if not any(shared):
             return
         # Between the files that are kept lie bytes of others.
         self.is_private |= not (await self._base.file.status()).mode & stat.S_IROTH
-        for run in re.finditer(b"\1+", self._shared):
+        for run in re.finditer(b"\1+", shared):
             start = max(BLOCK, run.start() * GROUP_BYTES)
             end = min(run.end() * GROUP_BYTES, self._base.manifest.header.manifest_block * BLOCK)
             await self.file.copy_range(self._base.file, start, start, end - start)

@@ -101,11 +101,10 @@ class MountClient(AsyncClient):
 
         return await self._at(path, check)
 
-    async def scan(self, path: Path = "/") -> AsyncGenerator[Entry, None]:
+    async def scan_pages(self, path: Path = "/") -> AsyncGenerator[list[Entry], None]:
         entries = self._entries(path)  # if the caller stops early, its collection closes the directory
         while page := await self._call(lambda: list(islice(entries, READDIR_ENTRIES_MAX)), path):
-            for entry in page:
-                yield entry
+            yield page
 
     def _entries(self, path: Path) -> Iterator[Entry]:
         with closed_after(self._tree.open(path, os.O_RDONLY | os.O_DIRECTORY)) as top, os.scandir(top) as listing:

@@ -7,6 +7,7 @@ import stat
 import subprocess
 from collections import Counter
 from contextlib import suppress
+from itertools import groupby
 
 import pytest
 
@@ -119,6 +120,55 @@ def test_bytes_of_an_image_never_change():
     manifest, _, parts = image_of({b"a": (DIRECTORY, b""), b"a/!": (FILE, b"x"), b"b": (SYMLINK, b"a")}, 1 << 32)
     whole = hashlib.sha256(repr(sorted(parts.items())).encode())
     assert manifest.header.digest.hex()[:16] + whole.hexdigest()[:16] == "0f6abd893b39e75d8e962f07c95a7da5"
+
+
+@pytest.mark.parametrize("page_entries", [1, 2, 7, 1024])
+def test_bytes_of_an_image_do_not_depend_on_the_size_of_pages(monkeypatch, page_entries):
+    monkeypatch.setattr("shoalfs.client.datasets.manifest.PAGE_ENTRIES", page_entries)
+    parts = image_of(random_tree(5, 600), 1 << 32)[2]
+    assert hashlib.sha256(repr(sorted(parts.items())).encode()).hexdigest()[:16] == "ec6173ecdac1b238"
+
+
+def merged(sources, base=None):
+    """The manifest of trees with a number as each file's content and stamp, and how many files had to be read."""
+    read = 0
+    with open_entries() as entries:
+        if base:
+            entries.build_on(base)
+        for tree in sources:
+            for directory, group in groupby(tree, os.path.dirname):
+                paths = list(group)
+                modes, stamps = zip(*map(tree.get, paths), strict=True)
+                for at in entries.keep(directory, list(map(os.path.basename, paths)), modes, stamps):
+                    entries.add(paths[at], Row(modes[at], 1, b"%32d" % stamps[at], stamps[at], stamps[at]))
+                    read += 1
+            assert all(entries.get(path).stamp == stamp for path, (_, stamp) in tree.items())
+        return Manifest(*entries.manifest(100, 0, 0)), read
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_version_built_on_a_base_equals_a_fresh_one(monkeypatch, seed):
+    monkeypatch.setattr("shoalfs.client.datasets.manifest.PAGE_ENTRIES", 16)
+    chance = random.Random(seed)
+    paths = [b"%s%d" % (above, number) for above in (b"", b"a/", b"a/b/c/", b"a!/") for number in range(30)]
+
+    def some(share):
+        chosen = chance.sample(paths, int(share * len(paths)))
+        chosen = sorted(chosen) if seed % 2 else chosen
+        return {path: (chance.choice([FILE, FILE, PROGRAM]), chance.choice([1, 1, 1, 9, 99])) for path in chosen}
+
+    old, sources = some(0.9), [some(chance.random() ** 2) for _ in range(1 + seed % 3)]
+    built, read = merged(sources, merged([old])[0])
+    assert built.header == merged(sources)[0].header
+    assert built.header.live_blocks == len(set(built.columns(built.numbers).blocks) - {0})
+    assert read == sum(old.get(path, (0, 0))[1] != stamp for tree in sources for path, (_, stamp) in tree.items())
+
+
+@pytest.mark.parametrize("kept", [b"a", b"a/b"])
+@pytest.mark.parametrize("paths", [(b"a", b"a/b"), (b"a/b", b"a")])
+def test_kept_file_that_makes_no_tree_is_refused(kept, paths):
+    with pytest.raises(OSError, match="both a directory and a file"):
+        merged([{path: (FILE, 1)} for path in paths], merged([{kept: (FILE, 1)}])[0])
 
 
 def test_differences_are_those_of_the_trees():
