@@ -1,7 +1,7 @@
 """Frozen data sets and node caches: freezing, epochs beside MooseFS and a local disk, and hosts that load one model.
 
-It sets up hosts and epochs as `python -m bench peers` does, and empties this machine's page cache. Needs root, curl
-and MooseFS.
+It sets up hosts and epochs as `python -m bench peers` does, and empties this machine's page cache. Systems take turns;
+a line has the median of the rounds, and their range. Needs root, curl and MooseFS.
 """
 
 import argparse
@@ -18,17 +18,18 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
+from statistics import median
 from tempfile import TemporaryDirectory
 
 from bench.peers import programs, workloads
 from bench.peers.__main__ import running
 from bench.peers.hosts import open_hosts, wait_for
 from bench.peers.systems import MooseFS, Shoalfs, System
-from bench.peers.workloads import Row
+from bench.peers.workloads import Result, Row
 
 SHOAL = Path(sys.executable).with_name("shoal")
 MIB = 1 << 20
-WARM_TURNS = 3  # they are short, so the median counts
+WARM_TURNS = 3  # for each round: they are short
 
 
 class Frozen(Shoalfs):
@@ -56,67 +57,100 @@ class Frozen(Shoalfs):
         return round(sum(float(count) for method, count in counts if method != "renew"))
 
 
-def measure(system: System, title: str, row: Row, beside: tuple[str, float] | None = None) -> tuple[str, float]:
+def report(
+    title: str, turns: list[Result], beside: tuple[str, float] | None = None, more: str = ""
+) -> tuple[str, float]:
     """Prints a line, and returns its title and rate. ``beside``: those of an earlier line."""
-    is_frozen = isinstance(system, Frozen)
-    sent = system.sent_bytes() if is_frozen else 0
-    turns = [workloads.measure(system, row, 3600) for _ in range(1 if row.is_cold else WARM_TURNS)]
-    result = sorted(turns, key=lambda turn: turn.seconds)[len(turns) // 2]
-    rate = result.amount / result.seconds
-    line = f"  {title:38}{rate:9,.0f} files/s{sum(us.get('cpu', 0) for us in result.us.values()):6.0f} us of CPU each"
-    if is_frozen:
-        line += f"{(system.sent_bytes() - sent) / MIB:6.0f} MiB sent{system.leader_requests():4} at the leader"
-    print(line + (f"{rate / beside[1]:7.2f} x {beside[0]}" if beside else ""), flush=True)
+    rates = [turn.amount / turn.seconds for turn in turns]
+    rate, cpu_us = median(rates), median(sum(us.get("cpu", 0) for us in turn.us.values()) for turn in turns)
+    more += f"{min(rates):10,.0f} to{max(rates):8,.0f}" if len(turns) > 1 else ""
+    more += f"{rate / beside[1]:7.2f} x {beside[0]}" if beside else ""
+    print(f"  {title:38}{rate:9,.0f} files/s{cpu_us:6.0f} us of CPU each{more}", flush=True)
     return title, rate
 
 
-def freeze(system: Frozen, title: str, version: str) -> None:
+def measure(system: Frozen, title: str, row: Row, beside: tuple[str, float] | None = None) -> None:
+    sent, turn = system.sent_bytes(), workloads.measure(system, row, 3600)
+    traffic = f"{(system.sent_bytes() - sent) / MIB:6.0f} MiB sent{system.leader_requests():4} at the leader"
+    report(title, [turn], beside, traffic)
+
+
+def freeze(system: Frozen, version: str, directory: str) -> tuple[float, int]:
+    """The seconds of the whole command, and the bytes of new contents."""
+    system.remount()
     began = time.monotonic()
-    system.client.run(SHOAL, "dataset", "create", version, system.point)
+    system.client.run(SHOAL, "dataset", "create", version, system.point / directory)
     seconds = time.monotonic() - began
-    new_bytes = json.loads(system.client.run(SHOAL, "dataset", "show", version, "--json"))["new_bytes"]
-    print(f"  {title:38}{seconds:9.1f} s{new_bytes / MIB:9.1f} MiB of new contents", flush=True)
+    return seconds, json.loads(system.client.run(SHOAL, "dataset", "show", version, "--json"))["new_bytes"]
 
 
-def epochs(directory: str, kib: int, count: int) -> None:
+def freeze_rounds(system: Frozen, kib: int, count: int, rounds: int) -> None:
+    """Each round makes a data set of its own, whose version v1 has the files as they were written."""
+    tree, firsts, updates = system.point / "tree", [], []
+    tree.mkdir()
+    (system.point / f"{kib}k").rename(tree / f"{kib}k")
+    changed = programs.data_set(kib, count)[::100]
+    for number in range(rounds):
+        firsts.append(freeze(system, f"/set{number}:v1", tree.name))
+        for path, _, size in changed:
+            (tree / path).write_bytes(os.urandom(size))
+        updates.append(freeze(system, f"/set{number}:v2", tree.name))
+        for path, start, size in changed:
+            (tree / path).write_bytes(programs.BLOB[start : start + size])
+    (system.point / "one").mkdir()
+    (system.point / "one/file").write_bytes(programs.BLOB[: kib * 1024])
+    least = [freeze(system, f"/one{number}:v1", "one") for number in range(rounds)]
+    for title, turns in (("freeze", firsts), ("freeze with 1 % changed", updates), ("freeze a single file", least)):
+        took_s, new_bytes = map(median, zip(*turns, strict=True))
+        print(f"  {title:38}{took_s:9.2f} s{new_bytes / MIB:9.1f} MiB of new contents", flush=True)
+
+
+def epochs(directory: str, kib: int, count: int, rounds: int) -> None:
     if not all(map(shutil.which, MooseFS.TOOLS)):
         sys.exit(f"MooseFS is missing: apt install {MooseFS.PACKAGES}")
     files = {"kib": kib, "count": count}
     write = Row("write", "files", programs.write_files, files, 4)
-    warm, stat = Row("epoch", "files", programs.epoch, files, 8), Row("stat", "files", programs.stat_files, files)
-    cold = warm._replace(needs=("write",))
+    warm, stat = Row("warm", "files", programs.epoch, files, 8), Row("stat", "files", programs.stat_files, files)
+    cold, run = warm._replace(needs=("write",)), partial(workloads.measure, seconds=3600)
     print(f"{count:,} files of {kib} KiB")
-    with running(MooseFS, directory, 1) as system:
-        workloads.measure(system, write, 3600)
-        peer = measure(system, "MooseFS, cold", cold)
-    rows = {"cold": cold, "warm": warm, "stat": stat}
-    with running(System, directory, 1) as system:
-        workloads.measure(system, write, 3600)
-        local = {name: measure(system, f"local disk, {name}", row) for name, row in rows.items()}
-    with running(partial(Frozen, SHOAL, ""), directory, 1) as system:
-        workloads.measure(system, write, 3600)
-        system.remount()
-        freeze(system, "freeze", "/set:v1")
-        for path, _, size in programs.data_set(kib, count)[::100]:
-            (system.point / path).write_bytes(os.urandom(size))
-        system.remount()
-        freeze(system, "freeze with 1 % changed", "/set:v2")
-        image_kib, system.version = (system.point / "set/v1").stat().st_size // 1024, "/set:v1"
-        for name, row in rows.items():
-            measure(system, f"frozen, {name}", row, peer if row.is_cold else local[name])
-        whole = f"cache={system.client.home}/whole,cache_size={2 * image_kib}KiB"
-        half = f"cache={system.client.home}/half,cache_size={image_kib // 2}KiB"
-        scarce = f"cache_bytes={max(16_384, image_kib // 16)}KiB"  # as for a set that is larger than the memory
-        for title, options, beside in (
-            ("cold, little memory", scarce, peer),
-            ("filling the node's cache", whole, peer),
-            ("from the node's cache", whole, local["cold"]),
-            ("from the node's cache, little memory", f"{whole},{scarce}", local["cold"]),
-            ("filling a cache for half of it", half, peer),
-            ("with a cache for half of it", half, peer),
-        ):
-            system.cache_options = options
-            measure(system, title, cold, beside)
+    with (
+        running(MooseFS, directory, 1) as moosefs,
+        running(System, directory, 1) as disk,
+        running(partial(Frozen, SHOAL, ""), directory, 1) as frozen,
+    ):
+        turns: dict[System, list[Result]] = {moosefs: [], disk: [], frozen: []}
+        for system in turns:
+            run(system, write)
+        freeze_rounds(frozen, kib, count, rounds)
+        image_kib = (frozen.point / "set0/v1").stat().st_size // 1024
+        for number in range(rounds):
+            frozen.version = f"/set{number}:v1"
+            for system, results in turns.items():
+                results.append(run(system, cold))
+        peer, local = report("MooseFS, cold", turns[moosefs]), report("local disk, cold", turns[disk])
+        report("frozen, cold", turns[frozen], peer)
+        run(disk, warm)  # the last cold epoch has emptied the page cache
+        for row in (warm, stat):
+            pairs = [(run(disk, row), run(frozen, row)) for _ in range(WARM_TURNS * rounds)]
+            theirs, ours = map(list, zip(*pairs, strict=True))
+            report(f"frozen, {row.title}", ours, report(f"local disk, {row.title}", theirs))
+        with_caches(frozen, cold, image_kib, peer, local)
+
+
+def with_caches(system: Frozen, cold: Row, image_kib: int, peer: tuple[str, float], local: tuple[str, float]) -> None:
+    whole = f"cache={system.client.home}/whole,cache_size={2 * image_kib}KiB"
+    half = f"cache={system.client.home}/half,cache_size={image_kib // 2}KiB"
+    scarce = f"cache_bytes={max(16_384, image_kib // 16)}KiB"  # as for a set that is larger than the memory
+    for title, options, beside in (
+        ("cold, little memory", scarce, peer),
+        ("filling the node's cache", whole, peer),
+        ("from the node's cache", whole, local),
+        ("from the node's cache, little memory", f"{whole},{scarce}", local),
+        ("filling a cache for half of it", half, peer),
+        ("with a cache for half of it", half, peer),
+    ):
+        system.cache_options = options
+        measure(system, title, cold, beside)
 
 
 def tiny_archive(count: int) -> Iterator[bytes]:
@@ -192,10 +226,11 @@ def main() -> None:
     parser.add_argument("--only", choices=["images", "small", "many", "model"])
     parser.add_argument("--scale", type=float, default=1.0, help="times the files, and the model's size")
     parser.add_argument("--directory", default="/var/tmp", help="on the disk to use; default: %(default)s")
+    parser.add_argument("--rounds", type=int, choices=range(1, 10), default=3, metavar="N", help="default: %(default)s")
     given = parser.parse_args()
     parts = {
-        "images": (epochs, 110, 20_000),
-        "small": (epochs, 4, 50_000),
+        "images": (partial(epochs, rounds=given.rounds), 110, 20_000),
+        "small": (partial(epochs, rounds=given.rounds), 4, 50_000),
         "many": (many, 2, 1_000_000),
         "model": (model, 8, 1024),
     }

@@ -38,7 +38,7 @@ class Host:
     def __init__(self, root: Path, number: int) -> None:
         self.name = f"host{number}"
         self.address = f"{NETWORK}.{number}"
-        self.namespace = f"shoal-peers-{os.getpid()}-{number}"
+        self.namespace = f"shoal-peers-{os.getpid()}-{root.name}-{number}"
         self.home = root / self.name
         self.disk = self.home / "disk"
         self.disk.mkdir(parents=True)
