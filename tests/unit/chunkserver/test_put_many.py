@@ -34,11 +34,11 @@ async def codes(server, *puts):
     return [result.code for result in reply.body.results]
 
 
-async def test_one_write_and_one_sync_for_each_segment(tmp_path, monkeypatch):
+async def test_one_write_and_one_sync_for_a_batch(tmp_path, monkeypatch):
     async with gated_server(tmp_path, segment_bytes_max=7 * SIZE) as server:
         monkeypatch.setattr(os, "pwritev", write := Mock(wraps=os.pwritev))
         assert await codes(server, *map(put, range(10))) == [0] * 10
-        assert (write.call_count, server.count("syncs"), server.count("puts")) == (2, 2, 10)
+        assert (write.call_count, server.count("syncs"), server.count("puts")) == (1, 1, 10)
         _, data = await server.both(GET_MANY, GetChunks(1, tuple(range(10))))
         assert data == b"".join(content(chunk, SIZE) for chunk in range(10))
 
