@@ -2,7 +2,8 @@
 
 The store's methods block, so they run in worker threads, DISK_THREADS_PER_TARGET at a time; small PUTs share one. Many
 requests share one sync: those that come while an fdatasync runs wait for the next one, of the segments that are
-requested until it begins. Without a request, data is synced every SYNC_PERIOD_MS.
+requested until it begins. Without a request, data is synced every SYNC_PERIOD_MS. A small durable PUT that finds the
+target idle is written and synced in one visit of a thread.
 
 A receipt is made only after the fact that it states. Its epoch is the one that the metadata service gave at the last
 registration. Before the first registration there are no receipts, because the target has no number.
@@ -262,8 +263,12 @@ class Target:
             and self._watch.longest_s * 1000 >= DISK_SHED_MS
         ):
             raise TargetDown(f"{self.path}: its disk has not answered for {DISK_SHED_MS} ms, and its queue is full")
+        is_alone = not (self._held_bytes or self._rounds or self._next_rounds)
         self._held_bytes += size_bytes
         try:
+            if durable and is_alone and size_bytes <= PUT_QUEUED_BYTES_MAX and isinstance(self._store, ChunkStore):
+                await self._in_thread(lambda: [*map(self._store.sync, store())], limiter=self._sync_threads)
+                return
             if size_bytes <= PUT_QUEUED_BYTES_MAX:
                 segments = await self._small_puts.run(store)
             else:
