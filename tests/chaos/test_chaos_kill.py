@@ -7,6 +7,7 @@ enough of an acknowledgement here.
 import errno
 import os
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from random import Random
 
@@ -81,6 +82,30 @@ def test_all_chunkservers_killed_at_once(cluster: Cluster, load: Workload):
     (cluster.point / "after").write_bytes(data)
     assert stored_bytes(cluster.point / "after") == data
     all_copies_return(cluster)  # the second server dies a moment after the first
+
+
+def test_an_ingest_outlives_a_restart_of_all_servers(cluster: Cluster):
+    """Batches of closed files are on their way at the kill, and some have receipts that are void afterwards."""
+    blob, closed = Random(4).randbytes(200_000), {}
+
+    def ingest() -> None:
+        for number in range(900):
+            with suppress(OSError):  # a close that finds the servers gone says so
+                (cluster.point / f"d/{number}").write_bytes(blob[number : number * 200])
+                closed[f"d/{number}"] = blob[number : number * 200]
+
+    (cluster.point / "d").mkdir()
+    with cluster.unhung(), ThreadPoolExecutor(1) as pool:
+        writer = pool.submit(ingest)
+        wait_until(lambda: len(closed) > 300, "files are written")
+        cluster.kill("chunkserver", "mds")
+        cluster.up()
+        writer.result()
+        other = cluster.mount("other")
+        wait_until(lambda: all((other / name).exists() for name in closed), "all are committed")
+        wait_until(lambda: all((other / name).read_bytes() == data for name, data in closed.items()), "all are whole")
+        cluster.umount("other")
+    all_copies_return(cluster)
 
 
 @durable_names
