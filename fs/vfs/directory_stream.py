@@ -32,7 +32,7 @@ from shoalfs.mds import messages as m
 
 _AHEAD_MAX: Final = 16  # pages that are being fetched ahead at a time
 _KEPT_MAX: Final = 32_768  # entries of whole listings, about 100 bytes each; a directory counts as one more
-FIRST_ENTRIES: Final = 32  # of a directory of several pages: enough for the kernel to see whether attributes are used
+FIRST_ENTRIES: Final = 10  # of a directory of several pages: enough for the kernel to see whether attributes are used
 _NOTHING: Final = m.Listing((), eof=False)
 
 
@@ -127,7 +127,8 @@ class Listing:
         self._page, self._page_after = listing or await self._listings.first_page(self._request(0, False)), cookie
 
     def _request(self, cookie: int, names_only: bool) -> m.ReadDir:
-        count = READDIR_NAMES_MAX if names_only else READDIR_ENTRIES_MAX
+        names = READDIR_NAMES_MAX if cookie else READDIR_NAMES_MAX // 2  # the program waits only for the first page
+        count = names if names_only else READDIR_ENTRIES_MAX
         return m.ReadDir(self.who, self.ino, cookie, count, names_only=names_only, with_kinds=names_only)
 
 

@@ -9,7 +9,7 @@
 #include "transport/native/lmdb_file.h"
 #include "transport/native/msgpack.h"
 
-enum { PREFIX_BYTES = 9, SEAL_BYTES = 8, ROW_BYTES_MAX = 512, KIND_SHIFT = 12, SLOTS = 32, KEYS_MAX = 256 };
+enum { PREFIX_BYTES = 9, SEAL_BYTES = 8, ROW_BYTES_MAX = 512, KIND_SHIFT = 12, SLOTS = 31, KEYS_MAX = 256 };
 
 /* A row D or E of mds/store/keys.py. ``name`` points into ``bytes``, which has key and value. */
 struct row {

@@ -48,11 +48,11 @@ static size_t nodes_of(const struct page *page)
     return (page->offsets_end - sizeof *page) / sizeof *page->offsets;
 }
 
-/* NULL: it is damaged. */
-static const struct page *load(struct lmdb_cursor *cursor, uint64_t number)
+/* NULL: it is damaged. Each level of the tree has slots of its own, so that a scan keeps its branches. */
+static const struct page *load(struct lmdb_cursor *cursor, uint64_t number, int depth)
 {
     size_t size = cursor->page_bytes;
-    struct page *page = (void *)(cursor->pages + number % cursor->slots * (size / sizeof *cursor->pages));
+    struct page *page = (void *)(cursor->pages + (number * 8 + depth) % cursor->slots * (size / sizeof *cursor->pages));
 
     if (!number || (page->number != number && pread(cursor->fd, page, size, (off_t)(number * size)) != (ssize_t)size))
         return NULL;
@@ -78,7 +78,7 @@ enum lookup lmdb_seek(struct lmdb_cursor *cursor, const void *key, size_t key_by
     uint64_t number = cursor->root;
 
     cursor->next_bytes = 0;
-    for (int depth = 0; depth < DEPTH_MAX && (cursor->leaf = load(cursor, number)); depth++) {
+    for (int depth = 0; depth < DEPTH_MAX && (cursor->leaf = load(cursor, number, depth)); depth++) {
         const struct node *node, *above = NULL;
         size_t low = 0, high = nodes_of(cursor->leaf);
 

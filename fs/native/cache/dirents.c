@@ -16,8 +16,9 @@ struct entries {
     uint64_t after;
 };
 
-/* ``entries`` begin where the last reply did, because the kernel may have used only a part of that; ``rest`` where it ended. */
-static struct page { uint64_t handle; struct entries entries, rest; bool eof; unsigned char *memory; } pages[PAGES];
+/* ``entries`` begin where the last reply did, because the kernel may have used only a part of that; ``rest`` where it ended.
+ * A page without a handle is dropped. Its buffers are released with the next listing, which has the interpreter's lock. */
+static struct page { uint64_t handle; struct entries entries, rest; bool eof; Py_buffer names, kinds; } pages[PAGES];
 static char reply[128 * 1024];
 
 /* Drops the entries up to ``cookie``, and packs the next ones into ``reply``. Returns their size; -1: they are malformed. */
@@ -47,16 +48,17 @@ __attribute__((flatten)) static ssize_t pack(struct page *page, uint64_t cookie,
     return size;
 }
 
-static void drop(struct page *page)
+static void release(struct page *page)
 {
-    free(page->memory);
+    PyBuffer_Release(&page->names);
+    PyBuffer_Release(&page->kinds);
     *page = (struct page){0};
 }
 
 void dirents_end(void)
 {
     for (struct page *page = pages; page < pages + PAGES; page++)
-        drop(page);
+        release(page);
 }
 
 bool list_here(const struct fuse_in_header *header, const void *body, size_t size)
@@ -66,7 +68,7 @@ bool list_here(const struct fuse_in_header *header, const void *body, size_t siz
     memcpy(&asked, body, Py_MIN(size, sizeof asked));
     struct page *page = &pages[asked.fh % PAGES];
 
-    if (!page->memory || page->handle != asked.fh)
+    if (!page->handle || page->handle != asked.fh)
         return false;
     bool reads_on = header->opcode == FUSE_READDIR && asked.offset >= page->entries.after;
     ssize_t filled = reads_on ? pack(page, asked.offset, asked.size) : -1;
@@ -75,39 +77,31 @@ bool list_here(const struct fuse_in_header *header, const void *body, size_t siz
     if (is_answered)
         send_reply(header->unique, 0, reply, filled);
     if (filled <= 0)
-        drop(page);
+        page->handle = 0;
     return is_answered;
-}
-
-static void keep(uint64_t handle, struct entries entries, bool eof)
-{
-    unsigned char *memory = malloc(entries.names.left + entries.count + 1);
-
-    drop(&pages[handle % PAGES]);
-    if (!memory)
-        return;
-    entries.kinds = memcpy(memory, entries.kinds, entries.count);
-    entries.names.at = memcpy(memory + entries.count, entries.names.at, entries.names.left);
-    pages[handle % PAGES] = (struct page){handle, entries, entries, eof, memory};
 }
 
 static PyObject *pack_dirents(PyObject *Py_UNUSED(self), PyObject *args)
 {
-    struct page page = {0};
-    struct entries *all = &page.rest, *left = &page.entries;
+    struct page page __attribute__((cleanup(release))) = {0};
     unsigned long long cookie, handle = 0;
     unsigned room;
     int eof = false;
     ssize_t size;
-    Py_buffer names __attribute__((cleanup(PyBuffer_Release))) = {0};
 
-    if (!PyArg_ParseTuple(args, "y*y#KI|Kp", &names, &all->kinds, &all->count, &cookie, &room, &handle, &eof))
+    if (!PyArg_ParseTuple(args, "y*y*KI|Kp", &page.names, &page.kinds, &cookie, &room, &handle, &eof))
         return NULL;
-    all->names = (struct unpacker){.at = names.buf, .left = names.len};
-    if (unpack_array(&all->names) != all->count || all->names.failed || (size = pack(&page, cookie, room)) < 0)
+    for (struct page *other = pages; other < pages + PAGES; other++)
+        if (!other->handle || (handle && other == &pages[handle % PAGES]))
+            release(other);
+    page.rest = (struct entries){{.at = page.names.buf, .left = page.names.len}, page.kinds.buf, page.kinds.len, cookie};
+    if (unpack_array(&page.rest.names) != page.rest.count || page.rest.names.failed || (size = pack(&page, cookie, room)) < 0)
         return PyErr_Format(PyExc_ValueError, "not the names of a listing, with a kind for each");
-    if (handle)
-        keep(handle, (struct entries){left->names, left->kinds, left->count, cookie}, eof);
+    if (handle) {
+        page.handle = handle, page.eof = eof, page.entries.after = cookie;
+        pages[handle % PAGES] = page;
+        page = (struct page){0};
+    }
     return PyBytes_FromStringAndSize(reply, size);
 }
 
