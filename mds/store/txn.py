@@ -65,16 +65,25 @@ class Store(Protocol):
     def durable_applied(self) -> int: ...
 
 
+def _is_in_place(txn: ReadTxn, damaged: bytes) -> bool:
+    """Whether a search for what follows this damaged row ends right behind it."""
+    try:
+        next(txn.range(damaged, damaged + b"\0", reverse=True), None)
+    except DamagedRecord as error:
+        return error.key == damaged
+    return False
+
+
 def readable_rows(
     txn: ReadTxn, first: bytes, end: bytes, report: Callable[[DamagedRecord], None]
 ) -> Iterator[tuple[bytes, bytes]]:
-    """A range without its damaged rows. Raises DamagedRecord if a key lies outside: it gives no place to go on from."""
+    """A range without its damaged rows. Raises DamagedRecord if a key is out of order: rows would be skipped."""
     while True:
         try:
             yield from txn.range(first, end)
             return
         except DamagedRecord as error:
-            if not first <= error.key < end:
+            if not (first <= error.key < end and _is_in_place(txn, error.key)):
                 remedy = "replace this node (`shoal mds join`), or load a dump"
                 raise DamagedRecord(f"{error}, and is out of order: {remedy}", error.key) from error
             report(error)

@@ -219,6 +219,15 @@ def test_damaged_key_amid_a_range_is_not_its_end(md, native, tmp_path, other):
         list(readable_rows(txn, *keys.under(b"E", ROOT_INODE), pytest.fail))
 
 
+def test_scan_does_not_skip_the_rows_that_a_damaged_key_has_overtaken(md, tmp_path):
+    for number in range(8):
+        md.create(b"%d" % number)
+    with open(tmp_path / "data.mdb", "r+b") as file:
+        os.pwrite(file.fileno(), file.read().replace(keys.listing(ROOT_INODE, 5), keys.listing(ROOT_INODE, 99)), 0)
+    with md.store.read() as txn, pytest.raises(DamagedRecord, match="out of order"):
+        list(readable_rows(txn, *keys.under(b"E", ROOT_INODE), lambda _: None))
+
+
 def test_long_inline_data_is_read_ahead_in_few_runs(md, tmp_path, monkeypatch):
     contents, advised = {ino: random.Random(ino).randbytes(30 * ino) for ino in range(1, 200)}, []
     with md.store.write() as txn:
