@@ -61,6 +61,7 @@ from shoalfs.process.new_file import sync_directory
 LOG_SEGMENT_BYTES: Final = 16 * MIB  # the log is deleted by whole segments; reading one back takes 10 ms
 
 _ROOM_BYTES: Final = 1 * MIB  # of zeros, written ahead at one time
+_LARGE_BATCH_BYTES: Final = MIB // 8  # such batches use up the zeros too soon, and every byte would be written twice
 
 log: Final = logging.getLogger("shoal.mds.journal")
 
@@ -319,7 +320,7 @@ class Journal:
                 self._tail_offset = self._room_end = SEGMENT_HEADER_BYTES
             data = encode_batch(batch)
             write_all(self._tail, data, self._tail_offset)
-            if self._tail_offset + len(data) > self._room_end:
+            if self._tail_offset + len(data) > self._room_end and len(data) < _LARGE_BATCH_BYTES:
                 self._room_end = write_room(self._tail, self._tail_offset + len(data), _ROOM_BYTES)
             self._sync_file(self._tail)
             self._tail_offset += len(data)

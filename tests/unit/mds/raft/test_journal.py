@@ -452,6 +452,18 @@ def test_zeros_are_written_ahead_and_mean_nothing(directory, monkeypatch, caplog
     assert not caplog.text
 
 
+def test_large_batch_gets_no_zeros_and_the_next_small_one_does(directory, monkeypatch):
+    monkeypatch.setattr(journal_module, "_ROOM_BYTES", 1000)
+    journal = filled(directory, 1)
+    for index, size, zeros in ((2, journal_module._LARGE_BATCH_BYTES, 0), (3, 20, 1000)):
+        journal.append(index, 1, b"x" * size)
+        journal.sync()
+        assert only_segment(directory).stat().st_size == journal._tail_offset + zeros
+    written = state(journal)
+    journal.close()
+    assert reopened_state(directory) == written
+
+
 def test_a_full_disk_has_room_for_the_log_but_not_for_zeros(directory, monkeypatch):
     def full(descriptor, data, offset):
         if not any(data):
