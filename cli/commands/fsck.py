@@ -277,7 +277,7 @@ async def _check_page(
     """Check one page of inodes: the findings of the namespace, and every replica of its chunks."""
     expected, conflicts = judging.expected_chunks(page.extents)
     by_target, homeless = judging.replicas(expected, targets.groups)
-    report.add([*judging.of_namespace(page.findings), *conflicts, *homeless])
+    report.add([*judging.of_namespace(page.findings), *conflicts])
     answers: dict[Replica, VerifiedChunk] = {}
     async with trio.open_nursery() as nursery:
         for target, chunks in by_target.items():
@@ -285,7 +285,8 @@ async def _check_page(
     suspects = judging.suspects(expected, answers, targets.fragmented)
     classes = await _classify(operator, suspects)
     linked = [chunk for chunk, known in zip(suspects, classes, strict=True) if known == ChunkClass.LINKED]
-    report.add(judging.judge(expected, targets.groups, answers, linked, targets.leaving, targets.fragmented))
+    judged = judging.judge(expected, targets.groups, answers, linked, targets.leaving, targets.fragmented)
+    report.add(judging.for_each_file([*homeless, *judged], page.extents))
     report.inodes += page.inodes
     report.extents += len(page.extents)
     report.replicas += len(answers)

@@ -239,6 +239,13 @@ def judge(
     return findings
 
 
+def for_each_file(findings: Sequence[Finding], extents: Iterable[tuple[InodeId, mds.Extent]]) -> list[Finding]:
+    """Clones and versions of a data set share chunks, and a lost one is a finding for each of those files."""
+    lost = {found.chunk: found for found in findings if found.kind in (Kind.LOST_CHUNK, Kind.NO_GROUP)}
+    users = dict.fromkeys((ino, lost[extent.chunk]) for ino, extent in extents if extent.chunk in lost)
+    return [*findings, *(replace(found, ino=ino) for ino, found in users if ino != found.ino)]
+
+
 def unreachable(target: mds.Target, why: str) -> Finding:
     """A target that could not be asked. It is reported once, however many chunks it has."""
     text = f"target {target.id} on {target.node} could not be checked ({why})"

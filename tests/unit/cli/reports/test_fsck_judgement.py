@@ -213,3 +213,9 @@ def test_the_groups_of_pools_of_fragments():
     assert fsck_findings.fragmented(ClusterMap(b"", 1, pools, (), groups)) == {
         2: fsck_findings.Fragments(2, {1: 0, 2: 1, 3: 2, 4: 2})
     }
+
+
+def test_lost_chunk_names_each_file_that_shares_it_once():
+    extents = [(5, extent(A)), (6, extent(B)), (7, extent(A)), (7, extent(A))]
+    assert [found.ino for found in fsck_findings.for_each_file(judged(MISSING, CORRUPT), extents)] == [5, 7]
+    assert kinds(fsck_findings.for_each_file(judged(MISSING, GOOD), extents)) == [Kind.MISSING_REPLICA]
