@@ -5,15 +5,19 @@ import json
 import os
 import pickle  # noqa: TID251 - workers get a data set in this way
 import random
+import re
+import shutil
 import signal
 import subprocess
+import sys
 import tarfile
 import time
+import tomllib
 
 import pytest
 
 import shoalfs
-from harness.cluster import shoal
+from harness.cluster import shoal, wait_until
 from harness.frozen import freeze, require_erofs, tree_of
 from harness.users import NOBODY, run_as
 from shoalfs.__main__ import main
@@ -190,3 +194,48 @@ def test_bad_archives_make_no_version(mnt, dataset, tmp_path):
         assert (done.returncode, done.stderr.count("\n")) == (1, 1)
         assert done.stderr.endswith(f": {name.removesuffix('/in')}\n")
     assert os.listdir(mnt / "set") == []
+
+
+def test_killed_create_leaves_nothing(fresh):
+    fresh.up()
+    words, member = ["dataset", "create", "/set:v1", "-", "--state", fresh.state], tarfile.TarInfo("large")
+    member.size = 1 << 30
+    with subprocess.Popen([sys.executable, "-m", "shoalfs", *words], stdin=subprocess.PIPE) as process:
+        process.stdin.write(member.tobuf() + b"x" * (64 << 20))
+        process.stdin.flush()
+        during = fresh.status()["inodes"]
+        process.kill()
+    with shoalfs.connect(state=str(fresh.state)) as client:  # it ends the session of the killed one
+        assert client.scandir("/set") == []
+        wait_until(lambda: fresh.status()["inodes"] == 2 < during, "only the two directories are left", 90)
+
+
+def test_version_outlasts_a_restored_dump_and_its_damage_is_named(fresh):
+    fresh.up()
+    (top := fresh.point / "tree").mkdir()
+    tree, version, state = fill(top), freeze(fresh, top), ("--state", fresh.state)
+    fresh.run("dump", fresh.root / "dump", *state)
+    fresh.down()
+    config = fresh.state / "conf/mds-1.toml"
+    shutil.rmtree(tomllib.loads(config.read_text())["mds"]["data_dir"])
+    fresh.run("load", fresh.root / "dump", "--config", config)
+    fresh.up()
+    fresh.run("dataset", "verify", version, *state)
+    for path in filter(os.path.isfile, (fresh.state / "data").glob("chunkserver-*/**/*")):
+        with open(path, "r+b") as file:
+            for found in re.finditer(re.escape(tree[b"model"][1][:32]), file.read(64 << 20)):
+                os.pwrite(file.fileno(), bytes(32), found.start())
+    done = shoal("dataset", "verify", version, *state)
+    assert (done.returncode, [line.partition(":")[0] for line in done.stdout.splitlines()]) == (1, ["model"])
+    findings = json.loads(shoal("fsck", "--json", "--deep", *state).stdout)["findings"]
+    assert f"/tree/set/{os.readlink(top / 'set/v1')}" in {finding.get("path") for finding in findings}
+
+
+def test_write_that_is_not_committed_is_in_the_next_version(cluster, mnt, tree, dataset):
+    first = freeze(cluster, mnt)
+    with open(mnt / "class 3/3.jpg", "r+b", buffering=0) as file:
+        file.write(b"other")
+        (mnt / "model").chmod(0o644)
+        second = freeze(cluster, mnt, "v2")
+    assert dataset("diff", first, second).stdout == "changed  model\nchanged  class 3/3.jpg\n"
+    assert "existed already" in dataset("create", second, mnt, "--full").stderr

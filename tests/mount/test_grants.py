@@ -92,6 +92,23 @@ def test_narrowed_mount_works_as_any_other(site, top, options):
     assert sorted(os.listdir(top / "team")) == ["clone", "link", "small"]
 
 
+def test_data_sets_follow_the_grants_of_their_directories(site, top):
+    writer, reader, own, other = site.machine(), site.machine(), inside(top, "team/set"), inside(top, "other/set")
+    site.allow(writer, inside(top))
+    site.allow(reader, inside(top), "--read-only")
+    source = f"shoal://{inside(top)[1:]}"
+    site.run("dataset", "create", f"{other}:v1", source)
+    for tag in ("v1", "v2"):
+        (top / "team/small").write_text(tag)
+        done = site.attempt("dataset", "create", f"{own}:{tag}", source, machine=writer)
+        assert done.returncode == 0, done.stderr
+    for words in (["verify", f"{other}:v1"], ["remove", f"{own}:v2"], ["create", f"{own}:v3", source]):
+        done = site.attempt("dataset", *words, machine=reader)
+        assert (done.returncode, done.stderr.count("\n")) == (1, 1)
+        assert f"grant of {reader}" in done.stderr
+    assert "all 2 files are intact" in site.attempt("dataset", "verify", f"{own}:v2", machine=reader).stderr
+
+
 def test_mount_of_the_root_shows_only_the_ways_to_its_grants(site, top):
     name = site.machine()
     site.allow(name, inside(top))

@@ -214,3 +214,17 @@ def test_mistake_is_one_line(limited, arguments, text):
     done = shoal(*arguments, "--state", limited.state)
     assert (done.returncode, done.stderr.count("\n")) == (2, 1), done.stderr
     assert text in done.stderr
+
+
+def test_frozen_version_counts_as_one_file_and_is_refused_beyond_the_quota(limited, top, tmp_path):
+    for number in range(30):
+        (tmp_path / str(number)).write_bytes(os.urandom(100_000))
+    create = ("dataset", "create", f"/{top.name}:v1", tmp_path, "--state", limited.state)
+    quota(limited, "set", top, "--size", "2MiB")
+    done = shoal(*create)
+    assert (done.returncode, os.listdir(top)) == (1, [])
+    assert done.stderr.splitlines()[-1].startswith("shoal: the quota")
+    quota(limited, "set", top, "--size", "10MiB")
+    limited.run(*create)
+    wait_until(lambda: usage(top)[1] == 2, "only the image and its tag count", 90)
+    assert 3_000_000 < usage(top)[0] < 3_200_000

@@ -9,6 +9,7 @@ import pytest
 
 from harness.cluster import Cluster, shoal, wait_until
 from harness.daemons.parts import one_line
+from harness.frozen import freeze
 from harness.waits import sync
 from harness.workloads.workload import stored_bytes
 
@@ -66,6 +67,16 @@ def test_a_file_moves_and_comes_back(cluster, mnt, cold):
     assert "moved 0 B" in cluster.run("tier", "move", mnt, cold, "-r")
     cluster.run("tier", "move", mnt / "f", "default")
     assert places(cluster, mnt / "f") == {"default": len(BYTES)}
+
+
+def test_frozen_version_moves_and_stays_sealed(cluster, mnt, cold):
+    (mnt / "f").write_bytes(BYTES)
+    version = freeze(cluster, mnt)
+    cluster.run("tier", "move", mnt / "set", cold, "-r")
+    assert set(places(cluster, mnt / "set")) - {"metadata"} == {cold}
+    (mnt / "g").write_bytes(BYTES[1:])
+    for one in (version, freeze(cluster, mnt, "v2")):
+        cluster.run("dataset", "verify", one, "--state", cluster.state)
 
 
 def test_a_policy_moves_what_is_not_used(cluster, mnt, cold):
