@@ -71,24 +71,36 @@ class PlainFiles:
         :meth:`abandon` must follow."""
         if not files:
             return await Committer.store_wholes(wholes)
+        errors: list[ShoalError | None] = []
+
+        async def store_wholes() -> None:
+            errors.extend(await Committer.store_wholes(wholes))
+
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._store, files)
-            return await Committer.store_wholes(wholes)
+            nursery.start_soon(store_wholes)
+            await self._store(files)  # without a task switch, or their commit could overtake a store ahead
+        return errors
 
     async def _store(self, files: Sequence[PlainFile]) -> None:
-        """Store those that no batch has yet, and wait for the others."""
-        new, storing = [plain for plain in files if plain.storing is None and plain.file is None], trio.Event()
-        for plain in new:
+        """For those that were stored ahead it waits, and tries again if that has failed."""
+        ahead = {plain: plain.storing for plain in files if plain.storing is not None}
+        await self._put([plain for plain in files if plain.storing is None and plain.file is None])
+        for storing in dict.fromkeys(ahead.values()):
+            await storing.wait()
+        await self._put([plain for plain in ahead if not isinstance(plain.stored, Stored)])
+
+    async def _put(self, files: Sequence[PlainFile]) -> None:
+        if not files:
+            return
+        storing = trio.Event()
+        for plain in files:
             plain.storing = storing
         try:
-            writes = [Write(plain.inode, 0, (memoryview(plain.data),), is_cached=False) for plain in new]
-            for plain, stored in zip(new, await self._writer.store_many(writes, durable=False), strict=True):
+            writes = [Write(plain.inode, 0, (memoryview(plain.data),), is_cached=False) for plain in files]
+            for plain, stored in zip(files, await self._writer.store_many(writes, durable=False), strict=True):
                 plain.stored = stored
         finally:
             storing.set()
-        for plain in files:
-            if plain.storing is not None and not plain.storing.is_set():
-                await plain.storing.wait()
 
     def end(self, plain: PlainFile, result: Inode | ShoalError | None) -> None:
         """As :meth:`FileData.end_whole`. Unless the file was created, it has a FileData afterwards."""

@@ -20,7 +20,7 @@ class WrittenFiles:
         self._kept = kept
         self._files: OrderedDict[InodeId, tuple[int, bytes]] = OrderedDict()  # with their data versions
         self._bytes = 0
-        self._unshared: OrderedDict[InodeId, None] = OrderedDict()  # of those, for :meth:`take_unshared`
+        self._unshared: set[InodeId] = set()  # of those, for :meth:`take_unshared`
         self._shared: dict[InodeId, Callable[[InodeId], None]] = {}  # of those
 
     def __contains__(self, ino: InodeId) -> bool:
@@ -29,7 +29,7 @@ class WrittenFiles:
     def add(self, inode: Inode, data: bytes) -> None:
         """All bytes of a new file."""
         self._files[inode.ino] = inode.data_version, data
-        self._unshared[inode.ino] = None
+        self._unshared.add(inode.ino)
         self._count(len(data))
         while len(self._files) > self._files_max or self._bytes > self._bytes_max:
             self.drop(next(iter(self._files)))
@@ -47,16 +47,19 @@ class WrittenFiles:
 
     def unshare(self, ino: InodeId) -> None:
         """Have :meth:`take_unshared` return this file, which is here, once more."""
-        self._unshared[ino] = None
+        self._unshared.add(ino)
 
-    def take_unshared(self, count_max: int) -> list[InodeId]:
-        """The oldest files that this has not returned yet."""
-        return [self._unshared.popitem(last=False)[0] for _ in range(min(count_max, len(self._unshared)))]
+    def take_unshared(self, near: InodeId, count_max: int) -> list[InodeId]:
+        """The files that were created at about the same time as ``near``, and that this has not returned yet."""
+        first = near - near % count_max
+        found = self._unshared.intersection(range(first, first + count_max))
+        self._unshared -= found
+        return sorted(found)
 
     def drop(self, ino: InodeId) -> None:
         if (found := self._files.pop(ino, None)) is not None:
             self._count(-len(found[1]))
-            self._unshared.pop(ino, None)
+            self._unshared.discard(ino)
             if ino in self._shared:
                 self._shared.pop(ino)(ino)
 

@@ -319,7 +319,7 @@ class DeferredCloses:
                 files, plain = _by_kind(closed for ino, closed in taken.items() if self._steps.can_fill(ino))
                 try:
                     wholes = [file.take_closed() for file in files if not _fits_inode(file)]
-                    await self._plain.store(plain, wholes)
+                    await self._plain.store([one for one in plain if one.storing is None], wholes)
                 except Exception as fault:
                     errno_of("storing closed files", f"{len(inos)} inodes", fault)
 

@@ -46,7 +46,7 @@ class NativeOpens:
         """A stat or an open has needed Python. If the file was just written, others will follow. They are offered no
         sooner, because most new files are never used again."""
         if ino in self._file_table.written:
-            for other in self._file_table.written.take_unshared(_WRITTEN_PER_MISS):
+            for other in self._file_table.written.take_unshared(ino, _WRITTEN_PER_MISS):
                 self.offer(other)
                 if (inode := self._metadata.known(other)) is not None:
                     self._repeats.written(inode)

@@ -50,10 +50,11 @@ async def test_one_request_commits_all_as_programs_saw_them(cluster, mount):
     assert wire.attributes(seen) == wire.attributes((await one.session.read(m.GETATTR, m.GetAttr(inos[0]))).body.inode)
 
     await one.releases.send_all()
-    assert await one.read_file(b"f0", top) == files[b"f0"]
-    assert set(inos[1:]) <= one.compiled.opens.keys() & one.compiled.attributes.keys()
+    for name in (b"f0", b"f29"):
+        assert await one.read_file(name, top) == files[name]
+    assert set(inos[1:-1]) <= one.compiled.opens.keys() & one.compiled.attributes.keys()
     table.drop_cached()
-    assert one.compiled.opens.keys().isdisjoint(inos[1:]), "the extension would keep their bytes"
+    assert one.compiled.opens.keys().isdisjoint(inos[1:-1]), "the extension would keep their bytes"
     await is_there(cluster, top, files)
 
 
@@ -130,6 +131,18 @@ async def test_files_are_committed_after_a_failure(cluster, mount, monkeypatch, 
         assert (await one.closes.settle() is None) == (fault == "old receipts")
     assert await one.closes.settle() is None
     assert not any(map(one.handles.holders, inos))
+    await is_there(cluster, top, files)
+
+
+async def test_a_failure_of_storing_ahead_is_not_that_of_the_commit(cluster, mount, monkeypatch):
+    one, top = mount
+    files, _ = several(one, top, 1)
+    plain = [*one.data_path.plain.dirty.values()]
+    with monkeypatch.context() as patch:
+        patch.setattr(one.data_path.writer, "store", away)
+        await one.data_path.plain.store(plain, ())
+    assert isinstance(plain[0].stored, TargetDown)
+    assert await one.closes.settle() is None
     await is_there(cluster, top, files)
 
 
