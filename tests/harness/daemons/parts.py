@@ -67,7 +67,7 @@ def collecting_soon(cluster: Cluster, grace_ms: int) -> Iterator[None]:
         itself = identity(process.pid)
         assert itself is not None
         StateDir(str(cluster.state)).write_record(msgspec.structs.replace(record, process=itself))
-        wait_until(lambda: shoal("status", "--state", cluster.state).returncode == 0, "the service answers")
+        wait_until(lambda: shoal("session", "list", "--state", cluster.state).returncode == 0, "the service answers")
         yield
     finally:
         process.kill()
