@@ -186,7 +186,7 @@ class Loading(Protocol):
         inos: tuple[InodeId, ...],
         left_out: set[InodeId],
         items: bytes,
-        payload: bytes,
+        payload: bytes | memoryview,
         /,
     ) -> tuple[int, list[tuple[int, bytes, bytes, bytes]]]:
         """Load the packed ``items`` of the reply to a FETCH_FILES for ``inos``, which are in the order of ``names``.

@@ -43,7 +43,7 @@ _AGAIN_SHARE: Final = 64  # one in this many files must miss before a directory 
 _IDLE_S: Final = 60.0  # a directory that was not used for so long may be unloaded
 _DIRECTORIES_MAX: Final = 65_536
 _FETCHED: Final = msgspec.msgpack.Decoder(m.Fetched)
-_AT_ONCE: Final = 2  # the leader answers one while this mount takes in the other
+_AT_ONCE: Final = 4  # so that the leader, the network and this mount all have work
 
 
 @dataclass(slots=True)
@@ -182,7 +182,7 @@ class DirectoryLoader(FileScans):
             are_names_current = recalled.isdisjoint(directories.values())
             left_out = {ino for ino in request.inos if not (are_names_current and self._is_unknown(asking, ino))}
             count, others = self._native.load_fetched(
-                parent, names, request.inos, left_out, bytes(fetched.items), bytes(payload)
+                parent, names, request.inos, left_out, bytes(fetched.items), payload
             )
             added += count - len(others) + sum(self._add(asking, directories[one[0]], *one[1:]) for one in others)
             counters["scanned_files"] += count

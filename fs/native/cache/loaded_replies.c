@@ -142,11 +142,11 @@ static PyObject *load_fetched(PyObject *Py_UNUSED(self), PyObject *args)
     struct unpacker names = {0}, items = {0};
     PyObject *inos, *left_out, *unusual;
     unsigned long long parent;
-    size_t count, payload_bytes, at = 0;
-    const char *payload;
+    size_t count, used_bytes = 0, at = 0;
+    Py_buffer payload __attribute__((cleanup(PyBuffer_Release))) = {0};
 
-    if (!PyArg_ParseTuple(args, "Ky#O!O!y#y#", &parent, &names.at, &names.left, &PyTuple_Type, &inos, &PySet_Type, &left_out,
-                          &items.at, &items.left, &payload, &payload_bytes) || !(unusual = PyList_New(0)))
+    if (!PyArg_ParseTuple(args, "Ky#O!O!y#y*", &parent, &names.at, &names.left, &PyTuple_Type, &inos, &PySet_Type, &left_out,
+                          &items.at, &items.left, &payload) || !(unusual = PyList_New(0)))
         return NULL;
     unpack_array(&names);
     count = unpack_array(&items);
@@ -154,6 +154,7 @@ static PyObject *load_fetched(PyObject *Py_UNUSED(self), PyObject *args)
         uint64_t ino = PyLong_AsUnsignedLongLong(PyTuple_GET_ITEM(inos, at)), data_bytes;
         struct unpacker item = items, head = items;
         struct loaded file = {0};
+        const char *data = (const char *)payload.buf + used_bytes;
 
         while (next_name(&names, &file.key) != ino && !names.failed)
             continue;
@@ -161,13 +162,12 @@ static PyObject *load_fetched(PyObject *Py_UNUSED(self), PyObject *args)
         unpack_skip(&items, 1);
         begin(&head, 2);
         unpack_skip(&head, 1);
-        if ((data_bytes = unpack_uint(&head)) > payload_bytes || names.failed || items.failed || head.failed)
+        if ((data_bytes = unpack_uint(&head)) > payload.len - used_bytes || names.failed || items.failed || head.failed)
             break;
-        if (PySet_Contains(left_out, PyTuple_GET_ITEM(inos, at)) || !load_one(item, &file, ino, payload, data_bytes))
+        if (PySet_Contains(left_out, PyTuple_GET_ITEM(inos, at)) || !load_one(item, &file, ino, data, data_bytes))
             append(&unusual, Py_BuildValue("Ky#y#y#", (unsigned long long)file.key.parent, file.key.bytes, file.key.length,
-                                           item.at, item.left - items.left, payload, (Py_ssize_t)data_bytes));
-        payload += data_bytes;
-        payload_bytes -= data_bytes;
+                                           item.at, item.left - items.left, data, (Py_ssize_t)data_bytes));
+        used_bytes += data_bytes;
     }
     if (!unusual || (at == count && !items.failed))
         return Py_BuildValue("nN", (Py_ssize_t)count, unusual);
