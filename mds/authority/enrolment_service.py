@@ -15,7 +15,7 @@ from typing import Final
 
 import trio
 
-from shoalfs.base.errors import NotAllowed, Overloaded, UserError
+from shoalfs.base.errors import NotAllowed, Overloaded, PeerUnreachable, UserError
 from shoalfs.base.method import AnyMethod, Nothing
 from shoalfs.base.metrics.families import Family
 from shoalfs.mds.authority import admission
@@ -165,10 +165,21 @@ class EnrolmentService:
         if self._turn.statistics().tasks_waiting >= _WAITING_MAX:
             raise Overloaded("too many machines enrol at once")
         where = (self._carriers, self._nodes(), self._hello.cluster_id, f"authority of {self._hello.name}")
+
+        async def read() -> Roster:
+            try:
+                return await read_roster(*where)
+            except NotAllowed as error:  # no verdict on the caller, who asks the next node
+                raise PeerUnreachable(f"{self._listen} is refused by the other metadata nodes: {error}") from error
+
         async with self._turn:
-            check(await read_roster(*where))
-            async with open_roster(*where) as client:
-                yield client
+            check(await read())
+            try:
+                async with open_roster(*where) as client:
+                    yield client
+            except NotAllowed:
+                await read()  # this node may have been revoked meanwhile
+                raise
 
 
 async def _record_new(client: RosterClient, ident: str, machine: Machine) -> None:

@@ -114,6 +114,7 @@ def test_cluster_is_founded_loses_its_first_machine_and_is_left(make_machines):
     files.verify(b)
     dump_is_restored(b, c, d)
     b.run("shoal cluster remove b")  # the leader, by itself
+    eventually(lambda: "was revoked" in b.attempt("shoal session list").stderr, "the other nodes refuse it")
     b.run("shoal cluster leave")
     c.run("shoal mount -d shoal: /mnt/shoal")
     files.verify(c)

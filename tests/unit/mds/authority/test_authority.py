@@ -20,6 +20,7 @@ from shoalfs.base.errors import NotAllowed, PeerUnreachable, PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
 from shoalfs.mds import server
+from shoalfs.mds.authority import enrolment_service
 from shoalfs.mds.authority.enrolment_service import _record_new
 from shoalfs.mds.client import enrolment, grants, renewal
 from shoalfs.mds.client.leader_finder import LeaderFinder
@@ -212,6 +213,22 @@ async def test_member_that_joins_again_gets_more_rights_and_stays_the_same_holde
         after = (await renewal.renew(files)).holder
         assert (after.role, after.key_id, after.address) == ("metadata", before.key_id, before.address)
         assert [machine.role for machine in (await cluster.roster.read()).machines.values()] == ["metadata"]
+
+
+async def test_a_revoked_node_leaves_requests_to_the_next_one(tmp_path, monkeypatch):
+    """A metadata node that was removed runs until its machine has left."""
+    async with Founded(tmp_path).running() as cluster:
+        files, read = await cluster.joined("b", "client"), enrolment_service.read_roster
+        await cluster.joined("c", "client")  # the last machine is not revoked
+
+        async def refused_once(*_):
+            monkeypatch.setattr(enrolment_service, "read_roster", read)
+            raise NotAllowed("certificate a was revoked")
+
+        monkeypatch.setattr(enrolment_service, "read_roster", refused_once)
+        files.write_lines(files.nodes, [cluster.node] * 2)
+        await enrolment.depart(files, is_trial=False)
+        assert (await cluster.roster.read()).revocations
 
 
 async def test_revoked_machine_loses_its_connection_and_renews_nothing(tmp_path):
