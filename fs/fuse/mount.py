@@ -67,7 +67,6 @@ _LABEL_CHARS: Final = 400  # of the mount point in the name of its session, whic
 START_MS: Final = 30_000  # how long a mount waits for a metadata service that does not respond
 _REPORT_AFTER_S: Final = 0.5  # an election takes about as long, and is not reported
 _REPORTED_MAX: Final = 8  # different reasons that are reported
-_WORKERS_MAX = 1024  # requests in progress; hundreds may wait for an object store, and others must pass them
 _FLUSH_AT_END_S = 60.0
 _REPORT_AT_END_S = 2.0  # closing the session releases all files anyway
 _READ_AHEAD_KIB = 1024
@@ -421,7 +420,7 @@ async def _serve_kernel(
 
         async def serve() -> None:
             async with taken:
-                await pyfuse3.main(max_tasks=_WORKERS_MAX)
+                await pyfuse3.main(max_tasks=1)
             nursery.cancel_scope.cancel()
 
         async def unmount() -> None:

@@ -4,20 +4,21 @@ pyfuse3's own loop takes a lock and registers the descriptor with the event loop
 microseconds that a small request costs. Here one worker at a time is the **reader**. It calls ``poll(0)`` first, and
 waits in the event loop only if there is no request. While its handler runs to the end without suspending, it stays the
 reader, so a busy mount answers request after request without a task switch. When a handler suspends, a trio instrument
-sees it, and the next parked worker becomes the reader.
+sees it, and a parked worker becomes the reader, or a new one. When that handler has ended, its worker takes requests
+that come at once, and the reader sleeps on: so a program whose calls wait for servers, one after the other, keeps one
+worker.
 
 If the native extension is there, it receives the requests (fs/native/core/serve.h). Those that it can answer itself
 never get here. While trio is idle, the extension waits for the kernel and for trio's events in one system call, so such
 an answer does not cost a turn of the event loop either. Nor does a request for Python, if no other task can run: then
 the reader waits in the same way, without returning to the event loop.
 
-:func:`install` replaces a private name of pyfuse3, and checks that it exists; therefore pyproject.toml pins the exact
+:func:`install` uses private names of pyfuse3, and checks that they exist; therefore pyproject.toml pins the exact
 version. One rule: a worker for which ``wait`` returns True must receive exactly one request next.
 """
 
 import os
 import select
-from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final, Protocol
 
@@ -26,6 +27,7 @@ import trio
 from shoalfs.fs.fuse.binding import pyfuse3
 from shoalfs.fs.native.interface import Shim
 
+_WORKERS_MAX: Final = 1024  # requests in progress; hundreds may wait for an object store, and others must pass them
 _FAIRNESS: Final = 64  # requests after which other tasks get a turn even if more requests wait
 _UNABLE: Final = -1  # results of the native extension's serve(), besides 0 and 1
 _WAITING: Final = 1
@@ -49,6 +51,9 @@ class Source(Protocol):
         ended."""
         ...
 
+    def rouse(self) -> None:
+        """The session has ended: let :meth:`wait` return."""
+
 
 class Descriptor:
     """The session's descriptor, without the native extension."""
@@ -66,6 +71,9 @@ class Descriptor:
 
     async def wait(self) -> None:
         await trio.lowlevel.wait_readable(self._fd)
+
+    def rouse(self) -> None:
+        pass  # the descriptor is readable then
 
 
 class CompiledPart(trio.abc.Instrument):
@@ -103,6 +111,9 @@ class CompiledPart(trio.abc.Instrument):
         else:
             await self._plain.wait()
 
+    def rouse(self) -> None:
+        os.eventfd_write(self._wake, 1)
+
     def task_scheduled(self, task: trio.lowlevel.Task) -> None:
         self._runnable.add(task)
 
@@ -128,13 +139,19 @@ class _HandOver(trio.abc.Instrument):
         if task is self._waiter.reader and self._waiter.handling:
             self._waiter.give_way()
 
+    def task_exited(self, task: trio.lowlevel.Task) -> None:
+        self._waiter.exited(task)
+
 
 class RequestWaiter:
-    """Decides which worker reads the next request."""
+    """Decides which worker reads the next request. ``start_worker`` starts another one in the nursery of the first."""
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: Source, start_worker: Callable[[trio.Nursery], None]) -> None:
         self._source = source
-        self._parked: deque[trio.lowlevel.Task] = deque()
+        self._start_worker = start_worker
+        self._nursery: trio.Nursery | None = None  # of the workers
+        self._startable = _WORKERS_MAX - 1
+        self._parked: list[trio.lowlevel.Task] = []  # the last one goes first: its memory is in the processor's cache
         self._served = 0
         self._closed = False
         # The worker that reads. Invariant: at most one; None only between a hand-over and the next worker's turn.
@@ -160,9 +177,11 @@ class RequestWaiter:
         me = trio.lowlevel.current_task()
         has_suspended = self.reader is not me
         if has_suspended:
+            if self.reader is not None and await self._takes_another():
+                return True
             while self.reader is not None and not self._closed:
                 await self._park(me)
-            self.reader = me
+            self.reader, self._nursery = me, me.parent_nursery
         self.handling = False
         try:
             if has_suspended:
@@ -170,6 +189,7 @@ class RequestWaiter:
             ready = await self._readable()
         except BaseException as error:
             if not isinstance(error, trio.Cancelled) or not self._source.has_received():
+                self._startable = 0
                 self.give_way()
                 raise
             ready = True
@@ -179,6 +199,12 @@ class RequestWaiter:
             return False
         self.handling = True
         return True
+
+    async def _takes_another(self) -> bool:
+        """Whether there is a request for a worker that is not the reader."""
+        await trio.lowlevel.checkpoint_if_cancelled()
+        self._served += 1
+        return self._served % _FAIRNESS != 0 and not self._closed and bool(self._source.is_there())
 
     async def _readable(self) -> bool:
         self._served += 1
@@ -198,15 +224,24 @@ class RequestWaiter:
         return False
 
     def give_way(self) -> None:
-        """The reader cannot read now: the next parked worker takes over."""
+        """The reader cannot read now: another worker takes over."""
         self.reader, self.handling = None, False
         if self._parked:
-            trio.lowlevel.reschedule(self._parked.popleft())
+            trio.lowlevel.reschedule(self._parked.pop())
+        elif self._startable and self._nursery is not None:
+            self._startable -= 1
+            self._start_worker(self._nursery)
+
+    def exited(self, task: trio.lowlevel.Task) -> None:
+        """Workers end only with the session, and then all have to."""
+        if self._nursery is not None and task.parent_nursery is self._nursery:
+            self._startable = 0
+            self._source.rouse()
 
     def _wake_all(self) -> None:
         self.reader = None
         while self._parked:
-            trio.lowlevel.reschedule(self._parked.popleft())
+            trio.lowlevel.reschedule(self._parked.pop())
 
     async def _park(self, me: trio.lowlevel.Task) -> None:
         self._parked.append(me)
@@ -220,13 +255,15 @@ class RequestWaiter:
 
 def install(fd: int, shim: Shim | None) -> RequestWaiter:
     """Replace the function with which pyfuse3 waits. Call this inside trio, after ``pyfuse3.init``, with the session's
-    descriptor."""
+    descriptor; then ``pyfuse3.main(max_tasks=1)``, because further workers are started here."""
     assert hasattr(pyfuse3, "_wait_fuse_readable"), "this pyfuse3 is not the pinned release"
+    assert hasattr(pyfuse3, "_session_loop"), "this pyfuse3 is not the pinned release"
+    work = pyfuse3._session_loop
     source: Source = Descriptor(fd)
     if shim is not None:
         source = compiled = CompiledPart(shim, fd)
         trio.lowlevel.add_instrument(compiled)
-    waiter = RequestWaiter(source)
+    waiter = RequestWaiter(source, lambda nursery: nursery.start_soon(work, nursery, 1, 0))
     trio.lowlevel.add_instrument(_HandOver(waiter))
     pyfuse3._wait_fuse_readable = waiter.wait
     return waiter

@@ -1,7 +1,5 @@
 """The reader waits in the native extension only while that holds up no other task."""
 
-from types import SimpleNamespace
-
 import trio
 
 from shoalfs.fs.fuse.request_loop import CompiledPart, RequestWaiter, _HandOver
@@ -55,21 +53,54 @@ async def test_of_tasks_that_are_woken_together_only_the_last_may_wait(autojump_
     assert counts == [0, 0, 1]
 
 
-async def test_handler_that_waits_in_its_worker_lets_another_read(autojump_clock):
-    waiter, events = RequestWaiter(SimpleNamespace(is_there=lambda: True)), []
-    trio.lowlevel.add_instrument(_HandOver(waiter))
+class Kernel:
+    """A source of requests, each of which takes a second, and workers like those of pyfuse3."""
 
-    async def handler() -> None:
-        events.append("begun")
+    def __init__(self, nursery) -> None:
+        self.requests = self.workers = 0
+        self.has_ended = False
+        self.answered = []  # when, and by which task
+        self.then = lambda: None
+        self._asleep = trio.lowlevel.ParkingLot()
+        self.wait, self.rouse = self._asleep.park, self._asleep.unpark
+        self._waiter = RequestWaiter(self, lambda nursery: nursery.start_soon(self._work))
+        trio.lowlevel.add_instrument(_HandOver(self._waiter))
+        nursery.start_soon(self._work)
+
+    def is_there(self):
+        return self.requests > 0 or self.has_ended
+
+    def has_received(self):
+        return False
+
+    async def _work(self):
+        self.workers += 1
+        while await self._waiter.wait() and not self.has_ended:
+            self.requests -= 1
+            self._waiter.run_next(self._handle)
+
+    async def _handle(self):
         await trio.sleep(1)
-        events.append("answered")
+        self.answered.append((trio.current_time(), trio.lowlevel.current_task()))
+        self.then()
 
-    async def work() -> None:
-        await waiter.wait()
-        waiter.run_next(handler)
-        await waiter.wait()
 
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(work)
-        nursery.start_soon(work)
-    assert events == ["begun", "begun", "answered", "answered"]
+async def test_handlers_that_wait_let_other_workers_read_up_to_a_limit(autojump_clock, nursery, monkeypatch):
+    monkeypatch.setattr("shoalfs.fs.fuse.request_loop._WORKERS_MAX", 3)
+    kernel = Kernel(nursery)
+    kernel.requests = 5
+    await trio.sleep(9)
+    assert [when for when, _ in kernel.answered] == [1, 1, 1, 2, 2]
+    assert kernel.workers == 3
+
+
+async def test_calls_in_sequence_keep_one_worker_whose_end_is_that_of_all(autojump_clock):
+    def call_again():
+        kernel.requests, kernel.has_ended = 1, len(kernel.answered) == 10
+
+    with trio.fail_after(60):
+        async with trio.open_nursery() as nursery:
+            kernel = Kernel(nursery)
+            kernel.requests, kernel.then = 1, call_again
+    assert len({task for _, task in kernel.answered}) == 1
+    assert kernel.workers == 2
