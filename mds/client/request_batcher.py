@@ -2,7 +2,7 @@
 
 A request with twenty commands costs both sides little more than one with a single command. So a few workers send
 requests, and each takes all commands that have arrived while the others were busy. There is no timer: a single mutation
-is sent at once. Each command has its own slot and its own outcome.
+is sent at once, by its caller, which saves two task switches. Each command has its own slot and its own outcome.
 """
 
 from collections import deque
@@ -39,7 +39,7 @@ class Carried(NamedTuple):
     directories: tuple[Inode, ...]
 
 
-@dataclass(slots=True)
+@dataclass(eq=False, slots=True)
 class _Mutation:
     session: SessionId
     command: Command
@@ -80,6 +80,7 @@ class RequestBatcher:
     def __init__(self, leader: Caller) -> None:
         self._leader = leader
         self._queue: deque[_Mutation] = deque()
+        self._in_flight = 0  # requests
         self._work = trio.lowlevel.ParkingLot()
 
     async def carry_out(
@@ -95,8 +96,11 @@ class RequestBatcher:
                 mutation.done.set()
             else:
                 self._queue.append(mutation)
-                self._work.unpark()
         try:
+            if session and len(self._queue) == 1 and self._queue[0] in mutations and not self._in_flight:
+                await self._send_own(self._queue.pop())
+            else:
+                self._work.unpark(count=len(mutations))
             for mutation in mutations:
                 if not mutation.done.is_set():
                     await mutation.done.wait()
@@ -114,23 +118,39 @@ class RequestBatcher:
 
     async def _carry(self) -> None:
         while True:
-            while not self._queue:
+            while not self._queue or self._in_flight >= MUTATES_IN_FLIGHT_MAX:
                 await self._work.park()
-            taken = _take(self._queue)
-            try:
-                reply = await self._leader.call(MUTATE, Mutate(taken[0].session, tuple(m.command for m in taken)))
-                outcomes = reply.body.outcomes
-            except ShoalError as error:
-                for mutation in taken:
-                    mutation.error = error
-            else:
-                assert len(outcomes) == len(taken), (len(outcomes), len(taken))
-                for mutation, outcome in zip(taken, outcomes, strict=True):
-                    mutation.outcome = outcome
-                    mutation.directories = reply.body.directories
-                for mutation, leased in zip(taken, reply.body.leased, strict=False):
-                    mutation.leased = leased
+            await self._send(_take(self._queue))
+
+    async def _send_own(self, mutation: _Mutation) -> None:
+        """Cancelled: a worker repeats the command, to learn when it is decided. Its session applies it only once."""
+        try:
+            await self._send([mutation])
+        except trio.Cancelled:
+            self._queue.appendleft(mutation)
+            raise
+        finally:
+            if self._queue:
+                self._work.unpark()
+
+    async def _send(self, taken: list[_Mutation]) -> None:
+        self._in_flight += 1
+        try:
+            reply = await self._leader.call(MUTATE, Mutate(taken[0].session, tuple(m.command for m in taken)))
+            outcomes = reply.body.outcomes
+        except ShoalError as error:
             for mutation in taken:
-                mutation.done.set()
-                if mutation.settled is not None:
-                    mutation.settled()
+                mutation.error = error
+        else:
+            assert len(outcomes) == len(taken), (len(outcomes), len(taken))
+            for mutation, outcome in zip(taken, outcomes, strict=True):
+                mutation.outcome = outcome
+                mutation.directories = reply.body.directories
+            for mutation, leased in zip(taken, reply.body.leased, strict=False):
+                mutation.leased = leased
+        finally:
+            self._in_flight -= 1
+        for mutation in taken:
+            mutation.done.set()
+            if mutation.settled is not None:
+                mutation.settled()

@@ -169,3 +169,17 @@ async def test_who_gives_up_on_many_is_told_when_they_are_decided(held, nursery)
     leader.gate.release()
     await trio.testing.wait_all_tasks_blocked()
     assert settled
+
+
+@pytest.mark.parametrize(("session", "times"), [(ONE, 2), (SessionId(0), 1)])
+async def test_a_lone_command_that_is_given_up_is_repeated_only_in_a_session(held, autojump_clock, session, times):
+    leader, mutations = held
+    settled = trio.Event()
+    with trio.move_on_after(1):
+        await mutations.carry_out(session, [command(1)], settled.set)
+    await trio.sleep(1)
+    assert not settled.is_set()
+    leader.gate.release()
+    with trio.fail_after(1):
+        await settled.wait()
+    assert leader.requests == [Mutate(session, (command(1),))] * times
