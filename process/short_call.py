@@ -8,7 +8,7 @@ Unlike a call in the loop itself, this cannot stop it for long, even if the disk
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
+from typing import Generic, TypeVar
 
 import outcome
 import trio
@@ -16,25 +16,33 @@ import trio
 T = TypeVar("T")
 
 
-async def short_call(work: Callable[[], T], blocking_s: float) -> T:
-    """Returns or raises what ``work`` does. For the first ``blocking_s`` no other task runs, and this is no checkpoint.
-    If this is cancelled, the thread goes on."""
-    token, woken, ended = trio.lowlevel.current_trio_token(), trio.Event(), threading.Lock()
-    results: list[outcome.Outcome[T]] = []
-    is_asleep = False
+class ShortCall(Generic[T]):
+    """Begins ``work`` at once."""
 
-    # Each side writes its own variable before it reads the other's, so at least one of them sees both.
-    def deliver(result: outcome.Outcome[T]) -> None:
-        results.append(result)
-        ended.release()
-        if is_asleep:
+    def __init__(self, work: Callable[[], T]) -> None:
+        self._result: outcome.Outcome[T] | None = None
+        self._sleeper: tuple[trio.lowlevel.TrioToken, trio.Event] | None = None
+        self._ended = threading.Lock()
+        self._ended.acquire()
+        trio.lowlevel.start_thread_soon(work, self._deliver)
+
+    def succeeds_within(self, seconds: float) -> bool:
+        """No other task runs meanwhile."""
+        return self._ended.acquire(timeout=seconds) and isinstance(self._result, outcome.Value)
+
+    async def result(self) -> T:
+        """Returns or raises what the work does. If this is cancelled, the thread goes on."""
+        woken = trio.Event()
+        self._sleeper = trio.lowlevel.current_trio_token(), woken
+        while self._result is None:
+            await woken.wait()
+        return self._result.unwrap()
+
+    def _deliver(self, result: outcome.Outcome[T]) -> None:
+        # Each side writes its own variable before it reads the other's, so at least one of them sees both.
+        self._result = result
+        self._ended.release()
+        if self._sleeper is not None:
+            token, woken = self._sleeper
             with suppress(trio.RunFinishedError):
                 token.run_sync_soon(woken.set)
-
-    ended.acquire()
-    trio.lowlevel.start_thread_soon(work, deliver)
-    ended.acquire(timeout=blocking_s)
-    is_asleep = not results
-    if not results:
-        await woken.wait()
-    return results[0].unwrap()

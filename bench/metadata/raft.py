@@ -53,7 +53,7 @@ async def measure(raft: RaftNode, in_flight: int, seconds: float) -> tuple[float
     async def client() -> None:
         while trio.current_time() < end:
             begin = time.perf_counter()
-            await raft.propose(ENTRY)
+            await raft.propose(ENTRY, alone=in_flight == 1)
             latencies.append(time.perf_counter() - begin)
 
     async with trio.open_nursery() as nursery:

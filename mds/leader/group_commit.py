@@ -219,7 +219,7 @@ class GroupCommit:
         entry = encode_entry(self._now_ns(), commands, is_full=self._is_full(), cluster_version=self._cluster_version())
         assert len(entry) <= ENTRY_BYTES_MAX, len(entry)
         try:
-            index, outcomes = await self._log.propose(entry)
+            index, outcomes = await self._log.propose(entry, alone=not self.queued)
         except ShoalError as error:
             for w in batch:
                 w.submission.fail(error)

@@ -39,12 +39,14 @@ class StateMachine(Protocol):
 class ReplicatedLog(Protocol):
     """A log on which a group of nodes agrees."""
 
-    async def propose(self, entry: bytes) -> tuple[int, Any]:
+    async def propose(self, entry: bytes, *, alone: bool = False) -> tuple[int, Any]:
         """Append ``entry`` (at most ENTRY_BYTES_MAX), wait until a quorum has it on disk and it is applied here.
 
         Returns its index, and what the state machine returned. Raises NotLeader if this node does not lead (the entry
         was not appended), and PeerUnreachable if leadership was lost meanwhile (it may or may not be applied: repeat
         the same commands at the new leader, they apply at most once). Cancelled: as PeerUnreachable.
+
+        ``alone``: no other entry is about to follow that could share the sync. Then other tasks may get no turn.
         """
 
     def may_serve_reads(self) -> bool:

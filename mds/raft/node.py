@@ -38,14 +38,14 @@ from shoalfs.mds.messages.membership import FollowerStatus, GroupStatus, Members
 from shoalfs.mds.raft.backlog_files import BacklogFiles
 from shoalfs.mds.raft.group_clock import GroupClock
 from shoalfs.mds.raft.interfaces import StateMachine
-from shoalfs.mds.raft.journal import Journal
+from shoalfs.mds.raft.journal import Batch, Journal
 from shoalfs.mds.raft.member import Outgoing, RaftMember
 from shoalfs.mds.raft.messages import PEER, PeerMessage, peer_name
 from shoalfs.mds.raft.progress import Follower
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
 from shoalfs.mds.raft.reports import Reports
 from shoalfs.process.shared_timer import next_period, until_next_period
-from shoalfs.process.short_call import short_call
+from shoalfs.process.short_call import ShortCall
 from shoalfs.transport.rpc.service import Call
 
 LOG_SYNC_MS_MAX: Final = 10_000  # a disk whose sync takes longer has failed: the node ends, and another can lead
@@ -88,6 +88,15 @@ class _Outbox:
 
     queue: deque[Outgoing] = field(default_factory=deque)
     filled: trio.Event = field(default_factory=trio.Event)
+
+
+@dataclass(slots=True)
+class _Write:
+    """A batch that the disk thread has."""
+
+    batch: Batch
+    began: float
+    call: ShortCall[None]
 
 
 class RaftNode:
@@ -136,7 +145,9 @@ class RaftNode:
         self._syncing = trio.CancelScope()  # of the write that the disk thread does now, or did last
         self._tick_at = math.inf
         self._sync_s = 0.0  # of ticks since that write began
-        self._unsynced = trio.Event()
+        self._write: _Write | None = None
+        self._last_sync_s = math.inf
+        self._unsynced = trio.lowlevel.ParkingLot()  # has the sync loop while that runs and has nothing to do
         self._unsent = trio.Event()
         self._reports = Reports(self._guard, journal, self._group_clock, self._clock())
         self.counters: Counter[str] = Counter()
@@ -147,7 +158,7 @@ class RaftNode:
     def node(self) -> NodeId:
         return self._guard.node
 
-    async def propose(self, entry: bytes) -> tuple[int, Any]:
+    async def propose(self, entry: bytes, *, alone: bool = False) -> tuple[int, Any]:
         """See ReplicatedLog.
 
         Also raises Overloaded: too many entries wait, or the store's checkpoint is far behind.
@@ -157,16 +168,19 @@ class RaftNode:
             raise NotLeader(self.leader_address())
         if len(self._waiting) >= PROPOSALS_QUEUED_MAX:
             raise Overloaded("too many entries wait for the group")
-        return await self._applied(self._guard.propose(entry, self._clock()))
+        return await self._applied(self._guard.propose(entry, self._clock()), alone=alone)
 
-    async def _applied(self, key: tuple[int, int]) -> tuple[int, Any]:
+    async def _applied(self, key: tuple[int, int], *, alone: bool = False) -> tuple[int, Any]:
         """Wait until the entry (index, term), just appended, is applied. Raises PeerUnreachable."""
         waiter = self._waiting[key] = _Waiter()
         try:
-            self._unsynced.set()
             if self._guard.followers:
                 self._unsent.set()  # wakes the flush loop after all tasks that are about to propose now
-            await waiter.done.wait()
+            elif alone and self._unsynced and self._last_sync_s < _SHORT_SYNC_SECONDS:
+                self._sync_briefly()
+            if not waiter.applied:
+                self._unsynced.unpark()
+                await waiter.done.wait()
         finally:
             self._waiting.pop(key, None)
         if not waiter.applied:
@@ -382,26 +396,36 @@ class RaftNode:
             self._syncing.cancel()
 
     async def _sync_loop(self) -> None:
-        took_s = math.inf
         while True:
-            batch = self._journal.take_batch()
-            if batch is None:
-                self._unsynced = trio.Event()
-                await self._unsynced.wait()
+            if (write := self._write or self._begin_write()) is None:
+                await self._unsynced.park()
                 continue
             # Shielded: the journal must not be closed while the thread uses it, unless the disk hangs.
-            self._sync_s, began = 0.0, self._clock()
-            is_alone = len(self._waiting) == 1 and len(self._guard.members.members) == 1  # nothing to do meanwhile
-            blocking_s = _SHORT_SYNC_SECONDS if is_alone and took_s < _SHORT_SYNC_SECONDS else 0
             with trio.CancelScope(shield=True) as self._syncing:
-                await short_call(partial(self._journal.write, batch), blocking_s)
+                await write.call.result()
             if self._syncing.cancelled_caught:
                 raise self._journal.abandon_write()
-            took_s = self._clock() - began
-            self.syncs.add(took_s)
-            self._journal.batch_written(batch)
-            self._guard.synced(self._clock())
-            self._settle()
+            self._end_write(write)
+
+    def _sync_briefly(self) -> None:
+        """Wait for the disk without a task switch. A write that fails or takes long is left to the sync loop."""
+        write = self._begin_write()
+        if write is not None and write.call.succeeds_within(_SHORT_SYNC_SECONDS):
+            self._end_write(write)
+
+    def _begin_write(self) -> _Write | None:
+        if (batch := self._journal.take_batch()) is not None:
+            self._sync_s = 0.0
+            self._write = _Write(batch, self._clock(), ShortCall(partial(self._journal.write, batch)))
+        return self._write
+
+    def _end_write(self, write: _Write) -> None:
+        now = self._clock()
+        self._write, self._last_sync_s = None, now - write.began
+        self.syncs.add(self._last_sync_s)
+        self._journal.batch_written(write.batch)
+        self._guard.synced(now)
+        self._settle()
 
     async def _flush_loop(self) -> None:
         """Runs after all tasks that propose in this round of the scheduler, so that their entries are sent together."""
@@ -484,10 +508,11 @@ class RaftNode:
             self._leadership_changed()
         self._reports.look_behind()
         if self._journal.position > self._journal.durable_position:
-            self._unsynced.set()
+            self._unsynced.unpark()
         if guard.backlog.has_wanted:
             self._unloaded.set()
-        self._stepped.unpark_all()
+        if self._stepped:
+            self._stepped.unpark_all()
         if self._readers:
             self._serve_readers()
 

@@ -106,7 +106,7 @@ class Log:
     def __init__(self, group: Group, node: int) -> None:
         self._group, self.node = group, node
 
-    async def propose(self, entry: bytes) -> tuple[int, Any]:
+    async def propose(self, entry: bytes, *, alone: bool = False) -> tuple[int, Any]:
         if not self.may_serve_reads():
             raise NotLeader(self.leader_address())
         return await self._group.propose(entry)

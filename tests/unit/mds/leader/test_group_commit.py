@@ -26,7 +26,7 @@ class HeldLog:
         self.gate = trio.Semaphore(0)
         self.fail: Exception | None = None
 
-    async def propose(self, entry: bytes) -> tuple[int, list[Outcome]]:
+    async def propose(self, entry: bytes, *, alone: bool = False) -> tuple[int, list[Outcome]]:
         decoded = decode_entry(entry)
         self.entries.append([command for _, command in decoded.commands])
         self.stamps.append(decoded.now_ns)

@@ -5,13 +5,14 @@ import shutil
 import threading
 from collections.abc import Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any
 
 import pytest
 import trio
 import trio.testing
 
-from shoalfs.base.errors import NotLeader
+from shoalfs.base.errors import NotLeader, PeerUnreachable
 from shoalfs.base.ids import NodeId
 from shoalfs.mds.messages.membership import Member, Members
 from shoalfs.mds.raft import node as node_module
@@ -96,7 +97,8 @@ async def test_propose_returns_index_and_result(directory):
     assert (status.leader, status.term, status.commit_index, status.applied_index) == (1, 1, 3, 3)
 
 
-async def test_nothing_is_applied_before_it_is_on_disk(directory, monkeypatch):
+@pytest.mark.parametrize("alone", [False, True])
+async def test_nothing_is_applied_before_it_is_on_disk(directory, monkeypatch, alone):
     """While the disk is busy nothing is applied; all that was proposed meanwhile rides on the next sync."""
     machine = Recorder()
     gate = trio.Event()
@@ -112,7 +114,7 @@ async def test_nothing_is_applied_before_it_is_on_disk(directory, monkeypatch):
         monkeypatch.setattr(raft._journal, "write", slow)
         async with trio.open_nursery() as nursery:
             for n in range(10):
-                nursery.start_soon(raft.propose, b"%d" % n)
+                nursery.start_soon(partial(raft.propose, alone=alone), b"%d" % n)
             await trio.testing.wait_all_tasks_blocked()
             assert machine.commands == []
             assert raft.status().commit_index == 1
@@ -272,3 +274,20 @@ def test_a_store_of_another_moment_is_refused(directory):
     with pytest.raises(JournalRefused, match="the store is at entry 1"):
         RaftNode(ME, MEMBERS, journal, ahead, NoNetwork())
     journal.close()
+
+
+async def test_a_lone_entry_is_synced_by_its_proposer_whose_failed_sync_ends_the_node(directory, monkeypatch):
+    def full(_descriptor: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr("shoalfs.mds.raft.node._SHORT_SYNC_SECONDS", 60)
+    machine = Recorder()
+    with pytest.RaisesGroup(JournalFailed, flatten_subgroups=True):
+        async with running(directory, machine) as raft:
+            await trio.testing.wait_all_tasks_blocked()
+            with trio.testing.assert_no_checkpoints():
+                assert await raft.propose(b"one", alone=True) == (2, b"ONE")
+            raft._journal._sync_file = full
+            with pytest.raises(PeerUnreachable):
+                await raft.propose(b"two", alone=True)
+    assert machine.commands == [b"one"]
