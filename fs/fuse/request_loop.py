@@ -257,8 +257,7 @@ def install(fd: int, shim: Shim | None) -> RequestWaiter:
     """Replace the function with which pyfuse3 waits. Call this inside trio, after ``pyfuse3.init``, with the session's
     descriptor; then ``pyfuse3.main(max_tasks=1)``, because further workers are started here."""
     assert hasattr(pyfuse3, "_wait_fuse_readable"), "this pyfuse3 is not the pinned release"
-    assert hasattr(pyfuse3, "_session_loop"), "this pyfuse3 is not the pinned release"
-    work = pyfuse3._session_loop
+    work = vars(pyfuse3)["_session_loop"]
     source: Source = Descriptor(fd)
     if shim is not None:
         source = compiled = CompiledPart(shim, fd)
