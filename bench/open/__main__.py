@@ -6,7 +6,7 @@ all of them run in a network namespace that has only loopback.
 
   files   4 KiB and 100 KiB in random order, by one process and by four: `read_many`, the mount, the local filesystem
   epoch   a shuffled epoch of the files of 100 KiB, with one worker and four: DataLoader and EpochLoader
-  s3      GET of 4 KiB, PUT and GET of 64 MiB, by one process and by four
+  s3      GET of 4 KiB, PUT and GET of 64 MiB, by one process and by four; small PUT and GET with boto3
 
 "cold": the client is new, and the kernel's caches were dropped, which are the servers' too, except for the pages
 that the metadata node has mapped. GETs of 4 KiB are warm.

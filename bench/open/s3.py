@@ -8,6 +8,9 @@ import urllib.parse
 from collections.abc import Sequence
 from contextlib import closing
 from functools import partial
+from itertools import product
+from statistics import median
+from timeit import timeit
 from typing import Final
 
 from bench.ladder.place import drop_kernel_caches
@@ -35,6 +38,15 @@ class Bucket:
         took_s, each = together(works, drop_kernel_caches if cold else os.sync)
         return took_s, sorted(one for some in each for one in some)
 
+    def by_boto3(self, prefix: str, content: bytes) -> dict[str, float]:
+        """The median seconds to PUT a new object and to GET it, as most programs do: with the client's own work."""
+        calls = {
+            "PUT": lambda key: self._client.put_object(Bucket=BUCKET, Key=key, Body=content),
+            "GET": lambda key: self._client.get_object(Bucket=BUCKET, Key=key)["Body"].read(),
+        }
+        keys = [f"{prefix}/{number}" for number in range(OBJECTS // 2)]
+        return {method: median(timeit(partial(call, key), number=1) for key in keys) for method, call in calls.items()}
+
     def _send(self, method: str, targets: list[str], content: bytes, timed: Timed) -> list[float]:
         took_s = []
         received = bytearray(len(content) if method == "GET" else 1)
@@ -58,7 +70,10 @@ def measure(servers: Sequence[Server], rounds: int, results: Results) -> None:
     small_keys = [f"small/{number}" for number in range(OBJECTS)]
     for bucket in buckets:
         bucket.ask("PUT", small_keys, small, 1)  # SeaweedFS fails PUTs that come together just after its start
-    for _ in range(rounds):
+    for turn in range(rounds):
+        for kib, bucket in product((4, 110), buckets):
+            for method, took_s in bucket.by_boto3(f"boto3/{turn}-{kib}", large[: kib << 10]).items():
+                results.add(f"{method} {kib} KiB with boto3, p50", bucket.name, "ms", took_s * 1000)
         for processes, by in COUNTS.items():
             keys = [f"large/{number}" for number in range(processes)]
             for bucket in buckets:
