@@ -68,18 +68,12 @@ class AsyncClient:
 
     async def stat(self, path: Path, *, follow_symlinks: bool = True) -> FileStatus:
         with os_errors(path):
-            return FileStatus.of(await self._current(path, follow=follow_symlinks))
-
-    async def _current(self, path: Path, *, follow: bool) -> m.Inode:
-        ino = self.shared.walker.leased(self.user, path)
-        if ino is None:
-            ino = (await self.shared.walker.inode(self.user, path, follow=follow)).ino
-        return await self._vfs.attributes.getattr(ino)
+            return FileStatus.of(await self.shared.walker.current(self.user, path, follow=follow_symlinks))
 
     async def check_access(self, path: Path, mode: int) -> FileStatus:
         """The status, if this user may do what ``mode`` says: os.R_OK, W_OK and X_OK. Raises PermissionError."""
         with os_errors(path):
-            inode = await self._current(path, follow=True)
+            inode = await self.shared.walker.current(self.user, path, follow=True)
             permission.check(self.user, inode, mode)
             return FileStatus.of(inode)
 

@@ -71,16 +71,23 @@ class Walker:
     def confined(self) -> "Walker":
         return Walker(self._vfs, self._core, self._watch, self.root, self._mounts, confines=True)
 
-    def leased(self, who: Credentials, path: Path) -> InodeId | None:
-        """What the path leads to, if it has no symlink and no dots, and all of it is cached. None: call :meth:`find`.
-        Raises as that. Only kinds and permissions count here, so sizes and times are not brought up to date."""
+    async def current(self, who: Credentials, path: Path, *, follow: bool) -> Inode:
+        """As :meth:`inode`, with present attributes. A cached path does not confirm the session."""
+        ino = self._leased(who, path) or (await self.inode(who, path, follow=follow)).ino
+        return await self._vfs.attributes.getattr(ino)
+
+    def _leased(self, who: Credentials, path: Path) -> InodeId | None:
+        """What the path leads to, if it has no symlink and no ``..``, and all of it is cached. None: call
+        :meth:`inode`. Raises as that. Only kinds and permissions count, so sizes and times are not updated."""
         cache, shown = self._core.cache, self._core.metadata.shown
         inode = cache.inode(self.root) if self._core.metadata.left_s() else None
         for name in split(path):
-            if inode is None or not inode.is_dir or name in (b".", b".."):
+            if inode is None or not inode.is_dir or name == b".." or len(name) > NAME_BYTES_MAX:
                 return None
             permission.check(who, shown(inode), permission.EXECUTE)
-            ino = cache.name(inode.ino, name)
+            ino = inode.ino if name == b"." else cache.name(inode.ino, name)
+            if ino is None:
+                raise PosixError(errno.ENOENT)
             inode = cache.inode(ino) if isinstance(ino, int) else None
         return None if inode is None or inode.is_symlink else inode.ino
 

@@ -55,13 +55,12 @@ async def put_file(
     vfs = files.shared.vfs
     with os_errors(path):
         await files.shared.watch.confirm()
-        new = await files.shared.walker.find(files.user, path, follow=False)
-        permission.check(files.user, new.parent, permission.WRITE | permission.EXECUTE)
+        directory, _, name = path.rpartition(b"/")
+        parent = await files.shared.walker.current(files.user, directory + b"/", follow=True)
+        permission.check(files.user, parent, permission.WRITE | permission.EXECUTE)
         ino, umask = await vfs.whole_files.take_number(), files.effective_umask()
-        request = m.PutFile(
-            files.user, new.parent.ino, new.name, 0o666, not replace, umask, ino, data, xattrs=(xattr_of(ino),)
-        )
-        made = await vfs.put_file(new.parent, request)
+        request = m.PutFile(files.user, parent.ino, name, 0o666, not replace, umask, ino, data, xattrs=(xattr_of(ino),))
+        made = await vfs.put_file(parent, request)
     return None if made is None else FileStatus.of(made)
 
 
