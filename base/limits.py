@@ -162,6 +162,7 @@ COPIES_AT_ONCE_MAX: Final = 4  # chunks that one server copies from others at on
 # --- client ----------------------------------------------------------------------------------------------------------
 FUSE_IO_BYTES_MAX: Final = 1 * MIB  # max_write and max_read
 DIRTY_BYTES_DEFAULT: Final = 256 * MIB  # memory of one mount for data that is not stored yet; writers wait at the limit
+IMAGE_MEMORY_SHARE: Final = 4  # of the available memory, for frozen data sets; the page cache may need as much again
 READ_CACHE_BYTES_DEFAULT: Final = 256 * MIB
 READAHEAD_BYTES_MAX: Final = 16 * MIB
 DIRTY_RUN_COST_BYTES: Final = 256  # what a range of dirty bytes takes besides the bytes, as counted in the budget

@@ -31,6 +31,7 @@ from shoalfs.client.datasets.writer import Written, open_writer
 from shoalfs.client.mounted.system_calls import closed_after
 from shoalfs.client.transfer.places import Access
 from shoalfs.host import mountinfo, mountpoint, shutdown_order
+from shoalfs.host.mount_options import parse_options
 from shoalfs.host.usable_mounts import MOUNT_ENV
 from shoalfs.process import umask
 from shoalfs.process.progress import BYTES, Meter, say
@@ -333,6 +334,8 @@ def mount(
             with Meter("preloading", BYTES, os.fstat(image).st_blocks * 512) as meter:
                 mounting.preload(image, meter.advance)
         mounting.mount_image(image, found, point, cluster, direct=not preload)
+        if not preload and parse_options(options).keys().isdisjoint({"mount.cache_bytes", "mount.memory"}):
+            mounting.load_neighbours(image, point)
     shutdown_order.register(point)
     say(f"{point} is {found}")
 

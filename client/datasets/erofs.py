@@ -10,7 +10,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from itertools import accumulate, repeat
-from typing import Final
+from typing import IO, Final
 
 from shoalfs.base.limits import MIB
 from shoalfs.client.datasets.manifest import (
@@ -36,7 +36,7 @@ _COMPACT: Final = struct.Struct("<4xHHI4xII8x")  # mode, links, size, block, num
 _EXTENDED: Final = struct.Struct("<H2xH2xQII8xQ4xI16x")  # 1, mode, size, block, number, time, links
 _DIRENT: Final = struct.Struct("<QHBx")  # slot, offset of the name in the block, type
 _TYPES: Final = {FILE: 1, PROGRAM: 1, DIRECTORY: 2, SYMLINK: 7}
-_ROOT_SLOT: Final = 2  # a slot is also the inode number, and readdir(3) skips the number 0
+ROOT_SLOT: Final = 2  # a slot is also the inode number, and readdir(3) skips the number 0
 
 
 def kernel_parts(manifest: Manifest) -> Iterator[tuple[int, bytes]]:
@@ -52,6 +52,22 @@ def kernel_parts(manifest: Manifest) -> Iterator[tuple[int, bytes]]:
     yield 0, index.first_block()
 
 
+class InodeTable:
+    """Of an image whose index was checked."""
+
+    def __init__(self, image: IO[bytes]) -> None:
+        image.seek(_SUPERBLOCK_AT)
+        *_, end, first, _ = _SUPERBLOCK.unpack(image.read(_SUPERBLOCK.size))
+        image.seek(first * BLOCK)
+        self._data = image.read((end - first) * BLOCK)
+        self.slots = range(len(self._data) // _COMPACT.size)
+
+    def place(self, slot: int) -> tuple[int, int]:
+        """Offset and size of a regular file below 4 GiB; zeros for any other slot."""
+        mode, links, size_bytes, block, _ = _COMPACT.unpack_from(self._data, slot * _COMPACT.size)
+        return (block * BLOCK, size_bytes) if links and mode in (FILE, PROGRAM) else (0, 0)
+
+
 class _Index:
     """Directories and files from 4 GiB on have extended inodes, which take two slots and begin at an even one."""
 
@@ -60,7 +76,7 @@ class _Index:
         self._parents = manifest.check()
         self._slots, self._types = array("I"), bytearray()
         self._next_block = manifest.header.index_block
-        slot = _ROOT_SLOT
+        slot = ROOT_SLOT
         for rows in map(manifest.columns, pages_of(manifest.numbers)):
             self._types.extend(map(_TYPES.__getitem__, rows.modes))
             if DIRECTORY not in rows.modes and max(rows.sizes_bytes) < 1 << 32:
@@ -114,7 +130,7 @@ class _Index:
         return b"".join([*map(_DIRENT.pack, slots, offsets, types), *names])
 
     def _inodes(self, directories: Iterator[int]) -> Iterator[bytes]:
-        yield bytes(_ROOT_SLOT * _COMPACT.size)
+        yield bytes(ROOT_SLOT * _COMPACT.size)
         for page in pages_of(self._manifest.numbers):
             rows, slots = self._manifest.columns(page), range(self._slots[page.start], self._slots[page.stop])
             if len(slots) == len(page):  # none is extended, or followed by a gap
@@ -138,6 +154,6 @@ class _Index:
         """Call this after :meth:`parts`."""
         header, blocks = self._manifest.header, self._next_block + self._inode_blocks
         superblock = _SUPERBLOCK.pack(
-            _MAGIC, 12, _ROOT_SLOT, header.entries, header.created_s, blocks, self._next_block, header.digest
+            _MAGIC, 12, ROOT_SLOT, header.entries, header.created_s, blocks, self._next_block, header.digest
         )
         return (header.encode().ljust(_SUPERBLOCK_AT, b"\0") + superblock).ljust(BLOCK, b"\0")

@@ -7,6 +7,7 @@ first: it is sealed, and its index is what the writer produces. The kernel gets 
 import ctypes
 import errno
 import fcntl
+import logging
 import os
 import stat
 import struct
@@ -18,16 +19,21 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.limits import IMAGE_MEMORY_SHARE, READ_CACHE_BYTES_DEFAULT
 from shoalfs.client.connect import own_user
-from shoalfs.client.datasets import catalog
+from shoalfs.client.datasets import catalog, neighbours
 from shoalfs.client.datasets.catalog import Reference
 from shoalfs.client.datasets.image import Image, load_manifest
+from shoalfs.client.datasets.manifest import BLOCK, Header
 from shoalfs.client.datasets.order import GROUP_BYTES
 from shoalfs.client.mounted.client import MountClient
 from shoalfs.client.mounted.file import MountFile, open_regular
 from shoalfs.client.mounted.system_calls import closed_after, path_of
 from shoalfs.client.mounted.tree import MountedTree
+from shoalfs.fs.fuse.page_helper import room_bytes
 from shoalfs.host import mountinfo
+
+log = logging.getLogger("shoal.dataset")
 
 # linux/mount.h, linux/sched.h, linux/loop.h
 _MS_RDONLY_NOSUID_NODEV: Final = 7
@@ -95,6 +101,18 @@ def mount_image(image: int, version: Reference, point: str, source: mountinfo.Mo
         raise OSError(code, f"{point}: this kernel lacks EROFS: install its module erofs, or use shoalfs.open_dataset")
     if code:
         raise OSError(code, f"cannot mount {version}: {os.strerror(code)}", point)
+
+
+def load_neighbours(image: int, point: str) -> None:
+    """Start the process of neighbours.py, if the mount would otherwise keep more than its read cache. Equal files count
+    separately, as they do in the page cache. Raises OSError."""
+    found = os.fstat(image)
+    size_bytes = max(found.st_blocks * 512, Header.decode(os.pread(image, BLOCK, 0), found.st_size).size_bytes)
+    if READ_CACHE_BYTES_DEFAULT < size_bytes <= room_bytes() // IMAGE_MEMORY_SHARE:
+        try:
+            neighbours.start(image, point)
+        except OSError as error:
+            log.info("%s: cannot load the neighbours of files: %s: a first epoch takes more memory", point, error)
 
 
 def _mount(descriptor: int, name: str, point: str, flags: int, options: bytes) -> int:

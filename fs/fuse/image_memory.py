@@ -10,13 +10,12 @@ from typing import Final, Never
 
 import trio
 
-from shoalfs.base.limits import READ_CACHE_BYTES_DEFAULT
+from shoalfs.base.limits import IMAGE_MEMORY_SHARE, READ_CACHE_BYTES_DEFAULT
 from shoalfs.fs.base.memory import Budget
 from shoalfs.fs.engine.interface import Engine
 from shoalfs.fs.fuse import page_helper
 from shoalfs.mds.messages import Inode
 
-_SHARE: Final = 4  # of the available memory; the page cache needs as much again
 _IMAGES_MAX: Final = 64
 _LOOK_S: Final = 0.5
 _IDLE_S: Final = 60.0
@@ -55,7 +54,7 @@ class ImageMemory:
 
     def _decide(self) -> None:
         wanted = sum(self._sizes.values())
-        needed_room = wanted if wanted == self._held_bytes else _SHARE * wanted
+        needed_room = wanted if wanted == self._held_bytes else IMAGE_MEMORY_SHARE * wanted
         if wanted > self._cache_bytes and not (self._may_grow and needed_room <= self._room_bytes()):
             wanted = 0
         if wanted != self._held_bytes:

@@ -23,7 +23,7 @@ from harness.users import NOBODY, run_as
 from shoalfs.__main__ import main
 from shoalfs.cli import mount_helper
 from shoalfs.client.datasets import mounting
-from shoalfs.host import mountinfo
+from shoalfs.host import mountinfo, processes
 
 
 def fill(top):
@@ -69,6 +69,27 @@ def test_mounted_version_is_the_tree_until_it_is_unmounted(cluster, mnt, tree, d
     assert run_as(lambda: tree_of(point) == tree)
     cluster.run("umount", point)
     assert os.listdir(point) == []
+
+
+def test_read_loads_its_neighbours_and_the_helper_ends_with_the_mount(cluster, mnt, point, monkeypatch):
+    if tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) < (6, 12):
+        pytest.skip("NOT TESTED: this kernel's EROFS may have other file handles")
+
+    def cached():
+        sizes = subprocess.check_output(["fincore", "-nbo", "RES", *map(str, range(20))], cwd=point).split()
+        return list(map(int, sizes))
+
+    for number in range(20):
+        (mnt / str(number)).write_bytes(bytes([number]) * 409_600)
+    monkeypatch.setattr(mounting, "READ_CACHE_BYTES_DEFAULT", 0)
+    words = ["dataset", "mount", freeze(cluster, mnt), str(point), "--state", str(cluster.state)]
+    assert run_as(lambda: main(words), 0, 0) == 0
+    assert (point / "7").read_bytes() == b"\7" * 409_600
+    wait_until(lambda: sum(cached()) >= 2 << 20, "the run is in the page cache")
+    assert [bool(size) for size in cached()] == [5 <= number <= 10 for number in range(20)]
+    process = cluster.process_at(point)
+    subprocess.run(["umount", point], check=True)
+    assert processes.wait_end(process, 60), "the helper keeps the image open"
 
 
 def test_line_of_fstab_mounts_once_and_a_holder_keeps_it(cluster, mnt, tree, point):
