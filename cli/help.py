@@ -8,7 +8,7 @@ from typing import Any, Final
 import typer
 from typer.core import TyperGroup
 
-from shoalfs.cli.table import SECTIONS, Commands
+from shoalfs.cli.table import SECTIONS, all_commands
 
 _TYPE: Final = re.compile(r" <([^>]*)>$")
 _CONTEXT: Final[Any] = typer.Context.__base__  # the context class of every command, which Typer does not export
@@ -19,7 +19,7 @@ class Sections(TyperGroup):
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
-        self.commands = Commands()  # type: ignore[assignment]
+        self.commands = all_commands()  # type: ignore[assignment]
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         for title, rows in SECTIONS.items():

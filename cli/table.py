@@ -1,10 +1,13 @@
 """Every command of ``shoal``, in the sections and the order of its help. A module is imported when its command runs."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from copy import copy
+from functools import partial
 from importlib import import_module
 from typing import Any, Final
 
 import typer
+from typer.models import CommandInfo
 
 from shoalfs.cli.output import add_json_flag
 
@@ -81,30 +84,57 @@ _ROWS: Final = {name: row for section in SECTIONS.values() for name, row in sect
 class Commands(Mapping[str, Any]):
     """The commands by name, each built when it is first used."""
 
-    def __init__(self) -> None:
+    def __init__(self, builders: Mapping[str, Callable[[], Any]]) -> None:
+        self._builders = builders
         self._built: dict[str, Any] = {}
 
     def __getitem__(self, name: str) -> Any:
         if name not in self._built:
-            self._built[name] = _build(name, *_ROWS[name])
+            self._built[name] = self._builders[name]()
         return self._built[name]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(_ROWS)
+        return iter(self._builders)
 
     def __len__(self) -> int:
-        return len(_ROWS)
+        return len(self._builders)
 
 
-def _build(name: str, place: str, summary: str) -> Any:
+def all_commands() -> Commands:
+    return Commands({name: partial(_imported, name, *row) for name, row in _ROWS.items()})
+
+
+def _imported(name: str, place: str, summary: str) -> Any:
     module, _, attribute = place.partition(":")
     imported = import_module(f"shoalfs.cli.commands.{module}")
     defined = getattr(imported, attribute)
-    parent = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
-    if isinstance(defined, typer.Typer):
-        parent.add_typer(defined, name=name, help=summary)
-    else:
-        parent.command(name, cls=getattr(imported, "CommandParser", None))(defined)
-    command = typer.main.get_group(parent).commands[name]
+    if not isinstance(defined, typer.Typer):
+        return _command(CommandInfo(name, cls=getattr(imported, "CommandParser", None), callback=defined))
+    bare, parent = copy(defined), _new_app()
+    bare.registered_commands = []
+    parent.add_typer(bare, name=name, help=summary)
+    group = _only_command(parent)
+    own = {_name_of(one): partial(_command, one) for one in defined.registered_commands}
+    group.commands = Commands(own | {inner: partial(group.commands.get, inner) for inner in group.commands})
+    return group
+
+
+def _name_of(defined: CommandInfo) -> str:
+    assert defined.callback is not None
+    return defined.name or typer.main.get_command_name(defined.callback.__name__)
+
+
+def _command(defined: CommandInfo) -> Any:
+    parent = _new_app()
+    parent.registered_commands.append(defined)
+    return _only_command(parent)
+
+
+def _new_app() -> typer.Typer:
+    return typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
+
+
+def _only_command(parent: typer.Typer) -> Any:
+    (command,) = typer.main.get_group(parent).commands.values()
     add_json_flag(command)
     return command

@@ -5,6 +5,8 @@ ShoalError, StorageFailed, OSError, a wrong option) is one line on stderr, "shoa
 Anything else is a bug and keeps its traceback.
 """
 
+import atexit
+import gc
 import io
 import os
 import sys
@@ -77,6 +79,9 @@ def root(
         os.environ[LEVEL_ENV] = log_level
     if log_format is not None:
         os.environ[FORMAT_ENV] = log_format
+    if not gc.isenabled():  # by main(), until the command's modules were imported
+        gc.freeze()
+        gc.enable()
     umask.keep_private()
     context.call_on_close(umask.restore)
     set_up_logging(log_level or ("info" if context.invoked_subcommand in _SERVERS else "warning"))
@@ -92,6 +97,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 2
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # as stderr: a name that the terminal's encoding lacks
+    if arguments is None:  # the process is this command: do not search all modules for garbage, at its start or end
+        gc.disable()
+        atexit.register(gc.freeze)
     readiness = Readiness.from_environment()
     try:
         returned = app(
