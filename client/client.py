@@ -95,13 +95,15 @@ class AsyncClient:
                 for name, status in page:
                     yield Entry(name, FileStatus.of(status))
 
-    async def scan_pages(self, path: Path = "/") -> AsyncGenerator[Sequence[tuple[bytes, Status]], None]:
-        """As :meth:`scan`, many at a time."""
+    async def scan_pages(
+        self, path: Path = "/", *, caches: bool = True
+    ) -> AsyncGenerator[Sequence[tuple[bytes, Status]], None]:
+        """As :meth:`scan`, many at a time. ``caches`` False: quicker, if few of the files will be used."""
         with os_errors(path):
             directory = await self.shared.walker.inode(self.user, path)
             cookie = 0
             while True:
-                request = m.ReadDir(self.user, directory.ino, cookie, READDIR_ENTRIES_MAX)
+                request = m.ReadDir(self.user, directory.ino, cookie, READDIR_ENTRIES_MAX, is_uncached=not caches)
                 page = await self.shared.metadata.readdir(request)
                 changing, view, found = set(page.unleased), self._vfs.attributes.view, []
                 for entry in page.entries:

@@ -29,5 +29,10 @@ class MountPaths:
         return None
 
 
+def client_path(path: str) -> str:
+    """The path of a ``shoal://`` URL; any other path as it is."""
+    return "/" + path.removeprefix("shoal://") if isinstance(path, str) and path.startswith("shoal://") else path
+
+
 def _names(path: str | bytes) -> tuple[bytes, ...]:
     return tuple(name for name in os.fsencode(path).split(b"/") if name not in (b"", b"."))

@@ -1,7 +1,8 @@
 """Frozen data sets and node caches: freezing, epochs beside MooseFS and a local disk, and hosts that load one model.
 
 It sets up hosts and epochs as `python -m bench peers` does, and empties this machine's page cache. Systems take turns;
-a line has the median of the rounds, and their range. Needs root, curl and MooseFS.
+a line has the median of the rounds, and their range. CPU time is that of the processes that outlast an epoch, so it
+lacks the helper that loads neighbours. Needs root, curl and MooseFS.
 """
 
 import argparse
@@ -103,6 +104,13 @@ def freeze_rounds(system: Frozen, kib: int, count: int, rounds: int) -> None:
     for title, turns in (("freeze", firsts), ("freeze with 1 % changed", updates), ("freeze a single file", least)):
         took_s, new_bytes = map(median, zip(*turns, strict=True))
         print(f"  {title:38}{took_s:9.2f} s{new_bytes / MIB:9.1f} MiB of new contents", flush=True)
+
+
+def versions(directory: str, kib: int, count: int) -> None:
+    print(f"{count:,} files of {kib} KiB")
+    with running(partial(Frozen, SHOAL, ""), directory, 1) as system:
+        workloads.measure(system, Row("write", "files", programs.write_files, {"kib": kib, "count": count}, 4), 3600)
+        freeze_rounds(system, kib, count, 1)
 
 
 def epochs(directory: str, kib: int, count: int, rounds: int) -> None:
@@ -223,7 +231,9 @@ def model(directory: str, count: int, mib: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser("python -m bench datasets", description=__doc__)
-    parser.add_argument("--only", choices=["images", "small", "many", "model"])
+    parser.add_argument(
+        "--only", choices=["images", "small", "many", "model", "versions"], help="default: all but versions"
+    )
     parser.add_argument("--scale", type=float, default=1.0, help="times the files, and the model's size")
     parser.add_argument("--directory", default="/var/tmp", help="on the disk to use; default: %(default)s")
     parser.add_argument("--rounds", type=int, choices=range(1, 10), default=3, metavar="N", help="default: %(default)s")
@@ -233,9 +243,10 @@ def main() -> None:
         "small": (partial(epochs, rounds=given.rounds), 4, 50_000),
         "many": (many, 2, 1_000_000),
         "model": (model, 8, 1024),
+        "versions": (versions, 1, 1_000_000),
     }
     for name, (part, kind, amount) in parts.items():
-        if given.only in (None, name):
+        if given.only == name or (given.only is None and part is not versions):
             part(given.directory, kind, max(1, round(amount * given.scale)))
 
 

@@ -2,6 +2,7 @@
 
 import dataclasses
 import gc
+import logging
 import os
 import stat
 import sys
@@ -22,11 +23,10 @@ from shoalfs.cli.output import Format, OutputOption, print_json, print_json_list
 from shoalfs.cli.readable import cell, size
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.connect import Target, connect_async
-from shoalfs.client.datasets import catalog, export, mounting, sources
+from shoalfs.client.datasets import catalog, sources
 from shoalfs.client.datasets.catalog import SHORT, Reference
 from shoalfs.client.datasets.image import Image, open_image
 from shoalfs.client.datasets.manifest import Manifest, differences
-from shoalfs.client.datasets.mirror import mirror
 from shoalfs.client.datasets.writer import Written, open_writer
 from shoalfs.client.mounted.system_calls import closed_after
 from shoalfs.client.transfer.places import Access
@@ -35,7 +35,6 @@ from shoalfs.host.mount_options import parse_options
 from shoalfs.host.usable_mounts import MOUNT_ENV
 from shoalfs.process import umask
 from shoalfs.process.progress import BYTES, Meter, say
-from shoalfs.tiers.policy import seconds
 
 T = TypeVar("T")
 
@@ -50,6 +49,7 @@ SourcesArgument = Annotated[
 ]
 MoveOption = Annotated[bool, typer.Option("--move", help="Take the tag from another version that has it.")]
 
+_YOUNG_OBJECTS: Final = 10_000  # between two collections: those of a page of files are gone by then
 _TITLES: Final = {
     "name": "name",
     "tags": "tags",
@@ -75,6 +75,9 @@ def _run(
         async with connect_async(target, config=config, state=state, label="dataset") as client:
             return await work(client)
 
+    writes = logging.getLogger("shoal.fs.file_data")
+    if not writes.isEnabledFor(logging.INFO):  # each write that it warns of is retried, or fails the command
+        writes.setLevel(logging.ERROR)
     with umask.for_others():
         return trio.run(connected)
 
@@ -128,7 +131,7 @@ def create(
 
     mounted = mountinfo.mount_of(os.path.realpath(places[0]), mountinfo.mounts()) if os.path.isdir(places[0]) else None
     is_named = config or state or os.environ.get(MOUNT_ENV)
-    gc.freeze()  # or the collector scans all modules again and again, for the objects of each file
+    gc.set_threshold(_YOUNG_OBJECTS)
     written = _run(config, state, work, mounted.mds if mounted and mounted.is_shoal and not is_named else None)
     stored = f"{size(written.header.new_bytes)} new" if written.is_new else "this version existed already"
     say(f"{reference}: {written.header.files} files, {size(written.header.size_bytes)}; {stored}")
@@ -262,6 +265,8 @@ def export_version(
     state: StateOption = None,
 ) -> None:
     """Copy the files of a version out, and verify them. TARGET appears when it is complete."""
+    from shoalfs.client.datasets import export
+
     if target != "-" and os.path.lexists(target):
         raise UserError(f"dataset export: {target}: exists: name a new directory or archive")
     if not os.path.isdir(os.path.dirname(os.path.abspath(target))):
@@ -315,6 +320,8 @@ def mount(
     state: StateOption = None,
 ) -> None:
     """Mount a version read-only; the kernel answers lookups and opens itself. Needs root. umount(8) ends it."""
+    from shoalfs.client.datasets import mounting
+
     reference, point = _parse(version), mountpoint.absolute(mnt)
     if os.geteuid():
         raise UserError("dataset mount: only root can mount EROFS: use sudo, or shoalfs.open_dataset in Python")
@@ -359,6 +366,9 @@ def mirror_versions(
 ) -> None:
     """Copy versions from another cluster to this one. Only files that differ are sent, an interrupted copy goes on, and
     a tag moves when its version is complete. Nothing is removed."""
+    from shoalfs.client.datasets.mirror import mirror
+    from shoalfs.tiers.policy import seconds
+
     references, pause_s = list(map(_parse, names)), None if every is None else max(1, seconds(every))
     home = {"config": source} if os.path.isfile(source) else {"target": source.removesuffix(":")}
 

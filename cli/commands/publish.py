@@ -10,8 +10,8 @@ from shoalfs.cli import readable
 from shoalfs.cli.options import ConfigOption, MdsOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json
 from shoalfs.client import publishing
-from shoalfs.client.adapters.clients import client_path
 from shoalfs.client.checkpoints import WAIT_S
+from shoalfs.client.mount_paths import client_path
 from shoalfs.client.sync_client import connect
 from shoalfs.process import umask
 from shoalfs.process.progress import say

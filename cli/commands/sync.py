@@ -12,8 +12,8 @@ from shoalfs.base.errors import UserError
 from shoalfs.base.units import duration, size
 from shoalfs.cli.options import ConfigOption, CredentialsOption, EndpointOption, MdsOption, RegionOption, StateOption
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
-from shoalfs.client.adapters.clients import client_path
 from shoalfs.client.connect import connect_async
+from shoalfs.client.mount_paths import client_path
 from shoalfs.client.transfer import places
 from shoalfs.client.transfer.clone import clone as clone_tree
 from shoalfs.client.transfer.entries import Entry

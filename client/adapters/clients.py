@@ -29,11 +29,6 @@ def _connected(
     return connect(target, root=root, config=config, state=state, budget=budget)
 
 
-def client_path(path: str) -> str:
-    """The path of a ``shoal://`` URL; any other path as it is."""
-    return "/" + path.removeprefix("shoal://") if isinstance(path, str) and path.startswith("shoal://") else path
-
-
 def explained(error: OSError, path: str) -> OSError:
     """The error of reading a file, with a hint if its path is that in a mount. Such a path is not translated: the
     cluster may have a directory with the name of the mount point."""

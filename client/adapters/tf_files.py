@@ -9,13 +9,14 @@ from functools import partial
 from itertools import chain, count
 from typing import Any, Final, TypeVar
 
-from shoalfs.client.adapters.clients import client_path, explained, missing, shared_client
+from shoalfs.client.adapters.clients import explained, missing, shared_client
 from shoalfs.client.adapters.epoch import Share, announced
 from shoalfs.client.adapters.frozen_batches import FrozenBatches, groups_for
 from shoalfs.client.adapters.read_ahead import AHEAD_BYTES_DEFAULT, ReadAhead
 from shoalfs.client.connect import Target
 from shoalfs.client.datasets.order import Shuffle
 from shoalfs.client.datasets.version import Files
+from shoalfs.client.mount_paths import client_path
 from shoalfs.client.sync_client import Client
 
 try:

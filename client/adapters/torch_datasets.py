@@ -5,13 +5,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from shoalfs.client.adapters.clients import client_path, explained, missing, shared_client
+from shoalfs.client.adapters.clients import explained, missing, shared_client
 from shoalfs.client.adapters.epoch import Batch
 from shoalfs.client.adapters.frozen_batches import FrozenBatches
 from shoalfs.client.adapters.mounted_files import fetch_in_mount, read_into_kernel
 from shoalfs.client.adapters.read_ahead import AHEAD_BYTES_DEFAULT, ReadAhead
 from shoalfs.client.connect import Target
 from shoalfs.client.datasets.version import Files
+from shoalfs.client.mount_paths import client_path
 
 try:
     from torch.utils.data import Dataset

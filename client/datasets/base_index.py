@@ -1,65 +1,64 @@
 """BaseIndex: finds the entries of the version before by key and by content."""
 
-from array import array
-from collections.abc import Iterable, Iterator, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
 from itertools import repeat
 from typing import Final
 
-from shoalfs.client.datasets.manifest import Manifest, pages_of
+from shoalfs.client.datasets.manifest import Manifest, hash_prefix, pages_of
 from shoalfs.client.datasets.temporary import zeros
 
-_SPREAD_MAX: Final = 4  # reading this many keys in a row costs less than a search for one
-
-
-class _Table:
-    """A hash table with chaining that stores only the numbers of entries. 0, the root's number, ends a chain."""
-
-    def __init__(self, entries: int) -> None:
-        self._first, self._next = zeros(4 * entries).cast("I"), zeros(4 * entries).cast("I")
-
-    def update(self, numbered: Iterable[tuple[bytes, int]]) -> None:
-        first, following, size = self._first, self._next, len(self._first)
-        for value, number in numbered:
-            slot = hash(value) % size
-            following[number], first[slot] = first[slot], number
-
-    def candidates(self, value: bytes) -> Iterator[int]:
-        number = self._first[hash(value) % len(self._first)]
-        while number:
-            yield number
-            number = self._next[number]
+_SPREAD_MAX: Final = 8  # reading this many keys in a row costs less than a search for one
+_STRIDE_MIN: Final = 32
+_SAMPLES_MAX: Final = 1 << 16
+_ABSENT: Final = (0, 0, 0)
 
 
 class BaseIndex:
-    """Raises OSError."""
+    """Keys are searched by halves, first among samples in memory. Contents are in a hash table with chaining that
+    stores only the numbers of entries; 0, the root's number, ends a chain. Raises OSError."""
 
     def __init__(self, manifest: Manifest) -> None:
         self.manifest = manifest
         count = manifest.header.entries
-        self._keys, self._contents = _Table(count), _Table(count)
-        self.modes, self.stamps = zeros(2 * count).cast("H"), zeros(8 * count).cast("q")
+        self._stride = max(_STRIDE_MIN, count // _SAMPLES_MAX)
+        self._samples = list(map(manifest.key, manifest.numbers[self._stride :: self._stride]))
+        self._first, self._next = first, following = zeros(4 * count).cast("I"), zeros(4 * count).cast("I")
         for page in pages_of(manifest.numbers[1:]):
-            rows = manifest.columns(page)
-            self._keys.update(zip(manifest.keys(page), page, strict=True))
-            self._contents.update(dict(zip(rows.sha256s, page, strict=True)).items())
-            self.modes[page.start : page.stop] = array("H", rows.modes)
-            self.stamps[page.start : page.stop] = array("q", rows.stamps)
+            for prefix, number in dict(zip(manifest.hash_prefixes(page), page, strict=True)).items():
+                slot = prefix % count
+                following[number], first[slot] = first[slot], number
+
+    def position(self, key: bytes) -> int:
+        """How many entries have lower keys."""
+        numbers, start = self.manifest.numbers, bisect_right(self._samples, key) * self._stride
+        return bisect_left(numbers, key, start, min(start + self._stride, len(numbers)), key=self.manifest.key)
 
     def find(self, key: bytes) -> int:
         """0: no entry below the root has this key."""
-        for number in self._keys.candidates(key):
-            if self.manifest.key(number) == key:
-                return number
-        return 0
+        number = self.position(key)
+        return number if number in self.manifest.numbers and self.manifest.key(number) == key else 0
 
-    def find_siblings(self, keys: Sequence[bytes]) -> list[int]:
-        """As :meth:`find` of each. They are of one directory, so unless that is huge, they lie close together."""
-        first, last = self.find(min(keys)), self.find(max(keys))
-        if not 0 < first <= last < first + _SPREAD_MAX * len(keys):
-            return list(map(self.find, keys))
-        between = range(first, last + 1)
-        return list(map(dict(zip(self.manifest.keys(between), between, strict=True)).get, keys, repeat(0)))
+    def find_siblings(self, keys: list[bytes]) -> Sequence[Sequence[int]]:
+        """Their numbers, modes and stamps, which are 0 for a new key. They are of one directory, so unless that is
+        huge, they lie close together."""
+        manifest, between = self.manifest, range(self.position(min(keys)), self.position(max(keys) + b"\0"))
+        if not 0 < len(between) <= _SPREAD_MAX * len(keys):
+            return list(zip(*map(self._described, keys), strict=True))
+        present, columns = manifest.keys(between), (between, manifest.columns(between).modes, manifest.stamps(between))
+        if present == keys:
+            return columns
+        rows = dict(zip(present, zip(*columns, strict=True), strict=True))
+        return list(zip(*map(rows.get, keys, repeat(_ABSENT)), strict=True))
+
+    def _described(self, key: bytes) -> tuple[int, int, int]:
+        row = self.manifest.row(number := self.find(key))
+        return (number, row.mode, row.stamp) if number else _ABSENT
 
     def block_of(self, sha256: bytes) -> int | None:
-        rows = map(self.manifest.row, self._contents.candidates(sha256))
-        return next((row.block for row in rows if row.sha256 == sha256), None)
+        number = self._first[hash_prefix(sha256) % len(self._first)]
+        while number:
+            if (row := self.manifest.row(number)).sha256 == sha256:
+                return row.block
+            number = self._next[number]
+        return None

@@ -5,13 +5,13 @@ database. The new manifest is the merge of both.
 """
 
 import errno
-import heapq
 import mmap
 import os
+import re
 import sqlite3
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
-from itertools import accumulate, chain, compress, islice
+from itertools import accumulate, chain, compress, count, groupby, islice
 from typing import Any, Final
 
 from shoalfs.client.datasets.base_index import BaseIndex
@@ -22,10 +22,13 @@ from shoalfs.client.datasets.manifest import (
     ENTRIES_MAX,
     FILE,
     NO_BYTES,
+    PAGE_ENTRIES,
     PLACE,
     PROGRAM,
+    Columns,
     Header,
     Manifest,
+    Packed,
     Row,
     hashes_of,
     is_path,
@@ -38,6 +41,8 @@ DIRECTORY_ROW: Final = Row(DIRECTORY, 0, NO_BYTES, 0, 0)
 
 _KEPT: Final = 1
 _REPLACED: Final = 2  # the database has its key
+_KEPT_RUN: Final = re.compile(b"%c{1,%d}" % (_KEPT, PAGE_ENTRIES))
+_PARTS_PER_WRITE: Final = 16
 _SCHEMA: Final = """
 PRAGMA journal_mode = OFF;
 PRAGMA cache_size = -65536;
@@ -71,23 +76,27 @@ class Entries:
         """The contents of ``base`` can be used at the blocks that they have there."""
         self._base, self._marks = BaseIndex(base), bytearray(base.header.entries)
 
+    @property
+    def has_base(self) -> bool:
+        return self._base is not None
+
     def keep(self, directory: bytes, names: Sequence[bytes], modes: Sequence[int], stamps: Sequence[int]) -> list[int]:
         """Add those files of a directory that the base has with the same stamp, and return the positions of the others.
         Mode 0: as in the base. Raises OSError."""
         if (base := self._base) is None or not names:
             return list(range(len(names)))
-        prefix, marks, others, kept = directory + b"\0", self._marks, [], []
+        prefix, marks, others = directory + b"\0", self._marks, []
         keys = [prefix + name for name in names]
-        for at, number in enumerate(base.find_siblings(keys)):
-            if not stamps[at] or stamps[at] != base.stamps[number]:
+        for at, mode, stamp, number, old_mode, old_stamp in zip(count(), modes, stamps, *base.find_siblings(keys)):
+            if stamp != old_stamp or not stamp:
                 others.append(at)
-            elif marks[number] or modes[at] not in (0, base.modes[number]):
-                row = base.manifest.row(number)
-                self.add(base.manifest.path(number), row._replace(mode=modes[at] or row.mode))
+            elif marks[number] or (mode != old_mode and mode):
+                self.add(base.manifest.path(number), base.manifest.row(number)._replace(mode=mode or old_mode))
             else:
                 marks[number] = _KEPT
-                kept.append(keys[at])
-        if kept:
+                continue
+            keys[at] = b""
+        if kept := list(filter(None, keys)):
             self._count_in(len(kept), sum(map(len, kept)))
             self._add_directory(directory)
         return others
@@ -144,33 +153,48 @@ class Entries:
         if self._count > ENTRIES_MAX:
             raise OSError(errno.EFBIG, f"more than {ENTRIES_MAX} files: divide them among several data sets")
 
-    def _kept_pages(self) -> Iterator[Iterator[tuple[Any, ...]]]:
-        if self._base is not None:
-            base, is_kept = self._base.manifest, self._marks.replace(bytes([_REPLACED]), b"\0")
-            for page in pages_of(base.numbers):
-                yield compress(zip(base.keys(page), *base.columns(page), strict=True), is_kept[page.start : page.stop])
+    def _in_order(self) -> Iterator[range | list[Any]]:
+        """Runs of entries of the base that are kept, and between them rows of the database."""
+        base, done = self._base if _KEPT in self._marks else None, 0
+        rows = self._run("SELECT * FROM entries ORDER BY key")
+        groups = [(0, rows)] if base is None else groupby(rows, lambda row: base.position(row[0]))
+        for position, group in chain(groups, [(len(self._marks), iter(()))]):
+            yield from (range(*run.span()) for run in _KEPT_RUN.finditer(self._marks, done, position))
+            while page := list(islice(group, PAGE_ENTRIES)):
+                yield page
+            done = max(done, position)
+
+    def _packed(self) -> Iterator[Packed]:
+        keys_bytes = 0
+        for part in self._in_order():
+            if isinstance(part, range):
+                assert self._base is not None
+                packed = self._base.manifest.packed(part, keys_bytes)
+            else:
+                keys, modes, sizes, sha256s, blocks, stamps = zip(*part, strict=True)
+                ends = islice(accumulate(map(len, keys), initial=keys_bytes), 1, None)
+                columns = map(CONTENT.pack, ends, modes, sizes, sha256s), keys, map(PLACE.pack, blocks, stamps)
+                packed = Packed(*map(b"".join, columns))
+            keys_bytes += len(packed.keys)
+            yield packed
 
     def manifest(self, block: int, new_bytes: int, created_s: int) -> tuple[Header, mmap.mmap]:
         """The manifest that begins at ``block``, with its header."""
-        rows = heapq.merge(chain.from_iterable(self._kept_pages()), self._run("SELECT * FROM entries ORDER BY key"))
-        keys_at, counted = self._count * CONTENT.size, zeros(block // 8 + 1)
-        keys_bytes = files = total_bytes = live_blocks = 0
+        keys_at, keys_bytes, packed = self._count * CONTENT.size, self._keys_bytes, self._packed()
+        offsets = [0, keys_at, keys_at + keys_bytes]
         with list_file() as local:
-            for page in pages_of(range(self._count)):
-                keys, modes, sizes, sha256s, blocks, stamps = zip(*islice(rows, len(page)), strict=True)
-                ends = list(accumulate(map(len, keys), initial=keys_bytes))
-                for offset, column in (
-                    (page.start * CONTENT.size, map(CONTENT.pack, ends[1:], modes, sizes, sha256s)),
-                    (keys_at + keys_bytes, keys),
-                    (keys_at + self._keys_bytes + page.start * PLACE.size, map(PLACE.pack, blocks, stamps)),
-                ):
-                    local.seek(offset)
-                    local.write(b"".join(column))
-                regular = list(compress(sizes, map({FILE, PROGRAM}.__contains__, modes)))
-                keys_bytes, files, total_bytes = ends[-1], files + len(regular), total_bytes + sum(regular)
-                live_blocks += _count_blocks(counted, blocks, sizes)
+            while batch := list(islice(packed, _PARTS_PER_WRITE)):
+                for which, parts in enumerate(zip(*batch, strict=True)):
+                    local.seek(offsets[which])
+                    offsets[which] += local.write(b"".join(parts))
             local.flush()
             data = mmap.mmap(local.fileno(), 0, prot=mmap.PROT_READ)
+        counted, files, total_bytes, live_blocks = zeros(block // 8 + 1), 0, 0, 0
+        for page in pages_of(range(self._count)):
+            modes, sizes, blocks = Columns.at(data, keys_at + keys_bytes, page)
+            regular = list(compress(sizes, map({FILE, PROGRAM}.__contains__, modes)))
+            files, total_bytes = files + len(regular), total_bytes + sum(regular)
+            live_blocks += _count_blocks(counted, blocks, sizes)
         counts = self._count, keys_bytes, block, live_blocks, files, total_bytes, new_bytes, created_s
         return Header(*hashes_of(data, self._count), *counts), data
 

@@ -14,8 +14,8 @@ import struct
 from array import array
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from itertools import pairwise, repeat
-from operator import lt
+from itertools import repeat
+from operator import lt, sub
 from typing import Final, NamedTuple, Self
 
 from shoalfs.base.limits import NAME_BYTES_MAX, PATH_BYTES_MAX
@@ -34,7 +34,6 @@ NO_BYTES: Final = hashlib.sha256().digest()
 CONTENT: Final = struct.Struct("<QHQ32s")  # end of the key, mode, size, SHA-256
 PLACE: Final = struct.Struct("<Iq")  # first block, stamp
 _KEY_END: Final = struct.Struct("<Q")
-_ONLY_KEY_END: Final = struct.Struct("<Q42x")  # of CONTENT
 _HEADER: Final = struct.Struct("<8s32s32s8Q")
 _MAGIC: Final = b"shoalds1"
 _SYMLINKS_MAX: Final = 40  # MAXSYMLINKS of Linux
@@ -63,7 +62,8 @@ def path_of(key: bytes) -> bytes:
 
 
 def names_in(keys: Sequence[bytes]) -> list[bytes]:
-    return [key.partition(b"\0")[2] for key in keys]
+    """Of the keys of one directory."""
+    return list(map(bytes.removeprefix, keys, repeat(keys[0].partition(b"\0")[0] + b"\0"))) if keys else []
 
 
 def is_path(path: bytes) -> bool:
@@ -134,13 +134,34 @@ class Row(NamedTuple):
 
 
 class Columns(NamedTuple):
-    """The rows of a page."""
+    """Of the rows of a page."""
 
     modes: Sequence[int]
     sizes_bytes: Sequence[int]
-    sha256s: Sequence[bytes]
     blocks: Sequence[int]
-    stamps: Sequence[int]
+
+    @classmethod
+    def at(cls, data: bytes | mmap.mmap, places_at: int, page: range) -> Self:
+        """Not checked."""
+        contents = _fields(data, 0, "8xHQ32x", page)
+        return cls(contents[::2], contents[1::2], _fields(data, places_at, "I8x", page))
+
+
+class Packed(NamedTuple):
+    """Adjacent entries, as the three parts of a manifest have them."""
+
+    contents: bytes
+    keys: bytes
+    places: bytes
+
+
+def _fields(data: bytes | mmap.mmap, table_at: int, row: str, page: range) -> tuple[int, ...]:
+    """``row``: the format of CONTENT or PLACE, with padding for the fields that are not wanted."""
+    return struct.unpack_from("<" + row * len(page), data, table_at + page.start * struct.calcsize("<" + row))
+
+
+def hash_prefix(sha256: bytes) -> int:
+    return int.from_bytes(sha256[:8], "little")
 
 
 def hashes_of(data: bytes | mmap.mmap, entries: int) -> tuple[bytes, bytes]:
@@ -161,6 +182,7 @@ class Manifest:
         self._data = data
         self._keys_at = header.entries * CONTENT.size
         self._places_at = self._keys_at + header.keys_bytes
+        self._valid_rows = 0  # all before this one were checked
 
     def key(self, number: int) -> bytes:
         start = _KEY_END.unpack_from(self._data, (number - 1) * CONTENT.size)[0] if number else 0
@@ -186,25 +208,39 @@ class Manifest:
 
     def keys(self, page: range) -> list[bytes]:
         """As :meth:`key` of each."""
-        rows = self._data[max(0, page.start - 1) * CONTENT.size : page.stop * CONTENT.size]
-        data, at = self._data, self._keys_at
-        ends = [at] * (not page.start) + [at + end for (end,) in _ONLY_KEY_END.iter_unpack(rows)]
-        if ends == sorted(ends) and ends[-1] <= self._places_at:
-            keys = [data[start:end] for start, end in pairwise(ends) if end - start <= PATH_BYTES_MAX]
-            if len(keys) == len(page):
-                return keys
-        return list(map(self.key, page))
+        ends = [0] * (not page.start) + [*_fields(self._data, 0, "Q42x", range(max(0, page.start - 1), page.stop))]
+        lengths = list(map(sub, ends[1:], ends))
+        formats = {length: f"{length}s" for length in set(lengths)}
+        if not page or min(formats) < 0 or max(formats) > PATH_BYTES_MAX or ends[-1] > self.header.keys_bytes:
+            return list(map(self.key, page))
+        return [*struct.unpack_from("".join(map(formats.__getitem__, lengths)), self._data, self._keys_at + ends[0])]
 
     def columns(self, page: range) -> Columns:
         """As :meth:`row` of each."""
-        contents = struct.unpack_from("<" + CONTENT.format[1:] * len(page), self._data, page.start * CONTENT.size)
-        places_at, end = self._places_at + page.start * PLACE.size, self.header.manifest_block
-        places = struct.unpack_from("<" + PLACE.format[1:] * len(page), self._data, places_at)
-        found = Columns(contents[1::4], contents[2::4], contents[3::4], places[::2], places[1::2])
-        for number, mode, size_bytes, block in zip(page, found.modes, found.sizes_bytes, found.blocks, strict=True):
-            if not (mode == FILE and block and 0 < size_bytes <= (end - block) * BLOCK):
-                self.row(number)  # it has the rules for all other entries
+        found, end = Columns.at(self._data, self._places_at, page), self.header.manifest_block
+        if page.stop > self._valid_rows:
+            for number, mode, size_bytes, block in zip(page, *found, strict=True):
+                if not (mode == FILE and block and 0 < size_bytes <= (end - block) * BLOCK):
+                    self.row(number)  # it has the rules for all other entries
+            if page.start <= self._valid_rows:
+                self._valid_rows = page.stop
         return found
+
+    def stamps(self, page: range) -> Sequence[int]:
+        return _fields(self._data, self._places_at, "4xq", page)
+
+    def hash_prefixes(self, page: range) -> Sequence[int]:
+        return _fields(self._data, 0, "18xQ24x", page)
+
+    def packed(self, page: range, keys_bytes: int) -> Packed:
+        """For a manifest in which ``keys_bytes`` precede their keys. Only of entries below the root that were read."""
+        (start,), (end,) = (_KEY_END.unpack_from(self._data, (at - 1) * CONTENT.size) for at in (page.start, page.stop))
+        contents = self._data[page.start * CONTENT.size : page.stop * CONTENT.size]
+        if shift := keys_bytes - start:  # one long addition moves the ends of all keys
+            ones = int.from_bytes(CONTENT.pack(1, 0, 0, b"") * len(page), "little")
+            contents = (int.from_bytes(contents, "little") + shift * ones).to_bytes(len(contents), "little")
+        places = self._data[self._places_at + page.start * PLACE.size : self._places_at + page.stop * PLACE.size]
+        return Packed(contents, self._data[self._keys_at + start : self._keys_at + end], places)
 
     def find(self, path: bytes) -> int | None:
         """The entry with exactly this path."""
@@ -225,14 +261,16 @@ class Manifest:
         parents, before = array("I", [0]), b""
         for page in pages_of(self.numbers[1:]):
             keys, start = self.keys(page), 0
-            if not all(map(lt, [before, *keys], keys)) or not _are_names(names_in(keys)):
-                raise BadImage(f"a name among the entries {page[0]} to {page[-1]} is invalid or out of order")
+            if not all(map(lt, [before, *keys], keys)):
+                raise BadImage(f"a name among the entries {page[0]} to {page[-1]} is out of order")
             while start < len(keys):
-                above = keys[start].partition(b"\0")[0]
+                above, _, name = keys[start].partition(b"\0")
                 parent = self.find(above) if not above or is_path(above) else None
                 if parent is None or self.row(parent).mode != DIRECTORY:
                     raise BadImage(f"entry {page[start]} of the image is in no directory")
                 end = bisect_left(keys, above + b"\1", start)
+                if not name or not _are_names(names_in(keys[start:end])):
+                    raise BadImage(f"a name among the entries {page[0]} to {page[-1]} is invalid")
                 parents.extend(repeat(parent, end - start))
                 start = end
             before = keys[-1]

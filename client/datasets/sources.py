@@ -3,7 +3,7 @@
 import errno
 import os
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import aclosing
 from functools import partial
 from itertools import groupby
@@ -14,19 +14,20 @@ import xxhash
 
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import MIB, PATH_BYTES_MAX
-from shoalfs.client.adapters.clients import client_path
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.datasets.entries import DIRECTORY_ROW
 from shoalfs.client.datasets.image import LARGE_BYTES
 from shoalfs.client.datasets.manifest import DIRECTORY, FILE, PROGRAM, SYMLINK
+from shoalfs.client.datasets.walk import open_walk
 from shoalfs.client.datasets.writer import Writer
+from shoalfs.client.errors import ungrouped
+from shoalfs.client.mount_paths import client_path
 from shoalfs.client.mounted.system_calls import in_thread
 from shoalfs.client.status import Status
 from shoalfs.client.transfer.archive import Archives
-from shoalfs.client.transfer.bucket import SCHEMES
 from shoalfs.client.transfer.entries import SMALL_BYTES, Entry, Source
 from shoalfs.client.transfer.local import LocalTree
-from shoalfs.client.transfer.places import Access, is_archive, open_bucket
+from shoalfs.client.transfer.places import SCHEMES, Access, is_archive, open_bucket
 from shoalfs.host import mount_attributes, mountinfo
 
 _BATCH_FILES: Final = 1024
@@ -118,7 +119,7 @@ def _admit(writer: Writer, path: bytes, mode: int) -> int:
 
 
 def _stamp(entry: Entry) -> int:
-    return _hash(repr((entry.path, entry.etag, entry.size_bytes, entry.mtime_ns)).encode()) if entry.etag else 0
+    return _hashes([repr((entry.path, entry.etag, entry.size_bytes, entry.mtime_ns)).encode()])[0] if entry.etag else 0
 
 
 def _state(status: Status) -> tuple[int, int, int, int]:
@@ -126,11 +127,18 @@ def _state(status: Status) -> tuple[int, int, int, int]:
 
 
 def _live_stamp(path: bytes, status: Status) -> int:
-    return _hash(b"(%r, (%d, %d, %d, %d))" % (path, *_state(status)))
+    return _live_stamps([path], [status])[0]
 
 
-def _hash(state: bytes) -> int:
-    return xxhash.xxh3_64_intdigest(state) >> 1 or 1
+def _live_stamps(paths: list[bytes], statuses: list[Status]) -> list[int]:
+    return _hashes(
+        b"(%r, (%d, %d, %d, %d))" % (path, one.ino, one.data_version, one.size_bytes, one.mtime_ns)
+        for path, one in zip(paths, statuses, strict=True)
+    )
+
+
+def _hashes(states: Iterable[bytes]) -> list[int]:
+    return [value >> 1 or 1 for value in map(xxhash.xxh3_64_intdigest, states)]
 
 
 class LiveTree:
@@ -147,16 +155,15 @@ class LiveTree:
     async def add_all(self, skipped: int) -> None:
         """``skipped``: the inode of the data set's own directory."""
         _admit(self._writer, b"", (await self._client.stat(self._top)).mode)
-        left = [b""]
-        while left:
-            directory = left.pop()
-            async with aclosing(self._client.scan_pages(self._top + directory)) as pages:
-                async for page in pages:
-                    found = {name: status for name, status in page if status.ino != skipped}
-                    for path, status in self._keep_unchanged(directory, found):
-                        left += [path + b"/"] if status.is_dir else []
-                        await self._add(path, status)
-                    self._advance(len(found))
+        async with ungrouped(open_walk(self._client, self._top, caches=not self._writer.entries.has_base)) as walk:
+            while listed := await walk.next_page():
+                directory, page = listed
+                found = {name: status for name, status in page if status.ino != skipped}
+                for path, status in self._keep_unchanged(directory, found):
+                    if status.is_dir:
+                        walk.add(path + b"/")
+                    await self._add(path, status)
+                self._advance(len(found))
         await self._add_batch()
 
     def _keep_unchanged(self, directory: bytes, found: dict[bytes, Status]) -> list[tuple[bytes, Status]]:
@@ -164,7 +171,7 @@ class LiveTree:
         paths, statuses = [directory + name for name in found], list(found.values())
         modes = [status.mode for status in statuses]
         admitted = {mode: _admit(self._writer, paths[modes.index(mode)], mode) for mode in set(modes)}
-        stamps = list(map(_live_stamp, paths, statuses))
+        stamps = _live_stamps(paths, statuses)
         others = self._writer.entries.keep(directory[:-1], list(found), [admitted[mode] for mode in modes], stamps)
         return [(paths[at], statuses[at]) for at in others]
 

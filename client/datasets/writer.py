@@ -10,8 +10,8 @@ import hashlib
 import re
 import stat
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager
 from functools import partial
 from typing import NamedTuple
 
@@ -56,6 +56,7 @@ async def open_writer(
     if base is None and not full:
         base = await catalog.newest_of(client, dataset, owner)  # not another user's: the hashes of a base are believed
     async with AsyncExitStack() as stack:
+        stack.enter_context(_quota_explained(dataset))
         entries = stack.enter_context(open_entries())
         image = None if base is None else await stack.enter_async_context(open_image(client, base))
         if image is not None and await _is_worth_sharing(image):
@@ -65,6 +66,17 @@ async def open_writer(
             image = None
         file = await stack.enter_async_context(await client.open_unnamed(dataset.directory))
         yield Writer(client, dataset, file, entries, image)
+
+
+@contextmanager
+def _quota_explained(dataset: Reference) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if error.errno != errno.EDQUOT or error.filename is None:  # without a name, it is that of TMPDIR
+            raise
+        remedy = "each version counts with all its bytes: remove one, or see `shoal quota list`"
+        raise OSError(error.errno, f"{dataset.directory}: {error.strerror}: {remedy}") from None
 
 
 async def _is_worth_sharing(base: Image) -> bool:
@@ -79,10 +91,13 @@ def _used_groups(manifest: Manifest) -> bytearray:
     """1 for each GROUP_BYTES of the image that an entry uses."""
     used = bytearray(manifest.header.manifest_block // GROUP_BLOCKS + 1)
     for rows in map(manifest.columns, pages_of(manifest.numbers)):
-        places = zip(rows.blocks, rows.sizes_bytes, strict=True)
-        spans = {(block // GROUP_BLOCKS, (block * BLOCK + size - 1) // GROUP_BYTES) for block, size in places if size}
-        for first, last in spans:
-            used[first : last + 1] = b"\1" * (last + 1 - first)
+        for block, size in zip(rows.blocks, rows.sizes_bytes, strict=True):
+            first = block // GROUP_BLOCKS
+            if block % GROUP_BLOCKS * BLOCK + size > GROUP_BYTES:
+                end = (block * BLOCK + size - 1) // GROUP_BYTES + 1
+                used[first:end] = b"\1" * (end - first)
+            elif size:
+                used[first] = 1
     return used
 
 

@@ -101,7 +101,7 @@ class MountClient(AsyncClient):
 
         return await self._at(path, check)
 
-    async def scan_pages(self, path: Path = "/") -> AsyncGenerator[list[Entry], None]:
+    async def scan_pages(self, path: Path = "/", *, caches: bool = True) -> AsyncGenerator[list[Entry], None]:
         entries = self._entries(path)  # if the caller stops early, its collection closes the directory
         while page := await self._call(lambda: list(islice(entries, READDIR_ENTRIES_MAX)), path):
             yield page

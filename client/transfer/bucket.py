@@ -38,7 +38,6 @@ from shoalfs.client.transfer.entries import (
 
 T = TypeVar("T")
 
-SCHEMES: Final = ("s3://", "gs://", "az://")
 
 _REQUESTS: Final = 64
 _REQUEST_S: Final = 180.0

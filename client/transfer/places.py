@@ -4,22 +4,23 @@ import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from shoalfs.base.errors import UserError
 from shoalfs.base.ids import ROOT_INODE, InodeId
-from shoalfs.client.adapters.clients import client_path
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.connect import connect_async
 from shoalfs.client.errors import os_errors
+from shoalfs.client.mount_paths import client_path
 from shoalfs.client.mounted.client import MountClient, local_path
 from shoalfs.client.transfer.archive import Archives
-from shoalfs.client.transfer.bucket import SCHEMES, BucketTree
 from shoalfs.client.transfer.cluster import ClusterTree
 from shoalfs.client.transfer.entries import Source, Target
 from shoalfs.client.transfer.local import LocalTree
 from shoalfs.client.transfer.report import Options
 from shoalfs.host import mountinfo
+
+SCHEMES: Final = ("s3://", "gs://", "az://")
 
 
 @dataclass(frozen=True)
@@ -83,7 +84,9 @@ def _local_name(path: str) -> str:
     return os.path.join(os.path.realpath(path), "")
 
 
-def open_bucket(text: str, access: Access) -> BucketTree:
+def open_bucket(text: str, access: Access) -> Target:
+    from shoalfs.client.transfer.bucket import BucketTree  # only buckets need an HTTP client
+
     endpoint = access.endpoint
     if text.startswith("s3:"):
         endpoint = endpoint or os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL", "")

@@ -247,7 +247,9 @@ class MetadataCache:
                 return self._listener.view(entry.inode)
 
     async def readdir(self, request: m.ReadDir) -> m.Listing:
-        """A page of a listing, always from the leader; its entries are cached. Raises ShoalError."""
+        """A page of a listing, always from the leader; its entries are cached if it says so. Raises ShoalError."""
+        if request.is_uncached:
+            return (await self.read_in_session(m.READDIR, msgspec.structs.replace(request, session=self.session))).body
         with self._cache.asking() as asking:
             listing = await self._listed(asking, request)
             if not request.cookie and listing.eof and listing.leased and not any(e.damaged for e in listing.entries):

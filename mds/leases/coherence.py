@@ -167,8 +167,12 @@ class Coherence:
         if not session:
             return listing
         grace = self._sessions.in_grace(session)
-        leased = not grace and self.table.lease_names(session, request.ino, None, self._now_ms())
         inos = [_inode_prefix.decode(entry.inode).ino for entry in listing.entries if not entry.damaged]
+        if request.is_uncached and not grace:
+            return msgspec.structs.replace(
+                listing, unleased=tuple(self.table.lease_inodes(session, inos, dry_run=True))
+            )
+        leased = not grace and self.table.lease_names(session, request.ino, None, self._now_ms())
         unleased = inos if grace else self.table.lease_inodes(session, inos)
         self._relieve(session)
         return msgspec.structs.replace(listing, leased=leased, unleased=tuple(unleased))

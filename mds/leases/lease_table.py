@@ -127,14 +127,19 @@ class LeaseTable:
         held.inodes[ino] = None
         return True
 
-    def lease_inodes(self, session: SessionId, inos: Iterable[InodeId], *, compact: bool = False) -> list[InodeId]:
-        """As :meth:`lease_inode`, for many. Returns those that the session may not cache."""
+    def lease_inodes(
+        self, session: SessionId, inos: Iterable[InodeId], *, compact: bool = False, dry_run: bool = False
+    ) -> list[InodeId]:
+        """As :meth:`lease_inode`, for many. Returns those that the session may not cache. ``dry_run``: none is
+        granted, and only those are returned that another session may be changing."""
         held, holders = self._held_by(session).inodes, self._inode_holders
         changing, writers = self._changing_inodes, self._writers
         refused, as_bits = [], []
         for ino in inos:
             if ino in changing or writers.get(ino, session) != session:
                 refused.append(ino)
+            elif dry_run:
+                continue
             elif compact:
                 as_bits.append(ino)
             elif ino in held:

@@ -104,6 +104,7 @@ class ReadDir(Message, frozen=True):
     session: SessionId = SessionId(0)  # set: the reply grants leases on the names and their inodes
     names_only: bool = False  # the reply may have a payload instead of entries, and then leases no inode
     with_kinds: bool = False
+    is_uncached: bool = False  # grant no leases, but name the inodes that would get none. Older leaders ignore it
 
 
 class DirEntry(Message, frozen=True, gc=False):

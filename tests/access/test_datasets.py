@@ -13,6 +13,9 @@ import sys
 import tarfile
 import time
 import tomllib
+from contextlib import redirect_stderr
+from functools import partial
+from itertools import count
 
 import pytest
 
@@ -24,6 +27,7 @@ from shoalfs.__main__ import main
 from shoalfs.cli import mount_helper
 from shoalfs.client.datasets import mounting
 from shoalfs.host import mountinfo, processes
+from shoalfs.process.progress import Meter
 
 
 def fill(top):
@@ -215,6 +219,29 @@ def test_bad_archives_make_no_version(mnt, dataset, tmp_path):
         assert (done.returncode, done.stderr.count("\n")) == (1, 1)
         assert done.stderr.endswith(f": {name.removesuffix('/in')}\n")
     assert os.listdir(mnt / "set") == []
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="the forked process sets its groups")
+def test_create_shows_its_progress(cluster, mnt, tree, tmp_path, monkeypatch):
+    def create():
+        with open(tmp_path / "shown", "w") as shown, redirect_stderr(shown):
+            assert main(["dataset", "create", f"/{mnt.name}/set:v1", str(mnt), "--state", str(cluster.state)]) == 0
+        return (tmp_path / "shown").read_text()
+
+    monkeypatch.setattr("shoalfs.cli.commands.dataset.Meter", partial(Meter, clock_s=count(step=60).__next__))
+    counts = re.findall(r"^freezing: (\d+) files, \d+/s$", run_as(create, 0, 0), re.MULTILINE)
+    assert int(counts[0]) < int(counts[-1]) == len(tree)
+
+
+def test_version_over_a_quota_is_refused_in_one_line(fresh, tmp_path):
+    fresh.up()
+    (fresh.point / "set").mkdir()
+    fresh.run("quota", "set", fresh.point / "set", "--size", "1MiB", "--state", fresh.state)
+    (tmp_path / "file").write_bytes(b"x" * (10 << 20))
+    done = shoal("dataset", "create", "/set:v1", tmp_path, "--state", fresh.state)
+    assert (done.returncode, done.stderr.count("\n")) == (1, 1), done.stderr
+    assert "shoal quota" in done.stderr
+    assert os.listdir(fresh.point / "set") == []
 
 
 def test_killed_create_leaves_nothing(fresh):

@@ -14,7 +14,7 @@ import pytest
 from harness.frozen import require_erofs, tree_of
 from shoalfs.base.limits import MIB
 from shoalfs.client.datasets.entries import DIRECTORY_ROW, open_entries
-from shoalfs.client.datasets.erofs import kernel_parts
+from shoalfs.client.datasets.erofs import InodeTable, kernel_parts
 from shoalfs.client.datasets.manifest import (
     BLOCK,
     DIRECTORY,
@@ -30,6 +30,7 @@ from shoalfs.client.datasets.manifest import (
     differences,
     hashes_of,
 )
+from shoalfs.client.datasets.neighbours import Runs
 from shoalfs.client.datasets.order import Groups
 
 
@@ -113,6 +114,22 @@ def test_file_above_4_gib_is_whole(mounted):
     with open(mounted(image_of(random_tree(1, 9), (5 << 30) + 1)[2]) / "huge", "rb") as file:
         assert file.seek(-3, os.SEEK_END) == (5 << 30) - 2
         assert file.read() == b"end"
+
+
+def test_neighbours_cover_each_small_file_once(tmp_path, monkeypatch):
+    monkeypatch.setattr("shoalfs.client.datasets.neighbours.RUN_BYTES", 5 * BLOCK)
+    tree, pieces = random_tree(4, 300), {}
+    with open(tmp_path / "image", "w+b") as image:
+        for offset, data in image_of(tree, 1 << 32)[2].items():
+            os.pwrite(image.fileno(), data, offset)
+        runs = Runs(inodes := InodeTable(image))
+        for read in inodes.slots:
+            for slot, part in runs.take_around(read):
+                data = os.pread(image.fileno(), len(part), inodes.place(slot)[0] + part.start)
+                pieces.setdefault(slot, []).append((part.start, data))
+    assert runs.is_done
+    loaded = [b"".join(data for _, data in sorted(parts)) for parts in pieces.values()]
+    assert sorted(loaded) == sorted(data for mode, data in tree.values() if data and mode != SYMLINK)
 
 
 def test_bytes_of_an_image_never_change():

@@ -15,6 +15,7 @@ from shoalfs.client.datasets.catalog import Reference
 from shoalfs.client.datasets.image import open_image
 from shoalfs.client.datasets.manifest import BLOCK, FILE
 from shoalfs.client.datasets.sources import LiveTree
+from shoalfs.client.datasets.walk import open_walk
 from shoalfs.client.datasets.writer import open_writer
 from shoalfs.mds.model import store_format
 
@@ -99,6 +100,18 @@ async def test_tree_is_read_only_where_it_changed(client, monkeypatch):
     monkeypatch.setattr(client, "read_many", lambda paths: asked.extend(paths) or read_many(paths))
     assert await files_of(client, (await freeze(client)).version) == files | {b"a": b"ONE"}
     assert asked == [b"/tree/a"]
+
+
+async def test_directory_that_cannot_be_listed_fails_with_its_own_error(client):
+    for number in range(9):
+        await client.makedirs(f"/tree/{number}")
+    async with open_walk(client, b"/tree/", caches=False) as walk:
+        for name, _ in (await walk.next_page())[1]:
+            walk.add(name + b"/")
+        await client.rmdir("/tree/2")
+        assert [await walk.next_page() for _ in range(6)] == [(b"%d/" % number, []) for number in range(8, 2, -1)]
+        with pytest.raises(FileNotFoundError, match="/tree/2"):
+            await walk.next_page()
 
 
 async def test_file_that_changes_meanwhile_fails_and_leaves_no_name(client, monkeypatch):
