@@ -31,7 +31,7 @@ from shoalfs.client.transfer.places import SCHEMES, Access, is_archive, open_buc
 from shoalfs.host import mount_attributes, mountinfo
 
 _BATCH_FILES: Final = 1024
-_BATCH_BYTES: Final = 32 * MIB
+_BATCH_BYTES: Final = 8 * MIB  # the next batch reuses its memory, and is read while this one is stored
 
 
 async def add(client: AsyncClient, writer: Writer, place: str, access: Access, advance: Callable[[int], None]) -> None:

@@ -221,6 +221,7 @@ def test_lease_of_many_inodes_refuses_changed_and_excess_ones():
     inos = [InodeId(number) for number in range(100, 130)]
     change = table.begin(B, WriteSet(inodes={inos[1]}), 0)
     assert table.lease_write(B, inos[2])
+    assert table.lease_inodes(A, inos, dry_run=True) == inos[1:3], "and it takes no room"
     assert table.lease_inodes(A, inos[:4]) == inos[1:3]
     assert table.lease_inodes(A, inos[:4]) == inos[1:3], "what it has it keeps"
     assert table.lease_inodes(A, inos[4:]) == inos[18:]
