@@ -502,7 +502,7 @@ class Sender:
 
     @property
     def takes_files_as_steps(self) -> bool:
-        return self._session.takes_steps and not self._cache.has_quotas
+        return self._session.takes_steps
 
     async def send_steps(self, number: int, steps: Sequence[m.Step]) -> m.Stepped | ShoalError:
         """As :meth:`MdsClient.take_steps`."""

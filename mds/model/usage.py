@@ -117,7 +117,8 @@ def _in_place(before: Inode | None, after: Inode | None) -> tuple[Attribution, i
     return (place, more_bytes, 0) if more_bytes and not after.is_dir else _UNCHANGED
 
 
-def _keys_of(txn: ReadTxn, place: Attribution) -> list[bytes]:
+def keys_of(txn: ReadTxn, place: Attribution) -> list[bytes]:
+    """The rows ``V`` in which a file counts."""
     parent, uid, gid = place
     return [*of_owners(uid, gid), *upwards(txn, parent)]
 
@@ -137,7 +138,7 @@ def limited_shifts(txn: ReadTxn, before: Inode | None, after: Inode | None) -> S
         return {}
     place, size_bytes, files = change
     known = _known(txn).get(place)
-    return dict.fromkeys(_keys_of(txn, place) if known is None else known.limited, (size_bytes, files, 0))
+    return dict.fromkeys(keys_of(txn, place) if known is None else known.limited, (size_bytes, files, 0))
 
 
 def _shares(txn: ReadTxn, inode: Inode, sign: int) -> Iterator[tuple[bytes, Sums]]:
@@ -186,7 +187,7 @@ def count_files(txn: Txn, place: Attribution, size_bytes: int, files: int, now_n
         for key in known.soft:
             _bring_up(txn, key, now_ns)
         return
-    apply(txn, dict.fromkeys(_keys_of(txn, place), (size_bytes, files, 0)), now_ns)
+    apply(txn, dict.fromkeys(keys_of(txn, place), (size_bytes, files, 0)), now_ns)
 
 
 def _keep(txn: Txn, place: Attribution) -> _Known | None:
@@ -194,7 +195,7 @@ def _keep(txn: Txn, place: Attribution) -> _Known | None:
     in common. None: an account has no file yet."""
     if not isinstance(txn, WriteBatch):
         return None
-    changed = _keys_of(txn, place)
+    changed = keys_of(txn, place)
     rows = [load(txn, key) for key in changed]
     if not all(row.files > 0 for row in rows):
         return None

@@ -4,7 +4,7 @@ CREATE stores a new inode three times, and like UNLINK it updates the directory,
 file. A run stores each inode once, and adds up the rest until :meth:`FileRun.save`.
 
 **The rows and replies are exactly those of the two operations.** A run refuses nothing: it leaves to them every step
-that would fail, or that involves a quota, inherited rights, set-id bits or a further name.
+that would fail, that crosses a limit of a quota, or that involves inherited rights, set-id bits or a further name.
 """
 
 import stat
@@ -20,6 +20,7 @@ from shoalfs.base.limits import INLINE_BYTES_MAX
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import dentry, extents, links, permission, scratch, trash, usage
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.quota_margins import Margins
 from shoalfs.mds.ops.data.commit_extents import check_first
 from shoalfs.mds.ops.namespace.create import NO_ATTRIBUTES, check_request
 from shoalfs.mds.ops.namespace.make_entry import PERMISSION_BITS, check_number
@@ -33,7 +34,7 @@ _WRITE_AND_SEARCH: Final = permission.WRITE | permission.EXECUTE
 
 @dataclass(slots=True)
 class _Directory:
-    """``inode``: as before the run. The last two are looked up when they are first needed."""
+    """``inode``: as before the run. The last three are looked up when they are first needed."""
 
     inode: m.Inode
     created: int = 0
@@ -41,6 +42,7 @@ class _Directory:
     changed_ns: int = 0
     blank: m.Inode | None = None  # a new file in it
     is_scratch: bool | None = None
+    limited: InodeId = links.NOWHERE  # the parent of its removed files
 
 
 class FileRun:
@@ -50,6 +52,7 @@ class FileRun:
         self._txn = txn
         self._context = context
         self._directories: dict[InodeId, _Directory] = {}
+        self._margins: Margins | None = None  # None: there are no quotas
         self._usage: defaultdict[usage.Attribution, list[int]] = defaultdict(lambda: [0, 0])  # bytes and files
         self._inline_files = self._inline_bytes = self._orphans = 0
 
@@ -58,8 +61,10 @@ class FileRun:
         directory = self._directories.get(request.parent)
         if directory is None:
             inode = inodes.load(self._txn, request.parent)
-            if not inode.is_dir or not inode.nlink or usage.has_quotas(self._txn):
+            if not inode.is_dir or not inode.nlink:
                 return None
+            if not self._directories:
+                self._margins = Margins(self._txn, self._context.now_ns) if usage.has_quotas(self._txn) else None
             directory = self._directories[request.parent] = _Directory(inode)
         dentry.check_name(request.name)
         is_allowed = permission.permits(request.who, directory.inode, _WRITE_AND_SEARCH)
@@ -77,9 +82,11 @@ class FileRun:
                 directory.blank = m.new_inode(parent, ino=0, mode=0, uid=0, gid=0, now_ns=0, pool=pool)
             if not self._is_ordinary(request, parent, directory.blank.pool):
                 return None
+            file = _new_file(directory.blank, request, now_ns)
+            if self._margins is not None and not _fits(self._margins, request, file):
+                return None
         except ShoalError:
             return None
-        file = _new_file(directory.blank, request, now_ns)
         if request.extents:
             edit = extents.Edit(txn, file, self._context.bounds.rows_max)
             for extent in request.extents:
@@ -124,14 +131,17 @@ class FileRun:
             return None
         if entry.ino != ino or entry.kind == stat.S_IFDIR or file.is_dir or file.nlink != 1 or file.is_held:
             return None
+        if self._margins and not self._margins.take((file.parent, file.uid, file.gid), file.used_bytes, grows=False):
+            return None
         if directory.is_scratch is None:
             directory.is_scratch = scratch.covers(txn, parent.ino)
+            directory.limited = links.nearest_limited(txn, parent.ino)
         dentry.delete_rows(txn, parent, request.name, entry)
         directory.removed += 1
         directory.changed_ns = now_ns
         self._count(file, -1)
         version, is_scratch = file.version + 1, file.is_scratch or directory.is_scratch
-        file = replace(file, nlink=0, ctime_ns=now_ns, version=version, parent=links.NOWHERE, is_scratch=is_scratch)
+        file = replace(file, nlink=0, ctime_ns=now_ns, version=version, parent=directory.limited, is_scratch=is_scratch)
         records.INODE.store(txn, keys.inode(ino), file)
         if directory.is_scratch or not trash.keep(txn, file, now_ns, parent.ino, request.name):
             txn.put(keys.orphan(ino), b"")
@@ -164,6 +174,13 @@ class FileRun:
         inodes.store_counters(txn, counters)
         self._usage.clear()
         self._inline_files = self._inline_bytes = self._orphans = 0
+
+
+def _fits(margins: Margins, request: m.Create, file: m.Inode) -> bool:
+    """CREATE counts the file for its creator first, and then for the owner that it was given."""
+    size_bytes = sum([extent.length_bytes for extent in request.extents]) if request.extents else file.used_bytes
+    first, last = (file.parent, request.who.uid, request.who.gid), (file.parent, file.uid, file.gid)
+    return margins.take(first, size_bytes, grows=True) and (first == last or margins.take(last, size_bytes, grows=True))
 
 
 def _new_file(blank: m.Inode, request: m.Create, now_ns: int) -> m.Inode:

@@ -9,6 +9,7 @@ import pytest
 from harness.in_process.metadata import ALICE, BOB, OP_OF, ROOT, Metadata, contents
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
+from shoalfs.mds.model import quota, usage
 from shoalfs.mds.ops.namespace.file_run import FileRun
 from shoalfs.mds.store import keys, records
 
@@ -16,7 +17,8 @@ from shoalfs.mds.store import keys, records
 class History:
     """Random steps, most of them valid. The seed also decides whether there is a trash."""
 
-    def __init__(self, seed):
+    def __init__(self, seed, has_quotas):
+        self.has_quotas, self.limited = has_quotas, []
         self.rng, self.md = random.Random(seed), Metadata()
         md = self.md
         md.add_targets()
@@ -62,8 +64,25 @@ class History:
         values = self.seldom(0o400, 0o4000), 1000, 1000, self.seldom(3, m.NOW), 4, self.rng.choice([5, 1 << 62])
         return m.NewAttributes(*(self.rng.choice([None, None, value]) for value in values))
 
+    def set_quota(self):
+        """Mostly near the account's usage, so that the next steps cross its limits in both directions."""
+        pick, kinds = self.rng.choice, m.AccountKind
+        owners = [(kinds.USER, 0), (kinds.USER, 1000), (kinds.GROUP, 0), (kinds.GROUP, 1000)]
+        account = m.Account(*pick([*owners, *((kinds.DIRECTORY, ino) for ino in self.parents)]))
+        with self.md.store.read() as txn:
+            used = usage.load(txn, quota.key_of(txn, account))
+        soft = max(1, used.size_bytes + pick([-10, -4, 0, 4, 20])), max(1, used.inodes + pick(range(-2, 3)))
+        hard = [limit + pick([1, 1_000, 1_000]) for limit in soft]
+        limits = m.Limits(*hard, *(pick([None, limit]) for limit in soft), pick([1, 5, 10**6, 10**6]))
+        self.limited.append(account)
+        if len(self.limited) > 2:
+            self.md.do(m.RemoveQuota(self.limited.pop(0)), session=0)
+        self.md.do(m.SetQuota(account, limits), session=0)
+
     def states(self):
         for _ in range(80):
+            if self.has_quotas:
+                self.set_quota()
             reply = self.md.do(m.Steps(tuple(self.step() for _ in range(8))))
             rows = contents(self.md.store)
             self.names = {
@@ -74,15 +93,16 @@ class History:
             yield reply, rows
 
 
-@pytest.mark.parametrize("seed", range(4))
-def test_run_equals_single_operations(seed, monkeypatch):
+@pytest.mark.parametrize(("seed", "has_quotas"), [(seed, seed >= 4) for seed in range(12)])
+def test_run_equals_single_operations(seed, has_quotas, monkeypatch):
+    monkeypatch.setattr(quota, "OVERDRAFT_FILES", 2)
     signs, count = Counter(), FileRun._count
     monkeypatch.setattr(FileRun, "_count", lambda run, file, sign: signs.update([sign]) or count(run, file, sign))
-    history = History(seed)
+    history = History(seed, has_quotas)
     in_runs = list(history.states())
     assert min(signs[1], signs[-1]) > 20
     assert not history.md.findings()
 
     monkeypatch.setattr(FileRun, "_directory", lambda run, request: None)
-    for in_run, single in zip(in_runs, History(seed).states(), strict=True):
+    for in_run, single in zip(in_runs, History(seed, has_quotas).states(), strict=True):
         assert in_run == single
