@@ -2,21 +2,8 @@
 
 #include <sys/stat.h>
 
+#include "core/lease_clock.h"
 #include "core/name_table.h"
-
-/* How long the kernel may cache the name and the attributes. */
-struct valid {
-    uint64_t seconds;
-    uint32_t nanoseconds;
-};
-
-static struct valid valid_for(double left_s)
-{
-    struct valid valid = {.seconds = (uint64_t)left_s};
-
-    valid.nanoseconds = (uint32_t)((left_s - (double)valid.seconds) * 1e9);
-    return valid;
-}
 
 /* The fields of an Inode (mds/messages/records.py) that the kernel receives. */
 enum { INO, SIZE, USED, MODE, NLINK, UID, GID, RDEV, NUMBERS, ATIME = NUMBERS, MTIME, CTIME, FIELDS };
@@ -118,7 +105,7 @@ bool entry_parse(PyObject *given, struct listed_entry *entry)
 }
 
 /* Write one entry at ``end``. Returns its size in bytes; 0: an exception is set. */
-static size_t pack_entry(PyObject *given, struct valid entry_valid, struct valid attr_valid, char *end)
+static size_t pack_entry(PyObject *given, double entry_s, double attr_s, char *end)
 {
     struct fuse_direntplus entry = {0};
     struct listed_entry listed;
@@ -128,14 +115,10 @@ static size_t pack_entry(PyObject *given, struct valid entry_valid, struct valid
         return 0;
     entry.entry_out.attr = listed.attr;
     entry.entry_out.nodeid = listed.attr.ino;
-    if (listed.keeps_name) {
-        entry.entry_out.entry_valid = entry_valid.seconds;
-        entry.entry_out.entry_valid_nsec = entry_valid.nanoseconds;
-    }
-    if (listed.keeps_attributes) {
-        entry.entry_out.attr_valid = attr_valid.seconds;
-        entry.entry_out.attr_valid_nsec = attr_valid.nanoseconds;
-    }
+    if (listed.keeps_name)
+        split_seconds(entry_s, &entry.entry_out.entry_valid, &entry.entry_out.entry_valid_nsec);
+    if (listed.keeps_attributes)
+        split_seconds(attr_s, &entry.entry_out.attr_valid, &entry.entry_out.attr_valid_nsec);
     entry.dirent.ino = listed.attr.ino;
     entry.dirent.off = listed.cookie;
     entry.dirent.namelen = (uint32_t)listed.length;
@@ -164,7 +147,7 @@ static PyObject *pack_entries(PyObject *Py_UNUSED(self), PyObject *args)
     /* Reading an entry's attributes runs Python code, which may change the list. */
     for (Py_ssize_t i = 0, count = PyList_GET_SIZE(entries); reply && i < count && i < PyList_GET_SIZE(entries); i++) {
         PyObject *given = Py_NewRef(PyList_GET_ITEM(entries, i));
-        size_t taken = pack_entry(given, valid_for(entry_s), valid_for(attr_s), PyBytes_AS_STRING(reply) + size);
+        size_t taken = pack_entry(given, entry_s, attr_s, PyBytes_AS_STRING(reply) + size);
 
         Py_DECREF(given);
         if (!taken)

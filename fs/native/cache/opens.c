@@ -8,13 +8,27 @@
 #include "cache/kept_opens.h"
 #include "cache/loaded.h"
 #include "core/lease_clock.h"
-#include "cache/open_table.h"
+#include "core/node_table.h"
 #include "core/reply.h"
 #include "core/requests.h"
 
 #define OPENED_HERE ((uint64_t)1 << 63) /* set in the handle of every file that was opened here; fs/meta/open_handles.py */
 
+#define OPEN_TABLE_MAX 262144 /* inodes; further ones are not added */
 #define JUST_OPENED_MAX 65536 /* files recorded between two calls of just_opened(); further ones are dropped */
+
+struct open_entry {
+    uint64_t node; /* 0: free */
+    uint32_t opens;
+    bool keep; /* the kernel's cached pages are current; true after the first open here */
+    bool is_transient; /* of a loaded file (loaded.h): it ends with the last RELEASE */
+    uint32_t opened_in; /* the round in which it was opened last (just_opened()); 0: never */
+    const char *data; /* all bytes of the file; NULL: they are not here */
+    size_t size;
+    PyObject *owner; /* of the data; the code that removes the entry, or its data, releases it */
+};
+
+static struct node_table table = {.entry_size = sizeof(struct open_entry), .count_max = OPEN_TABLE_MAX};
 
 static struct {
     uint64_t opened;         /* opens so far; the next handle is derived from it */
@@ -25,15 +39,20 @@ static struct {
     uint32_t round; /* incremented by each call of just_opened() */
 } opens = {.round = 1};
 
-static bool is_believed(void)
+/* The inode's entry, new or existing; NULL if the table is full or there is no memory. */
+static struct open_entry *put(uint64_t node, bool keep)
 {
-    return lease_left_s() > 0;
+    struct open_entry *entry = node_table_find(&table, node);
+
+    if (!entry && (entry = node_table_put(&table, node)))
+        entry->keep = keep;
+    return entry;
 }
 
-static void end_if_transient(const struct open_entry *entry)
+static void end_if_transient(struct open_entry *entry)
 {
     if (entry->is_transient && !entry->opens)
-        open_table_withdraw(entry->node);
+        node_table_take_out(&table, entry);
 }
 
 static bool open_entry(struct open_entry *entry, const struct fuse_in_header *header, const void *body, size_t size)
@@ -41,7 +60,7 @@ static bool open_entry(struct open_entry *entry, const struct fuse_in_header *he
     struct fuse_open_in asked;
     struct fuse_open_out opened = {.fh = OPENED_HERE | (opens.opened + 1)};
 
-    if (entry->opens == UINT32_MAX || size < sizeof asked || !is_believed())
+    if (entry->opens == UINT32_MAX || size < sizeof asked || lease_left_s() <= 0)
         return false;
     memcpy(&asked, body, sizeof asked);
     if ((asked.flags & O_ACCMODE) != O_RDONLY || asked.flags & (O_TRUNC | O_APPEND | O_DIRECT | O_SYNC | O_DSYNC))
@@ -69,13 +88,13 @@ static bool open_entry(struct open_entry *entry, const struct fuse_in_header *he
 
 bool open_here(const struct fuse_in_header *header, const void *body, size_t size)
 {
-    struct open_entry *entry = open_table_find(header->nodeid);
+    struct open_entry *entry = node_table_find(&table, header->nodeid);
     struct loaded *file = entry ? NULL : loaded_find(header->nodeid);
     bool is_answered;
 
     if (!file)
         return entry && open_entry(entry, header, body, size);
-    if (!(entry = open_table_offer(header->nodeid, file->keep)))
+    if (!(entry = put(header->nodeid, file->keep)))
         return false;
     entry->is_transient = true;
     entry->opened_in = file->opened_in;
@@ -90,7 +109,7 @@ bool open_here(const struct fuse_in_header *header, const void *body, size_t siz
 /* FLUSH and RELEASE. Nothing was written or locked through a handle of a file that is still offered. */
 bool close_here(const struct fuse_in_header *header, const void *body, size_t size)
 {
-    struct open_entry *entry = open_table_find(header->nodeid);
+    struct open_entry *entry = node_table_find(&table, header->nodeid);
     uint64_t handle;
 
     if (!entry || size < sizeof handle)
@@ -112,11 +131,11 @@ bool close_here(const struct fuse_in_header *header, const void *body, size_t si
 /* For a file whose bytes are here. */
 bool read_here(const struct fuse_in_header *header, const void *body, size_t size)
 {
-    struct open_entry *entry = open_table_find(header->nodeid);
+    struct open_entry *entry = node_table_find(&table, header->nodeid);
     struct fuse_read_in asked;
     size_t start, count;
 
-    if (!entry || !entry->data || !entry->opens || size < sizeof asked || !is_believed())
+    if (!entry || !entry->data || !entry->opens || size < sizeof asked || lease_left_s() <= 0)
         return false;
     memcpy(&asked, body, sizeof asked);
     if (!(asked.fh & OPENED_HERE))
@@ -154,19 +173,19 @@ void name_by_inode(const struct fuse_in_header *header, void *body, size_t size)
         memcpy(body, &handle, sizeof handle); /* the first field of each of them */
 }
 
-/* The lock is held. */
-static void let_go(const struct open_entry *entry, void *argument)
+/* The interpreter's lock is held. */
+static void clear(void)
 {
-    (void)argument;
-    Py_XDECREF((PyObject *)entry->owner);
+    for (struct open_entry *entry = NULL; (entry = node_table_next(&table, entry));)
+        Py_XDECREF(entry->owner);
+    node_table_clear(&table);
+    opens.held = 0;
 }
 
 void opens_end(void)
 {
     opens.refused = false;
-    open_table_each(let_go, NULL);
-    open_table_clear();
-    opens.held = 0;
+    clear();
     opens.just_opened_count = 0;
 }
 
@@ -209,12 +228,12 @@ static PyObject *offer_open(PyObject *Py_UNUSED(self), PyObject *args)
         return NULL;
     if (data != Py_None && !(owner = own(data, &bytes, &size)))
         return NULL;
-    entry = open_table_offer(node, keep);
+    entry = put(node, keep);
     if (!entry) {
         Py_XDECREF(owner);
         Py_RETURN_FALSE;
     }
-    Py_XDECREF((PyObject *)entry->owner);
+    Py_XDECREF(entry->owner);
     entry->owner = owner;
     entry->data = bytes;
     entry->size = size;
@@ -225,41 +244,32 @@ static PyObject *offer_open(PyObject *Py_UNUSED(self), PyObject *args)
 static PyObject *withdraw(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
-    struct open_entry taken;
+    struct open_entry *found, taken = {0};
 
     if (!PyArg_ParseTuple(args, "K", &node))
         return NULL;
-    taken = open_table_withdraw(node);
+    if ((found = node_table_find(&table, node))) {
+        taken = *found;
+        node_table_take_out(&table, found);
+    }
     opens.held -= taken.opens;
-    Py_XDECREF((PyObject *)taken.owner);
+    Py_XDECREF(taken.owner);
     return PyLong_FromUnsignedLong(taken.opens);
-}
-
-static void append_open(const struct open_entry *entry, void *list)
-{
-    PyObject *pair;
-
-    if (!entry->opens || PyErr_Occurred())
-        return;
-    pair = Py_BuildValue("KI", (unsigned long long)entry->node, (unsigned int)entry->opens);
-    if (pair)
-        PyList_Append(list, pair);
-    Py_XDECREF(pair);
 }
 
 static PyObject *withdraw_all(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args))
 {
     PyObject *list = PyList_New(0);
 
-    if (list)
-        open_table_each(append_open, list);
-    if (PyErr_Occurred()) {
-        Py_XDECREF(list);
-        return NULL; /* nothing was withdrawn */
+    for (struct open_entry *entry = NULL; list && (entry = node_table_next(&table, entry));) {
+        PyObject *pair = entry->opens ? Py_BuildValue("KI", (unsigned long long)entry->node, entry->opens) : NULL;
+
+        if (entry->opens && (!pair || PyList_Append(list, pair)))
+            Py_CLEAR(list); /* and nothing is withdrawn */
+        Py_XDECREF(pair);
     }
-    open_table_each(let_go, NULL);
-    open_table_clear();
-    opens.held = 0;
+    if (list)
+        clear();
     return list;
 }
 

@@ -25,23 +25,21 @@ bool kernel_keeps_names(void)
     return leases.entry_s > 0;
 }
 
-static void set_validity(double timeout_s, double left_s, uint64_t *seconds, uint32_t *nanoseconds)
+void split_seconds(double valid_s, uint64_t *seconds, uint32_t *nanoseconds)
 {
-    double valid_s = timeout_s < left_s ? timeout_s : left_s;
-
     *seconds = (uint64_t)valid_s;
     *nanoseconds = (uint32_t)((valid_s - (double)*seconds) * 1e9);
 }
 
 void set_entry_validity(struct fuse_entry_out *answer, double left_s)
 {
-    set_validity(leases.entry_s, left_s, &answer->entry_valid, &answer->entry_valid_nsec);
-    set_validity(leases.attr_s, left_s, &answer->attr_valid, &answer->attr_valid_nsec);
+    split_seconds(Py_MIN(leases.entry_s, left_s), &answer->entry_valid, &answer->entry_valid_nsec);
+    split_seconds(Py_MIN(leases.attr_s, left_s), &answer->attr_valid, &answer->attr_valid_nsec);
 }
 
 void set_attr_validity(struct fuse_attr_out *answer, double left_s)
 {
-    set_validity(leases.attr_s, left_s, &answer->attr_valid, &answer->attr_valid_nsec);
+    split_seconds(Py_MIN(leases.attr_s, left_s), &answer->attr_valid, &answer->attr_valid_nsec);
 }
 
 void lease_clock_end(void)

@@ -21,6 +21,8 @@ bool kernel_keeps_names(void);
 void set_entry_validity(struct fuse_entry_out *answer, double left_s);
 void set_attr_validity(struct fuse_attr_out *answer, double left_s);
 
+void split_seconds(double valid_s, uint64_t *seconds, uint32_t *nanoseconds);
+
 /* Call when the session ends. */
 void lease_clock_end(void);
 
