@@ -6,7 +6,7 @@ rows are read again, or sent to clients that know an earlier epoch. Followers no
 The few other rows that each renewal and heartbeat needs are kept in the same way.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from itertools import takewhile
 from typing import Any, Final, Protocol, TypeVar
@@ -146,6 +146,7 @@ class _Noting:
     def __init__(self, below: Txn, cache: MapCache, unread: set[bytes]) -> None:
         self._put = below.put
         self._delete = below.delete
+        self._write_many = below.write_many
         self._unread = unread
         self.cache = cache
         self.written: set[bytes] = set()
@@ -171,6 +172,15 @@ class _Noting:
         elif key[0] == _SINGLE:
             self._note_single(key)
         return self._delete(key)
+
+    def write_many(self, rows: Mapping[bytes, bytes | None]) -> None:
+        for key in rows:
+            if key[0] in _OF_MAP:
+                self._note(key)
+                self.has_removed |= rows[key] is None
+            elif key[0] == _SINGLE:
+                self._note_single(key)
+        self._write_many(rows)
 
     def _note(self, key: bytes) -> None:
         self._unread.add(key)

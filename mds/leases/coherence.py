@@ -307,15 +307,23 @@ class Coherence:
     def lease_free(self, request: m.LeaseFree) -> m.FreeLeased:
         """Grant write leases that take no recall."""
 
+        session, table, now_ms = request.session, self.table, self._now_ms()
+        if self._sessions.in_grace(session):
+            return m.FreeLeased(())
+
         def grant(inos: Iterable[InodeId]) -> list[InodeId]:
             granted = []
             for ino in inos:
-                if not self.may_write_at_once(request.session, ino):
+                if (
+                    ino in self._writing_back
+                    or table.written_by_many(ino, now_ms)
+                    or not table.lease_write(session, ino)
+                ):
                     continue
-                if self._sessions.hold(request.session, ino):
+                if self._sessions.hold(session, ino):
                     granted.append(ino)
                 else:
-                    self.table.drop_write(request.session, ino)
+                    table.drop_write(session, ino)
             return granted
 
         needed = grant(request.needed)

@@ -185,18 +185,18 @@ class LeaseTable:
     def lease_write(self, session: SessionId, ino: InodeId) -> bool:
         """Grant the write lease on ``ino``, unless another session holds a lease on it, or is changing it. Changes of
         the session itself do not matter: one that creates file after file can have its directory."""
-        changing = self._changing_inodes.get(ino, 0) - self._changing_by.get((ino, session), 0)
-        only = {session}
-        if changing > 0 or self._writers.get(ino, session) != session:
+        if ino in self._changing_inodes and self._changing_inodes[ino] > self._changing_by.get((ino, session), 0):
             return False
+        if ino in self._writers:
+            return self._writers[ino] == session
+        only = {session}
         if not self.holders(ino) <= only or not self._names_holders.get(ino, _UNHELD) <= only:
             return False
         held = self._held_by(session)
-        if ino not in held.writes:
-            if len(held.writes) >= self._max:
-                return False
-            held.writes.add(ino)
-            self._writers[ino] = session
+        if len(held.writes) >= self._max:
+            return False
+        held.writes.add(ino)
+        self._writers[ino] = session
         return True
 
     def holders(self, ino: InodeId) -> Set[SessionId]:
@@ -336,7 +336,8 @@ class LeaseTable:
         """Admit a mutation of ``session``, which must not be blocked, and mark what it touches."""
         assert not self.blocked(touched)
         change = Change(session, touched)
-        for ino in touched.inodes:
+        held = self._held.get(session)  # no other session holds a lease on what this one may write
+        for ino in touched.inodes if held is None else touched.inodes - held.writes:
             for holder in self.holders(ino):
                 if holder != session:
                     _of(change, holder).inodes.add(ino)

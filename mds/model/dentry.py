@@ -99,8 +99,7 @@ def remove(txn: Txn, parent: Inode, name: bytes, entry: Dentry, now_ns: int) -> 
 
 def delete_rows(txn: Txn, parent: Inode, name: bytes, entry: Dentry) -> None:
     """Delete both rows of an entry. Does not change ``parent``."""
-    txn.delete(keys.dentry(parent.ino, name))
-    txn.delete(keys.listing(parent.ino, entry.cookie))
+    txn.write_many({keys.dentry(parent.ino, name): None, keys.listing(parent.ino, entry.cookie): None})
 
 
 def put_rows(

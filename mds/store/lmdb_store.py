@@ -30,7 +30,7 @@ must not keep a transaction open for long, because it pins pages as a checkpoint
 """
 
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice, repeat, takewhile
@@ -42,6 +42,7 @@ from shoalfs.base.errors import DamagedRecord, StorageFailed
 from shoalfs.base.limits import STORE_BYTES_MAX_DEFAULT, XATTR_VALUE_BYTES_MAX
 from shoalfs.mds.messages import StoreRoom
 from shoalfs.mds.store import capacity, keys, lmdb_meta, long_values, records, store_files
+from shoalfs.mds.store.long_values import PIECE_BYTES
 from shoalfs.mds.store.row_checksum import SEAL_BYTES, seal, unseal, unseal_all
 from shoalfs.mds.store.store_files import DATA_FILE, SavedMeta, SyncFailed
 from shoalfs.mds.store.txn import Txn
@@ -67,7 +68,9 @@ class LmdbTxn:
 
     def get(self, key: bytes) -> bytes | None:
         try:
-            stored = long_values.get(self._txn, key)
+            stored = self._txn.get(key)
+            if stored is not None and len(stored) == PIECE_BYTES:
+                stored = long_values.whole(self._txn, key, stored)
         except lmdb.Error as error:
             raise _failed("read from", error) from error
         return None if stored is None else unseal(key, stored)
@@ -147,6 +150,22 @@ class LmdbTxn:
     def delete(self, key: bytes) -> bool:
         try:
             return long_values.delete(self._txn, key)
+        except lmdb.Error as error:
+            raise _failed("write to", error) from error
+
+    def write_many(self, rows: Mapping[bytes, bytes | None]) -> None:
+        txn = self._txn
+        try:
+            with txn.cursor() as cursor:
+                has_long = PIECE_BYTES in map(len, map(cursor.get, rows, repeat(b"")))
+            delete = self.delete if has_long else txn.delete
+            for key, value in rows.items():
+                if value is None:
+                    delete(key)
+                elif has_long or len(value) + len(key) > _KEY_BYTES_MAX or key >= long_values.PIECES:
+                    self.put(key, value)
+                else:
+                    txn.put(key, seal(key, value))
         except lmdb.Error as error:
             raise _failed("write to", error) from error
 
@@ -232,6 +251,11 @@ class WatchedTxn:
     def delete(self, key: bytes) -> bool:
         self._written(key)
         return self._below.delete(key)
+
+    def write_many(self, rows: Mapping[bytes, bytes | None]) -> None:
+        for key in rows:
+            self._written(key)
+        self._below.write_many(rows)
 
 
 class LmdbStore:

@@ -5,7 +5,7 @@ store. Keys and values are bytes. A key has at most 509 bytes, of which the firs
 plus a record's header. These are the limits over LMDB; every implementation asserts them.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
@@ -53,6 +53,9 @@ class Txn(ReadTxn, Protocol):
 
     def delete(self, key: bytes) -> bool:
         """Remove the key. False if it did not exist."""
+
+    def write_many(self, rows: Mapping[bytes, bytes | None]) -> None:
+        """Put these values, and delete the keys with None, at a fraction of the cost."""
 
 
 class Store(Protocol):

@@ -5,15 +5,12 @@ Each sees what those before it have done, decoded and in memory; the store below
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from shoalfs.mds.store.txn import Txn
 
 ROWS_MAX: Final = 65_536  # kept in memory at a time, about 30 MB; then they are written and dropped
-
-_ABSENT: Final = object()
-_UNKNOWN: Final = object()
 
 
 class WriteBatch:
@@ -26,7 +23,7 @@ class WriteBatch:
 
     def __init__(self, below: Txn) -> None:
         self.below = below
-        self._rows: dict[bytes, Any] = {}  # bytes, or _ABSENT
+        self._rows: dict[bytes, bytes | None] = {}
         self.decoded: dict[bytes, Any] = {}
         # With the function that encodes a decoded record.
         self._unsaved: defaultdict[int, dict[bytes, Callable[[Any], bytes] | None]] = defaultdict(dict)
@@ -36,12 +33,10 @@ class WriteBatch:
     def get(self, key: bytes) -> bytes | None:
         if key in self.decoded and (encode := self._unsaved[key[0]].get(key)) is not None:
             return encode(self.decoded[key])
-        value = self._rows.get(key, _UNKNOWN)
-        if value is _UNKNOWN:
-            found = self.below.get(key)
-            self._rows[key] = _ABSENT if found is None else found
-            return found
-        return None if value is _ABSENT else value
+        if key in self._rows:
+            return self._rows[key]
+        found = self._rows[key] = self.below.get(key)
+        return found
 
     def range(self, first: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         if first and first[:1] == end[:1]:
@@ -65,9 +60,16 @@ class WriteBatch:
         self.writes += 1
         found = key in self.decoded or self.get(key) is not None
         self.decoded.pop(key, None)
-        self._rows[key] = _ABSENT
+        self._rows[key] = None
         self._unsaved[key[0]][key] = None
         return found
+
+    def write_many(self, rows: Mapping[bytes, bytes | None]) -> None:
+        self.writes += len(rows)
+        self._rows.update(rows)
+        for key in rows:
+            self.decoded.pop(key, None)
+            self._unsaved[key[0]][key] = None
 
     def between_commands(self) -> None:
         """Keep the memory bounded. Only here, because no command iterates over rows now."""
@@ -86,13 +88,9 @@ class WriteBatch:
             self._save(table)
 
     def _save(self, table: int) -> None:
-        rows, put = self._rows, self.below.put
-        for key, encode in self._unsaved.pop(table, {}).items():
-            if encode is not None:
-                rows[key] = encode(self.decoded[key])
-            value = rows[key]
-            if value is _ABSENT:
-                self.below.delete(key)
-            else:
-                put(key, value)
+        if unsaved := self._unsaved.pop(table, None):
+            rows, decoded = self._rows, self.decoded
+            values = {key: rows[key] if encode is None else encode(decoded[key]) for key, encode in unsaved.items()}
+            rows.update(values)
+            self.below.write_many(values)
         self.derived.pop(table, None)

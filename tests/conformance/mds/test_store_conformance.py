@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 from harness.in_process.memory_store import MemoryStore
 from shoalfs.base.errors import DamagedRecord
 from shoalfs.mds.store.lmdb_store import LmdbStore
-from shoalfs.mds.store.row_checksum import readable
+from shoalfs.mds.store.long_values import PIECE_BYTES
+from shoalfs.mds.store.row_checksum import SEAL_BYTES, readable
 
 
 @pytest.fixture(params=["memory", "lmdb"])
@@ -57,6 +58,15 @@ def test_delete_says_whether_the_key_was_there(store):
         assert txn.delete(b"key")
         assert not txn.delete(b"key")
         assert txn.get(b"key") is None
+
+
+def test_write_many_replaces_and_deletes_values_of_any_length(store):
+    one_piece = bytes(PIECE_BYTES - SEAL_BYTES)  # pieces that were left behind would continue it
+    for values in product((None, b"", b"short", one_piece, bytes(10_000)), repeat=3):
+        for value in values:
+            with store.write() as txn:
+                txn.write_many({b"a": b"other", b"b": value, b"c": None})
+                assert [*map(txn.get, (b"a", b"b", b"c"))] == [b"other", value, None]
 
 
 def test_an_exception_undoes_everything(store):

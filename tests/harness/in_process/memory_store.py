@@ -53,6 +53,13 @@ class MemoryTxn:
     def put_record(self, key: bytes, record: Any, encode: Callable[[Any], bytes]) -> None:
         self.put(key, encode(record))
 
+    def write_many(self, rows) -> None:
+        for key, value in rows.items():
+            if value is None:
+                self.delete(key)
+            else:
+                self.put(key, value)
+
     def delete(self, key: bytes) -> bool:
         stored = self._rows.pop(key, None)
         if stored is None:
