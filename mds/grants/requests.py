@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from shoalfs.base.errors import PosixError
+from shoalfs.base.errors import NotAllowed, PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import FETCH_BATCH_MAX, READS_NOTED_MAX
 from shoalfs.base.method import AnyMethod, Message
@@ -100,6 +100,14 @@ def _fetch_files(reach: Reach, request: m.FetchFiles) -> m.FetchFiles:
     return replace(request, inos=tuple(map(kept, request.inos[:FETCH_BATCH_MAX])))
 
 
+def _readdir_many(reach: Reach, request: m.ReadDirMany) -> m.ReadDirMany:
+    """Where ids are mapped, each directory needs its own credentials."""
+    if reach.restricted.maps_ids:
+        raise NotAllowed("a client whose ids are mapped lists one directory at a time")
+    inos = request.inos[: m.LISTED_TOGETHER_MAX]
+    return replace(request, inos=tuple(ino if reach.covering(reach.find(ino)) else _NO_INODE for ino in inos))
+
+
 def _open(reach: Reach, request: m.Open) -> Any:
     """The reply has the inline bytes, however the file is opened."""
     request = _as_caller(reach, request.ino, request, writes=request.write, needs=READ)
@@ -181,6 +189,7 @@ RULES: Final[dict[AnyMethod, Callable[[Reach, Any], Any]]] = {
     m.LOOKUP_MANY: _lookup_many,
     m.GETXATTR_MANY: _getxattr_many,
     m.FETCH_FILES: _fetch_files,
+    m.READDIR_MANY: _readdir_many,
     m.OPEN: _open,
     m.GET_EXTENTS: _get_extents,
     m.LEASE_WRITE: _lease_write,

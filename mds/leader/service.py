@@ -41,7 +41,13 @@ from shoalfs.mds.model.usage import has_quotas
 from shoalfs.mds.native.loader import extension
 from shoalfs.mds.ops.namespace.note_reads import is_news
 from shoalfs.mds.query import reads, scans, trash
-from shoalfs.mds.query.stored_replies import StoredFetchedMany, StoredFoundMany, StoredListing, StoredMutated
+from shoalfs.mds.query.stored_replies import (
+    StoredFetchedMany,
+    StoredFoundMany,
+    StoredListing,
+    StoredListings,
+    StoredMutated,
+)
 from shoalfs.mds.query.usage import get_usage, list_quotas, list_usage, within_quotas
 from shoalfs.mds.raft.interfaces import ReplicatedLog
 from shoalfs.mds.redundancy.target_owners import check_registrations, check_reports
@@ -61,7 +67,7 @@ _SETTLING = {m.GetAttr, m.Open, m.ReadDir}
 """Requests whose replies programs see: what other sessions have written to the inode is committed first. The attributes
 in the reply to a LOOKUP or a listing are "not leased" instead, and the kernel requests them again before it shows
 them."""
-_LEASING = {m.Lookup, m.LookupMany, m.GetAttr, m.ReadDir}
+_LEASING = {m.Lookup, m.LookupMany, m.GetAttr, m.ReadDir, m.ReadDirMany}
 """Requests that ask for leases if they name a session."""
 
 
@@ -89,6 +95,12 @@ def _find(store: LmdbStore, ino: InodeId) -> m.Inode | None:
     with store.read() as txn, suppress(PosixError):
         return inodes.load(txn, ino)
     return None
+
+
+def _readdir_many(coherence: Coherence, counters: Counter[str], txn: BulkTxn, request: m.ReadDirMany) -> StoredListings:
+    counters["questions"] += 1
+    found = reads.readdir_many(txn, request, partial(coherence.must_settle, request.session))
+    return StoredListings(tuple([listing and coherence.listed(one, listing) for one, listing in found]))
 
 
 class MdsService:
@@ -124,6 +136,7 @@ class MdsService:
             (m.GETATTR, self._getattr),
             (m.READLINK, reads.readlink),
             (m.READDIR, self._readdir),
+            (m.READDIR_MANY, lambda txn, request: _readdir_many(self._coherence, self.counters, txn, request)),
             (m.ACCESS, reads.access),
             (m.GET_EXTENTS, reads.get_extents),
             (m.GETXATTR, reads.getxattr),

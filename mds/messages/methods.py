@@ -49,6 +49,7 @@ from shoalfs.mds.messages.reads import (
     GetXattrMany,
     LinkTarget,
     Listing,
+    Listings,
     ListXattr,
     LookedUp,
     Lookup,
@@ -56,6 +57,7 @@ from shoalfs.mds.messages.reads import (
     Open,
     Opened,
     ReadDir,
+    ReadDirMany,
     ReadLink,
     Release,
     StatFs,
@@ -104,6 +106,7 @@ OPEN: Final = Method(107, "mds.open", Open, Opened, 0, _BULK, CLIENTS)
 RELEASE: Final = Method(108, "mds.release", Release, Nothing, roles=CLIENTS)
 GET_EXTENTS: Final = Method(109, "mds.get_extents", GetExtents, ExtentMap, 0, _BULK, CLIENTS)
 GETXATTR: Final = Method(110, "mds.getxattr", GetXattr, XattrValue, roles=CLIENTS)
+READDIR_MANY: Final = Method(152, "mds.readdir_many", ReadDirMany, Listings, roles=CLIENTS)
 GETXATTR_MANY: Final = Method(151, "mds.getxattr_many", GetXattrMany, XattrValues, roles=CLIENTS)
 LISTXATTR: Final = Method(111, "mds.listxattr", ListXattr, XattrNames, roles=CLIENTS)
 STATFS: Final = Method(112, "mds.statfs", StatFs, FsStat, roles=CLIENTS)

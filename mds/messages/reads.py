@@ -1,5 +1,7 @@
 """Read requests and their replies. The leader answers them from its store, without Raft."""
 
+from typing import Final
+
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages.records import Credentials, Extent, Inode
@@ -125,6 +127,23 @@ class Listing(Message, frozen=True):
     unleased: tuple[InodeId, ...] = ()  # if the request has a session: the inodes that it may not cache
     kinds: bytes = b""  # of the names in the payload, if requested: d_type of readdir(3)
     last_cookie: int = 0  # of these
+
+
+LISTED_TOGETHER_MAX: Final = 64
+
+
+class ReadDirMany(Message, frozen=True):
+    """Whole directories, each as by :class:`ReadDir` with attributes. It waits for nothing, and recalls nothing."""
+
+    who: Credentials
+    inos: tuple[InodeId, ...]
+    session: SessionId
+
+
+class Listings(Message, frozen=True):
+    """For the first of the directories, at most LISTED_TOGETHER_MAX. None: that one needs READDIR."""
+
+    items: tuple[Listing | None, ...]
 
 
 class Access(Message, frozen=True):

@@ -50,6 +50,11 @@ def with_attributes(txn: BulkTxn, directory: m.Inode, request: m.ReadDir) -> Sto
     return StoredListing(tuple(entries), page.eof and count == len(stored))
 
 
+def size_bytes(listing: StoredListing) -> int:
+    """How much of LISTING_BYTES_MAX it takes."""
+    return sum([len(entry.name) + len(entry.inode) + _ENTRY_BYTES for entry in listing.entries])
+
+
 def names_only(txn: BulkTxn, request: m.ReadDir, native: Extension | None) -> tuple[StoredListing, bytes]:
     """Raises DamagedRecord."""
     if native is not None and (packed := _packed(native, txn, request)) is not None:

@@ -5,19 +5,21 @@ LISTING_BYTES_MAX or the method's payload limit, and the client requests the nex
 """
 
 import errno
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from itertools import islice
 from typing import Final
 
 import msgspec
 
-from shoalfs.base.errors import BadMessage, PosixError, ShoalError
+from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError
 from shoalfs.base.ids import ROOT_INODE, InodeId, chunk_pg
 from shoalfs.base.limits import (
     FETCH_BATCH_MAX,
     FILE_SIZE_BYTES_MAX,
     LISTING_BYTES_MAX,
     PATH_BYTES_MAX,
+    READDIR_ENTRIES_MAX,
 )
 from shoalfs.base.method import Nothing
 from shoalfs.base.versions import INLINE_EXTENTS, LINK_STEPS, WHOLE_FILES
@@ -138,6 +140,22 @@ def resolve(txn: ReadTxn, request: m.ResolvePath) -> m.Entry:
 def readdir(txn: BulkTxn, request: m.ReadDir) -> StoredListing:
     """With attributes. Raises ESTALE, ENOTDIR, EACCES."""
     return listings.with_attributes(txn, _listable(txn, request), request)
+
+
+def readdir_many(
+    txn: BulkTxn, request: m.ReadDirMany, is_unsettled: Callable[[InodeId], bool]
+) -> Iterator[tuple[m.ReadDir, StoredListing | None]]:
+    """As many as fit one reply, each with its own request."""
+    room_bytes = LISTING_BYTES_MAX
+    for ino in request.inos[: m.LISTED_TOGETHER_MAX]:
+        one, listing = m.ReadDir(request.who, ino, 0, READDIR_ENTRIES_MAX, request.session), None
+        if not is_unsettled(ino):
+            with suppress(PosixError, DamagedRecord):  # READDIR reports it
+                listing = readdir(txn, one)
+                room_bytes -= listings.size_bytes(listing)
+        if room_bytes < 0:
+            return
+        yield one, listing
 
 
 def read_names(txn: BulkTxn, request: m.ReadDir, native: Extension | None = None) -> tuple[StoredListing, bytes]:

@@ -28,6 +28,12 @@ class StoredListing(Message, frozen=True):
     last_cookie: int = 0
 
 
+class StoredListings(Message, frozen=True):
+    """Listings."""
+
+    items: tuple[StoredListing | None, ...]
+
+
 class StoredFound(Message, frozen=True):
     """A Found."""
 

@@ -149,6 +149,8 @@ async def test_bulk_reads_leave_out_what_is_foreign(site, name):
         for inos, errnos in (((team.large, other.large), [0]), ((other.large, team.large), [errno.EACCES])):
             values = (await session.read(m.GETXATTR_MANY, m.GetXattrMany(ROOT, inos, b"system.shoal.where"))).body
             assert [item.errno for item in values.items] == errnos
+        listed = (await session.read(m.READDIR_MANY, m.ReadDirMany(ROOT, (other.dir, team.dir, ROOT_INODE), own))).body
+        assert [item is None for item in listed.items] == [True, False, True]
         for needed, wanted in (((other.small,), ()), ((), (other.small, other.dir, ROOT_INODE))):
             assert (await session.read(m.LEASE_FREE, m.LeaseFree(own, needed, wanted))).body.granted == ()
 
