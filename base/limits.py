@@ -97,6 +97,7 @@ COMMAND_BYTES_MAX: Final = 256 * KIB  # of one operation; 1024 extents with two 
 PROPOSALS_QUEUED_MAX: Final = 16_384  # operations that wait for an entry; Overloaded beyond
 OUTCOME_BYTES_MAX: Final = 64 * KIB  # the recorded answer of one operation
 CHANGES_TOGETHER_MAX: Final = 64  # of one client, in one batch; far below SLOTS_PER_SESSION
+STEP_COMMANDS_MAX: Final = 3  # STEPS of one client in one request; each has a slot of its own
 SLOTS_PER_SESSION: Final = 256  # mutations that one session may have in flight; each slot keeps one recorded answer
 SESSION_TTL_MS: Final = 20_000
 SESSION_RENEWALS_PER_TTL: Final = 5  # four renewals in a row may be lost
@@ -199,6 +200,7 @@ assert 2 * CHECKPOINT_LOG_BYTES < LOG_BYTES_MAX  # the log can grow by as much a
 assert LOG_BEHIND_BYTES_MAX < SNAPSHOT_HELD_BYTES_MAX < LOG_BYTES_MAX
 assert XATTR_VALUE_BYTES_MAX < COMMAND_BYTES_MAX
 assert TRASH_YIELDED_PERCENT < TRASH_YIELDS_PERCENT < TARGET_FULL_PERCENT  # purging frees space only after a grace
+assert STEP_COMMANDS_MAX * COMMAND_BYTES_MAX < CONTROL_BYTES_MAX
 assert OUTCOME_BYTES_MAX < CONTROL_BYTES_MAX
 assert WRITE_BACK_TTLS < WRITE_BACK_ATTEMPT_TTLS < RECALL_TIMEOUT_TTLS < LEASE_TTLS < 1
 assert GARBAGE_GRACE_MS_DEFAULT > 2 * SESSION_TTL_MS

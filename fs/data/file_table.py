@@ -6,7 +6,7 @@ are first used (`fs/data/plain_files.py`, `fs/data/written_files.py`).
 """
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import islice
@@ -142,6 +142,10 @@ class FileTable:
         """The data of this file if it is kept, open or not. It always is if the file has uncommitted bytes."""
         plain = self.plain.dirty.get(ino)
         return self._files.get(ino) if plain is None else self.file(plain.inode)
+
+    def kept_among(self, inos: Sequence[InodeId]) -> set[InodeId]:
+        """Those that :meth:`find` finds."""
+        return self._files.keys() & inos | self.plain.dirty.keys() & inos
 
     async def sync(self, inode: Inode) -> None:
         """Make durable what this mount wrote to the file, open or closed. Raises ShoalError."""

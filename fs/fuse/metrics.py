@@ -19,6 +19,7 @@ from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.vfs.parts import Parts
 
 _FAILURES: Final = frozenset({errno.EIO, errno.ETIMEDOUT, errno.ENOSPC})  # others, such as ENOENT, are answers
+_NAMES: Final = {int(opcode): opcode.name.lower() for opcode in wire.Opcode}
 _requests: Final = Timings(Timing)  # a process has one mount
 
 
@@ -45,12 +46,17 @@ def _timed(name: str, handler: Callable[..., Awaitable[Any]]) -> Callable[..., A
     return handle
 
 
+def time_prompt(opcode: int, took_s: float) -> None:
+    """For `fs/fuse/prompt_handlers.py`."""
+    _requests[_NAMES[opcode]].add(took_s, False)
+
+
 class TimedNativeOps(NativeOps):
     """Times the requests that pyfuse3 has no handler for."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self._timings = {opcode: _requests[wire.Opcode(opcode).name.lower()] for opcode in self._handlers}
+        self._timings = {opcode: _requests[_NAMES[opcode]] for opcode in self._handlers}
         self._begun: dict[int, tuple[Timing, float]] = {}  # requests until their answer, which each one gets
 
     async def _carry_out(self, handler: Handler, request: wire.Request) -> None:

@@ -38,6 +38,7 @@ from shoalfs.fs.fuse.mapped_files import MappedFiles
 from shoalfs.fs.fuse.native_reads import NativeReads
 from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.fuse.profiler import Profiler
+from shoalfs.fs.fuse.prompt_handlers import PromptOps
 from shoalfs.fs.fuse.raw_handlers import NativeOps
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Timeouts
 from shoalfs.fs.fuse.root_inode import Root, find_root
@@ -362,6 +363,9 @@ def _handlers(
     )
     if mount.held is not None:
         takeover.record_requests(mount.held, operations, native, vfs.listings)
+    elif known is None:
+        timed = metrics.time_prompt if REGISTRY.is_timing else None
+        native.prompt = PromptOps(loader.shim, vfs, credentials, pages, root, timed)
     return operations, native
 
 
@@ -380,9 +384,11 @@ async def _answer_kernel(
         waiter = request_loop.install(descriptor, loader.shim)
         if native is not None:
             native.run_next = waiter.run_next
+            if native.prompt is not None:
+                native.prompt.make_way = waiter.make_way
         if resumed is None:
             kernel.attach(descriptor, root.node)
-        mount.handles.node_of = root.node
+        mount.handles.node_of = int if root == Root() else root.node  # the former is several times as fast
 
         async def begun() -> None:
             await operations.begun.wait()

@@ -13,7 +13,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -33,6 +33,9 @@ from shoalfs.fs.vfs.file_locks import FileLocks, whole_file
 from shoalfs.fs.vfs.file_ranges import FileRanges
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.messages import Credentials, Lock, LockKind
+
+if TYPE_CHECKING:
+    from shoalfs.fs.fuse.prompt_handlers import PromptOps
 
 log = logging.getLogger("shoal.fs.raw_handlers")
 
@@ -102,6 +105,7 @@ class NativeOps:
         if locks is not None:
             self._handlers |= {Opcode.GETLK: self._getlk, Opcode.SETLK: self._setlk, Opcode.SETLKW: self._setlkw}
         self.run_next: Callable[[Callable[[], Awaitable[None]]], None] | None = None  # of the RequestWaiter
+        self.prompt: PromptOps | None = None  # tried first
         self._nursery: trio.Nursery | None = None
         # Requests that are not answered yet. Invariant: a request is in here until its answer.
         self._open: set[int] = set()
@@ -121,7 +125,7 @@ class NativeOps:
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                opcodes = bytes([*self._handlers, Opcode.INTERRUPT])
+                opcodes = bytes([*self._handlers, Opcode.INTERRUPT, *(self.prompt.opcodes if self.prompt else ())])
                 flags = _FLAGS if self._locks is None else _FLAGS | _LOCK_FLAGS
                 self._shim.install(self._take, opcodes, flags, _BACKGROUND_MAX)
                 try:
@@ -145,6 +149,10 @@ class NativeOps:
 
     def _take(self, opcode: int, unique: int, ino: int, uid: int, gid: int, pid: int, body: bytes) -> bool:
         """Called by the native extension. False: the request is not handled here."""
+        if self.prompt is not None and opcode in self.prompt.opcodes:
+            is_answered = self.prompt.answer((opcode, unique, ino, uid, gid, pid, body))
+            if is_answered or opcode not in self._handlers:
+                return is_answered
         if opcode == Opcode.INTERRUPT:
             number = wire.interrupted(body)
             if number in self._waiting:
@@ -217,8 +225,9 @@ class NativeOps:
         if not asked.cookie:
             self._vfs.listings.get(asked.handle).rewind_names()
         part = await self._pages.after(asked.handle, asked.cookie, asked.size_bytes, request.pid)
-        for entry in part.entries:
-            self._pages.add_reference(entry)
+        if self._known is not None:
+            for entry in part.entries:
+                self._pages.add_reference(entry)
         return self._shim.pack_entries(*part)
 
     # --- ranges ------------------------------------------------------------------------------------------------------

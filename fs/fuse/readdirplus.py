@@ -5,21 +5,28 @@ native extension packs the reply (fs/native/cache/entries.h); without it pyfuse3
 """
 
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from operator import itemgetter
 from typing import NamedTuple
 
 import msgspec
 
+from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import NAME_BYTES_MAX
 from shoalfs.fs.fuse.no_open import KnownFiles
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import Shown
 from shoalfs.fs.vfs.directory_stream import FIRST_ENTRIES
+from shoalfs.fs.vfs.directory_stream import Listing as OpenListing
 from shoalfs.fs.vfs.name_page import NamePage
 from shoalfs.fs.vfs.vfs import Vfs
 from shoalfs.mds.messages import DirEntry, Inode, Listing
 
 _DOT, _DOTDOT = 1, 2  # cookies of "." and ".."; those of the metadata service begin after them
 _DIRENT_BYTES_MIN = 32
+_ENTRY_BYTES_MAX = wire.entry_bytes(bytes(NAME_BYTES_MAX))
+_DOTS_BYTES = wire.entry_bytes(b".") + wire.entry_bytes(b"..")
+_keeps_name = itemgetter(3)
 
 
 class Timeouts(NamedTuple):
@@ -57,14 +64,10 @@ class DirectoryPages:
         """The entries after ``cookie`` (0: from the start) that fit into a reply of this size; none at the end. What
         the kernel may cache is decided last, in the step in which this returns, and in which the reply has to be sent.
         ``thread``: the one that requested them, if known. Raises ShoalError."""
-        directory = self._vfs.dir_inode(handle)
+        listing = self._vfs.listings.get(handle)
+        directory, listing.wants_attributes = listing.ino, cookie > 0
         self._vfs.listings_in_flight.taken_in(handle)
-        self._vfs.listings.get(handle).wants_attributes = cookie > 0
-        dots: list[Shown] = []
-        if cookie < _DOT:
-            dots.append(_dot(b".", self._vfs.attributes.view(await self._vfs.attributes.getattr(directory)), _DOT))
-        if cookie < _DOTDOT:
-            dots.append(_dot(b"..", self._vfs.attributes.view(await self._vfs.parent_of(directory)), _DOTDOT))
+        dots = self._dots(await self._vfs.attributes.getattr(directory))[cookie:] if cookie < _DOTDOT else []
         room_bytes = size_bytes
         for count, dot in enumerate(dots):
             room_bytes -= wire.entry_bytes(dot[0])
@@ -73,6 +76,25 @@ class DirectoryPages:
         entries = await self._fitting(handle, cookie if cookie > _DOTDOT else 0, room_bytes)
         if self._known is not None:
             entries = [await self._announced(self._known, entry) for entry in entries]
+        part = self._part(directory, dots, entries)
+        self.sending(handle, directory, part, thread)
+        return part
+
+    def first_from_memory(self, listing: OpenListing, size_bytes: int) -> Part | None:
+        """As :meth:`after` from the start, without ``known``; :meth:`sending` must follow. None: that has to wait."""
+        room_bytes = size_bytes - _DOTS_BYTES
+        if room_bytes < 0 or (found := listing.rewind_from_memory()) is None:
+            return None
+        directory, entries = found
+        self._vfs.listed(listing.ino, entries)
+        return self._part(listing.ino, self._dots(directory), _fitting(entries, room_bytes))
+
+    def sending(self, handle: int, directory: InodeId, part: Part, thread: int) -> None:
+        """The kernel gets the part now."""
+        if part.entry_s and any(map(_keeps_name, part.entries)):
+            self._vfs.listings_in_flight.sent(handle, directory, thread)
+
+    def _part(self, directory: InodeId, dots: list[Shown], entries: Sequence[DirEntry]) -> Part:
         shown = self._vfs.shown(directory, entries)
         if self._vfs.attributes.access_times is not None:
             shown = self._vfs.attributes.access_times.listed(shown)
@@ -83,8 +105,6 @@ class DirectoryPages:
         if not self._keeps_names():
             self._vfs.repeats.listed(directory, shown)
             return Part(dots + shown, 0.0, attr_s)
-        if any(keeps_name for _, _, _, keeps_name, _ in shown):
-            self._vfs.listings_in_flight.sent(handle, directory, thread)
         return Part(dots + shown, min(self._timeouts.entry_s, left_s), attr_s)
 
     async def names_after(self, handle: int, cookie: int, size_bytes: int) -> bytes:
@@ -107,16 +127,19 @@ class DirectoryPages:
         if self._known is not None and shown[2] > _DOTDOT:
             self._known.add_reference(shown[1])
 
+    def _dots(self, directory: Inode) -> list[Shown]:
+        """The kernel uses only the number and the type of these. It asks for the attributes after each listing."""
+        self._vfs.repeats.attributes(self._vfs.attributes.view(directory))
+        parent = msgspec.structs.replace(directory, ino=directory.parent)
+        return [(b".", directory, _DOT, False, False), (b"..", parent, _DOTDOT, False, False)]
+
     async def _fitting(self, handle: int, cookie: int, room_bytes: int) -> list[DirEntry]:
         fitting: list[DirEntry] = []
         while entries := await self._vfs.readdir(handle, cookie):
-            for entry in entries:
-                room_bytes -= wire.entry_bytes(entry.name)
-                if room_bytes < 0:
-                    return fitting
-                fitting.append(entry)
-            if not cookie and len(fitting) >= FIRST_ENTRIES:
+            fitting += (some := _fitting(entries, room_bytes))
+            if len(some) < len(entries) or (not cookie and len(fitting) >= FIRST_ENTRIES):
                 break  # the program may not need the attributes of the next page
+            room_bytes -= sum([wire.entry_bytes(entry.name) for entry in entries])
             cookie = entries[-1].cookie
         return fitting
 
@@ -128,9 +151,13 @@ class DirectoryPages:
         return DirEntry(entry.cookie, entry.name, inode)
 
 
-def _dot(name: bytes, inode: Inode, cookie: int) -> Shown:
-    """The kernel uses only the inode number of these entries."""
-    return name, inode, cookie, False, False
+def _fitting(entries: Sequence[DirEntry], room_bytes: int) -> Sequence[DirEntry]:
+    if len(entries) * _ENTRY_BYTES_MAX > room_bytes:
+        for count, entry in enumerate(entries):
+            room_bytes -= wire.entry_bytes(entry.name)
+            if room_bytes < 0:
+                return entries[:count]
+    return entries
 
 
 def _as_announced(shown: Shown, announced: DirEntry) -> Shown:

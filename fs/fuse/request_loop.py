@@ -32,6 +32,7 @@ _FAIRNESS: Final = 64  # requests after which other tasks get a turn even if mor
 _UNABLE: Final = -1  # results of the native extension's serve(), besides 0 and 1
 _WAITING: Final = 1
 _MORE: Final = 2
+_TURNS_MAX: Final = 16  # of the event loop, after make_way(); a call to a server takes several
 _LINGER_S_MAX: Final = 1.0
 
 
@@ -92,8 +93,17 @@ class CompiledPart(trio.abc.Instrument):
         self._now_s = runner.clock.current_time
         self._runnable: set[trio.lowlevel.Task] = set()  # trio's own queue lacks those of the present turn
         self._able = False
+        self._turns = 0
+
+    def make_way(self) -> None:
+        """Let other tasks run until all wait, before the next request."""
+        self._turns = _TURNS_MAX
 
     def is_there(self) -> bool | None:
+        if self._turns:
+            self._turns = self._turns - 1 if self._runnable or self._turns == _TURNS_MAX else 0
+            if self._turns:
+                return None
         outcome = self._shim.serve(_FAIRNESS)
         self._able = outcome != _UNABLE
         if not self._able:
@@ -159,6 +169,11 @@ class RequestWaiter:
         # True while the reader is in a handler, False while it waits for a request.
         self.handling = False
         self._handler: Callable[[], Awaitable[None]] | None = None
+
+    def make_way(self) -> None:
+        """Many requests were answered in one step of the reader."""
+        if isinstance(self._source, CompiledPart):
+            self._source.make_way()
 
     def run_next(self, handler: Callable[[], Awaitable[None]]) -> None:
         """The worker that has just received a request which pyfuse3 does not handle runs this before it waits again."""

@@ -8,7 +8,7 @@ may have read that data before the change, and the reply may arrive late. So eve
 an :class:`Asking` while it is in progress, and records what is invalidated meanwhile.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import islice
 from types import MappingProxyType
@@ -66,16 +66,16 @@ class Asking:
 
 
 class LeaseCache:
-    """See the module. Callbacks: ``on_gone`` for each inode that is no longer cached, or was replaced by another
-    version, in the same step; ``on_all_gone`` once for all of them. ``on_name_gone`` does the same for names, also for
+    """See the module. Callbacks: ``on_gone`` gets the inodes that are no longer cached, or were replaced by other
+    versions, in the same step; ``on_all_gone`` once for all of them. ``on_name_gone`` does the same for names, also for
     those that were known not to exist; None: all names of the directory. ``on_write_gone`` is called for each write
     lease before it is dropped, and ``on_trimmed`` for an inode that is dropped to make room: the kernel must not keep
-    what no later invalidation would name. ``share``: of the bounds. ``on_invalid`` gets the names, inodes and
-    directories that are invalidated, whether or not they are cached here."""
+    what no later invalidation would name. ``share``: of the bounds. ``on_invalid`` gets the names and
+    directories that are invalidated, whether or not they are cached here, and the inodes that are not."""
 
     def __init__(
         self,
-        on_gone: Callable[[InodeId], None] = lambda ino: None,
+        on_gone: Callable[[Sequence[InodeId]], None] = lambda inos: None,
         on_all_gone: Callable[[], None] = lambda: None,
         on_name_gone: Callable[[InodeId, bytes | None], None] = lambda directory, name: None,
         on_write_gone: Callable[[InodeId], None] = lambda ino: None,
@@ -92,6 +92,7 @@ class LeaseCache:
         self._on_all_gone = on_all_gone
         self._on_write_gone = on_write_gone
         self._inodes: dict[InodeId, Inode] = {}
+        self.inode: Callable[[InodeId], Inode | None] = self._inodes.get
         # The known names of each directory whose names are leased; None is a name that does not exist.
         self._names: dict[InodeId, dict[bytes, InodeId | None]] = {}
         self._names_count = 0  # Invariant: the sum of the lengths in ``_names``
@@ -108,9 +109,6 @@ class LeaseCache:
         self.filled: set[InodeId] = set()
 
     # --- using -------------------------------------------------------------------------------------------------------
-
-    def inode(self, ino: InodeId) -> Inode | None:
-        return self._inodes.get(ino)
 
     def name(self, directory: InodeId, name: bytes) -> InodeId | Unknown | None:
         """What the name leads to; None: it does not exist; UNKNOWN: it is not cached, or too long to be a name."""
@@ -191,19 +189,18 @@ class LeaseCache:
         if not names or asking.everything or directory in asking.directories:
             return
         known = self._names.setdefault(directory, {})
-        is_plain = not asking.names and directory not in self._complete
+        is_plain = directory not in self._complete and all(parent != directory for parent, _ in asking.names)
         for name, ino in names:
             if is_plain and name not in known:
                 known[name] = ino
                 self._names_count += 1
-            elif not asking.names or (directory, name) not in asking.names:
+            elif known.get(name) != ino and (directory, name) not in asking.names:
                 self._put_name(directory, known, name, ino)
         self._make_room(directory)
 
-    def learn_write(self, asking: Asking, ino: InodeId) -> None:
-        """The leader has granted the write lease on ``ino``."""
-        if asking.may_learn_write(ino):
-            self.writes.add(ino)
+    def learn_write(self, asking: Asking, *inos: InodeId) -> None:
+        """The leader has granted these write leases."""
+        self.writes.update(filter(asking.may_learn_write, inos))
 
     def moved_name(self, asking: Asking, directory: InodeId, name: bytes, ino: InodeId | None) -> None:
         """A mutation of this mount made the name lead to ``ino``. That is cached if the names of the directory are
@@ -222,6 +219,23 @@ class LeaseCache:
         if names is not None:
             self._put_name(directory, names, name, ino)
             self._make_room(directory)
+
+    def own_removals(self, directory: InodeId, removed: Collection[bytes], files: Sequence[InodeId]) -> None:
+        """As :meth:`own_name`, :meth:`drop` and :meth:`drop_write`: these files have lost their only names, which were
+        cached."""
+        names = self._names[directory]
+        for asking in self._asking:
+            asking.directories.add(directory)
+            asking.writes.update(files)
+        self.writes.difference_update(files)
+        self.drop(inodes=files)
+        if directory in self._complete and len(names) == len(removed):
+            names.clear()
+            self._names_count -= len(removed)
+            self._on_name_gone(directory, None)
+        else:
+            for name in removed:
+                self._put_name(directory, names, name, None)
 
     def born(self, inode: Inode) -> None:
         """This mount has made the inode without a request: it has the write lease, and a directory has no names."""
@@ -256,14 +270,14 @@ class LeaseCache:
     ) -> None:
         """Invalidate these, also in replies to requests in progress."""
         names, inodes, directories = tuple(names), tuple(inodes), tuple(directories)
-        self._on_invalid(names, inodes, directories)
+        cached = self._inodes
+        self._on_invalid(names, [ino for ino in inodes if ino not in cached], directories)
         for asking in self._asking:
             asking.names.update(names)
             asking.inodes.update(inodes)
             asking.directories.update(directories)
-        for ino in inodes:
-            if self._inodes.pop(ino, None) is not None:
-                self._on_gone(ino)
+        if gone := [ino for ino in inodes if cached.pop(ino, None) is not None]:
+            self._on_gone(gone)
         for directory in directories:
             self._forget_names(directory)
         for directory, name in names:
@@ -312,7 +326,7 @@ class LeaseCache:
         elif known.version <= inode.version:
             self._inodes[inode.ino] = inode
             if known.version != inode.version:
-                self._on_gone(inode.ino)
+                self._on_gone((inode.ino,))
 
     def _trim_inodes(self) -> None:
         count_max = int(INODES_MAX * self.share)
@@ -323,7 +337,7 @@ class LeaseCache:
         """Except for inodes under a write lease, from which this mount answers alone."""
         for ino in list(islice((ino for ino in self._inodes if ino not in self.writes), count)):
             if self._inodes.pop(ino, None) is not None:
-                self._on_gone(ino)
+                self._on_gone((ino,))
                 self._on_trimmed(ino)
 
     def _put_name(

@@ -26,6 +26,7 @@ from shoalfs.base.limits import LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX, WRI
 from shoalfs.base.method import A, Message, Method, Q
 from shoalfs.fs.base.interfaces import Kernel
 from shoalfs.fs.meta.lease_table import Asking, LeaseCache, Unknown
+from shoalfs.fs.meta.listed_entries import ListedEntries
 from shoalfs.fs.meta.listings_in_flight import TAKEN_IN_S, ListingsInFlight
 from shoalfs.fs.meta.op_effects import Effects, doubtful, effects
 from shoalfs.fs.meta.open_handles import OpenHandles
@@ -95,6 +96,8 @@ class MetadataCache:
     ) -> None:
         self.hits = 0  # requests answered from the cache
         self.listings_in_flight = ListingsInFlight(handles.native)
+        self.cached_name = cache.name
+        self._entries = ListedEntries(cache, handles, self._may_keep)
         self._session = session
         self._cache = cache
         self._handles = handles
@@ -182,10 +185,6 @@ class MetadataCache:
         """As :meth:`Listener.shown`."""
         return self._listener.shown(inode)
 
-    def cached_name(self, directory: InodeId, name: bytes) -> InodeId | Unknown | None:
-        """As :meth:`LeaseCache.name`."""
-        return self._cache.name(directory, name)
-
     def keeps_name(self, directory: InodeId, name: bytes, ino: InodeId | None) -> bool:
         """Whether it is cached that the name leads to ``ino`` (None: that it does not exist)."""
         return self._cache.name(directory, name) == ino
@@ -251,10 +250,19 @@ class MetadataCache:
         if request.is_uncached:
             return (await self.read_in_session(m.READDIR, msgspec.structs.replace(request, session=self.session))).body
         with self._cache.asking() as asking:
-            listing = await self._listed(asking, request)
-            if not request.cookie and listing.eof and listing.leased and not any(e.damaged for e in listing.entries):
-                self._cache.learn_all(asking, request.ino)
-            return listing
+            return await self._listed(asking, request)
+
+    async def readdir_many(self, who: m.Credentials, inos: Sequence[InodeId]) -> Sequence[m.Listing | None]:
+        """The first pages of these directories, as :class:`Listings` has them. Raises ShoalError: UnknownMethod or
+        NotAllowed if this client can get only one at a time."""
+        if len(inos) == 1:
+            return [await self.readdir(m.ReadDir(who, inos[0], 0, READDIR_ENTRIES_MAX))]
+        with self._cache.asking() as asking:
+            reply = await self.read_in_session(m.READDIR_MANY, m.ReadDirMany(who, tuple(inos), self.session))
+            for ino, listing in zip(inos, reply.body.items, strict=False):
+                if listing is not None:
+                    self._entries.learn(asking, ino, listing, is_first=True)
+            return reply.body.items
 
     async def list_all(self, who: m.Credentials, directory: InodeId, count_max: int) -> AsyncGenerator[m.Listing, None]:
         """The pages of a listing, up to ``count_max`` entries. If that is the whole directory, and it was leased all
@@ -275,16 +283,7 @@ class MetadataCache:
 
     async def _listed(self, asking: Asking, request: m.ReadDir) -> m.Listing:
         listing = (await self.read_in_session(m.READDIR, msgspec.structs.replace(request, session=self.session))).body
-        readable = [entry for entry in listing.entries if not entry.damaged]
-        if listing.leased:
-            self._cache.learn_names(asking, request.ino, [(entry.name, entry.inode.ino) for entry in readable])
-        unleased = set(listing.unleased)
-        inodes = [entry.inode for entry in readable if entry.inode.ino not in unleased]
-        self._cache.learn_inodes(asking, [inode for inode in inodes if self._may_keep(inode)])
-        # A program that lists a directory, such as ls(1), requests extended attributes of each entry next.
-        self._handles.offer_bare(
-            [inode.ino for inode in inodes if inode.is_bare and self._cache.inode(inode.ino) is inode]
-        )
+        self._entries.learn(asking, request.ino, listing, is_first=not request.cookie)
         return listing
 
     async def fetch_files(self, inos: tuple[InodeId, ...]) -> list[FetchedFile]:

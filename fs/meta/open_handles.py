@@ -10,7 +10,7 @@ A file that the extension has loaded (`fs/vfs/directory_loader.py`) is unloaded 
 
 import os
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import islice
@@ -80,12 +80,13 @@ class OpenHandles:
         assert ino not in self._held, ino
         return self.native.offer(ino, keep, data)
 
-    def withdraw(self, ino: InodeId) -> None:
-        """End the offer, and take over the opens that the native extension has counted."""
-        self.native.unload(ino)
-        opens = self.native.withdraw(ino)
-        if opens:
-            self._held[ino] += opens
+    def withdraw(self, *inos: InodeId) -> None:
+        """End the offers, and take over the opens that the native extension has counted."""
+        native = self.native
+        for ino in inos:
+            native.unload(ino)
+            if opens := native.withdraw(ino):
+                self._held[ino] += opens
 
     def withdraw_all(self) -> None:
         for node, opens in self.native.withdraw_all():
@@ -128,12 +129,14 @@ class OpenHandles:
         answers requests for these attributes until :meth:`gone`."""
         self.native.offer_bare(inos)
 
-    def gone(self, ino: InodeId) -> None:
-        """The inode is no longer cached, or was replaced by another version."""
-        self.native.withdraw_bare(ino)
-        self.pieces.withdraw_pieces(ino)
-        self.withdraw(ino)
-        self.native.withdraw_attributes(self.node_of(ino))
+    def gone(self, *inos: InodeId) -> None:
+        """The inodes are no longer cached, or were replaced by other versions."""
+        native = self.native
+        self.withdraw(*inos)
+        for ino in inos:
+            native.withdraw_bare(ino)
+            self.pieces.withdraw_pieces(ino)
+            native.withdraw_attributes(self.node_of(ino))
 
     def all_gone(self) -> None:
         """No inode is cached any more."""
@@ -188,6 +191,11 @@ class OpenHandles:
         self.withdraw(ino)
         return self._held.get(ino, 0)
 
+    @property
+    def held(self) -> Collection[InodeId]:
+        """All inodes for which :meth:`is_held` holds."""
+        return self._held.keys()
+
     def is_held(self, ino: InodeId) -> bool:
         """Whether the inode is open, without native opens: of a file with only these, nothing is kept that could not be
         fetched again."""
@@ -197,7 +205,7 @@ class OpenHandles:
         return {handle.file.ino for handle in self._files.values() if handle.write}
 
     def add_file(self, handle: FileHandle) -> int:
-        number = self._number()
+        number, self._next = self._next, self._next + 1
         self._put(number, handle)
         return number
 
@@ -238,7 +246,3 @@ class OpenHandles:
             self.withdraw_attributes(handle.file.ino)
             self.pieces.withdraw_pieces(handle.file.ino)
         self._files[number] = handle
-
-    def _number(self) -> int:
-        self._next += 1
-        return self._next - 1

@@ -6,7 +6,7 @@ same inode: the service would count the file as closed, and remove it when it is
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 import trio
 
@@ -50,6 +50,10 @@ class ReleaseQueue:
     def __contains__(self, ino: InodeId) -> bool:
         """Whether a release of the inode is queued or being sent."""
         return ino in self._pending or ino in self._sending
+
+    def among(self, inos: Collection[InodeId]) -> set[InodeId]:
+        """Those that it contains."""
+        return self._pending.keys() & inos | self._sending.intersection(inos)
 
     def is_queued(self, ino: InodeId) -> bool:
         return ino in self._pending

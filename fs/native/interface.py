@@ -19,6 +19,9 @@ OpenedFile: TypeAlias = tuple[int, int, int, int, int]
 References: TypeAlias = tuple[int, int, int, int, int, int]
 """A file, how often it was named to the kernel, its size, seconds and nanoseconds of its mtime, its data version."""
 
+RawRequest: TypeAlias = tuple[int, int, int, int, int, int, bytes]
+"""The opcode, the request's number, the node, user, group and thread, and the body."""
+
 _NOTHING_SET = (None,) * 6
 
 
@@ -286,6 +289,11 @@ class Shim(Tables, Active, Reads, Protocol):
 
     def reply(self, unique: int, error: int, body: bytes, /) -> bool:
         """Answer a request that was taken, once. False if the kernel does not wait for it any more. Raises OSError."""
+
+    def reply_and_peek(self, unique: int, body: bytes, node: int, unlinked_ns: int, /) -> RawRequest | None:
+        """Within take(): answer a request. Returns the next one if it comes at once, is for take() too, and cannot
+        concern a new file, while leases last. It may be answered in the same way; otherwise it is received as usual.
+        ``unlinked_ns``, unless 0: the attributes of the directory ``node`` have one file less from that time on."""
 
     def take_trace(self, for_s: float, /) -> tuple[bytes, int]:
         """The requests that were answered since the last call, and for how many each stands (core/trace.h). Tracing

@@ -21,11 +21,15 @@ class Opcode(enum.IntEnum):
     """enum fuse_opcode, as far as it is spoken here."""
 
     SETATTR = 4
+    UNLINK = 10
+    RMDIR = 11
     STATFS = 17
     SETXATTR = 21
     RELEASE = 18
     FLUSH = 25
+    OPENDIR = 27
     READDIR = 28
+    RELEASEDIR = 29
     GETLK = 31
     SETLK = 32
     SETLKW = 33
@@ -229,6 +233,7 @@ def flock_owner_released(body: bytes) -> int | None:
 # --- replies ---------------------------------------------------------------------------------------------------------
 
 _ENTRY = struct.Struct("=QQQQII")
+_HANDLE: Final = struct.Struct("=Q8x")  # fuse_open_out without flags, and the beginning of fuse_release_in
 _ATTRIBUTES = struct.Struct("=QQQQQQIIIIIIIIII")
 _OPEN = struct.Struct("=QII")
 _OFFSET = struct.Struct("=Q")
@@ -272,6 +277,17 @@ def attributes(inode: Inode) -> bytes:
         BLOCK_SIZE_BYTES,
         0,
     )
+
+
+def handle(body: bytes) -> int:
+    """That of a RELEASEDIR."""
+    number: int = _HANDLE.unpack_from(body)[0]
+    return number
+
+
+def opened(number: int) -> bytes:
+    """The reply to OPENDIR."""
+    return _HANDLE.pack(number)
 
 
 def created(

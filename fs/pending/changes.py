@@ -11,6 +11,7 @@ bottom up:
 `commits`           what has to be committed before a request
 `directory_leases`  and `entry_leases` request and release write leases
 `local_create`      and `local_names` put new files, and other changes, into the list
+`unlink_run`        does that for many unlinks at a time
 `write_recalls`     commits when the leader recalls a write lease
 `cache_listener`    is how the metadata cache calls all of these
 =================== ===========================================================================================
@@ -82,6 +83,7 @@ class PendingChanges:
             revoke_native=self.end_native_creates,
         )
         self._steps = steps = StepList(core, hooks, is_ordered=is_ordered and returns_early)
+        self.stepped = steps.inodes  # those that steps have changed
         self._closes: DeferredCloses = DeferredCloses(
             steps, core.files, lambda file: self.commit(file, durable=False), released
         )
@@ -99,10 +101,12 @@ class PendingChanges:
         self._commits: Commits = Commits(core, steps, self._closes, self._native)
         self._directories = DirectoryLeases(core, steps, self._native, self._commits)
         self._entries = EntryLeases(core, steps, self._directories)
-        self.listed_ahead = self._entries.listed_ahead
+        self.listed = self._entries.listed
         below = (core, steps, view, self._native, self._commits)
         self._creates: LocalCreates = LocalCreates(*below, self._directories)
         self._names: LocalNames = LocalNames(*below, self._directories, self._entries)
+        self.begin_unlinks = self._names.begin_unlinks
+        self.remove_now = self._names.remove_now
         self._recalls = WriteRecalls(core, steps, self._native, self._commits)
         directories = self._directories if creates_locally else None
         self.listener = CacheListener(*below, directories, self._creates, self._names)
@@ -224,6 +228,7 @@ class PendingChanges:
     def forget(self, ino: InodeId) -> None:
         """No handle on the file counts as open any more."""
         self._recalls.closed(ino)
+        self._entries.closed(ino)
         self._creates.forget(ino)
 
     # --- committing --------------------------------------------------------------------------------------------------

@@ -26,8 +26,14 @@ from shoalfs.mds import messages as m
 log = logging.getLogger("shoal.fs.commits")
 
 _INODE_FIELDS: Final = ("ino", "source", "parent", "new_parent")
-_CHANGES_DIRECTORY: Final = m.SetAttr | m.SetXattr | m.RemoveXattr | m.ReadDir
-"""Requests that affect who may create files in a directory, or with which attributes, or that list it."""
+_CHANGES_DIRECTORY: Final = m.SetAttr | m.SetXattr | m.RemoveXattr
+"""Requests that affect who may create files in a directory, or with which attributes."""
+
+
+def _listed_by(request: object) -> tuple[InodeId, ...]:
+    if type(request) is m.ReadDirMany:
+        return request.inos
+    return (request.ino,) if type(request) is m.ReadDir else ()
 
 
 class Commits:
@@ -51,8 +57,8 @@ class Commits:
         if self._steps.steps and any(ino in self._steps for ino in self._read_by(request)):
             await self.commit_steps()
         if self._new_files:
-            if isinstance(request, m.ReadDir):
-                await self._closes.settle(self._steps.made_in(request.ino))  # together, in order, with their bytes
+            if listed := [file for directory in _listed_by(request) for file in self._steps.made_in(directory)]:
+                await self._closes.settle(listed)  # together, in order, with their bytes
             await self.commit_these(self._files_for(request))
 
     def _files_for(self, request: Any) -> Iterator[InodeId]:
@@ -62,6 +68,8 @@ class Commits:
                 yield ino
             elif ino is not None and isinstance(request, _CHANGES_DIRECTORY):
                 yield from self._steps.made_in(ino)
+        for directory in _listed_by(request):
+            yield from self._steps.made_in(directory)
         names = list(names_of(request))
         yield from (self._steps.named[name] for name in names if name in self._steps.named)
         if isinstance(request, m.Rmdir | m.Rename):  # the last name may be that of a directory, which has to be empty

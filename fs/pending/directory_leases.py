@@ -59,10 +59,12 @@ class DirectoryLeases:
         self._candidates: OrderedDict[InodeId, _Candidate] = OrderedDict()
         # The time of the last create in each leased directory, the longest ago first.
         self._own: OrderedDict[InodeId, float] = OrderedDict()
+        self._ungranted: set[InodeId] = set()  # of those: nothing was created there yet
         self._wanted: dict[InodeId, None] = {}
         self._is_idle = True  # :meth:`run` waits without a timeout
         # One task at a time requests a lease, and no other releases it meanwhile.
         self._asking: dict[InodeId, trio.Event] = {}
+        self.owned = self._own.keys(), self._asking.keys()  # for which :meth:`owns` holds
         self._new: OrderedDict[InodeId, None] = OrderedDict()
         self._last_creates: deque[float] = deque(maxlen=_MADE)  # their times, in any directory
         self._work = trio.Event()
@@ -77,6 +79,9 @@ class DirectoryLeases:
         """A file is about to be created in the directory: get its lease first, if a tree is being filled."""
         if self._steps.is_ordered:
             await self.before_change(directory)
+        if directory in self._ungranted:
+            self._ungranted.remove(directory)
+            self._native.grant(directory, is_new=True)
         if directory not in self._new or len(self._own) + len(self._asking) >= DIRECTORIES_WRITTEN_MAX:
             return
         if self.changes_per_s():
@@ -117,23 +122,30 @@ class DirectoryLeases:
         """Whether the lease of the directory is requested, or will be released, here."""
         return directory in self._own or directory in self._asking
 
+    def keep(self, directory: InodeId) -> None:
+        """Names in the directory will be changed soon, so its lease is not idle."""
+        if directory in self._own:
+            self._own[directory] = trio.current_time()
+            self._own.move_to_end(directory)
+
     def born(self, directory: InodeId) -> None:
         """A step has made the directory, with its write lease."""
         self.made_directory(directory)  # it may be filled only after the lease is released
         self._adopt(directory)
+        self._native.grant(directory, is_new=True)
 
-    def stepped_in(self, directory: InodeId) -> None:
-        """A step has changed names in the directory, so this mount has its write lease."""
+    def stepped_in(self, directory: InodeId, count: int = 1) -> None:
+        """So many steps have changed names in the directory, so this mount has its write lease."""
         if not self.owns(directory) and self._cache.is_complete(directory):
             self._adopt(directory)
-        self.made(directory)
+            self._ungranted.add(directory)
+        self.made(directory, count)
 
     def _adopt(self, directory: InodeId) -> None:
         """Keep a lease that was not requested here. It takes the place of the one that was not used for longest."""
         self._keep_at_most(DIRECTORIES_WRITTEN_MAX - 1)
         self._own[directory] = trio.current_time()
         self._cache.filled.add(directory)
-        self._native.grant(directory, is_new=True)
         if self._is_idle:
             self._work.set()
 
@@ -142,10 +154,10 @@ class DirectoryLeases:
             if oldest not in self._asking:
                 self._give_back(oldest)
 
-    def made(self, directory: InodeId) -> None:
-        """A file was created in the directory or, where steps are made, another name was changed."""
+    def made(self, directory: InodeId, count: int = 1) -> None:
+        """So many files were created in the directory or, where steps are made, other names were changed."""
         now = trio.current_time()
-        self._last_creates.append(now)
+        self._last_creates.extend([now] * count)
         self._new.pop(directory, None)  # others may come to share it
         if directory in self._own:
             self._own[directory] = now
@@ -158,7 +170,7 @@ class DirectoryLeases:
             self._candidates.move_to_end(directory)
             if len(self._candidates) > DIRECTORIES_WRITTEN_MAX:
                 self._candidates.popitem(last=False)
-        candidate.made += 1
+        candidate.made += count
         if candidate.made >= _MADE and now >= candidate.not_before:
             candidate.made = 0
             self._wanted[directory] = None
@@ -230,10 +242,10 @@ class DirectoryLeases:
 
     def _look_at(self, directory: InodeId, used: float) -> None:
         is_of_use = trio.current_time() - used <= _IDLE_S and self._cache.is_complete(directory)
-        if is_of_use and self._metadata.has_write_lease(directory):
-            self._native.grant(directory, is_new=False)
-        else:
+        if not is_of_use or not self._metadata.has_write_lease(directory):
             self._give_back(directory)
+        elif directory not in self._ungranted:
+            self._native.grant(directory, is_new=False)
 
     def _give_back(self, directory: InodeId) -> None:
         """Stop creating files locally in the directory, and release the lease unless it has pending files: then a later
@@ -241,5 +253,6 @@ class DirectoryLeases:
         self._cache.drop_write(directory)
         if directory not in self._steps.directories:
             self._own.pop(directory, None)
+            self._ungranted.discard(directory)
             self._cache.filled.discard(directory)
             self._releases.add(directory)

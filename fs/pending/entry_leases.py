@@ -2,17 +2,15 @@
 
 A step changes the inode behind a name, too, and other mounts may have cached it. So a mount that is busy changing names
 or attributes requests the write leases that one call needs, together with those of as many other entries of the
-directory as it is likely to use. It gets those that no other mount caches: nothing is recalled. Once `rm -r` has
-removed a directory, the request includes the cached entries of its siblings, and those of leased directories that are
-listed ahead of it are requested in the background. Each lease is released _HELD_S later, or as soon as it is out of use
-then.
+directory as it is likely to use. It gets those that no other mount caches: nothing is recalled. While `rm -r` runs,
+those of the directories that are listed ahead of it are requested in the background. Each lease is released _HELD_S
+later, or as soon as it is out of use then.
 """
 
 import logging
-import math
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Collection, Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice, takewhile
 from typing import Final
 
 import trio
@@ -22,6 +20,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LEASES_PER_SESSION_MAX
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.directory_leases import DirectoryLeases
+from shoalfs.fs.pending.removed_trees import RemovedTrees
 from shoalfs.fs.pending.step_list import StepList
 from shoalfs.mds import messages as m
 
@@ -30,7 +29,6 @@ ENTRIES_LEASED_MAX: Final = LEASES_PER_SESSION_MAX // 2  # the rest is for open 
 log = logging.getLogger("shoal.fs.entry_leases")
 
 _HELD_S: Final = 2.0
-_SIBLINGS_MAX: Final = 32
 _LOOK_S: Final = 0.25
 
 
@@ -47,9 +45,9 @@ class EntryLeases:
         # When to release each inode that was requested, the earliest first. Until then it is not requested again, also
         # if the lease was refused or recalled.
         self._until_s: OrderedDict[InodeId, float] = OrderedDict()
+        self._closed: set[InodeId] = set()  # of those: a close has ended the lease, so it may be requested again
         self._work = trio.Event()
-        self._pruned = InodeId(0), -math.inf  # where a step last removed a directory, and when
-        self._ahead: deque[InodeId] = deque(maxlen=_SIBLINGS_MAX)  # directories whose entries are to be requested
+        self._trees = RemovedTrees()
         self._has_ahead = trio.Event()
         self._coming: frozenset[InodeId] = frozenset()  # the entries that are being requested ahead
         self._came = trio.Event()
@@ -62,13 +60,18 @@ class EntryLeases:
         """A step has made the inode, with its write lease."""
         self._keep((ino,))
 
-    def removed_directory(self, parent: InodeId) -> None:
-        self._pruned = parent, trio.current_time()
+    def closed(self, ino: InodeId) -> None:
+        """The last handle on the file is closed."""
+        if ino in self._until_s:
+            self._closed.add(ino)
 
-    def listed_ahead(self, directory: InodeId) -> None:
-        """A walk of a tree will reach the directory soon, and its names are cached now."""
-        if directory in self._cache.writes and trio.current_time() - self._pruned[1] < _LOOK_S:
-            self._ahead.append(directory)
+    def removed_directory(self, directory: InodeId) -> None:
+        if self._trees.removed(directory, trio.current_time()):
+            self._has_ahead.set()
+
+    def listed(self, directory: m.Inode) -> None:
+        """A program lists the directory, or will soon. Its names are cached."""
+        if self._trees.listed(directory.ino, directory.parent, trio.current_time()):
             self._has_ahead.set()
 
     async def ask(self, needed: Collection[InodeId], directory: InodeId) -> None:
@@ -78,27 +81,31 @@ class EntryLeases:
             if not (needed := set(needed) - self._cache.writes):
                 return
         count = self._count() - len(needed)
-        if count <= 0 or not self.has_room or not all(map(self._may_ask, needed)):
+        if count <= 0 or not self.has_room or (self._until_s.keys() & needed) - self._closed or self._in_use(needed):
             return
         self._keep(needed)
-        for ino in needed:
-            await self._releases.settle(ino)
-        if any(ino in self._releases for ino in needed):
-            return  # the release would arrive after the request
-        await self._request(needed, self._worth(self._likely(directory), count))
+        likely = chain(self._cache.names(directory).values(), self._entries_ahead())
+        await self._request(needed, self._worth(likely, count))
 
     def _count(self) -> int:
         """How many leases this mount is likely to use before they are released."""
         return min(int(self._directories.changes_per_s() * _HELD_S), m.LEASED_TOGETHER_MAX)
 
     def _worth(self, inos: Iterable[InodeId | None], count: int) -> tuple[InodeId, ...]:
-        writes, releases = self._cache.writes, self._releases
-        free = (ino for ino in inos if ino and ino not in writes and self._may_ask(ino) and ino not in releases)
-        return tuple(islice(free, count))
+        writes, asked, closed = self._cache.writes, self._until_s, self._closed
+        free = (ino for ino in inos if ino and ino not in writes and (ino not in asked or ino in closed))
+        some = list(islice(free, count))
+        busy = self._in_use(some)
+        return tuple([ino for ino in some if ino not in busy])
 
     async def _request(self, needed: Collection[InodeId], wanted: tuple[InodeId, ...]) -> None:
         cache = self._cache
-        self._keep(wanted)
+        self._keep(inos := (*needed, *wanted))
+        self._closed.difference_update(inos)
+        for ino in self._releases.among(inos):
+            await self._releases.settle(ino)
+        if self._releases.among(inos):
+            return  # the release would arrive after the request
         with cache.asking() as asking:
             try:
                 reply = await self._metadata.read(m.LEASE_FREE, m.LeaseFree(self._metadata.session, (*needed,), wanted))
@@ -106,29 +113,14 @@ class EntryLeases:
                 log.debug("%d inodes are not leased for writing: %s", len(needed) + len(wanted), error)
                 return
             cache.has_quotas = reply.body.has_quotas
-            self._keep(reply.body.granted)
-            for ino in reply.body.granted:
-                cache.learn_write(asking, ino)
+            self._keep([ino for ino in reply.body.granted if ino not in self._until_s])
+            cache.learn_write(asking, *reply.body.granted)
 
-    def _likely(self, directory: InodeId) -> Iterator[InodeId | None]:
-        """The entries that are likely to be changed next."""
-        names, known = self._cache.names, self._cache.inode(directory)
-        yield from names(directory).values()
-        parent, pruned_s = self._pruned
-        if known is not None and known.parent == parent and trio.current_time() - pruned_s < _HELD_S:
-            for sibling in islice(names(parent).values(), _SIBLINGS_MAX):
-                if sibling is not None and sibling != directory:
-                    yield from islice(names(sibling).values(), m.LEASED_TOGETHER_MAX)
-
-    def _may_ask(self, ino: InodeId) -> bool:
-        return ino not in self._until_s and not self._is_in_use(ino)
-
-    def _is_in_use(self, ino: InodeId) -> bool:
-        """Whether another part of the mount relies on the lease, or releases it."""
+    def _in_use(self, inos: Collection[InodeId]) -> set[InodeId]:
+        """Those on whose leases another part of the mount relies, or which it releases."""
         steps = self._steps
-        if ino in steps or ino in steps.files or ino in steps.directories:
-            return True
-        return self._handles.is_held(ino) or self._directories.owns(ino)
+        users = steps.inodes, steps.files, steps.directories, self._handles.held, *self._directories.owned
+        return {ino for user in users for ino in filter(user.__contains__, inos)}
 
     def _keep(self, inos: Collection[InodeId]) -> None:
         until_s = trio.current_time() + _HELD_S
@@ -147,16 +139,21 @@ class EntryLeases:
         while True:
             await self._has_ahead.wait()
             self._has_ahead = trio.Event()
-            entries = (ino for directory in self._ahead for ino in self._cache.names(directory).values())
-            wanted = self._worth(entries, self._count() if self.has_room else 0)
-            self._ahead.clear()
-            if wanted:
+            while wanted := self._worth(self._entries_ahead(), self._count() if self.has_room else 0):
                 self._coming, self._came = frozenset(wanted), trio.Event()
                 try:
                     await self._request((), wanted)
                 finally:
                     self._coming = frozenset()
                     self._came.set()
+
+    def _entries_ahead(self) -> Iterator[InodeId | None]:
+        """Leases that are here already are kept until the program comes."""
+        for directory in self._trees.take():
+            inos = [directory, *islice(self._cache.names(directory).values(), m.LEASED_TOGETHER_MAX)]
+            self._directories.keep(directory)
+            self._keep(self._until_s.keys() & self._cache.writes.intersection(inos))
+            yield from inos
 
     async def _release(self) -> None:
         while True:
@@ -167,14 +164,14 @@ class EntryLeases:
             self._work = trio.Event()
 
     def _release_due(self) -> None:
-        now_s = trio.current_time()
-        while self._until_s:
-            ino, until_s = next(iter(self._until_s.items()))
-            if until_s > now_s:
-                return
-            if self._handles.holders(ino) or self._is_in_use(ino):
-                self._keep((ino,))
-            else:
+        count = sum(1 for _ in takewhile(trio.current_time().__ge__, self._until_s.values()))
+        due = list(islice(self._until_s, count))
+        self._handles.withdraw(*due)  # which counts the opens of the native extension
+        busy = self._in_use(due)
+        self._keep(busy)
+        for ino in due:
+            if ino not in busy:
                 del self._until_s[ino]
+                self._closed.discard(ino)
                 self._cache.drop_write(ino)
                 self._releases.add(ino, is_counted=False)

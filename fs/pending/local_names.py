@@ -32,6 +32,7 @@ from shoalfs.fs.pending.lost_steps import Handle
 from shoalfs.fs.pending.native_creates import NativeCreates
 from shoalfs.fs.pending.new_file import can_be_made
 from shoalfs.fs.pending.step_list import StepList, step_of
+from shoalfs.fs.pending.unlink_run import UnlinkRun
 from shoalfs.mds import messages as m
 
 _MAY_BE_STEPS: Final = frozenset({m.Mkdir, m.Symlink, m.Link, m.Unlink, m.Rmdir, m.Rename})
@@ -52,6 +53,7 @@ class LocalNames:
         entries: EntryLeases,
     ) -> None:
         self.made = 0  # steps, without new files
+        self._core = core
         self._session = core.session
         self._cache = core.cache
         self._handles = core.handles
@@ -144,11 +146,37 @@ class LocalNames:
 
     # --- removing and renaming ---------------------------------------------------------------------------------------
 
+    def begin_unlinks(self, who: m.Credentials, parent: InodeId) -> UnlinkRun | None:
+        """None: each needs :meth:`remove`."""
+        if parent not in self._cache.writes or not self._takes(who) or self._directories.is_wanted(parent):
+            return None
+        self._native.take_closed()
+        if (directory := self._held(parent)) is None:
+            return None
+        return UnlinkRun(self._core, self._steps, who, directory, self._at_leader, self._unlinked)
+
+    def _unlinked(self, directory: m.Inode, count: int) -> None:
+        self.made += count
+        self._native.stepped(directory)
+        self._directories.stepped_in(directory.ino, count)
+
     async def remove(self, request: m.Unlink | m.Rmdir) -> m.Inode | None:
         """The inode after it has lost the name."""
         name = (request.parent, request.name)
+        if not self._steps.room:
+            losses = self._losses.count
+            await self._steps.wait_room()
+            self._losses.check_since(losses)
         if not self._takes(request.who) or not (self._has_leases(name) or await self._lease((name,))):
             return None
+        return self._remove(request, name)
+
+    def remove_now(self, request: m.Rmdir) -> m.Inode | None:
+        """As :meth:`remove`, if the leases are there."""
+        name = (request.parent, request.name)
+        return self._remove(request, name) if self._takes(request.who) and self._has_leases(name) else None
+
+    def _remove(self, request: m.Unlink | m.Rmdir, name: Name) -> m.Inode | None:
         parent, inode, is_rmdir = self._held(request.parent), self._held_at(name), type(request) is m.Rmdir
         if parent is None or inode is None or inode.is_dir != is_rmdir:
             return None
@@ -161,7 +189,7 @@ class LocalNames:
         changed = (removed, effects.with_entries(parent, at_ns, -1, -is_rmdir))
         self._add(step_of(m.Op.RMDIR if is_rmdir else m.Op.UNLINK, request, inode.ino, at_ns), changed, {name: None})
         if is_rmdir:
-            self._entries.removed_directory(parent.ino)
+            self._entries.removed_directory(inode.ino)
         return removed
 
     async def rename(self, request: m.Rename, *, is_synced: bool) -> m.Renamed | None:
@@ -190,7 +218,7 @@ class LocalNames:
                 return None
         at_ns = _now_ns(source, target, moved, replaced or moved)
         changed = effects.renamed(source, target, moved, replaced, at_ns)
-        step = step_of(m.Op.RENAME, request, moved.ino, at_ns, 0 if replaced is None else replaced.ino)
+        step = step_of(m.Op.RENAME, request, moved.ino, at_ns, InodeId(0) if replaced is None else replaced.ino)
         self._add(step, changed, {old: None, new: moved.ino})
         return m.Renamed(changed[0], None if replaced is None else changed[1])
 
@@ -259,7 +287,7 @@ class LocalNames:
     def _changeable(self, ino: InodeId, *, or_pending: bool = False) -> m.Inode | None:
         """As :meth:`_held`, without what the native extension has created in it."""
         inode = self._view.under_lease(ino)
-        if inode is None or ino in self._at_leader or not self._steps.has_room:
+        if inode is None or ino in self._at_leader or not self._steps.room:
             return None
         if not inode.nlink or not effects.is_small(inode):
             return None
@@ -287,8 +315,7 @@ class LocalNames:
                 self._cache.drop(inodes=(inode.ino,))  # which withdraws it from the native extension
                 self._cache.drop_write(inode.ino)
             elif inode.is_dir:
-                self._handles.withdraw_attributes(inode.ino)
-                self._native.describe(inode)  # the kernel asks for them next
+                self._native.stepped(inode)
             else:
                 self._handles.gone(inode.ino)
         for directory in {directory for directory, _ in names}:

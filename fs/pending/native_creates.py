@@ -190,16 +190,24 @@ class NativeCreates:
         if node in self._granted:
             self._native.describe(node, wire.attributes(self._view.with_own_changes(directory)))
 
+    def stepped(self, directory: m.Inode) -> None:
+        """As :meth:`describe`, granted or not: a step has changed the attributes, and the kernel asks for them next."""
+        self._handles.withdraw_attributes(directory.ino)
+        if self._handles.node_of(directory.ino) in self._granted:
+            self.describe(directory)
+        elif self._is_enabled and directory.size_bytes:  # else it is about to be removed
+            self._handles.offer_attributes(directory.ino, wire.attributes(self._view.with_own_changes(directory)))
+
     def take_closed(self) -> None:
         """Take over the files that are closed, wherever they are."""
         if self._granted and (closed := self._native.take_closed(sys.maxsize, 0)):
             self._adopt(closed)
 
-    def changed(self, ino: InodeId) -> None:
-        """The inode is no longer cached, or was replaced by another version."""
-        node = self._handles.node_of(ino)
-        if node in self._granted:
-            self._native.describe(node, None)
+    def changed(self, *inos: InodeId) -> None:
+        """The inodes are no longer cached, or were replaced by other versions."""
+        for node in map(self._handles.node_of, inos):
+            if node in self._granted:
+                self._native.describe(node, None)
 
     def _taken(self, node: int, over: bool) -> None:
         """A request is about to be carried out for which these files have to be taken over. ``over``: no more may be

@@ -23,8 +23,8 @@ import errno
 import logging
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from typing import ClassVar, Final, NamedTuple
 
 import msgspec
@@ -46,6 +46,7 @@ from shoalfs.base.limits import (
     COMMAND_OVERHEAD_BYTES,
     MIB,
     NEW_FILE_MS,
+    STEP_COMMANDS_MAX,
 )
 from shoalfs.base.method import Message
 from shoalfs.fs.base.request_errors import errno_of
@@ -56,7 +57,7 @@ from shoalfs.fs.pending.new_file import Attempt, NewFile, is_final
 from shoalfs.mds import messages as m
 
 STEPS_MS: Final = 50  # steps and closed files of this time are sent together, unless a batch is full sooner
-STEPS_MAX: Final = 2_048  # of one mount; beyond, calls go to the leader, and wait for the list first
+STEPS_MAX: Final = 2_048  # of one mount; beyond, removals wait for room, and other calls go to the leader
 FILE_STEPS_MAX: Final = 512  # of these may be files; creates wait at half of it, further files become pending
 FILE_STEPS_BYTES_MAX: Final = 8 * MIB  # likewise
 
@@ -69,12 +70,13 @@ _OPEN_S: Final = NEW_FILE_MS / 1000
 _HELD_UP_S: Final = NEW_FILE_MS / 1000
 _AGAIN_S: Final = 1.0  # after the leader was not reached
 _NUMBERED: Final = (m.Op.CREATE, m.Op.MKDIR, m.Op.SYMLINK, m.Op.LINK)  # they rely on a reserved inode number
+_CREATE: Final = int(m.Op.CREATE)
+_NONE: Final = InodeId(0)
 _created: Final = msgspec.msgpack.Decoder(m.Created).decode
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
-@dataclass(slots=True, eq=False)
-class _Step:
+class _Step(msgspec.Struct, eq=False, gc=False):
     step: m.Step
     inodes: tuple[InodeId, ...]
     number: int = 0
@@ -84,8 +86,8 @@ class _Step:
 _Entry = _Step | NewFile
 
 
-def step_of(op: m.Op, request: Message, ino: InodeId, at_ns: int | None = None, replaced: int = 0) -> m.Step:
-    return m.Step(op, msgspec.Raw(_encode(request)), ino, InodeId(replaced), at_ns)
+def step_of(op: int, request: Message, ino: InodeId, at_ns: int | None = None, replaced: InodeId = _NONE) -> m.Step:
+    return m.Step(op, msgspec.Raw(_encode(request)), ino, replaced, at_ns)
 
 
 class Hooks(NamedTuple):
@@ -111,6 +113,7 @@ class StepList:
         # The pending files among them, by directory (none is empty), and the newest that is created with each name.
         self.files: dict[InodeId, NewFile] = {}
         self._in: dict[InodeId, dict[InodeId, NewFile]] = {}
+        self.directories: Collection[InodeId] = self._in.keys()
         self.named: dict[tuple[InodeId, bytes], InodeId] = {}
         self._dated_ns: dict[InodeId, int] = {}  # when they last changed such a directory, unless a step has since
         self.places = 0  # how many of them have their places
@@ -119,6 +122,7 @@ class StepList:
         # The inodes that steps change: by how many, and as the last one has left them. Invariant: the same keys.
         self._changed: dict[InodeId, int] = {}
         self._shown: dict[InodeId, m.Inode] = {}
+        self.inodes: Collection[InodeId] = self._shown.keys()
         self._batch: list[_Entry] | None = None  # that was sent and has no reply yet
         self.batches = 0
         self._awaited = 0  # the highest number that a task has waited for
@@ -131,11 +135,6 @@ class StepList:
     def __contains__(self, ino: object) -> bool:
         """Whether a complete step changes the inode, or names in it."""
         return ino in self._shown
-
-    @property
-    def inodes(self) -> Collection[InodeId]:
-        """Those that steps change."""
-        return self._shown.keys()
 
     def shown(self, inode: m.Inode) -> m.Inode:
         """The inode as the steps have left it. Only the leader counts versions, so it keeps the higher one."""
@@ -153,8 +152,9 @@ class StepList:
     # --- steps -------------------------------------------------------------------------------------------------------
 
     @property
-    def has_room(self) -> bool:
-        return self.steps < STEPS_MAX and not self._has_ended
+    def room(self) -> int:
+        """For how many more steps."""
+        return 0 if self._has_ended else max(0, STEPS_MAX - self.steps)
 
     @property
     def has_room_for_files(self) -> bool:
@@ -168,7 +168,7 @@ class StepList:
     def add(self, step: m.Step, changed: Sequence[m.Inode]) -> None:
         """Append a step, with all inodes that it changes as they are afterwards."""
         self._append(_Step(step, tuple([inode.ino for inode in changed])))
-        if step.op == m.Op.CREATE:
+        if step.op == _CREATE:
             self._files += 1
             self._files_bytes += len(step.body)
         else:
@@ -181,6 +181,19 @@ class StepList:
         are_many = self._files >= _FILES_SOON and not self.places  # else the list is sent when these are filled
         if self.steps >= m.STEPS_TOGETHER_MAX or self._files_bytes >= COMMAND_BYTES_MAX or are_many:
             self._hurry.set()
+
+    def add_unlinks(self, steps: Sequence[m.Step], files: Iterable[m.Inode], directory: m.Inode) -> None:
+        """As :meth:`add`, each with its file. Only the last counts for the directory: it leaves the list last."""
+        *others, (last_step, last_file) = zip(steps, files, strict=True)
+        entries, changed, shown = self._entries, self._changed, self._shown
+        for number, (step, file) in enumerate(others, self._last + 1):
+            ino = file.ino
+            entries[number] = _Step(step, (ino,), number)
+            changed[ino] = changed.get(ino, 0) + 1
+            shown[ino] = file
+        self._last += len(others)
+        self.steps += len(others)
+        self.add(last_step, (last_file, directory))
 
     def _append(self, entry: _Entry) -> None:
         """Put the entry at the end, wherever it was."""
@@ -202,20 +215,16 @@ class StepList:
                 self._dated_ns.pop(request.parent, None)
             return
         self.steps -= 1
-        if entry.step.op == m.Op.CREATE:
+        if entry.step.op == _CREATE:
             self._files -= 1
             self._files_bytes -= len(entry.step.body)
         for ino in entry.inodes:
-            self._changed[ino] -= 1
-            if not self._changed[ino]:
-                del self._changed[ino], self._shown[ino]
+            if left := self._changed.pop(ino) - 1:
+                self._changed[ino] = left
+            else:
+                del self._shown[ino]
 
     # --- pending files -----------------------------------------------------------------------------------------------
-
-    @property
-    def directories(self) -> Collection[InodeId]:
-        """Those that have pending files."""
-        return self._in.keys()
 
     def files_in(self, directory: InodeId) -> Mapping[InodeId, NewFile]:
         """Those that are created there. Valid until the list changes."""
@@ -310,6 +319,10 @@ class StepList:
         """As :meth:`wait_committed`, only as far as steps change this inode."""
         await self._until(lambda: ino not in self._shown)
 
+    async def wait_room(self) -> None:
+        """Wait for :attr:`room`. Raises as :meth:`wait_committed`."""
+        await self._until(lambda: self.steps < STEPS_MAX)
+
     async def few_files(self) -> None:
         """Wait while :attr:`has_many_files`. Raises as :meth:`wait_committed`."""
         if self.has_many_files:
@@ -358,7 +371,7 @@ class StepList:
         is_held_up, now_s = False, trio.current_time()
         for entry in list(self._entries.values()):
             if isinstance(entry, _Step):
-                if is_held_up and entry.step.op != m.Op.CREATE:
+                if is_held_up and entry.step.op != _CREATE:
                     return
             elif entry.attempt is None:
                 if entry.due_s <= now_s and self._goes_empty(entry):
@@ -382,40 +395,32 @@ class StepList:
             self._take_in(batch, await self._sender.send_files([_request_of(entry) for entry in batch]))
 
     async def _send_steps(self) -> None:
-        """Send all that fits into one command. Returns when that has a reply, or the session is lost."""
-        batch: list[_Entry] = []
-        steps, size_bytes = [], 2 * COMMAND_OVERHEAD_BYTES
-        for entry in self._ready(m.STEPS_TOGETHER_MAX):
-            step = (
-                entry.step if isinstance(entry, _Step) else step_of(m.Op.CREATE, _request_of(entry), entry.request.ino)
-            )
-            size_bytes += len(step.body) + COMMAND_OVERHEAD_BYTES
-            if batch and size_bytes > COMMAND_BYTES_MAX:
-                self._hurry.set()
-                break
-            batch.append(entry)
-            steps.append(step)
-        if not batch:
+        """Send all that fits into one request. Returns when that has a reply, or the session is lost."""
+        if not (commands := _commands(self._ready(m.STEPS_TOGETHER_MAX), self._hurry.set)):
             return
-        self._batch = batch
+        tried: list[_Entry] = []
+        self._batch = tried
         self.batches += 1
-        while self._batch is batch:
+        while self._batch is tried:
             try:
-                answer = await self._sender.send_steps(self.batches, steps)
+                answers = await self._sender.send_steps(self.batches, [steps for _, steps in commands])
             except ShoalError as error:
                 if not (is_final(error) or isinstance(error, NotAllowed)):
                     log.warning("cannot commit changes of names yet: %s", error)
                     self._fail(error)
                     await trio.sleep(_AGAIN_S)
                     continue
-                answer = error
-            if isinstance(answer, ShoalError):
-                self._take_in(batch, [answer] * len(batch))
-            else:
-                self._take_in(batch, [_result_of(*pair) for pair in zip(batch, answer.outcomes, strict=False)])
+                answers = [error] * len(commands)
+            results: list[m.Created | ShoalError | None] = []
+            for (entries, _), answer in zip(commands, answers, strict=True):
+                if isinstance(answer, ShoalError):
+                    results += [answer] * len(entries)
+                else:
+                    results += map(_result_of, entries, answer.outcomes)
+                tried += entries[: len(results) - len(tried)]
+            self._take_in(tried, results)
 
     def _take_in(self, batch: list[_Entry], results: Sequence[m.Created | ShoalError | None]) -> None:
-        """``results``: of the first entries; the others were not tried."""
         if self._batch is not batch:
             return  # it was lost with the session
         self._batch, earlier = None, self._failure
@@ -504,26 +509,26 @@ class Sender:
     def takes_files_as_steps(self) -> bool:
         return self._session.takes_steps
 
-    async def send_steps(self, number: int, steps: Sequence[m.Step]) -> m.Stepped | ShoalError:
+    async def send_steps(self, number: int, commands: Sequence[Sequence[m.Step]]) -> Sequence[m.Stepped | ShoalError]:
         """As :meth:`MdsClient.take_steps`."""
         with self._cache.asking() as asking:
-            answer, is_granted, leased = await self._session.take_steps(number, steps)
-        if isinstance(answer, ShoalError):
-            return answer
-        self._cache.drop(inodes=(*answer.changed, *answer.removed))
+            answers, is_granted, leased = await self._session.take_steps(number, commands)
+        applied = [answer for answer in answers if isinstance(answer, m.Stepped)]
+        changed = [ino for answer in applied for ino in answer.changed]
+        self._cache.drop(inodes=chain(changed, *(answer.removed for answer in applied)))
         self._cache.learn_inodes(asking, [one for one in leased if one.nlink and self._steps.shown(one).nlink])
-        for ino in answer.changed:
+        for ino in changed:
             if self._cache.inode(ino) is None:
                 self._kernel.forget_attributes(ino)  # no recall would
         for inode in leased:
             if inode.is_file and inode.ino not in self._steps.files:
                 self._files.created(self._steps.shown(inode))  # so that a reply from before the steps counts as older
-        if not is_granted:
+        for answer in () if is_granted else applied:
             for ino, _ in answer.made:
                 self._cache.drop_write(ino)
             self._cache.drop(directories=[ino for ino, is_dir in answer.made if is_dir])
             self._kernel.forget_names()
-        return answer
+        return answers
 
     def lost(self, inodes: Collection[InodeId], count: int, error: ShoalError) -> None:
         """This many steps or new files, which had changed these inodes, will never be applied."""
@@ -566,6 +571,27 @@ class Sender:
         self._handles.native.withdraw_all_names()
         self._kernel.forget_names()
         self._files.refuse(ino, PosixError(errno.EIO, str(error)))
+
+
+def _commands(ready: Iterable[_Entry], on_full: Callable[[], None]) -> list[tuple[list[_Entry], list[m.Step]]]:
+    """The leader applies a command even if it has refused steps of the one before. So a batch has several only if
+    all its steps are new files."""
+    commands: list[tuple[list[_Entry], list[m.Step]]] = []
+    room_bytes, are_files = 0, True
+    for entry in ready:
+        step = entry.step if isinstance(entry, _Step) else step_of(_CREATE, _request_of(entry), entry.request.ino)
+        size_bytes = len(step.body) + COMMAND_OVERHEAD_BYTES
+        are_files = are_files and step.op == _CREATE
+        if len(commands) + (size_bytes > room_bytes) > (STEP_COMMANDS_MAX if are_files else 1):
+            on_full()
+            break
+        if size_bytes > room_bytes:
+            commands.append(([], []))
+            (entries, steps), room_bytes = commands[-1], COMMAND_BYTES_MAX - 2 * COMMAND_OVERHEAD_BYTES
+        room_bytes -= size_bytes
+        entries.append(entry)
+        steps.append(step)
+    return commands
 
 
 def _request_of(entry: _Entry) -> m.Create:

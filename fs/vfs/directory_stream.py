@@ -15,19 +15,20 @@ from bisect import bisect_right
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from operator import attrgetter
+from stat import S_ISDIR
 from typing import Final, NamedTuple
 
 import msgspec
 import trio
 
-from shoalfs.base.errors import ShoalError
+from shoalfs.base.errors import NotAllowed, ShoalError, UnknownMethod
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import READDIR_ENTRIES_MAX, READDIR_NAMES_MAX
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.name_page import NamePage
-from shoalfs.fs.vfs.tree_walks import TreeWalks
+from shoalfs.fs.vfs.tree_walks import WINDOW, TreeWalks
 from shoalfs.mds import messages as m
 
 _AHEAD_MAX: Final = 16  # pages that are being fetched ahead at a time
@@ -52,7 +53,10 @@ class _Whole(NamedTuple):
 
     who: m.Credentials
     directory: m.Inode
-    entries: tuple[tuple[int, bytes, InodeId], ...]  # with their cookies
+    cookies: list[int]
+    names: list[bytes]
+    inos: list[InodeId]
+    subdirectories: list[InodeId]
 
 
 class Listing:
@@ -84,6 +88,28 @@ class Listing:
         if cookie and self._page.entries:  # the kernel requests the first attributes whether or not they are needed
             self._fetch_ahead(self._page.entries[-1].cookie)
         return self._page.entries, True
+
+    def rewind_from_memory(self) -> tuple[m.Inode, tuple[m.DirEntry, ...]] | None:
+        """As :meth:`after` from the start: the directory and all its entries. None: that needs a request."""
+        if (found := self._listings.from_memory(self.who, self.ino)) is None:
+            return None
+        self._rewind(found[1])
+        return found[0], self._page.entries
+
+    def rewind_like(self, other: "Listing") -> bool:
+        """The same, if ``other`` has just done that for this user and directory, and nothing has changed since."""
+        if is_same := self.ino == other.ino and self.who == other.who:
+            self._rewind(other._page)
+        return is_same
+
+    def _rewind(self, whole: m.Listing) -> None:
+        self._page, self._page_after, self.wants_attributes = whole, 0, False
+        self._ahead = self._names = self._names_ahead = None
+
+    def ends_at(self, cookie: int) -> bool:
+        """After a rewind: whether no entry follows this cookie."""
+        entries = self._page.entries
+        return self._page.eof and (not entries or entries[-1].cookie == cookie)
 
     def has_attributes(self, cookie: int) -> bool:
         """Whether those of the entries after ``cookie`` are here, or will be needed."""
@@ -145,7 +171,8 @@ class DirectoryStreams:
         self._open: dict[int, Listing] = {}
         self._wholes: OrderedDict[InodeId, _Whole] = OrderedDict()  # the least recently used first
         self._walks = TreeWalks()
-        self._coming: dict[InodeId, _Ahead] = {}  # first pages that are being fetched for a walk
+        self._coming: dict[InodeId, trio.Event] = {}  # directories that are being fetched for a walk
+        self._lists_many = True  # as far as known, the leader answers READDIR_MANY
         self._kept = 0  # as _KEPT_MAX counts them
         self._last_number = (
             last_number  # numbers increase and are never reused, as those of files (fs/meta/open_handles.py)
@@ -181,55 +208,92 @@ class DirectoryStreams:
 
     async def first_page(self, request: m.ReadDir) -> m.Listing:
         """Raises ShoalError."""
-        if (coming := self._coming.get(request.ino)) is not None:
-            await coming.done.wait()
-        listing = self._from_memory(request) or await self._from_leader(request)
-        children = [entry.inode.ino for entry in listing.entries if entry.inode.is_dir]
-        for ino in self._walks.listed(request.ino, children, trio.current_time()):
-            if self._is_worth_fetching(ino) and (ahead := self.fetch_ahead(msgspec.structs.replace(request, ino=ino))):
-                self._coming[ino] = ahead
+        while (coming := self._coming.get(request.ino)) is not None:
+            await coming.wait()
+        if (found := self.from_memory(request.who, request.ino)) is not None:
+            return found[1]
+        listing = await self._from_leader(request)
+        self._walk(request.who, self._walks.listed(request.ino, _subdirectories(listing), trio.current_time()))
         return listing
 
-    def _is_worth_fetching(self, ino: InodeId) -> bool:
+    def _walk(self, who: m.Credentials, predicted: list[InodeId]) -> None:
+        if predicted and self._nursery is not None and len(self._coming) < WINDOW:
+            due = []
+            for ino in predicted:  # which grows by the subdirectories of those that are here
+                directory, whole = self._cache.inode(ino), self._wholes.get(ino)
+                if whole is not None and whole.directory is directory:
+                    self._pending.listed(directory)
+                    predicted += self._walks.fetched(ino, whole.subdirectories) if len(predicted) < WINDOW else ()
+                elif directory is not None and self._is_worth_fetching(directory):
+                    due.append(ino)
+            for some in [due] if due and self._lists_many else [[ino] for ino in due]:
+                self._coming.update(dict.fromkeys(some, came := trio.Event()))
+                self._nursery.start_soon(self._fetch_wholes, who, some, came)
+
+    async def _fetch_wholes(self, who: m.Credentials, inos: list[InodeId], came: trio.Event) -> None:
+        """What fails is left to the reader, which requests it again and gets the error."""
+        directories, predicted = list(map(self._cache.inode, inos)), []
+        try:
+            for directory, listing in zip(directories, await self.metadata.readdir_many(who, inos), strict=False):
+                if directory and listing and (whole := self._keep(who, directory, listing)):
+                    predicted += self._walks.fetched(directory.ino, whole.subdirectories)
+        except (UnknownMethod, NotAllowed):
+            self._lists_many, predicted = False, inos if len(inos) > 1 else []
+        except ShoalError:
+            pass
+        except Exception as error:
+            errno_of("listing ahead", f"inode {inos[0]}", error)  # logs it
+        finally:
+            for ino in inos:
+                del self._coming[ino]
+            came.set()
+        self._walk(who, predicted)
+
+    def _is_worth_fetching(self, directory: m.Inode) -> bool:
         """A directory that is cached has no writer elsewhere, whose lease the request would recall."""
-        directory, whole = self._cache.inode(ino), self._wholes.get(ino)
-        if directory is None or ino in self._coming or self._pending.has_changed(ino):
-            return False
         fits = directory.size_bytes <= READDIR_ENTRIES_MAX * self._cache.share
-        return fits and (whole is None or whole.directory is not directory)
+        return fits and directory.ino not in self._coming and not self._pending.has_changed(directory.ino)
 
     async def _from_leader(self, request: m.ReadDir) -> m.Listing:
-        is_root = self._handles.node_of(request.ino) == ROOT_INODE
         directory = self._cache.inode(request.ino)
         if directory is not None and directory.size_bytes > request.count > FIRST_ENTRIES:
             request = msgspec.structs.replace(request, count=FIRST_ENTRIES)
         listing = await self.metadata.readdir(request)
-        if directory is not None and not is_root and listing.eof and not any(one.damaged for one in listing.entries):
-            entries = tuple([(entry.cookie, entry.name, entry.inode.ino) for entry in listing.entries])
-            self._keep(_Whole(request.who, directory, entries))
+        if directory is not None:
+            self._keep(request.who, directory, listing)
         return listing
 
-    def _from_memory(self, request: m.ReadDir) -> m.Listing | None:
-        metadata, cache, ino = self.metadata, self._cache, request.ino
-        whole = self._wholes.get(ino)
-        if whole is None or whole.who != request.who or metadata.known(ino) is None:
+    def from_memory(self, who: m.Credentials, ino: InodeId) -> tuple[m.Inode, m.Listing] | None:
+        """A program lists the directory. Returns it with all its entries, if they are here."""
+        metadata, cache, whole = self.metadata, self._cache, self._wholes.get(ino)
+        if whole is None or whole.who != who or metadata.known(ino) is None:
             return None
         if cache.inode(ino) is not whole.directory or self._pending.has_changed(ino):
             return None
-        entries = [m.DirEntry(at, name, inode) for at, name, one in whole.entries if (inode := cache.inode(one))]
-        if len(entries) < len(whole.entries) or not cache.is_complete(ino):
+        inodes = list(filter(None, map(cache.inode, whole.inos)))
+        if len(inodes) < len(whole.inos) or not cache.is_complete(ino):
             return None  # a listing brings the leases back in one request
         self._wholes.move_to_end(ino)
         metadata.hits += 1
-        return m.Listing(tuple(entries), eof=True)
+        if not self._walks.has_predicted(ino):
+            self._pending.listed(whole.directory)
+        self._walk(who, self._walks.listed(ino, whole.subdirectories, trio.current_time()))
+        return whole.directory, m.Listing(tuple(map(m.DirEntry, whole.cookies, whole.names, inodes)), eof=True)
 
-    def _keep(self, whole: _Whole) -> None:
-        if (before := self._wholes.pop(whole.directory.ino, None)) is not None:
-            self._kept -= len(before.entries) + 1
-        self._wholes[whole.directory.ino] = whole
-        self._kept += len(whole.entries) + 1
+    def _keep(self, who: m.Credentials, directory: m.Inode, listing: m.Listing) -> _Whole | None:
+        self._pending.listed(directory)
+        entries = listing.entries
+        inos = [entry.inode.ino for entry in entries if not entry.damaged]
+        if not listing.eof or len(inos) < len(entries) or self._handles.node_of(directory.ino) == ROOT_INODE:
+            return None
+        if (before := self._wholes.pop(directory.ino, None)) is not None:
+            self._kept -= len(before.inos) + 1
+        cookies, names = [entry.cookie for entry in entries], [entry.name for entry in entries]
+        whole = self._wholes[directory.ino] = _Whole(who, directory, cookies, names, inos, _subdirectories(listing))
+        self._kept += len(inos) + 1
         while self._kept > _KEPT_MAX * self._cache.share:
-            self._kept -= len(self._wholes.popitem(last=False)[1].entries) + 1
+            self._kept -= len(self._wholes.popitem(last=False)[1].inos) + 1
+        return whole
 
     def fetch_ahead(self, request: m.ReadDir) -> _Ahead | None:
         """Fetch a page in the background, unless too many are being fetched. If that fails, the reader requests it
@@ -246,16 +310,13 @@ class DirectoryStreams:
             if request.names_only:
                 ahead.names = await self.names(request)
             else:
-                ahead.listing = await (self.metadata.readdir if request.cookie else self._from_leader)(request)
+                ahead.listing = await self.metadata.readdir(request)
         except ShoalError:
             pass  # the reader requests the page again, and gets the error
         except Exception as error:
             errno_of("listing ahead", f"inode {request.ino}", error)  # logs it; the reader requests the page again
         finally:
             self._fetching -= 1
-            if not request.cookie and not request.names_only:
-                del self._coming[request.ino]
-                self._pending.listed_ahead(request.ino)
             ahead.done.set()
 
     async def run(self) -> None:
@@ -265,3 +326,7 @@ class DirectoryStreams:
                 await trio.sleep_forever()
         finally:
             self._nursery = None
+
+
+def _subdirectories(listing: m.Listing) -> list[InodeId]:
+    return [entry.inode.ino for entry in listing.entries if S_ISDIR(entry.inode.mode)]

@@ -327,7 +327,7 @@ class OpenFiles:
         self._pending.forget(ino)
         is_removed = file is not None and not file.committed_inode.nlink
         if is_removed:
-            self._forget_removed(ino)
+            self.forget_removed(ino)
         elif file is not None:
             file.closed()
             if file.is_mixed:
@@ -348,13 +348,14 @@ class OpenFiles:
         if inode.is_dir and not inode.nlink:
             self._cache.drop(directories=(inode.ino,))
         elif not inode.nlink and not self._handles.holders(inode.ino):
-            self._forget_removed(inode.ino)
+            self.forget_removed(inode.ino)
 
-    def _forget_removed(self, ino: InodeId) -> None:
-        """The file cannot be opened again, and is not open."""
-        self._file_table.removed(ino)
-        self._scans.removed(ino)
-        self._pages.spoiled(ino)
+    def forget_removed(self, *inos: InodeId) -> None:
+        """The files cannot be opened again, and are not open."""
+        for ino in inos:
+            self._file_table.removed(ino)
+            self._scans.removed(ino)
+            self._pages.spoiled(ino)
 
     # --- for locks ---------------------------------------------------------------------------------------------------
 

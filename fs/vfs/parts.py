@@ -149,9 +149,9 @@ class Parts:
     ) -> Core:
         share = options.budget.share
 
-        def gone(ino: InodeId) -> None:
-            handles.gone(ino)
-            self.pending.listener.changed(ino)
+        def gone(inos: Sequence[InodeId]) -> None:
+            handles.gone(*inos)
+            self.pending.listener.changed(*inos)
 
         def revoke(ino: InodeId) -> None:
             self.pending.listener.revoke(ino)
@@ -159,8 +159,8 @@ class Parts:
         def unload(names: Sequence[Name], inodes: Sequence[InodeId], directories: Sequence[InodeId]) -> None:
             for directory, name in (*names, *zip(directories, repeat(None))) if directories else names:
                 handles.native.unload_name(handles.node_of(directory), name)
-            for ino in inodes:
-                handles.withdraw(ino)
+            if inodes:
+                handles.withdraw(*inodes)
 
         cache = LeaseCache(
             gone, handles.all_gone, handles.withdraw_name, revoke, kernel.forget_attributes, share, unload

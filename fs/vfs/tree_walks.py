@@ -5,14 +5,12 @@ followed it so far, and at most WINDOW directories.
 """
 
 import math
-from collections import OrderedDict
 from collections.abc import Sequence
-from itertools import islice
 from typing import Final
 
 from shoalfs.base.ids import InodeId
 
-WINDOW: Final = 12
+WINDOW: Final = 48
 _STREAK_MIN: Final = 4
 _PAUSE_S: Final = 1.0  # between two listings of one walk, at most
 _EXPECTED_MAX: Final = 4_096
@@ -20,27 +18,41 @@ _EXPECTED_MAX: Final = 4_096
 
 class TreeWalks:
     def __init__(self) -> None:
-        self._expected: OrderedDict[InodeId, bool] = OrderedDict()  # the next first; True: it was predicted
+        self._expected: list[InodeId] = []  # the next first
+        self._was_predicted: dict[InodeId, bool] = {}  # of each of them
         self._streak = 0
         self._listed_s = -math.inf
 
     def listed(self, directory: InodeId, children: Sequence[InodeId], now_s: float) -> list[InodeId]:
-        """A program has listed the directory, which has these subdirectories. Returns those to fetch now: several at
-        a time, so that their requests travel together."""
-        expected = self._expected
+        """A program has listed the directory, which has these subdirectories. Returns those to fetch now."""
         if now_s - self._listed_s > _PAUSE_S:
-            expected.clear()
-            self._streak = 0
+            self._expected, self._was_predicted, self._streak = [], {}, 0
         self._listed_s = now_s
-        self._streak += expected.pop(directory, None) is not None
-        for child in reversed(children):
-            expected.setdefault(child, False)
-            expected.move_to_end(child, last=False)
-        while len(expected) > _EXPECTED_MAX:
-            expected.popitem()
-        window = min(self._streak, WINDOW)
-        if window < _STREAK_MIN or all(islice(expected.values(), window // 2)):
+        if self._was_predicted.pop(directory, None) is not None:
+            self._expected.remove(directory)
+            self._streak += 1
+        return self._expect(0, children)
+
+    def has_predicted(self, directory: InodeId) -> bool:
+        return self._was_predicted.get(directory, False)
+
+    def fetched(self, directory: InodeId, children: Sequence[InodeId]) -> list[InodeId]:
+        """As :meth:`listed`, for a directory that was fetched ahead of the program."""
+        if not children or directory not in self._was_predicted:
             return []
-        due = [ino for ino, was_predicted in islice(expected.items(), window) if not was_predicted]
-        expected.update(dict.fromkeys(due, True))
+        return self._expect(self._expected.index(directory) + 1, children)
+
+    def _expect(self, at: int, children: Sequence[InodeId]) -> list[InodeId]:
+        """Predicts several at a time, so that their requests travel together."""
+        expected, was_predicted = self._expected, self._was_predicted
+        if children:
+            expected[at:at] = new = [child for child in dict.fromkeys(children) if child not in was_predicted]
+            was_predicted.update(dict.fromkeys(new, False))
+            while len(expected) > _EXPECTED_MAX:
+                del was_predicted[expected.pop()]
+        window = min(self._streak, WINDOW)
+        if window < _STREAK_MIN or all(map(was_predicted.get, expected[: window // 2])):
+            return []
+        due = [ino for ino in expected[:window] if not was_predicted[ino]]
+        was_predicted.update(dict.fromkeys(due, True))
         return due

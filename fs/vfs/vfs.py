@@ -9,8 +9,9 @@ Cancelled: every method leaves the mount usable; a mutation may or may not have 
 
 import errno
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
+from stat import S_ISDIR
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
@@ -49,6 +50,7 @@ class Vfs:
         derived = DerivedAttributes(core, pending, files, attributes)
         self.xattrs = Xattrs(core.metadata, pending, derived, attributes.seen)
         self.repeats = RepeatedAnswers(core.handles, attributes)
+        self.begin_unlinks = pending.begin_unlinks
         self.fetch_named = scans.fetch_named
         self._cache = core.cache
         self._metadata = core.metadata
@@ -111,6 +113,12 @@ class Vfs:
             removed = (await self._metadata.mutate(m.Op.RMDIR, request, m.Unlinked)).inode
         self.files.removed(removed)
         return self.attributes.seen(removed)
+
+    def rmdir_now(self, who: m.Credentials, parent: InodeId, name: bytes) -> bool:
+        """False: that needs :meth:`rmdir`."""
+        if (removed := self._pending.remove_now(m.Rmdir(who, parent, name))) is not None:
+            self.files.removed(removed)
+        return removed is not None
 
     async def rename(
         self,
@@ -184,19 +192,25 @@ class Vfs:
         listing = self.listings.get(number)
         entries, just_came = await listing.after(cookie)
         if just_came:
-            self._scans.listed(listing.ino, entries)
-            for entry in entries:
-                if not entry.damaged:
-                    self.attributes.seen(entry.inode)
+            self.listed(listing.ino, entries)
         return entries
 
-    def shown(self, directory: InodeId, entries: Iterable[m.DirEntry]) -> list[Shown]:
+    def listed(self, directory: InodeId, entries: Sequence[m.DirEntry]) -> None:
+        """A listing has turned to the page with these entries."""
+        self._scans.listed(directory, entries)
+        if kept := self._file_table.kept_among([entry.inode.ino for entry in entries]):
+            for entry in entries:
+                if entry.inode.ino in kept and not entry.damaged:
+                    self.attributes.seen(entry.inode)
+
+    def shown(self, directory: InodeId, entries: Sequence[m.DirEntry]) -> list[Shown]:
         """What the kernel gets for these entries of a listing now: for each the results of ``newest``, ``view``,
         ``attributes_left_s`` and ``name_left_s`` of :class:`~shoalfs.fs.vfs.attributes.Attributes`."""
         believed = self.left_s() > 0
-        cache, find, view = self._cache, self._file_table.find, self._metadata.view
-        names = cache.names(directory) if believed else {}
-        is_forgetting = self._kernel.is_forgetting
+        cached, find, view = self._cache.inode, self._file_table.find, self._metadata.view
+        names = self._cache.names(directory) if believed else {}
+        is_forgetting, stepped = self._kernel.is_forgetting, self._pending.stepped
+        kept = self._file_table.kept_among([entry.inode.ino for entry in entries])
         shown: list[Shown] = []
         for entry in entries:
             inode = entry.inode
@@ -204,12 +218,11 @@ class Vfs:
             if entry.damaged:
                 shown.append((entry.name, inode, entry.cookie, False, False))
                 continue
-            known = cache.inode(ino) if believed else None
+            known = cached(ino) if believed else None
             keeps = known is not None and known.version >= inode.version
             if known is not None and keeps:
-                inode = view(known)
-            file = find(ino)
-            if file is not None:
+                inode = view(known) if ino in stepped or S_ISDIR(known.mode) else known
+            if ino in kept and (file := find(ino)) is not None:
                 inode, keeps = file.shown(), keeps and not file.is_dirty and not is_forgetting(ino)
             shown.append((entry.name, inode, entry.cookie, names.get(entry.name) == ino, keeps))
         return shown
@@ -237,9 +250,6 @@ class Vfs:
     async def parent_of(self, ino: InodeId) -> m.Inode:
         """The inode behind `..` of an open directory."""
         return await self.attributes.getattr((await self.attributes.getattr(ino)).parent)
-
-    def dir_inode(self, number: int) -> InodeId:
-        return self.listings.get(number).ino
 
     async def fsyncdir(self, number: int) -> None:
         """Commit the pending files of the directory, and all earlier changes of names."""

@@ -16,7 +16,7 @@ import logging
 import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final, Protocol, TypeVar
 
@@ -32,6 +32,7 @@ from shoalfs.base.limits import (
     SESSION_RENEWALS_PER_TTL,
     SESSION_TTL_MS,
     SLOTS_PER_SESSION,
+    STEP_COMMANDS_MAX,
 )
 from shoalfs.base.method import Message, Method, Nothing
 from shoalfs.mds.client import map_updates
@@ -83,7 +84,7 @@ M = TypeVar("M", bound=Message)
 
 _LAST: Final = (SLOTS_PER_SESSION - 1, (1 << 64) - 1)
 """The slot and sequence number of the last command that a session can have, whatever it has sent."""
-_STEPS_SLOT: Final = 0  # its sequence numbers are the caller's: see :meth:`MdsClient.take_steps`
+_STEPS_SLOTS: Final = range(STEP_COMMANDS_MAX)  # their sequence numbers are those of :meth:`MdsClient.take_steps`
 
 
 class PreviousSession(Protocol):
@@ -142,7 +143,7 @@ class _Slots:
 
     def __init__(self, used: Mapping[int, int]) -> None:
         self.inherited = dict(used)
-        self._free = [slot for slot in range(SLOTS_PER_SESSION) if slot != _STEPS_SLOT]
+        self._free = [slot for slot in range(SLOTS_PER_SESSION) if slot not in _STEPS_SLOTS]
         self._seq = [used.get(slot, 0) for slot in range(SLOTS_PER_SESSION)]
         self._room = trio.Semaphore(len(self._free))
 
@@ -276,24 +277,24 @@ class MdsClient:
             self._ledger.settled(command.slot, result.outcome)
 
     async def take_steps(
-        self, number: int, steps: Sequence[Step]
-    ) -> tuple[Stepped | ShoalError, bool, Sequence[Inode]]:
-        """Have these steps applied. Returns the reply, or the error with which all were refused; and ``leased`` and
-        ``directories`` as :class:`Stepped` describes them.
+        self, number: int, commands: Sequence[Sequence[Step]]
+    ) -> tuple[Sequence[Stepped | ShoalError], bool, Sequence[Inode]]:
+        """Have the steps of at most STEP_COMMANDS_MAX commands applied. Returns for each command the reply, or the
+        error with which all its steps were refused; and ``leased`` and ``directories`` as :class:`Stepped` describes
+        them. They travel in one request, because the leader leases no directory that another request is changing.
 
         One call at a time, each with a higher ``number`` than the one before. Raises ShoalError if the outcome is
         unknown: a call with the same number and the same steps finds it out, and applies nothing twice.
         """
         session = self.session
-        command = command_of(Op.STEPS, Steps(tuple(steps)), _STEPS_SLOT, number)
-        (result,) = await self._mutations.carry_out(session, (command,))
-        answer = result if isinstance(result, ShoalError) else _answer(result.outcome, Stepped)
-        if isinstance(answer, SessionGone):
-            await self._reopen(session)
-            return answer, False, ()
-        if isinstance(result, ShoalError):
-            raise result
-        return answer, result.leased, result.directories
+        sent = [command_of(Op.STEPS, Steps(tuple(one)), _STEPS_SLOTS[at], number) for at, one in enumerate(commands)]
+        with suppress(SessionGone):
+            reply = (await self._leader.call(MUTATE, Mutate(session, tuple(sent)))).body
+            answers = [_answer(outcome, Stepped) for outcome in reply.outcomes]
+            if not any(isinstance(answer, SessionGone) for answer in answers):
+                return answers, bool(reply.leased) and all(reply.leased), reply.directories
+        await self._reopen(session)
+        return [SessionGone()] * len(sent), False, ()
 
     async def chunk_sequence(self) -> int:
         """The next chunk number that is reserved for this session. Raises as :meth:`mutate`."""

@@ -5,6 +5,7 @@ import json
 import os
 import shutil
 import subprocess
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -67,6 +68,25 @@ def unpack_and_remove(mnt: Path, there: Path, tmp_path: Path) -> None:
     shutil.copytree(source, mnt / "copy", symlinks=True)
     subprocess.run(["rm", "-r", mnt / "copy", mnt / "source"], check=True)
     assert not os.listdir(there)
+
+
+def test_each_removal_is_seen_here_at_once_and_open_files_stay_readable(mnt: Path, there: Path):
+    for number in range(COUNT):
+        (mnt / str(number)).write_bytes(b"data")
+    sync(mnt)
+    with ExitStack() as stack:
+        files = [stack.enter_context((point / name).open("rb")) for point, name in ((mnt, "200"), (there, "250"))]
+        for number in range(COUNT):
+            before = mnt.stat()
+            (mnt / str(number)).unlink()
+            after = mnt.stat()
+            assert after.st_size == COUNT - number - 1
+            assert after.st_mtime_ns == after.st_ctime_ns > before.st_ctime_ns
+            if number % 60 == 59:
+                assert not (mnt / str(number)).exists()
+                assert [len(os.listdir(mnt)) for _ in range(3)] == [after.st_size] * 3
+        assert (os.listdir(there), there.stat().st_mtime_ns) == ([], after.st_mtime_ns)
+        assert [file.read() for file in files] == [b"data"] * 2
 
 
 @pytest.mark.essential

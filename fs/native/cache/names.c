@@ -118,9 +118,9 @@ static bool offer(uint64_t parent, const char *bytes, size_t length, uint64_t no
 }
 
 /* The attributes of a directory change with each file that is created in it locally. NULL: Python has to be asked. */
-static const struct fuse_attr *attributes_now(uint64_t node)
+static struct fuse_attr *attributes_now(uint64_t node)
 {
-    const struct grant *grant = granted_find(node);
+    struct grant *grant = granted_find(node);
 
     if (!grant)
         return node_attributes_find(node);
@@ -169,6 +169,17 @@ void names_forget(uint64_t parent, const char *bytes, size_t length)
 
     if (name)
         forget(name);
+}
+
+void names_count_unlinked(uint64_t parent, uint64_t at_ns)
+{
+    struct fuse_attr *attr = attributes_now(parent);
+
+    if (attr) {
+        attr->size--;
+        attr->mtime = attr->ctime = at_ns / NS;
+        attr->mtimensec = attr->ctimensec = at_ns % NS;
+    }
 }
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */

@@ -26,6 +26,9 @@ bool stat_here(const struct fuse_in_header *header, const void *body, size_t siz
 /* Call when a local create has changed the name. */
 void names_forget(uint64_t parent, const char *bytes, size_t length);
 
+/* Updates the directory's attributes, if they are here, for one file less. */
+void names_count_unlinked(uint64_t parent, uint64_t at_ns);
+
 /* Call when the session ends. */
 void names_end(void);
 

@@ -26,7 +26,7 @@ bool node_attributes_offer(uint64_t node, const struct fuse_attr *attr)
     return true;
 }
 
-const struct fuse_attr *node_attributes_find(uint64_t node)
+struct fuse_attr *node_attributes_find(uint64_t node)
 {
     const struct described *entry = node_table_find(&table, node);
 

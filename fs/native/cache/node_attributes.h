@@ -12,7 +12,7 @@
 bool node_attributes_offer(uint64_t node, const struct fuse_attr *attr);
 
 /* NULL: ask Python. The pointer is valid until the table changes. */
-const struct fuse_attr *node_attributes_find(uint64_t node);
+struct fuse_attr *node_attributes_find(uint64_t node);
 
 void node_attributes_withdraw(uint64_t node);
 void node_attributes_withdraw_all(void);

@@ -31,6 +31,7 @@
 #include "cache/kept_opens.h"
 #include "core/lease_clock.h"
 #include "cache/loaded.h"
+#include "create/made_files.h"
 #include "create/made_handover.h"
 #include "create/makes.h"
 #include "cache/names.h"
@@ -45,6 +46,8 @@
 
 #define OPCODES 128
 #define BODY_KEPT 64 /* longest fixed part that is read later: fuse_write_in, fuse_lk_in */
+
+#define NEXT_REQUEST_S 100e-6 /* a program that walks a tree without a pause sends its next request sooner */
 
 #define BEFORE_DATA 4096                /* room for the headers of a WRITE, as libfuse has it */
 #define WRITE_MAX_LEAST (128 * 1024)    /* with less, another request could be longer than a WRITE */
@@ -79,13 +82,21 @@ static bool begin_session(struct fuse_session *session, const struct fuse_buf *b
     return true;
 }
 
+static bool is_taken(const struct fuse_in_header *header)
+{
+    return header->opcode < OPCODES && shim.taken[header->opcode] && shim.take && shim.fd >= 0;
+}
+
+static PyObject *fields_of(const struct fuse_in_header *header, const void *body, size_t size)
+{
+    return Py_BuildValue("IKKIIIy#", header->opcode, (unsigned long long)header->unique, (unsigned long long)header->nodeid,
+                         header->uid, header->gid, header->pid, (const char *)body, (Py_ssize_t)size);
+}
+
 /* Offers the request to Python. True: reply() will answer it, or it was answered here. The lock is held. */
 static bool offer(const struct fuse_in_header *header, const void *body, size_t size)
 {
-    PyObject *answer = PyObject_CallFunction(shim.take, "IKKIIIy#", (unsigned int)header->opcode,
-                                             (unsigned long long)header->unique, (unsigned long long)header->nodeid,
-                                             (unsigned int)header->uid, (unsigned int)header->gid,
-                                             (unsigned int)header->pid, (const char *)body, (Py_ssize_t)size);
+    PyObject *answer = PyObject_CallFunction(shim.take, "N", fields_of(header, body, size)); /* a tuple is unpacked */
     int taken = answer ? PyObject_IsTrue(answer) : -1;
 
     Py_XDECREF(answer);
@@ -103,7 +114,7 @@ static bool answer_or_hand_over(const struct fuse_buf *buffer, const struct fuse
 
     tables_lock();
     is_answered = shim.fd >= 0 && !serve_has_declined(buffer->mem) &&
-                  (answer_concurrently(buffer->mem, buffer->size) || answer_for_new_files(buffer->mem, buffer->size));
+                  (answer_concurrently(buffer->mem, buffer->size) || answer_for_new_files(buffer->mem, buffer->size, false));
     if (!is_answered)
         hand_over_concerned(header, (const char *)buffer->mem + sizeof *header, buffer->size - sizeof *header);
     tables_unlock();
@@ -133,7 +144,7 @@ __attribute__((visibility("default"))) void fuse_session_process_buf(struct fuse
             done = begin_session(session, buffer);
         else if (answer_or_hand_over(buffer, &header))
             done = true;
-        else if (header.opcode < OPCODES && shim.taken[header.opcode] && shim.take && shim.fd >= 0)
+        else if (is_taken(&header))
             done = offer(&header, body, size);
     }
     PyGILState_Release(lock);
@@ -288,6 +299,29 @@ static PyObject *linger(PyObject *Py_UNUSED(self), PyObject *args)
     return PyBool_FromLong(is_there);
 }
 
+static PyObject *reply_and_peek(PyObject *Py_UNUSED(self), PyObject *args)
+{
+    const struct fuse_in_header *next;
+    unsigned long long unique, node, unlinked_ns;
+    const char *body;
+    Py_ssize_t length;
+    size_t size;
+
+    if (!PyArg_ParseTuple(args, "Ky#KK", &unique, &body, &length, &node, &unlinked_ns))
+        return NULL;
+    Py_BEGIN_ALLOW_THREADS
+    tables_lock();
+    if (unlinked_ns)
+        names_count_unlinked(node, unlinked_ns);
+    tables_unlock();
+    send_reply(unique, 0, body, (size_t)length);
+    next = serve_next(unique, NEXT_REQUEST_S, &size);
+    Py_END_ALLOW_THREADS
+    if (!next || !is_taken(next) || size > BEFORE_DATA || made_files.count || lease_left_s() <= 0)
+        Py_RETURN_NONE;
+    return fields_of(next, next + 1, size);
+}
+
 static PyObject *use_threads(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned count;
@@ -303,6 +337,7 @@ static PyMethodDef methods[] = {
     {"install", install, METH_VARARGS, NULL},
     {"detach", detach, METH_NOARGS, NULL},
     {"reply", reply, METH_VARARGS, NULL},
+    {"reply_and_peek", reply_and_peek, METH_VARARGS, NULL},
     {"current", current, METH_NOARGS, NULL},
     {"granted", granted, METH_NOARGS, NULL},
     {"serve", serve, METH_VARARGS, NULL},

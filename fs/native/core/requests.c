@@ -118,7 +118,7 @@ bool answer_concurrently(const void *message, size_t size)
     return false;
 }
 
-bool answer_for_new_files(const void *message, size_t size)
+bool answer_for_new_files(const void *message, size_t size, bool only_forgets)
 {
     struct fuse_in_header header;
     answerer answer;
@@ -127,5 +127,7 @@ bool answer_for_new_files(const void *message, size_t size)
         return false;
     memcpy(&header, message, sizeof header);
     answer = request_kind(header.opcode)->for_new_files;
+    if (only_forgets && answer != ignore_forget)
+        return false;
     return answer && answer(&header, (const char *)message + sizeof header, size - sizeof header);
 }

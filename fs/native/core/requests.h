@@ -39,4 +39,4 @@ const struct request_kind *request_kind(uint32_t opcode);
 
 /* Each answers a request, which begins with its header, with those handlers; or returns false. They need tables_lock(). */
 bool answer_concurrently(const void *message, size_t size);
-bool answer_for_new_files(const void *message, size_t size);
+bool answer_for_new_files(const void *message, size_t size, bool only_forgets);

@@ -22,6 +22,7 @@ static struct {
     size_t size;
     size_t waiting; /* bytes of the request in memory that waits for pyfuse3; 0: none */
     bool failing;   /* reading has failed: libfuse is to see the error itself, and end the session */
+    bool is_in_step; /* Python waits in serve_next() */
     void *given;     /* has the request that pyfuse3 received last, until that is processed */
     void **given_to; /* where pyfuse3 stores that pointer; NULL: it has no buffer of ours */
     void *spare;     /* NULL while pyfuse3 has a buffer */
@@ -88,7 +89,7 @@ static bool serve_one(void)
     if (count > 0) {
         bool is_concurrent = answer_concurrently(serving.memory, (size_t)count); /* the tables may have changed */
 
-        if (!is_concurrent && !answer_for_new_files(serving.memory, (size_t)count))
+        if (!is_concurrent && !answer_for_new_files(serving.memory, (size_t)count, serving.is_in_step))
             serving.waiting = (size_t)count;
         if (!queued)
             receivers_count(is_concurrent);
@@ -198,11 +199,25 @@ bool serve_linger(int events, double timeout_s)
     return serve_is_able() && (serving.waiting || (timeout_s > 0 && serve_until(events, timeout_s) == FROM_KERNEL));
 }
 
+const struct fuse_in_header *serve_next(uint64_t answered, double timeout_s, size_t *size)
+{
+    const struct fuse_in_header *header = serving.memory;
+
+    if (serving.waiting >= sizeof *header && header->unique == answered)
+        serving.waiting = 0;
+    serving.is_in_step = true;
+    if (serve_some(BATCH) == SERVE_EMPTY)
+        serve_linger(-1, timeout_s);
+    serving.is_in_step = false;
+    *size = serving.waiting - sizeof *header;
+    return serving.waiting >= sizeof *header ? header : NULL;
+}
+
 void serve_idle(int events, int wake, double timeout_s)
 {
     enum serve_outcome outcome;
 
-    if (!serve_is_able() || serving.waiting || serving.wake >= 0)
+    if (!serve_is_able() || serving.wake >= 0)
         return; /* a worker was already woken and has not arrived yet, or all workers are busy */
     outcome = serve_some(BATCH);
     if (timeout_s <= 0 && outcome == SERVE_EMPTY)

@@ -6,6 +6,7 @@
  */
 #pragma once
 
+#include <linux/fuse.h>
 #include <stdbool.h>
 #include <stddef.h>
 #include <sys/types.h>
@@ -47,3 +48,7 @@ void serve_idle(int events, int wake, double timeout_s);
 /* The same for the task that receives, while trio has nothing else to do: it wakes no other thread. True: a request
  * waits for serve_receive(). False: ``events`` is readable, or the time has passed. */
 bool serve_linger(int events, double timeout_s);
+
+/* The same within a step of Python, which has ``answered`` a request, perhaps the waiting one. No file is created, written or
+ * closed meanwhile. Returns the request that waits now, whose body has ``*size`` bytes; NULL: there is none. */
+const struct fuse_in_header *serve_next(uint64_t answered, double timeout_s, size_t *size);

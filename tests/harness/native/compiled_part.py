@@ -446,7 +446,10 @@ class Programs:
 
     async def unlink(self, parent: InodeId, name: bytes) -> None:
         self._compiled.give_name(parent, name)
-        await self._vfs.unlink(ROOT_CREDENTIALS, parent, name)
+        if (run := self._vfs.begin_unlinks(ROOT_CREDENTIALS, parent)) is not None and run.unlink(name):
+            self._vfs.files.forget_removed(*run.end())
+        else:
+            await self._vfs.unlink(ROOT_CREDENTIALS, parent, name)
 
     async def mkdir(self, parent: InodeId, name: bytes, mode: int = 0o755) -> InodeId:
         self._compiled.give_name(parent, name, appears=True)
@@ -463,7 +466,8 @@ class Programs:
 
     async def rmdir(self, parent: InodeId, name: bytes) -> None:
         self._compiled.give()
-        await self._vfs.rmdir(ROOT_CREDENTIALS, parent, name)
+        if not self._vfs.rmdir_now(ROOT_CREDENTIALS, parent, name):
+            await self._vfs.rmdir(ROOT_CREDENTIALS, parent, name)
 
     async def rename(self, parent: InodeId, name: bytes, new_parent: InodeId, new_name: bytes) -> None:
         self._compiled.give()

@@ -17,6 +17,7 @@ import time
 from harness.native.shim_driver_makes import check_makes
 from harness.native.shim_driver_names import (
     check_bare,
+    check_bursts,
     check_names,
 )
 from harness.native.shim_driver_opens import (
@@ -205,6 +206,8 @@ def check_idling(shim, session: Session) -> None:
     assert shim.serve(64) == 1
     assert woken() == []
     shim.idle(events.fileno(), wake, 60.0)  # returns: one waits to be received
+    assert woken() == [wake], "the worker that has seen it may have stopped reading"
+    assert shim.serve(64) == 1
     assert session.receive(buf) == HEADER.size + 40
     for n in range(70):
         session.send(OPEN, 100 + 2 * n, open_body())
@@ -321,6 +324,8 @@ def main(path: str) -> None:
     session = begun(shim, library, take)
     check_trace(shim, session)
     check_idling(shim, session)
+    shim.detach()
+    check_bursts(shim, begun(shim, library, take))
     shim.detach()
     check_kept_opens(shim, begun(shim, library, take))
     session = begun(shim, library, take)

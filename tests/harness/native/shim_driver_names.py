@@ -6,11 +6,12 @@ import struct
 import time
 from types import SimpleNamespace
 
-from harness.native.shim_driver_makes import CREATE, create_body
+from harness.native.shim_driver_makes import CREATE, UNLINK, create_body
 from harness.native.shim_session import (
     ATTR,
     ENTRY,
     FOREVER_S,
+    FORGET,
     GETATTR,
     GETXATTR,
     LISTXATTR,
@@ -283,3 +284,37 @@ def check_bare(shim, session: Session) -> None:
     shim.offer_bare(list(range(1, (1 << 18) + 2)))
     assert (get(b"user.a", 1 << 18), get(b"user.a", (1 << 18) + 1)) == ((errno.ENODATA, b""), None), "no room"
     shim.withdraw_all_bare()
+
+
+def check_bursts(shim, session: Session) -> None:
+    """Each reply shows the next request for Python, which stays to be received unless it is answered, too."""
+    shim.install(lambda *request: True, bytes([UNLINK]), 0, 0)
+    shim.offer_attributes(7, attributes(7))
+    session.send(FORGET, 2, bytes(8))
+    session.send(GETATTR, 4, bytes(16))
+    session.send(UNLINK, 6, b"b\0")
+    assert shim.reply_and_peek(100, b"", 7, 8_000_000_009) == (UNLINK, 6, 7, 1000, 100, 42, b"b\0")
+    assert session.answer() == (100, 0, b"")
+    assert ATTR.unpack(session.answer()[2][16:])[:9] == (7, 106, 1, 2, 8, 8, 5, 9, 9), "one file less, and new times"
+    assert shim.serve(64) == 1
+    assert shim.reply_and_peek(6, b"body", 0, 0) is None
+    assert (session.answer(), shim.serve(64)) == ((6, 0, b"body"), 0)
+
+    def stays(opcode: int, body: bytes) -> None:
+        session.send(opcode, 8, body)
+        assert shim.reply_and_peek(102, b"", 0, 0) is None
+        assert (session.answer()[0], session.silent(), shim.serve(64)) == (102, True, 1)
+        shim.reply_and_peek(8, b"", 0, 0)
+        session.answer()
+
+    shim.believe_until(0.0)
+    stays(UNLINK, b"leases have expired\0")
+    shim.believe_until(FOREVER_S)
+    shim.on_made(lambda node, over: None)
+    assert shim.make_in(7, [], 1000)
+    shim.give_numbers(500, 1)
+    stays(CREATE, create_body(b"new"))
+    session.ask(CREATE, 10, create_body(b"new"))
+    assert session.answer()[:2] == (10, 0)
+    stays(UNLINK, b"new\0")
+    assert len(shim.take_made(0)) == 1

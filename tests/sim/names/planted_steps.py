@@ -10,6 +10,7 @@ from shoalfs.fs.pending.local_names import LocalNames
 from shoalfs.fs.pending.lost_steps import LostSteps
 from shoalfs.fs.pending.new_file import NewFile
 from shoalfs.fs.pending.step_list import Sender, StepList
+from shoalfs.fs.pending.unlink_run import UnlinkRun
 from shoalfs.fs.pending.write_recalls import WriteRecalls
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.coherence import Coherence
@@ -82,6 +83,12 @@ def the_lease_of_the_directory_is_enough(patch: Patch) -> None:
         return inode if inode is not None and inode.is_file else real(self, ino)
 
     patch.setattr(LeasedView, "under_lease", under_lease)
+
+
+@found_by(histories.a_file_that_another_mount_has_cached_is_removed)
+def the_lease_of_the_directory_is_enough_for_a_run(patch: Patch) -> None:
+    real = UnlinkRun.unlink
+    patch.setattr(UnlinkRun, "unlink", lambda self, name: self._cache.writes.add(self._names[name]) or real(self, name))
 
 
 @found_by(histories.a_file_that_another_mount_has_cached_is_linked)

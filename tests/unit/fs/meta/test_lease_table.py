@@ -213,7 +213,7 @@ def test_too_many_doubtful_names_end_a_directorys_completeness():
 def test_many_are_learned_as_one_by_one(seed):
     chance = Random(seed)
     gone = [[], []]
-    caches = [LeaseCache(told.append, lambda: None, lambda *name, told=told: told.append(name)) for told in gone]
+    caches = [LeaseCache(told.extend, lambda: None, lambda *name, told=told: told.append(name)) for told in gone]
     for _ in range(60):
         asking = [cache.ask() for cache in caches]
         directory = InodeId(chance.randrange(3))
@@ -313,7 +313,7 @@ def test_many_at_once_are_bounded(monkeypatch):
     monkeypatch.setattr(lease_table, "INODES_MAX", 20)
     monkeypatch.setattr(lease_table, "NAMES_MAX", 32)
     gone = []
-    cache = LeaseCache(gone.append)
+    cache = LeaseCache(gone.extend)
     asking = cache.ask()
     for first in (100, 115, 130):
         inodes = [inode(InodeId(first + number)) for number in range(15)]

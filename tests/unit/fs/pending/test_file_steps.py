@@ -6,11 +6,12 @@ import msgspec
 import pytest
 import trio
 
+from shoalfs.base.errors import DeadlineExceeded
 from shoalfs.base.limits import INLINE_BYTES_DEFAULT
 from shoalfs.fs.pending import step_list
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
-from unit.fs.pending.test_directory_leases import changes, opens_are
+from unit.fs.pending.test_directory_leases import changes, listed, opens_are
 from unit.fs.pending.test_local_names import alone, cluster, sync  # noqa: F401
 from unit.fs.pending.test_native_creates import granted, make
 from unit.fs.pending.test_write_leases import counted
@@ -220,3 +221,28 @@ async def test_beyond_a_bound_its_bytes_come_from_the_leader(mount, monkeypatch,
     inodes = [await one.vfs.attributes.getattr(taken(one, top, name)) for name in (b"x1", b"x2", b"x3")]
     assert [*map(one.data_path.written.get, inodes)] == [None, b"data", b"data"]
     assert await one.read_file(b"x1", top) == b"data"
+
+
+async def test_only_files_share_a_request_of_several_commands_and_its_repetition_applies_none_twice(mount, monkeypatch):
+    one, top = mount
+    monkeypatch.setattr(step_list, "COMMAND_BYTES_MAX", 3_000)
+    monkeypatch.setattr(step_list, "_AGAIN_S", 0.0)
+    real, sizes = one.session.take_steps, []
+
+    async def first_reply_is_lost(number, commands):
+        sizes.append([*map(len, commands)])
+        reply = await real(number, commands)
+        if len(sizes) == 1:
+            raise DeadlineExceeded("lost")
+        return reply
+
+    one.session.take_steps = first_reply_is_lost
+    for number in range(13):
+        taken(one, top, b"new %d" % number, bytes(1_000))
+        if number == 8:
+            await one.vfs.unlink(ROOT, top, b"new 0")
+    with pytest.raises(DeadlineExceeded):
+        await sync(one)
+    await sync(one)
+    assert sizes == [[2, 2, 2], [2, 2, 2], [2, 1], [3], [2]]
+    assert [name for name in await listed(one, top) if b"new" in name] == [b"new %d" % n for n in range(1, 13)]

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from harness.in_process.vfs_world import world
-from shoalfs.base.errors import PeerUnreachable, PosixError
+from shoalfs.base.errors import PeerUnreachable, PosixError, UnknownMethod
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.pending import directory_leases, step_list
 from shoalfs.mds import messages as m
@@ -243,13 +243,21 @@ async def test_the_listings_in_memory_are_bounded(listed, monkeypatch):
     assert "mds.readdir" in sent
 
 
-async def test_walk_fetches_directories_ahead_and_sees_later_changes(cluster, monkeypatch):
+@pytest.mark.parametrize("is_leader_old", [False, True])
+async def test_walk_fetches_directories_ahead_and_sees_later_changes(cluster, monkeypatch, is_leader_old):
     monkeypatch.setattr("shoalfs.fs.vfs.tree_walks._PAUSE_S", 3600.0)
     async with cluster.client() as one, cluster.client() as two:
         inner = [(await two.vfs.mkdir(ROOT, ROOT_INODE, b"%d" % number, 0o755)).ino for number in range(PAGE)]
         await leased(one)
-        asked, readdir = [], one.metadata.readdir
-        one.metadata.readdir = lambda request: asked.append(request.ino) or readdir(request)
+        asked, real = [], one.session.read
+
+        async def read(method, request):
+            if method is m.READDIR_MANY and is_leader_old:
+                raise UnknownMethod
+            asked.extend(request.inos if method is m.READDIR_MANY else [request.ino] if method is m.READDIR else [])
+            return await real(method, request)
+
+        one.session.read = read
         for directory in (ROOT_INODE, *inner[:5]):
             await rest(one, one.vfs.opendir(ROOT, directory))
         await trio.testing.wait_all_tasks_blocked()
@@ -257,3 +265,15 @@ async def test_walk_fetches_directories_ahead_and_sees_later_changes(cluster, mo
         await two.vfs.mkdir(ROOT, inner[6], b"new", 0o755)
         assert [await rest(one, one.vfs.opendir(ROOT, ino)) for ino in inner[5:]] == [[], [b"new"], [], [], []]
         assert all(asked.count(ino) == 1 for ino in inner if ino != inner[6])
+
+
+async def test_listing_many_recalls_nothing_and_ends_where_the_reply_is_full(cluster, monkeypatch):
+    async with cluster.client() as one, cluster.client() as two:
+        await leased(two)
+        written, plain = [(await two.vfs.mkdir(ROOT, ROOT_INODE, name, 0o755)).ino for name in (b"a", b"b")]
+        file = await two.write_file(b"f" * 200, b"", plain)
+        await two.own(written)
+        monkeypatch.setattr("shoalfs.mds.query.reads.LISTING_BYTES_MAX", 400)
+        found = await one.metadata.readdir_many(ROOT, [written, file, 1 << 40, plain, plain])
+        assert [listing and len(listing.entries) for listing in found] == [None, None, None, 1]
+        assert two.metadata.has_write_lease(written)

@@ -1,0 +1,139 @@
+"""PromptOps: answers the requests of a program that walks or removes a tree, one after the other, without a task.
+
+rm(1) sends a request for each file and nine for each directory. From memory, answering one costs less than its way
+through pyfuse3 and trio does. So these handlers never wait: each reply fetches the next request, until one needs
+something else. That one goes to the ordinary handlers, which can answer all of these, too.
+
+No other Python code runs during such a **burst**, and the native extension creates nothing. So unlinks form runs
+(`fs/pending/unlink_run.py`), and a listing that is requested again at once gets the same reply.
+"""
+
+from collections.abc import Callable
+from time import perf_counter
+from typing import Final, NamedTuple
+
+from shoalfs.fs.base.request_errors import errno_of
+from shoalfs.fs.fuse.credentials import CredentialsCache
+from shoalfs.fs.fuse.readdirplus import DirectoryPages, Part
+from shoalfs.fs.fuse.root_inode import Root
+from shoalfs.fs.native import protocol as wire
+from shoalfs.fs.native.interface import RawRequest, Shim
+from shoalfs.fs.native.protocol import Opcode
+from shoalfs.fs.vfs.directory_stream import Listing
+from shoalfs.fs.vfs.vfs import Vfs
+
+BURST_S: Final = 0.002  # of one burst or several; then other tasks get a turn
+
+_UNLINK: Final = int(Opcode.UNLINK)
+_NO_NAMES: Final = b"\x90"  # an empty list in msgpack
+
+
+class _Listed(NamedTuple):
+    listing: Listing
+    part: Part
+    reply: bytes
+
+
+class PromptOps:
+    """For mounts that count no references of the kernel. ``timed`` gets the opcode and the duration of each request."""
+
+    def __init__(
+        self,
+        shim: Shim,
+        vfs: Vfs,
+        credentials: CredentialsCache,
+        pages: DirectoryPages,
+        root: Root,
+        timed: Callable[[int, float], None] | None = None,
+    ) -> None:
+        self._shim = shim
+        self._vfs = vfs
+        self._who = credentials.of
+        self._pages = pages
+        self._ino = root.inode
+        self._timed = timed
+        self._handlers: dict[int, Callable[[RawRequest], bytes | None]] = {
+            Opcode.OPENDIR: self._opendir,
+            Opcode.READDIRPLUS: self._readdirplus,
+            Opcode.RELEASEDIR: self._releasedir,
+            Opcode.RMDIR: self._rmdir,
+        }
+        self.opcodes: Final = frozenset({_UNLINK, *self._handlers})
+        self.make_way: Callable[[], None] = lambda: None  # of the RequestWaiter
+        self._left_s = BURST_S
+        self._listed: _Listed | None = None  # None between bursts
+
+    def answer(self, first: RawRequest) -> bool:
+        """Begin a burst. Returns whether ``first`` was answered."""
+        request: RawRequest | None = first
+        until_s = perf_counter() + self._left_s
+        while request is not None:
+            before, request = request, self._unlinks(request, until_s) if request[0] == _UNLINK else self._one(request)
+            if request is before or perf_counter() > until_s:
+                break
+        self._listed, self._left_s = None, until_s - perf_counter()
+        if self._left_s <= 0:
+            self._left_s = BURST_S
+            self.make_way()
+        return request is not first
+
+    def _one(self, request: RawRequest) -> RawRequest | None:
+        """Returns the first request that is not answered, if it is known."""
+        opcode, began_s = request[0], perf_counter()
+        try:
+            reply = self._handlers[opcode](request) if opcode in self._handlers else None
+        except Exception as error:
+            errno_of(Opcode(opcode).name.lower(), f"inode {request[2]}", error)  # logs it
+            return request
+        if reply is None:
+            return request
+        if self._timed is not None:
+            self._timed(opcode, perf_counter() - began_s)
+        return self._shim.reply_and_peek(request[1], reply, 0, 0)
+
+    def _unlinks(self, first: RawRequest, until_s: float) -> RawRequest | None:
+        """As :meth:`_one`, with those that follow in the same directory."""
+        _, _, node, uid, gid, pid, _ = first
+        self._listed = None
+        if (run := self._vfs.begin_unlinks(self._who(pid, uid, gid), self._ino(node))) is None:
+            return first
+        request: RawRequest | None = first
+        unlink, reply, timed, place = run.unlink, self._shim.reply_and_peek, self._timed, first[2:5]
+        try:
+            while request is not None and request[0] == _UNLINK and request[2:5] == place:
+                began_s = perf_counter()
+                if (began_s > until_s and request is not first) or (at_ns := unlink(request[-1][:-1])) is None:
+                    break
+                if timed is not None:
+                    timed(_UNLINK, perf_counter() - began_s)
+                request = reply(request[1], b"", node, at_ns)
+        finally:
+            self._vfs.files.forget_removed(*run.end())
+        return request
+
+    def _opendir(self, request: RawRequest) -> bytes:
+        _, _, node, uid, gid, pid, _ = request
+        return wire.opened(self._vfs.opendir(self._who(pid, uid, gid), self._ino(node)))
+
+    def _releasedir(self, request: RawRequest) -> bytes:
+        self._vfs.releasedir(wire.handle(request[-1]))
+        return b""
+
+    def _rmdir(self, request: RawRequest) -> bytes | None:
+        _, _, node, uid, gid, pid, body = request
+        self._listed = None
+        return b"" if self._vfs.rmdir_now(self._who(pid, uid, gid), self._ino(node), body[:-1]) else None
+
+    def _readdirplus(self, request: RawRequest) -> bytes | None:
+        thread, (handle, cookie, size_bytes) = request[-2], wire.readdirplus(request[-1])
+        if cookie:
+            return None
+        listing, last = self._vfs.listings.get(handle), self._listed
+        if last is None or len(last.reply) > size_bytes or not listing.rewind_like(last.listing):
+            if (part := self._pages.first_from_memory(listing, size_bytes)) is None:
+                return None
+            last = self._listed = _Listed(listing, part, self._shim.pack_entries(*part))
+        self._pages.sending(handle, listing.ino, last.part, thread)
+        if thread and listing.ends_at(end := last.part.entries[-1][2]):
+            self._shim.pack_dirents(_NO_NAMES, b"", end, 0, handle, True)  # it answers the READDIR that finds the end
+        return last.reply

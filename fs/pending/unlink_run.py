@@ -1,0 +1,74 @@
+"""UnlinkRun: unlinks that one program makes in one directory without a pause, as rm(1) does.
+
+Each is decided before its reply, by the rules of `fs/pending/local_names.py`, but they enter the list and the caches
+together. So **no other code of the mount may run before** :meth:`UnlinkRun.end`, and the native extension may only
+answer from what was offered to it. A run takes only the last name of a file; it leaves all else to single calls.
+"""
+
+from collections.abc import Callable, Container
+from stat import S_ISDIR
+from time import time_ns
+
+from msgspec.structs import replace
+
+from shoalfs.base.ids import InodeId
+from shoalfs.fs.meta.core import Core
+from shoalfs.fs.pending.step_effects import with_entries
+from shoalfs.fs.pending.step_list import StepList, step_of
+from shoalfs.mds import messages as m
+
+
+class UnlinkRun:
+    """``directory``: as the steps so far have left it; another may change it. ``at_leader``: the inodes that requests
+    are changing. ``ended`` gets the directory after the run, and the number of unlinks."""
+
+    def __init__(
+        self,
+        core: Core,
+        steps: StepList,
+        who: m.Credentials,
+        directory: m.Inode,
+        at_leader: Container[InodeId],
+        ended: Callable[[m.Inode, int], None],
+    ) -> None:
+        self._cache = core.cache
+        self._names = core.cache.names(directory.ino)
+        self._is_dirty = core.files.is_dirty
+        self._handles = core.handles
+        self._steps = steps
+        self._room = steps.room
+        self._who = who
+        self._directory = directory
+        self._at_leader = at_leader
+        self._ended = ended
+        self._at_ns = directory.ctime_ns
+        self._removed: dict[bytes, m.Inode] = {}
+
+    def unlink(self, name: bytes) -> int | None:
+        """The time of the change. None: the run does not take it. The leases must not have expired."""
+        ino, cache, steps, removed = self._names.get(name), self._cache, self._steps, self._removed
+        if ino is None or ino not in cache.writes or (inode := cache.inode(ino)) is None:
+            return None
+        if ino in steps.files or ino in self._at_leader or name in removed or len(removed) >= self._room:
+            return None
+        if ino in steps.inodes:
+            inode = steps.shown(inode)
+        if inode.nlink != 1 or S_ISDIR(inode.mode) or self._is_dirty(ino) or self._handles.holders(ino):
+            return None
+        self._handles.native.withdraw_attributes(ino)  # without these it does not answer for the name either
+        self._at_ns = at_ns = max(time_ns(), self._at_ns, inode.ctime_ns)
+        removed[name] = replace(inode, nlink=0, ctime_ns=at_ns)
+        return at_ns
+
+    def end(self) -> list[InodeId]:
+        """Append the steps, and show their effects. Returns the files that were removed."""
+        who, parent, removed, op = self._who, self._directory.ino, self._removed, int(m.Op.UNLINK)
+        if not removed:
+            return []
+        inos = [file.ino for file in removed.values()]
+        steps = [step_of(op, m.Unlink(who, parent, name), file.ino, file.ctime_ns) for name, file in removed.items()]
+        directory = with_entries(self._directory, self._at_ns, -len(removed))
+        self._steps.add_unlinks(steps, removed.values(), directory)
+        self._cache.own_removals(parent, removed, inos)
+        self._ended(directory, len(removed))
+        return inos
