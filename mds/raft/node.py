@@ -1,7 +1,7 @@
 """The replicated log: `RaftMember` with a clock, a disk thread and connections. Implements ReplicatedLog.
 
 The member is stepped from one thread. After each step, `_settle` passes on results to their proposers, messages to the
-senders' queues, and new records to the sync loop. A proposal waits for no timer: append, sync in a thread, apply,
+senders' queues, and new records to the LogWriter. A proposal waits for no timer: append, sync in a thread, apply,
 answer. What is proposed during a sync is in the next one.
 
 If the disk or the state machine fails, the exception leaves `run`, and the process ends; the group goes on without it.
@@ -14,7 +14,6 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -31,31 +30,27 @@ from shoalfs.base.errors import (
 from shoalfs.base.ids import NodeId
 from shoalfs.base.limits import NODE_MAX, PEER_QUEUE_MAX, PROPOSALS_QUEUED_MAX
 from shoalfs.base.method import Method, Nothing
-from shoalfs.base.metrics.timings import Timing
 from shoalfs.base.printable import printable
 from shoalfs.mds.messages import RaftStatus
 from shoalfs.mds.messages.membership import FollowerStatus, GroupStatus, Members
 from shoalfs.mds.raft.backlog_files import BacklogFiles
 from shoalfs.mds.raft.group_clock import GroupClock
 from shoalfs.mds.raft.interfaces import StateMachine
-from shoalfs.mds.raft.journal import Batch, Journal
+from shoalfs.mds.raft.journal import Journal
+from shoalfs.mds.raft.log_writer import LogWriter
 from shoalfs.mds.raft.member import Outgoing, RaftMember
 from shoalfs.mds.raft.messages import PEER, PeerMessage, peer_name
 from shoalfs.mds.raft.progress import Follower
 from shoalfs.mds.raft.pysyncobj_core import RaftTimes
 from shoalfs.mds.raft.reports import Reports
 from shoalfs.process.shared_timer import next_period, until_next_period
-from shoalfs.process.short_call import ShortCall
 from shoalfs.transport.rpc.service import Call
-
-LOG_SYNC_MS_MAX: Final = 10_000  # a disk whose sync takes longer has failed: the node ends, and another can lead
 
 log: Final = logging.getLogger("shoal.mds.raft")
 
 _TICK_SECONDS: Final = 0.02  # a fifth of a heartbeat
 _RESTING_TICK_SECONDS: Final = 0.05  # of a leader without proposals: it has no timer but that of its heartbeats
 _LONE_TICK_SECONDS: Final = 0.2  # of the only member of a group: it has no timer but that of its read lease
-_SHORT_SYNC_SECONDS: Final = 0.001
 _OVERDUE_SECONDS: Final = 0.03  # since a tick was due; far from an election
 _COMPACT_SECONDS: Final = 5.0
 _MEMBERS_SECONDS: Final = 0.2
@@ -88,15 +83,6 @@ class _Outbox:
 
     queue: deque[Outgoing] = field(default_factory=deque)
     filled: trio.Event = field(default_factory=trio.Event)
-
-
-@dataclass(slots=True)
-class _Write:
-    """A batch that the disk thread has."""
-
-    batch: Batch
-    began: float
-    call: ShortCall[None]
 
 
 class RaftNode:
@@ -142,16 +128,12 @@ class RaftNode:
         self._round_at = -math.inf  # when followers were last asked for a read; inf: they are about to be
         self._stepped = trio.lowlevel.ParkingLot()  # woken at every step
         self._readers: deque[tuple[float, trio.Event]] = deque()  # at the barrier, and since when
-        self._syncing = trio.CancelScope()  # of the write that the disk thread does now, or did last
         self._tick_at = math.inf
-        self._sync_s = 0.0  # of ticks since that write began
-        self._write: _Write | None = None
-        self._last_sync_s = math.inf
-        self._unsynced = trio.lowlevel.ParkingLot()  # has the sync loop while that runs and has nothing to do
+        self._writer = LogWriter(journal, self._clock, self._synced)
         self._unsent = trio.Event()
         self._reports = Reports(self._guard, journal, self._group_clock, self._clock())
         self.counters: Counter[str] = Counter()
-        self.syncs = Timing()  # of the log
+        self.syncs = self._writer.syncs
 
     # --- ReplicatedLog --------------------------------------------------------------------------------------
     @property
@@ -176,10 +158,11 @@ class RaftNode:
         try:
             if self._guard.followers:
                 self._unsent.set()  # wakes the flush loop after all tasks that are about to propose now
-            elif alone and self._unsynced and self._last_sync_s < _SHORT_SYNC_SECONDS:
-                self._sync_briefly()
+            if alone and not self._guard.followers:
+                self._writer.sync_briefly()
+            else:
+                self._writer.wake()
             if not waiter.applied:
-                self._unsynced.unpark()
                 await waiter.done.wait()
         finally:
             self._waiting.pop(key, None)
@@ -358,7 +341,7 @@ class RaftNode:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._tick_loop)
-                nursery.start_soon(self._sync_loop)
+                nursery.start_soon(self._writer.run)
                 nursery.start_soon(self._flush_loop)
                 nursery.start_soon(self._compact_loop)
                 nursery.start_soon(self._backlog_loop)
@@ -382,49 +365,13 @@ class RaftNode:
                 else:
                     pause_s = until_next_period(_LONE_TICK_SECONDS)
                 self._tick_at = now + pause_s
-                self._look_at_sync(pause_s)
+                self._writer.tick(pause_s)
                 await trio.sleep(pause_s)
         finally:
-            # The timer no longer checks the sync, and the node must not wait for a disk that hangs before it ends.
-            self._syncing.deadline = trio.current_time() + LOG_SYNC_MS_MAX / 1000
+            self._writer.end_ticks()
 
-    def _look_at_sync(self, tick_s: float) -> None:
-        """Give up a write that takes LOG_SYNC_MS_MAX. This counts ticks, because time in which this process is stopped
-        or starved says nothing about the disk."""
-        self._sync_s += tick_s
-        if self._sync_s * 1000 >= LOG_SYNC_MS_MAX:
-            self._syncing.cancel()
-
-    async def _sync_loop(self) -> None:
-        while True:
-            if (write := self._write or self._begin_write()) is None:
-                await self._unsynced.park()
-                continue
-            # Shielded: the journal must not be closed while the thread uses it, unless the disk hangs.
-            with trio.CancelScope(shield=True) as self._syncing:
-                await write.call.result()
-            if self._syncing.cancelled_caught:
-                raise self._journal.abandon_write()
-            self._end_write(write)
-
-    def _sync_briefly(self) -> None:
-        """Wait for the disk without a task switch. A write that fails or takes long is left to the sync loop."""
-        write = self._begin_write()
-        if write is not None and write.call.succeeds_within(_SHORT_SYNC_SECONDS):
-            self._end_write(write)
-
-    def _begin_write(self) -> _Write | None:
-        if (batch := self._journal.take_batch()) is not None:
-            self._sync_s = 0.0
-            self._write = _Write(batch, self._clock(), ShortCall(partial(self._journal.write, batch)))
-        return self._write
-
-    def _end_write(self, write: _Write) -> None:
-        now = self._clock()
-        self._write, self._last_sync_s = None, now - write.began
-        self.syncs.add(self._last_sync_s)
-        self._journal.batch_written(write.batch)
-        self._guard.synced(now)
+    def _synced(self) -> None:
+        self._guard.synced(self._clock())
         self._settle()
 
     async def _flush_loop(self) -> None:
@@ -508,7 +455,7 @@ class RaftNode:
             self._leadership_changed()
         self._reports.look_behind()
         if self._journal.position > self._journal.durable_position:
-            self._unsynced.unpark()
+            self._writer.wake()
         if guard.backlog.has_wanted:
             self._unloaded.set()
         if self._stepped:

@@ -15,7 +15,7 @@ import trio.testing
 from shoalfs.base.errors import NotLeader, PeerUnreachable
 from shoalfs.base.ids import NodeId
 from shoalfs.mds.messages.membership import Member, Members
-from shoalfs.mds.raft import node as node_module
+from shoalfs.mds.raft import log_writer
 from shoalfs.mds.raft.journal import Journal, JournalFailed, JournalRefused, create_journal
 from shoalfs.mds.raft.membership import founders
 from shoalfs.mds.raft.node import RaftNode
@@ -203,7 +203,7 @@ async def test_a_failed_sync_ends_the_node(directory):
 
 
 async def test_a_disk_that_hangs_ends_the_node(directory, monkeypatch):
-    monkeypatch.setattr(node_module, "LOG_SYNC_MS_MAX", 50)
+    monkeypatch.setattr(log_writer, "LOG_SYNC_MS_MAX", 50)
     release = threading.Event()
     journal = Journal(directory, CLUSTER, ME, sync_file=lambda _descriptor: release.wait(10))
     raft = RaftNode(ME, MEMBERS, journal, Recorder(), NoNetwork())
@@ -215,7 +215,7 @@ async def test_a_disk_that_hangs_ends_the_node(directory, monkeypatch):
 
 async def test_a_process_that_was_stopped_does_not_blame_its_disk(directory, monkeypatch):
     """Stopped for longer than a sync may take, while one is under way."""
-    monkeypatch.setattr(node_module, "LOG_SYNC_MS_MAX", 200)
+    monkeypatch.setattr(log_writer, "LOG_SYNC_MS_MAX", 200)
     begun, release = threading.Event(), threading.Event()
 
     def sync(_descriptor: int) -> None:
@@ -237,7 +237,7 @@ async def test_a_process_that_was_stopped_does_not_blame_its_disk(directory, mon
 
 
 async def test_a_disk_that_hangs_does_not_hold_up_the_end(directory, monkeypatch):
-    monkeypatch.setattr(node_module, "LOG_SYNC_MS_MAX", 100)
+    monkeypatch.setattr(log_writer, "LOG_SYNC_MS_MAX", 100)
     begun, release = threading.Event(), threading.Event()
 
     def sync(_descriptor: int) -> None:
@@ -280,7 +280,7 @@ async def test_a_lone_entry_is_synced_by_its_proposer_whose_failed_sync_ends_the
     def full(_descriptor: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("shoalfs.mds.raft.node._SHORT_SYNC_SECONDS", 60)
+    monkeypatch.setattr("shoalfs.mds.raft.log_writer._SHORT_SYNC_SECONDS", 60)
     machine = Recorder()
     with pytest.RaisesGroup(JournalFailed, flatten_subgroups=True):
         async with running(directory, machine) as raft:
