@@ -95,7 +95,7 @@ class PendingChanges:
             steps,
             view,
             prepare=lambda: self._commits.prepare(),
-            make_step=lambda request: self._names.make_closed(request),
+            make_steps=lambda requests: self._names.make_closed(requests),
             make_pending=lambda directory, request, made_ns: self._creates.add(directory, request, made_ns),
         )
         self._commits: Commits = Commits(core, steps, self._closes, self._native)

@@ -56,9 +56,9 @@ class EntryLeases:
     def has_room(self) -> bool:
         return len(self._until_s) + m.LEASED_TOGETHER_MAX <= ENTRIES_LEASED_MAX
 
-    def born(self, ino: InodeId) -> None:
-        """A step has made the inode, with its write lease."""
-        self._keep((ino,))
+    def born(self, *inos: InodeId) -> None:
+        """Steps have made the inodes, with their write leases."""
+        self._keep(inos)
 
     def closed(self, ino: InodeId) -> None:
         """The last handle on the file is closed."""

@@ -36,6 +36,7 @@ from shoalfs.fs.pending.unlink_run import UnlinkRun
 from shoalfs.mds import messages as m
 
 _MAY_BE_STEPS: Final = frozenset({m.Mkdir, m.Symlink, m.Link, m.Unlink, m.Rmdir, m.Rename})
+_CREATE: Final = int(m.Op.CREATE)
 _ctime_of: Final[Callable[[m.Inode], int]] = attrgetter("ctime_ns")
 
 
@@ -102,26 +103,34 @@ class LocalNames:
             self._entries.born(ino)
         return inode
 
-    def make_closed(self, request: m.Create) -> m.Inode | None:
-        """A file that the native extension has created, and that was closed there, with its number, bytes and times.
-        None: it has to become a pending file, whose commit may be refused for a while and repeated."""
-        cache, ino = self._cache, request.ino
-        if not (self._steps.is_ordered and self._session.takes_steps) or self._cache.has_quotas:
-            return None
-        parent = self._changeable(request.parent)
-        if parent is None or not self._steps.has_room_for_files or not self._entries.has_room:
-            return None
-        if len(request.data) > min(parent.inline_bytes_max, INLINE_BYTES_MAX):
-            return None
-        assert request.attributes is not None
-        at_ns = max(parent.ctime_ns, request.attributes.ctime_ns or 0)
-        inode = effects.new_file(parent, request, at_ns)
-        self._steps.add(step_of(m.Op.CREATE, request, ino, at_ns), (inode, effects.with_entries(parent, at_ns, 1)))
-        cache.own_name(parent.ino, request.name, ino)
-        cache.born(inode)
-        self._entries.born(ino)
-        self._directories.made(parent.ino)
-        return inode
+    def make_closed(self, requests: Sequence[m.Create]) -> list[m.Inode]:
+        """Files that the native extension has created, and that were closed there, with their numbers, bytes and times.
+        Returns the first ones; the next has to become a pending file, whose commit may be refused and repeated."""
+        cache, steps = self._cache, self._steps
+        if not (steps.is_ordered and self._session.takes_steps and self._entries.has_room) or cache.has_quotas:
+            return []
+        files: list[m.Inode] = []
+        parents: dict[InodeId, m.Inode] = {}
+        blanks: dict[InodeId, m.Inode] = {}
+        for request in requests[: steps.room]:
+            directory, ino, given = request.parent, request.ino, request.attributes
+            parent = parents.get(directory) or self._changeable(directory)
+            if parent is None or given is None or not steps.has_room_for_files:
+                break
+            if len(request.data) > parent.inline_bytes_max or len(request.data) > INLINE_BYTES_MAX:
+                break
+            if directory not in blanks:
+                blanks[directory] = effects.blank_file(parent)
+            at_ns = max(parent.ctime_ns, given.ctime_ns or 0)
+            files.append(inode := effects.new_file(blanks[directory], request, at_ns))
+            parents[directory] = parent = effects.with_entries(parent, at_ns, 1)
+            steps.add(step_of(_CREATE, request, ino, at_ns), (inode, parent))
+            cache.own_name(directory, request.name, ino)
+            cache.born(inode)
+        self._entries.born(*[file.ino for file in files])
+        for directory, count in Counter([file.parent for file in files]).items():
+            self._directories.made(directory, count)
+        return files
 
     async def link(self, request: m.Link) -> m.Inode | None:
         """The inode with its second name. It must have a number of this mount, because a full metadata store refuses

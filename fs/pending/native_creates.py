@@ -17,6 +17,7 @@ import stat
 import sys
 import time
 from collections.abc import Awaitable, Callable
+from itertools import groupby
 from typing import Any, Final, cast
 
 import trio
@@ -47,9 +48,16 @@ _ENTRIES_MAX: Final = 262_144  # of a directory, when the native extension begin
 _NO_USER: Final = 0xFFFF_FFFF  # (uid_t) -1, which means "no change" to chown(2): no user has it
 
 
+def _log_loss(files: list[Made], error: Exception) -> None:
+    """An exception would make the native extension end the process, and all other uncommitted data would be lost."""
+    errno_of("taking over a new file", f"inode {files[0].ino}", error)
+    for made in files:
+        log.error("inode %d, created in directory %d, may be lost", made.ino, made.parent_node)
+
+
 class NativeCreates:
     """:meth:`run` must be running. The native extension bounds the number of directories and files. ``native`` None:
-    it creates none. ``prepare``, ``make_step`` and ``make_pending`` are :meth:`Commits.prepare`,
+    it creates none. ``prepare``, ``make_steps`` and ``make_pending`` are :meth:`Commits.prepare`,
     :meth:`LocalNames.make_closed` and :meth:`LocalCreates.add`."""
 
     def __init__(
@@ -60,7 +68,7 @@ class NativeCreates:
         steps: StepList,
         view: LeasedView,
         prepare: Callable[[], Awaitable[None]],
-        make_step: Callable[[m.Create], m.Inode | None],
+        make_steps: Callable[[list[m.Create]], list[m.Inode]],
         make_pending: Callable[[m.Inode, m.Create, int], m.Inode],
     ) -> None:
         self._is_enabled = native is not None
@@ -73,7 +81,7 @@ class NativeCreates:
         self._steps = steps
         self._view = view
         self._prepare = prepare
-        self._make_step = make_step
+        self._make_steps = make_steps
         self._make_pending = make_pending
         # By node: directories in which the native extension creates files, as they were when that began. Invariant: all
         # its files are in these directories.
@@ -225,23 +233,37 @@ class NativeCreates:
     def _adopt(self, files: list[tuple[Any, ...]], in_use: int = 0) -> None:
         """``in_use``: the inode that a program asks for. It is not done with that file: rsync opens each again to set
         its mode, which a pending file takes without a request, and a step does not."""
-        for one in files:
-            made = Made(*one)
+
+        def may_be_step(made: Made) -> bool:
+            fits_inode = len(made.data) <= self._granted[made.parent_node].inline_bytes_max
+            return fits_inode and made.is_closed and made.ino != in_use
+
+        for may_be_steps, group in groupby(map(Made._make, files), may_be_step):
+            some = list(group)
             try:
-                self._adopt_one(made, self._granted[made.parent_node], is_done=made.is_closed and made.ino != in_use)
+                del some[: self._adopt_steps(some) if may_be_steps else 0]
             except Exception as error:
-                # An exception would make the native extension end the process, and all other uncommitted data would be
-                # lost.
-                errno_of("taking over a new file", f"inode {made.ino}", error)
-                log.error("inode %d, created in directory %d, is lost", made.ino, made.parent_node)
+                _log_loss(some, error)
+                continue
+            for made in some:
+                is_done = made.is_closed and made.ino != in_use
+                try:
+                    self._adopt_one(made, self._granted[made.parent_node], is_done=is_done)
+                except Exception as error:
+                    _log_loss([made], error)
+
+    def _adopt_steps(self, files: list[Made]) -> int:
+        """Returns how many of the first have become steps."""
+        inodes = self._make_steps([one.whole_request(self._granted[one.parent_node].ino, one.data) for one in files])
+        for inode, made in zip(inodes, files, strict=False):
+            self._files.written.add(inode, made.data)
+            self._pages.valid_at(inode.ino, inode.data_version)
+        return len(inodes)
 
     def _adopt_one(self, made: Made, directory: m.Inode, *, is_done: bool) -> None:
         parent, data = directory.ino, made.data
         fits_inode = len(data) <= directory.inline_bytes_max
-        if is_done and fits_inode and (inode := self._make_step(made.whole_request(parent, data))) is not None:
-            self._files.written.add(inode, data)
-            self._pages.valid_at(inode.ino, inode.data_version)
-        elif is_done and not fits_inode and len(data) <= directory.chunk_bytes and not self._closes.is_failing:
+        if is_done and not fits_inode and len(data) <= directory.chunk_bytes and not self._closes.is_failing:
             inode = self._make_pending(directory, made.whole_request(parent, b""), made.made_ns)
             self._handles.hold(inode.ino)
             self._pages.valid_at(inode.ino, inode.data_version + 1)  # that of its commit

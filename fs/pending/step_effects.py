@@ -48,14 +48,22 @@ def new_symlink(parent: m.Inode, request: m.Symlink, ino: InodeId, at_ns: int) -
     return replace(_new(parent, request.who, ino, stat.S_IFLNK | 0o777, at_ns), size_bytes=len(request.target))
 
 
-def new_file(parent: m.Inode, request: m.Create, at_ns: int) -> m.Inode:
+def blank_file(parent: m.Inode) -> m.Inode:
+    """What all new files in the directory have in common."""
+    return _new(parent, m.ROOT_CREDENTIALS, InodeId(0), stat.S_IFREG, 0)
+
+
+def new_file(blank: m.Inode, request: m.Create, at_ns: int) -> m.Inode:
     """``request`` has the number, the bytes and all three times. Bytes raise the data version, and by that the mount
     knows that those which it has kept are still the file's."""
     given, who, size_bytes = request.attributes, request.who, len(request.data)
     assert given is not None
     bits = request.mode & ~request.umask if given.mode is None else given.mode
     return replace(
-        _new(parent, who, request.ino, stat.S_IFREG | bits, at_ns),
+        blank,
+        ino=request.ino,
+        mode=stat.S_IFREG | bits,
+        btime_ns=at_ns,
         uid=who.uid if given.uid is None else given.uid,
         gid=who.gid if given.gid is None else given.gid,
         size_bytes=size_bytes,

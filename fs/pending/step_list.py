@@ -58,13 +58,14 @@ from shoalfs.mds import messages as m
 
 STEPS_MS: Final = 50  # steps and closed files of this time are sent together, unless a batch is full sooner
 STEPS_MAX: Final = 2_048  # of one mount; beyond, removals wait for room, and other calls go to the leader
-FILE_STEPS_MAX: Final = 512  # of these may be files; creates wait at half of it, further files become pending
+FILE_STEPS_MAX: Final = 1_024  # of these may be files; creates wait at half of it, further files become pending
 FILE_STEPS_BYTES_MAX: Final = 8 * MIB  # likewise
 
 log = logging.getLogger("shoal.fs.step_list")
 
 _PAUSE_S: Final = STEPS_MS / 1000
 _FILES_SOON: Final = FILE_STEPS_MAX // 8  # this many are sent at once, well before creates have to wait
+_BYTES_SOON: Final = (STEP_COMMANDS_MAX - 1) * COMMAND_BYTES_MAX
 _PLACES_MANY: Final = 8  # the leader creates so many files faster as steps
 _OPEN_S: Final = NEW_FILE_MS / 1000
 _HELD_UP_S: Final = NEW_FILE_MS / 1000
@@ -179,7 +180,7 @@ class StepList:
             self._dated_ns.pop(inode.ino, None)
         self.steps += 1
         are_many = self._files >= _FILES_SOON and not self.places  # else the list is sent when these are filled
-        if self.steps >= m.STEPS_TOGETHER_MAX or self._files_bytes >= COMMAND_BYTES_MAX or are_many:
+        if self.steps >= m.STEPS_TOGETHER_MAX or self._files_bytes >= _BYTES_SOON or are_many:
             self._hurry.set()
 
     def add_unlinks(self, steps: Sequence[m.Step], files: Iterable[m.Inode], directory: m.Inode) -> None:
@@ -516,13 +517,16 @@ class Sender:
         applied = [answer for answer in answers if isinstance(answer, m.Stepped)]
         changed = [ino for answer in applied for ino in answer.changed]
         self._cache.drop(inodes=chain(changed, *(answer.removed for answer in applied)))
-        self._cache.learn_inodes(asking, [one for one in leased if one.nlink and self._steps.shown(one).nlink])
+        shown = list(map(self._steps.shown, leased))
+        named = [one for one, here in zip(leased, shown, strict=True) if one.nlink and here.nlink]
+        self._cache.learn_inodes(asking, named)
         for ino in changed:
             if self._cache.inode(ino) is None:
                 self._kernel.forget_attributes(ino)  # no recall would
-        for inode in leased:
-            if inode.is_file and inode.ino not in self._steps.files:
-                self._files.created(self._steps.shown(inode))  # so that a reply from before the steps counts as older
+        if kept := self._files.kept_among(changed) - self._steps.files.keys():
+            for inode in shown:
+                if inode.ino in kept:
+                    self._files.created(inode)  # so that a reply from before the steps counts as older
         for answer in () if is_granted else applied:
             for ino, _ in answer.made:
                 self._cache.drop_write(ino)

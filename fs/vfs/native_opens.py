@@ -24,8 +24,8 @@ class NativeOpens:
     def offer(self, ino: InodeId) -> None:
         """Let the native extension open and close a file that is closed now, if an open needs no request to the leader.
         The conditions are those of :meth:`OpenFiles.open`."""
-        inode = self._metadata.known(ino)
         file = self._file_table.find(ino)
+        inode = self._metadata.known(ino) if file is not None or ino in self._file_table.written else None
         if inode is None or not inode.is_file or not inode.nlink:
             return
         if ino in self._handles.unlinking or self._handles.holders(ino):
