@@ -1,7 +1,6 @@
 #include "server.h"
 
 #include <errno.h>
-#include <signal.h>
 #include <stdlib.h>
 #include <sys/epoll.h>
 #include <sys/eventfd.h>
@@ -9,6 +8,7 @@
 #include <unistd.h>
 
 #include "messages.h"
+#include "transport/native/threads.h"
 
 #define STALL_TIMEOUT_MS 30000 /* for the rest of a request, and for the peer to take an answer */
 #define IDLE_MS 10000
@@ -165,7 +165,6 @@ static void *work(void *argument);
 static void ensure_idle_thread(struct server *server)
 {
     struct worker *worker;
-    sigset_t all, before;
     pthread_t thread;
 
     if (server->idle_threads || server->threads >= SPARE_THREADS + server->disk_count * DISK_VISITS_MAX)
@@ -173,16 +172,13 @@ static void ensure_idle_thread(struct server *server)
     if ((worker = mmap(NULL, sizeof *worker, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0)) == MAP_FAILED)
         return;
     worker->server = server;
-    sigfillset(&all);
-    pthread_sigmask(SIG_SETMASK, &all, &before);
-    if (pthread_create(&thread, NULL, work, worker)) {
+    if (thread_start(&thread, 0, work, worker)) {
         munmap(worker, sizeof *worker);
     } else {
         pthread_detach(thread);
         server->threads++;
         server->idle_threads++;
     }
-    pthread_sigmask(SIG_SETMASK, &before, NULL);
 }
 
 /* NULL: the thread has to end, and must not touch the server any more. */

@@ -1,7 +1,7 @@
 /* The life of an engine and of its threads, which are started when there is work and never enter the interpreter. */
 #include "engine.h"
+#include "transport/native/threads.h"
 
-#include <signal.h>
 #include <stdlib.h>
 #include <sys/eventfd.h>
 #include <unistd.h>
@@ -80,28 +80,19 @@ static void *work(void *argument)
 static bool add_worker(struct engine *engine)
 {
     struct worker *worker = &engine->workers[engine->workers_count];
-    pthread_attr_t attributes;
     pthread_t thread;
-    sigset_t all, before;
-    bool is_started;
 
-    if (engine->workers_count == WORKERS_MAX || pthread_attr_init(&attributes))
+    if (engine->workers_count == WORKERS_MAX)
         return false;
     worker->engine = engine;
     sem_init(&worker->wake, 0, 0);
-    pthread_attr_setdetachstate(&attributes, PTHREAD_CREATE_DETACHED);
-    pthread_attr_setstacksize(&attributes, STACK_BYTES);
-    sigfillset(&all);
-    pthread_sigmask(SIG_SETMASK, &all, &before);
-    is_started = !pthread_create(&thread, &attributes, work, worker);
-    pthread_sigmask(SIG_SETMASK, &before, NULL);
-    pthread_attr_destroy(&attributes);
-    if (is_started) {
-        engine->workers_count++;
-        engine->users++;
-        engine->idle[engine->idle_count++] = worker;
-    }
-    return is_started;
+    if (thread_start(&thread, STACK_BYTES, work, worker))
+        return false;
+    pthread_detach(thread);
+    engine->workers_count++;
+    engine->users++;
+    engine->idle[engine->idle_count++] = worker;
+    return true;
 }
 
 bool engine_has_worker(struct engine *engine)

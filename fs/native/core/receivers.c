@@ -1,8 +1,6 @@
 #include "core/receivers.h"
 
 #include <errno.h>
-#include <pthread.h>
-#include <signal.h>
 #include <stdatomic.h>
 #include <stdlib.h>
 #include <string.h>
@@ -14,6 +12,7 @@
 #include "core/reply.h"
 #include "core/requests.h"
 #include "core/serve.h"
+#include "transport/native/threads.h"
 
 /* A concurrent request adds one to the score, and any other takes PENALTY. So the threads receive from two in three on. */
 #define SCORE_TO_BEGIN 64
@@ -153,13 +152,9 @@ static void free_receiver(struct receiver *receiver)
     free(receiver->message);
 }
 
-/* As far as the process's limits allow. The threads block all signals, which are for the interpreter. */
+/* As far as the process's limits allow. */
 static void start_threads(void)
 {
-    sigset_t all, before;
-
-    sigfillset(&all);
-    pthread_sigmask(SIG_SETMASK, &all, &before);
     for (; receivers.wanted; receivers.wanted--) {
         struct receiver *one = &receivers.all[receivers.count];
 
@@ -169,12 +164,11 @@ static void start_threads(void)
         if (!one->message ||
             epoll_ctl(one->events, EPOLL_CTL_ADD, receivers.fd, &(struct epoll_event){.events = EPOLLIN | EPOLLEXCLUSIVE}) ||
             epoll_ctl(one->events, EPOLL_CTL_ADD, receivers.end, &(struct epoll_event){.events = EPOLLIN}) ||
-            pthread_create(&one->thread, NULL, work, one))
+            thread_start(&one->thread, 0, work, one))
             free_receiver(one);
         else
             receivers.count++;
     }
-    pthread_sigmask(SIG_SETMASK, &before, NULL);
 }
 
 void receivers_count(bool is_concurrent)

@@ -2,6 +2,7 @@
 
 #include <stdlib.h>
 #include <string.h>
+#include <sys/param.h>
 #include <sys/stat.h>
 #include <time.h>
 
@@ -47,8 +48,7 @@ bool made_files_write(struct made_files *files, struct made_file *file, const vo
     if (!size || end > MADE_BYTES_MAX)
         return false;
     if (end > file->room) {
-        size_t wanted = end > 2 * file->room ? end : 2 * file->room; /* most files get a single write */
-        size_t room = wanted < MADE_BYTES_MAX ? wanted : MADE_BYTES_MAX;
+        size_t room = MIN(MAX(end, 2 * file->room), MADE_BYTES_MAX); /* most files get a single write */
         char *grown = files->bytes + room <= MADE_BYTES_ALL_MAX + file->room ? realloc(file->data, room) : NULL;
         if (!grown)
             return false;
@@ -96,11 +96,6 @@ static void set_time(int64_t time_ns, uint64_t *seconds, uint32_t *nanoseconds)
     *nanoseconds = (uint32_t)rest;
 }
 
-static int64_t later(int64_t one_ns, int64_t other_ns)
-{
-    return one_ns > other_ns ? one_ns : other_ns;
-}
-
 int64_t made_file_atime_ns(const struct made_file *file)
 {
     return file->set & FATTR_ATIME ? file->set_atime_ns : file->made_ns;
@@ -108,12 +103,12 @@ int64_t made_file_atime_ns(const struct made_file *file)
 
 int64_t made_file_mtime_ns(const struct made_file *file)
 {
-    return file->set & FATTR_MTIME ? file->set_mtime_ns : later(file->made_ns, file->written_ns);
+    return file->set & FATTR_MTIME ? file->set_mtime_ns : MAX(file->made_ns, file->written_ns);
 }
 
 int64_t made_file_ctime_ns(const struct made_file *file)
 {
-    return later(file->changed_ns, later(file->made_ns, file->written_ns));
+    return MAX(file->changed_ns, MAX(file->made_ns, file->written_ns));
 }
 
 void made_file_describe(const struct made_file *file, struct fuse_attr *attr)

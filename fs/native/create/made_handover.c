@@ -17,9 +17,7 @@ void hand_over_concerned(const struct fuse_in_header *header, const void *body, 
     struct grant *grant;
     PyObject *done;
 
-    if (!granted_count() && !made_files.count)
-        return;
-    if (!concerned(&made_files, header, body, size, &node))
+    if ((!granted_count() && !made_files.count) || !concerned(&made_files, header, body, size, &node))
         return;
     grant = granted_find(node);
     done = PyObject_CallFunction(taker, "KO", (unsigned long long)node, grant && grant->over ? Py_True : Py_False);
@@ -74,12 +72,11 @@ static bool hand_over(PyObject *list, struct made_file *file)
         (unsigned int)file->umask, (unsigned int)file->flags, (unsigned int)file->uid, (unsigned int)file->gid,
         PyBool_FromLong(file->closed), (long long)file->made_ns, (long long)file->written_ns,
         file->data ? file->data : "", (Py_ssize_t)file->size, attributes_of(file));
+    bool is_appended = one && !PyList_Append(list, one);
 
-    if (!one || PyList_Append(list, one)) {
-        Py_XDECREF(one);
+    Py_XDECREF(one);
+    if (!is_appended)
         return false;
-    }
-    Py_DECREF(one);
     if (grant)
         grant->small_files = file->closed ? grant->small_files + 1 : 0;
     if (file->entry)
@@ -105,35 +102,29 @@ static bool hand_over_some(PyObject *list, struct made_list *from, uint64_t node
     return true;
 }
 
+static PyObject *take(uint64_t node, Py_ssize_t closed_max, int64_t open_before_ns)
+{
+    PyObject *list = PyList_New(0);
+
+    if (list && !(hand_over_some(list, &made_files.closed, node, closed_max, INT64_MAX) &&
+                  hand_over_some(list, &made_files.open, node, PY_SSIZE_T_MAX, open_before_ns)))
+        Py_CLEAR(list);
+    return list;
+}
+
 static PyObject *take_made(PyObject *Py_UNUSED(self), PyObject *args)
 {
     unsigned long long node;
-    PyObject *list;
 
-    if (!PyArg_ParseTuple(args, "K", &node))
-        return NULL;
-    list = PyList_New(0);
-    if (list && made_files.count &&
-        !(hand_over_some(list, &made_files.closed, node, PY_SSIZE_T_MAX, INT64_MAX) &&
-          hand_over_some(list, &made_files.open, node, PY_SSIZE_T_MAX, INT64_MAX)))
-        Py_CLEAR(list);
-    return list;
+    return PyArg_ParseTuple(args, "K", &node) ? take(node, PY_SSIZE_T_MAX, INT64_MAX) : NULL;
 }
 
 static PyObject *take_closed(PyObject *Py_UNUSED(self), PyObject *args)
 {
     Py_ssize_t limit;
     long long before_ns;
-    PyObject *list;
 
-    if (!PyArg_ParseTuple(args, "nL", &limit, &before_ns))
-        return NULL;
-    list = PyList_New(0);
-    if (list && made_files.count &&
-        !(hand_over_some(list, &made_files.closed, ALL_FILES, limit, INT64_MAX) &&
-          hand_over_some(list, &made_files.open, ALL_FILES, PY_SSIZE_T_MAX, before_ns)))
-        Py_CLEAR(list);
-    return list;
+    return PyArg_ParseTuple(args, "nL", &limit, &before_ns) ? take(ALL_FILES, limit, before_ns) : NULL;
 }
 
 PyMethodDef made_handover_methods[] = {
