@@ -1,27 +1,26 @@
 /*
- * Jobs that hash, send or receive a large payload without the interpreter, each in a thread of its own. A job parses nothing
- * and decides nothing: it ends early when its socket is quiet, and Python goes on from there.
+ * Jobs that hash, copy, send or receive a large payload without the interpreter, in a thread of their own or the caller's. A job
+ * parses and decides nothing: it ends early when its socket is quiet, and Python goes on from there.
  *
  * A job holds its buffers and its session until it is freed. Between its start and the join only its thread changes it.
  */
 #include "payloads.h"
 
 #include <poll.h>
-#include <pthread.h>
-#include <signal.h>
 #include <stdatomic.h>
 #include <sys/eventfd.h>
 #include <sys/socket.h>
 
 #include "transport/native/checksum.h"
 #include "transport/native/stream.h"
+#include "transport/native/threads.h"
 
 #define PORTION_BYTES (128u << 10) /* of plain text at a time; it stays in the processor's cache */
 #define STACK_BYTES (256u << 10)
 #define QUIET_MS 20  /* a slow peer keeps no thread */
 #define TURN_MS 100 /* so that Python sees that the peer is alive */
 
-enum kind { HASH, SEND, RECEIVE };
+enum kind { HASH, SEND, RECEIVE, GATHER };
 
 struct job {
     int kind, socket;
@@ -74,6 +73,16 @@ static void hash_all(struct job *job)
             joined = ends_block ? 0 : joined + size;
             advance(&from, size);
         }
+    }
+}
+
+static void gather(struct job *job)
+{
+    struct window to = {job->buffers->buf, job->buffers->len};
+
+    for (Py_buffer *from = job->buffers + 1; from < job->buffers + job->count && (size_t)from->len <= to.left; from++) {
+        memcpy(to.at, from->buf, from->len);
+        advance(&to, from->len);
     }
 }
 
@@ -143,12 +152,14 @@ static void move_buffers(struct job *job)
     }
 }
 
+static void (*const run[])(struct job *) = {[HASH] = hash_all, [SEND] = move_buffers, [RECEIVE] = move_buffers, [GATHER] = gather};
+
 static void *work(void *argument)
 {
     struct job *job = argument;
 
     pthread_setname_np(pthread_self(), "shoal-payload");
-    (job->kind == HASH ? hash_all : move_buffers)(job);
+    run[job->kind](job);
     eventfd_write(job->wake, 1);
     return NULL;
 }
@@ -197,7 +208,9 @@ static struct job *job_new(int kind, PyObject *buffers)
     job->kind = kind;
     job->process = getpid();
     for (Py_buffer *next = job->buffers; job->count < count; job->count++, next++) {
-        if (PyObject_GetBuffer(PyTuple_GET_ITEM(buffers, job->count), next, kind == RECEIVE ? PyBUF_WRITABLE : PyBUF_SIMPLE)) {
+        bool is_filled = kind == RECEIVE || (kind == GATHER && !job->count);
+
+        if (PyObject_GetBuffer(PyTuple_GET_ITEM(buffers, job->count), next, is_filled ? PyBUF_WRITABLE : PyBUF_SIMPLE)) {
             job_free(job);
             return NULL;
         }
@@ -207,24 +220,6 @@ static struct job *job_new(int kind, PyObject *buffers)
         return job;
     job_free(job);
     return (void *)PyErr_NoMemory();
-}
-
-/* Returns an errno, or 0. The thread blocks all signals, which are for the interpreter. */
-static int start_thread(struct job *job)
-{
-    pthread_attr_t attributes;
-    sigset_t all, before;
-    int error = pthread_attr_init(&attributes);
-
-    if (error)
-        return error;
-    pthread_attr_setstacksize(&attributes, STACK_BYTES);
-    sigfillset(&all);
-    pthread_sigmask(SIG_SETMASK, &all, &before);
-    job->has_thread = !(error = pthread_create(&job->thread, &attributes, work, job));
-    pthread_sigmask(SIG_SETMASK, &before, NULL);
-    pthread_attr_destroy(&attributes);
-    return error;
 }
 
 static PyObject *start(PyObject *Py_UNUSED(module), PyObject *arguments)
@@ -237,7 +232,7 @@ static PyObject *start(PyObject *Py_UNUSED(module), PyObject *arguments)
     if (!PyArg_ParseTuple(arguments, "iO!iOi", &kind, &PyTuple_Type, &buffers, &socket, &owner, &wake) ||
         (owner != Py_None && !as_session(owner, &session)))
         return NULL;
-    if (kind < HASH || kind > RECEIVE)
+    if (kind < HASH || kind > GATHER || (kind == GATHER && !PyTuple_GET_SIZE(buffers)))
         return PyErr_Format(PyExc_ValueError, "there is no job of kind %d", kind);
     if (!(job = job_new(kind, buffers)))
         return NULL;
@@ -247,9 +242,15 @@ static PyObject *start(PyObject *Py_UNUSED(module), PyObject *arguments)
     job->session_owner = Py_NewRef(owner);
     if (!(capsule = PyCapsule_New(job, "job", drop))) {
         job_free(job);
-    } else if ((errno = start_thread(job))) {
+    } else if (wake < 0) {
+        Py_BEGIN_ALLOW_THREADS
+        run[kind](job);
+        Py_END_ALLOW_THREADS
+    } else if ((errno = thread_start(&job->thread, STACK_BYTES, work, job))) {
         PyErr_SetFromErrno(PyExc_OSError);
         Py_CLEAR(capsule);
+    } else {
+        job->has_thread = true;
     }
     return capsule;
 }
@@ -265,26 +266,10 @@ static PyObject *finish(PyObject *Py_UNUSED(module), PyObject *capsule)
     return Py_BuildValue("ny#z", job->done_bytes, job->rest.at, job->rest.left, job->error ? strerror(job->error) : job->tls_failure);
 }
 
-static PyObject *hash_here(PyObject *Py_UNUSED(module), PyObject *arguments)
-{
-    PyObject *buffers, *hashes;
-    struct job *job;
-
-    if (!PyArg_ParseTuple(arguments, "O!", &PyTuple_Type, &buffers) || !(job = job_new(HASH, buffers)))
-        return NULL;
-    Py_BEGIN_ALLOW_THREADS
-    hash_all(job);
-    Py_END_ALLOW_THREADS
-    hashes = PyBytes_FromStringAndSize(job->rest.at, job->rest.left);
-    job_free(job);
-    return hashes;
-}
-
 static PyMethodDef methods[] = {
     {"take", take_session, METH_VARARGS, NULL},
     {"decrypt", decrypt_records, METH_VARARGS, NULL},
     {"encrypt", encrypt_records, METH_VARARGS, NULL},
-    {"hash", hash_here, METH_VARARGS, NULL},
     {"start", start, METH_VARARGS, NULL},
     {"finish", finish, METH_O, NULL},
     {0},

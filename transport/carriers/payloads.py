@@ -28,9 +28,10 @@ os.register_at_fork(after_in_child=_running.clear)
 
 
 class Kind(enum.IntEnum):
-    HASH = 0
+    HASH = 0  # all blocks of chunks, which empty buffers separate
     SEND = 1
     RECEIVE = 2
+    GATHER = 3  # copy the other buffers into the first
 
 
 class Result(NamedTuple):
@@ -54,12 +55,9 @@ class Extension(Protocol):
     def encrypt(self, session: object, plain: Buffer, /) -> bytes:
         """Raises ConnectionError."""
 
-    def hash(self, buffers: tuple[Buffer, ...], /) -> bytes:
-        """The hashes of all blocks of these chunks, which empty buffers separate."""
-
     def start(self, kind: int, buffers: tuple[Buffer, ...], socket: int, session: object, wake: int, /) -> object:
         """Start a job, which writes to the eventfd ``wake`` at its end. Both descriptors must stay open until
-        :meth:`finish`. Raises OSError."""
+        :meth:`finish`. Raises OSError. With ``wake`` -1 this thread does the job, without the interpreter's lock."""
 
     def finish(self, job: object, /) -> tuple[int, bytes, str | None]:
         """Stop the job without waiting for its peer, and return its :class:`Result`. This may be repeated."""
@@ -111,7 +109,23 @@ def hash_blocks(chunks: Sequence[Chunk]) -> list[bytes]:
     """The block hashes of each chunk. This thread computes them, and releases the interpreter's lock once for all."""
     if (native := extension()) is None:
         return [block_hashes(chunk) for chunk in chunks]
-    return _by_chunk(native.hash(_separated(chunks)), chunks)
+    return _by_chunk(_run_here(native, Kind.HASH, _separated(chunks)), chunks)
+
+
+def gather(buffers: Sequence[Buffer], memory: memoryview) -> memoryview:
+    """Copy ``buffers`` into ``memory``, which is as long as all of them, and return it."""
+    if len(memory) >= JOB_BYTES_MIN and (native := extension()) is not None:
+        _run_here(native, Kind.GATHER, (memory, *buffers))
+        return memory
+    end = 0
+    for buffer in buffers:
+        start, end = end, end + len(buffer)
+        memory[start:end] = buffer
+    return memory
+
+
+def _run_here(native: Extension, kind: Kind, buffers: tuple[Buffer, ...]) -> bytes:
+    return native.finish(native.start(kind, buffers, -1, None, -1))[1]
 
 
 async def hash_blocks_in_job(chunks: Sequence[Chunk]) -> list[bytes]:
@@ -123,13 +137,18 @@ async def hash_blocks_in_job(chunks: Sequence[Chunk]) -> list[bytes]:
 
 
 def _separated(chunks: Sequence[Chunk]) -> tuple[Buffer, ...]:
-    return tuple([buffer for chunk in chunks for buffer in (*filter(None, chunk), b"")])
+    buffers: list[Buffer] = []
+    for chunk in chunks:
+        buffers += filter(None, chunk)
+        buffers.append(b"")
+    return tuple(buffers)
 
 
 def _by_chunk(hashes: bytes, chunks: Sequence[Chunk]) -> list[bytes]:
     each, end = [], 0
     for chunk in chunks:
-        start, end = end, end + block_count(sum(map(len, chunk))) * BLOCK_HASH_BYTES
+        size_bytes = len(chunk[0]) if len(chunk) == 1 else sum(map(len, chunk))
+        start, end = end, end + block_count(size_bytes) * BLOCK_HASH_BYTES
         each.append(hashes[start:end])
     assert end == len(hashes)
     return each

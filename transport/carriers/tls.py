@@ -26,6 +26,7 @@ from shoalfs.transport.wire.link import Link, LinkInfo, unsent_part
 
 log: Final = logging.getLogger("shoal.transport.tls")
 _PORTION_BYTES: Final = 256 * KIB  # plain text that is encrypted and sent at a time; the same is received at a time
+_RECEIVED_BYTES_MIN: Final = 32 * KIB
 _WRONG_NAME: Final = (62, 64)  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH
 
 assert _PORTION_BYTES < JOB_BYTES_MIN  # a job of the link below would wait for a whole portion
@@ -253,7 +254,8 @@ class TlsLink:
                 self._unused = memoryview(rest)
                 if count:
                     return count
-            self._unused = self._cipher[: await self._below.receive_into(self._cipher)]
+            room = self._cipher[: max(len(view), _RECEIVED_BYTES_MIN)]  # what follows may be for a job
+            self._unused = room[: await self._below.receive_into(room)]
             self._has_ended = not self._unused
         return 0
 

@@ -17,6 +17,7 @@
 struct session {
     SSL *tls;
     pthread_mutex_t lock; /* held for one call, which waits for nothing */
+    pthread_mutex_t next; /* held while waiting for that, or a job would take it again and again before the event loop wakes */
     struct window *readable, *writable; /* of that call */
 };
 
@@ -70,7 +71,9 @@ static void begin(struct session *session)
 {
     if (ERR_peek_error()) /* SSL_get_error() would report what other code has left */
         ERR_clear_error();
+    pthread_mutex_lock(&session->next);
     pthread_mutex_lock(&session->lock);
+    pthread_mutex_unlock(&session->next);
 }
 
 static const char *end(struct session *session, bool is_good)
@@ -147,6 +150,7 @@ PyObject *take_session(PyObject *Py_UNUSED(module), PyObject *arguments)
         Py_RETURN_NONE;
     }
     pthread_mutex_init(&session->lock, NULL);
+    pthread_mutex_init(&session->next, NULL);
     BIO_set_data(bio, session);
     BIO_set_init(bio, true);
     SSL_set_bio(session->tls, bio, bio);

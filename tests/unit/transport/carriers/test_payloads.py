@@ -87,6 +87,20 @@ async def test_hashes_are_those_of_python_however_chunks_are_cut():
         assert payloads.hash_blocks(chunks) == await payloads.hash_blocks_in_job(chunks) == wanted
 
 
+@pytest.mark.parametrize("size", [2000, MIB])
+def test_gathering_joins_the_buffers(size):
+    for rng in map(random.Random, range(5)):
+        assert payloads.gather([b"", *cut(DATA[:size], rng)], memoryview(bytearray(size))).obj == DATA[:size]
+
+
+def test_gathering_writes_only_where_it_may():
+    memory = bytearray(MIB + 1)
+    payloads.gather([DATA[:MIB], b"x"], memoryview(memory)[:MIB])
+    assert memory == DATA[:MIB] + b"\0"
+    with pytest.raises(BufferError):
+        payloads.gather([DATA[:MIB]], memoryview(bytes(MIB)))
+
+
 async def test_bytes_go_both_ways_at_once(links, jobs):
     for rng in map(random.Random, range(4)):
         await together(*((step, link, *cut(DATA, rng)) for step in (send, expect) for link in links))
@@ -121,7 +135,11 @@ async def test_cancelling_loses_no_byte(links):
 
 
 async def test_without_threads_the_event_loop_does_it(links, monkeypatch):
-    def refuse(*_):
+    start = payloads.extension().start
+
+    def refuse(*arguments):
+        if arguments[-1] < 0:  # it needs no thread
+            return start(*arguments)
         raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
     monkeypatch.setattr(payloads.extension(), "start", refuse)
