@@ -15,7 +15,7 @@ from shoalfs.base.limits import MIB
 
 HUGE_PAGE_BYTES: Final = 2 * MIB
 KEPT_BYTES_MAX: Final = 64 * MIB  # of buffers of one size that are not in use
-SIZE_BYTES_MAX: Final = 8 * MIB  # so there are few sizes
+SIZE_BYTES_MAX: Final = 12 * MIB  # a PUT_MANY with the heads of its records; so there are few sizes
 
 _kept_bytes_max: Final = [KEPT_BYTES_MAX]
 _unused: Final[dict[int, list[mmap.mmap]]] = {}  # by their number of huge pages; any thread appends and pops

@@ -16,7 +16,13 @@ import trio
 from shoalfs.base.buffers import Buffer, Payload
 from shoalfs.base.errors import BadMessage, ChunkCorrupt, ChunkMissing, ShoalError, TargetDown, wire_code
 from shoalfs.base.ids import ChunkId, TargetId
-from shoalfs.base.limits import CHUNK_LIST_MAX, CONDITION_TIMEOUT_MS, GET_MANY_CHUNKS_MAX, REPLICAS_MAX
+from shoalfs.base.limits import (
+    CHUNK_LIST_MAX,
+    CONDITION_TIMEOUT_MS,
+    GET_MANY_CHUNKS_MAX,
+    PUT_MANY_BYTES_MAX,
+    REPLICAS_MAX,
+)
 from shoalfs.chunkserver.client.bucket_messages import SURVEY_BUCKET, BucketSurveyed, SurveyBucket
 from shoalfs.chunkserver.client.chain import failed
 from shoalfs.chunkserver.client.local_messages import (
@@ -113,7 +119,9 @@ class ChunkService:
         parts = [payload[end - size : end] for size, end in zip(sizes_bytes, accumulate(sizes_bytes), strict=True)]
         with suppress(ShoalError):  # then each chunk gets a result of its own below
             if receipts := await self._store_together(request.puts, parts):
-                return ChunksStored(tuple(ChainLink(receipt.target, receipt) for receipt in receipts))
+                return ChunksStored(
+                    tuple([ChainLink(receipt.target, receipt) for receipt in receipts]), PUT_MANY_BYTES_MAX
+                )
         results: dict[int, ChainLink] = {}
 
         async def store(at: int, put: PutChunk, data: memoryview) -> None:
@@ -122,7 +130,7 @@ class ChunkService:
         async with trio.open_nursery() as nursery:
             for at, put in enumerate(request.puts):
                 nursery.start_soon(store, at, put, parts[at])
-        return ChunksStored(tuple(results[at] for at in range(len(results))))
+        return ChunksStored(tuple(results[at] for at in range(len(results))), PUT_MANY_BYTES_MAX)
 
     async def _store_together(self, puts: Sequence[PutChunk], parts: Sequence[memoryview]) -> list[Receipt] | None:
         """In one write, one commit of the index and one sync. None: they do not go together."""
@@ -130,7 +138,8 @@ class ChunkService:
         for put, part in zip(puts, parts, strict=True):
             if put.target != first.target or put.durable != first.durable:
                 return None
-            _check_ids(put.chunk, put.ino, put.offset_bytes)
+            if not 0 <= put.chunk | put.ino | put.offset_bytes < _ID_MAX:
+                return None
             chunks.append(NewChunk(put.chunk, put.ino, put.offset_bytes, [part], put.chunk_hash, put.fragment))
         return await self._target(first.target).put_new(chunks, durable=first.durable)
 

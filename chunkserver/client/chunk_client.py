@@ -23,12 +23,14 @@ from shoalfs.base.errors import (
     from_wire,
 )
 from shoalfs.base.fragments import Fragment
-from shoalfs.base.ids import ChunkId, InodeId
+from shoalfs.base.ids import ChunkId, InodeId, TargetId
 from shoalfs.base.limits import (
     BLOCK_BYTES,
     CHUNK_BYTES_DEFAULT,
     COLD_GET_TIMEOUT_MS,
+    GET_MANY_BYTES_MAX,
     GET_MANY_CHUNK_BYTES_MAX,
+    PUT_MANY_BYTES_MAX,
     REQUEST_TIMEOUT_MS_DEFAULT,
 )
 from shoalfs.base.method import A, Method, Q
@@ -104,6 +106,7 @@ class ChunkClient:
         self._permits = permits or Permits()
         self._network = network
         self._batcher = PutBatcher(self._put_many)
+        self._put_bytes_max: dict[TargetId, int] = {}  # of a PUT_MANY, from its last reply
 
     def dial_for_reads(self, address: str) -> AbstractAsyncContextManager[Bare | None]:
         return self._network.dial_for_reads(address)
@@ -154,7 +157,7 @@ class ChunkClient:
         return receipt
 
     async def put_many(self, target: Target, puts: Sequence[Put]) -> list[Receipt | ShoalError]:
-        """As :meth:`put` for each, with one request, within the limits of GET_MANY."""
+        """As :meth:`put` for each, with one request if the server allows it."""
         if permits := self._permits.of_all([put.chunk for put, _ in puts]):
             pairs = zip(puts, permits, strict=True)
             puts = [(msgspec.structs.replace(put, permit=permit), buffers) for (put, buffers), permit in pairs]
@@ -167,9 +170,17 @@ class ChunkClient:
     async def _put_many(self, target: Target, puts: Sequence[Put]) -> Sequence[ChainLink]:
         if len(puts) == 1:
             return [ChainLink(target.id, (await self.call(target.address, PUT, *puts[0])).body.receipt)]
-        request = PutChunks(tuple(put for put, _ in puts), tuple(size_of(buffers) for _, buffers in puts))
+        request = PutChunks(tuple([put for put, _ in puts]), tuple([sum(map(len, buffers)) for _, buffers in puts]))
+        if sum(request.sizes_bytes) > self._put_bytes_max.get(target.id, GET_MANY_BYTES_MAX):
+            half = len(puts) // 2
+            return [*await self._put_many(target, puts[:half]), *await self._put_many(target, puts[half:])]
         payload = [buffer for _, buffers in puts for buffer in buffers]
-        results = (await self.call(target.address, PUT_MANY, request, payload)).body.results
+        try:
+            stored = (await self.call(target.address, PUT_MANY, request, payload)).body
+        except ShoalError:
+            self._put_bytes_max.pop(target.id, None)  # its server may have gone back to an older release
+            raise
+        results, self._put_bytes_max[target.id] = stored.results, min(stored.bytes_max, PUT_MANY_BYTES_MAX)
         if len(results) != len(puts):
             raise ProtocolViolation(f"{target.address} answered for {len(results)} chunks of {len(puts)}")
         return results

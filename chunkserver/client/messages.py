@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.fragments import Fragment
 from shoalfs.base.ids import ChunkId, InodeId, TargetId
-from shoalfs.base.limits import CHUNK_BYTES_MAX, GET_MANY_BYTES_MAX, PAYLOAD_BYTES_MAX
+from shoalfs.base.limits import CHUNK_BYTES_MAX, GET_MANY_BYTES_MAX, PAYLOAD_BYTES_MAX, PUT_MANY_BYTES_MAX
 from shoalfs.base.method import Message, Method
 from shoalfs.mds.messages import Receipt
 
@@ -61,7 +61,7 @@ class ChainStored(Message, frozen=True):
 
 class PutChunks(Message, frozen=True):
     """Several PUTs, of which the payload has one after the other, with ``sizes_bytes``. The bounds are those of
-    :class:`GetChunks`. Each has a result of its own."""
+    :class:`GetChunks`, until a reply has allowed more bytes. Each has a result of its own."""
 
     puts: tuple[PutChunk, ...]
     sizes_bytes: tuple[int, ...]
@@ -69,6 +69,7 @@ class PutChunks(Message, frozen=True):
 
 class ChunksStored(Message, frozen=True):
     results: tuple[ChainLink, ...]  # in their order
+    bytes_max: int = GET_MANY_BYTES_MAX  # of such a request to this server
 
 
 class GetChunk(Message, frozen=True):
@@ -246,4 +247,4 @@ SERVER_STATUS: Final = Method(205, "chunk.status", GetServerStatus, ServerStatus
 PUT_CHAIN: Final = Method(206, "chunk.put_chain", PutChain, ChainStored, CHUNK_BYTES_MAX, 0, _CLIENTS_AND_PEERS)
 ADD_TARGET: Final = Method(207, "chunk.add_target", AddTarget, TargetAdded, roles=_ADMIN)
 GET_MANY: Final = Method(208, "chunk.get_many", GetChunks, ChunksRead, 0, GET_MANY_BYTES_MAX, _CLIENTS)
-PUT_MANY: Final = Method(211, "chunk.put_many", PutChunks, ChunksStored, GET_MANY_BYTES_MAX, 0, _CLIENTS)
+PUT_MANY: Final = Method(211, "chunk.put_many", PutChunks, ChunksStored, PUT_MANY_BYTES_MAX, 0, _CLIENTS)

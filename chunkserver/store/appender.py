@@ -5,22 +5,27 @@ The records of a batch lie side by side, and share one place in a segment, one w
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import chain
+from typing import Final
+
+import msgspec
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.checksum import chunk_hash
-from shoalfs.base.errors import BadMessage, ChunkCorrupt
+from shoalfs.base.errors import BadMessage, ChunkConflict, ChunkCorrupt
 from shoalfs.base.fragments import Fragment
 from shoalfs.base.ids import ChunkId, InodeId
-from shoalfs.base.limits import CHUNK_BYTES_MAX
+from shoalfs.base.limits import CHUNK_BYTES_MAX, RECORD_ALIGN_BYTES
 from shoalfs.chunkserver.store import record
 from shoalfs.chunkserver.store.direct_io import in_one_buffer
-from shoalfs.chunkserver.store.index import Addition, Index, IndexDamaged, Row, row_of
+from shoalfs.chunkserver.store.index import Addition, Index, IndexDamaged, Row, pack_key, pack_row
 from shoalfs.chunkserver.store.saved_rows import SavedRows
 from shoalfs.chunkserver.store.segments import RecordSlot, Segments
 
+_ZEROS: Final = memoryview(bytes(RECORD_ALIGN_BYTES))
 
-@dataclass(slots=True)
-class NewChunk:
+
+class NewChunk(msgspec.Struct):
     """A chunk to store. :meth:`verify` sets the last three fields."""
 
     chunk: ChunkId
@@ -56,42 +61,52 @@ class Appender:
     clock_ns: Callable[[], int]
     withdraw: Callable[[RecordSlot], None]
 
-    def append(self, chunks: Sequence[NewChunk], *, large: bool = False, replaces: Row | None = None) -> list[Row]:
-        """Store verified chunks. Returns the row of each in the index: its own, or that of a PUT that was first.
+    def append(self, chunks: Sequence[NewChunk], *, large: bool = False, replaces: Row | None = None) -> set[int]:
+        """Store verified chunks. Returns the segments that have them; another PUT may have been first.
 
-        ``large``: write them past the page cache. ``replaces`` is for a single chunk. Raises OSError and IndexDamaged;
-        then none is stored.
+        ``large``: write them past the page cache. ``replaces`` is for a single chunk. Raises ChunkConflict if other
+        bytes were first. Raises OSError and IndexDamaged; then none is stored.
         """
         sizes_bytes = [new.record_bytes for new in chunks]
         place = self.segments.allocate(sum(sizes_bytes), large=large)
         try:
             rows = self._write(chunks, place)
             watermark = self.segments.watermarks()[place.segment]
-            pairs = [(new.chunk, row) for new, row in zip(chunks, rows, strict=True)]
-            winners = self.index.add([Addition(chunk, row, watermark, replaces) for chunk, row in pairs])
+            earlier = self.index.add(Addition(place.segment, rows, place.size_bytes, watermark, replaces))
         except (OSError, IndexDamaged):
             self.withdraw(place)
             raise
-        if winners == rows:
-            self.saved.add_all(place.segment, pairs, place.size_bytes)
-            self.segments.finish(place)
-            return winners
-        for (chunk, row), part, winner in zip(pairs, self.segments.split(place, sizes_bytes), winners, strict=True):
-            if winner == row:
-                self.saved.add(chunk, row)
-                self.segments.finish(part)
-            else:
+        if not earlier:
+            self._finish(place, rows)
+            return {place.segment}
+        for at, part in enumerate(self.segments.split(place, sizes_bytes)):
+            if at in earlier:
                 self.withdraw(part)
-        return winners
+            else:
+                self._finish(part, [rows[at]])
+        for at, row in earlier.items():
+            if row.chunk_hash != chunks[at].chunk_hash:
+                raise ChunkConflict(f"chunk {chunks[at].chunk:#x} is here with other bytes")
+        return {earlier.get(at, place).segment for at in range(len(chunks))}
 
-    def _write(self, chunks: Sequence[NewChunk], place: RecordSlot) -> list[Row]:
-        rows: list[Row] = []
+    def _finish(self, place: RecordSlot, rows: Sequence[tuple[bytes, bytes]]) -> None:
+        self.saved.add_packed(place.segment, b"".join(chain.from_iterable(rows)), place.size_bytes)
+        self.segments.finish(place)
+
+    def _write(self, chunks: Sequence[NewChunk], place: RecordSlot) -> list[tuple[bytes, bytes]]:
+        """Returns their keys and values for the index."""
+        rows = []
         buffers: list[Buffer] = []
-        position_bytes, stored_ns = place.position_bytes, self.clock_ns()
+        segment, position_bytes, stored_ns, live = (
+            place.segment,
+            place.position_bytes,
+            self.clock_ns(),
+            record.State.LIVE,
+        )
         for new in chunks:
             header = record.Header(
-                record.State.LIVE,
-                place.segment,
+                live,
+                segment,
                 position_bytes,
                 self.cluster_id,
                 new.chunk,
@@ -101,9 +116,17 @@ class Appender:
                 new.chunk_hash,
                 stored_ns,
             )
-            head = record.head(header, new.hashes, new.fragment)
-            buffers += [head, *new.data, bytes(new.record_bytes - len(head) - new.chunk_bytes)]
+            head = (
+                record.encode(header) + new.hashes
+                if new.fragment is None
+                else record.head(header, new.hashes, new.fragment)
+            )
+            buffers += head, _ZEROS[: -len(head) % RECORD_ALIGN_BYTES]
+            buffers += new.data
+            buffers.append(_ZEROS[: -new.chunk_bytes % RECORD_ALIGN_BYTES])
+            rows.append(
+                (pack_key(new.chunk), pack_row(segment, position_bytes, new.chunk_bytes, stored_ns, new.chunk_hash))
+            )
             position_bytes += new.record_bytes
-            rows.append(row_of(header))
         self.segments.write(place, [in_one_buffer(buffers)] if place.direct and len(chunks) > 1 else buffers)
         return rows

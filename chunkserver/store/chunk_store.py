@@ -172,11 +172,9 @@ class ChunkStore:
             if there is not None and self._is_intact(chunk, there, expected_hash, replaces_other=replaces_other):
                 return there.segment
             self._require_room(new.record_bytes)
-            (row,) = self._appender.append([new], large=new.chunk_bytes >= self._direct_bytes_min, replaces=there)
-        if row.chunk_hash != expected_hash:
-            raise ChunkConflict(f"chunk {chunk:#x} is here with other bytes")
+            (segment,) = self._appender.append([new], large=new.chunk_bytes >= self._direct_bytes_min, replaces=there)
         self.counters["puts"] += 1
-        return row.segment
+        return segment
 
     def _is_intact(self, chunk: ChunkId, row: Row, expected_hash: bytes, *, replaces_other: bool) -> bool:
         """Whether the chunk is stored and every byte is right. A damaged one is to be replaced."""
@@ -197,14 +195,13 @@ class ChunkStore:
             new.verify(hashes)
         self._require_healthy()
         with self._writing():
-            if self._index.has_any(new.chunk for new in chunks):
+            if self._index.has_any([new.chunk for new in chunks]):
                 raise ChunkConflict("one of the chunks is here already")
-            self._require_room(sum(new.record_bytes for new in chunks))
-            rows = self._appender.append(chunks, large=sum(new.chunk_bytes for new in chunks) >= self._direct_bytes_min)
-        if any(row.chunk_hash != new.chunk_hash for new, row in zip(chunks, rows, strict=True)):
-            raise ChunkConflict("one of the chunks is here with other bytes")
+            self._require_room(sum([new.record_bytes for new in chunks]))
+            large = sum([new.chunk_bytes for new in chunks]) >= self._direct_bytes_min
+            segments = self._appender.append(chunks, large=large)
         self.counters["puts"] += len(chunks)
-        return {row.segment for row in rows}
+        return segments
 
     def _withdraw(self, place: RecordSlot) -> None:
         """Free the space of a record. If that fails, the next start does it, as after a crash."""
@@ -246,7 +243,7 @@ class ChunkStore:
     def rows_of(self, chunks: Iterable[ChunkId]) -> list[tuple[ChunkId, Row]]:
         """The rows of those chunks that are stored, in their order. Syncing the rows' segments makes the chunks
         durable."""
-        return [(chunk, row) for chunk in chunks if (row := self._index.get(chunk)) is not None]
+        return self._index.get_many(list(chunks))
 
     def sync_round(self) -> None:
         """Put everything on disk and seal the full segments, except those with a record in quarantine. Raises

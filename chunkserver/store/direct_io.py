@@ -1,4 +1,4 @@
-"""Arranges a record's bytes for a write with O_DIRECT, past the page cache. Pure.
+"""Arranges a record's bytes for a write with O_DIRECT, past the page cache.
 
 The kernel then takes the bytes from the caller's memory. Each buffer must begin at a page boundary, in memory and in
 the file, and be whole pages long. A received chunk lies so (base/buffers.py). The head of its record and the
@@ -9,8 +9,9 @@ from collections.abc import Sequence
 from typing import Final
 
 from shoalfs.base.buffers import Buffer, aligned, is_aligned
-from shoalfs.base.huge_pages import HUGE_PAGE_BYTES
+from shoalfs.base.huge_pages import SIZE_BYTES_MAX
 from shoalfs.base.limits import KIB, PAGE_BYTES
+from shoalfs.transport.carriers.payloads import gather
 
 _COPIED_BYTES_MAX: Final = 64 * KIB  # of one record; beyond, a write through the page cache is cheaper
 
@@ -37,17 +38,10 @@ def in_pages(buffers: Sequence[Buffer]) -> list[memoryview] | None:
 
 
 def in_one_buffer(buffers: Sequence[Buffer]) -> memoryview:
-    """A copy in a huge page. The page cache would copy them too, and into memory that it has to allocate first."""
-    return _copied(buffers, aligned(max(sum(map(len, buffers)), HUGE_PAGE_BYTES)))
+    """A copy in huge pages. The page cache would copy them too, and into memory that it has to allocate first."""
+    size_bytes = sum(map(len, buffers))
+    return gather(buffers, aligned(max(size_bytes, SIZE_BYTES_MAX))[:size_bytes])  # one size, so that it is reused
 
 
 def _joined(loose: Sequence[memoryview], size_bytes: int) -> list[memoryview]:
-    return [_copied(loose, aligned(size_bytes))] if size_bytes else []
-
-
-def _copied(buffers: Sequence[Buffer], memory: memoryview) -> memoryview:
-    end = 0
-    for buffer in buffers:
-        start, end = end, end + len(buffer)
-        memory[start:end] = buffer
-    return memory[:end]
+    return [gather(loose, aligned(size_bytes))] if size_bytes else []

@@ -28,7 +28,7 @@ import struct
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, Final, NamedTuple
 
@@ -37,7 +37,7 @@ import lmdb
 from shoalfs.base.ids import ChunkId
 from shoalfs.base.limits import MIB
 from shoalfs.chunkserver.store import index_checkpoint
-from shoalfs.chunkserver.store.index_checkpoint import INDEX_FILE, Checkpoint, encode_change
+from shoalfs.chunkserver.store.index_checkpoint import INDEX_FILE, ROWS_PER_CALL, Checkpoint, encode_change, encode_rows
 from shoalfs.chunkserver.store.io_watchdog import Call, Watch
 from shoalfs.chunkserver.store.record import Header, record_bytes
 
@@ -76,6 +76,8 @@ def row_of(header: Header) -> Row:
 
 
 PACKED_ROW_BYTES: Final = _CHUNK_KEY.size + _ROW.size
+pack_key: Final = _CHUNK_KEY.pack
+pack_row: Final = _ROW.pack  # takes the fields of a Row
 
 
 def pack(chunk: ChunkId, row: Row) -> bytes:
@@ -102,7 +104,7 @@ class Changes:
     def __init__(self, txn: lmdb.Transaction, tables: Sequence[lmdb._Database]) -> None:
         self._txn = txn
         self._chunks, self._segments, self._quarantine = self._tables = tables
-        self.made: list[tuple[int, bytes, bytes | None]] = []  # table, key, new value
+        self.made: list[bytes] = []  # for the log
         self.live_bytes_delta = 0
         self.dropped: list[ChunkId] = []
 
@@ -129,22 +131,25 @@ class Changes:
         self._account(segment, live_bytes, live_records)
         return there
 
-    def enter(self, additions: Iterable["Addition"]) -> None:
-        """Enter new records, and set the ``winner`` of each. The row of a segment is written once for all."""
-        entered: dict[int, list[Addition]] = {}
-        for one in additions:
-            if one.replaces is not None and self.get(one.chunk) == one.replaces:
-                self.drop(one.chunk, one.replaces)
-                reason = "replaced: its bytes were damaged, or other than the files'"
-                self.set_aside(one.replaces.segment, one.replaces.position_bytes, reason)
-            if self._put(_CHUNKS, _CHUNK_KEY.pack(one.chunk), _ROW.pack(*one.row), overwrite=False):
-                one.winner = one.row
-                entered.setdefault(one.row.segment, []).append(one)
-            else:
-                one.winner = self.get(one.chunk)
-        for segment, those in entered.items():
-            self._account(segment, sum(record_bytes(one.row.chunk_bytes) for one in those), len(those))
-            self.raise_watermark(segment, max(one.watermark_bytes for one in those))
+    def enter(self, addition: "Addition") -> None:
+        """Enter new records, and set ``earlier``."""
+        rows, size_bytes, old = addition.rows, addition.size_bytes, addition.replaces
+        if old is not None and self.get(chunk := _CHUNK_KEY.unpack(rows[0][0])[0]) == old:
+            self.drop(chunk, old)
+            self.set_aside(
+                old.segment, old.position_bytes, "replaced: its bytes were damaged, or other than the files'"
+            )
+        _, added = self._txn.cursor(self._chunks).putmulti(rows, overwrite=False)
+        if added < len(rows):
+            for at, (key, value) in enumerate(rows):
+                chunk, own = unpack(key + value)
+                if (first := self.get(chunk)) is not None and first != own:
+                    addition.earlier[at] = first
+                    size_bytes -= record_bytes(own.chunk_bytes)
+            rows = [row for at, row in enumerate(rows) if at not in addition.earlier]
+        if rows:
+            self.made.append(encode_rows(_CHUNKS, rows))
+            self._account(addition.segment, size_bytes, added, addition.watermark_bytes)
 
     def drop(self, chunk: ChunkId, row: Row) -> None:
         """Remove the chunk if it still has this row."""
@@ -162,7 +167,7 @@ class Changes:
         with self._txn.cursor(self._quarantine) as cursor:
             found = cursor.set_range(_PLACE_KEY.pack(number, 0))
             while found and _PLACE_KEY.unpack(cursor.key())[0] == number:
-                self.made.append((_QUARANTINE, bytes(cursor.key()), None))
+                self.made.append(encode_change(_QUARANTINE, bytes(cursor.key()), None))
                 found = cursor.delete() and bool(cursor.key())
 
     def raise_watermark(self, number: int, watermark_bytes: int) -> None:
@@ -176,12 +181,12 @@ class Changes:
     def _put(self, table: int, key: bytes, value: bytes, *, overwrite: bool = True) -> bool:
         is_put = self._txn.put(key, value, db=self._tables[table], overwrite=overwrite)
         if is_put:
-            self.made.append((table, key, value))
+            self.made.append(encode_change(table, key, value))
         return is_put
 
     def _delete(self, table: int, key: bytes) -> None:
         self._txn.delete(key, db=self._tables[table])
-        self.made.append((table, key, None))
+        self.made.append(encode_change(table, key, None))
 
     def _segment(self, number: int) -> SegmentRow:
         value = self._txn.get(_SEGMENT_KEY.pack(number), db=self._segments)
@@ -190,25 +195,28 @@ class Changes:
     def _put_segment(self, number: int, row: SegmentRow) -> None:
         self._put(_SEGMENTS, _SEGMENT_KEY.pack(number), _SEGMENT_ROW.pack(*row))
 
-    def _account(self, segment: int, live_bytes: int, live_records: int) -> None:
+    def _account(self, segment: int, live_bytes: int, live_records: int, watermark_bytes: int = 0) -> None:
         """Add to the segment's sums; negative numbers subtract."""
         self.live_bytes_delta += live_bytes
         old = self._segment(segment)
+        watermark_bytes = max(watermark_bytes, old.watermark_bytes)
         self._put_segment(
-            segment, SegmentRow(old.watermark_bytes, old.live_bytes + live_bytes, old.live_records + live_records)
+            segment, SegmentRow(watermark_bytes, old.live_bytes + live_bytes, old.live_records + live_records)
         )
 
 
 @dataclass(eq=False, slots=True)
 class Addition:
-    """``replaces``: a row whose record is known to be damaged. If it is still in the index, it goes to quarantine."""
+    """Records of one segment, which take ``size_bytes``. ``replaces``: for a single one, a row whose record is known to
+    be damaged. If it is still in the index, it goes to quarantine."""
 
-    chunk: ChunkId
-    row: Row
+    segment: int
+    rows: Sequence[tuple[bytes, bytes]]  # keys and values
+    size_bytes: int
     watermark_bytes: int
     replaces: Row | None = None
     done: bool = False
-    winner: Row | None = None  # the row that is in the index now
+    earlier: dict[int, Row] = field(default_factory=dict)  # see :meth:`Index.add`
     error: Exception | None = None
 
 
@@ -376,9 +384,20 @@ class Index:
         self._known.remember(chunk, value, drops)
         return Row._make(_ROW.unpack(value))
 
-    def has_any(self, chunks: Iterable[ChunkId]) -> bool:
+    def get_many(self, chunks: Sequence[ChunkId]) -> list[tuple[ChunkId, Row]]:
+        """Those that are in the index, in their order."""
+        found = []
+        for start in range(0, len(chunks), ROWS_PER_CALL):
+            with self._read(), self._env.begin(self._chunks) as txn:
+                found += txn.cursor().getmulti([*map(pack_key, chunks[start : start + ROWS_PER_CALL])])
+        return [unpack(key + value) for key, value in found]
+
+    def has_any(self, chunks: Sequence[ChunkId]) -> bool:
         with self._read(), self._env.begin(self._chunks) as txn:
-            return any(txn.get(_CHUNK_KEY.pack(chunk)) is not None for chunk in chunks)
+            cursor = txn.cursor()
+            if not cursor.set_range(pack_key(min(chunks))) or cursor.key() > pack_key(max(chunks)):
+                return False  # the chunks of a batch have consecutive ids, so this is the usual answer
+            return any(map(txn.get, map(pack_key, chunks)))
 
     def after(self, chunk: ChunkId, count: int) -> list[tuple[ChunkId, Row]]:
         """Up to ``count`` chunks with a higher id, in order."""
@@ -437,23 +456,22 @@ class Index:
             yield changes
             if changes.made and self._checkpoint is not None:
                 self._logged += 1
-                entry = b"".join([encode_change(*change) for change in changes.made])
-                txn.put(_LOG_KEY.pack(self._logged), entry, db=self._log)
+                txn.put(_LOG_KEY.pack(self._logged), b"".join(changes.made), db=self._log)
         self.live_bytes += changes.live_bytes_delta
         if changes.dropped:
             self._known.forget(changes.dropped)
 
-    def add(self, additions: Sequence[Addition]) -> list[Row]:
-        """Enter chunks, in one commit. Returns the row of each that is in the index then: its own, or that of another
-        thread that was first."""
+    def add(self, addition: Addition) -> dict[int, Row]:
+        """Enter chunks, in one commit. Of those that were in the index already, returns the rows there, by their places
+        in ``addition.rows``."""
         with self._queue_lock:
-            self._queue += additions
+            self._queue.append(addition)
         with self._write_lock:
-            if not additions[0].done:  # else another thread committed them together with its own
+            if not addition.done:  # else another thread committed it together with its own
                 self._commit_queue()
-        if additions[0].error is not None:
-            raise additions[0].error
-        return [addition.winner for addition in additions if addition.winner is not None]
+        if addition.error is not None:
+            raise addition.error
+        return addition.earlier
 
     def _commit_queue(self) -> None:
         with self._queue_lock:
@@ -462,12 +480,14 @@ class Index:
         drops = self._known.drops
         try:
             with self._transaction() as changes:
-                changes.enter(batch)
+                for addition in batch:
+                    changes.enter(addition)
         except lmdb.Error as failure:
             error = failure
         for addition in batch:
-            if error is None and addition.winner == addition.row:
-                self._known.remember(addition.chunk, _ROW.pack(*addition.row), drops)
+            if error is None and len(addition.rows) == 1 and not addition.earlier:
+                key, value = addition.rows[0]
+                self._known.remember(_CHUNK_KEY.unpack(key)[0], value, drops)
             addition.error = error
             addition.done = True
 

@@ -20,7 +20,8 @@ import contextlib
 import logging
 import os
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import lmdb
@@ -35,6 +36,7 @@ CHECKPOINT_FILE: Final = "checkpoint.mdb"
 _COPY_FILE: Final = "copy.new"
 _PIECE_BYTES: Final = 8 * MIB  # of a copy, in one call to the disk
 _SYNC_BYTES: Final = 8 * _PIECE_BYTES  # so that no single sync lasts for long enough to look like a disk that hangs
+ROWS_PER_CALL: Final = 32  # that count as one call to the disk: each may have to wait for a page
 _CHANGE: Final = struct.Struct("<BBI")  # table, length of the key, length of the value
 _DELETED: Final = 0xFFFFFFFF  # instead of the length of a value
 
@@ -44,14 +46,26 @@ def encode_change(table: int, key: bytes, value: bytes | None) -> bytes:
     return _CHANGE.pack(table, len(key), _DELETED if value is None else len(value)) + key + (value or b"")
 
 
-def _changes(entry: bytes) -> Iterator[tuple[int, bytes, bytes | None]]:
+def encode_rows(table: int, rows: Sequence[tuple[bytes, bytes]]) -> bytes:
+    """As :func:`encode_change`, for keys of one length and values of one length."""
+    prefix = _CHANGE.pack(table, *map(len, rows[0]))
+    return prefix + prefix.join([key + value for key, value in rows])
+
+
+def _last_values(log: bytes) -> dict[int, dict[bytes, bytes | None]]:
+    """By table and key. Neighbours of the same shape are unpacked together."""
+    tables: dict[int, dict[bytes, bytes | None]] = defaultdict(dict)
     end = 0
-    while end < len(entry):
-        table, key_bytes, value_bytes = _CHANGE.unpack_from(entry, end)
-        key_at = end + _CHANGE.size
-        value_at = key_at + key_bytes
-        end = value_at if value_bytes == _DELETED else value_at + value_bytes
-        yield table, entry[key_at:value_at], None if value_bytes == _DELETED else entry[value_at:end]
+    while end < len(log):
+        table, key_bytes, value_bytes = _CHANGE.unpack_from(log, end)
+        is_deleted, start, prefix = value_bytes == _DELETED, end, log[end : end + _CHANGE.size]
+        layout = f"{_CHANGE.size}x{key_bytes}s{0 if is_deleted else value_bytes}s"
+        size_bytes = struct.calcsize(layout)
+        while log.startswith(prefix, end):
+            end += size_bytes
+        rows = struct.iter_unpack(layout, log[start:end])
+        tables[table].update([(key, None) for key, _ in rows] if is_deleted else rows)
+    return tables
 
 
 class Checkpoint:
@@ -75,14 +89,16 @@ class Checkpoint:
 
     def apply(self, entries: Iterable[bytes]) -> None:
         """Apply entries of the log, all or none. On disk when it returns."""
-        rows = {(table, key): value for entry in entries for table, key, value in _changes(entry)}
+        tables = _last_values(b"".join(entries))
         with self._watch.call("a checkpoint of its index"), self._env.begin(write=True) as txn:
-            for (table, key), value in sorted(rows.items()):
-                with self._watch.call("an index lookup"):  # each row may have to wait for a page
-                    if value is None:
+            for table, values in tables.items():
+                rows = [(key, value) for key in sorted(values) if (value := values[key]) is not None]
+                for start in range(0, len(rows), ROWS_PER_CALL):
+                    with self._watch.call("an index lookup"):
+                        txn.cursor(self._tables[table]).putmulti(rows[start : start + ROWS_PER_CALL])
+                for key in sorted([key for key, value in values.items() if value is None]):
+                    with self._watch.call("an index lookup"):
                         txn.delete(key, db=self._tables[table])
-                    else:
-                        txn.put(key, value, db=self._tables[table])
 
     def close(self) -> None:
         self._env.close()

@@ -23,14 +23,14 @@ from typing import Final
 
 import msgspec
 import xxhash
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.checksum import BLOCK_HASH_BYTES, CHUNK_HASH_BYTES, block_count
 from shoalfs.base.errors import ChunkCorrupt
 from shoalfs.base.fragments import Fragment
 from shoalfs.base.ids import ChunkId, InodeId
-from shoalfs.base.limits import CHUNK_BYTES_MAX, RECORD_ALIGN_BYTES
+from shoalfs.base.limits import BLOCK_BYTES, CHUNK_BYTES_MAX, RECORD_ALIGN_BYTES
 
 MAGIC: Final = b"SHOALCHK"
 FORMAT: Final = 1
@@ -40,6 +40,7 @@ HEADER_BYTES: Final = _FIELDS.size + _CHECKSUM.size
 _TAIL: Final = struct.Struct("<8sBBBxI")
 _TAIL_MAGIC: Final = b"SHOALFRG"
 _SECTOR_BYTES: Final = 512
+_SHORT_HEAD_CHUNK_BYTES_MAX: Final = (RECORD_ALIGN_BYTES - HEADER_BYTES) // BLOCK_HASH_BYTES * BLOCK_BYTES
 
 assert HEADER_BYTES <= _SECTOR_BYTES
 
@@ -51,7 +52,7 @@ class State(enum.IntEnum):
 
 class Header(msgspec.Struct, frozen=True):
     """``segment`` and ``position_bytes`` say where the record lies. ``ino`` and ``offset_bytes`` say where the file has
-    the chunk; they are kept for a rescue without the metadata service."""
+    the chunk; they are kept for a rescue without the metadata service. The fields are in their order on disk."""
 
     state: State
     segment: int
@@ -87,25 +88,13 @@ def data_offset(chunk_bytes: int) -> int:
 
 def record_bytes(chunk_bytes: int) -> int:
     """The whole record's length, a multiple of RECORD_ALIGN_BYTES."""
-    return data_offset(chunk_bytes) + aligned(chunk_bytes)
+    head_bytes = RECORD_ALIGN_BYTES if chunk_bytes <= _SHORT_HEAD_CHUNK_BYTES_MAX else data_offset(chunk_bytes)
+    return head_bytes + chunk_bytes + -chunk_bytes % RECORD_ALIGN_BYTES
 
 
 def encode(header: Header) -> bytes:
     """HEADER_BYTES bytes. Written in place, those of :meth:`Header.dead` mark a record as deleted."""
-    fields = _FIELDS.pack(
-        MAGIC,
-        FORMAT,
-        header.state,
-        header.segment,
-        header.position_bytes,
-        header.cluster_id,
-        header.chunk,
-        header.ino,
-        header.offset_bytes,
-        header.chunk_bytes,
-        header.chunk_hash,
-        header.stored_ns,
-    )
+    fields = _FIELDS.pack(MAGIC, FORMAT, *astuple(header))
     return fields + _CHECKSUM.pack(xxhash.xxh3_64_intdigest(fields))
 
 

@@ -91,11 +91,10 @@ class SavedRows:
 
     def add(self, chunk: ChunkId, row: Row) -> None:
         """Note a record that was written into an unsealed segment."""
-        self.add_all(row.segment, [(chunk, row)], record_bytes(row.chunk_bytes))
+        self.add_packed(row.segment, pack(chunk, row), record_bytes(row.chunk_bytes))
 
-    def add_all(self, segment: int, rows: Iterable[tuple[ChunkId, Row]], size_bytes: int) -> None:
+    def add_packed(self, segment: int, packed: bytes, size_bytes: int) -> None:
         """As :meth:`add`, for records that take ``size_bytes`` together."""
-        packed = b"".join([pack(chunk, row) for chunk, row in rows])
         with self._lock:
             gathered = self._gathered.setdefault(segment, _Gathered())
             gathered.rows += packed

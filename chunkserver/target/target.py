@@ -251,7 +251,8 @@ class Target:
         self._check_changing()
         size_bytes = sum([len(part) for new in chunks for part in new.data])
         await self._write(partial(self._store.put_new, chunks), size_bytes, durable=durable)
-        return [self._receipt(new.chunk, new.chunk_hash, durable=durable) for new in chunks]
+        self._check_changing()  # as for a single receipt
+        return [Receipt(new.chunk, self.id, self.epoch, durable, new.chunk_hash) for new in chunks]
 
     async def _write(self, store: Callable[[], set[int]], size_bytes: int, *, durable: bool) -> None:
         """``store`` returns the segments that it has written to. Raises TargetDown if the disk has not answered for

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from functools import partial
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -9,7 +10,7 @@ import trio
 from chunkserver_support import content, hash_of
 from harness.in_process.one_chunkserver import running
 from shoalfs.base.errors import BadMessage, ChunkCorrupt, PeerUnreachable, TargetFull, UnknownMethod
-from shoalfs.chunkserver.client.messages import PUT_MANY, PutChunk, PutChunks
+from shoalfs.chunkserver.client.messages import PUT_MANY, ChunksStored, PutChunk, PutChunks
 from shoalfs.fs.base.gather import all_of, settle_all
 from shoalfs.transport.rpc.client_pool import Network
 
@@ -126,3 +127,21 @@ async def test_a_batch_of_the_caller_has_a_result_for_each(tmp_path, asked, is_o
         assert isinstance(wrong, ChunkCorrupt)
         assert [one.chunk for one in receipts if one.durable] == list(CHUNKS)[1:]
         assert (asked["chunk.put"], asked["chunk.put_many"]) == (len(CHUNKS) * is_old, 1)
+
+
+async def test_a_long_batch_is_split_until_the_server_has_allowed_it(tmp_path, asked, monkeypatch):
+    data = content(1, 500_000)
+    batch = [(PutChunk(1, chunk, 1, 0, hash_of(data), False), [data]) for chunk in range(1, 7)]
+
+    async def requests():
+        asked.clear()
+        assert [one.chunk for one in await cluster.client.put_many(cluster.mds.target(1), batch)] == [*range(1, 7)]
+        return asked["chunk.put_many"]
+
+    async with running(tmp_path) as cluster:
+        assert [await requests(), await requests()] == [2, 1]
+        monkeypatch.setattr("shoalfs.chunkserver.service.ChunksStored", lambda results, _: ChunksStored(results))
+        asked.before_many = AsyncMock(side_effect=[PeerUnreachable("an older release has closed it"), *[None] * 4])
+        with pytest.raises(PeerUnreachable):
+            await requests()
+        assert [await requests(), await requests()] == [2, 2]

@@ -657,3 +657,9 @@ def test_a_batch_with_a_chunk_twice_keeps_one_record(rig, size, numbers):
     assert rig.store._segments.in_flight_bytes == 0
     assert rig.store.live_bytes == 2 * record_bytes(size) + record_bytes(3 * size)
     assert {number: rig.get(number) for number in data} == data
+
+
+def test_a_batch_with_other_bytes_under_one_id_keeps_the_first(rig):
+    with pytest.raises(ChunkConflict):
+        rig.store.put_new([NewChunk(1, 7, 0, [data], hash_of(data)) for data in (b"first", b"second")])
+    assert (rig.get(1), rig.store.live_bytes, rig.store._segments.in_flight_bytes) == (b"first", record_bytes(5), 0)

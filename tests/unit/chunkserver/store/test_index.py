@@ -11,7 +11,7 @@ import pytest
 
 from shoalfs.base.ids import ChunkId
 from shoalfs.base.limits import DISK_CALL_MS_MAX
-from shoalfs.chunkserver.store.index import Addition, Index, Row
+from shoalfs.chunkserver.store.index import Addition, Index, Row, pack_key, pack_row
 from shoalfs.chunkserver.store.io_watchdog import Watch
 
 CHUNKS = 400  # several pages of LMDB
@@ -26,7 +26,7 @@ def row(round_: int, chunk: int) -> Row:
 def test_readers_see_all_of_a_transaction_or_nothing_of_it(tmp_path):
     index = Index(str(tmp_path / "index"), Watch(DISK_CALL_MS_MAX))
     for chunk in range(1, CHUNKS + 1):
-        index.add([Addition(ChunkId(chunk), row(0, chunk), 0)])
+        index.add(Addition(1, [(pack_key(chunk), pack_row(*row(0, chunk)))], 8192, 0))
     done = threading.Event()
     wrong: list[object] = []
     read = [0, 0, 0]
