@@ -5,7 +5,8 @@ failed attempt may leave a chunk that no file uses: the metadata service deletes
 So that those stay few, a target that was full gets a chunk before the others of its group do.
 
 At most PUTS_IN_FLIGHT_MAX chunks are being stored at a time for the whole mount, and SMALL_PUTS_IN_FLIGHT_MAX small
-ones, which travel together. A batch of small ones (:meth:`ChunkWriter.store_many`) counts as one large chunk.
+ones, which travel together. A batch of small ones (:meth:`ChunkWriter.store_many`) counts as one large chunk, unless it
+is larger than that.
 """
 
 from collections import Counter
@@ -18,7 +19,14 @@ import trio
 
 from shoalfs.base.errors import ChunkMissing, PosixError, Retry, ShoalError, TargetDown, TargetFull
 from shoalfs.base.ids import ChunkId, PoolId, TargetId, chunk_id
-from shoalfs.base.limits import CLOSED_BYTES_MAX, GET_MANY_BYTES_MAX, GET_MANY_CHUNK_BYTES_MAX, GET_MANY_CHUNKS_MAX, KIB
+from shoalfs.base.limits import (
+    CHUNK_BYTES_DEFAULT,
+    CLOSED_BYTES_MAX,
+    GET_MANY_CHUNK_BYTES_MAX,
+    GET_MANY_CHUNKS_MAX,
+    KIB,
+    PUT_MANY_BYTES_MAX,
+)
 from shoalfs.chunkserver.client.messages import PutChunk
 from shoalfs.fs.base.backoff import Backoff
 from shoalfs.fs.base.gather import settle_all
@@ -34,6 +42,7 @@ from shoalfs.mds.messages import Inode, PlacementGroup, Receipt, Target, TargetS
 STORE_ATTEMPTS_MAX: Final = 32  # groups tried for one chunk, with pauses if targets do not answer
 PUTS_IN_FLIGHT_MAX: Final = 16  # chunks that one mount stores at one time; 64 MiB of default chunks fill 10 Gbit/s
 SMALL_PUTS_IN_FLIGHT_MAX: Final = 128
+LONG_BATCHES_IN_FLIGHT_MAX: Final = 4  # of those that are larger than a default chunk
 SYNC_CHUNKS_MAX: Final = 1_000  # ids in one SYNC
 
 _CACHED_BYTES_MIN: Final = 4 * KIB  # the cache does not count what it takes to keep track of a chunk
@@ -79,6 +88,7 @@ class ChunkWriter:
         self._replicator = Replicator(chunks, replication, counters)
         self._slots = trio.CapacityLimiter(PUTS_IN_FLIGHT_MAX)
         self._small_slots = trio.CapacityLimiter(SMALL_PUTS_IN_FLIGHT_MAX)
+        self._long_slots = trio.CapacityLimiter(LONG_BATCHES_IN_FLIGHT_MAX)
         self._failed = FailedTargets()
         self._full = FailedTargets()
         self._was_full: set[TargetId] = set()  # until it has stored a chunk again
@@ -139,7 +149,8 @@ class ChunkWriter:
         async def store_batch(batch: dict[int, Write]) -> None:
             if len(batch) > 1:
                 with suppress(ShoalError):  # each meets it again below
-                    async with self._slots:
+                    is_long = sum([len(part) for one in batch.values() for part in one.payload]) > CHUNK_BYTES_DEFAULT
+                    async with self._long_slots if is_long else self._slots:
                         results.update(await self._store_together(batch, durable=durable))
             left = {
                 at: partial(self.store, *one[:3], durable=durable) for at, one in batch.items() if at not in results
@@ -371,7 +382,7 @@ def _batches(writes: Sequence[Write]) -> Iterator[dict[int, Write]]:
             yield {at: write}
             continue
         batch, batch_bytes = filling.get(write.inode.pool) or ({}, 0)
-        if len(batch) == GET_MANY_CHUNKS_MAX or batch_bytes + size_bytes > GET_MANY_BYTES_MAX:
+        if len(batch) == GET_MANY_CHUNKS_MAX or batch_bytes + size_bytes > PUT_MANY_BYTES_MAX:
             yield batch
             batch, batch_bytes = {}, 0
         batch[at] = write

@@ -23,7 +23,7 @@ changes nothing, because later writes to the file are still behind it in the bac
 
 import errno
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import pairwise, takewhile
@@ -36,7 +36,7 @@ from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import ChunkNotReserved, LayoutConflict, PosixError, ShoalError, StaleReceipt
 from shoalfs.base.limits import CREATE_EXTENTS_MAX, FILE_SIZE_BYTES_MAX
 from shoalfs.fs.base.gather import all_of
-from shoalfs.fs.base.interfaces import Metadata
+from shoalfs.fs.base.interfaces import Metadata, Stored
 from shoalfs.fs.chunks.chunk_writer import ChunkWriter, Unsynced, Write
 from shoalfs.fs.chunks.refused_chunks import discarded_if_refused
 from shoalfs.fs.data.committed_state import CommittedState
@@ -62,6 +62,8 @@ COMMIT_ATTEMPTS_MAX: Final = 8  # a flush fails after it has met this many layou
 
 
 log = logging.getLogger("shoal.fs.committer")
+
+StoreMany = Callable[[Sequence[Write]], Awaitable[Sequence[Stored | ShoalError]]]
 
 _UNUSED_MIN = 100  # this many more or fewer chunks to sync make no difference to an fsync
 
@@ -164,28 +166,28 @@ class Committer:
         return WholeFile(self, units, bytes(data))
 
     @staticmethod
-    async def store_wholes(wholes: Sequence["WholeFile"]) -> list[ShoalError | None]:
-        """As :meth:`store` for all units of several files of one mount, together. Returns the error of each file."""
+    async def store_wholes(wholes: Sequence["WholeFile"], store_many: StoreMany) -> list[ShoalError | None]:
+        """As :meth:`store` for all units of several files, with one call of ``store_many``. Returns their errors."""
         units = [(whole.committer, unit) for whole in wholes for unit in whole.units]
         while busy := [one._in_flight[unit] for one, unit in units if unit in one._in_flight]:
             await busy[0].wait()
         errors: dict[Committer, ShoalError] = {}
-        if units := [(one, unit) for one, unit in units if unit.stored is None]:
-            landed = trio.Event()
+        units = [(one, unit) for one, unit in units if unit.stored is None]
+        landed = trio.Event()
+        for one, unit in units:
+            one._in_flight[unit] = landed
+        try:
+            writes = [Write(one._contents.inode, unit.offset_bytes, unit.payload) for one, unit in units]
+            results = await store_many(writes)
+        finally:
             for one, unit in units:
-                one._in_flight[unit] = landed
-            try:
-                writes = [Write(one._contents.inode, unit.offset_bytes, unit.payload) for one, unit in units]
-                results = await wholes[0].committer._writer.store_many(writes, durable=False)
-            finally:
-                for one, unit in units:
-                    del one._in_flight[unit]
-                landed.set()
-            for (one, unit), result in zip(units, results, strict=True):
-                if isinstance(result, ShoalError):
-                    errors.setdefault(one, result)
-                else:
-                    unit.stored = result
+                del one._in_flight[unit]
+            landed.set()
+        for (one, unit), result in zip(units, results, strict=True):
+            if isinstance(result, ShoalError):
+                errors.setdefault(one, result)
+            else:
+                unit.stored = result
         return [errors.get(whole.committer) for whole in wholes]
 
     def committed_whole(self, whole: "WholeFile", created: Inode) -> None:

@@ -67,38 +67,28 @@ class PlainFiles:
         return replace(plain.inode, size_bytes=len(plain.data), used_bytes=len(plain.data))
 
     async def store(self, files: Sequence[PlainFile], wholes: Sequence[WholeFile]) -> list[ShoalError | None]:
-        """Store plain files, and others at the same time. Returns the error of each of those. :meth:`end` or
-        :meth:`abandon` must follow."""
-        if not files:
-            return await Committer.store_wholes(wholes)
-        errors: list[ShoalError | None] = []
-
-        async def store_wholes() -> None:
-            errors.extend(await Committer.store_wholes(wholes))
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(store_wholes)
-            await self._store(files)  # without a task switch, or their commit could overtake a store ahead
-        return errors
-
-    async def _store(self, files: Sequence[PlainFile]) -> None:
-        """For those that were stored ahead it waits, and tries again if that has failed."""
+        """Store plain files, and others in the same requests. Returns the error of each of those. For plain files that
+        were stored ahead it waits, and tries again if that has failed. :meth:`end` or :meth:`abandon` must follow."""
         ahead = {plain: plain.storing for plain in files if plain.storing is not None}
-        await self._put([plain for plain in files if plain.storing is None and plain.file is None])
+        errors = await self._put([plain for plain in files if plain.storing is None and plain.file is None], wholes)
         for storing in dict.fromkeys(ahead.values()):
             await storing.wait()
-        await self._put([plain for plain in ahead if not isinstance(plain.stored, Stored)])
+        await self._put([plain for plain in ahead if not isinstance(plain.stored, Stored)], ())
+        return errors
 
-    async def _put(self, files: Sequence[PlainFile]) -> None:
-        if not files:
-            return
+    async def _put(self, files: Sequence[PlainFile], wholes: Sequence[WholeFile]) -> list[ShoalError | None]:
+        async def store_many(others: Sequence[Write]) -> list[Stored | ShoalError]:
+            writes = [Write(plain.inode, 0, (memoryview(plain.data),), False) for plain in files]
+            results = await self._writer.store_many([*writes, *others], durable=False)
+            for plain, stored in zip(files, results, strict=False):
+                plain.stored = stored
+            return results[len(files) :]
+
         storing = trio.Event()
-        for plain in files:
+        for plain in files:  # before any task switch, or their commit could overtake a store ahead
             plain.storing = storing
         try:
-            writes = [Write(plain.inode, 0, (memoryview(plain.data),), is_cached=False) for plain in files]
-            for plain, stored in zip(files, await self._writer.store_many(writes, durable=False), strict=True):
-                plain.stored = stored
+            return await Committer.store_wholes(wholes, store_many)
         finally:
             storing.set()
 

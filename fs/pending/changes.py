@@ -98,6 +98,7 @@ class PendingChanges:
             make_steps=lambda requests: self._names.make_closed(requests),
             make_pending=lambda directory, request, made_ns: self._creates.add(directory, request, made_ns),
         )
+        self.make_room = self._native.make_room
         self._commits: Commits = Commits(core, steps, self._closes, self._native)
         self._directories = DirectoryLeases(core, steps, self._native, self._commits)
         self._entries = EntryLeases(core, steps, self._directories)

@@ -19,7 +19,7 @@ Steps of a batch, and what remains if this mount dies before the next step:
 `fs/pending/new_file.py` says what is repeated when a reply is lost. Batches follow one another in the order of the
 closes. So after a crash of this mount a directory has the files that were closed first, except for those of one batch
 that wait for chunkservers. Lost files were closed at most CLOSE_MS (where names are ordered, STEPS_MS) and the time of
-two batches before the crash.
+two batches before the crash; or one more batch, if they were left to fill a PUT_MANY.
 """
 
 import logging
@@ -32,7 +32,7 @@ import trio
 
 from shoalfs.base.errors import ChunkNotReserved, LayoutConflict, PosixError, ShoalError, StaleReceipt
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import CHANGES_TOGETHER_MAX, CLOSE_MS, CLOSED_BYTES_MAX, MIB
+from shoalfs.base.limits import CHANGES_TOGETHER_MAX, CLOSE_MS, CLOSED_BYTES_MAX, MIB, PUT_MANY_BYTES_MAX
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.data.committer import WholeFile
 from shoalfs.fs.data.file_data import FileData
@@ -51,7 +51,6 @@ _PAUSE_S: Final = CLOSE_MS / 1000
 # Where names are ordered, few files wait longer: a batch costs as much processor time as ten files in it.
 _LONGER_S: Final = (STEPS_MS - CLOSE_MS) / 1000
 _ENOUGH_FILES: Final = CHANGES_TOGETHER_MAX
-_ENOUGH_BYTES: Final = 4 * MIB
 _GROUP_FILES: Final = CLOSED_FILES_MAX // 2  # one group is stored while the other is committed
 _AGAIN_S: Final = 1.0  # between attempts while commits fail
 _TRIED_ALONE: Final = (LayoutConflict, StaleReceipt, ChunkNotReserved)
@@ -109,9 +108,11 @@ class DeferredCloses:
         self._waiting: dict[InodeId, _Closed] = {}
         self._under_way: dict[InodeId, _Closed] = {}
         self._waiting_bytes = 0  # of the files added since the last batch began
-        self._landed = trio.Event()  # set when the current batch has ended
+        self.landed = trio.Event()  # set when the current batch has ended
         self._unstored: dict[InodeId, _Closed] = {}  # of both: those that wait behind a commit, in their order
         self._has_unstored = trio.Event()
+        self._filling: dict[InodeId, _Closed] = {}  # the last that wait, from a plain one on, until they fill a PUT
+        self._filling_bytes = 0
         self._work = trio.Event()
         self._hurry = trio.Event()
         self.ended = False
@@ -143,7 +144,11 @@ class DeferredCloses:
     def can_wait(self) -> bool:
         """Whether the waiting files are too few to be worth a batch before their time is over. One that fits into its
         inode does not wait, or later files that are steps would overtake it, and be listed before it."""
-        if not self._steps.is_ordered or len(self._waiting) >= _ENOUGH_FILES or self._waiting_bytes >= _ENOUGH_BYTES:
+        if (
+            not self._steps.is_ordered
+            or len(self._waiting) >= _ENOUGH_FILES
+            or self._waiting_bytes > PUT_MANY_BYTES_MAX
+        ):
             return False
         return not any(_fits_inode(closed.file) for closed in self._waiting.values())
 
@@ -171,19 +176,25 @@ class DeferredCloses:
 
     def add_plain(self, inode: Inode, data: bytes) -> None:
         """As :meth:`adopt`, for a file without a FileData. Not while :attr:`is_failing`."""
-        self._waiting[inode.ino] = self._unstored[inode.ino] = _Closed(self._plain.add(inode, data), handles=1)
-        batches, self._waiting_bytes = self._waiting_bytes // _ENOUGH_BYTES, self._waiting_bytes + len(data)
-        self._steps.place(inode.ino)
-        self._work.set()
-        if self._under_way and self._waiting_bytes // _ENOUGH_BYTES > batches:
-            self._has_unstored.set()
+        self._append(inode.ino, _Closed(self._plain.add(inode, data), 1), len(data), fills=True)
 
     def _put(self, file: FileData) -> None:
         if file.ino not in self._waiting:
-            self._waiting[file.ino] = _Closed(file)
-            self._waiting_bytes += file.size_bytes
-            self._steps.place(file.ino)
+            self._append(file.ino, _Closed(file), file.size_bytes, fills=bool(self._filling))
         self._work.set()
+
+    def _append(self, ino: InodeId, closed: _Closed, size_bytes: int, *, fills: bool) -> None:
+        if fills:
+            if self._filling_bytes + size_bytes > PUT_MANY_BYTES_MAX or len(self._filling) == _GROUP_FILES:
+                self._store_soon(self._filling.items())
+                self._filling, self._filling_bytes = {}, 0
+            self._filling[ino] = closed
+            self._filling_bytes += size_bytes
+        if not self._waiting:
+            self._work.set()
+        self._waiting[ino] = closed
+        self._waiting_bytes += size_bytes
+        self._steps.place(ino)
 
     def take_over(self, ino: InodeId) -> bool:
         """A handle on the file is released. True if the file waits here: then the handle counts as open until the
@@ -192,7 +203,7 @@ class DeferredCloses:
         if closed is None or self.ended:
             return False
         closed.handles += 1
-        if self._under_way and ino in self._waiting and not self._failing:
+        if self._under_way and ino in self._waiting and ino not in self._filling and not self._failing:
             self._store_soon([(ino, closed)])
         return True
 
@@ -236,7 +247,7 @@ class DeferredCloses:
             tries = closed.tries
             while self._find(ino) is closed and closed.tries == tries and not self.ended:
                 self._hurry.set()
-                await self._landed.wait()
+                await self.landed.wait()
             failure = closed.error or failure
         return failure
 
@@ -244,31 +255,32 @@ class DeferredCloses:
         """Commit until cancelled. Other files then stay dirty, with their handles open, and no task waits for them."""
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._store_ahead)
+                for _ in range(2):  # one sends while the other waits for the disk
+                    nursery.start_soon(self._store_ahead)
                 await self._commit_batches()
         finally:
             self.ended = True
             self._plain.abandon(_by_kind(self._waiting.values())[1])
-            self._landed.set()
+            self.landed.set()
 
     async def _commit_batches(self) -> None:
         while True:
             await self._work.wait()
             self._work = trio.Event()
             while self._waiting:
-                await self._pause(_AGAIN_S if self._failing else _PAUSE_S)
+                with trio.move_on_after(_AGAIN_S if self._failing else _PAUSE_S):
+                    await self._hurry.wait()
                 if self.can_wait:
-                    await self._pause(_LONGER_S)
+                    with trio.move_on_after(_LONGER_S):
+                        await self._hurry.wait()
                 await self._commit_waiting()
-
-    async def _pause(self, pause_s: float) -> None:
-        with trio.move_on_after(pause_s):
-            await self._hurry.wait()
 
     async def _commit_waiting(self) -> None:
         self._hurry = trio.Event()
-        self._under_way, self._waiting, self._waiting_bytes = self._waiting, {}, 0
-        done = self._under_way
+        if self._waiting_bytes <= PUT_MANY_BYTES_MAX:  # else programs are quick, and will fill the last request soon
+            self._filling, self._filling_bytes = {}, 0
+        done = self._under_way = {ino: closed for ino, closed in self._waiting.items() if ino not in self._filling}
+        self._waiting, self._waiting_bytes = self._filling.copy(), self._filling_bytes
         try:
             failures = dict(await self._commit_all([*done.items()]))
             self._failing = bool(failures)
@@ -277,7 +289,7 @@ class DeferredCloses:
             raise
         finally:
             self._under_way = {}
-            landed, self._landed = self._landed, trio.Event()
+            landed, self.landed = self.landed, trio.Event()
             landed.set()
         for ino, closed in done.items():
             file = closed.file or self._files.find(ino)  # a plain file may have been opened since its commit
@@ -313,8 +325,9 @@ class DeferredCloses:
         same time. What fails here is tried again by the file's commit, which reports the error."""
         while True:
             await self._has_unstored.wait()
-            self._has_unstored = trio.Event()
-            while inos := list(islice(self._unstored, _GROUP_FILES)):
+            if self._has_unstored.is_set():
+                self._has_unstored = trio.Event()
+            while inos := list(islice(self._unstored, CLOSED_FILES_MAX)):
                 taken = {ino: self._unstored.pop(ino) for ino in inos}
                 files, plain = _by_kind(closed for ino, closed in taken.items() if self._steps.can_fill(ino))
                 try:

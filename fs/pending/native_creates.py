@@ -40,6 +40,7 @@ log = logging.getLogger("shoal.fs.native_creates")
 
 _TICK_S: Final = CLOSE_MS / 1000
 _OPEN_NS: Final = NEW_FILE_MS * 1_000_000 // 2  # a file of this age is taken over even if it is open
+_ROOM_S: Final = 0.2  # lookups wait so long for a batch, and only once: they must not depend on chunkservers
 _NUMBERS: Final = 1_024  # inode numbers that are given at a time
 _NUMBERS_LEFT: Final = 256  # if fewer are left, more are given
 _GRANTS_MAX: Final = 320  # as in `fs/native/create/granted.c`
@@ -87,6 +88,7 @@ class NativeCreates:
         # its files are in these directories.
         self._granted: dict[int, m.Inode] = {}
         self._range = 0  # the end of the range of reserved numbers from which it last got some
+        self._awaited: trio.Event | None = None  # the batch that :meth:`make_room` has waited for
         self._work = trio.Event()
         if native is not None:
             native.on_made(self._taken)
@@ -111,6 +113,21 @@ class NativeCreates:
             self._adopt(due)
             if not closing.can_wait:
                 closing.hurry()
+
+    async def make_room(self, directory: InodeId) -> bool:
+        """A program has not found a name, which it may create next. The native extension leaves that to Python when it
+        is nearly full: waiting here costs far less than a file that it has no room for. Returns whether this waited."""
+        if self._handles.node_of(directory) not in self._granted or self._closes.is_failing:
+            return False
+        waits = not self._closes.room and self._awaited is not self._closes.landed
+        if waits:
+            landed = self._closes.landed
+            with trio.move_on_after(_ROOM_S):
+                await landed.wait()
+            self._awaited = landed
+        if self._granted and not self._closes.is_failing:
+            self._take_due()
+        return waits
 
     # --- where -------------------------------------------------------------------------------------------------------
 

@@ -72,6 +72,8 @@ class Vfs:
     async def lookup_or_none(self, who: m.Credentials, parent: InodeId, name: bytes) -> m.Inode | None:
         """As :meth:`lookup`, but None if there is no such name."""
         inode = await self._metadata.lookup(who, parent, name)
+        if inode is None and await self._pending.make_room(parent):
+            inode = await self._metadata.lookup(who, parent, name)
         return None if inode is None else self.attributes.seen(inode)
 
     async def mknod(

@@ -15,6 +15,7 @@
 
 #define MADE_HERE ((uint64_t)1 << 62) /* set in the handle of every file that was created locally */
 #define SMALL_FILES_MIN 16 /* then writes pass the page cache: the kernel drops the pages of a small file unread */
+#define CROWDED_BYTES (MADE_BYTES_ALL_MAX / 4 * 3) /* then Python gets the LOOKUP before a CREATE, and makes room */
 
 static struct {
     uint64_t next, end; /* reserved inode numbers */
@@ -25,7 +26,7 @@ bool deny_here(const struct fuse_in_header *header, const void *body, size_t siz
 {
     struct grant *grant = granted_find(header->nodeid);
     struct fuse_entry_out answer = {0};
-    double left_s = grant && !grant->over ? lease_left_s() : 0;
+    double left_s = grant && !grant->over && made_files.bytes < CROWDED_BYTES ? lease_left_s() : 0;
     size_t length;
 
     if (left_s <= 0 || !granted_parse(body, size, &length) || granted_name(grant, body, length))
@@ -135,9 +136,7 @@ static PyObject *make_in(PyObject *Py_UNUSED(self), PyObject *args)
     if (note_names(grant, names))
         Py_RETURN_TRUE;
     granted_end(grant);
-    if (PyErr_Occurred())
-        return NULL;
-    Py_RETURN_FALSE;
+    return PyErr_Occurred() ? NULL : Py_NewRef(Py_False);
 }
 
 static PyObject *may_exist(PyObject *Py_UNUSED(self), PyObject *args)

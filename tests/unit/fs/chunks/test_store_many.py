@@ -24,11 +24,11 @@ def copies(world, results):
 
 @pytest.mark.parametrize("durable", [False, True])
 async def test_batches_keep_to_the_limits_of_a_request(durable):
-    world, contents = World(replicas=2), [noise(513 * KIB), *[noise(512 * KIB)] * 5, *SMALL * 30]
+    world, contents = World(replicas=2), [noise(513 * KIB), *[noise(512 * KIB)] * 23, *SMALL * 30]
     results = await store(world, contents, durable=durable)
     assert copies(world, results) == [[data] * 2 for data in contents]
     assert {stored.durable_receipts for stored in results} == {2 * durable}
-    assert sorted(len(sizes) for _, sizes in world.servers.batches) == [4, 4, 45, 45, 256, 256]
+    assert sorted(len(sizes) for _, sizes in world.servers.batches) == [22, 22, 45, 45, 256, 256]
 
 
 @pytest.mark.parametrize(("error", "min_ack"), [(PeerUnreachable, 2), (TargetFull, 1)])

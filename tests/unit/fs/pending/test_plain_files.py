@@ -2,6 +2,7 @@
 
 # ruff: noqa: F811 - fixtures of other modules
 import os
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -58,6 +59,42 @@ async def test_one_request_commits_all_as_programs_saw_them(cluster, mount):
     await is_there(cluster, top, files)
 
 
+async def test_requests_are_filled_and_the_last_files_follow(cluster, mount, monkeypatch):
+    one, top = mount
+    monkeypatch.setattr("shoalfs.fs.pending.deferred_close.PUT_MANY_BYTES_MAX", 4 * len(LARGE) + 4)
+    store = AsyncMock(wraps=one.data_path.writer.store_many)
+    monkeypatch.setattr(one.data_path.writer, "store_many", store)
+    files, inos = several(one, top, 6)
+    assert one.data_path.find(inos[1]), "this one is no longer plain"
+    assert await one.closes.settle() is None
+    assert [len(call.args[0]) for call in store.call_args_list if call.args[0]] == [4, 2]
+    await is_there(cluster, top, files)
+
+
+async def test_missing_names_wait_once_for_a_batch_that_hangs(cluster, mount, monkeypatch):
+    one, top = mount
+    monkeypatch.setattr("shoalfs.fs.pending.deferred_close.CLOSED_FILES_MAX", 3)
+    monkeypatch.setattr("shoalfs.fs.pending.native_creates._ROOM_S", 0.01)
+    make_room, reached, gate = one.vfs._pending.make_room, trio.Event(), trio.Event()
+
+    async def hang(mutate, creates):
+        reached.set()
+        await gate.wait()
+        return await mutate(creates)
+
+    telling(one, monkeypatch, hang)
+    taken(one, top, b"before", LARGE)
+    one.closes.hurry()
+    await reached.wait()
+    assert not await make_room(top)
+    files, _ = several(one, top)
+    assert [await make_room(top), await make_room(top)] == [True, False]
+    assert await one.vfs.lookup_or_none(ROOT, top, b"missing") is None
+    gate.set()
+    assert await one.closes.settle() is None
+    await is_there(cluster, top, files)
+
+
 @pytest.mark.parametrize("moment", ["waiting", "stored ahead", "storing", "sent", "committed"])
 async def test_files_are_used_at_any_moment(cluster, mount, monkeypatch, moment):
     one, top = mount
@@ -81,12 +118,13 @@ async def test_files_are_used_at_any_moment(cluster, mount, monkeypatch, moment)
     elif moment in ("sent", "stored ahead"):
         telling(one, monkeypatch, lambda mutate, creates: late(mutate(creates)))
     if moment == "stored ahead":
-        monkeypatch.setattr("shoalfs.fs.pending.deferred_close._ENOUGH_BYTES", len(LARGE))
+        monkeypatch.setattr("shoalfs.fs.pending.deferred_close.PUT_MANY_BYTES_MAX", len(LARGE))
         taken(one, top, b"before", LARGE)
         one.closes.hurry()
         await reached.wait()
     files, inos = several(one, top, 6)
     if moment == "stored ahead":
+        taken(one, top, b"after", LARGE)
         await wait_until(lambda: table.plain.dirty[inos[-1]].stored)
     elif moment == "committed":
         await one.closes.settle()
