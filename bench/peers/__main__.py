@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from bench.peers import report, workloads
+from bench.peers import interpreter_lock, report, workloads
 from bench.peers.hosts import Failed, Host, open_hosts
 from bench.peers.systems import MooseFS, Shoalfs, System
 from bench.peers.workloads import Row
@@ -42,6 +42,7 @@ def parse() -> argparse.Namespace:
     add("--options", default="", metavar="OPTION,...", help="of the mounts of shoalfs")
     add("--directory", type=Path, default="/var/tmp", help="on the disk to use; default: %(default)s")
     add("--profile", type=Path, metavar="DIR", help="sample shoalfs with perf(1), and keep the samples there")
+    add("--lock", action="store_true", help="also measure the time under the interpreter's lock, which slows it a bit")
     add("--json", type=Path, metavar="FILE", help="also write all results there")
     arguments = parser.parse_args()
     if not all(0 < value < 1e6 for value in (arguments.scale, arguments.seconds, arguments.rounds)):
@@ -100,6 +101,8 @@ def main() -> None:
     systems, results = chosen_systems(arguments), {}
     with TemporaryDirectory(prefix="peers-", dir=arguments.directory.resolve()) as directory:
         rows = chosen_rows(arguments, Path(directory, "tree.tar"))
+        if arguments.lock:
+            os.environ.update(interpreter_lock.preloading(Path(directory)))
         for name, make in [*systems.items()] * arguments.rounds:
             with running(make, directory, arguments.copies) as system:
                 for key, row in rows.items():

@@ -9,6 +9,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from bench.peers.interpreter_lock import locked_s
+
 NETWORK = "192.0.2"  # TEST-NET-1 of RFC 5737
 NATIVE_THREADS = "shoal-"  # how the names of threads begin that never run Python
 _TICK_S = 1 / os.sysconf("SC_CLK_TCK")
@@ -96,7 +98,7 @@ class Clock(NamedTuple):
     """The processor time of a process with its ended children, or of one of its threads that may run Python."""
 
     process: str
-    kind: str  # "cpu" or "python"
+    kind: str  # "cpu", "python", or "lock": that under the interpreter's lock
     id: int
 
 
@@ -109,6 +111,8 @@ def read_clocks(hosts: list[Host]) -> dict[Clock, float]:
             own_s = time.clock_gettime(~pid << 3 | 2)  # the clock that clock_getcpuclockid(3) gives
             children = (process / "stat").read_text().rpartition(")")[2].split()[13:15]
             clocks[Clock(_name_of(words), "cpu", pid)] = own_s + sum(map(int, children)) * _TICK_S
+            if "python" in words[0] and (lock_s := locked_s(pid)) is not None:
+                clocks[Clock(_name_of(words), "lock", pid)] = lock_s
             for thread in (process / "task").iterdir() if "python" in words[0] else ():
                 with suppress(FileNotFoundError, ProcessLookupError):
                     if not (thread / "comm").read_text().startswith(NATIVE_THREADS):

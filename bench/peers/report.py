@@ -47,14 +47,16 @@ def tables(rows: dict[str, Row], systems: list[str], results: Results) -> str:
         f"{_aligned(speeds, 3)}\n\n"
         f"x: how many times as fast {first} is.\n\n"
         "Processor time in us for each file, MiB, read, entry, sync or command. In brackets that of the threads which\n"
-        "run Python, with their system calls: the time under the interpreter's lock is at most this.\n\n"
+        "run Python, with their system calls: the time under the interpreter's lock is at most this (see --lock).\n\n"
         f"{_aligned(times, 3)}"
     )
 
 
 def _times(result: Result) -> str:
     return ", ".join(
-        f"{process} {us['cpu']:,.0f}" + (f" ({us['python']:,.0f})" if "python" in us else "")
+        f"{process} {us['cpu']:,.0f}"
+        + (f" ({us['python']:,.0f})" if "python" in us else "")
+        + (f" lock {us['lock']:,.0f}" if "lock" in us else "")
         for process, us in result.us.items()
         if round(us["cpu"])
     )

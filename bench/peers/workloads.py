@@ -38,7 +38,7 @@ class Row(NamedTuple):
 
 
 class Result(NamedTuple):
-    """``us``: by process, "cpu" and "python" for each unit. ``profile``: see :func:`sampling`."""
+    """``us``: by process, "cpu", "python" and perhaps "lock" for each unit. ``profile``: see :func:`sampling`."""
 
     amount: int
     seconds: float
