@@ -3,6 +3,9 @@
 An epoch reads every file of an image once, at random. Fetched alone, a file costs a request, and the blocks at its
 edges come twice. Large runs cost less than half as much, but only if each stays in memory until all its files have been
 read. The engine frees it then (fs/engine/cache.c).
+
+After an epoch the kernel has all files, and asks only for those that it has evicted. They are fetched alone, until they
+are so many that their neighbours are probably gone, too.
 """
 
 from collections.abc import Callable
@@ -17,6 +20,8 @@ from shoalfs.fs.fuse import page_helper
 from shoalfs.mds.messages import Inode
 
 _IMAGES_MAX: Final = 64
+_NEARLY_ALL: Final = 0.9  # of the images' bytes: an epoch that pauses here has ended
+_MANY: Final = 1 / 16
 _LOOK_S: Final = 0.5
 _IDLE_S: Final = 60.0
 
@@ -32,6 +37,8 @@ class ImageMemory:
         self._sizes: dict[int, int] = {}  # by inode
         self._has_other_files = False
         self._held_bytes = 0
+        self._is_after_epoch = False
+        self._read_bytes = 0  # since the last epoch ended
 
     def note(self, inode: Inode) -> None:
         """This file is being read."""
@@ -39,21 +46,32 @@ class ImageMemory:
             return
         self._has_other_files = not inode.is_sealed or len(self._sizes) == _IMAGES_MAX
         self._sizes = {} if self._has_other_files else self._sizes | {inode.ino: inode.used_bytes}
+        self._is_after_epoch = False
         self._decide()
 
-    async def run(self, count_reads: Callable[[], int]) -> Never:
+    async def run(self, count_read_bytes: Callable[[], int]) -> Never:
         """Frees the memory when the machine needs it, or no program reads."""
-        reads, read_s = count_reads(), trio.current_time()
+        counted, read_s = count_read_bytes(), trio.current_time()
         while True:
             await trio.sleep(_LOOK_S)
+            before, counted = counted, count_read_bytes()
+            self._follow_epochs(counted - before)
             self._decide()
-            if reads != (reads := count_reads()):
+            if counted != before:
                 read_s = trio.current_time()
             elif self._held_bytes > self._cache_bytes and trio.current_time() > read_s + _IDLE_S:
                 self._engine.clear()
 
+    def _follow_epochs(self, more_bytes: int) -> None:
+        self._read_bytes += more_bytes
+        share = self._read_bytes / max(1, sum(self._sizes.values()))
+        if share >= (1 if more_bytes else _NEARLY_ALL):
+            self._is_after_epoch, self._read_bytes = True, 0
+        elif share >= _MANY:
+            self._is_after_epoch = False
+
     def _decide(self) -> None:
-        wanted = sum(self._sizes.values())
+        wanted = 0 if self._is_after_epoch else sum(self._sizes.values())
         needed_room = wanted if wanted == self._held_bytes else IMAGE_MEMORY_SHARE * wanted
         if wanted > self._cache_bytes and not (self._may_grow and needed_room <= self._room_bytes()):
             wanted = 0

@@ -61,7 +61,7 @@ class NativeReads:
                 nursery.start_soon(self._watch_seen, seen, nursery, mapped)
                 nursery.start_soon(self._watch_returned, returned)
                 if self._images is not None:
-                    nursery.start_soon(self._images.run, lambda: self._native.read_counts()[0])
+                    nursery.start_soon(self._images.run, lambda: self._native.read_counts()[1])
                 yield
                 nursery.cancel_scope.cancel()
         finally:

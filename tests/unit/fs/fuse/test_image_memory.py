@@ -52,3 +52,13 @@ async def test_memory_is_freed_under_pressure_and_when_idle(nursery, autojump_cl
         assert (machine.held_mib, machine.is_cleared) == (held_mib, False)
     await trio.sleep(20)
     assert machine.is_cleared
+
+
+async def test_few_evicted_files_are_fetched_without_their_neighbours(nursery, autojump_clock):
+    machine = Machine(Budget())
+    machine.read(1, 1000)
+    nursery.start_soon(machine.images.run, lambda: machine.reads)
+    for read_mib, held_mib in ((0, 1000), (800, 1000), (190, 0), (30, 0), (40, 1000), (930, 0)):
+        machine.reads += read_mib * MIB
+        await trio.sleep(5)
+        assert machine.held_mib == held_mib
