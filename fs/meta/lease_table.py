@@ -225,7 +225,10 @@ class LeaseCache:
         cached."""
         names = self._names[directory]
         for asking in self._asking:
-            asking.directories.add(directory)
+            if directory in self._complete:
+                asking.directories.add(directory)  # cheaper, and no reply has anything to add
+            else:
+                asking.names.update([(directory, name) for name in removed])
             asking.writes.update(files)
         self.writes.difference_update(files)
         self.drop(inodes=files)

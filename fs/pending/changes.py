@@ -31,7 +31,7 @@ from shoalfs.fs.native.interface import Creates
 from shoalfs.fs.pending.cache_listener import CacheListener
 from shoalfs.fs.pending.commits import Commits
 from shoalfs.fs.pending.deferred_close import DeferredCloses
-from shoalfs.fs.pending.directory_leases import DirectoryLeases
+from shoalfs.fs.pending.directory_leases import DirectoryLeases, OnPage
 from shoalfs.fs.pending.entry_leases import EntryLeases
 from shoalfs.fs.pending.leased_view import LeasedView
 from shoalfs.fs.pending.local_create import LocalCreates
@@ -65,6 +65,7 @@ class PendingChanges:
         self,
         core: Core,
         released: Callable[[InodeId, FileData | None], None],
+        on_page: OnPage,
         native: Creates | None,
         *,
         creates_locally: bool,
@@ -100,7 +101,7 @@ class PendingChanges:
         )
         self.make_room = self._native.make_room
         self._commits: Commits = Commits(core, steps, self._closes, self._native)
-        self._directories = DirectoryLeases(core, steps, self._native, self._commits)
+        self._directories = DirectoryLeases(core, steps, self._native, self._commits, on_page)
         self._entries = EntryLeases(core, steps, self._directories)
         self.listed = self._entries.listed
         below = (core, steps, view, self._native, self._commits)

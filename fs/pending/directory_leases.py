@@ -11,6 +11,7 @@ lease of a directory that it has made itself before the first file there. A dire
 
 import logging
 from collections import OrderedDict, deque
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from typing import Final
@@ -38,6 +39,9 @@ _IDLE_S: Final = 2.0
 _LOOK_S: Final = 0.25
 _LISTED_MAX: Final = 20_000  # entries: in a larger directory the lease is requested only if all names are known
 
+OnPage = Callable[[InodeId, Sequence[m.DirEntry]], None]
+"""Gets the entries of a directory that is listed for its lease: the kernel looks up each before it removes it."""
+
 
 @dataclass(slots=True)
 class _Candidate:
@@ -49,7 +53,8 @@ class _Candidate:
 class DirectoryLeases:
     """:meth:`run` must be running. Bounds: DIRECTORIES_WRITTEN_MAX leases, and as many candidates."""
 
-    def __init__(self, core: Core, steps: StepList, native: NativeCreates, commits: Commits) -> None:
+    def __init__(self, core: Core, steps: StepList, native: NativeCreates, commits: Commits, on_page: OnPage) -> None:
+        self._on_page = on_page
         self._cache = core.cache
         self._metadata = core.metadata
         self._releases = core.releases
@@ -226,8 +231,8 @@ class DirectoryLeases:
         """Learn all names. Those that this mount changed during the listing are looked up: the directory's size is the
         number of known names. Raises ShoalError."""
         cache = self._cache
-        async for _ in self._metadata.list_all(m.ROOT_CREDENTIALS, directory, _LISTED_MAX):
-            pass
+        async for page in self._metadata.list_all(m.ROOT_CREDENTIALS, directory, _LISTED_MAX):
+            self._on_page(directory, page.entries)
         for name in sorted((cache.names_in(directory) or ()) - cache.names(directory).keys()):
             await self._metadata.lookup(m.ROOT_CREDENTIALS, directory, name)
 

@@ -99,6 +99,7 @@ class Parts:
         self.pending: PendingChanges = PendingChanges(
             core,
             lambda ino, file: self._files.unhold(ino, file),
+            lambda directory, entries: self.vfs.offer_listed(directory, entries),
             native if options.reports_opens else None,
             creates_locally=options.creates_locally,
             is_ordered=options.ordered_names,
