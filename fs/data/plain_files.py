@@ -1,4 +1,4 @@
-"""PlainFiles: new files of one chunk that were written and closed in the native extension, and not used since.
+"""PlainFiles: new files of at most one chunk that were closed in the native extension, and not used since.
 
 Most files of an ingest are never touched again, and a FileData for each would cost more than storing them. So such a
 **plain file** is only its inode and its bytes, and is stored and committed in batches (`fs/pending/deferred_close.py`).
@@ -38,6 +38,10 @@ class PlainFile:
     file: FileData | None = None
     whole: WholeFile | None = None  # if ``file`` is locked for the batch
 
+    @property
+    def fits_inode(self) -> bool:
+        return len(self.data) <= self.inode.inline_bytes_max
+
     def linked(self) -> Held:
         assert isinstance(self.stored, Stored)
         return Held(b"", (self.stored.extent(len(self.data)),), self.stored.receipts)
@@ -65,6 +69,14 @@ class PlainFiles:
         """The attributes of one in ``dirty``, which its commit will keep."""
         plain = self.dirty[ino]
         return replace(plain.inode, size_bytes=len(plain.data), used_bytes=len(plain.data))
+
+    def take_inline(self, files: Sequence[PlainFile]) -> dict[InodeId, Held]:
+        """In place of :meth:`store`, for those that fit into their inodes."""
+        taken = trio.Event()
+        taken.set()
+        for plain in files:
+            plain.storing = taken
+        return {plain.inode.ino: Held(plain.data) for plain in files}
 
     async def store(self, files: Sequence[PlainFile], wholes: Sequence[WholeFile]) -> list[ShoalError | None]:
         """Store plain files, and others in the same requests. Returns the error of each of those. For plain files that
@@ -96,11 +108,11 @@ class PlainFiles:
         """As :meth:`FileData.end_whole`. Unless the file was created, it has a FileData afterwards."""
         stored = plain.stored if isinstance(plain.stored, Stored) else None
         if plain.file is None and isinstance(result, Inode):
-            assert stored is not None
             del self.dirty[result.ino]
             self._budget.charge(-len(plain.data))
-            self._writer.committed(stored)
-            self.unsynced[result.ino] = result, stored
+            if stored is not None:
+                self._writer.committed(stored)
+                self.unsynced[result.ino] = result, stored
             self._written.add(result, plain.data)
             self._counters["plain_files"] += 1
         else:
@@ -108,7 +120,8 @@ class PlainFiles:
             if stored is not None:
                 self._writer.cache(stored, plain.data)
             if plain.whole is not None:
-                plain.whole.units[0].stored = stored
+                if not plain.fits_inode:
+                    plain.whole.units[0].stored = stored
                 file.end_whole(plain.whole, result)
         plain.storing = plain.whole = None
 

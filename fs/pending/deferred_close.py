@@ -82,8 +82,8 @@ def _by_kind(files: Iterable[_Closed]) -> tuple[list[FileData], list[PlainFile]]
     return others, plain
 
 
-def _fits_inode(file: FileData | None) -> bool:
-    return file is not None and file.size_bytes <= file.committed_inode.inline_bytes_max
+def _fits_inode(file: FileData | PlainFile) -> bool:
+    return file.fits_inode if isinstance(file, PlainFile) else file.size_bytes <= file.committed_inode.inline_bytes_max
 
 
 class DeferredCloses:
@@ -150,7 +150,7 @@ class DeferredCloses:
             or self._waiting_bytes > PUT_MANY_BYTES_MAX
         ):
             return False
-        return not any(_fits_inode(closed.file) for closed in self._waiting.values())
+        return not any(_fits_inode(closed.file or closed.content) for closed in self._waiting.values())
 
     def hurry(self) -> None:
         """Commit the waiting files now."""
@@ -176,7 +176,8 @@ class DeferredCloses:
 
     def add_plain(self, inode: Inode, data: bytes) -> None:
         """As :meth:`adopt`, for a file without a FileData. Not while :attr:`is_failing`."""
-        self._append(inode.ino, _Closed(self._plain.add(inode, data), 1), len(data), fills=True)
+        plain = self._plain.add(inode, data)
+        self._append(inode.ino, _Closed(plain, 1), len(data), fills=bool(self._filling) or not plain.fits_inode)
 
     def _put(self, file: FileData) -> None:
         if file.ino not in self._waiting:
@@ -332,7 +333,8 @@ class DeferredCloses:
                 files, plain = _by_kind(closed for ino, closed in taken.items() if self._steps.can_fill(ino))
                 try:
                     wholes = [file.take_closed() for file in files if not _fits_inode(file)]
-                    await self._plain.store([one for one in plain if one.storing is None], wholes)
+                    plain = [one for one in plain if one.storing is None and not one.fits_inode]
+                    await self._plain.store(plain, wholes)
                 except Exception as fault:
                     errno_of("storing closed files", f"{len(inos)} inodes", fault)
 
@@ -396,6 +398,9 @@ class DeferredCloses:
         and note in ``results`` what became of each."""
         small = {file.ino: Held(whole.data) for file, whole in wholes.items() if whole.data is not None}
         large = {file: whole for file, whole in wholes.items() if whole.data is None}
+        inline = [one for one in plain if one.fits_inode and one.file is None and self._steps.can_fill(one.inode.ino)]
+        small |= self._plain.take_inline(inline)
+        plain = [one for one in plain if not one.fits_inode]
 
         async def commit_large() -> None:
             results.update(await self._store_and_commit(large, plain))

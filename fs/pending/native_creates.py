@@ -3,8 +3,8 @@ them over.
 
 In a directory under a write lease of this mount, programs create, write and close files without any Python code. The
 mount takes over such files CLOSE_MS after their close, many at a time. Each becomes a step, if it can
-(`fs/pending/local_names.py`), or else a pending file (`fs/pending/new_file.py`). If that is closed and has one
-chunk, it gets no FileData (`fs/data/plain_files.py`).
+(`fs/pending/local_names.py`), or else a pending file (`fs/pending/new_file.py`). If that is closed and has at most
+one chunk, it gets no FileData (`fs/data/plain_files.py`).
 
 **Code of this package that reads what was created here, or changes who may create files, must first call**
 :meth:`NativeCreates.take` **or** :meth:`NativeCreates.revoke`. For requests of the kernel the native extension does so,
@@ -279,8 +279,7 @@ class NativeCreates:
 
     def _adopt_one(self, made: Made, directory: m.Inode, *, is_done: bool) -> None:
         parent, data = directory.ino, made.data
-        fits_inode = len(data) <= directory.inline_bytes_max
-        if is_done and not fits_inode and len(data) <= directory.chunk_bytes and not self._closes.is_failing:
+        if is_done and 0 < len(data) <= directory.chunk_bytes and not self._closes.is_failing:
             inode = self._make_pending(directory, made.whole_request(parent, b""), made.made_ns)
             self._handles.hold(inode.ino)
             self._pages.valid_at(inode.ino, inode.data_version + 1)  # that of its commit

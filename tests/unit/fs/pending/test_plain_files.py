@@ -1,6 +1,7 @@
-"""Files of one chunk that were closed in the native extension get no FileData until they are used."""
+"""Files of at most one chunk that were closed in the native extension get no FileData until they are used."""
 
 # ruff: noqa: F811 - fixtures of other modules
+import errno
 import os
 from unittest.mock import AsyncMock
 
@@ -8,7 +9,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from shoalfs.base.errors import DeadlineExceeded, TargetDown
+from shoalfs.base.errors import DeadlineExceeded, PosixError, TargetDown
 from shoalfs.fs.native import protocol as wire
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
@@ -35,11 +36,25 @@ def several(one, top, count=3, prefix=b"f"):
     return files, [taken(one, top, name, data) for name, data in files.items()]
 
 
+@pytest.fixture
+def inline(mount, monkeypatch, is_inline):
+    """Under a quota, files that fit into their inodes are plain, too."""
+    if is_inline:
+        mount[0].cache.has_quotas = True
+        monkeypatch.setitem(globals(), "LARGE", b"a few bytes ")
+    return is_inline
+
+
+def cases(of_chunks, of_all):
+    return [(case, False) for case in (*of_chunks, *of_all)] + [(case, True) for case in of_all]
+
+
 async def away(*_, **__):
     raise TargetDown("no chunkserver answers")
 
 
-async def test_one_request_commits_all_as_programs_saw_them(cluster, mount):
+@pytest.mark.parametrize("is_inline", [False, True])
+async def test_one_request_commits_all_as_programs_saw_them(cluster, mount, inline):
     one, top = mount
     sent, table = counted(one), one.data_path
     files, inos = several(one, top, 30)
@@ -95,8 +110,8 @@ async def test_missing_names_wait_once_for_a_batch_that_hangs(cluster, mount, mo
     await is_there(cluster, top, files)
 
 
-@pytest.mark.parametrize("moment", ["waiting", "stored ahead", "storing", "sent", "committed"])
-async def test_files_are_used_at_any_moment(cluster, mount, monkeypatch, moment):
+@pytest.mark.parametrize(("moment", "is_inline"), cases(["stored ahead", "storing"], ["waiting", "sent", "committed"]))
+async def test_files_are_used_at_any_moment(cluster, mount, inline, monkeypatch, moment):
     one, top = mount
     vfs, table, reached, gate = one.vfs, one.data_path, trio.Event(), trio.Event()
     store = table.writer.store_many
@@ -131,7 +146,8 @@ async def test_files_are_used_at_any_moment(cluster, mount, monkeypatch, moment)
     elif moment != "waiting":
         one.closes.hurry()
         await reached.wait()
-    assert await one.read_file(b"f5", top) == files[b"f5"]
+    if not (inline and moment == "sent"):  # then the open waits for the reply
+        assert await one.read_file(b"f5", top) == files[b"f5"]
     async with trio.open_nursery() as nursery:
         for ino, flags in zip(inos, (0, os.O_TRUNC, os.O_APPEND), strict=False):
             nursery.start_soon(change, ino, flags)
@@ -147,8 +163,10 @@ async def test_files_are_used_at_any_moment(cluster, mount, monkeypatch, moment)
     await is_there(cluster, top, files)
 
 
-@pytest.mark.parametrize("fault", ["no chunkserver", "old receipts", "lost request", "lost reply"])
-async def test_files_are_committed_after_a_failure(cluster, mount, monkeypatch, fault):
+@pytest.mark.parametrize(
+    ("fault", "is_inline"), cases(["no chunkserver", "old receipts"], ["lost request", "lost reply", "full quota"])
+)
+async def test_files_are_committed_after_a_failure(cluster, mount, inline, monkeypatch, fault):
     one, top = mount
 
     async def fail(mutate, creates):
@@ -157,7 +175,7 @@ async def test_files_are_committed_after_a_failure(cluster, mount, monkeypatch, 
             return await mutate([replace(each, receipts=r) for each, r in zip(creates, old, strict=True)])
         if fault == "lost reply":
             await mutate(creates)
-        return [DeadlineExceeded("no answer")] * len(creates)
+        return [PosixError(errno.EDQUOT) if fault == "full quota" else DeadlineExceeded("no answer")] * len(creates)
 
     with monkeypatch.context() as patch:
         if fault == "no chunkserver":
