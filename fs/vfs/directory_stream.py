@@ -32,6 +32,7 @@ from shoalfs.fs.vfs.tree_walks import WINDOW, TreeWalks
 from shoalfs.mds import messages as m
 
 _AHEAD_MAX: Final = 16  # pages that are being fetched ahead at a time
+_TOGETHER_MAX: Final = 1_500  # entries in one request for a walk; they fit a reply even with the longest names
 _KEPT_MAX: Final = 32_768  # entries of whole listings, about 100 bytes each; a directory counts as one more
 FIRST_ENTRIES: Final = 10  # of a directory of several pages: enough for the kernel to see whether attributes are used
 _NOTHING: Final = m.Listing((), eof=False)
@@ -170,7 +171,7 @@ class DirectoryStreams:
         self._fetching = 0  # at most _AHEAD_MAX
         self._open: dict[int, Listing] = {}
         self._wholes: OrderedDict[InodeId, _Whole] = OrderedDict()  # the least recently used first
-        self._walks = TreeWalks()
+        self._walks = TreeWalks(self._entries_in)
         self._coming: dict[InodeId, trio.Event] = {}  # directories that are being fetched for a walk
         self._lists_many = True  # as far as known, the leader answers READDIR_MANY
         self._kept = 0  # as _KEPT_MAX counts them
@@ -216,19 +217,27 @@ class DirectoryStreams:
         self._walk(request.who, self._walks.listed(request.ino, _subdirectories(listing), trio.current_time()))
         return listing
 
+    def _entries_in(self, ino: InodeId) -> int:
+        directory = self._cache.inode(ino)
+        return 0 if directory is None or directory.size_bytes > READDIR_ENTRIES_MAX else directory.size_bytes
+
     def _walk(self, who: m.Credentials, predicted: list[InodeId]) -> None:
-        if predicted and self._nursery is not None and len(self._coming) < WINDOW:
-            due = []
-            for ino in predicted:  # which grows by the subdirectories of those that are here
-                directory, whole = self._cache.inode(ino), self._wholes.get(ino)
-                if whole is not None and whole.directory is directory:
-                    self._pending.listed(directory)
-                    predicted += self._walks.fetched(ino, whole.subdirectories) if len(predicted) < WINDOW else ()
-                elif directory is not None and self._is_worth_fetching(directory):
-                    due.append(ino)
-            for some in [due] if due and self._lists_many else [[ino] for ino in due]:
-                self._coming.update(dict.fromkeys(some, came := trio.Event()))
-                self._nursery.start_soon(self._fetch_wholes, who, some, came)
+        """Fetch these ahead, unless they are here."""
+        if self._nursery is None or len(self._coming) >= WINDOW:
+            return
+        room = -1
+        for ino in predicted:  # which grows by the subdirectories of those that are here
+            directory, whole = self._cache.inode(ino), self._wholes.get(ino)
+            if whole is not None and whole.directory is directory:
+                self._pending.listed(directory)
+                predicted += self._walks.fetched(ino, whole.subdirectories) if len(predicted) < WINDOW else ()
+            elif directory is not None and self._is_worth_fetching(directory):
+                if directory.size_bytes > room or not self._lists_many:
+                    together, came, room = list[InodeId](), trio.Event(), _TOGETHER_MAX
+                    self._nursery.start_soon(self._fetch_wholes, who, together, came)  # it begins after this loop
+                room -= directory.size_bytes
+                together.append(ino)
+                self._coming[ino] = came
 
     async def _fetch_wholes(self, who: m.Credentials, inos: list[InodeId], came: trio.Event) -> None:
         """What fails is left to the reader, which requests it again and gets the error."""

@@ -1,23 +1,29 @@
 """TreeWalks: predicts which directories a program that walks a tree lists next, as rm, find and tar do. Pure.
 
 Such a program goes depth first, in the order of the listings. The prediction reaches as far ahead as the walk has
-followed it so far, and at most WINDOW directories.
+followed it so far, and at most WINDOW directories with _ENTRIES_MAX entries.
 """
 
 import math
-from collections.abc import Sequence
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
+from itertools import accumulate
 from typing import Final
 
 from shoalfs.base.ids import InodeId
 
 WINDOW: Final = 48
+_ENTRIES_MAX: Final = 12_000
 _STREAK_MIN: Final = 4
 _PAUSE_S: Final = 1.0  # between two listings of one walk, at most
 _EXPECTED_MAX: Final = 4_096
 
 
 class TreeWalks:
-    def __init__(self) -> None:
+    """``entries_in``: how many entries would be fetched of a directory."""
+
+    def __init__(self, entries_in: Callable[[InodeId], int]) -> None:
+        self._entries_in = entries_in
         self._expected: list[InodeId] = []  # the next first
         self._was_predicted: dict[InodeId, bool] = {}  # of each of them
         self._streak = 0
@@ -53,6 +59,7 @@ class TreeWalks:
         window = min(self._streak, WINDOW)
         if window < _STREAK_MIN or all(map(was_predicted.get, expected[: window // 2])):
             return []
+        window = bisect_right(list(accumulate(map(self._entries_in, expected[:window]))), _ENTRIES_MAX)
         due = [ino for ino in expected[:window] if not was_predicted[ino]]
         was_predicted.update(dict.fromkeys(due, True))
         return due

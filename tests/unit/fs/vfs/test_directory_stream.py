@@ -9,6 +9,7 @@ from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PeerUnreachable, PosixError, UnknownMethod
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.pending import directory_leases, step_list
+from shoalfs.fs.vfs.tree_walks import WINDOW, TreeWalks
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.meta.test_metadata_cache import leased
@@ -277,3 +278,19 @@ async def test_listing_many_recalls_nothing_and_ends_where_the_reply_is_full(clu
         found = await one.metadata.readdir_many(ROOT, [written, file, 1 << 40, plain, plain])
         assert [listing and len(listing.entries) for listing in found] == [None, None, None, 1]
         assert two.metadata.has_write_lease(written)
+
+
+@pytest.mark.parametrize(("entries", "ahead_max"), [(10, WINDOW), (1_000, 12)])
+def test_walk_is_predicted_in_depth_and_within_its_bounds(entries, ahead_max):
+    tree = {0: range(10, 500, 10)} | {ino: range(ino + 1, ino + 4) for ino in range(10, 500, 10)}
+    walks, ahead, missed = TreeWalks(lambda ino: entries), set(), []
+    for directory in sorted({0}.union(*tree.values())):
+        missed += {directory} - ahead
+        ahead.discard(directory)
+        due = walks.listed(directory, tree.get(directory, ()), 0.0)
+        assert len(due) <= ahead_max
+        for ino in due:
+            due += walks.fetched(ino, tree.get(ino, ()))
+        ahead.update(due)
+        assert len(ahead) <= 2 * ahead_max, "subdirectories push those out of the window that are fetched already"
+    assert missed == [0, 10, 11, 12, 13]
