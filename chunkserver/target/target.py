@@ -3,7 +3,8 @@
 The store's methods block, so they run in worker threads, DISK_THREADS_PER_TARGET at a time; small PUTs share one. Many
 requests share one sync: those that come while an fdatasync runs wait for the next one, of the segments that are
 requested until it begins. Without a request, data is synced every SYNC_PERIOD_MS. A small durable PUT that finds the
-target idle is written and synced in one visit of a thread.
+target idle is written and synced in one visit of a thread. A fast stream of large chunks is synced while it arrives: a
+device with a large write cache would otherwise leave all its work to the fsync at the end.
 
 A receipt is made only after the fact that it states. Its epoch is the one that the metadata service gave at the last
 registration. Before the first registration there are no receipts, because the target has no number.
@@ -45,6 +46,7 @@ from shoalfs.base.limits import (
     GET_MANY_BYTES_MAX,
     GET_MANY_CHUNK_BYTES_MAX,
     KIB,
+    MIB,
     STALLED_BYTES_MAX,
 )
 from shoalfs.chunkserver.client.bucket_messages import BucketSurveyed
@@ -64,6 +66,8 @@ from shoalfs.mds.messages import Receipt
 DISK_THREADS_PER_TARGET: Final = 8
 OBJECT_THREADS_PER_TARGET: Final = 32  # an object store answers later than a disk, and any number at a time
 SYNC_PERIOD_MS: Final = 5_000  # a chunk that was stored without a sync is on disk after this time
+SYNC_AHEAD_BYTES: Final = 32 * MIB  # half of what a client has in flight, so that it keeps sending meanwhile
+SYNC_AHEAD_MS: Final = 120  # they have to come in this time: hard disks are slower, and would seek for each sync
 PUT_QUEUED_BYTES_MAX: Final = 256 * KIB  # smaller PUTs share a worker thread, larger ones write in parallel
 DIRECT_PUT_THREADS: Final = 2  # of one target, beside the others: one verifies while the other writes
 READ_INLINE_BYTES_MAX: Final = 256 * KIB  # read in the event loop if the page cache has it
@@ -85,6 +89,23 @@ class _SyncRound:
             raise self.error
 
 
+@dataclass
+class _Stream:
+    """The large chunks that a target has written lately."""
+
+    size_bytes: int = 0
+    since_s: float = 0.0
+
+    def add(self, size_bytes: int) -> bool:
+        """Returns whether a sync should begin."""
+        if (now_s := trio.current_time()) > self.since_s + SYNC_AHEAD_MS / 1000:
+            self.size_bytes, self.since_s = 0, now_s
+        self.size_bytes += size_bytes
+        if is_due := self.size_bytes >= SYNC_AHEAD_BYTES:
+            self.size_bytes, self.since_s = 0, now_s
+        return is_due
+
+
 class Target:
     """Made by :func:`open_target`. ``id`` and ``epoch`` are 0 until :meth:`enrol`."""
 
@@ -104,6 +125,7 @@ class Target:
         self._direct_threads = trio.CapacityLimiter(DIRECT_PUT_THREADS)  # reads must not wait behind them
         self._small_puts = JobQueue()
         self._held_bytes = 0  # of PUTs that wait
+        self._stream = _Stream()
         self._small_thread = trio.CapacityLimiter(1)
         self._sync_threads = trio.CapacityLimiter(1)  # a sync must not wait behind reads
         self._look_threads = trio.CapacityLimiter(1)  # nor must the reports for heartbeats
@@ -241,7 +263,9 @@ class Target:
             replaces_other=replaces_other,
             fragment=fragment,
         )
-        await self._write(lambda: {store()}, sum(map(len, data)), durable=durable)
+        size_bytes = sum(map(len, data))
+        is_streamed = size_bytes >= DIRECT_BYTES_MIN and isinstance(self._store, ChunkStore)
+        await self._write(lambda: {store()}, size_bytes, durable=durable, is_streamed=is_streamed)
         return self._receipt(chunk, chunk_hash, durable=durable)
 
     async def put_new(self, chunks: Sequence[NewChunk], *, durable: bool) -> list[Receipt] | None:
@@ -254,7 +278,9 @@ class Target:
         self._check_changing()  # as for a single receipt
         return [Receipt(new.chunk, self.id, self.epoch, durable, new.chunk_hash) for new in chunks]
 
-    async def _write(self, store: Callable[[], set[int]], size_bytes: int, *, durable: bool) -> None:
+    async def _write(
+        self, store: Callable[[], set[int]], size_bytes: int, *, durable: bool, is_streamed: bool = False
+    ) -> None:
         """``store`` returns the segments that it has written to. Raises TargetDown if the disk has not answered for
         DISK_SHED_MS and much is waiting already: otherwise stuck requests would take the memory that the server's other
         disks need."""
@@ -275,6 +301,8 @@ class Target:
             else:
                 limiter = self._direct_threads if size_bytes >= DIRECT_BYTES_MIN else None
                 segments = await self._in_thread(store, limiter=limiter)
+            if is_streamed and self._stream.add(size_bytes) and not self._stopped:
+                self._join_round(*segments)
             for round_ in [self._join_round(segment) for segment in segments if durable]:
                 await round_.wait()
         finally:

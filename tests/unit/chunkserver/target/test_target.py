@@ -176,3 +176,14 @@ async def test_deleting_and_listing(open_it):
         assert [chunk for chunk, _ in await target.chunks_after(ChunkId(0), 10)] == [1, 3]
         assert (await target.usage()).chunks == 2
         assert (await target.verify(ChunkId(1), deep=True)).chunk_bytes == 3
+
+
+@pytest.mark.parametrize(("pause_s", "syncs"), [(0, 1), (1, 0)], ids=["fast", "slow"])
+async def test_only_a_fast_stream_is_synced_unasked(open_it, mock_clock, monkeypatch, pause_s, syncs):
+    monkeypatch.setattr("shoalfs.chunkserver.target.target.SYNC_AHEAD_BYTES", 2 * DIRECT_BYTES_MIN)
+    async with open_it() as target:
+        for chunk in (1, 2):
+            mock_clock.jump(pause_s)
+            assert not (await put(target, chunk, bytes(DIRECT_BYTES_MIN))).durable
+        await put(target, 3, bytes(DIRECT_BYTES_MIN), durable=True)  # in another segment, so it is synced afterwards
+        assert target.counters["syncs"] == syncs + 1
