@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Final, NamedTuple
 
 import trio
@@ -45,6 +46,8 @@ SMALL_PUTS_IN_FLIGHT_MAX: Final = 128
 LONG_BATCHES_IN_FLIGHT_MAX: Final = 4  # of those that are larger than a default chunk
 SYNC_CHUNKS_MAX: Final = 1_000  # ids in one SYNC
 
+_ATTEMPTS_IN_OUTAGE: Final = 3  # or each chunk in the queue would wait its full time, one after the other
+_OUTAGE_S: Final = 5.0  # after a chunk was given up, unless its pool stores another one
 _CACHED_BYTES_MIN: Final = 4 * KIB  # the cache does not count what it takes to keep track of a chunk
 
 
@@ -89,6 +92,7 @@ class ChunkWriter:
         self._slots = trio.CapacityLimiter(PUTS_IN_FLIGHT_MAX)
         self._small_slots = trio.CapacityLimiter(SMALL_PUTS_IN_FLIGHT_MAX)
         self._long_slots = trio.CapacityLimiter(LONG_BATCHES_IN_FLIGHT_MAX)
+        self._outages: dict[int, float] = {}  # by pool, until when
         self._failed = FailedTargets()
         self._full = FailedTargets()
         self._was_full: set[TargetId] = set()  # until it has stored a chunk again
@@ -123,7 +127,9 @@ class ChunkWriter:
             index = offset_bytes // inode.chunk_bytes
             pauses = Backoff()
             errors: list[ShoalError] = []
-            for _ in range(STORE_ATTEMPTS_MAX):
+            for attempt in range(STORE_ATTEMPTS_MAX):
+                if attempt >= _ATTEMPTS_IN_OUTAGE and trio.current_time() < self._outages.get(inode.pool, -inf):
+                    break
                 try:
                     group = await self._group(inode, index)
                 except TargetDown as error:  # all chunkservers may just be starting
@@ -136,9 +142,12 @@ class ChunkWriter:
                 receipts, errors = await self._put(group, chunk, inode, offset_bytes, pieces, durable=durable)
                 has_room = not any(isinstance(error, TargetFull) for error in errors)
                 if has_room and len(receipts) >= self._current().min_ack(inode.pool):
+                    self._outages.pop(inode.pool, None)
                     self._keep(chunk, offset_bytes, pieces)
                     return Stored(chunk, pieces.chunk_hash, receipts, pieces.fragments)
                 await self._recover(errors, pauses)
+        if not any(isinstance(error, TargetFull) for error in errors):
+            self._outages[inode.pool] = trio.current_time() + _OUTAGE_S
         raise errors[0] if errors else TargetDown("too few targets answered for min_ack")
 
     async def store_many(self, writes: Sequence[Write], *, durable: bool) -> list[Stored | ShoalError]:
@@ -152,6 +161,8 @@ class ChunkWriter:
                     is_long = sum([len(part) for one in batch.values() for part in one.payload]) > CHUNK_BYTES_DEFAULT
                     async with self._long_slots if is_long else self._slots:
                         results.update(await self._store_together(batch, durable=durable))
+                if (first := next(iter(batch))) in results:
+                    self._outages.pop(batch[first].inode.pool, None)
             left = {
                 at: partial(self.store, *one[:3], durable=durable) for at, one in batch.items() if at not in results
             }

@@ -19,6 +19,7 @@ from shoalfs.base.errors import (
     TargetFull,
 )
 from shoalfs.base.ids import TargetId
+from shoalfs.fs.chunks.chunk_writer import Write
 from shoalfs.fs.data.writeback import WRITE_BACK_MS
 from shoalfs.mds.messages import ROOT_CREDENTIALS, SetAttr, TargetState
 from unit.fs.world import CHUNK, World, durable_copies, new_file, noise
@@ -102,6 +103,27 @@ async def test_no_group_up_is_an_error_and_a_new_map_mends_it(autojump_clock) ->
 def silent_until(seconds: float):
     """Targets that do not answer before this time on trio's clock."""
     return lambda *_: PeerUnreachable() if trio.current_time() < seconds else None
+
+
+@pytest.mark.parametrize("are_down", [False, True])
+async def test_chunks_in_a_queue_share_one_wait_for_dead_targets(autojump_clock, monkeypatch, are_down) -> None:
+    monkeypatch.setattr("shoalfs.fs.chunks.chunk_writer.SMALL_PUTS_IN_FLIGHT_MAX", 2)
+    world = World()
+    mount, up = world.mount(), world.service.map
+    writes = [Write((await new_file(world, mount)).committed_inode, 0, [memoryview(b"1")])] * 20
+    world.servers.on_put = lambda *_: PeerUnreachable()
+    if are_down:
+        down = tuple(msgspec.structs.replace(t, state=TargetState.DOWN) for t in up.targets)
+        world.service.map = msgspec.structs.replace(up, epoch=2, targets=down)
+        await world.clients[0].refresh_map()
+    results = await mount.writer.store_many(writes, durable=False)
+    assert all(isinstance(one, TargetDown | PeerUnreachable) for one in results)
+    assert 20 <= trio.current_time() < 30
+
+    world.service.map = msgspec.structs.replace(up, epoch=3)
+    for restart_s in (0, 10):  # the next outage gets the whole wait again
+        world.servers.on_put = silent_until(trio.current_time() + restart_s)
+        assert not any(isinstance(one, Exception) for one in await mount.writer.store_many(writes, durable=False))
 
 
 async def test_write_and_fsync_stall_while_targets_restart(autojump_clock) -> None:
