@@ -80,8 +80,8 @@ def test_what_is_written_many_times_is_put_once() -> None:
         def get(self, key: bytes) -> bytes | None:
             return None
 
-        def put(self, key: bytes, value: bytes) -> None:
-            puts.append(key)
+        def write_many(self, rows) -> None:
+            puts.extend(rows)
 
     txn = WriteBatch(Below())
     for number in range(100):
