@@ -54,6 +54,7 @@ __all__ = ["DATA_FILE", "Checkpoint", "Image", "LmdbStore", "LmdbTxn", "LmdbView
 _AS_STORED: Final = 0  # as map size: use that of the file
 READERS_MAX: Final = 126  # transactions open at one time, over all processes
 _KEY_BYTES_MAX: Final = 509  # of LMDB's 511, two are for the further pieces of a long value
+_SHORT_BYTES_MAX: Final = PIECE_BYTES - SEAL_BYTES
 _VALUE_BYTES_MAX: Final = XATTR_VALUE_BYTES_MAX + SEAL_BYTES + 1024
 
 
@@ -162,7 +163,9 @@ class LmdbTxn:
             for key, value in rows.items():
                 if value is None:
                     delete(key)
-                elif has_long or len(value) + len(key) > _KEY_BYTES_MAX or key >= long_values.PIECES:
+                elif (
+                    has_long or len(value) > _SHORT_BYTES_MAX or len(key) > _KEY_BYTES_MAX or key >= long_values.PIECES
+                ):
                     self.put(key, value)
                 else:
                     txn.put(key, seal(key, value))
@@ -369,6 +372,7 @@ class LmdbStore:
         """Steps 2 to 5 of the module's description."""
         try:
             store_files.begin_checkpoint(self._path)
+            store_files.write_out(self._path)
             try:
                 self._env.sync(True)
             except lmdb.Error as error:

@@ -22,6 +22,8 @@ names depend on the journal of the filesystem below: if a directory cannot be sy
 nothing can be written any more.
 """
 
+import ctypes
+import errno
 import logging
 import os
 from typing import Final
@@ -40,6 +42,9 @@ DATA_FILE: Final = "data.mdb"
 CHECKPOINT: Final = "checkpoint"
 UNDER_WAY: Final = "checkpoint.new"
 _READERS: Final = "lock.mdb"
+_SLICES: Final = 128
+_SLICE_BYTES_MIN: Final = 2 << 20
+_WRITE_AND_WAIT: Final = 7  # all three flags of sync_file_range(2)
 _MAGIC: Final = b"shoalchk"
 # An LMDB file without any row has only its two meta pages, of the machine's page size.
 _UNUSED_BYTES_MAX: Final = 2 * os.sysconf("SC_PAGESIZE")
@@ -154,6 +159,22 @@ def begin_checkpoint(path: str) -> None:
     """Call this before ``data.mdb`` is synced. Raises OSError, and then nothing has changed."""
     with open(os.path.join(path, UNDER_WAY), "wb"):
         pass
+
+
+def write_out(path: str) -> None:
+    """Write ``data.mdb`` to the disk a slice at a time, which leaves little to its sync. Otherwise each sync of the log
+    on that disk would queue behind all of it. Makes nothing durable. Raises OSError and SyncFailed."""
+    write_range = ctypes.CDLL(None, use_errno=True).sync_file_range
+    write_range.argtypes = ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint
+    slice_bytes = max(_SLICE_BYTES_MIN, file_bytes(path) // _SLICES)
+    with open(os.path.join(path, DATA_FILE), "rb", buffering=0) as file:
+        for start in range(0, 2 * _SLICES * slice_bytes, slice_bytes):  # the file may grow meanwhile
+            if start + slice_bytes > file_bytes(path):
+                return
+            if write_range(file.fileno(), start, slice_bytes, _WRITE_AND_WAIT):
+                if ctypes.get_errno() in (errno.ENOSYS, errno.EPERM, errno.EINVAL):  # as in some sandboxes
+                    return
+                raise SyncFailed(os.strerror(ctypes.get_errno()))
 
 
 def end_checkpoint(path: str, directory: int, saved: SavedMeta) -> None:
