@@ -189,8 +189,8 @@ class LeaseTable:
             return False
         if ino in self._writers:
             return self._writers[ino] == session
-        only = {session}
-        if not self.holders(ino) <= only or not self._names_holders.get(ino, _UNHELD) <= only:
+        is_cached = ino in self._inode_holders or ino in self._names_holders or self._compact.holders(ino)
+        if is_cached and not {*self.holders(ino), *self._names_holders.get(ino, ())} <= {session}:
             return False
         held = self._held_by(session)
         if len(held.writes) >= self._max:

@@ -1,10 +1,13 @@
 """The request in a step (`mds/ops/namespace/steps.py`). Pure."""
 
+from collections.abc import Sequence
 from typing import Any, Final
 
 import msgspec
 
 from shoalfs.base.errors import BadMessage
+from shoalfs.base.ids import InodeId
+from shoalfs.base.method import Message
 from shoalfs.base.versions import LINK_STEPS, NEWEST_VERSION
 from shoalfs.mds import messages as m
 
@@ -12,6 +15,29 @@ _LINK: Final = int(m.Op.LINK)
 _DECODERS: Final = {
     int(op): msgspec.msgpack.Decoder(footprint.request) for op, footprint in m.FOOTPRINTS.items() if footprint.is_step
 }
+_OF_ONE_NAME: Final = frozenset({int(m.Op.CREATE), int(m.Op.UNLINK)})
+
+
+class _Named(Message, frozen=True, gc=False):
+    """The beginning of their requests."""
+
+    who: msgspec.Raw
+    parent: InodeId
+    name: bytes
+
+
+_named: Final = msgspec.msgpack.Decoder(_Named).decode
+
+
+def names_in(step: m.Step) -> Sequence[tuple[InodeId, bytes]]:
+    """Those that it changes, unless it is refused. May raise BadMessage."""
+    if step.op not in _OF_ONE_NAME or step.ino <= 0:
+        return m.names_of(request_of(step))
+    try:
+        named = _named(step.body)
+    except msgspec.DecodeError as error:
+        raise BadMessage(f"a step does not decode: {error}") from error
+    return ((named.parent, named.name),)
 
 
 def request_of(step: m.Step, cluster_version: int = NEWEST_VERSION) -> Any:

@@ -19,7 +19,7 @@ from shoalfs.base.method import Message
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import MarkRealm
 from shoalfs.mds.model import trash
-from shoalfs.mds.model.step import request_of
+from shoalfs.mds.model.step import names_in
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 
@@ -76,7 +76,7 @@ def steps(_: ReadTxn, request: m.Steps, found: WriteSet) -> None:
     """They name their inodes themselves: one that finds another is refused."""
     for step in request.steps[: m.STEPS_TOGETHER_MAX]:
         try:
-            names = m.names_of(request_of(step))
+            names = names_in(step)
         except BadMessage:
             continue  # it will be refused
         for name in names:

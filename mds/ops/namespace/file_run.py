@@ -23,7 +23,7 @@ from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.quota_margins import Margins
 from shoalfs.mds.ops.data.commit_extents import check_first
 from shoalfs.mds.ops.namespace.create import NO_ATTRIBUTES, check_request
-from shoalfs.mds.ops.namespace.make_entry import PERMISSION_BITS, check_number
+from shoalfs.mds.ops.namespace.make_entry import PERMISSION_BITS, reserved_around
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import Txn
@@ -52,6 +52,7 @@ class FileRun:
         self._txn = txn
         self._context = context
         self._directories: dict[InodeId, _Directory] = {}
+        self._reserved = range(0)  # inode numbers of the session; no step changes them
         self._margins: Margins | None = None  # None: there are no quotas
         self._usage: defaultdict[usage.Attribution, list[int]] = defaultdict(lambda: [0, 0])  # bytes and files
         self._inline_files = self._inline_bytes = self._orphans = 0
@@ -67,7 +68,7 @@ class FileRun:
                 self._margins = Margins(self._txn, self._context.now_ns) if usage.has_quotas(self._txn) else None
             directory = self._directories[request.parent] = _Directory(inode)
         dentry.check_name(request.name)
-        is_allowed = permission.permits(request.who, directory.inode, _WRITE_AND_SEARCH)
+        is_allowed = request.who.uid == 0 or permission.permits(request.who, directory.inode, _WRITE_AND_SEARCH)
         return directory if is_allowed and request.name not in dentry.DOTS else None
 
     def create(self, request: m.Create, now_ns: int) -> m.Inode | None:
@@ -112,8 +113,12 @@ class FileRun:
         if size_bytes > parent.inline_bytes_max or size_bytes > INLINE_BYTES_MAX:
             return False
         check_request(request)
-        check_number(txn, self._context, request.ino)
-        check_first(txn, self._context.session, pool, request.extents, request.receipts)
+        if request.ino not in self._reserved:
+            self._reserved = reserved_around(txn, self._context, request.ino)
+        if request.ino not in self._reserved or txn.get(keys.inode(request.ino)) is not None:
+            return False
+        if request.extents:
+            check_first(txn, self._context.session, pool, request.extents, request.receipts)
         if size_bytes and txn.get(keys.inline(request.ino)) is not None:
             return False  # left behind in a damaged store
         return txn.get(keys.dentry(parent.ino, request.name)) is None

@@ -28,11 +28,16 @@ def check_new(txn: ReadTxn, who: Credentials, parent: InodeId, name: bytes, *, s
 
 def is_reserved(txn: ReadTxn, context: Context, ino: int) -> bool:
     """Whether the inode number is in one of the session's ranges, used or not."""
+    return bool(reserved_around(txn, context, ino))
+
+
+def reserved_around(txn: ReadTxn, context: Context, ino: int) -> range:
+    """The range of the session that has this inode number; empty if none has."""
     row = records.SESSION.load(txn, keys.session(context.session))
-    for first, end in () if row is None else row.inodes:  # noqa: SIM110 - any() takes three times as long
+    for first, end in () if row is None else row.inodes:
         if first <= ino < end:
-            return True
-    return False
+            return range(first, end)
+    return range(0)
 
 
 def check_number(txn: ReadTxn, context: Context, ino: int) -> None:

@@ -43,6 +43,7 @@ _TEXT_MAX: Final = 100  # characters of a refusal
 # No step is tried once the outcomes are this large. The rest is room for one more inode, and for the lists of numbers.
 _OUTCOMES_BYTES_MAX: Final = OUTCOME_BYTES_MAX // 2
 _MAKES_DIRECTORY: Final[dict[int, bool]] = {m.Op.CREATE: False, m.Op.MKDIR: True, m.Op.SYMLINK: False}
+_CREATE: Final = int(m.Op.CREATE)
 _DONE: Final = m.Outcome(0)
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -58,14 +59,14 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped:
     size_bytes, was_refused = 0, False
     run = FileRun(txn, context)
     for step in request.steps:
-        if size_bytes > _OUTCOMES_BYTES_MAX or (was_refused and step.op != m.Op.CREATE):
+        if size_bytes > _OUTCOMES_BYTES_MAX or (was_refused and step.op != _CREATE):
             break
         outcome = _try(txn, context, step, run, has_name)
         outcomes.append(outcome)
         size_bytes += len(outcome.body) + len(outcome.text.encode())
         if outcome.code:
             was_refused = True
-            if step.op != m.Op.CREATE:
+            if step.op != _CREATE:
                 break
         elif step.op in _MAKES_DIRECTORY:
             made[step.ino] = _MAKES_DIRECTORY[step.op]
@@ -103,7 +104,7 @@ def _try(txn: Txn, context: Context, step: m.Step, run: FileRun, has_name: dict[
         has_name[directory] = True
     for inode in inodes:
         has_name[inode.ino] = bool(inode.nlink)
-    return _created(inodes[0]) if step.op == m.Op.CREATE else _DONE
+    return _created(inodes[0]) if step.op == _CREATE else _DONE
 
 
 def _created(file: m.Inode) -> m.Outcome:
