@@ -33,6 +33,9 @@ _UNABLE: Final = -1  # results of the native extension's serve(), besides 0 and 
 _WAITING: Final = 1
 _MORE: Final = 2
 _TURNS_MAX: Final = 16  # of the event loop, after make_way(); a call to a server takes several
+# A call to a server takes several turns, so a full batch of requests in each would add milliseconds to it.
+_BETWEEN_TURNS: Final = 4  # requests that are answered while other tasks can run
+_BUSY_TURNS: Final = 8  # of those tasks, after which a full batch is answered
 _LINGER_S_MAX: Final = 1.0
 
 
@@ -94,6 +97,7 @@ class CompiledPart(trio.abc.Instrument):
         self._runnable: set[trio.lowlevel.Task] = set()  # trio's own queue lacks those of the present turn
         self._able = False
         self._turns = 0
+        self._busy_turns = 0  # in a row
 
     def make_way(self) -> None:
         """Let other tasks run until all wait, before the next request."""
@@ -104,7 +108,7 @@ class CompiledPart(trio.abc.Instrument):
             self._turns = self._turns - 1 if self._runnable or self._turns == _TURNS_MAX else 0
             if self._turns:
                 return None
-        outcome = self._shim.serve(_FAIRNESS)
+        outcome = self._shim.serve(_BETWEEN_TURNS if self._runnable else _FAIRNESS)
         self._able = outcome != _UNABLE
         if not self._able:
             return self._plain.is_there()
@@ -131,8 +135,9 @@ class CompiledPart(trio.abc.Instrument):
         self._runnable.discard(task)
 
     def before_io_wait(self, timeout: float) -> None:
-        """Trio is about to sleep."""
-        if self._able:
+        """Trio is about to sleep, or to begin another turn."""
+        self._busy_turns = self._busy_turns + 1 if timeout <= 0 else 0
+        if self._able and self._busy_turns % _BUSY_TURNS == 0:
             self._shim.idle(self._events, self._wake, timeout)
 
     def after_run(self) -> None:
