@@ -217,7 +217,7 @@ void serve_idle(int events, int wake, double timeout_s)
 {
     enum serve_outcome outcome;
 
-    if (!serve_is_able() || serving.wake >= 0)
+    if (!serving.memory || serving.wake >= 0)
         return; /* a worker was already woken and has not arrived yet, or all workers are busy */
     outcome = serve_some(BATCH);
     if (timeout_s <= 0 && outcome == SERVE_EMPTY)

@@ -222,6 +222,8 @@ def check_idling(shim, session: Session) -> None:
     shim.idle(events.fileno(), wake, 60.0)
     assert woken() == [wake], "the session ends"
     assert shim.serve(64) == 1
+    shim.idle(events.fileno(), wake, 60.0)
+    assert woken() == [wake], "again, because the worker that has seen the end may have stopped reading"
     assert session.receive(buf) <= 0
     ctypes.CDLL(None).free(ctypes.c_void_p(buf.mem))
 
