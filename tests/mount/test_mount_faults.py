@@ -61,7 +61,7 @@ def test_in_a_handler(faults: Faults, mnt: Path):
         "lookup": lambda: os.stat(faults.root / "d"),
         "packing": lambda: os.mkdir(faults.root / "new"),
         "listing": lambda: os.listdir(faults.root),
-        "page": lambda: os.listdir(faults.root),
+        "page": lambda: os.listdir(faults.root / "d"),
         "taking": lambda: os.setxattr(faults.root, "user.a", b""),
     }
     for place, call in calls.items():
@@ -69,7 +69,8 @@ def test_in_a_handler(faults: Faults, mnt: Path):
             assert failing(call) == errno.EIO, place
         if place != "packing":  # it was made all the same
             call()
-    assert sorted(os.listdir(faults.root)) == ["d", "new"]
+    with faults.at("burst"):
+        assert sorted(os.listdir(faults.root)) == ["d", "new"]
     assert (faults.root / "d" / "f").read_bytes() == b"data"
 
 

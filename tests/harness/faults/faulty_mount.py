@@ -25,6 +25,7 @@ PLACES = {
     "lookup": (Vfs, "lookup_or_none"),  # a handler that pyfuse3 calls
     "packing": (Operations, "_packed"),  # after the answer has come
     "listing": (DirectoryPages, "after"),  # a handler that the native extension calls
+    "burst": (DirectoryPages, "first_from_memory"),  # the ordinary handler answers then
     "taking": (NativeOps, "_who"),  # the same, before anything is asked
     "page": (Listing, "_request"),  # in the background, and in front
     "adopting": (NativeCreates, "_adopt_pending"),  # taking over from the native extension
