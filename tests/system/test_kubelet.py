@@ -128,14 +128,14 @@ class Steps:
         reading = [{"name": "data", "persistentVolumeClaim": {"claimName": "data", "readOnly": True}}]
         refused = "touch /data/new 2>&1 | grep 'Read-only file system'"
         self.kubernetes.wait("create", "serviceaccount/default")
+        self.kubernetes.bind(self.volume, claim)
         self.kubernetes.apply(
-            self.volume,
-            claim,
             pod_of("writer", WRITER, [data], user=1000),
             pod_of("second", script, [data, part], user=1001, restartPolicy="Never"),
             pod_of("reader", refused, [data], restartPolicy="Never", volumes=reading),
         )
         self.attachment = sidecars.attach(self.kubernetes, self.volume)
+        self.kubernetes.wait("condition=Ready", "pod/writer")
         self.assert_writes()
         self.kubernetes.wait("jsonpath={.status.phase}=Succeeded", "pod/second pod/reader")
         assert [(self.files / name).read_text() for name in ("logs/second", "part/file")] == ["a\n", "b\n"]
@@ -199,7 +199,7 @@ class Steps:
 
     def warm_up(self) -> None:
         """The example, on the new mounter."""
-        volume, *others = yaml.safe_load_all((EXAMPLES / "warmup.yaml").read_text().replace("DRIVER_IMAGE", IMAGE))
+        volume, claim, job = yaml.safe_load_all((EXAMPLES / "warmup.yaml").read_text().replace("DRIVER_IMAGE", IMAGE))
         dataset = f"/mnt/shoal{volume['spec']['csi']['volumeHandle']}"
         self.node.run(f"""
             shoal target set 1 --media ssd
@@ -211,7 +211,8 @@ class Steps:
             shoal tier move {dataset} cold -r
         """)
         assert self.node.attempt(f"shoal warmup --check {dataset}").returncode == 1
-        self.kubernetes.apply(volume, *others)
+        self.kubernetes.bind(volume, claim)
+        self.kubernetes.apply(job)
         attachment = sidecars.attach(self.kubernetes, volume)
         self.kubernetes.wait("condition=complete", "-n shoalfs job/warmup")
         self.node.run(f"shoal warmup --check {dataset}")

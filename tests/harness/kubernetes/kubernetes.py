@@ -215,6 +215,14 @@ class Kubernetes:
     def apply(self, *objects: dict) -> None:
         self.node.run("kubectl apply --validate=false -f -", yaml.safe_dump_all(objects))
 
+    def bind(self, volume: dict, claim: dict) -> None:
+        """Call this before making the claim's pods. The scheduler can miss a binding that happens while it looks at a
+        pod, and then leaves that pod pending for five minutes."""
+        self.apply(volume)
+        self.wait("jsonpath={.status.phase}=Available", f"pv/{volume['metadata']['name']}")
+        self.apply(claim)
+        self.wait("jsonpath={.status.phase}=Bound", "-n {namespace} pvc/{name}".format_map(claim["metadata"]))
+
     def get(self, what: str) -> dict:
         return json.loads(self.node.run(f"kubectl get {what} -o json"))
 
@@ -241,6 +249,6 @@ def running() -> Iterator[Kubernetes]:
             kubernetes.start()
             yield kubernetes
         except BaseException:
-            print(node.logs())
             print(node.attempt("kubectl get -A pods,volumeattachments,events --request-timeout=20s").stdout)
+            print(node.logs())
             raise
