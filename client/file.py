@@ -185,18 +185,18 @@ class AsyncFile:
         self._check_open()
         with os_errors(self.path):
             await self._shared.watch.confirm()
-        done = 0
-        while done < length_bytes:
-            at, to = source_offset_bytes + done, offset_bytes + done
-            try:
-                copied = await self._shared.ranges.copy(source._number, at, self._number, to, length_bytes - done)
-            except PosixError as error:
-                if error.errno != errno.EOPNOTSUPP:
-                    raise OSError(error.errno, str(error), self.path) from error
-                copied = await self._copy_bytes(source, at, to, min(_COPY_BYTES, length_bytes - done))
-            if not copied:
-                break
-            done += copied
+            done = 0
+            while done < length_bytes:
+                at, to = source_offset_bytes + done, offset_bytes + done
+                try:
+                    copied = await self._shared.ranges.copy(source._number, at, self._number, to, length_bytes - done)
+                except PosixError as error:
+                    if error.errno != errno.EOPNOTSUPP:
+                        raise
+                    copied = await self._copy_bytes(source, at, to, min(_COPY_BYTES, length_bytes - done))
+                if not copied:
+                    break
+                done += copied
         return done
 
     async def _copy_bytes(self, source: "AsyncFile", source_offset_bytes: int, offset_bytes: int, size: int) -> int:

@@ -11,7 +11,7 @@ import trio
 
 from harness.in_process.clients import connected
 from harness.in_process.vfs_world import world
-from shoalfs.base.errors import PosixError, UnknownMethod
+from shoalfs.base.errors import PeerUnreachable, PosixError, UnknownMethod
 from shoalfs.mds import messages as m
 
 LARGE = random.Random(1).randbytes(9_000_000)
@@ -133,6 +133,17 @@ async def test_a_copy_shares_chunks_and_is_a_file_of_its_own(client):
         assert await joined.copy_range(copy, 5, 0, 3) == 3
         assert await joined.copy_range(copy, 100, 3, 1 << 40) == len(LARGE) - 100
     assert await client.read("/joined") == LARGE[5:8] + LARGE[100:]
+
+
+async def test_a_copy_that_cannot_reach_the_leader_raises_oserror(client, monkeypatch):
+    async def unreachable(*_):
+        raise PeerUnreachable("the leader")
+
+    await client.write("/source", b"bytes")
+    monkeypatch.setattr(client.shared.ranges, "_look", unreachable)
+    async with await client.open("/copy", os.O_RDWR | os.O_CREAT) as copy, await client.open("/source") as source:
+        with pytest.raises(OSError, match=r"the leader.*/copy"):
+            await copy.copy_range(source, 0, 0, 5)
 
 
 # --- rights ----------------------------------------------------------------------------------------------------------
