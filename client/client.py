@@ -105,12 +105,14 @@ class AsyncClient:
             while True:
                 request = m.ReadDir(self.user, directory.ino, cookie, READDIR_ENTRIES_MAX, is_uncached=not caches)
                 page = await self.shared.metadata.readdir(request)
-                changing, view, found = set(page.unleased), self._vfs.attributes.view, []
-                for entry in page.entries:
-                    inode = entry.inode
-                    if inode.ino in changing and not entry.damaged:  # another client may have written to it
-                        inode = await self._vfs.attributes.getattr(inode.ino)
-                    found.append((entry.name, view(inode)))
+                attributes, found = self._vfs.attributes, [(entry.name, entry.inode) for entry in page.entries]
+                changing = set(page.unleased)  # another client may have written to these
+                outdated = changing | attributes.changed_here([inode.ino for _, inode in found])
+                for at, entry in enumerate(page.entries if outdated else ()):
+                    if (inode := entry.inode).ino in outdated:
+                        if inode.ino in changing and not entry.damaged:
+                            inode = await attributes.getattr(inode.ino)
+                        found[at] = entry.name, attributes.view(inode)
                 yield found
                 if page.eof or not page.entries:
                     return

@@ -19,7 +19,7 @@ second which files with chunks were opened. That is a hint, which the leader onl
 import logging
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Final
 
@@ -93,6 +93,9 @@ class AccessTimes:
 
     def is_unsent(self, ino: InodeId) -> bool:
         return ino in self._unsent
+
+    def unsent_among(self, inos: Sequence[InodeId]) -> set[InodeId]:
+        return self._unsent.keys() & inos
 
     def shown(self, inode: m.Inode) -> m.Inode:
         """The inode with the access time that is not sent yet, unless it was changed since."""

@@ -1,5 +1,7 @@
 """The attributes of files as programs on this mount see them: committed ones, with uncommitted writes applied."""
 
+from collections.abc import Sequence
+
 from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Message
 from shoalfs.fs.meta.core import Core
@@ -95,6 +97,11 @@ class Attributes:
         file = self._file_table.find(inode.ino)
         seen = inode if file is None else file.shown()
         return seen if self.access_times is None else self.access_times.shown(seen)
+
+    def changed_here(self, inos: Sequence[InodeId]) -> set[InodeId]:
+        """Those for which :meth:`view` may make a difference."""
+        kept = self._file_table.kept_among(inos)
+        return kept if self.access_times is None else kept | self.access_times.unsent_among(inos)
 
     def opened(self, ino: InodeId, flags: int, *, keeps_pages: bool) -> None:
         """A program has opened the file with these flags. ``keeps_pages``: the kernel may have its bytes cached."""
