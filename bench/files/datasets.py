@@ -232,20 +232,23 @@ def model(directory: str, count: int, mib: int) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser("python -m bench datasets", description=__doc__)
     parser.add_argument(
-        "--only", choices=["images", "small", "many", "model", "versions"], help="default: all but versions"
+        "--only",
+        choices=["images", "small", "many", "model", "versions"],
+        help="default: all but versions, which freezes ten times the files, and takes 45 GiB",
     )
     parser.add_argument("--scale", type=float, default=1.0, help="times the files, and the model's size")
     parser.add_argument("--directory", default="/var/tmp", help="on the disk to use; default: %(default)s")
     parser.add_argument("--rounds", type=int, choices=range(1, 10), default=3, metavar="N", help="default: %(default)s")
     given = parser.parse_args()
-    parts = {
-        "images": (partial(epochs, rounds=given.rounds), 110, 20_000),
-        "small": (partial(epochs, rounds=given.rounds), 4, 50_000),
-        "many": (many, 2, 1_000_000),
-        "model": (model, 8, 1024),
-        "versions": (versions, 1, 1_000_000),
-    }
-    for name, (part, kind, amount) in parts.items():
+    parts = [
+        ("images", partial(epochs, rounds=given.rounds), 110, 20_000),
+        ("small", partial(epochs, rounds=given.rounds), 4, 50_000),
+        ("many", many, 2, 1_000_000),
+        ("model", model, 8, 1024),
+        ("versions", versions, 110, 200_000),
+        ("versions", versions, 4, 500_000),
+    ]
+    for name, part, kind, amount in parts:
         if given.only == name or (given.only is None and part is not versions):
             part(given.directory, kind, max(1, round(amount * given.scale)))
 
